@@ -237,9 +237,9 @@ class ArrayPair:
         self.a.thread.run(self._until(lambda status: status.state is PairState.PAIR))
 
     def cut_link(self) -> None:
-        """The arrays can no longer reach each other; both know it on return."""
+        """The arrays can no longer reach each other; both have suspended their pairs on return."""
         self.b.thread.call(partial(self._cable.cut, Cut.RESET))
-        self.a.thread.run(self._until(lambda status: StatusFlag.LINK_UP not in status.flags))
+        self.a.thread.run(self._until(_is_apart))
 
     def restore_link(self) -> None:
         """They have met again on return. What becomes of the pairs takes its time."""
@@ -267,6 +267,10 @@ class ArrayPair:
         async with asyncio.timeout(_PAIR_SECONDS):
             while not all(reached(pair.status()) for site in (self.a, self.b) for pair in site.pairs):  # noqa: ASYNC110
                 await asyncio.sleep(0.001)
+
+
+def _is_apart(status: PairStatus) -> bool:
+    return StatusFlag.LINK_UP not in status.flags and status.state not in (PairState.COPY, PairState.PAIR)
 
 
 ArrayFactory: TypeAlias = Callable[..., IscsiArray]

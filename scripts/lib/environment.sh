@@ -58,6 +58,7 @@ etcd etcd-server the witness of stretched pairs
 tshark tshark tests of traces
 systemd-analyze systemd tests of the service units
 prometheus prometheus tests of metrics, alert rules and dashboard
+mandb man-db tests of the wheel
 chromium chromium tests of an array's page
 ip iproute2 tests with a Linux guest
 unshare util-linux tests with a Linux guest
@@ -159,7 +160,7 @@ pairvol_venv() {
     export PAIRVOL_PYTHON PATH
     export PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_INPUT=1
     wanted="$(pairvol_unstamped "$fingerprint" "$extras")"
-    [ -n "$wanted" ] || return 0
+    [ -n "$wanted" ] || { pairvol_compile; return 0; }
     (
         # Two scripts may set up at once: the second waits, and finds the work done. The lock lies beside the
         # environment, since making it clears the directory.
@@ -171,9 +172,15 @@ pairvol_venv() {
         pairvol_say "installing pairvol${extras:+[$extras]} into $PAIRVOL_VENV (once; takes a minute)"
         "$PAIRVOL_PYTHON" -m pip install --quiet --editable "$PAIRVOL_ROOT${extras:+[$extras]}" </dev/null >&2 9>&- || exit 1
         for extra in $wanted; do printf '%s\n' "$fingerprint" >"$PAIRVOL_VENV/.pairvol-stamp-$extra"; done
-    ) && return 0
+    ) && pairvol_compile && return 0
     pairvol_say "the environment $PAIRVOL_VENV could not be set up (see above)"
     return 1
+}
+
+# Where Python is told to keep no bytecode, as in many containers, each array of a test would compile all of itself.
+pairvol_compile() {
+    [ -z "${PYTHONDONTWRITEBYTECODE:-}" ] ||
+        "$PAIRVOL_PYTHON" -m compileall -qq "$PAIRVOL_ROOT"/{storage_model,target,initiator_shim,scripts} || true
 }
 
 # Prints the names among "base" and EXTRAS whose stamp does not match; all of them when the interpreter is gone.

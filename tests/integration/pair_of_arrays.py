@@ -1,5 +1,6 @@
 """Two arrays with pairs between them, in processes of their own, and a cable between them that a test can cut."""
 
+import os
 import secrets
 import socket
 import sys
@@ -38,10 +39,15 @@ class PairSpec:
     leased: bool = False
 
 
+_WORKERS = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", 1))
+_WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+"""Each has ports of its own: those of an array that was killed look free to the others."""
+
+
 def free_port() -> int:
     """Nobody listens there, and nobody was given it before. The kernel takes none below 32768 for a connection."""
     while True:
-        port = 12000 + secrets.randbelow(20000)
+        port = 12000 + _WORKERS * secrets.randbelow(20000 // _WORKERS) + _WORKER
         if port not in _given:
             with socket.socket() as probe, suppress(OSError):
                 probe.bind(("127.0.0.1", port))
