@@ -17,7 +17,7 @@ from initiator_shim.config import ShimConfig, parse_address
 from initiator_shim.control_session import ControlSession
 from initiator_shim.event_bus import EventBus
 from initiator_shim.initiator.chap import ChapCredentials
-from initiator_shim.initiator.session_errors import SessionError
+from initiator_shim.initiator.session_errors import SessionError, needs_rule
 from initiator_shim.initiator.transport import discover
 from initiator_shim.portal import DecisionListener, ShimPortal
 from storage_model import __version__
@@ -40,8 +40,8 @@ exit status: 0 ended by SIGINT or SIGTERM, 2 wrong arguments or the array cannot
 """
 
 
-def parse_arguments(arguments: list[str] | None = None) -> tuple[ShimConfig, bool]:
-    """The configuration, and whether to be quiet. Raises UserError."""
+def argument_parser() -> argparse.ArgumentParser:
+    """The options, for the manual page and completion as well."""
     parser = argparse.ArgumentParser(
         prog="pairvol-shim",
         description="The filter between a cluster node's iSCSI initiator and its array.",
@@ -78,12 +78,17 @@ def parse_arguments(arguments: list[str] | None = None) -> tuple[ShimConfig, boo
         "--name",
         default=re.sub(r"[^0-9A-Za-z.-]", "-", socket.gethostname()) or "host",
         metavar="NAME",
-        help="this node's name on the broker and in its initiator name (default: the host name, %(default)s)",
+        help="this node's name on the broker and in its initiator name (default: the host name)",
     )
     add_chap_arguments(parser)
     parser.add_argument("--version", action="version", version=f"%(prog)s {__version__}")
     parser.add_argument("--quiet", action="store_true", help="log warnings only")
-    given = parser.parse_args(arguments)
+    return parser
+
+
+def parse_arguments(arguments: list[str] | None = None) -> tuple[ShimConfig, bool]:
+    """The configuration, and whether to be quiet. Raises UserError."""
+    given = argument_parser().parse_args(arguments)
     broker = broker_of_arguments(vars(given))
     listen, array = parse_address(given.listen, "--listen"), parse_address(given.array, "--array")
     advertise = None if given.advertise is None else parse_address(given.advertise, "--advertise")
@@ -139,7 +144,7 @@ async def _targets(array: Address, initiator_name: str, chap: ChapCredentials | 
     except SessionError as error:
         raise UserError(f"--array {array}: {error}") from None
     if not targets:
-        raise UserError(f"--array {array}: it shows no targets")
+        raise UserError(f"--array {array}: it shows no targets: {needs_rule(initiator_name)}")
     return [target_name for target_name, _ in targets]
 
 

@@ -55,7 +55,7 @@ examples:
   pairvol-array --portal 127.0.0.1:3260 --volume 256MiB
   pairvol-array --volume 64MiB,file=disk.img,block=4096 --volume 1GiB
   pairvol-array --volume 10GiB,file=data.img,full --volume file=install.iso,write-protected,removable
-  pairvol-array --config scripts/examples/site-a.toml --state-dir state-a
+  pairvol-array --example site-a >site-a.toml && pairvol-array --config site-a.toml --state-dir state-a
 
 words of a volume (what fits it in a [[volumes]] section of the file, too):
   file=PATH        in this file, or block device. One that is there needs no SIZE
@@ -107,7 +107,8 @@ def examples() -> dict[str, Path]:
     return {file.stem: file for file in folder.glob("*.toml")}
 
 
-def _arguments(words: list[str] | None) -> argparse.Namespace:
+def argument_parser() -> argparse.ArgumentParser:
+    """The options, for the manual page and completion as well."""
     parser = _Parser(
         "pairvol-array",
         allow_abbrev=False,
@@ -175,12 +176,12 @@ def _arguments(words: list[str] | None) -> argparse.Namespace:
     parser.add_argument("--check", action="store_true", help="look at the configuration, and serve nothing")
     parser.add_argument("--version", action="version", version=f"%(prog)s {__version__}")
     parser.add_argument("--log-level", choices=["debug", "info", "warning", "error"], default="info", help="(info)")
-    return parser.parse_args(words)
+    return parser
 
 
 def configuration(words: list[str] | None) -> tuple[ArrayConfig, str]:
     """Configuration and log level from command-line words; raises UserError."""
-    options = _arguments(words)
+    options = argument_parser().parse_args(words)
     config = _from_file(options.config) if options.config else _from_words(options)
     if options.config and options.volume:
         raise UserError("--volume: volumes come from the file when --config is given")
@@ -344,11 +345,12 @@ def main(words: list[str] | None = None) -> int:
     """Entry point; the exit status."""
     with unhurried_streams():
         try:
-            if (example := _arguments(words).example) is not None:
-                print(examples()[example].read_text(encoding="utf-8"), end="")
+            options = argument_parser().parse_args(words)
+            if options.example is not None:
+                print(examples()[options.example].read_text(encoding="utf-8"), end="")
                 return 0
             config, log_level = configuration(words)
-            if _arguments(words).check:
+            if options.check:
                 _check(config)
                 print(f"{config.source}: nothing wrong")
                 return 0

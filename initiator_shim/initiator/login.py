@@ -140,7 +140,7 @@ class InitiatorLogin:
             address = parse_text(response.data).get("TargetAddress", "")
             raise LoginRedirected(address.partition(",")[0])
         if response.status != LoginStatus.SUCCESS:
-            raise LoginRefused(response.status)
+            raise LoginRefused(response.status, self.parameters.initiator_name)
 
     def _authenticate(self, proof: dict[str, str]) -> dict[str, str]:
         """What CHAP has us say next; ``proof`` are the target's CHAP keys."""

@@ -10,7 +10,7 @@ from typing import Any
 from initiator_shim.initiator.chap import ChapCredentials
 from initiator_shim.initiator.login import Negotiated, SessionParameters
 from initiator_shim.initiator.session import InitiatorSession
-from initiator_shim.initiator.session_errors import LoginRedirected, SessionError, SessionLost
+from initiator_shim.initiator.session_errors import LoginRedirected, SessionError, SessionLost, needs_rule
 from initiator_shim.initiator.task import Completed, Ended, Event, Failed, LoggedIn, ScsiOutcome
 from storage_model.address import ISCSI_PORT, Address, split_address
 from storage_model.errors import RemoteProtocolError, UserError
@@ -256,8 +256,10 @@ async def discover(
 
 async def _only_target(host: str, port: int, initiator_name: str, timeout: float, chap: ChapCredentials | None) -> str:
     targets = await discover(host, port, initiator_name, timeout, chap)
-    if len(targets) != 1:
-        names = ", ".join(name for name, _ in targets) or "none"
+    if not targets:
+        raise UserError(f"{host}:{port} shows no targets: {needs_rule(initiator_name)}")
+    if len(targets) > 1:
+        names = ", ".join(name for name, _ in targets)
         raise UserError(f"{host}:{port} has {len(targets)} targets ({names}): name one")
     return targets[0][0]
 

@@ -1,0 +1,69 @@
+"""What a wheel has beside the code, made as it is built: manual pages, completion for shells, the project's pages."""
+
+import argparse
+import re
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import shtab
+from argparse_manpage.manpage import Manpage
+from hatchling.builders.hooks.plugin.interface import BuildHookInterface
+
+_RELATIVE_LINK = re.compile(r"\]\((?!\w+:)([^)#]+)")
+
+
+class WheelHook(BuildHookInterface):
+    """Puts them below ``share``, where man and the shells look beside a command's ``bin``."""
+
+    def initialize(self, version: str, build_data: dict[str, Any]) -> None:
+        self._made = TemporaryDirectory()
+        if version == "editable":  # a checkout changes, and they would not
+            return
+        root, shared = Path(self.root).resolve(), build_data["shared_data"]
+        for parser in _parsers(root):
+            for place, text in self._texts(parser).items():
+                file = Path(self._made.name, Path(place).name)
+                file.write_text(text, encoding="utf-8")
+                shared[str(file)] = f"share/{place}"
+        for file in _linked(root / "README.md", set()):
+            shared[str(file)] = f"share/doc/pairvol/{file.relative_to(root)}"
+
+    def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
+        self._made.cleanup()
+
+    def _texts(self, parser: argparse.ArgumentParser) -> dict[str, str]:
+        about = {"project_name": "pairvol", "version": self.metadata.version, "description": parser.description}
+        epilog, parser.epilog = str(parser.epilog), None  # it has columns, which a formatter would fill into lines
+        notes = epilog.replace("-", r"\-")
+        return {
+            f"man/man1/{parser.prog}.1": f"{Manpage(parser, _data=about)}\n.SH NOTES\n.nf\n{notes}.fi\n",
+            f"bash-completion/completions/{parser.prog}": shtab.complete(parser, "bash"),
+            f"zsh/site-functions/_{parser.prog}": shtab.complete(parser, "zsh"),
+        }
+
+
+def _parsers(root: Path) -> list[argparse.ArgumentParser]:
+    sys.path.insert(0, str(root))
+    from initiator_shim.__main__ import argument_parser as shim
+    from initiator_shim.pairctl.arguments import argument_parser as pairctl
+    from target.__main__ import argument_parser as array
+
+    return [array(), shim(), pairctl()]
+
+
+def _linked(path: Path, seen: set[Path]) -> Iterator[Path]:
+    """A page, and every file that a reader can reach from it."""
+    if path in seen:
+        return
+    seen.add(path)
+    if path.is_dir():
+        onward = [file for file in sorted(path.iterdir()) if file.is_file()]
+    else:
+        yield path
+        links = _RELATIVE_LINK.findall(path.read_text(encoding="utf-8")) if path.suffix == ".md" else []
+        onward = [(path.parent / link).resolve() for link in links]
+    for each in onward:
+        yield from _linked(each, seen)
