@@ -429,7 +429,8 @@ class Array:
     def report(self, nexus: ITNexus) -> ArrayReport:
         """What it tells this nexus of itself."""
         assert self.portal is not None
-        return report(self._config, base_directory(self._config), self._since, self._server, self.portal, nexus)
+        config, troubles = self._config, () if self.other is None else self.other.troubles()
+        return report(config, base_directory(config), self._since, self._server, self.portal, troubles, nexus)
 
     async def reload(self, config: ArrayConfig) -> None:
         """Take over what may change while the array runs: volumes, pairs, access, copy rates, groups' states.

@@ -1,7 +1,7 @@
 """What an array tells of itself to a nexus: that nexus' volumes, and whose sessions it may know of. [IO]"""
 
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from storage_model import __version__
@@ -15,11 +15,17 @@ from target.scsi.traffic import Traffic
 
 
 def report(
-    config: ArrayConfig, base: Path, since: float, server: DeviceServer, portal: IscsiPortal, nexus: ITNexus
+    config: ArrayConfig,
+    base: Path,
+    since: float,
+    server: DeviceServer,
+    portal: IscsiPortal,
+    troubles: Iterable[str],
+    nexus: ITNexus,
 ) -> ArrayReport:
     """``base`` is where relative paths of volumes begin; ``since`` when the array has started, in seconds since 1970.
 
-    Whoever does not see all volumes hears of no sessions but those of his own host.
+    Whoever does not see all volumes hears of no sessions but those of his own host, and of no ``troubles``.
     """
     visible = server.units_of(nexus)
     everything = visible is server.logical_units
@@ -39,12 +45,13 @@ def report(
             for serving in portal.logged_in
             if (host := serving.nexus) is not None and (everything or host.initiator_name == nexus.initiator_name)
         ),
+        tuple(troubles) if everything else (),
     )
 
 
 def _unit(unit: LogicalUnit, name: str, place: str) -> UnitReport:
     if unit.traffic is None:
-        unit.traffic = Traffic()
+        unit.traffic = Traffic(time.monotonic)
     traffic, reservation = unit.traffic, unit.reservation
     reserved = str(reservation.persistent) if reservation.persistent.in_use else ""
     if reservation.holder is not None:
@@ -57,8 +64,8 @@ def _unit(unit: LogicalUnit, name: str, place: str) -> UnitReport:
         place,
         "" if unit.pair is None else unit.pair.status().pair_name,
         reserved,
-        traffic.reads,
-        traffic.read_bytes,
-        traffic.writes,
-        traffic.written_bytes,
+        traffic.reads.commands,
+        traffic.reads.length_bytes,
+        traffic.writes.commands,
+        traffic.writes.length_bytes,
     )

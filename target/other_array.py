@@ -4,7 +4,7 @@ import asyncio
 import logging
 import time
 import uuid
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 
 from storage_model.pair_state import PairRole
 from storage_model.protocol.copy_frames import Answer, BeatFlag, Frame, FrameType
@@ -84,6 +84,16 @@ class OtherArray:
     @property
     def groups(self) -> list[PairGroup]:
         return list({id(control.group): control.group for control in self.controls.values()}.values())
+
+    def troubles(self) -> Iterator[str]:
+        """What keeps the halves here from theirs, in sentences for an operator."""
+        peer = self._config.peer_serial
+        if not self.link.up:
+            yield f"no link to array {peer}: {self.link.why_down or 'it has not connected yet'}"
+        elif self._offers is not None and (missing := self.controls.keys() - self._offers.keys()):
+            spare = ", ".join(sorted(self._offers.keys() - self.controls.keys()))
+            instead = f", but {spare}: a pair has the same name at both arrays" if spare else ""
+            yield f"array {peer} has no pair {', '.join(sorted(missing))}{instead}"
 
     def group(self, name: str) -> PairGroup | None:
         """The one that has the pairs of this consistency group, if there are any yet; None for a pair alone, ""."""

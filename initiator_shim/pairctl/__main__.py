@@ -9,7 +9,7 @@ import secrets
 import shutil
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 
 from initiator_shim.chap_arguments import chap_credentials
@@ -51,11 +51,11 @@ from storage_model.errors import PairvolError, UserError
 from storage_model.fault import parse_fault
 from storage_model.nexus import ITNexus
 from storage_model.pair_state import PairState
-from storage_model.protocol.pair_cdb import PairControlOut, PairOut
+from storage_model.protocol.pair_cdb import PAIRCTL_NAME, PairControlOut, PairOut
+from storage_model.protocol.pair_status import StatusFlag
 from storage_model.sizes import parse_copy_rate
 from storage_model.standards.scsi_sense import AscAscq
 
-_INITIATOR_NAME = "iqn.2026-11.org.pairvol:pairctl"
 _POLL_SECONDS = 0.2
 _SHORTEST_INTERVAL = 0.05
 
@@ -72,7 +72,7 @@ async def _session(url: str, flag: str, given: argparse.Namespace) -> AsyncItera
     host, port = unit.address.host, unit.address.port
     try:
         timeout, chap = given.timeout_seconds, chap_credentials(given)
-        session = await IscsiSession.connect(host, port, unit.target_name, _INITIATOR_NAME, isid, timeout, chap=chap)
+        session = await IscsiSession.connect(host, port, unit.target_name, PAIRCTL_NAME, isid, timeout, chap=chap)
         try:
             yield session
         finally:
@@ -103,6 +103,15 @@ async def _ask_again(session: IscsiSession, units: list[PairUnit], given: argpar
     return [replace(unit, status=await report_pair_status(session, unit.lun, seconds)) for unit in units]
 
 
+async def _troubles(session: IscsiSession, units: list[PairUnit], given: argparse.Namespace) -> tuple[str, ...]:
+    """Why one of the pairs is not in touch with its other half, as far as the array tells."""
+    for unit in units:
+        if StatusFlag.LINK_UP not in unit.status.flags:
+            with suppress(PairRefused):
+                return (await report_array(session, unit.lun, given.timeout_seconds)).troubles
+    return ()
+
+
 def _is_named(given: argparse.Namespace) -> bool:
     return (given.name, given.group, given.pair) != (None, None, None)
 
@@ -127,6 +136,7 @@ async def _display(session: IscsiSession, given: argparse.Namespace) -> int:
         print(cli_table(units, given.columns, local=given.local), end="")
     else:
         text = table(units) + remarks(units, all_units, peer_asked=bool(given.peer))
+        text += "".join(f"{line}\n" for line in await _troubles(session, units, given))
         print(text + (owners(units) + work(units) if given.verbose else ""), end="")
     return OK
 
@@ -237,6 +247,9 @@ async def _order(session: IscsiSession, given: argparse.Namespace) -> int:
             print(f"{unit.status.pair_name}: {state_words(unit.status)}")
         if getattr(given, "wait", False):
             return await _watch(session, argparse.Namespace(**vars(given), interval=0.5, follow=False, json=False))
+    else:
+        for line in await _troubles(session, units, given):
+            _tell(line)
     return number
 
 

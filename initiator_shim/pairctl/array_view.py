@@ -20,7 +20,7 @@ def array_lines(report: ArrayReport, before: ArrayReport | None = None) -> list[
         for session in report.sessions
     ]
     title = f"{report.name}  serial {report.serial}, version {report.version}, up {up}"
-    return [title, "", *_table(_UNITS, units), "", *_table(_SESSIONS, sessions)]
+    return [title, *report.troubles, "", *_table(_UNITS, units), "", *_table(_SESSIONS, sessions)]
 
 
 def _unit(unit: UnitReport, before: UnitReport | None, seconds: float) -> tuple[str, ...]:

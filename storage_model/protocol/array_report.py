@@ -54,6 +54,8 @@ class ArrayReport:
     now: float
     units: tuple[UnitReport, ...]
     sessions: tuple[SessionReport, ...]
+    troubles: tuple[str, ...] = ()
+    """What keeps its pairs from their other halves, a sentence each."""
 
     def encode(self) -> bytes:
         return json.dumps(self.as_json()).encode()
@@ -69,7 +71,7 @@ class ArrayReport:
             values = json.loads(bytes(data))
             units = tuple(_known(UnitReport, unit) for unit in values.pop("units"))
             sessions = tuple(_known(SessionReport, session) for session in values.pop("sessions"))
-            return _known(cls, values | {"units": units, "sessions": sessions})
+            return _known(cls, values | {"units": units, "sessions": sessions, "troubles": tuple(values["troubles"])})
         except (KeyError, TypeError, AttributeError, RecursionError) as error:
             raise ValueError(f"not an array's report: {error!r}") from None
 

@@ -31,6 +31,8 @@ from storage_model.volume import Buffer
 
 PAIR_CONTROL_IN = 0xC0
 PAIR_CONTROL_OUT = 0xC1
+PAIRCTL_NAME = "iqn.2026-11.org.pairvol:pairctl"
+"""The initiator name of ``pairctl``."""
 
 
 class PairIn(IntEnum):

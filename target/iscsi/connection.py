@@ -185,7 +185,7 @@ class Connection:
         ):
             return 0, ()
         self._last_received = now
-        return lane.run(received)
+        return lane.run(received, now)
 
     def hears(self, now: float) -> None:
         """Something has come, and there is nothing to do about it yet."""

@@ -47,10 +47,10 @@ class DigestLane:
     def written(self, written: Callable[[bool], None]) -> None:
         self._lane.written = written
 
-    def run(self, received: memoryview) -> tuple[int, Sequence[Buffer]]:
+    def run(self, received: memoryview, now: float) -> tuple[int, Sequence[Buffer]]:
         """See :meth:`Lane.run`."""
         self._plain = self._taken_off(received)
-        done, answers = self._lane.run(self._plain)
+        done, answers = self._lane.run(self._plain, now)
         if self._lane.written is not None:
             return len(received), ()
         if done < len(self._plain):

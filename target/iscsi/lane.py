@@ -7,6 +7,8 @@ whatever a volume cannot do at once.
 """
 
 from collections.abc import Callable, Container, Sequence
+from itertools import groupby
+from operator import itemgetter
 from struct import Struct
 from typing import Final, Protocol, TypeAlias
 
@@ -49,6 +51,7 @@ _Place: TypeAlias = tuple[int, int, int, int]
 _Operation: TypeAlias = tuple[PlainUnit, int, int, list[memoryview], list[memoryview], _Place]
 """Of which unit, which way, from which byte on, with which parts; the headers, if it is mirrored; and where its first
 command begins."""
+_UNIT_AND_WAY: Final = itemgetter(0, 1)
 
 
 class PlainUnits(Protocol):
@@ -96,7 +99,7 @@ class Lane:
         """It begins with so many bytes of reads that have to wait for the disk: what follows may be offered again, when
         these have gone the long way."""
 
-    def run(self, received: memoryview) -> tuple[int, Sequence[Buffer]]:
+    def run(self, received: memoryview, now: float) -> tuple[int, Sequence[Buffer]]:
         """How many bytes of ``received`` are done with, and what has to leave before anything else does.
 
         When the lane is left behind meanwhile (:meth:`leave_behind`) nothing is left for it to do.
@@ -104,7 +107,9 @@ class Lane:
         self.refused = 0
         self._operations, self._end = self._plain_commands(received)
         position, place, exp_cmd_sn, stat_sn = self._end
-        for unit, way, start, parts, headers, before in self._operations:
+        counted: list[_Operation] = []
+        for operation in self._operations:
+            unit, way, start, parts, headers, before = operation
             if way == _READ:
                 done = unit.readable and unit.volume.read_run(start, parts)
             else:
@@ -120,8 +125,10 @@ class Lane:
                 if way == _READ:
                     self.refused = self._place_after(before, reads=not unit.readable)[0] - position
                 break
-            if unit.traffic is not None:
-                unit.traffic.add(len(parts), sum(map(len, parts)), writes=way != _READ)
+            if unit.traffic is not None and not headers:  # what is mirrored counts when it ends
+                counted.append(operation)
+        if counted:
+            _count(counted, now)
         self._operations = []
         self.commands = (exp_cmd_sn - self._outgoing.window.exp_cmd_sn) & _MASK
         self._outgoing.window.exp_cmd_sn, self._outgoing.stat_sn = exp_cmd_sn, stat_sn
@@ -232,6 +239,13 @@ class Lane:
         else:
             self.awaited = BHS_LENGTH if position < end else 0
         return operations, (position, place, exp_cmd_sn, stat_sn)
+
+
+def _count(operations: list[_Operation], since: float) -> None:
+    """Each command of a run takes as long as the whole. Those of one kind are counted at once."""
+    for (unit, way), alike in groupby(operations, _UNIT_AND_WAY):
+        parts = [part for operation in alike for part in operation[3]]
+        unit.traffic.add(len(parts), sum(map(len, parts)), way != _READ, since)
 
 
 def _headers(pdus: memoryview) -> bytes:

@@ -110,7 +110,7 @@ class IscsiPortal:
             # asyncio wraps the system's words in its own, with the address once more; the resolver's are below 0.
             number = error.errno or 0
             reason = os.strerror(number) if number > 0 else error.strerror or str(error)
-            hint = f" (port 0: any that is free, as {host}:0)" if number == errno.EADDRINUSE else ""
+            hint = f" (port 0: any that is free, as --portal {host}:0)" if number == errno.EADDRINUSE else ""
             raise UserError(f"portal {address}: cannot listen: {reason}{hint}") from None
         self._servers.append(server)
         bound = [socket_address(socket.getsockname()) for socket in server.sockets]

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from storage_model.address import format_address
 from storage_model.nexus import ITNexus, normalised_name
+from storage_model.protocol.pair_cdb import PAIRCTL_NAME
 from storage_model.standards.iscsi_pdu import AsyncEvent, LoginStatus
 from storage_model.standards.scsi_sense import AscAscq, SenseData, SenseKey, encode_sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction, TaskFunctionResponse
@@ -518,7 +519,7 @@ class Serving(asyncio.BufferedProtocol):
             return
         if event.nexus is None:
             connection.accept_login(sessions.new_tsih())
-            if self._portal.may_log(self):
+            if self._is_news():
                 log.info("%s: logged in for discovery, portal group %d", self._name, self.portal_group_tag)
         else:
             self._session, self.since = (key, event.nexus), time()
@@ -526,10 +527,15 @@ class Serving(asyncio.BufferedProtocol):
             self._portal.scsi_port.nexus_established(event.nexus, connection.mask)
             connection.accept_login(tsih)
             self._open_lane(connection)
-            if self._portal.may_log(self):
+            if self._is_news():
                 self._tell_session(connection, event.nexus)
             log.debug("%s: %s", self._name, connection.parameters)
         self._set_timer()
+
+    def _is_news(self) -> bool:
+        """Whether the log tells that it comes and goes. Monitors run pairctl every few seconds."""
+        routine = self._connection is not None and self._connection.initiator_name == PAIRCTL_NAME
+        return (not routine or log.isEnabledFor(logging.DEBUG)) and self._portal.may_log(self)
 
     def _tell_session(self, connection: Connection, nexus: ITNexus) -> None:
         used = {"header": connection.parameters.header_digest, "data": connection.parameters.data_digest}
@@ -571,12 +577,10 @@ class Serving(asyncio.BufferedProtocol):
             self.over.set()
 
     def _ended(self, event: ConnectionEnded) -> None:
-        if not self._portal.may_log(self):
-            return
-        if event.reason:
+        if event.reason and self._portal.may_log(self):
             level = logging.INFO if event.expected else logging.WARNING
             log.log(level, "%s: connection dropped: %s", self._name, event.reason)
-        else:
+        elif not event.reason and self._is_news():
             log.info("%s: connection closed", self._name)
 
     def _rejected(self, event: PduRejected) -> None:

@@ -17,7 +17,7 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from storage_model.address import is_loopback
+from storage_model.address import format_address, is_loopback
 from storage_model.errors import RemoteProtocolError, UserError
 from storage_model.process.accepting import ACCEPTED_AT_A_TIME, start_accepting
 from storage_model.process.unpaced_sockets import accept_unpaced, send_unpaced
@@ -117,6 +117,8 @@ class LinkTransport:
         self._dialer: asyncio.Task[None] | None = None
         self._loss: asyncio.Task[None] | None = None
         self._refusal = ""
+        self.why_down = ""
+        """The latest that has ended a connection, or kept one from beginning."""
         self._refusals_left = float(_REFUSALS_AT_ONCE)
         self._refused_at = time.monotonic()
         self._away = ""  # why there is to be no link
@@ -300,10 +302,9 @@ class LinkTransport:
                 if await asyncio.shield(connection.ended):  # not cancelled with the dialler: it has yet to end
                     attempt = 0
             except (OSError, TimeoutError) as error:
+                self.why_down = f"{format_address(peer)} cannot be reached: {str(error) or 'timeout'}"
                 if not attempt:
-                    log.warning(
-                        "array %s at %s:%d cannot be reached: %s", self.hello.peer_serial, *peer, error or "timeout"
-                    )
+                    log.warning("array %s at %s", self.hello.peer_serial, self.why_down)
             # Spread, so that many arrays do not come back in step after a failure of the network.
             pause = _REDIAL_SECONDS[min(attempt, len(_REDIAL_SECONDS) - 1)]
             await asyncio.sleep(pause * random.uniform(0.75, 1.25))  # noqa: S311 - it is no secret
@@ -359,7 +360,7 @@ class LinkTransport:
             connection.refuse("the loss of the connection before is being dealt with, dial again")
             return
         self._connection = connection
-        self._refusal = ""
+        self.why_down = self._refusal = ""
         log.info("link to array %s is up", hello.serial)
         if changed := {*connection.hello.pairs} ^ {*self._pairs()}:  # during the handshake
             self.offer_anew({offer.name for offer in changed})
@@ -370,7 +371,7 @@ class LinkTransport:
         unanswered = [asked.pair for asked in self._asked.values() if asked.connection is connection]
         self._asked = {ours: asked for ours, asked in self._asked.items() if asked.connection is not connection}
         if self._connection is connection:
-            self._connection = None
+            self._connection, self.why_down = None, reason
             log.warning("link to array %s is down: %s", self.hello.peer_serial, reason)
             self._loss = self._start(self.lost(reason), connection)
         for pair in unanswered:
@@ -387,7 +388,7 @@ class LinkTransport:
         self._refusals_left -= told
         level = logging.WARNING if told else logging.DEBUG
         log.log(level, "link to array %s refused: %s", self.hello.peer_serial, reason)
-        self._refusal = reason
+        self.why_down = self._refusal = reason
 
     def spawn(self, coroutine: Awaitable[None], connection: "LinkConnection", held: int, *, at_once: bool) -> None:
         """Run the handler of a frame with ``held`` bytes of payload to its end; ``at_once``: it hardly ever waits, and

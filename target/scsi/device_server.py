@@ -223,6 +223,8 @@ class DeviceServer:
         if isinstance(outcome, TaskOutcome):
             if tasks.held:
                 tasks.let_go(task)
+            if lu.traffic is not None:
+                lu.traffic.end(task)
             return outcome
         tasks.enter(task)
         if isinstance(outcome, Later):
@@ -272,6 +274,8 @@ class DeviceServer:
         if soon is None:
             return False
         assert isinstance(soon, Later)
+        if lu.traffic is not None:
+            lu.traffic.begin(run, len(run), len(data), writes=True)
         self.enter_run(lu, run, soon, beat)
         return True
 
@@ -281,6 +285,8 @@ class DeviceServer:
         soon.then = partial(self._mirrored, lu, run, beat)
 
     def _mirrored(self, lu: LogicalUnit, run: TaskRun, beat: int | None, error: Exception | None) -> None:
+        if lu.traffic is not None:
+            lu.traffic.end(run)
         if error is None and lu.tasks.leave_run(run):
             run.written()
             return
@@ -313,7 +319,7 @@ class DeviceServer:
         return let_go
 
     def _ended(self, lu: LogicalUnit, task: ScsiTask, result: TaskOutcome | Exception) -> TaskOutcome | Exception:
-        lu.tasks.leave(task)
+        lu.leave(task)
         if isinstance(result, CheckCondition):
             return check_condition(result, lu)
         if isinstance(result, VolumeError):
@@ -328,7 +334,7 @@ class DeviceServer:
         except VolumeError as error:
             return check_condition(volume_sense(error, task, lu), lu)
         finally:
-            lu.tasks.leave(task)
+            lu.leave(task)
 
     def _in_turn(self, lu: LogicalUnit, task: ScsiTask) -> Coroutine[Any, Any, TaskOutcome]:
         """A task that may have to wait for older ones. It enters the set now: others may have to wait for it."""
@@ -345,9 +351,9 @@ class DeviceServer:
 
     def _handle(self, context: CommandContext, *, held_up: bool = False) -> Awaitable[TaskOutcome] | TaskOutcome:
         row, pair, faults, traffic = context.row, context.lu.pair, context.lu.faults, context.lu.traffic
-        if traffic is not None and row.touches_medium and not held_up:
+        if traffic is not None and row.touches_medium and (row.writes or context.task.data_in_length):
             task = context.task
-            traffic.add(1, len(task.data_out) if row.writes else task.data_in_length, writes=row.writes)
+            traffic.begin(task, 1, len(task.data_out) if row.writes else task.data_in_length, writes=row.writes)
         if faults is not None and row.touches_medium and not held_up:
             return self._hold_up(context, faults)
         if pair is not None and row.touches_medium and pair.forwards(writes=row.writes):

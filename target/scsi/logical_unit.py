@@ -26,6 +26,7 @@ from target.scsi.error_counters import ErrorCounters
 from target.scsi.faults import CallLater, Faults
 from target.scsi.reservation_gate import ConflictLog
 from target.scsi.reservation_journal import ReservationJournal, ReservationStore
+from target.scsi.task import ScsiTask
 from target.scsi.task_manager import TaskSet
 from target.scsi.traffic import Traffic
 from target.scsi.unit_attention import UnitAttentions
@@ -243,6 +244,12 @@ class LogicalUnit:
         self.direct = volume if isinstance(volume, DirectVolume) else None
         self.runs = volume if isinstance(volume, RunVolume) else None
         self.mirrored = volume if isinstance(volume, MirroredVolume) else None
+
+    def leave(self, task: ScsiTask) -> None:
+        """One of its tasks has ended."""
+        self.tasks.leave(task)
+        if self.traffic is not None:
+            self.traffic.end(task)
 
     def set_faults(self, faults: Iterable[Fault], call_later: CallLater) -> None:
         """These hold from the next command on, instead of any others; with none it is as fast as ever again."""

@@ -85,6 +85,8 @@ async def pair_control_out(context: CommandContext) -> TaskOutcome:
             # claim stands for its host's RESERVE, and WITHDRAW gives that back.
             lu.reservation.drop(claim)
         raise _abnormal_end(refused.refusal) from None
+    if claim is not None and lu.traffic is not None:
+        lu.traffic.claims_won += 1
     # Who asked for the change needs no unit attention (SPC-4 5.15.2.7).
     lu.unit_attentions.forget(context.task.nexus, AscAscq.ASYMMETRIC_ACCESS_STATE_CHANGED)
     return TaskOutcome(transfer_length_bytes=command.parameter_list_length)
@@ -145,6 +147,8 @@ async def _withdraw(lu: LogicalUnit, claim: ITNexus | None) -> None:
     if claim is None:
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.PARAMETER_LIST_LENGTH_ERROR)  # it is about a claim
     lu.reservation.drop(claim)
+    if lu.traffic is not None:
+        lu.traffic.claims_withdrawn += 1
     if lu.pair is not None:
         await lu.pair.withdraw(claim)
 

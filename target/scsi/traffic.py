@@ -1,19 +1,51 @@
-"""How much hosts read and write of a unit, counted from when somebody first asked."""
+"""What hosts ask of a unit and how long it takes, counted from when somebody first wanted to know."""
+
+from bisect import bisect_left
+from collections.abc import Callable
+from typing import Final
+
+BOUNDS_SECONDS: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0, 30.0)
+"""From the page cache to the time that Linux gives a command."""
+
+
+class Flow:
+    """The reads of a unit that have ended, or its writes."""
+
+    __slots__ = ("buckets", "length_bytes", "seconds")
+
+    def __init__(self) -> None:
+        self.buckets = [0] * (len(BOUNDS_SECONDS) + 1)
+        """Commands by the first bound that they kept; the last one has those that kept none."""
+        self.length_bytes = 0
+        self.seconds = 0.0
+
+    @property
+    def commands(self) -> int:
+        return sum(self.buckets)
 
 
 class Traffic:
-    """Commands and bytes, each way."""
+    """The counters of one unit. ``clock`` tells seconds, and is that of the event loop."""
 
-    __slots__ = ("read_bytes", "reads", "writes", "written_bytes")
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self.reads, self.writes = Flow(), Flow()
+        self.claims_won = self.claims_withdrawn = 0
+        """How the RESERVEs of a quorum volume have ended that shims arbitrated."""
+        self._clock = clock
+        self._under_way: dict[int, tuple[int, int, bool, float]] = {}
 
-    def __init__(self) -> None:
-        self.reads = self.read_bytes = self.writes = self.written_bytes = 0
+    def add(self, commands: int, length_bytes: int, writes: bool, since: float) -> None:
+        """Count commands that began together and end now; ``length_bytes`` is the sum of theirs."""
+        flow, seconds = self.writes if writes else self.reads, self._clock() - since
+        flow.buckets[bisect_left(BOUNDS_SECONDS, seconds)] += commands
+        flow.length_bytes += length_bytes
+        flow.seconds += seconds * commands
 
-    def add(self, commands: int, length_bytes: int, *, writes: bool) -> None:
-        """``length_bytes`` of all these commands together."""
-        if writes:
-            self.writes += commands
-            self.written_bytes += length_bytes
-        else:
-            self.reads += commands
-            self.read_bytes += length_bytes
+    def begin(self, work: object, commands: int, length_bytes: int, *, writes: bool) -> None:
+        """Note a task, or a run of them, for :meth:`end`. One that begins again keeps its first time."""
+        self._under_way.setdefault(id(work), (commands, length_bytes, writes, self._clock()))
+
+    def end(self, work: object) -> None:
+        """Count it, if it was noted."""
+        if noted := self._under_way.pop(id(work), None):
+            self.add(*noted)

@@ -1,13 +1,22 @@
 """An array's status as metrics, by the conventions of Prometheus. [IO]"""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from itertools import accumulate
 from typing import Any
 
 from prometheus_client import CollectorRegistry, generate_latest
-from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily, Metric
+from prometheus_client.metrics_core import (
+    CounterMetricFamily,
+    GaugeMetricFamily,
+    HistogramMetricFamily,
+    InfoMetricFamily,
+    Metric,
+)
 from prometheus_client.registry import Collector
 
 from storage_model.pair_state import PairState
+from target.scsi.logical_unit import LogicalUnit
+from target.scsi.traffic import BOUNDS_SECONDS
 
 _TRAFFIC = (
     ("pairvol_reads", "reads", "Commands of hosts that read the volume."),
@@ -15,19 +24,29 @@ _TRAFFIC = (
     ("pairvol_writes", "writes", "Commands of hosts that write the volume."),
     ("pairvol_written_bytes", "written_bytes", "Bytes that hosts have written."),
 )
+_BUCKETS = *map(str, BOUNDS_SECONDS), "+Inf"
+_OF_PAIRS: tuple[tuple[str, str, Callable[[Mapping[str, Any]], float]], ...] = (
+    ("p_vol", "Whether the P-VOL is here.", lambda pair: pair["role"] == "P-VOL"),
+    ("differing_bytes", "What has yet to be copied.", lambda pair: pair["differing_bytes"]),
+    ("copied_ratio", "How much of both halves is equal.", lambda pair: pair["copy_percent"] / 100),
+    ("epoch", "The number of its newest decision.", lambda pair: pair["epoch"]),
+    ("witness", "Whether a witness would say which array goes on.", lambda pair: pair["arbiter"] == "witness"),
+    ("alone", "Whether this half went on alone.", lambda pair: pair["peer_outdated"] or pair["peer_behind"]),
+)
 _TROUBLES = "in_doubt", "outdated", "behind", "split_brain", "turned_back", "lost_writes"
 """Of this half of a pair; see ``initiator_shim/README.md``."""
 
 
-def metrics(status: Mapping[str, Any]) -> bytes:
+def metrics(status: Mapping[str, Any], units: Mapping[int, LogicalUnit]) -> bytes:
     """What ``/metrics`` answers, in the text format."""
     registry = CollectorRegistry(auto_describe=False)
-    registry.register(_Collector(status))
+    registry.register(_Collector(status, units))
     return generate_latest(registry)
 
 
 class _Collector(Collector):
-    def __init__(self, status: Mapping[str, Any]) -> None:
+    def __init__(self, status: Mapping[str, Any], units: Mapping[int, LogicalUnit]) -> None:
+        self._units = units
         self._status = status
 
     def collect(self) -> Iterator[Metric]:
@@ -37,6 +56,7 @@ class _Collector(Collector):
         )
         yield GaugeMetricFamily("pairvol_start_time_seconds", "When the array has started.", array["since"])
         yield from self._of_volumes(array["units"])
+        yield from self._of_commands(array["units"])
         sessions = GaugeMetricFamily("pairvol_sessions", "Hosts' logins.", labels=["portal_group"])
         groups = [str(session["portal_group"]) for session in array["sessions"]]
         for group in sorted(set(groups)) or ["1"]:
@@ -61,17 +81,37 @@ class _Collector(Collector):
                 family.add_metric(values, unit[key])
         yield from (size, reserved, *(family for _, family in traffic))
 
+    def _of_commands(self, units: list[dict[str, Any]]) -> Iterator[Metric]:
+        durations = HistogramMetricFamily(
+            "pairvol_command_duration_seconds",
+            "From when a command has all its data until its answer is made.",
+            labels=["lun", "volume", "direction"],
+        )
+        claims = CounterMetricFamily(
+            "pairvol_pair_claims", "RESERVEs that shims arbitrated.", labels=["pair", "outcome"]
+        )
+        for unit in units:
+            traffic = self._units[unit["lun"]].traffic
+            assert traffic is not None, "it has been reported"
+            for direction, flow in (("read", traffic.reads), ("write", traffic.writes)):
+                buckets = list(zip(_BUCKETS, accumulate(flow.buckets), strict=True))
+                durations.add_metric([str(unit["lun"]), unit["volume"], direction], buckets, flow.seconds)
+            if unit["pair"]:
+                claims.add_metric([unit["pair"], "won"], traffic.claims_won)
+                claims.add_metric([unit["pair"], "withdrawn"], traffic.claims_withdrawn)
+        yield from (durations, claims)
+
     def _of_pairs(self, pairs: list[dict[str, Any]]) -> Iterator[Metric]:
         state = GaugeMetricFamily("pairvol_pair_state", "1 for the state it is in.", labels=["pair", "state"])
-        p_vol = GaugeMetricFamily("pairvol_pair_p_vol", "Whether the P-VOL is here.", labels=["pair"])
-        differing = GaugeMetricFamily("pairvol_pair_differing_bytes", "What has yet to be copied.", labels=["pair"])
         trouble = GaugeMetricFamily("pairvol_pair_trouble", "What is wrong with this half.", labels=["pair", "kind"])
         for pair in pairs:
-            name = pair["pair"]
             for each in PairState:
-                state.add_metric([name, each.name], pair["state"] == each.name)
-            p_vol.add_metric([name], pair["role"] == "P-VOL")
-            differing.add_metric([name], pair["differing_bytes"])
+                state.add_metric([pair["pair"], each.name], pair["state"] == each.name)
             for kind in _TROUBLES:
-                trouble.add_metric([name, kind], bool(pair[kind]))
-        yield from (state, p_vol, differing, trouble)
+                trouble.add_metric([pair["pair"], kind], bool(pair[kind]))
+        yield from (state, trouble)
+        for name, text, value in _OF_PAIRS:
+            family = GaugeMetricFamily(f"pairvol_pair_{name}", text, labels=["pair"])
+            for pair in pairs:
+                family.add_metric([pair["pair"]], value(pair))
+            yield family

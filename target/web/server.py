@@ -46,6 +46,7 @@ class WebServer:
         """The URL of the page. Raises UserError."""
         if self._token is None and not is_loopback(address.host):
             raise UserError(f"--http {address}: others can reach it: --http-token-file names a file with a password")
+        status(self._array, self._timeline)  # the array counts from when it is first asked
         app = web.Application(middlewares=[self._admit])
         app.add_routes(
             [web.get("/", self._page), web.get("/status.json", self._status), web.get("/metrics", self._metrics)]
@@ -92,7 +93,9 @@ class WebServer:
         return web.Response(text=files("target.web").joinpath("page.html").read_text("utf-8"), content_type="text/html")
 
     async def _metrics(self, request: web.Request) -> web.Response:
-        return web.Response(body=metrics(status(self._array, self._timeline)), content_type="text/plain")
+        return web.Response(
+            body=metrics(status(self._array, self._timeline), self._array.units), content_type="text/plain"
+        )
 
     async def _status(self, request: web.Request) -> web.Response:
         """With that of the other array, unless it asks itself."""

@@ -9,6 +9,7 @@ from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import StatusFlag
 from tests.eventually import eventually
 from tests.integration.pair_of_arrays import SERIALS, ArrayUnderTest, PairSpec, free_port
+from tests.integration.test_pairctl_command import pairctl
 from tests.link_certificates import Authority
 
 PAIR = PairSpec("data", fence="never")
@@ -74,6 +75,8 @@ async def test_another_key_is_told_by_both_arrays(tmp_path: Path) -> None:
         for array in (a, b):
             assert StatusFlag.LINK_UP not in (await array.status(0)).flags
             assert array.log.count("refused: ") == 1 and "Traceback" not in array.log
+            assert told in (await pairctl(array.port, "status"))[1]
+        assert told in (await pairctl(a.port, "create", "data"))[2]
     finally:
         await a.stop()
         await b.stop()

@@ -10,9 +10,10 @@ from pathlib import Path
 
 from scripts.failover_drill.processes import ROOT
 from storage_model.pair_state import PairRole, PairState
-from storage_model.protocol.pair_cdb import PairOut
+from storage_model.protocol.pair_cdb import PAIRCTL_NAME, PairOut
 from storage_model.protocol.pair_status import StatusFlag
 from tests.eventually import eventually
+from tests.integration.array_process import running_array
 from tests.integration.pair_of_arrays import PairSpec, free_port, pair_of_arrays
 
 
@@ -285,9 +286,11 @@ async def test_what_cannot_be_done(tmp_path: Path) -> None:
         assert re.fullmatch(f"{down}, or the pair is not configured there", output.splitlines()[3])
         peer = f"iscsi://127.0.0.1:{arrays.b.port}"
         _, output, _ = await pairctl(arrays.a.port, "status", "--peer", peer)
-        (told,) = output.splitlines()[3:]
+        told, cause = output.splitlines()[3:]
+        assert cause.startswith("no link to array 30096: ")
         assert re.fullmatch(down, told)
-        assert await pairctl(arrays.a.port, "resync", "data0") == (
+        status, output, error = await pairctl(arrays.a.port, "resync", "data0")
+        assert (status, output, error.partition("pairctl: no link to array 30096: ")[0]) == (
             228, "",
             "pairctl: resync data0: 228 invalid state: the pair is suspended by an error (PSUE): name the good side "
             "(--good p or --good s), once array 30096 can be reached: the link to it is down\n",
@@ -299,3 +302,22 @@ async def test_what_cannot_be_done(tmp_path: Path) -> None:
         status, _, error = await pairctl(arrays.a.port, "create", "data0")
         assert status == 221
         assert error.startswith("pairctl: create data0: 221 command rejected: ")
+
+
+async def test_a_pair_that_is_named_otherwise_at_the_other_site(tmp_path: Path) -> None:
+    async with pair_of_arrays(tmp_path, PairSpec("data0")) as arrays:
+        await arrays.b.stop()
+        arrays.b.config.write_text(arrays.b.config.read_text().replace("data0", "disk0"))
+        await arrays.b.start()
+        await eventually(lambda: "no such pair" in arrays.a.log, what="that they meet")
+        status, _, error = await pairctl(arrays.a.port, "create", "data0")
+        assert status != 0 and "array 30096 has no pair data0, but disk0" in error
+        assert PAIRCTL_NAME not in arrays.a.log, "monitors ask every few seconds"
+
+
+async def test_the_name_that_needs_an_access_rule(tmp_path: Path) -> None:
+    words = "--portal", "127.0.0.1:0", "--volume", "1M", "--access", "initiator=iqn.2026-11.org.example:*"
+    async with running_array(tmp_path, *words) as array:
+        for url in ((), ("-a", array.urls[0].removesuffix("/0"))):
+            status, _, error = await pairctl(array.address[1], "array", *url)
+            assert status == 2 and f"it needs an access rule for {PAIRCTL_NAME}" in error

@@ -16,9 +16,12 @@ from typing import Any
 import aiohttp
 import pytest
 from aiohttp import web
+from pyscsi.pyscsi.scsi import SCSI
 
 from initiator_shim.pyscsi_commands import Reserve6
-from target.testing import ArrayPair
+from initiator_shim.pyscsi_device import ReservationConflict
+from target.testing import ArrayPair, Site
+from target.web.metrics import metrics as metrics_of
 from target.web.status import Timeline, status
 from tests.eventually import eventually
 from tests.integration.array_process import ArrayProcess, running_array
@@ -59,6 +62,37 @@ async def test_status_and_metrics(tmp_path: Path, require_tool: Callable[[str], 
         async with aiohttp.ClientSession() as client, client.post(url) as response:
             assert response.status == 405, "nothing can be changed here"
         await session.logout()
+
+
+def test_metrics_tell_what_hosts_did_and_how_long_it_took(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
+    def scraped(site: Site) -> str:
+        return site.thread.call(lambda: metrics_of(status(site.array, Timeline()), site.array.units)).decode()
+
+    with closing(ArrayPair(tmp_path)) as pair:
+        for site in (pair.a, pair.b):
+            scraped(site)
+        disk = SCSI(pair.a.device(1), 512)
+        for blocks in (8, 1, 256):  # in a run, and two ways beside it
+            disk.write10(0, blocks, bytes(blocks * 512))
+            disk.read10(0, blocks)
+        pair.a.delay(1.1, on="read", lun=1)
+        disk.read10(0, 1)
+        pair.a.host().execute(Reserve6())
+        with pytest.raises(ReservationConflict):
+            pair.b.host().execute(Reserve6())
+        a, b = scraped(pair.a), scraped(pair.b)
+    for line in (
+        'duration_seconds_count{direction="write",lun="1",volume="data"} 3.0',
+        'duration_seconds_bucket{direction="read",le="1.0",lun="1",volume="data"} 3.0',
+        'duration_seconds_bucket{direction="read",le="5.0",lun="1",volume="data"} 4.0',
+        f'written_bytes_total{{lun="1",volume="data"}} {265 * 512}',
+        'claims_total{outcome="won",pair="quorum"} 1.0',
+    ):
+        assert line in a, a
+    assert 'claims_total{outcome="withdrawn",pair="quorum"} 1.0' in b
+    asked = set(re.findall(r"pairvol_\w+", (WEB / "dashboard.json").read_text() + (WEB / "alerts.yml").read_text()))
+    assert asked <= set(re.findall(r"pairvol_\w+", a))
+    subprocess.run([require_tool("promtool"), "check", "metrics"], input=a, text=True, timeout=30, check=True)
 
 
 async def test_a_password(tmp_path: Path) -> None:
