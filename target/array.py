@@ -47,6 +47,7 @@ from target.iscsi.access import AccessControl
 from target.iscsi.events import TargetDescription
 from target.iscsi.portal import IscsiPortal
 from target.link.background_tasks import all_of
+from target.media import Media, Medium, hangs, identity_of, lasting_identity, stored_bytes
 from target.other_array import OtherArray
 from target.pairs.group import PairGroup
 from target.pairs.pair_control import PairControl
@@ -69,14 +70,9 @@ from target.state.metadata_store import MetadataStore, ReservationNotes
 from target.state.served_files import ServedFiles
 from target.state.state_directory import StateDirectory
 from target.volumes.bitmap_file import BitmapFile
-from target.volumes.block_device import is_block_device
 from target.volumes.closing import close_volumes, flush_all
-from target.volumes.device_volume import DeviceVolume
-from target.volumes.encrypted_volume import EncryptedVolume, KeyFile, KeyInMemory, check_has_no_key
 from target.volumes.file_volume import FileVolume
-from target.volumes.memory_volume import MemoryVolume
-from target.volumes.unflushed_writes import UnflushedWrites
-from target.volumes.volume_identity import draw_identity, kept_identity
+from target.volumes.volume_identity import kept_identity
 
 if TYPE_CHECKING:
     from target.event_bus import EventBus
@@ -107,15 +103,6 @@ def _may_be_bad(half: PairHalf) -> bool:
     return half.state is PairState.PSUE and isinstance(volume, FileVolume) and volume.first_flush_due
 
 
-def _served(volume: Volume) -> Volume:
-    """As hosts see it without a pair."""
-    return DeviceVolume(volume) if isinstance(volume, FileVolume) and is_block_device(volume.path) else volume
-
-
-def _hangs(volume: Volume) -> bool:
-    return isinstance(volume, FileVolume) and volume.hangs
-
-
 class Array:
     """One storage array: volumes, pairs, the link to the other array, and the iSCSI portals.
 
@@ -128,10 +115,8 @@ class Array:
         self._state: StateDirectory | None = None
         self._state_dir = Path(config.state_dir) if config.state_dir is not None else None
         self.units: dict[int, LogicalUnit] = {}  # by LUN
-        self._volumes: dict[str, FileVolume | MemoryVolume] = {}
-        self._keys: dict[str, KeyFile | KeyInMemory] = {}
-        self._lossy: dict[Path, UnflushedWrites] = {}
-        """Remembers what the disks of removed volumes could not keep, in case a reload brings the volumes back."""
+        self._volumes: dict[str, Medium] = {}
+        self._media = Media()
         self._bitmaps: dict[str, BitmapFile] = {}
         self._changing: frozenset[str] = frozenset()
         """Names the pairs that a reload is changing: they are busy, and none of them is created meanwhile."""
@@ -177,7 +162,7 @@ class Array:
             self._at_rest = MediaAtRest(self._store)
             self._changed_at_rest = await self._at_rest.find_changed(self._paired_files())
             for volume in config.volumes:
-                self._add_unit(volume, pairs.get(volume.name))
+                await self._add_unit(volume, pairs.get(volume.name))
             check_disks(self._volumes.values(), self._store)
             await self._files.keep(config.volumes)
             await self._at_rest.forget()
@@ -209,12 +194,12 @@ class Array:
         self._operations = MediumOperations(self._store, config.background_rate)
         self._files = ServedFiles(self._store, base_directory(config))
 
-    def _add_unit(self, config: VolumeConfig, pair: PairConfig | None) -> None:
+    async def _add_unit(self, config: VolumeConfig, pair: PairConfig | None) -> None:
         assert self._store is not None
         if pair is not None:
             self._check_not_lost(config, pair, self._store.load_pair(pair.name))
-        volume = self._volumes[config.name] = self._open_volume(config)
-        medium = self._identity_of(volume)
+        volume = self._volumes[config.name] = await self._open_volume(config, self._config)
+        medium = identity_of(volume)
         unit = self.units[config.lun] = self._make_unit(config, volume, medium)
         if pair is not None:
             if unit.reservation.persistent.registrations:
@@ -226,19 +211,15 @@ class Array:
             self._join(unit, config, pair)
         self._operations.attach(unit, config.name, medium, config.file)
 
-    def _identity_of(self, volume: FileVolume | MemoryVolume) -> str:
-        """What is in memory is new with each start, and so is its identity: hosts must not take it for the old one."""
-        return volume.identity if isinstance(volume, FileVolume) else draw_identity()
-
-    def _make_unit(self, config: VolumeConfig, stored: FileVolume | MemoryVolume, medium: str) -> LogicalUnit:
+    def _make_unit(self, config: VolumeConfig, stored: Medium, medium: str) -> LogicalUnit:
         """Without a pair. ``medium`` is the identity of the volume."""
         assert self._store is not None
         # What is in memory, or without a state directory, is not kept, and an initiator that wants it kept is told so.
-        kept = isinstance(stored, FileVolume) and self._state_dir is not None
+        kept = lasting_identity(stored) and self._state_dir is not None
         notes = ReservationNotes(self._store, medium)
         unit = LogicalUnit(
             config.lun,
-            EncryptedVolume(stored, self._keys[config.name]) if config.encrypted else _served(stored),
+            self._media.served(config.name, stored, encrypted=config.encrypted),
             UnitIdentity(self._store.disk_of(medium)),
             reservation_store=notes if kept else None,
             write_protected=config.write_protected,
@@ -268,7 +249,7 @@ class Array:
         """The reverse, when nobody uses its half any more."""
         assert self.other is not None
         volume = self.other.remove(pair.name).half.volume
-        unit.pair, unit.volume = None, _served(volume)
+        unit.pair, unit.volume = None, self._media.served(pair.volume, volume)
         self._bitmaps.pop(pair.name).close()
         if self._events is not None:
             self._events.withdraw(pair.name)
@@ -282,27 +263,9 @@ class Array:
             await control.start()
             self._publish(control.half)
 
-    def _open_volume(self, config: VolumeConfig) -> FileVolume | MemoryVolume:
+    async def _open_volume(self, config: VolumeConfig, array: ArrayConfig) -> Medium:
         self._files.check(config, self._config.volumes)
-        if config.encrypted and config.file is not None and is_block_device(self._path(config.file)):
-            raise UserError(f"volume {config.name}: block device {config.file} has no place for a key beside it")
-        if config.encrypted:  # first: a file that is there without its key stays as it is
-            self._keys[config.name] = KeyInMemory() if config.file is None else KeyFile.open(self._path(config.file))
-        elif config.file is not None:
-            check_has_no_key(self._path(config.file))
-        if config.file is None:
-            assert config.size_bytes is not None, "the configuration gives a volume in memory its size"
-            return MemoryVolume(config.size_bytes, config.block_length)
-        volume = FileVolume.open(
-            self._path(config.file),
-            config.size_bytes,
-            config.block_length,
-            create=config.size_bytes is not None,
-            read_only=config.write_protected,
-            thin=config.thin,
-        )
-        volume.unflushed = self._lossy.pop(volume.path.resolve(), volume.unflushed)
-        return volume
+        return await self._media.open(config, array)
 
     def _path(self, file: str) -> Path:
         return base_directory(self._config) / file
@@ -387,7 +350,7 @@ class Array:
         """With another file than the pair was made with, its half is as good as one with an earlier state."""
         assert self._store is not None and self._config.remote_copy is not None
         kind = volume.size_bytes, volume.block_length, config.quorum
-        identity = volume.identity if isinstance(volume, FileVolume) else ""
+        identity = lasting_identity(volume)
         terms = PairTerms(identity, config.name, *kind, pair.group, self._config.remote_copy.peer_serial)
         foreign = is_foreign(self._config, pair, terms, self._known_pairs)
         if foreign or pair.name in self._changed_at_rest:
@@ -450,13 +413,13 @@ class Array:
         growing = [volume for volume in changes.kept if sizes[volume.name] != self._volumes[volume.name].size_bytes]
         pairs = pair_changes(old, config, {volume.name for volume in growing})
         access = load_access_rules(config.access, config.discovery)
-        opened: dict[str, FileVolume | MemoryVolume] = {}
+        opened: dict[str, Medium] = {}
         try:
             for volume in changes.added:
-                opened[volume.name] = self._open_volume(volume)
+                opened[volume.name] = await self._open_volume(volume, config)
             check_disks((*self._volumes.values(), *opened.values()), self._store)
             check_sizes(config, sizes | {name: volume.size_bytes for name, volume in opened.items()})
-            media = {name: self._identity_of(volume) for name, volume in opened.items()}
+            media = {name: identity_of(volume) for name, volume in opened.items()}
             units = {
                 volume.name: self._make_unit(volume, opened[volume.name], media[volume.name])
                 for volume in changes.added
@@ -507,7 +470,7 @@ class Array:
         try:
             await all_of(self._emptied(unit, new.source) for unit in changed.values())
             self._check_idle(pairs, units, new.source)
-            if hung := [pair.volume for pair in pairs.removed if _hangs(self._volumes[pair.volume])]:
+            if hung := [pair.volume for pair in pairs.removed if hangs(self._volumes[pair.volume])]:
                 raise UserError(f"{new.source}: the disk of volume {hung[0]} does not answer: reload again later")
             if self.other is not None:
                 gone = [self.other.controls[pair.name] for pair in pairs.removed]
@@ -595,10 +558,7 @@ class Array:
     def _size_of(self, config: VolumeConfig, new: ArrayConfig) -> int:
         """What the volume has with the new configuration, in bytes. Raises UserError."""
         volume = self._volumes[config.name]
-        file_bytes = volume.file_bytes() if isinstance(volume, FileVolume) else volume.size_bytes
-        if config.size_bytes is not None and isinstance(volume, FileVolume) and is_block_device(volume.path):
-            file_bytes = min(file_bytes, config.size_bytes)  # a volume may be smaller than its device
-        return checked_growth(config, volume.size_bytes, file_bytes, new.source)
+        return checked_growth(config, volume.size_bytes, stored_bytes(volume, config), new.source)
 
     async def _grow(self, config: VolumeConfig, size_bytes: int) -> None:
         await self._volumes[config.name].grow(size_bytes)
@@ -621,8 +581,7 @@ class Array:
             await volume.close()
         except VolumeError as error:
             log.error("volume %s at its removal: %s", config.name, error)
-        if isinstance(volume, FileVolume) and volume.has_lost:
-            self._lossy[volume.path.resolve()] = volume.unflushed
+        self._media.closed(volume)
         log.info("volume %s is gone: LUN %d", config.name, config.lun)
 
     async def _ends(self, unit: LogicalUnit) -> bool:
@@ -647,7 +606,7 @@ class Array:
             # While there is a link: should a disk fail now, the other array hears of it.
             await flush_all([half.flush for half in self._halves()], LAST_FLUSH_TIMEOUT)
             stopping = asyncio.create_task(self.other.stop())
-            while not stopping.done() and not any(map(_hangs, self._volumes.values())):
+            while not stopping.done() and not any(map(hangs, self._volumes.values())):
                 await asyncio.wait([stopping], timeout=LAST_FLUSH_TIMEOUT)
             if stopping.done():  # else it ends with what waits for the disk
                 stopping.result()

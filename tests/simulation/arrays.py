@@ -56,6 +56,7 @@ def substituted(random: Random, etcd: SimulatedEtcd | None = None) -> Iterator[N
     """Inside, arrays get simulated parts in place of those that they take from their surroundings without asking."""
     parts: list[tuple[Any, str, Any]] = [
         (target.array, "BitmapFile", SimulatedBitmapFile),
+        (target.array, "identity_of", lambda medium: ""),  # the hosts here never look which disk they have
         (initiator_shim.portal, "KernelPassage", _no_passage),
         (target.runtime.freed_memory.Trimming, "session_ended", lambda self: None),
     ]
@@ -83,13 +84,9 @@ class _Composed(Array):
         self._operations = MediumOperations(store, self._config.background_rate)
         self._files = ServedFiles(store, self._state_dir)
 
-    def _open_volume(self, config: VolumeConfig) -> Any:
+    async def _open_volume(self, config: VolumeConfig, array: ArrayConfig) -> Any:
         assert config.size_bytes is not None
         return self._disk.volumes.setdefault(config.name, SimulatedVolume(self._disk, config.name, config.size_bytes))
-
-    def _identity_of(self, volume: Any) -> str:
-        """The hosts here never look which disk they have: all are one to them."""
-        return ""
 
     @property
     def controls(self) -> dict[str, PairControl]:
