@@ -119,7 +119,9 @@ async def test_what_the_fuzzer_draws_is_not_all_refused() -> None:
     chance = random.Random(1)
     statuses: list[ScsiStatus] = []
     senses: set[bytes] = set()
-    for _ in range(1000):
+    for number in range(1000):
+        if not number % 50:  # one command may stop or lock a unit for all that follow
+            every = EveryKind()
         every.units[0].reservation.clear()
         outcome = await every.run(NEXUSES[0], 0, grammar.draw(chance))
         statuses.append(outcome.status)

@@ -250,7 +250,7 @@ async def test_deletion_by_force_of_a_group_of_which_one_pair_is_a_split_brain(t
         assert not (await a.status(1)).flags & StatusFlag.LINK_UP
         assert await pairctl(a.port, "delete", "-g", "g", "--force") == (
             0,
-            "",
+            "data0: not paired\ndata1: not paired\n",
             "pairctl: delete data0: deleted by both arrays\n"
             "pairctl: delete data1: deleted by this array alone, as the pair is not connected; the other one follows"
             " when it hears of it\n",

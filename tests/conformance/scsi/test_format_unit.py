@@ -67,7 +67,7 @@ async def test_each_command_while_it_runs(unit, row):
     outcome = await unit.bench.run(cdb, nexus=NEXUS_B)
     refused = outcome.status is ScsiStatus.CHECK_CONDITION and str(decode_sense(outcome.sense)) == "2h 04h/04h"
     # The pair status is the array's, not the medium's: a vendor command.
-    assert refused is (row.name not in ("INQUIRY", "REPORT_LUNS", "REQUEST_SENSE", "REPORT_STATUS"))
+    assert refused is (row.name not in ("INQUIRY", "REPORT_LUNS", "REQUEST_SENSE", "REPORT_STATUS", "REPORT_ARRAY"))
     unit.steps.let_on(STEPS)
     await unit.done()
 
