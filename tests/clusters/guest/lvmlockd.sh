@@ -9,12 +9,12 @@ devices { filter = [ "a|^$disk\$|", "r|.*|" ] }
 END
 chown sanlock:sanlock /run/sanlock
 if [ "$WATCHDOG" = no ]; then
-    sanlock daemon -w 0
+    sanlock daemon -e "$(hostname)" -w 0
 else
     modprobe softdog
     udevadm settle
     wdmd -w /dev/watchdog1
-    sanlock daemon
+    sanlock daemon -e "$(hostname)" # under a new name it would wait 140 s after a crash, for the host that it was
 fi
 lvmlockd
 if first_host; then
@@ -25,13 +25,13 @@ if first_host; then
 fi
 formatted
 
-joined() { vgchange --lock-start shared && sanlock client status | grep '^s lvm_shared' | grep -v ADD; }
-until joined; do sleep 1; done
+joined() { sanlock client status | grep '^s lvm_shared' | grep -v ADD; }
 serve_when_free() {
+    until vgchange --lock-start shared && joined; do sleep 1; done
     until lvchange --activate ey shared/data; do sleep 1; done
     mount /dev/shared/data /m
     write_records /m/records
 }
 serve_when_free &
-whole() { sanlock client status && paths 2 && kill -0 %serve_when_free; }
+whole() { joined && paths 2 && kill -0 %serve_when_free; }
 serve
