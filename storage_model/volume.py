@@ -53,6 +53,10 @@ class InTransition(VolumeError):
     """The write may be possible again in a moment, as the link comes back: NOT READY (04h/0Ah), which hosts retry."""
 
 
+class StandsBy(VolumeError):
+    """Another array serves the volume now: NOT READY (04h/0Bh), at which multipath software turns to that one."""
+
+
 class NotBegun(VolumeError):
     """Nothing was done, and this way it cannot be: the command has to be carried out by itself."""
 

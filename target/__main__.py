@@ -59,7 +59,10 @@ examples:
 
 words of a volume (what fits it in a [[volumes]] section of the file, too):
   file=PATH        in this file, or block device. One that is there needs no SIZE
-  memory           in memory, gone when the array ends. Without either word: in --state-dir, if that is given
+  rbd=POOL/IMAGE   in this image of Ceph, without a SIZE; with ceph-conf=FILE and ceph-user=NAME (as Ceph's own tools).
+                   Arrays with different portal group TAGs may serve one image: one is active, the others stand by
+  nbd=URI          at this NBD server, without a SIZE: nbd://HOST/NAME, nbd+unix://?socket=PATH
+  memory           in memory, gone when the array ends. Without such a word: in --state-dir, if that is given
   block=512|4096   bytes of a logical block (512)
   thin | full      thin: space is taken as it is written, given back by UNMAP; full: taken at creation (thin)
   write-protected  read-only, also as a file: several arrays may serve it

@@ -47,7 +47,7 @@ from target.iscsi.access import AccessControl
 from target.iscsi.events import TargetDescription
 from target.iscsi.portal import IscsiPortal
 from target.link.background_tasks import all_of
-from target.media import Media, Medium, hangs, identity_of, lasting_identity, stored_bytes
+from target.media import Media, Medium, hangs, identity_of, lasting_identity, set_paired, stored_bytes
 from target.other_array import OtherArray
 from target.pairs.group import PairGroup
 from target.pairs.pair_control import PairControl
@@ -209,7 +209,12 @@ class Array:
                     config.name,
                 )
             self._join(unit, config, pair)
-        self._operations.attach(unit, config.name, medium, config.file)
+        self._attach(unit, config, medium)
+
+    def _attach(self, unit: LogicalUnit, config: VolumeConfig, medium: str) -> None:
+        """The last step before it serves. ``medium`` is the identity of the volume."""
+        self._operations.attach(unit, config.name, medium, config.file or config.remote)
+        self._media.attach(unit, self._volumes[config.name], self._server)
 
     def _make_unit(self, config: VolumeConfig, stored: Medium, medium: str) -> LogicalUnit:
         """Without a pair. ``medium`` is the identity of the volume."""
@@ -234,6 +239,7 @@ class Array:
         """The unit's volume is half of a pair from now on."""
         assert self.other is not None
         half, control, reservations = self._make_pair(config, pair, self._volumes[config.name], unit.identity.serial)
+        set_paired(half.volume, True)
         unit.pair, unit.identity = control, UnitIdentity(half.disk)
         unit.volume = PairedVolume(half, control.pair.p_vol, control.pair.s_vol)
         half.busy = lambda: unit.operation is not None or _may_be_bad(half) or pair.name in self._changing
@@ -249,6 +255,7 @@ class Array:
         """The reverse, when nobody uses its half any more."""
         assert self.other is not None
         volume = self.other.remove(pair.name).half.volume
+        set_paired(volume, False)
         unit.pair, unit.volume = None, self._media.served(pair.volume, volume)
         self._bitmaps.pop(pair.name).close()
         if self._events is not None:
@@ -358,7 +365,7 @@ class Array:
             log.error(
                 "pair %s: %s %s: it serves nobody until an operator names the good side (pairctl status says how)",
                 pair.name,
-                self._path(config.file or ""),
+                config.remote or self._path(config.file or ""),
                 "is another file than it was made with, or a copy"
                 if foreign
                 else "is not as this array left it, but from a backup, or written by somebody else",
@@ -436,7 +443,7 @@ class Array:
             await self._remove(volume)
         for volume in changes.added:
             unit = self.units[volume.lun] = units[volume.name]
-            self._operations.attach(unit, volume.name, media[volume.name], volume.file)
+            self._attach(unit, volume, media[volume.name])
             self._operations.resume(unit)
             self._server.inventory_changed(volume.lun)
             log.info("volume %s is there: LUN %d", volume.name, volume.lun)

@@ -31,7 +31,8 @@ def report(
     everything = visible is server.logical_units
     volumes = {volume.lun: volume for volume in config.volumes}
     places: Mapping[int, str] = {
-        lun: "memory" if volume.file is None else str(base / volume.file) for lun, volume in volumes.items()
+        lun: volume.remote or "memory" if volume.file is None else str(base / volume.file)
+        for lun, volume in volumes.items()
     }
     return ArrayReport(
         config.iqn,
@@ -61,7 +62,7 @@ def _unit(unit: LogicalUnit, name: str, place: str) -> UnitReport:
         name,
         unit.volume.size_bytes,
         unit.block_length,
-        place,
+        place if unit.gateway is None else f"{place} ({unit.gateway.role})",
         "" if unit.pair is None else unit.pair.status().pair_name,
         reserved,
         traffic.reads.commands,

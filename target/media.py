@@ -4,19 +4,29 @@ from pathlib import Path
 from typing import TypeAlias
 
 from storage_model.errors import UserError
+from storage_model.gateway_record import Member
 from storage_model.volume import Volume
+from target.ceph.gateway import Gateway
+from target.ceph.gateway_unit import GatewayUnit
+from target.ceph.rbd_image import ImageName
+from target.ceph.rbd_volume import RbdVolume
 from target.configuration.config import ArrayConfig
+from target.configuration.portals import every_group
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
+from target.scsi.device_server import DeviceServer
+from target.scsi.logical_unit import LogicalUnit
 from target.volumes.block_device import is_block_device
 from target.volumes.device_volume import DeviceVolume
 from target.volumes.encrypted_volume import EncryptedVolume, KeyFile, KeyInMemory, check_has_no_key
 from target.volumes.file_volume import FileVolume
 from target.volumes.memory_volume import MemoryVolume
+from target.volumes.nbd_volume import NbdVolume
+from target.volumes.network_volume import PATIENCE_SECONDS, NetworkVolume
 from target.volumes.unflushed_writes import UnflushedWrites
 from target.volumes.volume_identity import draw_identity
 
-Medium: TypeAlias = FileVolume | MemoryVolume
+Medium: TypeAlias = FileVolume | MemoryVolume | NbdVolume | RbdVolume
 
 
 class Media:
@@ -25,9 +35,19 @@ class Media:
     def __init__(self) -> None:
         self._keys: dict[str, KeyFile | KeyInMemory] = {}
         self._lossy: dict[Path, UnflushedWrites] = {}
+        self._gateways: dict[Medium, Gateway] = {}
 
     async def open(self, config: VolumeConfig, array: ArrayConfig) -> Medium:
         """Raises UserError."""
+        if (
+            config.remote is not None
+            and [each.remote for each in array.volumes if each.ceph_conf == config.ceph_conf].count(config.remote) > 1
+        ):
+            raise UserError(f"{array.source}: {config.remote} is used twice")
+        if config.rbd is not None:
+            return await self._open_image(config, array)
+        if config.nbd is not None:
+            return await NbdVolume.open(config.nbd, config.block_length, array.serial, read_only=config.write_protected)
         if config.file is not None:
             return self._open_file(config, base_directory(array) / config.file)
         assert config.size_bytes is not None, "the configuration gives a volume in memory its size"
@@ -53,6 +73,26 @@ class Media:
         volume.unflushed = self._lossy.pop(volume.path.resolve(), volume.unflushed)
         return volume
 
+    async def _open_image(self, config: VolumeConfig, array: ArrayConfig) -> RbdVolume:
+        assert config.rbd is not None
+        name = ImageName(
+            config.rbd, config.ceph_conf and str(Path(array.source).parent / config.ceph_conf), config.ceph_user
+        )
+        terms = {
+            "write_protected": config.write_protected,
+            "physical": config.physical_block_length or config.block_length,
+        }
+        member = Member(array.serial, [group.tag for group in every_group(array.portals, array.portal_groups)], terms)
+        gateway = await Gateway.open(name, member, config.block_length, paired=array.is_paired(config))
+        if not array.is_paired(config):
+            self._gateways[gateway.volume] = gateway
+        return gateway.volume
+
+    def attach(self, unit: LogicalUnit, medium: Medium, server: DeviceServer) -> None:
+        """Make the unit one with those of the medium's other gateways, if it can have any."""
+        if gateway := self._gateways.pop(medium, None):
+            GatewayUnit(gateway, server, unit)
+
     def served(self, name: str, medium: Volume, *, encrypted: bool = False) -> Volume:
         """The volume of that name, as hosts see it without a pair."""
         if encrypted:
@@ -68,7 +108,7 @@ class Media:
 
 def lasting_identity(medium: Volume) -> str:
     """What it is known by over a restart; "" for one in memory."""
-    return medium.identity if isinstance(medium, FileVolume) else ""
+    return medium.identity if isinstance(medium, FileVolume | NetworkVolume) else ""
 
 
 def identity_of(medium: Medium) -> str:
@@ -78,11 +118,19 @@ def identity_of(medium: Medium) -> str:
 
 def hangs(medium: Volume) -> bool:
     """True while its disk does not answer."""
-    return isinstance(medium, FileVolume) and medium.hangs
+    return isinstance(medium, FileVolume | NetworkVolume) and medium.hangs
+
+
+def set_paired(medium: Volume, paired: bool) -> None:
+    """A pair has its own rules for a disk that does not answer."""
+    if isinstance(medium, NetworkVolume):
+        medium.patience = None if paired else PATIENCE_SECONDS
 
 
 def stored_bytes(medium: Medium, config: VolumeConfig) -> int:
     """How large it is where it is kept, which may be more than is served."""
+    if isinstance(medium, NetworkVolume):
+        return medium.stored_bytes
     if not isinstance(medium, FileVolume):
         return medium.size_bytes
     if config.size_bytes is not None and is_block_device(medium.path):

@@ -22,7 +22,10 @@ hypothesis.settings.load_profile("ci" if _IN_CI else "local")
 # Debian keeps daemons in sbin, which is not on an ordinary user's PATH.
 _TOOL_PATH = os.pathsep.join([os.environ.get("PATH", os.defpath), "/usr/local/sbin", "/usr/sbin", "/sbin"])
 
-_BY_THE_CLOCK = {"integration": "by the clock", **dict.fromkeys(("bad_input", "linux", "scenarios"), "beside it")}
+_BY_THE_CLOCK = {
+    "integration": "by the clock",
+    **dict.fromkeys(("bad_input", "ceph", "linux", "scenarios"), "beside it"),
+}
 """Folders whose tests run processes and connections against time limits, and with which others they share a worker."""
 
 

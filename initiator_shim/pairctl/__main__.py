@@ -50,7 +50,7 @@ from initiator_shim.pairctl.progress import CopyProgress, copying, fitting, redr
 from storage_model.errors import PairvolError, UserError
 from storage_model.fault import parse_fault
 from storage_model.nexus import ITNexus
-from storage_model.pair_state import PairState
+from storage_model.pair_state import PairState, Refusal
 from storage_model.protocol.pair_cdb import PAIRCTL_NAME, PairControlOut, PairOut
 from storage_model.protocol.pair_status import StatusFlag
 from storage_model.sizes import parse_copy_rate
@@ -295,6 +295,17 @@ async def _fault(session: IscsiSession, given: argparse.Namespace) -> int:
     return OK
 
 
+async def _activate(session: IscsiSession, given: argparse.Namespace) -> int:
+    for lun in given.luns:
+        try:
+            await pair_control(session, lun, PairControlOut(PairOut.ACTIVATE), b"", given.timeout_seconds)
+        except PairRefused as refused:
+            cause = "it is not on Ceph, or has a pair" if refused.refusal is Refusal.NOT_CONFIGURED else refused
+            raise UserError(f"activate {lun}: {cause}") from None
+        print(f"LUN {lun}: this gateway is the active one")
+    return OK
+
+
 async def _take_over(session: IscsiSession, given: argparse.Namespace) -> int:
     units = await _find(session, given)
     results = await take_over(
@@ -359,12 +370,13 @@ _ACTIONS = {
     "rate": _rate,
     "fault": _fault,
     "array": _array,
+    "activate": _activate,
 }
 
 
 def _check_beforehand(given: argparse.Namespace) -> None:
     """What is wrong with the words alone is told before anybody is asked."""
-    if given.verb == "array":
+    if given.verb in ("array", "activate"):
         return
     if given.verb == "fault":
         _faults(given)

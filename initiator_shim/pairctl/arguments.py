@@ -32,6 +32,7 @@ ALIASES = {
     "curchk": ("paircurchk",),
     "fault": (),
     "array": (),
+    "activate": (),
 }
 """What else each verb is called, also as the name of the program (a symbolic link to pairctl)."""
 
@@ -206,22 +207,7 @@ def argument_parser(failure_status: int = USER_ERROR, default_array: str = _ARRA
     wait.add_argument("--timeout", type=_seconds, default=60.0, metavar="S", help="seconds (default %(default)s)")
     wait.set_defaults(verb="wait", group=None, pair=None)
     _add_copies(verbs)
-    fault = verbs.add_parser(
-        "fault",
-        help="errors on demand, of an array that was started with --allow-faults",
-        description="Have the commands of a LUN meet these faults, in the place of any others.",
-        epilog=_FAULT,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
-    fault.add_argument("lun", type=int, metavar="LUN", help="of the volume, with a pair or without")
-    fault.add_argument("faults", nargs="+", metavar="FAULT", help="as fail,on=read,lba=100; or none")
-    array = verbs.add_parser(
-        "array",
-        help="show the array, its volumes and the hosts that are logged in",
-        description="Shows the array, its volumes and the hosts that are logged in: what this initiator may see.",
-    )
-    _add_following(array)
-    array.add_argument("--json", action="store_true", help="a JSON object; with --follow one a line")
+    _add_without_pairs(verbs)
     _add_watch(_add_verb(verbs, "watch", "show how far the pairs are with copying, until none copies"))
     parser.failure_status = failure_status
     for verb in set(verbs.choices.values()):
@@ -265,6 +251,29 @@ def _add_changes(verbs: Verbs) -> None:
     _add_peer(resync, "with -swapp: the S-VOL's array, which is told")
     delete = _add_verb(verbs, "delete", "end the pair: back to SMPL (pairsplit -S)")
     delete.add_argument("--force", action="store_true", help=_BY_FORCE)
+
+
+def _add_without_pairs(verbs: Verbs) -> None:
+    """fault, array and activate."""
+    fault = verbs.add_parser(
+        "fault",
+        help="errors on demand, of an array that was started with --allow-faults",
+        description="Have the commands of a LUN meet these faults, in the place of any others.",
+        epilog=_FAULT,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    fault.add_argument("lun", type=int, metavar="LUN", help="of the volume, with a pair or without")
+    fault.add_argument("faults", nargs="+", metavar="FAULT", help="as fail,on=read,lba=100; or none")
+    array = verbs.add_parser(
+        "array",
+        help="show the array, its volumes and the hosts that are logged in",
+        description="Shows the array, its volumes and the hosts that are logged in: what this initiator may see.",
+    )
+    _add_following(array)
+    array.add_argument("--json", action="store_true", help="a JSON object; with --follow one a line")
+    text = "make this array the active gateway of volumes on Ceph, while hosts use them"
+    activate = verbs.add_parser("activate", help=text, description=text)
+    activate.add_argument("luns", nargs="+", type=int, metavar="LUN", help="as pairctl array shows them")
 
 
 def _add_wait(verb: argparse.ArgumentParser) -> None:

@@ -55,6 +55,9 @@ qemu-img qemu-utils tests with QEMU's iSCSI initiator
 /usr/lib/*/qemu/block-iscsi.so qemu-block-extra tests with QEMU's iSCSI initiator
 mosquitto mosquitto the MQTT broker of the demo and of its tests
 etcd etcd-server the witness of stretched pairs
+/usr/lib/python3/dist-packages/rbd.*.so python3-rbd volumes on Ceph
+/usr/lib/python3/dist-packages/rados.*.so python3-rados volumes on Ceph
+/usr/lib/python3/dist-packages/nbd.py python3-libnbd volumes on NBD servers
 tshark tshark tests of traces
 systemd-analyze systemd tests of the service units
 prometheus prometheus tests of metrics, alert rules and dashboard

@@ -30,6 +30,7 @@ def _arguments() -> argparse.ArgumentParser:
     parser.add_argument(
         "--kind", action="append", choices=kinds, metavar="KIND", help=f"of {', '.join(kinds)}; repeatable"
     )
+    parser.add_argument("--volume", metavar="WORDS", help="one more kind, of 64 MiB, overwritten: rbd=POOL/IMAGE")
     parser.add_argument(
         "--suite", action="append", metavar="SUITE", help=f"of those that {TOOL} --list names; repeatable"
     )
@@ -57,6 +58,7 @@ async def _run_kinds(
 async def _report(tool: str, options: argparse.Namespace, directory: Path) -> bool:
     """Print everything; whether all is well."""
     kinds = [kind for kind in KINDS if options.kind is None or kind.name in options.kind]
+    kinds += [Kind("given", options.volume, single=True)] if options.volume else []
     tests = await list_tests(tool)
     if options.suite is not None:
         for suite in options.suite:

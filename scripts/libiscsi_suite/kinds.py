@@ -79,6 +79,8 @@ class Kind:
     prefilled_bytes: int = 0
     suites: tuple[str, ...] | None = None
     rate: str = "6MiB"
+    single: bool = False
+    """There is only one such volume: no two arrays can have it at a time."""
 
 
 KINDS = (

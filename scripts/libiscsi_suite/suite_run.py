@@ -45,7 +45,7 @@ async def run_kind(tool: str, kind: Kind, tests: Sequence[str], directory: Path)
     """Sanitize, which mostly sleeps, at the same time as the rest: each against a fresh array of its own."""
     sanitize = [run for run in runs_of(kind, tests) if run.selector == SANITIZE]
     others = [run for run in runs_of(kind, tests) if run.selector != SANITIZE]
-    parts = {"sanitize": sanitize, "others": others}
+    parts = {"all": others + sanitize} if kind.single else {"sanitize": sanitize, "others": others}
     found = await asyncio.gather(
         *(_run_on_an_array(tool, kind, runs, directory / kind.name / name) for name, runs in parts.items() if runs)
     )

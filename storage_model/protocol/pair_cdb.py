@@ -63,6 +63,8 @@ class PairOut(IntEnum):
     """How fast this array copies and compares the pair; until it ends, or its configuration gives another rate."""
     SET_FAULTS = 0x09
     """The faults that commands of the unit meet from now on (``storage_model.fault``), whether it has a pair or not."""
+    ACTIVATE = 0x0A
+    """Make this array the active gateway of a volume on Ceph. Unlike SET TARGET PORT GROUPS it passes reservations."""
 
 
 class PairOption(IntFlag):

@@ -61,6 +61,10 @@ class ArrayConfig:
     trace: tuple[str, ...] = ()
     """Where what hosts send and hear is written to; see ``traced_serving.Trace``."""
 
+    def is_paired(self, volume: VolumeConfig) -> bool:
+        """True if one of the pairs has that volume."""
+        return any(pair.volume == volume.name for pair in self.pairs)
+
 
 def parse_background_rate(text: str, where: str) -> int:
     """Bytes per second. Below the minimum an operation would not come to an end, and its progress look like none."""
@@ -75,7 +79,9 @@ def keep_volumes(config: ArrayConfig) -> ArrayConfig:
     if config.state_dir is None:
         return config
     volumes = (
-        volume if volume.file is not None or volume.memory else replace(volume, file=f"{volume.name}.img")
+        volume
+        if volume.file is not None or volume.memory or volume.remote
+        else replace(volume, file=f"{volume.name}.img")
         for volume in config.volumes
     )
     return replace(config, volumes=tuple(volumes))

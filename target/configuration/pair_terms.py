@@ -124,7 +124,7 @@ def is_foreign(config: ArrayConfig, pair: PairConfig, now: PairTerms, known: Map
     if was is None:
         return False
     number, volume = next((n, each) for n, each in enumerate(config.volumes) if each.name == pair.volume)
-    where = f"{config.source}: volumes[{number}].file = {_toml(volume.file)}"
+    where = f"{config.source}: " + (volume.remote or f"volumes[{number}].file = {_toml(volume.file)}")
     grown = now.size_bytes > was.terms.size_bytes and now.volume == was.terms.volume
     if now.size_bytes != was.terms.size_bytes and not grown:
         raise UserError(

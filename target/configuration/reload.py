@@ -34,6 +34,8 @@ def volume_changes(old: ArrayConfig, new: ArrayConfig) -> VolumeChanges:
     for volume in new.volumes:
         if volume.name in before:
             _check_same(before[volume.name], volume, new.source)
+            if volume.rbd is not None and old.is_paired(volume) != new.is_paired(volume):
+                raise _fixed(new.source, f"whether {volume.remote} has a pair")
     freed = {volume.file: volume.name for volume in removed if volume.file is not None}
     added = tuple(volume for volume in new.volumes if volume.name not in before)
     for volume in added:

@@ -16,6 +16,7 @@ _COUNTED = re.compile(r"volume[0-9]+\.img")
 
 def in_working_directory(volume: VolumeConfig) -> VolumeConfig:
     """What the command line says of a relative path."""
+    volume = replace(volume, ceph_conf=volume.ceph_conf and os.path.abspath(volume.ceph_conf))
     return volume if volume.file is None else replace(volume, file=os.path.abspath(volume.file))
 
 

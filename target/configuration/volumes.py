@@ -13,13 +13,15 @@ MAX_VOLUMES = 4096
 MAX_PHYSICAL_BLOCK_BYTES = 1 << 20
 # A pair's name is also a file name, part of an MQTT topic and a column of pairctl. CCI's names have 31 characters, too.
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,30}")
+_IMAGE = re.compile(r"[^/@\0]+(/[^/@\0]+){1,2}")
+_NBD = re.compile(r"nbds?(\+unix|\+vsock)?://[^\0]+")
 
 
 @dataclass(frozen=True, slots=True)
 class VolumeConfig:
     """One volume and the LUN it is served at.
 
-    ``file`` None: in memory, gone when the array ends; ``memory`` says that this was asked for.
+    Without ``file``, ``rbd`` or ``nbd``: in memory, gone when the array ends; ``memory`` says that this was asked for.
     """
 
     name: str
@@ -41,9 +43,21 @@ class VolumeConfig:
     memory: bool = False
     faults: str | None = None
     """A file with faults that its commands meet, for who tests initiators (``storage_model.fault``)."""
+    rbd: str | None = None
+    """``POOL/IMAGE`` of Ceph, in the place of a file; reached by ``ceph_conf`` as ``ceph_user``."""
+    ceph_conf: str | None = None
+    ceph_user: str | None = None
+    nbd: str | None = None
+    """The URI of an NBD server's export, in the place of a file."""
+
+    @property
+    def remote(self) -> str | None:
+        """Where it is, if that is another machine's business."""
+        return self.nbd if self.rbd is None else f"rbd:{self.rbd}"
 
 
-_VALUE_WORDS = ("file", "block", "physical", "name", "faults")
+_VALUE_WORDS = ("file", "block", "physical", "name", "faults", "rbd", "ceph-conf", "ceph-user", "nbd")
+_VALUE_USAGE = "file=PATH, block=512|4096, physical=SIZE, name=NAME, faults=PATH, rbd=POOL/IMAGE, nbd=URI"
 _FLAG_WORDS = ("memory", "thin", "full", "write-protected", "removable", "encrypted", "quorum")
 
 
@@ -56,7 +70,7 @@ def parse_volume_words(text: str, lun: int) -> VolumeConfig:
     for word in words:
         key, _, value = word.partition("=")
         if key not in _VALUE_WORDS + _FLAG_WORDS or bool(value) == (key in _FLAG_WORDS):
-            known = f"file=PATH, block=512|4096, physical=SIZE, name=NAME, faults=PATH, {', '.join(_FLAG_WORDS)}"
+            known = ", ".join((_VALUE_USAGE, *_FLAG_WORDS))
             guess = did_you_mean(key, _VALUE_WORDS + _FLAG_WORDS) if key not in _VALUE_WORDS + _FLAG_WORDS else ""
             raise UserError(f"{where}: {word!r} is not one of {known}{guess}")
         if key in options:
@@ -66,14 +80,14 @@ def parse_volume_words(text: str, lun: int) -> VolumeConfig:
         raise UserError(f"{where}: a volume is thin or full, not both")
     if "memory" in options and "file" in options:
         raise UserError(f"{where}: a volume is in memory or in a file, not both")
-    if size is None and "file" not in options:
+    if size is None and options.keys().isdisjoint(("file", "rbd", "nbd")):
         raise UserError(f"{where}: a volume without a file= that is there needs a size")
     block_length = _block_length(options.get("block", "512"), where)
     size_bytes = None if size is None else parse_size(size, where)
     if size_bytes is not None:
         _check_whole_blocks(size_bytes, block_length, where)
     physical = parse_size(options["physical"], where) if "physical" in options else None
-    return VolumeConfig(
+    volume = VolumeConfig(
         name=check_name(options.get("name", f"volume{lun}"), where),
         lun=lun,
         size_bytes=size_bytes,
@@ -88,7 +102,12 @@ def parse_volume_words(text: str, lun: int) -> VolumeConfig:
         physical_block_length=_physical_block_length(physical, block_length, where),
         memory="memory" in options,
         faults=options.get("faults"),
+        rbd=options.get("rbd"),
+        ceph_conf=options.get("ceph-conf"),
+        ceph_user=options.get("ceph-user"),
+        nbd=options.get("nbd"),
     )
+    return _check_remote(volume, where)
 
 
 def parse_volumes(source: str, entries: list[Any]) -> tuple[VolumeConfig, ...]:
@@ -136,16 +155,17 @@ def _volume(table: ConfigTable, number: int) -> VolumeConfig:
     encrypted = table.take("encrypted", bool, False)
     memory = table.take("memory", bool, False)
     faults = table.take("faults", str)
+    remote = {key: table.take(key, str) for key in ("rbd", "ceph_conf", "ceph_user", "nbd")}
     physical = _physical_block_length(table.take("physical", int), block_length, table.where("physical"))
     table.end()
     if memory and file is not None:
         raise UserError(f"{table.where('memory')} = true, but file = {file!r}: a volume has one place")
-    if size is None and file is None:
+    if size is None and file is None and remote["rbd"] is None and remote["nbd"] is None:
         raise UserError(f"{table.where('size')} is missing (only a volume whose file is there needs none)")
     size_bytes = None if size is None else parse_size(size, table.where("size"))
     if size_bytes is not None:
         _check_whole_blocks(size_bytes, block_length, table.where("size"))
-    return VolumeConfig(
+    volume = VolumeConfig(
         name=name,
         lun=lun,
         size_bytes=size_bytes,
@@ -160,7 +180,38 @@ def _volume(table: ConfigTable, number: int) -> VolumeConfig:
         physical_block_length=physical,
         memory=memory,
         faults=faults,
+        **remote,
     )
+    return _check_remote(volume, table.where("rbd" if volume.nbd is None else "nbd"))
+
+
+def _check_remote(volume: VolumeConfig, where: str) -> VolumeConfig:
+    """Raises UserError for what a volume on Ceph or on an NBD server cannot be."""
+    if volume.rbd is None and (volume.ceph_conf or volume.ceph_user):
+        raise UserError(f"{where}: Ceph's configuration and user belong to a volume with rbd=POOL/IMAGE")
+    if volume.remote is None:
+        return volume
+    for wrong, mend in (
+        (
+            volume.file or volume.memory or (volume.rbd and volume.nbd),
+            "a volume has one place: file, memory, rbd or nbd",
+        ),
+        (
+            volume.rbd is not None and not _IMAGE.fullmatch(volume.rbd),
+            "an image is POOL/IMAGE, or POOL/NAMESPACE/IMAGE",
+        ),
+        (
+            volume.nbd is not None and not _NBD.fullmatch(volume.nbd),
+            "an export is nbd://HOST/NAME, or nbd+unix://?socket=PATH",
+        ),
+        (volume.size_bytes is not None, "its server says how large it is: give it no size"),
+        (volume.encrypted, "it cannot be encrypted, as there is no place for the key: have its server do that"),
+        (not volume.thin, "it cannot be fully provisioned, as its server promises no space"),
+        (volume.removable and volume.rbd, "an image is not removable: other gateways may serve it"),
+    ):
+        if wrong:
+            raise UserError(f"{where}: {mend}")
+    return volume
 
 
 def _block_length(value: object, where: str) -> int:

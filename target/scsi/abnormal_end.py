@@ -4,7 +4,15 @@ from storage_model.errors import CheckCondition
 from storage_model.standards.scsi_cdb import OperationCode
 from storage_model.standards.scsi_sense import AscAscq, SenseKey, encode_sense, sense_of
 from storage_model.standards.scsi_task import ScsiStatus
-from storage_model.volume import InTransition, MediumFailure, NotReady, ReplicationRefused, SpaceExhausted, VolumeError
+from storage_model.volume import (
+    InTransition,
+    MediumFailure,
+    NotReady,
+    ReplicationRefused,
+    SpaceExhausted,
+    StandsBy,
+    VolumeError,
+)
 from target.scsi.command_row import CommandRow
 from target.scsi.command_table import ROWS_BY_OPCODE
 from target.scsi.logical_unit import LogicalUnit
@@ -24,6 +32,8 @@ def volume_sense(error: VolumeError, task: ScsiTask, lu: LogicalUnit) -> CheckCo
         case InTransition():
             transition = AscAscq.LOGICAL_UNIT_NOT_ACCESSIBLE_ASYMMETRIC_ACCESS_STATE_TRANSITION
             return CheckCondition(SenseKey.NOT_READY, transition)
+        case StandsBy():
+            return CheckCondition(SenseKey.NOT_READY, AscAscq.LOGICAL_UNIT_NOT_ACCESSIBLE_TARGET_PORT_IN_STANDBY_STATE)
         case NotReady():
             return CheckCondition(SenseKey.NOT_READY, AscAscq.LOGICAL_UNIT_NOT_READY_CAUSE_NOT_REPORTABLE)
         case MediumFailure():

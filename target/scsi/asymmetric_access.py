@@ -136,6 +136,12 @@ def groups_of_pair(
     return groups
 
 
+def groups_of_gateways(own: TargetPortGroups, states: Mapping[int, AccessState]) -> list[TargetPortGroup]:
+    """What a unit with several gateways reports: the groups of all, the own ones in no better states than they have."""
+    others = [TargetPortGroup(group, state, (group,)) for group, state in sorted(states.items()) if group not in own]
+    return [_at_best(group, states[group.group]) for group in own.descriptors()] + others
+
+
 def _at_best(group: TargetPortGroup, best: AccessState) -> TargetPortGroup:
     if group.state >= best:
         return group

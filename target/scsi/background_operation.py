@@ -77,6 +77,11 @@ class BackgroundOperation:
         return self._task is not None and not self._task.done()
 
     @property
+    def stopped(self) -> bool:
+        """True after :meth:`stop`, unless it had come to its end."""
+        return self._task is not None and self._task.cancelled()
+
+    @property
     def failed(self) -> bool:
         return self.operation.failed
 

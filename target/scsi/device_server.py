@@ -11,7 +11,7 @@ Order of the checks, from the precedence of SAM-5 5.3.3 and the commands each st
  7. the access state of the target port (SPC-4 5.15.2)
  8. the bits of the CDB that the row refuses
  9. the medium: ready, not write protected
-10. the pair that the unit belongs to
+10. the pair that the unit belongs to, or its gateway
 11. the handler
 An unknown operation code is told after a reset's unit attention and before the reservation: it has no row that could
 say whether it conflicts.
@@ -175,7 +175,7 @@ class DeviceServer:
         That one may be a session that the host had before it lost its power: nobody ends it but we.
         """
         nexus, holder = task.nexus, lu.reservation.reserved_by
-        if lu.pair is not None and lu.pair.frees_reserve():
+        if lu.shared is not None and lu.shared.frees_reserve():
             return TaskOutcome(ScsiStatus.BUSY)
         if holder is not None and holder != nexus and holder.initiator_name == nexus.initiator_name:
             if holder is lu.reservation.holder and not self.is_logged_in(holder):
@@ -431,8 +431,8 @@ class DeviceServer:
                     raise CheckCondition(SenseKey.DATA_PROTECT, lu.write_protection)
                 if self._masks and self.read_only(nexus):
                     raise CheckCondition(SenseKey.DATA_PROTECT, AscAscq.WRITE_PROTECTED)
-            if lu.pair is not None:
-                refused = lu.pair.refuse(nexus, writes=row.writes)
+            if (shared := lu.pair or lu.gateway) is not None:
+                refused = shared.refuse(nexus, writes=row.writes)
                 if refused is not _GOOD:
                     return TaskOutcome(refused)
         return CommandContext(self, lu, task, cdb, row)
@@ -526,8 +526,8 @@ class DeviceServer:
         elsewhere = []
         for lu in units:
             await self.reset(lu, condition)
-            if lu.pair is not None:  # before the next unit: a RESERVE from here on is a new one
-                elsewhere.append(create_task(lu.pair.change_unit(UnitChange(reset=condition))))
+            if lu.shared is not None:  # before the next unit: a RESERVE from here on is a new one
+                elsewhere.append(create_task(lu.shared.change_unit(UnitChange(reset=condition))))
         await gather(*elsewhere)
 
     async def reset(self, lu: LogicalUnit, condition: AscAscq) -> None:
@@ -599,7 +599,7 @@ class DeviceServer:
             lu.diagnostic_buffers.forget(nexus)
             lu.copies.drop(nexus)
             self._forget(lu, nexus)
-        await gather(*(lu.pair.reserve_freed() for lu in units if lu.pair is not None and lu.pair.frees_reserve()))
+        await gather(*(lu.shared.reserve_freed() for lu in units if lu.shared and lu.shared.frees_reserve()))
         self._masks.pop(nexus, None)
         self.known_units.lost(nexus, logged_out=logged_out)
 

@@ -42,7 +42,66 @@ MAXIMUM_WRITE_SAME_BYTES = 128 << 20
 """What a WRITE SAME of other data than zeros writes in well under a second."""
 
 
-class PairPort(Protocol):
+class SharedPort(Protocol):
+    """What a logical unit asks when another array shows it, too."""
+
+    @property
+    def shares_reserve(self) -> bool:
+        """True where RESERVE and RELEASE go to :meth:`persistent_reserve_out`, too: hosts at both arrays write."""
+        ...
+
+    @property
+    def epoch(self) -> int:
+        """Moves whenever another array may have written the volume."""
+        ...
+
+    def refuse(self, nexus: ITNexus, *, writes: bool) -> ScsiStatus:
+        """GOOD, or the status to end with; raises ``CheckCondition``. Asked before a command touches the medium."""
+        ...
+
+    async def check_ready(self) -> None:
+        """Raises ``CheckCondition`` where a READ may fail because of the other array."""
+        ...
+
+    async def persistent_reserve_out(self, order: ReservationOrder, aborted: Callable[[], bool]) -> bool:
+        """Carry it out at both arrays; False for RESERVATION CONFLICT. Raises ``CheckCondition``, ``PairRefused``."""
+        ...
+
+    def frees_reserve(self) -> bool:
+        """True if the session is over through which the unit was reserved by RESERVE: then it is about to be free."""
+        ...
+
+    async def reserve_freed(self) -> None:
+        """Returns when it is, or that takes too long."""
+        ...
+
+    async def reservations_settled(self) -> None:
+        """Until no change is under way; raises ``PairRefused`` while it is unknown whether one was made."""
+        ...
+
+    async def change_unit(self, change: UnitChange) -> None:
+        """Make the same change at the other array, in bounded time: it has been made here."""
+        ...
+
+
+class GatewayPort(SharedPort, Protocol):
+    """What a volume adds to its logical unit that several arrays reach, and one serves at a time."""
+
+    @property
+    def role(self) -> str:
+        """What this array is to it, in a word for operators."""
+        ...
+
+    def group_states(self) -> dict[int, AccessState]:
+        """The target port groups of all those arrays, by number."""
+        ...
+
+    async def activate(self, group: int) -> None:
+        """Have the array of that group serve it. Raises ``CheckCondition``."""
+        ...
+
+
+class PairPort(SharedPort, Protocol):
     """What a volume that belongs to a pair adds to its logical unit."""
 
     @property
@@ -56,17 +115,8 @@ class PairPort(Protocol):
         ...
 
     @property
-    def shares_reserve(self) -> bool:
-        """True where RESERVE and RELEASE go to :meth:`persistent_reserve_out`, too: hosts at both arrays write."""
-        ...
-
-    @property
     def refuses_nobody(self) -> bool:
         """True while :meth:`refuse` answers GOOD to everybody."""
-        ...
-
-    def refuse(self, nexus: ITNexus, *, writes: bool) -> ScsiStatus:
-        """GOOD, or the status to end with; raises ``CheckCondition``. Asked before a command touches the medium."""
         ...
 
     def forwards(self, *, writes: bool) -> bool:
@@ -82,10 +132,6 @@ class PairPort(Protocol):
         """Have it do that; None: ask anew. ``beat``: see ``ScsiTask``. Raises ``CheckCondition``, ``VolumeError``."""
         ...
 
-    async def check_ready(self) -> None:
-        """Raises ``CheckCondition`` where a READ may fail because of the pair."""
-        ...
-
     @property
     def about_to_change(self) -> bool:
         """True while the pair is about to change: a volume without one may have one in a moment."""
@@ -97,11 +143,6 @@ class PairPort(Protocol):
         ``near``: it is at this array's site, or at the other one; None: nobody has said. As a state None: the other
         array has no half, or cannot be heard, and its ports may be in any state.
         """
-        ...
-
-    @property
-    def epoch(self) -> int:
-        """Moves with every change of the pair."""
         ...
 
     async def released(self, nexus: ITNexus) -> None:
@@ -118,26 +159,6 @@ class PairPort(Protocol):
 
     async def withdraw(self, nexus: ITNexus) -> None:
         """The claim of ``nexus`` lost at its host: it must not own the pair."""
-        ...
-
-    async def persistent_reserve_out(self, order: ReservationOrder, aborted: Callable[[], bool]) -> bool:
-        """Carry it out at both arrays; False for RESERVATION CONFLICT. Raises ``CheckCondition``, ``PairRefused``."""
-        ...
-
-    def frees_reserve(self) -> bool:
-        """True if the session is over through which the pair was reserved by RESERVE: then it is about to be free."""
-        ...
-
-    async def reserve_freed(self) -> None:
-        """Returns when it is, or that takes too long."""
-        ...
-
-    async def reservations_settled(self) -> None:
-        """Until no change is under way; raises ``PairRefused`` while it is unknown whether one was made."""
-        ...
-
-    async def change_unit(self, change: UnitChange) -> None:
-        """Make the same change at the other array, in bounded time: it has been made here."""
         ...
 
     def verify(self) -> object:
@@ -201,6 +222,7 @@ class LogicalUnit:
         self.volume = volume
         self.identity = identity
         self.pair = pair
+        self.gateway: GatewayPort | None = None
         self.removable = removable
         self.thin = thin
         self.reservation = Reservation()
@@ -274,10 +296,15 @@ class LogicalUnit:
         self.write_protected = self._write_protected or self.software_write_protected
 
     @property
+    def shared(self) -> SharedPort | None:
+        """Its pair or its gateway; it never has both."""
+        return self.pair or self.gateway
+
+    @property
     def pair_epoch(self) -> int:
         """What was read in one epoch must not be taken for the volume's in another: both halves may have been the
         P-VOL meanwhile."""
-        return 0 if self.pair is None else self.pair.epoch
+        return 0 if (shared := self.shared) is None else shared.epoch
 
     @property
     def write_protection(self) -> AscAscq:

@@ -95,9 +95,9 @@ async def mode_select(context: CommandContext) -> TaskOutcome:
         lu.mode_pages.update(changed)
         lu.mode_pages_changed()
         lu.unit_attentions.establish(AscAscq.MODE_PARAMETERS_CHANGED, but=context.task.nexus)
-        if lu.pair is not None:
+        if lu.shared is not None:
             pages = {int(code): bytes(page) for code, page in changed.items()}
-            await lu.pair.change_unit(UnitChange(UnitParameters(pages)))
+            await lu.shared.change_unit(UnitChange(UnitParameters(pages)))
     return TaskOutcome(transfer_length_bytes=length)
 
 

@@ -38,7 +38,7 @@ _VERBS = {
     PairOut.TAKEOVER: PairVerb.TAKEOVER,
 }
 _CLAIMABLE = (PairOut.RESYNC, PairOut.SWAP_RESYNC, PairOut.TAKEOVER)
-_BESIDE_EPOCHS = (PairOut.VERIFY, PairOut.SET_COPY_RATE, PairOut.SET_FAULTS)
+_BESIDE_EPOCHS = (PairOut.VERIFY, PairOut.SET_COPY_RATE, PairOut.SET_FAULTS, PairOut.ACTIVATE)
 _NAMED_GOOD = {PairVerb.RESYNC: PairVerb.RECOVER, PairVerb.SWAP_RESYNC: PairVerb.SWAP_RECOVER}
 
 
@@ -61,7 +61,7 @@ async def pair_control_out(context: CommandContext) -> TaskOutcome:
         # A pair's verbs replace what is on the volume; who may not write may not do that either.
         raise CheckCondition(SenseKey.DATA_PROTECT, AscAscq.WRITE_PROTECTED)
     if command.service_action in _BESIDE_EPOCHS:
-        return _beside_epochs(context, command)
+        return await _beside_epochs(context, command)
     claim = None
     if command.parameter_list_length:
         claim = decode_claim(context.parameter_list(command.parameter_list_length))
@@ -103,8 +103,8 @@ def _check_group_visible(context: CommandContext, pair: PairPort) -> None:
             raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS)
 
 
-def _beside_epochs(context: CommandContext, command: PairControlOut) -> TaskOutcome:
-    """VERIFY, SET COPY RATE and SET FAULTS: nothing that both arrays would have to agree upon."""
+async def _beside_epochs(context: CommandContext, command: PairControlOut) -> TaskOutcome:
+    """VERIFY, SET COPY RATE, SET FAULTS and ACTIVATE: nothing that both arrays would have to agree upon."""
     if command.options or command.fence is not None:
         raise invalid_field(2 if command.options else 3)
     if command.expected_epoch:
@@ -113,6 +113,12 @@ def _beside_epochs(context: CommandContext, command: PairControlOut) -> TaskOutc
     length = command.parameter_list_length
     if command.service_action is PairOut.SET_FAULTS:
         _set_faults(context, context.parameter_list(length) if length else b"")
+    elif command.service_action is PairOut.ACTIVATE:
+        if length:
+            raise invalid_field(10)
+        if context.lu.gateway is None:
+            raise _abnormal_end(Refusal.NOT_CONFIGURED)
+        await context.lu.gateway.activate(context.task.nexus.target_port)
     elif command.service_action is PairOut.VERIFY:
         if length:
             raise invalid_field(10)

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from enum import IntEnum
 
 from storage_model.errors import CheckCondition
-from storage_model.nexus import ITNexus, normalised_name
+from storage_model.nexus import ITNexus
 from storage_model.pair import PairRefused
 from storage_model.persistent_reservation import Change, PersistentReservation, Registration
 from storage_model.reservation_order import ReservationOrder
@@ -22,7 +22,7 @@ from storage_model.standards.scsi_persistent_reservation import (
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.volume import MediumFailure
 from target.scsi.command_context import CommandContext, invalid_parameter
-from target.scsi.reservation_commands import abnormal_end, decided_by_pair, not_kept, reservation_conflict
+from target.scsi.reservation_commands import abnormal_end, decided_together, not_kept, reservation_conflict
 from target.scsi.task import TaskOutcome
 from target.scsi.unit_reservation import UnitReservation
 
@@ -37,9 +37,9 @@ async def persistent_reserve_in(context: CommandContext) -> TaskOutcome:
     lu, cdb = context.lu, context.cdb
     if lu.reservation.reserved_by is not None:
         return reservation_conflict(context)
-    if lu.pair is not None:
+    if lu.shared is not None:
         try:
-            await lu.pair.reservations_settled()
+            await lu.shared.reservations_settled()
         except PairRefused as refused:
             raise abnormal_end(refused) from None
     return context.data_in(_report(context, PersistentReserveIn(cdb[1] & 0x1F)), cdb[7] << 8 | cdb[8])
@@ -62,7 +62,7 @@ def _report(context: CommandContext, action: PersistentReserveIn) -> bytes:
 def _capabilities(context: CommandContext) -> bytes:
     """A pair keeps its table at both arrays, whatever an initiator asks for."""
     lu = context.lu
-    survives = lu.pair is not None or lu.reservation_journal.survives_power_loss
+    survives = lu.shared is not None or lu.reservation_journal.survives_power_loss
     return encode_capabilities(power_loss=survives, activated=lu.reservation.persistent.aptpl)
 
 
@@ -103,10 +103,10 @@ async def persistent_reserve_out(context: CommandContext) -> TaskOutcome:
     """
     lu, task = context.lu, context.task
     order = _order(context)
-    if lu.pair is not None:
-        return await decided_by_pair(context, lu.pair, order)
-    decide, aptpl_byte = order.decision(lambda name: _isids(context, name))
+    if lu.shared is not None:
+        return await decided_together(context, lu.shared, order)
     unit = UnitReservation(context.server, lu)
+    decide, aptpl_byte = order.decision(unit.isids)
     async with unit.lock:
         if task.aborted:
             return TaskOutcome()  # not sent: it was aborted before it did anything
@@ -139,13 +139,6 @@ def _order(context: CommandContext) -> ReservationOrder:
         bytes(context.parameter_list(length)),
         tuple(context.server.port_groups.numbers),
     )
-
-
-def _isids(context: CommandContext, name: TransportId) -> list[bytes]:
-    """All known ports of a device (SPC-4 7.6.4.6)."""
-    lu, initiator_name = context.lu, normalised_name(name.initiator_name)
-    known = {*lu.unit_attentions.known, *lu.reservation.persistent.registrations}
-    return sorted({nexus.isid for nexus in known if nexus.initiator_name == initiator_name})
 
 
 async def _put_into_force(context: CommandContext, action: IntEnum, change: Change) -> None:

@@ -37,8 +37,8 @@ async def _check_usable(lu: LogicalUnit) -> None:
     if lu.operation is not None:  # SANITIZE or FORMAT UNIT
         raise lu.operation.condition()
     check_ready(lu)
-    if lu.pair is not None:
-        await lu.pair.check_ready()
+    if lu.shared is not None:
+        await lu.shared.check_ready()
 
 
 async def test_unit_ready(context: CommandContext) -> TaskOutcome:
@@ -78,7 +78,7 @@ async def inquiry(context: CommandContext) -> TaskOutcome:
             identity.product,
             identity.revision,
             removable=lu.removable,
-            ports=len(context.server.port_groups),
+            ports=len(context.server.port_groups if lu.gateway is None else lu.gateway.group_states()),
         )
         return context.data_in(data, allocation_length)
     body = _vpd_body(context, cdb[2])
@@ -187,8 +187,8 @@ async def start_stop_unit(context: CommandContext) -> TaskOutcome:
             check_ready(lu)
     elif not load_eject and lu.started is not start:
         lu.started = start
-        if lu.pair is not None:
-            await lu.pair.change_unit(UnitChange(UnitParameters(started=start)))
+        if lu.shared is not None:
+            await lu.shared.change_unit(UnitChange(UnitParameters(started=start)))
     return TaskOutcome()
 
 

@@ -9,7 +9,7 @@ from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
 from target.scsi.command_context import CommandContext
-from target.scsi.logical_unit import PairPort
+from target.scsi.logical_unit import SharedPort
 from target.scsi.task import TaskOutcome
 
 log = logging.getLogger("pairvol.scsi")
@@ -20,10 +20,10 @@ def reservation_conflict(context: CommandContext) -> TaskOutcome:
     return context.server.conflict(context.lu, context.task)
 
 
-async def decided_by_pair(context: CommandContext, pair: PairPort, order: ReservationOrder) -> TaskOutcome:
+async def decided_together(context: CommandContext, shared: SharedPort, order: ReservationOrder) -> TaskOutcome:
     """Both arrays have the same table: what this one may not decide alone ends with NOT READY, and why."""
     try:
-        good = await pair.persistent_reserve_out(order, lambda: context.task.aborted)
+        good = await shared.persistent_reserve_out(order, lambda: context.task.aborted)
     except PairRefused as refused:
         raise abnormal_end(refused) from None
     except MediumFailure as error:
@@ -51,8 +51,8 @@ async def reserve(context: CommandContext) -> TaskOutcome:
         if other.initiator_name == task.nexus.initiator_name and not context.server.is_logged_in(other):
             # A session of the same host is over, and its commands are not: it would conflict with itself.
             return TaskOutcome(ScsiStatus.BUSY)
-    if lu.pair is not None and lu.pair.shares_reserve:
-        return await decided_by_pair(context, lu.pair, ReservationOrder(task.nexus, task.tag, ReserveAction.RESERVE))
+    if lu.shared is not None and lu.shared.shares_reserve:
+        return await decided_together(context, lu.shared, ReservationOrder(task.nexus, task.tag, ReserveAction.RESERVE))
     async with lu.reservation_journal.lock:
         if not lu.reservation.reserve(task.nexus):
             return reservation_conflict(context)
@@ -66,9 +66,9 @@ async def release(context: CommandContext) -> TaskOutcome:
     owner's reservation, and it still gives up what it owns.
     """
     lu, nexus = context.lu, context.task.nexus
-    if lu.pair is not None and lu.pair.shares_reserve:
+    if lu.shared is not None and lu.shared.shares_reserve:
         order = ReservationOrder(nexus, context.task.tag, ReserveAction.RELEASE)
-        return await decided_by_pair(context, lu.pair, order)
+        return await decided_together(context, lu.shared, order)
     if lu.reservation.release_conflicts(nexus):
         return reservation_conflict(context)
     lu.reservation.release(nexus)

@@ -121,6 +121,8 @@ async def _perform(context: CommandContext, operation: MediumOperation, length: 
         await background.progressed()
     if not immediate and background.failed:
         raise CheckCondition(SenseKey.MEDIUM_ERROR, operation.failure)
+    if not immediate and background.stopped:  # another gateway goes on with it
+        raise background.condition()
     return TaskOutcome(transfer_length_bytes=length)
 
 

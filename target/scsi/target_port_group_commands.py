@@ -1,5 +1,7 @@
 """REPORT TARGET PORT GROUPS and SET TARGET PORT GROUPS (SPC-4 6.37, 6.45). [C]"""
 
+from storage_model.errors import CheckCondition
+from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_target_port_groups import (
     EXTENDED_HEADER,
     SET_DESCRIPTOR_LENGTH,
@@ -9,8 +11,9 @@ from storage_model.standards.scsi_target_port_groups import (
     decode_set_descriptors,
     encode_target_port_groups,
 )
-from target.scsi.asymmetric_access import groups_of_pair
+from target.scsi.asymmetric_access import groups_of_gateways, groups_of_pair
 from target.scsi.command_context import CommandContext, invalid_field, invalid_parameter
+from target.scsi.logical_unit import GatewayPort
 from target.scsi.task import TaskOutcome
 
 
@@ -22,6 +25,8 @@ async def report_target_port_groups(context: CommandContext) -> TaskOutcome:
     if pair is not None:
         states = pair.access_states(server.near(context.task.nexus))
         groups = groups_of_pair(server.port_groups, server.other_port_groups, *states)
+    elif context.lu.gateway is not None:
+        groups = groups_of_gateways(server.port_groups, context.lu.gateway.group_states())
     data = encode_target_port_groups(groups, extended_header=extended)
     return context.data_in(data, int.from_bytes(cdb[6:10], "big"))
 
@@ -33,7 +38,8 @@ async def set_target_port_groups(context: CommandContext) -> TaskOutcome:
         return TaskOutcome()
     if length < SET_HEADER_LENGTH or (length - SET_HEADER_LENGTH) % SET_DESCRIPTOR_LENGTH:
         raise invalid_field(6)
-    groups = context.server.port_groups
+    gateway = context.lu.gateway
+    groups = context.server.port_groups if gateway is None else gateway.group_states()
     if length > SET_HEADER_LENGTH + len(groups) * SET_DESCRIPTOR_LENGTH:
         raise invalid_field(6)  # more descriptors than groups: at least one would be there twice
     states: dict[int, AccessState] = {}
@@ -44,5 +50,18 @@ async def set_target_port_groups(context: CommandContext) -> TaskOutcome:
         if group not in groups or group in states:
             raise invalid_parameter(offset + 2)
         states[group] = AccessState(state)
-    context.server.set_access_states(states, by=context.task.nexus)
+    if gateway is None:
+        context.server.set_access_states(states, by=context.task.nexus)
+    else:
+        await _move(context, gateway, states)
     return TaskOutcome(transfer_length_bytes=length)
+
+
+async def _move(context: CommandContext, gateway: GatewayPort, states: dict[int, AccessState]) -> None:
+    """Of a unit's gateways one is active, and so the others stand by. The array's other units stay as they are."""
+    if context.server.read_only(context.task.nexus):
+        raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS)
+    active = [group for group, state in states.items() if state is AccessState.ACTIVE_OPTIMIZED]
+    if len(active) != 1:
+        raise invalid_parameter(SET_HEADER_LENGTH)
+    await gateway.activate(active[0])

@@ -3,8 +3,9 @@
 from asyncio import Event, Lock
 from collections.abc import Collection, Iterable
 
-from storage_model.nexus import ITNexus
+from storage_model.nexus import ITNexus, normalised_name
 from storage_model.persistent_reservation import PersistentReservation
+from storage_model.standards.scsi_persistent_reservation import TransportId
 from storage_model.standards.scsi_sense import AscAscq
 from target.scsi.command_context import DeviceServerPort
 from target.scsi.logical_unit import LogicalUnit
@@ -31,6 +32,12 @@ class UnitReservation:
     def has(self, nexus: ITNexus) -> bool:
         """True while it is logged in, or has commands that have not ended."""
         return self._server.is_logged_in(nexus) or bool(self._lu.tasks.of_nexus(nexus))
+
+    def isids(self, name: TransportId) -> list[bytes]:
+        """All known ports of a device (SPC-4 7.6.4.6)."""
+        lu, initiator_name = self._lu, normalised_name(name.initiator_name)
+        known = {*lu.unit_attentions.known, *lu.reservation.persistent.registrations}
+        return sorted({nexus.isid for nexus in known if nexus.initiator_name == initiator_name})
 
     def show(self, state: PersistentReservation, doubtful: PersistentReservation | None) -> None:
         """Put the table of a pair into force. Where it has registrations, a RESERVE ends that should not have been."""

@@ -69,7 +69,7 @@ class MediumOperations:
 
     def resume(self, unit: LogicalUnit) -> None:
         """Once its volume can be written."""
-        if unit.operation is not None:
+        if unit.operation is not None and not unit.operation.running:
             unit.operation.resume()
 
     async def detach(self, unit: LogicalUnit) -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from scripts.failover_drill.processes import ProcessFailed
 from tests.clusters.cluster import KINDS, PACKAGES, Cluster
-from tests.clusters.faults import FAULTS, Outcome, suffer
+from tests.clusters.faults import FAULTS, Outcome, can_suffer, suffer
 from tests.clusters.table import table
 from tests.linux.guest import StepFailed
 from tests.linux.guest_files import GuestFiles, guest_files
@@ -69,6 +69,7 @@ class Runs:
 async def _run(options: argparse.Namespace, directory: Path) -> int:
     clusters, faults = options.cluster or KINDS, options.fault or FAULTS
     cells = [(cluster, fault) for cluster in clusters for _ in range(options.runs) for fault in faults]
+    cells = [(cluster, fault) for cluster, fault in cells if can_suffer(KINDS[cluster], fault)]
     with guest_files(PACKAGES, "cluster-guest") as files:
         runs = Runs(cells, files, directory)
         await asyncio.gather(*(runs.work() for _ in range(options.jobs)))

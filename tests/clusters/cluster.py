@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from tests.clusters.ceph_sites import CephSites
 from tests.clusters.records import Acknowledged, active, parse
 from tests.clusters.sites import SITES, Sites, portal
 from tests.eventually import eventually
@@ -40,6 +41,7 @@ class Kind:
     services: list[set[int]] = field(default_factory=lambda: [{0, 1}])
     files: list[set[int]] = field(default_factory=lambda: [{0, 1}])
     patience: float = 150.0
+    sites: type[Sites] = Sites
 
 
 _EACH = [{0}, {1}]
@@ -52,6 +54,7 @@ KINDS = {
     "lvmlockd, sanlock": Kind("lvmlockd.sh", {"WATCHDOG": "yes"}, patience=300.0),
     "lvmlockd, sanlock -w 0": Kind("lvmlockd.sh", {"WATCHDOG": "no"}, patience=300.0),
     "GFS2, DLM": Kind("gfs2.sh", services=_EACH),
+    "Pacemaker, fence_scsi, Ceph": Kind("pacemaker.sh", {"FENCING": "fence_scsi"}, sites=CephSites),
 }
 
 
@@ -126,6 +129,11 @@ class Host:
         await self._announces("records")
         return (self._boots[-1] / "records").read_text()
 
+    async def reservations(self) -> str:
+        """What ``sg_persist`` tells of the disk's registrations and its reservation, in one line."""
+        await self.tell("reservations")
+        return await self._announces("reservations")
+
     async def take_best_path(self) -> None:
         """Returns when it sends its I/O to the array that has the P-VOL."""
         await self.tell("paths")
@@ -154,7 +162,7 @@ class Cluster:
     @classmethod
     async def start(cls, kind: Kind, files: GuestFiles, directory: Path) -> "Cluster":
         """Returns when the cluster serves."""
-        sites = await Sites.start(directory)
+        sites = await kind.sites.start(directory)
         cluster = cls(kind, sites, [Host(site, kind, files, sites) for site in SITES])
         try:
             await asyncio.gather(*(host.boot() for host in cluster.hosts))

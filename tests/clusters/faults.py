@@ -9,7 +9,8 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
-from tests.clusters.cluster import Cluster
+from tests.clusters.ceph_sites import CephSites
+from tests.clusters.cluster import Cluster, Kind
 from tests.clusters.records import Acknowledged, active, missing, silence, twice
 
 _WATCH_SECONDS = 20.0
@@ -88,7 +89,23 @@ async def _p_site_then_witness(cluster: Cluster, p: int, s: int) -> None:
     await cluster.sites.kill_witness()
 
 
-FAULTS: dict[str, Strike] = {
+async def _osd_killed(cluster: Cluster, p: int, s: int) -> None:
+    assert isinstance(cluster.sites, CephSites)
+    cluster.sites.kill_osd()
+
+
+async def _moved(cluster: Cluster, p: int, s: int) -> None:
+    await cluster.sites.move_p_vol(s)
+
+
+_KEEP_RESERVATIONS: dict[str, Strike] = {
+    "active gateway killed": _p_array_killed,
+    "active gateway frozen": _p_array_frozen,
+    "OSD killed": _osd_killed,
+    "moved by hand": _moved,
+}
+_OF_GATEWAYS = _KEEP_RESERVATIONS | {"active gateway's site lost": _p_site_killed}
+_OF_PAIRS: dict[str, Strike] = {
     "link cut": _link_cut,
     "P-VOL's array killed": _p_array_killed,
     "S-VOL's array killed": _s_array_killed,
@@ -105,6 +122,12 @@ FAULTS: dict[str, Strike] = {
     "witness lost, then the S-VOL's site": _witness_then_s_site,
     "P-VOL's site lost, then the witness": _p_site_then_witness,
 }
+FAULTS = _OF_PAIRS | _OF_GATEWAYS
+
+
+def can_suffer(kind: Kind, fault: str) -> bool:
+    """False where such a cluster does not have what the fault is about."""
+    return fault in (_OF_GATEWAYS if kind.sites is CephSites else _OF_PAIRS)
 
 
 @dataclass
@@ -136,11 +159,15 @@ async def suffer(cluster: Cluster, fault: str) -> Outcome:
     before = cluster.active()
     p_vol = min(before)
     await cluster.move_p_vol(p_vol)
+    reservations = await cluster.hosts[p_vol].reservations() if fault in _KEEP_RESERVATIONS else None
     began = time.time()
     await FAULTS[fault](cluster, p_vol, 1 - p_vol)
     await _until_settled(cluster, began)
     ended, after = time.time(), cluster.active()
     restarted = await cluster.mend()
+    if reservations is not None:
+        found = await cluster.hosts[p_vol].reservations()
+        assert "Reservation holder" in found and found == reservations, f"reservations were {reservations}, are {found}"
     records, served = cluster.acknowledged(), [service for service in cluster.kind.services if service & after]
     outcome = Outcome(before, after, restarted, _longest(records, served, began, ended))
     outcome.seconds_mending = _longest(records, served, ended, time.time())

@@ -23,7 +23,8 @@ from tests.linux.network import Namespace, tap
 PAIR = "data0"
 SITES = (0, 1)
 _SERIALS = ("30095", "30096")
-_WITNESS = "http://10.97.0.9:2379"
+THIRD_PLACE = "10.97.0.9"
+_WITNESS = f"http://{THIRD_PLACE}:2379"
 _MIRRORING_SECONDS = 90.0
 _SWAPPED = 1
 """The exit status of ``pairctl takeover`` that exchanged the roles."""
@@ -84,16 +85,19 @@ class Sites:
         try:
             for site in SITES:
                 sites._machines.append(await sites._plug_machine(site))
-            await sites.start_witness()
-            for site in SITES:
-                sites._arrays.append(await sites._start_array(site))
-            await eventually(sites._linked, within=READY_SECONDS, what="the arrays' link")
-            await sites.pairctl(0, "create", PAIR, "--no-copy")
+            await sites._begin()
             await sites.until_whole()
         except BaseException:
             await sites.stop()
             raise
         return sites
+
+    async def _begin(self) -> None:
+        await self.start_witness()
+        for site in SITES:
+            self._arrays.append(await self._start_array(site))
+        await eventually(self._linked, within=READY_SECONDS, what="the arrays' link")
+        await self.pairctl(0, "create", PAIR, "--no-copy")
 
     async def stop(self) -> None:
         for array in self._arrays:
@@ -139,7 +143,7 @@ class Sites:
 
     # ---------------------------------------------------------------------------------------------- arrays and witness
 
-    async def _start_array(self, site: int) -> ChildProcess:
+    def _array_words(self, site: int) -> list[str]:
         letter = "ab"[site]
         directory = self.directory / f"array-{letter}"
         directory.mkdir(exist_ok=True)
@@ -157,8 +161,11 @@ class Sites:
                 witness=_WITNESS,
             )
         )
-        command = self._machines[site].inside(sys.executable, "-m", "target", "--config", str(configuration))
-        array = await ChildProcess.start(directory.name, command, self.directory)
+        return ["--config", str(configuration)]
+
+    async def _start_array(self, site: int) -> ChildProcess:
+        command = self._machines[site].inside(sys.executable, "-m", "target", *self._array_words(site))
+        array = await ChildProcess.start(f"array-{'ab'[site]}", command, self.directory)
         await array.until_ready(READY_SECONDS)
         return array
 
@@ -181,11 +188,14 @@ class Sites:
         await self._witness.kill()
         self._witness = None
 
+    async def _mend_third_place(self) -> None:
+        if self._witness is None:
+            await self.start_witness()
+
     async def mend(self) -> None:
         """All is back: cables, arrays, the witness."""
         await self.mend_cables()
-        if self._witness is None:
-            await self.start_witness()
+        await self._mend_third_place()
         for site in SITES:
             self._arrays[site].send_signal(signal.SIGCONT)
             if not self._arrays[site].running:

@@ -4,7 +4,7 @@ import os
 import secrets
 import socket
 import sys
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -37,6 +37,8 @@ class PairSpec:
     group: str = ""
     stretched: bool = False
     leased: bool = False
+    places: Mapping[str, str] | None = None
+    """By site: what stands in the volume's section instead of its size and file."""
 
 
 _WORKERS = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", 1))
@@ -82,12 +84,12 @@ class ArrayUnderTest:
         if witness:
             text += f'[witness]\nendpoints = ["{witness}"]\n'
         for lun, pair in enumerate(pairs):
+            file = f'size = "{pair.size}"\n            file = "{pair.name}.vol"'
             text += f"""
             [[volumes]]
             name = "{pair.name}"
             lun = {lun}
-            size = "{pair.size}"
-            file = "{pair.name}.vol"
+            {(pair.places or {}).get(site, file)}
             quorum = {str(pair.quorum).lower()}
             [[pairs]]
             name = "{pair.name}"

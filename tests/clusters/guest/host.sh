@@ -40,8 +40,8 @@ until_true compgen -G "${MAP}*"
 disk=$(compgen -G "${MAP}*")
 multipath -ll
 
-# paths N: so many paths work.
-paths() { [ "$(multipathd show paths format '%t %T' | grep -c '^active.*ready')" = "$1" ]; }
+# paths N: so many paths work, or stand by.
+paths() { [ "$(multipathd show paths format '%t %T' | grep -cE '^active.*(ready|ghost)')" = "$1" ]; }
 
 # take_best_path: true when I/O goes to the array that has the P-VOL, which says "active/optimized" (ALUA): priority 50.
 take_best_path() {
@@ -72,6 +72,7 @@ serve() {
                 until_true take_best_path
                 announce paths
                 ;;
+            reservations) announce reservations "$(sg_persist -n -s "$disk" | xargs)" ;;
             records)
                 dd if=/m/records of=/share/records bs=64k iflag=direct status=none
                 announce records

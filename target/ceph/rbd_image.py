@@ -1,0 +1,302 @@
+"""One connection with Ceph, for one image and the objects beside it: all that touches librados and librbd. [IO]
+
+Each image has a connection of its own, as a gateway whose lock is broken loses all that it has opened by that one.
+"""
+
+import asyncio
+import ctypes
+import errno
+import hashlib
+import json
+import os
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any, NamedTuple, TypeVar
+
+from storage_model.gateway_record import Beat, GatewayRecord
+from storage_model.volume import MediumFailure, VolumeError
+from target.volumes.network_volume import Done, ServerLost, volume_error
+from target.volumes.system_modules import system_module
+from target.volumes.worker_threads import WorkerThreads
+
+T = TypeVar("T")
+
+MONITOR_SECONDS = 10
+_SETTINGS = {
+    "rbd_cache": "false",  # with it a write to a full cluster succeeds, and is lost
+    "rbd_blocklist_on_break_lock": "true",  # which is the fence
+    "rbd_blocklist_expire_seconds": "0",  # with any other number librbd 16 breaks no lock
+    "rados_osd_op_timeout": "0",  # a write that has timed out may land all the same
+    "client_mount_timeout": str(MONITOR_SECONDS),  # instead of 300 s
+}
+_BEAT = "beat."
+_KEYS_AT_MOST = 256
+_SHUT_OUT_SECONDS = 365 * 86400.0
+"""Ceph's own hour may be over when a paused machine wakes up, with writes under way."""
+_NOTIFY_MILLISECONDS = 1000
+"""Ceph counts whole seconds, and takes less than one for its default of 30."""
+_UNDO_BYTES = 2 << 20
+
+
+class ImageName(NamedTuple):
+    """``spec`` is ``POOL/IMAGE`` or ``POOL/NAMESPACE/IMAGE``. ``conf`` and ``user`` None: as Ceph's own tools."""
+
+    spec: str
+    conf: str | None = None
+    user: str | None = None
+
+    def __str__(self) -> str:
+        return f"rbd image {self.spec}"
+
+
+class ImageUnfit(MediumFailure):
+    """The image is not there, or not what it has to be: waiting does not help."""
+
+
+class RbdImage:
+    """Raises UserError without the bindings. Its methods raise VolumeError, and wait as long as Ceph does."""
+
+    def __init__(self, name: ImageName) -> None:
+        self.name = name
+        self._rados, self._rbd = (
+            system_module(each, str(name), "python3-rbd and python3-rados") for each in ("rados", "rbd")
+        )
+        self.notified: Callable[[], None] = lambda: None
+        """Called when a gateway has something new in the record, most of the time."""
+        self._loop = asyncio.get_running_loop()
+        self._opened = ExitStack()
+        self._closing: asyncio.Task[None] | None = None
+        # Apart, so that a beat never waits behind an image that does not answer, or a gateway that does not listen.
+        self._for_record, self._for_image = WorkerThreads(1, "record"), WorkerThreads(4, "rbd")
+        self._for_notices = WorkerThreads(1, "notify")
+        self._notice_waits = self._woken = False
+        self._ended: deque[tuple[Done, int, bytes | None]] = deque()
+
+    async def open(self) -> None:
+        """Nothing is written. From now on it has ``client``, ``identity`` and ``size_bytes``."""
+        await self._for_image.run(self._open)
+
+    def _open(self) -> None:
+        pool, *namespace, image = self.name.spec.split("/")
+        user = f"client.{self.name.user or 'admin'}"
+        conf = self.name.conf or os.environ.get("CEPH_CONF", "/etc/ceph/ceph.conf")
+        with self._explained(dict.fromkeys((errno.ENOENT, errno.EINVAL, errno.EACCES), f"{conf} cannot be read")):
+            cluster = self._rados.Rados(
+                name=user, conffile=self.name.conf or "", conf=_SETTINGS | {"err_to_stderr": "false"}
+            )
+        self._cluster = cluster
+        self._opened.callback(cluster.shutdown)
+        wrong_key = dict.fromkeys((errno.EPERM, errno.EACCES), f"Ceph does not accept the key of {user}")
+        with self._explained({errno.ENOENT: f"{conf} names no monitor, or no keyring for {user}", **wrong_key}):
+            cluster.connect()
+        with self._explained({errno.ENOENT: f"there is no pool {pool}"}):
+            self._pool = self._opened.enter_context(cluster.open_ioctx(pool))
+        self._pool.set_namespace("".join(namespace))
+        self._pool.set_osdmap_full_try()  # else writes to a full cluster wait for ever
+        rights = f"{user} needs mon 'profile rbd' and osd 'profile rbd pool={pool}'"
+        with self._explained({errno.ENOENT: "it is not there (rbd create makes one)", errno.EPERM: rights}):
+            self._image = self._rbd.Image(self._pool, image)
+            self._opened.callback(self._image.close)
+            self._check_settings()
+            self.client, self.size_bytes = str(cluster.get_addrs()), int(self._image.size())
+            self.object_bytes = int(self._image.stat()["obj_size"])
+            known_as = f"{cluster.get_fsid()} {self._pool.get_pool_id()} {self._image.id()}"
+            self.identity = hashlib.sha256(known_as.encode()).hexdigest()[:32]
+            self._object = f"pairvol.{self._image.id()}"
+
+    def _check_settings(self) -> None:
+        """Those of an image or its pool win over a client's own."""
+        if not self._image.features() & self._rbd.RBD_FEATURE_EXCLUSIVE_LOCK:
+            raise ImageUnfit(f"{self.name}: it cannot be locked: rbd feature enable {self.name.spec} exclusive-lock")
+        for setting in self._image.config_list():
+            key, value = setting["name"], setting["value"]
+            if _SETTINGS.get(key, value) != value:
+                mend = f"rbd config image set {self.name.spec} {key} {_SETTINGS[key]}"
+                raise ImageUnfit(f"{self.name}: with {key} = {value} it is not safe: {mend}")
+
+    @contextmanager
+    def _explained(self, causes: Mapping[int, str]) -> Iterator[None]:
+        """Errors of the bindings become ours; ``causes`` by error number."""
+        try:
+            yield
+        except (self._rados.Error, self._rbd.Error) as error:
+            number = abs(getattr(error, "errno", None) or errno.EIO)
+            if number in causes:
+                raise ImageUnfit(f"{self.name}: {causes[number]}") from None
+            if number == errno.ETIMEDOUT:
+                raise ServerLost(f"{self.name}: no monitor of Ceph answers within {MONITOR_SECONDS} s") from None
+            raise self._error(number) from None
+
+    def _error(self, number: int) -> VolumeError:
+        if number in (errno.ESHUTDOWN, errno.EROFS):
+            return ServerLost(f"{self.name}: Ceph has shut this gateway out")
+        return volume_error(str(self.name), number)
+
+    def _call(self, threads: WorkerThreads, work: Callable[[], T]) -> "asyncio.Future[T]":
+        if self._closing is not None:
+            raise ServerLost(f"{self.name} is closed")
+        return threads.run(self._explained({})(work))
+
+    async def close(self) -> None:
+        """Gives the lock back. The caller has waited for all that :meth:`begin` has begun."""
+
+        def close() -> None:
+            for threads in (self._for_record, self._for_image, self._for_notices):
+                threads.shut_down()
+            with suppress(self._rados.Error, self._rbd.Error):
+                self._opened.close()
+
+        self._closing = self._closing or asyncio.create_task(asyncio.to_thread(close))
+        await asyncio.shield(self._closing)
+
+    # ------------------------------------------------------------------------------------------------------- blocks
+
+    def begin(self, command: str, *arguments: object, done: Done) -> None:
+        """Send one of librbd's ``aio_`` commands."""
+
+        def ended(completion: Any, data: bytes | None = None) -> None:  # in any of librbd's threads
+            self._ended.append((done, completion.get_return_value(), data))
+            if not self._woken:  # looked at after the append, reset before the queue is emptied: none is left behind
+                self._woken = True
+                self._loop.call_soon_threadsafe(self._deliver)
+
+        try:
+            getattr(self._image, command)(*arguments, ended)
+        except self._rbd.Error as error:
+            raise self._error(getattr(error, "errno", None) or errno.EIO) from None
+
+    def _deliver(self) -> None:
+        self._woken = False
+        while self._ended:
+            done, code, data = self._ended.popleft()
+            done(data if code >= 0 else self._error(-code))
+
+    async def size(self) -> int:
+        """Ask for ``size_bytes`` anew."""
+        self.size_bytes = await self._call(self._for_image, lambda: int(self._image.size()))
+        return self.size_bytes
+
+    def mapped(self, offset_bytes: int, length_bytes: int) -> "asyncio.Future[list[tuple[int, int]]]":
+        """Offsets and lengths of what has data in the range. It costs a round trip for each object that is there."""
+
+        def ask() -> list[tuple[int, int]]:
+            found: list[tuple[int, int]] = []
+            self._image.diff_iterate(offset_bytes, length_bytes, None, lambda at, length, _: found.append((at, length)))
+            return found
+
+        return self._call(self._for_image, ask)
+
+    def keep_undo(self, note: bytes) -> "asyncio.Future[None]":
+        """Put a note on an atomic write in the place of the one before; an empty one says that none is under way."""
+        return self._call(self._for_image, lambda: self._pool.write_full(f"{self._object}.undo", note))
+
+    def undo(self) -> "asyncio.Future[bytes]":
+        """What :meth:`keep_undo` was last given, by any gateway."""
+
+        def read() -> bytes:
+            with suppress(self._rados.ObjectNotFound):
+                return bytes(self._pool.read(f"{self._object}.undo", _UNDO_BYTES))
+            return b""
+
+        return self._call(self._for_image, read)
+
+    # --------------------------------------------------------------------------------------------------------- lock
+
+    async def locker(self) -> str:
+        """The client that has the image's lock; "" for nobody. ``list_lockers`` tells who had it earlier."""
+        owners = await self._call(self._for_image, lambda: list(self._image.lock_get_owners()))
+        return str(owners[0]["owner"]) if owners else ""
+
+    async def break_lock(self, client: str) -> None:
+        """Ceph takes nothing more from that client, and the lock is free, unless it had gone to another one."""
+
+        def break_lock() -> None:
+            command = {"prefix": "osd blocklist", "blocklistop": "add", "addr": client, "expire": _SHUT_OUT_SECONDS}
+            self._cluster.mon_command(json.dumps(command), b"")  # before librbd's entry, which could not be prolonged
+            with suppress(self._rbd.ImageBusy, self._rbd.ImageNotFound):
+                self._image.lock_break(self._rbd.RBD_LOCK_MODE_EXCLUSIVE, client)
+
+        await self._call(self._for_image, break_lock)
+
+    async def lock(self) -> None:
+        """Take the lock, and give it to nobody who asks for it."""
+        await self._call(self._for_image, lambda: self._image.lock_acquire(self._rbd.RBD_LOCK_MODE_EXCLUSIVE))
+
+    async def unlock(self) -> None:
+        await self._call(self._for_image, lambda: self._image.lock_release())
+
+    # ------------------------------------------------------------------------------------------------------- record
+
+    async def watch(self) -> None:
+        """Make the record's object if there is none, and hear of its changes."""
+
+        def watch() -> None:
+            with self._rados.WriteOpCtx() as change, suppress(self._rados.ObjectExists):
+                change.new(self._rados.LIBRADOS_CREATE_EXCLUSIVE)
+                self._pool.set_omap(change, ("version", "record"), (b"0", GatewayRecord().encode().encode()))
+                self._pool.operate_write_op(change, self._object)
+            watching = self._opened.enter_context(self._pool.watch(self._object, heard))
+            ctypes.pythonapi.Py_IncRef(ctypes.py_object(watching))  # its finalizer has crashed the process (16.2.15)
+
+        def heard(notice: int, client: object, watch: int, data: bytes) -> None:
+            self._loop.call_soon_threadsafe(self.notified)
+
+        await self._call(self._for_record, watch)
+
+    async def read_record(self) -> tuple[GatewayRecord, dict[str, Beat]]:
+        """The record and the gateways' beats, of one moment."""
+
+        def read() -> dict[str, bytes]:
+            with self._rados.ReadOpCtx() as reading:
+                values, _ = self._pool.get_omap_vals(reading, "", "", _KEYS_AT_MOST)
+                self._pool.operate_read_op(reading, self._object)
+                return dict(values)
+
+        found = await self._call(self._for_record, read)
+        try:
+            beats = {key[len(_BEAT) :]: Beat(*json.loads(text)) for key, text in found.items() if key.startswith(_BEAT)}
+            return GatewayRecord.decode(found["record"].decode()), beats
+        except (KeyError, TypeError, ValueError) as error:
+            raise ImageUnfit(f"{self.name}: object {self._object} beside it cannot be read: {error}") from None
+
+    async def write_record(self, record: GatewayRecord, gone: Mapping[str, Beat]) -> bool:
+        """Put it in the place of the version before. False: that is no longer there, or who is ``gone`` has beaten."""
+
+        def write() -> bool:
+            with self._rados.WriteOpCtx() as change:
+                change.omap_cmp("version", str(record.version - 1))
+                for client, beat in gone.items():
+                    change.omap_cmp(_BEAT + client, json.dumps(beat))
+                    self._pool.remove_omap_keys(change, (_BEAT + client,))
+                self._pool.set_omap(change, ("version", "record"), (b"%d" % record.version, record.encode().encode()))
+                try:
+                    self._pool.operate_write_op(change, self._object)
+                except self._rados.OSError as error:
+                    if error.errno != errno.ECANCELED:
+                        raise
+                    return False
+                return True
+
+        return await self._call(self._for_record, write)
+
+    async def write_beat(self, beat: Beat) -> None:
+        def write() -> None:
+            with self._rados.WriteOpCtx() as change:
+                change.omap_cmp("version", "", self._rados.LIBRADOS_CMPXATTR_OP_GT)  # it does not make the object
+                self._pool.set_omap(change, (_BEAT + self.client,), (json.dumps(beat).encode(),))
+                self._pool.operate_write_op(change, self._object)
+
+        await self._call(self._for_record, write)
+
+    def notify(self) -> None:
+        """Have all gateways look at the record now; who does not hear it looks at its next beat."""
+
+        def notify() -> None:
+            self._notice_waits = False
+            with suppress(self._rados.Error):
+                self._pool.notify(self._object, "", _NOTIFY_MILLISECONDS)
+
+        if not self._notice_waits:
+            self._notice_waits = True
+            _ = self._call(self._for_notices, notify)

@@ -1,0 +1,24 @@
+"""Bindings that only the distribution has, also for a virtual environment that does not see its packages. [IO]"""
+
+import importlib
+import sys
+from typing import Any
+
+from storage_model.errors import UserError
+
+_OF_THE_DISTRIBUTION = [
+    "/usr/lib/python3/dist-packages",
+    "/usr/lib64/python{}.{}/site-packages".format(*sys.version_info),
+]
+
+
+def system_module(name: str, where: str, packages: str) -> Any:
+    """Import it. Raises UserError, which begins with ``where``, and names the ``packages`` to install."""
+    before = list(sys.path)
+    sys.path += _OF_THE_DISTRIBUTION
+    try:
+        return importlib.import_module(name)
+    except ImportError as error:
+        raise UserError(f"{where}: {error}: install {packages}, and run pairvol with the system's Python") from None
+    finally:
+        sys.path[:] = before
