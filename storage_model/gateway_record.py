@@ -12,6 +12,7 @@ from typing import NamedTuple
 from storage_model.nexus import ITNexus
 from storage_model.pair_reservation import ReservationEffects, ReservationEntry, ReservationProposal
 from storage_model.persistent_reservation import PersistentReservation
+from storage_model.standards.scsi_sense import AscAscq
 
 FORMAT = 1
 MAX_GATEWAYS = 8
@@ -69,16 +70,20 @@ class GatewayRecord:
         entry = ReservationEntry(0, (before.number + 1) & 0xFFFFFFFF, state)
         return replace(self, table=ReservationProposal(entry, before.order, effects))
 
-    def released(self) -> "GatewayRecord":
+    def released(self, effects: ReservationEffects = _NO_EFFECTS) -> "GatewayRecord":
         """The record in which nobody holds the unit by RESERVE."""
-        return self if self.reservation.reserved_by is None else self.reserved(replace(self.reservation, holder=None))
+        state = self.reservation
+        return self if state.reserved_by is None else self.reserved(replace(state, holder=None), effects)
 
     def without(self, client: str) -> "GatewayRecord":
         """The record after a gateway has gone, and with it a RESERVE that came through it (SPC-2 5.5.1)."""
         if client not in self.members:
             return self
         holder = self.reservation.reserved_by
-        record = self.released() if holder and holder.target_port in self.members[client].groups else self
+        record = self
+        if holder and holder.target_port in self.members[client].groups:
+            reset = ((holder, AscAscq.BUS_DEVICE_RESET_FUNCTION_OCCURRED),)  # its session may have outlasted that
+            record = self.released(replace(_NO_EFFECTS, attentions=reset, aborts=frozenset({holder})))
         members = {each: member for each, member in self.members.items() if each != client}
         return replace(record, members=members, active="" if self.active == client else self.active)
 

@@ -6,7 +6,7 @@ give the lock back, and breaks that of a former member, whose writes Ceph then r
 
 import asyncio
 import logging
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Coroutine
 from contextlib import suppress
 from dataclasses import replace
 from typing import Protocol
@@ -21,6 +21,8 @@ from target.volumes.network_volume import ServerLost
 
 log = logging.getLogger("pairvol.array")
 
+_START_SECONDS = 30.0
+_GIVE_WAY_SECONDS = 5.0
 _AGAIN_SECONDS = 1.0
 _SIZE_SECONDS = 1.0
 
@@ -48,7 +50,7 @@ class Gateway:
         self.member = member
         self.volume = RbdVolume(image, block_length, self._close)
         self.membership = Membership(image, self._adopt)
-        # librbd answers reads of objects that it has never seen without asking Ceph, also when it is shut out.
+        # Ceph's fence cannot stop a read of a hole that librbd answers out of its object map.
         self.volume.is_ours = lambda: self.membership.is_certain
         self.follower: Follower | None = None
         self.trouble: VolumeError | None = None
@@ -62,12 +64,15 @@ class Gateway:
     async def open(cls, name: ImageName, member: Member, block_length: int, *, paired: bool) -> "Gateway":
         """Returns when it serves, or stands by. Raises UserError, and then the image was not written."""
         try:
-            gateway = cls(await _opened(name), member, block_length, paired=paired)
-            try:
-                await gateway._started
-            except BaseException:
-                await gateway._close()
-                raise
+            async with asyncio.timeout(_START_SECONDS):
+                gateway = cls(await _opened(name), member, block_length, paired=paired)
+                try:
+                    await gateway._started
+                except BaseException:
+                    await gateway._close()
+                    raise
+        except TimeoutError:
+            raise UserError(f"{name}: its OSDs do not answer within {_START_SECONDS:g} s (ceph status)") from None
         except VolumeError as error:
             raise UserError(str(error)) from None
         return gateway
@@ -101,7 +106,7 @@ class Gateway:
         while True:
             try:
                 async with asyncio.TaskGroup() as tasks:
-                    await self.volume.image.watch()
+                    await self.volume.image.make_record()
                     membership = self.membership
                     for work in (membership.beat, membership.confirm_adopted, self._take_part, self._watch_image):
                         _ = tasks.create_task(work())
@@ -134,6 +139,9 @@ class Gateway:
                 return
 
     async def _close(self) -> None:
+        await _not_for_ever(self._leave())
+
+    async def _leave(self) -> None:
         """Another gateway goes on at once."""
         self._task.cancel()
         await asyncio.wait([self._task])
@@ -163,15 +171,14 @@ class Gateway:
 
     async def _take_part(self) -> None:
         membership = self.membership
+        await self._join()
+        await self.volume.image.watch()
         while True:
             record = membership.record
             if self.volume.lost.is_set():
                 raise ServerLost(f"{self.volume.name}: a request was cut off")
             if membership.serves and not self.volume.is_open:
-                await self._stop_serving()
-                await self.volume.image.unlock()
-                membership.set_serving(False)
-                log.info("%s: this gateway stands by", self.volume.name)
+                await self._give_way()
             elif membership.client not in record.members:
                 await self._join()
             elif not record.active:
@@ -202,7 +209,8 @@ class Gateway:
         raise ImageUnfit(f"{volume.name}: {membership.record.rivalry(self.member, paired=self._paired)}")
 
     def _joined(self, record: GatewayRecord) -> GatewayRecord:
-        volume, member, record = self.volume, self.member, record.without(self._former)
+        volume, member = self.volume, self.member
+        record = replace(record.without(self._former), table=record.table)  # its sessions are still there
         if objection := record.objection(member, volume.image.size_bytes, volume.block_length):
             raise ImageUnfit(f"{volume.name}: {objection}")
         if record.rivalry(member, paired=self._paired):
@@ -247,6 +255,17 @@ class Gateway:
             self.volume.open_gate()
             log.info("%s: this gateway is the active one", image.name)
 
+    async def _give_way(self) -> None:
+        """Where a request does not end this gateway falls silent, so that the next one shuts it out."""
+        try:
+            async with asyncio.timeout(_GIVE_WAY_SECONDS):
+                await self._stop_serving()
+        except TimeoutError:
+            raise ServerLost(f"{self.volume.name}: Ceph does not answer, and another gateway is to serve") from None
+        await self.volume.image.unlock()
+        self.membership.set_serving(False)
+        log.info("%s: this gateway stands by", self.volume.name)
+
     async def _stop_serving(self) -> bool:
         """Returns when Ceph has no request of this gateway. True if it had the lock."""
         self._close_gate()
@@ -263,6 +282,11 @@ async def _opened(name: ImageName, identity: str = "") -> RbdImage:
         if identity not in ("", image.identity):
             raise ImageUnfit(f"{name}: it is another image than hosts know; a restart serves it as a new disk")
     except BaseException:
-        await image.close()
+        await _not_for_ever(image.close())
         raise
     return image
+
+
+async def _not_for_ever(closing: Coroutine[None, None, None]) -> None:
+    """All that was acknowledged is durable, and the next gateway breaks the lock: a silent Ceph is not waited for."""
+    await asyncio.wait([asyncio.create_task(closing)], timeout=_GIVE_WAY_SECONDS)

@@ -51,6 +51,7 @@ class GatewayUnit:
         self._lu = lu
         self._reservation, self._unit = UnitReservation(server, lu), UnitOfPair(server, lu)
         self._record = gateway.membership.record
+        self._defaults = self._unit.parameters()
         self._freeing: asyncio.Task[None] | None = None
         lu.gateway = lu.operation_notes = gateway.follower = self
         self._reservation.show(self._record.reservation, None)
@@ -70,7 +71,10 @@ class GatewayUnit:
         self._check_active()
 
     def _check_active(self) -> None:
-        if (refusal := self._gateway.refusal) is not None:
+        refusal = self._gateway.refusal
+        if refusal is None and self._record.operation and not self._gateway.membership.serves:
+            refusal = InTransition  # what waited for the lock would pass a SANITIZE by
+        if refusal is not None:
             raise CheckCondition(SenseKey.NOT_READY, _NOT_READY[refusal])
 
     def group_states(self) -> dict[int, AccessState]:
@@ -178,10 +182,14 @@ class GatewayUnit:
                 record = replace(record.released(), reset=reset)
             return replace(record, parameters=parameters)
 
-        with suppress(CheckCondition):
-            await self._decide(
-                changed, lambda: change.reset is None and any(task.aborted for task in self._lu.tasks.all())
-            )
+        def aborted() -> bool:
+            return change.reset is None and any(task.aborted for task in self._lu.tasks.all())
+
+        try:
+            await self._decide(changed, aborted)
+        except CheckCondition:
+            self._set_parameters()
+            raise
 
     async def save(self, operation: MediumOperation | None) -> None:
         """See ``OperationNotes``: the next active gateway goes on with it."""
@@ -228,7 +236,8 @@ class GatewayUnit:
         self._set_parameters()
 
     def _set_parameters(self) -> None:
-        self._unit.set_parameters(UnitChange.decode(self._record.parameters.encode()).parameters, tell=True)
+        recorded = UnitChange.decode(self._record.parameters.encode()).parameters
+        self._unit.set_parameters(recorded if recorded.pages else self._defaults, tell=True)
 
     async def set_serving(self, serves: bool) -> None:
         """See ``Follower``."""

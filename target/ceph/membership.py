@@ -37,7 +37,7 @@ class Membership:
         self._adopt = adopt
         self._beats: dict[str, Beat] = {}
         self._heard_at: dict[str, float] = {}
-        self._said = Beat(0, -1, False)
+        self._said, self._said_at = Beat(0, -1, False), 0.0
         self._in_force = -1
         self._member_until = _now()
         self._changing = asyncio.Lock()
@@ -80,11 +80,14 @@ class Membership:
         clients = beats.keys() | record.members.keys()
         same = {client: at for client, at in self._heard_at.items() if beats.get(client) == self._beats.get(client)}
         self._beats, self._heard_at = beats, {client: same.get(client, _now()) for client in clients}
+        self._take(record)
+        self._looked.set()
+        self._looked = asyncio.Event()
+
+    def _take(self, record: GatewayRecord) -> None:
         if record.version > self.record.version:
             self.record = record
             self._adopted.put_nowait((record.version, self._adopt(record)))
-        self._looked.set()
-        self._looked = asyncio.Event()
 
     async def change(self, how: Callable[[GatewayRecord], GatewayRecord]) -> int:
         """Make of the newest record what ``how`` does, which may be asked several times. The version that has it."""
@@ -95,9 +98,10 @@ class Membership:
             return self.record.version
 
     async def _write(self, changed: GatewayRecord, silent: Collection[str] = ()) -> bool:
-        gone = {client: beat for client, beat in self._beats.items() if client in silent}
-        written = await self._image.write_record(replace(changed, version=changed.version + 1), gone)
+        changed = replace(changed, version=changed.version + 1)
+        written = await self._image.write_record(changed, {client: self._beats.get(client) for client in silent})
         if written:
+            self._take(changed)  # the look may find a later one, which does not tell what this one did to whom
             self._image.notify()
         await self.look()
         return written
@@ -112,22 +116,26 @@ class Membership:
 
     async def beat(self) -> None:
         """Until it is cancelled."""
-        sent_at = 0.0
         while True:
             self._news.clear()
-            beat = Beat(self._said.number + 1, self._in_force, self.serves)
-            is_news = beat[1:] != self._said[1:]
-            if is_news or _now() - sent_at >= BEAT_SECONDS * _DRIFT:
-                self._said, sent_at = beat, _now()
-                await self._image.write_beat(beat)
-            if is_news and len(self.record.members) > 1:
-                self._image.notify()
-            asked_at = _now()  # not when it is answered: while Ceph is silent nobody can beat
-            await self.look()
+            began = _now()
             if self.client in self.record.members:
-                self._member_until = sent_at + SILENCE_SECONDS * _DRIFT
-            await self._strike_out(asked_at - SILENCE_SECONDS)
-            await _set_within(self._news, sent_at + BEAT_SECONDS - _now())
+                await self._say(Beat(self._said.number + 1, self._in_force, self.serves))
+            await self.look()
+            if self.client in self.record.members and self._said.number:
+                self._member_until = self._said_at + SILENCE_SECONDS * _DRIFT
+            if _now() - began > SILENCE_SECONDS / 2:  # while Ceph is silent nobody can beat
+                self._heard_at = dict.fromkeys(self._heard_at, _now())
+            await self._strike_out(began - SILENCE_SECONDS)
+            await _set_within(self._news, BEAT_SECONDS)
+
+    async def _say(self, beat: Beat) -> None:
+        is_news = beat[1:] != self._said[1:]
+        if is_news or _now() - self._said_at >= BEAT_SECONDS * _DRIFT:
+            self._said, self._said_at = beat, _now()
+            await self._image.write_beat(beat)
+        if is_news and len(self.record.members) > 1:
+            self._image.notify()
 
     async def _strike_out(self, silent_since: float) -> None:
         for client, at in self._heard_at.items():

@@ -30,7 +30,7 @@ _SETTINGS = {
     "rados_osd_op_timeout": "0",  # a write that has timed out may land all the same
     "client_mount_timeout": str(MONITOR_SECONDS),  # instead of 300 s
 }
-_BEAT = "beat."
+_BEAT = "~beat."  # behind the record, however many there are
 _KEYS_AT_MOST = 256
 _SHUT_OUT_SECONDS = 365 * 86400.0
 """Ceph's own hour may be over when a paused machine wakes up, with writes under way."""
@@ -66,7 +66,7 @@ class RbdImage:
         """Called when a gateway has something new in the record, most of the time."""
         self._loop = asyncio.get_running_loop()
         self._opened = ExitStack()
-        self._closing: asyncio.Task[None] | None = None
+        self._closing: asyncio.Future[None] | None = None
         # Apart, so that a beat never waits behind an image that does not answer, or a gateway that does not listen.
         self._for_record, self._for_image = WorkerThreads(1, "record"), WorkerThreads(4, "rbd")
         self._for_notices = WorkerThreads(1, "notify")
@@ -147,7 +147,10 @@ class RbdImage:
             with suppress(self._rados.Error, self._rbd.Error):
                 self._opened.close()
 
-        self._closing = self._closing or asyncio.create_task(asyncio.to_thread(close))
+        if self._closing is None:
+            closer = WorkerThreads(1, "close")  # unlike asyncio's threads it does not keep the process from ending
+            self._closing = closer.run(close)
+            self._closing.add_done_callback(lambda _: closer.shut_down())
         await asyncio.shield(self._closing)
 
     # ------------------------------------------------------------------------------------------------------- blocks
@@ -228,14 +231,21 @@ class RbdImage:
 
     # ------------------------------------------------------------------------------------------------------- record
 
-    async def watch(self) -> None:
-        """Make the record's object if there is none, and hear of its changes."""
+    async def make_record(self) -> None:
+        """Make an empty one if there is none."""
 
-        def watch() -> None:
+        def make() -> None:
             with self._rados.WriteOpCtx() as change, suppress(self._rados.ObjectExists):
                 change.new(self._rados.LIBRADOS_CREATE_EXCLUSIVE)
                 self._pool.set_omap(change, ("version", "record"), (b"0", GatewayRecord().encode().encode()))
                 self._pool.operate_write_op(change, self._object)
+
+        await self._call(self._for_record, make)
+
+    async def watch(self) -> None:
+        """Hear of the record's changes from now on."""
+
+        def watch() -> None:
             watching = self._opened.enter_context(self._pool.watch(self._object, heard))
             ctypes.pythonapi.Py_IncRef(ctypes.py_object(watching))  # its finalizer has crashed the process (16.2.15)
 
@@ -260,14 +270,14 @@ class RbdImage:
         except (KeyError, TypeError, ValueError) as error:
             raise ImageUnfit(f"{self.name}: object {self._object} beside it cannot be read: {error}") from None
 
-    async def write_record(self, record: GatewayRecord, gone: Mapping[str, Beat]) -> bool:
+    async def write_record(self, record: GatewayRecord, gone: Mapping[str, Beat | None]) -> bool:
         """Put it in the place of the version before. False: that is no longer there, or who is ``gone`` has beaten."""
 
         def write() -> bool:
             with self._rados.WriteOpCtx() as change:
                 change.omap_cmp("version", str(record.version - 1))
                 for client, beat in gone.items():
-                    change.omap_cmp(_BEAT + client, json.dumps(beat))
+                    change.omap_cmp(_BEAT + client, json.dumps(beat) if beat else "")
                     self._pool.remove_omap_keys(change, (_BEAT + client,))
                 self._pool.set_omap(change, ("version", "record"), (b"%d" % record.version, record.encode().encode()))
                 try:

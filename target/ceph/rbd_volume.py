@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
 
-from storage_model.volume import Buffer, Extent, MediumFailure
+from storage_model.volume import Buffer, Extent, InTransition, MediumFailure
 from target.ceph.rbd_image import RbdImage
 from target.volumes.network_volume import Done, NetworkVolume, extents
 
@@ -22,6 +22,7 @@ class RbdVolume(NetworkVolume):
         self.image = image
         self._close = close
         self._atomic = asyncio.Lock()
+        self._locked = 0  # times
 
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
         data: bytes = await self._request(partial(self._begin, "aio_read", offset_bytes, length_bytes))
@@ -49,19 +50,27 @@ class RbdVolume(NetworkVolume):
         """The range may lie in several objects: the old data are kept beside the image until all have the new."""
         async with self._atomic:
             note = offset_bytes.to_bytes(_OFFSET_BYTES) + await self.read(offset_bytes, len(data))
+            locked, new = self._locked, bytes(data)
             try:
-                await self._in_thread(lambda: self.image.keep_undo(note))
-                await self.write(offset_bytes, data)
-                await self._in_thread(lambda: self.image.keep_undo(b""))
+                await self._in_thread(lambda: self._still(locked).keep_undo(note))
+                await self._request(lambda done: self._still(locked).begin("aio_write", new, offset_bytes, done=done))
+                await self._in_thread(lambda: self._still(locked).keep_undo(b""))
             except BaseException:
                 self.lose()  # whoever locks the image next rolls it back
                 raise
+
+    def _still(self, locked: int) -> RbdImage:
+        """The image, unless its lock was given up and taken again, which has rolled an atomic write back."""
+        if locked != self._locked:
+            raise InTransition(f"{self.name} has changed hands")
+        return self.image
 
     async def forget_atomic_writes(self) -> None:
         """Those that have ended have left nothing."""
 
     async def roll_back(self) -> None:
         """Undo an atomic write that did not end; with the image's lock, before the gate opens."""
+        self._locked += 1
         note = await self.image.undo()
         offset, old = int.from_bytes(note[:_OFFSET_BYTES]), note[_OFFSET_BYTES:]
         if not old:

@@ -12,7 +12,7 @@ from storage_model.errors import CheckCondition
 from storage_model.medium_operation import MediumOperation, Method
 from storage_model.standards.scsi_cdb import MaintenanceIn, OperationCode
 from storage_model.standards.scsi_sense import SenseKey
-from storage_model.volume import AtomicVolume, KeyedVolume, VolumeError
+from storage_model.volume import AtomicVolume, InTransition, KeyedVolume, StandsBy, VolumeError
 
 if TYPE_CHECKING:
     from target.scsi.command_row import CommandRow
@@ -26,6 +26,7 @@ UNMAP_BYTES = 256 << 20
 """One unmap covers so many bytes, since it moves no data."""
 CHECKPOINT_BYTES = 256 << 20
 """How much of the work a restart may have to repeat."""
+_PAUSE_BYTES = 1 << 20
 
 Pace: TypeAlias = Callable[[int], Awaitable[None]]
 """Waits until so many bytes more may be written."""
@@ -158,7 +159,7 @@ class BackgroundOperation:
     async def _run(self) -> None:
         lu = self._lu
         try:
-            await self._work()
+            await self._work_patiently()
             await lu.operation_notes.save(None)
             lu.operation = None
             log.info("LUN %d: %s is done", lu.lun, self.operation.method.value)
@@ -166,6 +167,15 @@ class BackgroundOperation:
             await self._fail(error)
         finally:
             self._step.set()
+
+    async def _work_patiently(self) -> None:
+        """What a host would be told to try again is tried again."""
+        while True:
+            try:
+                return await self._work()
+            except (InTransition, StandsBy):
+                self._done_bytes = self.operation.done_bytes  # what is flushed
+                await self._lu.pace(_PAUSE_BYTES)
 
     async def _fail(self, error: Exception) -> None:
         self.operation = self.operation.as_failed()

@@ -487,8 +487,7 @@ class DeviceServer:
                 # It would end the sessions of those whose units this nexus must not even see (RFC 7143 §11.5.1).
                 return TaskFunctionResponse.AUTHORIZATION_FAILED
             units = list(self.units_of(nexus).values())
-            await self._reset_everywhere(units, AscAscq.SCSI_BUS_RESET_OCCURRED)
-            return TaskFunctionResponse.COMPLETE
+            return await self._reset_everywhere(units, AscAscq.SCSI_BUS_RESET_OCCURRED)
         if function is TaskFunction.TASK_REASSIGN:
             return TaskFunctionResponse.REASSIGN_NOT_SUPPORTED
         if function is TaskFunction.CLEAR_ACA:
@@ -497,8 +496,8 @@ class DeviceServer:
         if unit is None or nexus in unit.mistaken_by:
             return TaskFunctionResponse.LUN_DOES_NOT_EXIST
         if function is TaskFunction.LOGICAL_UNIT_RESET:
-            await self._reset_everywhere([unit], AscAscq.BUS_DEVICE_RESET_FUNCTION_OCCURRED)
-        elif function is TaskFunction.ABORT_TASK:
+            return await self._reset_everywhere([unit], AscAscq.BUS_DEVICE_RESET_FUNCTION_OCCURRED)
+        if function is TaskFunction.ABORT_TASK:
             task = unit.tasks.find(nexus, referenced_tag)
             if task is None:
                 return TaskFunctionResponse.TASK_DOES_NOT_EXIST
@@ -521,14 +520,18 @@ class DeviceServer:
         one_unit = function in (TaskFunction.CLEAR_TASK_SET, TaskFunction.LOGICAL_UNIT_RESET)
         return {lun} if one_unit and lun in visible and nexus not in visible[lun].mistaken_by else ()
 
-    async def _reset_everywhere(self, units: Sequence[LogicalUnit], condition: AscAscq) -> None:
+    async def _reset_everywhere(self, units: Sequence[LogicalUnit], condition: AscAscq) -> TaskFunctionResponse:
         """The unit of a pair is one at two arrays."""
         elsewhere = []
         for lu in units:
             await self.reset(lu, condition)
             if lu.shared is not None:  # before the next unit: a RESERVE from here on is a new one
                 elsewhere.append(create_task(lu.shared.change_unit(UnitChange(reset=condition))))
-        await gather(*elsewhere)
+        try:
+            await gather(*elsewhere)
+        except CheckCondition:
+            return TaskFunctionResponse.REJECTED
+        return TaskFunctionResponse.COMPLETE
 
     async def reset(self, lu: LogicalUnit, condition: AscAscq) -> None:
         """At this array. The reservation falls after the last write under it has ended, not before."""

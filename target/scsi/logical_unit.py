@@ -80,7 +80,10 @@ class SharedPort(Protocol):
         ...
 
     async def change_unit(self, change: UnitChange) -> None:
-        """Make the same change at the other array, in bounded time: it has been made here."""
+        """Make the same change at the other array, in bounded time: it has been made here.
+
+        Raises ``CheckCondition`` where it must not count without that.
+        """
         ...
 
 

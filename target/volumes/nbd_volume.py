@@ -46,6 +46,7 @@ class NbdVolume(NetworkVolume):
         self._unflushed: deque[_Change] = deque()
         self._unflushed_bytes = 0
         self._flushed = 0  # how many changes are
+        self._flushing = asyncio.Lock()
         self._keeper = asyncio.create_task(self._keep_connected())
         self.open_gate()
 
@@ -90,8 +91,11 @@ class NbdVolume(NetworkVolume):
             await self._change(_Change(offset_bytes + at, length))
 
     async def flush(self) -> None:
-        if self._unflushed:
-            await self._request(self._begin_flush)
+        """One at a time: of two, the one that succeeds may owe it to the other, which was told of the error."""
+        wanted, until = self._flushed + len(self._unflushed), self._deadline()
+        async with self._flushing:
+            if self._flushed < wanted:
+                await self._request(self._begin_flush, until)
 
     async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
         """One request; what the server does not tell in it counts as mapped."""
@@ -153,8 +157,6 @@ class NbdVolume(NetworkVolume):
         def forget(error: VolumeError | None) -> None:
             if error is not None:
                 self.lose()  # a disk tells only once what it could not keep: all is written again
-            elif self.lost.is_set():
-                error = InTransition(f"{self.name}: another flush has just failed")
             while error is None and self._flushed < covered:
                 self._flushed += 1
                 self._unflushed_bytes -= _ENTRY_BYTES + len(self._unflushed.popleft().data)

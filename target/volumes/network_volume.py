@@ -25,7 +25,7 @@ Done: TypeAlias = Callable[[Any], None]
 
 
 class ServerLost(VolumeError):
-    """The connection is of no use any more, and nothing that was sent on it can land from now on."""
+    """The connection is of no use any more."""
 
 
 def volume_error(name: str, number: int) -> VolumeError:
@@ -104,12 +104,15 @@ class NetworkVolume:
         self._changed.set_result(None)
         self._changed = self._loop.create_future()
 
-    async def _request(self, begin: Callable[[Done], object]) -> Any:
+    def _deadline(self) -> float | None:
+        return None if self.patience is None else self._loop.time() + self.patience
+
+    async def _request(self, begin: Callable[[Done], object], until: float | None = None) -> Any:
         """Make a request once the gate is open, and again where the server was lost over it. Raises VolumeError.
 
         Not with ``asyncio.timeout``: a command begins outside of any task.
         """
-        until = None if self.patience is None else self._loop.time() + self.patience
+        until = until or self._deadline()
         while True:
             while self.hangs:
                 changed, _ = await asyncio.wait([self._changed], timeout=until and until - self._loop.time())

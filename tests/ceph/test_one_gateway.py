@@ -12,9 +12,13 @@ import pytest
 
 from scripts.libiscsi_suite.kinds import Kind
 from scripts.libiscsi_suite.suite_run import list_tests, run_kind
+from storage_model.gateway_record import Member
 from storage_model.pair_state import PairState
 from storage_model.protocol.pair_cdb import PairOut
+from storage_model.volume import InTransition
+from target.ceph.gateway import Gateway
 from target.ceph.rbd_image import ImageName, RbdImage
+from target.volumes.network_volume import Done
 from tests.ceph.gateways import Gateways
 from tests.ceph.small_ceph import OSDS
 from tests.eventually import eventually
@@ -139,14 +143,18 @@ async def test_a_full_cluster_refuses_what_needs_space(gateways: Gateways) -> No
 
 async def test_hosts_try_again_while_ceph_is_silent_and_other_volumes_go_on(gateways: Gateways) -> None:
     host = await gateways.start(1, "--volume", "1M")
+    stopping = Gateways(gateways.ceph, gateways.directory)
+    await stopping.start(2)
     try:
         for number in OSDS:
             gateways.ceph.signal_osd(number, signal.SIGSTOP)
         waiting = asyncio.create_task(host.write(0, X))
         assert (await host.session.execute(1, b"\x12\0\0\0\x24\0", b"", 36)).status == GOOD and not waiting.done()
         async with asyncio.timeout(29):  # Linux would abort it then
+            await stopping.arrays[2].end_by(signal.SIGTERM)
             assert await waiting == TRY_AGAIN
     finally:
+        await stopping.stop()
         gateways.ceph.mend()
     assert await host.write(0, Y) == GOOD and await host.read(0, 8) == Y
 
@@ -160,6 +168,29 @@ async def test_a_removed_image_fails_for_good(gateways: Gateways) -> None:
     gateways.send(1, signal.SIGCONT)
     await host.until(NO_MEDIUM)
     assert await host.write(0, X) == NO_MEDIUM and "another image than hosts know" in gateways.arrays[1].log
+    assert await host.do(b"\x1b" + bytes(5)) == NO_MEDIUM, "a STOP that other gateways cannot hear of"
+
+
+async def test_an_atomic_write_that_is_rolled_back_meanwhile_does_not_succeed(
+    gateways: Gateways, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    gateway = await Gateway.open(
+        ImageName(gateways.image, str(gateways.ceph.conf)), Member("1", [1], {}), 512, paired=False
+    )
+    volume, begin = gateway.volume, gateway.volume.image.begin
+
+    def moved_there_and_back(command: str, *arguments: object, done: Done) -> None:
+        begin(command, *arguments, done=done)
+        if arguments == (X, 0):
+            volume.close_gate()
+
+    monkeypatch.setattr(volume.image, "begin", moved_there_and_back)
+    try:
+        with pytest.raises(InTransition):
+            await volume.write_atomic(0, X)
+    finally:
+        await volume.close()
+    assert not gateways.content().strip(b"\0")
 
 
 @pytest.mark.parametrize("sites", ["b", "ab"])

@@ -146,5 +146,23 @@ async def test_what_hosts_set_and_a_sanitize_go_along_to_the_other_gateway(gatew
     assert await one.do(b"\x1b\0\0\0\1\0") == GOOD
     assert await one.do(struct.pack(">BB5xHx", 0x48, 0x81, 5), b"\1\0\0\1z") == GOOD  # OVERWRITE, IMMED
     gateways.send(1, signal.SIGKILL)
+
+    async def first_read() -> bytes:
+        return bytes((await two.session.execute(0, read_cdb(131071, 1), b"", 512, SECONDS)).data_in)
+
+    assert await eventually(first_read, within=SECONDS, what="a read") == b"z" * 512
     await eventually(lambda: "is done" in gateways.arrays[2].log, within=SECONDS, what="its end at the other one")
     assert set(gateways.content()) == set(b"z")
+
+
+async def test_who_has_lost_a_reserve_with_a_silent_gateway_hears_of_it(gateways: Gateways) -> None:
+    one, two = await gateways.start(1), await gateways.start(2)
+    assert await one.do(RESERVE_6) == GOOD
+    gateways.send(1, signal.SIGSTOP)
+    await two.until(GOOD)
+    gateways.send(1, signal.SIGCONT)
+
+    async def hears_of_a_reset() -> bool:
+        return end_of(await one.session.execute(0, bytes(6))) == (6, 0x2903)
+
+    await eventually(hears_of_a_reset, within=SECONDS, what="the unit attention")

@@ -25,10 +25,16 @@ from tests.pages import ROOT, Block, Page, page, pages
 COMMAND_SECONDS = 120.0
 READY_SECONDS = 20.0
 COMMANDS = ("sh", "console", "python")
-NOT_RUN = {"README.md": 1, "target/README.md": 1, "target/pairs/README.md": 1, "scripts/README.md": 1}
+NOT_RUN = {
+    "README.md": 1,
+    "target/README.md": 2,
+    "target/ceph/README.md": 2,
+    "target/pairs/README.md": 1,
+    "scripts/README.md": 1,
+}
 """Blocks of each page that need root, another machine or hours. A new one wants a good reason."""
 
-_OWN_PAGES = "tests/linux/README.md", "tests/clusters/README.md"  # all of it needs root, and takes its time
+_OWN_PAGES = "tests/linux/README.md", "tests/clusters/README.md", "target/ceph/README.md"  # root, or a Ceph
 _SERVER = re.compile(r"pairvol-(array|shim) ")
 _FILE = re.compile(r"# (\w+\.py)\n")
 _PORT = re.compile(r"\b(32[67]\d|1883)\b")

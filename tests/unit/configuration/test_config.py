@@ -299,7 +299,7 @@ def test_wrong_volume_words(words: str) -> None:
     ("words", "line"),
     [
         ("1MiB,fast", "'fast' is not one of file=PATH, block=512|4096, physical=SIZE, name=NAME, faults=PATH,"
-         " memory, thin, full, write-protected, removable, encrypted, quorum"),
+         " rbd=POOL/IMAGE, nbd=URI, memory, thin, full, write-protected, removable, encrypted, quorum"),
         ("1MiB,full,full", "full is there twice"),
         ("1MiB,thin,full", "a volume is thin or full, not both"),
         ("block=512", "a volume without a file= that is there needs a size"),
