@@ -62,7 +62,7 @@ def _version(command: Sequence[str]) -> str:
 
 
 @contextlib.contextmanager
-def tgtd(directory: Path, files: Sequence[Path]) -> Iterator[Server]:
+def tgtd(directory: Path, files: Sequence[Path], store: str = "rdwr") -> Iterator[Server]:
     """LUN 0 of a tgt target is its controller, so the volumes are LUN 1, 2, …; block lengths as in ``_BLOCKS``."""
     port, log = free_port(), directory / "tgtd.log"
     # The control number only makes socket names; a socket path of our own keeps us apart from a system's tgtd.
@@ -75,7 +75,7 @@ def tgtd(directory: Path, files: Sequence[Path]) -> Iterator[Server]:
         if "failed to create/bind to portal" in log.read_text(errors="replace"):  # it lives on without a portal
             raise BenchmarkError(f"tgtd has no portal: {tail(log)}")
         name = "iqn.2026-11.org.example:tgt"
-        for words in _tgt_target(name, files):
+        for words in _tgt_target(name, files, store):
             done, said = _tgtadm(control, environment, "--lld", "iscsi", *words)
             if not done:
                 raise BenchmarkError(f"tgtadm {' '.join(words)}: {said}")
@@ -83,11 +83,11 @@ def tgtd(directory: Path, files: Sequence[Path]) -> Iterator[Server]:
         yield Server("tgt", process.pid, urls, directory=directory)
 
 
-def _tgt_target(name: str, files: Sequence[Path]) -> Iterator[list[str]]:
+def _tgt_target(name: str, files: Sequence[Path], store: str) -> Iterator[list[str]]:
     yield ["--mode", "target", "--op", "new", "--tid", "1", "--targetname", name]
     for lun, (file, block) in enumerate(zip(files, _BLOCKS, strict=False), start=1):
         unit = ["--mode", "logicalunit", "--op", "new", "--tid", "1", "--lun", str(lun)]
-        yield [*unit, "--bstype", "rdwr", "--blocksize", str(block), "--backing-store", str(file)]
+        yield [*unit, "--bstype", store, "--blocksize", str(block), "--backing-store", str(file)]
     yield ["--mode", "target", "--op", "bind", "--tid", "1", "--initiator-address", "ALL"]
 
 

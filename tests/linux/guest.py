@@ -23,7 +23,7 @@ BOOT_SECONDS = 90.0
 STEP_SECONDS = 180.0
 """Generous: a step takes a few seconds on an idle machine."""
 _POWER_OFF_SECONDS = 20.0
-_MEMORY_MIB = 384
+_MEMORY_MIB = 640  # with 384 the kernel has killed Corosync beside sbd
 _LOG_TAIL_LINES = 60
 _COMMAND_LINE_LIMIT = 4000
 """The kernel's line discipline takes 4095 characters."""

@@ -1,0 +1,54 @@
+"""What volumes on other machines have in common, and what their configuration refuses."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from storage_model.errors import UserError
+from target.configuration.config import parse_config
+from target.configuration.volumes import parse_volume_words
+from target.volumes.network_volume import extents
+from target.volumes.system_modules import system_module
+
+
+@given(st.lists(st.tuples(st.integers(0, 70), st.integers(1, 20))))
+def test_a_block_is_a_hole_only_if_no_byte_of_it_has_data(mapped: list[tuple[int, int]]) -> None:
+    told = [
+        (at, each.mapped)
+        for each in extents(8, 56, mapped, 4)
+        for at in range(each.offset_bytes, each.offset_bytes + each.length_bytes, 4)
+    ]
+    assert told == [
+        (at, any(first < at + 4 and at < first + length for first, length in mapped)) for at in range(8, 56, 4)
+    ]
+
+
+@pytest.mark.parametrize(
+    ("words", "line"),
+    [
+        ("rbd=disk", "an image is POOL/IMAGE"),
+        ("rbd=rbd/disk@monday", "an image is POOL/IMAGE"),
+        ("nbd=/run/socket", "an export is nbd://"),
+        ("1G,rbd=rbd/disk", "give it no size"),
+        ("rbd=rbd/disk,encrypted", "cannot be encrypted"),
+        ("nbd=nbd://host,full", "cannot be fully provisioned"),
+        ("rbd=rbd/disk,file=disk.img", "one place"),
+        ("1G,ceph-user=iscsi", "belong to a volume with rbd="),
+    ],
+)
+def test_what_such_a_volume_cannot_be(words: str, line: str) -> None:
+    with pytest.raises(UserError, match=line):
+        parse_volume_words(words, 0)
+
+
+def test_a_state_directory_gives_it_no_file() -> None:
+    text = (
+        '[array]\niqn = "iqn.2026-11.org.example:a"\nstate_dir = "state"\n[[volumes]]\nname = "disk"\nrbd = "rbd/disk"'
+    )
+    (volume,) = parse_config(text, "array.toml").volumes
+    assert (volume.file, volume.remote) == (None, "rbd:rbd/disk")
+
+
+def test_a_missing_binding_names_its_package() -> None:
+    with pytest.raises(UserError, match="disk: No module named 'no_binding': install python3-binding"):
+        system_module("no_binding", "disk", "python3-binding")
