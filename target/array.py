@@ -93,8 +93,19 @@ def _pace(bytes_per_second: int) -> CopyPace:
 
 
 async def _within(task: "asyncio.Task[T]", seconds: float) -> T:
-    """Wait for the task, not longer than so many seconds; the task itself goes on."""
-    return await asyncio.wait_for(asyncio.shield(task), seconds)
+    """Wait for the task, not longer than so many seconds; the task itself goes on. Raises TimeoutError.
+
+    Not by ``wait_for``: from Python 3.12 on that needs a current task, and a command begins without one.
+    """
+    shielded = asyncio.shield(task)
+    try:
+        if not shielded.done():
+            await asyncio.wait([shielded], timeout=seconds)
+        if not shielded.done():
+            raise TimeoutError
+        return shielded.result()
+    finally:
+        shielded.cancel()
 
 
 def _may_be_bad(half: PairHalf) -> bool:

@@ -167,8 +167,8 @@ def counted_runs(monkeypatch: pytest.MonkeyPatch, lane_class: type[Lane] | type[
     runs: list[int] = []
     run: Callable[..., object] = lane_class.run
 
-    def counted(lane: Lane, received: memoryview) -> object:
-        result = run(lane, received)
+    def counted(lane: Lane, received: memoryview, now: float) -> object:
+        result = run(lane, received, now)
         runs.append(lane.commands)
         return result
 
