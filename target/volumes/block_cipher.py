@@ -7,13 +7,6 @@ read alone.
 from storage_model.errors import UserError
 from storage_model.volume import Buffer
 
-try:
-    from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
-except ImportError:  # only encrypted volumes need it
-    AVAILABLE = False
-else:
-    AVAILABLE = True
-
 KEY_BYTES = 64
 """Two AES-256 keys."""
 
@@ -23,9 +16,18 @@ class BlockCipher:
 
     def __init__(self, key: bytes, block_length: int) -> None:
         assert len(key) == KEY_BYTES
-        if not AVAILABLE:
-            raise UserError("an encrypted volume needs the package cryptography (pip install 'pairvol[encryption]')")
-        self._key = algorithms.AES(key)
+        try:  # only encrypted volumes need it, and every start would wait for it
+            from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
+        except ImportError:
+            raise UserError(
+                "an encrypted volume needs the package cryptography (pip install 'pairvol[encryption]')"
+            ) from None
+        aes = algorithms.AES(key)
+
+        def cipher(block: int) -> "Cipher[modes.XTS]":
+            return Cipher(aes, modes.XTS(block.to_bytes(16, "little")))
+
+        self._cipher = cipher
         self._block_length = block_length
 
     def encrypt(self, first_block: int, data: Buffer) -> bytearray:
@@ -41,6 +43,3 @@ class BlockCipher:
         for at in range(0, len(view), length):
             result += self._cipher(first_block + at // length).decryptor().update(view[at : at + length])
         return result
-
-    def _cipher(self, block: int) -> "Cipher[modes.XTS]":
-        return Cipher(self._key, modes.XTS(block.to_bytes(16, "little")))

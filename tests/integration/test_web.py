@@ -215,6 +215,7 @@ async def test_the_page_in_a_browser(tmp_path: Path, require_tool: Callable[[str
             pair.wait_until_mirrored()
             a, b = (site.thread.call(partial(status, site.array, Timeline())) for site in (pair.a, pair.b))
             told.update(a, other=b)
+            told["pairs"][0]["in_doubt"] = True  # a vote under way is no trouble
             text = await look()
             for words in ("Both arrays serve; 2 of 2 pairs mirror.", "Array 30095 (this one)", "owned by host-30095"):
                 assert words in text, text

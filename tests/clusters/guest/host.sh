@@ -72,7 +72,10 @@ serve() {
                 until_true take_best_path
                 announce paths
                 ;;
-            reservations) announce reservations "$(sg_persist -n -s "$disk" | xargs)" ;;
+            reservations)
+                until_true sg_persist -n -k "$disk" # it gives up at a unit attention
+                announce reservations "$(sg_persist -n -s "$disk" | xargs)"
+                ;;
             records)
                 dd if=/m/records of=/share/records bs=64k iflag=direct status=none
                 announce records
