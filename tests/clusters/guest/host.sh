@@ -73,7 +73,7 @@ serve() {
                 announce paths
                 ;;
             reservations)
-                until_true sg_persist -n -k "$disk" # it gives up at a unit attention
+                until_true sg_persist -n -k "$disk" # right after a move the map may answer EAGAIN
                 announce reservations "$(sg_persist -n -s "$disk" | xargs)"
                 ;;
             records)
