@@ -104,6 +104,7 @@ C1    06      A        A   A   A           A      A       ours
 C1    07      A        A   A   A           A      A       ours
 C1    08      A        A   A   A           A      A       ours
 C1    09      A        A   A   A           A      A       ours
+C1    0A      A        A   A   A           A      A       ours
 """
 
 # The commands that reserve, by who sends them. RESERVE: under that of another. Of the persistent ones, from a nexus

@@ -117,6 +117,7 @@ GOLDEN_OUT = [
         """,
         PairControlOut(PairOut.SET_FAULTS, parameter_list_length=5),
     ),
+    ("c1 0a 00 00 00000000 0000 00000000 00 00", PairControlOut(PairOut.ACTIVATE)),
 ]
 
 
@@ -189,7 +190,7 @@ def test_good_side(options: PairOption, side: Side) -> None:
 
 @pytest.mark.parametrize(
     ("index", "value", "pointer"),
-    [(1, 0x0A, 1), (1, 0x1F, 1), (2, 0x80, 2), (2, 0x0C, 2), (3, 4, 3), (3, 0xFF, 3)],
+    [(1, 0x0B, 1), (1, 0x1F, 1), (2, 0x80, 2), (2, 0x0C, 2), (3, 4, 3), (3, 0xFF, 3)],
 )
 def test_bad_field_of_a_cdb_is_pointed_at(index: int, value: int, pointer: int) -> None:
     cdb = bytearray(PairControlOut(PairOut.RESYNC).encode())
