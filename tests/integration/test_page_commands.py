@@ -28,7 +28,6 @@ COMMANDS = ("sh", "console", "python")
 NOT_RUN = {
     "README.md": 1,
     "target/README.md": 2,
-    "target/ceph/README.md": 2,
     "target/pairs/README.md": 1,
     "scripts/README.md": 1,
 }

@@ -56,7 +56,7 @@ async def test_a_service_tells_its_manager_and_writes_for_the_journal(program: s
 
 def test_the_units_are_valid_and_leave_little_open(require_tool: Callable[[str], str], tmp_path: Path) -> None:
     analyze = require_tool("systemd-analyze")
-    for unit in UNITS.iterdir():
+    for unit in UNITS.glob("*.service"):
         text = unit.read_text().replace("/usr/local/bin/pairvol-", "/bin/true pairvol-")
         copy = tmp_path / unit.name
         copy.write_text(text)
