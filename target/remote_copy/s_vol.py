@@ -153,7 +153,9 @@ class SecondaryVolume:
     async def _flush_p_vol(self, frame: Frame) -> Frame:
         """A host flushes at the S-VOL. Waits for no change of the pair, which waits for that flush."""
         half = self._half
-        if half.gate.closed or frame.epoch != half.record.decided.epoch or half.state not in MIRRORED:
+        # Of a stretched pair it has all that hosts at either array have written, also when the mirror has just stopped.
+        has_all = half.state in MIRRORED or (half.identity.stretched and not (half.passed_over or half.fetching))
+        if half.gate.closed or frame.epoch != half.record.decided.epoch or not has_all:
             return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
         try:
             await half.flush()

@@ -200,6 +200,14 @@ async def test_a_disk_that_cannot_flush(site_of: Callable[[Stretched], Site]) ->
         await eventually(partial(_flushed, pair.b), what="a flush")
 
 
+async def test_a_p_vol_that_has_stopped_the_mirror_flushes_for_an_s_vol_that_does_not_know_yet() -> None:
+    """Each new try of a disk that cannot flush ends so: its array's hosts would be told to try again for ever."""
+    async with stretched_pair() as pair:
+        await pair.a.control.group.halves.stop(pair.a.half, "the other disk cannot flush")
+        assert (pair.a.half.state, pair.b.half.state) == (PairState.PSUE, PairState.PAIR)
+        assert await _flushed(pair.b)
+
+
 async def _flushed(site: Site) -> bool:
     outcome = await execute(site, _FLUSH)
     assert outcome.status is ScsiStatus.GOOD or outcome.sense[12:14] == b"\x04\x0a"
