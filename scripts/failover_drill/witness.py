@@ -12,16 +12,11 @@ def installed_etcd() -> str | None:
     return shutil.which("etcd")
 
 
-async def start_witness(
-    directory: Path, port: int, peer_port: int, deadline: float, *words: str, scheme: str = "http"
-) -> ChildProcess:
-    """It keeps what it is told in ``directory``, also for its next start. ``words`` are added to its command line.
-
-    Nobody uses ``peer_port``, but etcd will not be without one. Raises ProcessFailed when it does not accept
-    connections within ``deadline`` seconds.
-    """
+def witness_command(directory: Path, port: int, peer_port: int, scheme: str = "http") -> list[str]:
+    """It keeps what it is told in ``directory``, also for its next start. Nobody uses ``peer_port``, but etcd will not
+    be without one."""
     client, peer = f"{scheme}://127.0.0.1:{port}", f"http://127.0.0.1:{peer_port}"
-    command = [
+    return [
         installed_etcd() or "etcd",
         f"--data-dir={directory / 'etcd'}",
         f"--listen-client-urls={client}",
@@ -31,8 +26,15 @@ async def start_witness(
         f"--initial-cluster=default={peer}",
         "--heartbeat-interval=20",
         "--election-timeout=200",
-        *words,
     ]
+
+
+async def start_witness(
+    directory: Path, port: int, peer_port: int, deadline: float, *words: str, scheme: str = "http"
+) -> ChildProcess:
+    """``words`` are added to :func:`witness_command`. Raises ProcessFailed when it does not accept connections within
+    ``deadline`` seconds."""
+    command = [*witness_command(directory, port, peer_port, scheme), *words]
     witness = await ChildProcess.start("etcd", command, directory)
     try:
         await accepting(witness, port, deadline)

@@ -16,10 +16,11 @@ from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_client import pair_control, report_pair_status
 from scripts.benchmark import arrays
 from scripts.benchmark.own_login import Unit
-from scripts.benchmark.servers import READY_SECONDS, BenchmarkError, Server, free_port
+from scripts.benchmark.servers import READY_SECONDS, BenchmarkError, Server, free_port, running
+from scripts.failover_drill.witness import witness_command
 from storage_model.pair_state import PairState
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
-from storage_model.protocol.pair_status import PairStatus, StatusFlag
+from storage_model.protocol.pair_status import Arbiter, PairStatus, StatusFlag
 
 PAIRED, SIMPLE = 0, 1
 """LUNs, and places among the URLs."""
@@ -50,9 +51,8 @@ _STRETCHED = """
 stretched = true
 reads = "{reads}"
 [witness]
-endpoints = ["http://127.0.0.1:1"]
+endpoints = ["http://127.0.0.1:{witness_port}"]
 """
-"""Nobody is there: without a witness the arrays agree that the P-VOL's goes on. Nothing is slower or faster for it."""
 _VOLUME = """
 [[volumes]]
 name = "{name}"
@@ -172,6 +172,8 @@ def two_sites(
             (place / f"state-{name}").mkdir()
         for name, lun in full:
             fill(_volume_file(place, name, lun), size_bytes)
+        if reads:
+            ports["witness"] = stack.enter_context(_witness(place))
         b, a = (stack.enter_context(_array(place, root, name, ports, size_bytes, quorum, reads)) for name in "ba")
         sites = Sites(a, b)
         end = time.monotonic() + READY_SECONDS
@@ -197,9 +199,20 @@ def stretched_pair(directory: Path, root: Path, size_bytes: int, reads: str) -> 
     with two_sites(directory, root, size_bytes, full=(P_VOL, S_VOL), reads=reads) as sites:
         sites.control(PairOut.CREATE)
         sites.until(PairState.PAIR)
-        while not sites.status().arbiter:
+        end = time.monotonic() + READY_SECONDS
+        while sites.status().arbiter is not Arbiter.WITNESS:
+            if time.monotonic() > end:
+                raise BenchmarkError("the arrays do not reach their witness")
             time.sleep(_PATIENT_POLL_SECONDS)
         yield replace(sites.a, relay=sites.b.pid, urls=(sites.a.urls[PAIRED], sites.b.urls[PAIRED]))
+
+
+@contextlib.contextmanager
+def _witness(place: Path) -> Iterator[int]:
+    """Its port. Without one the P-VOL's array would go on in any case, and ask nobody before it answers a read."""
+    port = free_port()
+    with running(witness_command(place, port, free_port()), place / "etcd.log"):
+        yield port
 
 
 def _array(
@@ -215,7 +228,8 @@ def _array(
         _VOLUME.format(name=volume, lun=lun, size_bytes=size_bytes, quorum=str(quorum and lun == PAIRED).lower())
         for lun, volume in _NAMES.items()
     )
-    configuration.write_text(head + (_STRETCHED.format(reads=reads) if reads else "") + "".join(volumes))
+    stretched = _STRETCHED.format(reads=reads, witness_port=ports["witness"]) if reads else ""
+    configuration.write_text(head + stretched + "".join(volumes))
     return arrays.array(place, root, ["--config", str(configuration)], name, log_level="info")
 
 
