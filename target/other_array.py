@@ -71,7 +71,7 @@ class OtherArray:
             (serial, config.peer_serial),
             lambda: uuid.uuid4().hex,
             asyncio.sleep,
-            lambda: self._offers is not None,
+            self._together,
         )
         self._beats = Beats(time.monotonic)
         self._watching: tuple[asyncio.Task[None], ...] = ()
@@ -133,6 +133,10 @@ class OtherArray:
                     lost_power = self._store.begin_running(boot_identity())
                 if lost_power:
                     await group.halves.step_back(self._config.peer_serial)
+
+    async def _together(self) -> bool:
+        """See ``WitnessRegisters``."""
+        return self._offers is not None and all([await half.still_counts() for half in self.halves if half.armed])
 
     async def _beat(self) -> None:
         while True:

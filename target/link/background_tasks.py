@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any, TypeVar
 
 from storage_model.pair import PairRefused
+from storage_model.volume import VolumeError
 
 log = logging.getLogger("pairvol.pair")
 
@@ -23,8 +24,9 @@ class BackgroundTasks:
     A handful: requests are refused while one is being decided.
     """
 
-    def __init__(self, pair_name: str) -> None:
-        self._pair_name = pair_name
+    def __init__(self, about: str) -> None:
+        self.about = about
+        """The names of the pairs, for the log."""
         self._tasks: set[Task[Any]] = set()
 
     def keep(self, task: Task[Any]) -> None:
@@ -36,7 +38,7 @@ class BackgroundTasks:
         self._tasks.discard(task)
         error = None if task.cancelled() else task.exception()
         if error is not None and not isinstance(error, PairRefused):
-            log.error("pair %s: %r", self._pair_name, error)
+            log.error("pair %s: %s", self.about, error if isinstance(error, VolumeError) else repr(error))
 
     async def stop(self) -> None:
         """Cancel them all, and wait until they have ended."""

@@ -11,11 +11,9 @@ from typing import Any, Protocol
 
 from storage_model.arbitration import alone_epoch, arbiters, names_p_vol, registers_to_win
 from storage_model.pair import PairEpoch, PairRefused
-from storage_model.pair_state import PairRole, PairState
-from storage_model.protocol.copy_frames import Answer, FrameType
+from storage_model.pair_state import PairRole
 from storage_model.volume import InTransition, VolumeError
 from target.link.background_tasks import BackgroundTasks, Within
-from target.link.copy_link import LinkDown
 from target.pairs.votes import Votes
 from target.remote_copy.half import PairHalf
 from target.remote_copy.halves import HalfGroup
@@ -79,15 +77,10 @@ class Arbitration:
         self._tasks = BackgroundTasks(", ".join(halves))
         self._patience = START_SECONDS if self._armed() else PATIENCE_SECONDS  # it was restarted, or is new
 
-    @property
-    def under_way(self) -> bool:
-        """See ``halves.Arbiters``."""
-        return self._task is not None
-
     def begin(self, reason: str) -> None:
         """See ``halves.Arbiters``."""
         if self._task is None and not self._leaving:
-            self._known = Event()
+            self._known, self._halves.parted = Event(), True
             self._task = create_task(self._run(reason))
             self._tasks.keep(self._task)
 
@@ -147,7 +140,7 @@ class Arbitration:
                 await self._sleep(RETRY_SECONDS)
                 apart = 0.0 if connected else apart + RETRY_SECONDS
         finally:
-            self._task = None
+            self._task, self._halves.parted = None, False
             self._known.set()
 
     def _armed(self) -> list[PairHalf]:
@@ -195,12 +188,7 @@ class Arbitration:
         """
         p_vols = [half for half in armed if half.role is PairRole.P_VOL]
         for half in p_vols or armed:
-            suspend = half.frame(FrameType.STATE, length_bytes=PairState.PSUE)
-            try:
-                reply = await half.link.request(suspend if p_vols else half.frame(FrameType.CONFIRM))
-            except LinkDown:
-                return False
-            if reply.flags != Answer.DONE:
+            if not await (half.tell_suspended() if p_vols else half.still_counts()):
                 return False
         if p_vols:
             await self._halves.stop(p_vols[0], reason)

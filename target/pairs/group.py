@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from storage_model.errors import RemoteProtocolError
+from storage_model.pair_state import PairState
 from storage_model.protocol.copy_frames import Frame, FrameType
 from storage_model.protocol.hello_frames import PairOffer
 from target.link.background_tasks import Within
@@ -40,11 +41,16 @@ class PairGroup:
         self.requests = Requests(name, self._pairs, self.halves, self.votes, within, self.tell)
         self._reconnection = Reconnection(name, self._pairs, self.halves, self.votes)
         self._arbitration: Arbitration | None = None
-        self._recover: Callable[[], None] = lambda: None
+        self._recovery: Recovery | None = None
 
     def recover_by_itself(self, sleep: Callable[[float], Awaitable[None]]) -> None:
         """Mirror again after a fault, without an operator where that gives up nothing; ``sleep`` waits for seconds."""
-        self._reconnection.met = self._recover = Recovery(self._pairs, self.requests, sleep).begin
+        self._recovery = Recovery(self._pairs, self.requests, sleep)
+        self._reconnection.met = self._recover
+
+    def _recover(self) -> None:
+        if self._recovery is not None:
+            self._recovery.begin()
 
     def stretch(
         self,
@@ -66,7 +72,7 @@ class PairGroup:
             witness,
             sleep,
             self.within,
-            lambda: self._recover(),
+            self._recover,
             promises=lambda: (
                 (leased and beats.promises) or away() or any(pair.s_vol.hangs for pair in self._pairs.values())
             ),
@@ -74,10 +80,13 @@ class PairGroup:
         self.halves.arbiters = self._arbitration
         Appointment(self.halves, self.requests, witness, sleep).begin()
         self.requests.tasks.keep(create_task(OperatorsWord(self.halves, witness, sleep).watch()))
+        if self._recovery is not None:
+            self.requests.tasks.keep(create_task(self._recovery.persist()))
 
     def add(self, pair: Pair) -> None:
         """Before the link opens."""
         self._pairs[pair.half.identity.name] = pair
+        self.requests.tasks.about = ", ".join(self._pairs)
         pair.half.tell = self.tell
         pair.half.medium.answers = partial(self._disk_answers, pair.half)
 
@@ -103,7 +112,10 @@ class PairGroup:
     async def receive(self, name: str, frame: Frame) -> Frame:
         """Answer a PROPOSE or a REQUEST. Raises RemoteProtocolError."""
         if frame.type is FrameType.PROPOSE:
-            return await self.votes.give_vote(frame)
+            vote = await self.votes.give_vote(frame)
+            if self._arbitration and any(half.leads and half.state is PairState.PSUE for half in self.halves.values()):
+                self._recover()  # the P-VOL has come here by a vote from before the fault
+            return vote
         if frame.type is FrameType.REQUEST:
             return await self.requests.receive(name, frame)
         raise RemoteProtocolError(f"{frame.type.name} is no frame about a group", 0)

@@ -2,6 +2,9 @@
 
 That is where only one side was written, or can have what the other one lacks (¶31): the arrays meet again, and what
 differs is copied. An operator is needed where both have data of their own, or a half is not good any more.
+
+A stretched pair is tried again and again, also where the disk that is copied to has failed: nobody says when that has
+room again, or is mended, and until then the pair survives no loss of a site.
 """
 
 import logging
@@ -21,6 +24,8 @@ log = logging.getLogger("pairvol.pair")
 ATTEMPTS = 30
 RETRY_SECONDS = 1.0
 """A volume may have to be flushed first, or another change of the pair comes before."""
+FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 2.0, 60.0
+"""Between tries of a stretched pair; each pause is twice the one before."""
 _PASSING = (Refusal.BUSY, Refusal.IN_DOUBT, Refusal.NO_VOTE, Refusal.EPOCH_MOVED)
 
 
@@ -38,12 +43,25 @@ class Recovery:
         """The arrays have met, and agree."""
         self._requests.tasks.keep(create_task(self._recover()))
 
-    async def _recover(self) -> None:
-        await self._until_whole()
+    async def persist(self) -> None:
+        """Of stretched pairs, for as long as the array runs."""
+        pause = FIRST_PAUSE_SECONDS
+        while True:
+            halves = [pair.half for pair in self._pairs.values()]
+            if any(map(_is_broken, halves)):
+                await self._sleep(pause)
+                pause = min(2 * pause, LONGEST_PAUSE_SECONDS)
+                await self._recover(to_bad_disk=True)
+            elif all(half.state is PairState.PAIR for half in halves):  # by and by: it may fail with the next write
+                pause = max(pause - FIRST_PAUSE_SECONDS, FIRST_PAUSE_SECONDS)
+            await self._sleep(FIRST_PAUSE_SECONDS)
+
+    async def _recover(self, *, to_bad_disk: bool = False) -> None:
+        await self._until_whole(to_bad_disk)
         for pair in self._pairs.values():
             pair.half.failing = pair.half.failing and _is_broken(pair.half)
 
-    async def _until_whole(self) -> None:
+    async def _until_whole(self, to_bad_disk: bool) -> None:
         for _ in range(ATTEMPTS):
             broken = [name for name, pair in self._pairs.items() if _is_broken(pair.half)]
             if not broken:
@@ -51,7 +69,7 @@ class Recovery:
             # As one: the S-VOLs of a group stay an image of one moment until all of them are copied to.
             halves = [pair.half for pair in self._pairs.values()]
             whole = all(half.leads and half.state is not PairState.PSUS for half in halves)
-            good = [name for name in broken if _needs_nobody(self._pairs[name].half)]
+            good = [name for name in broken if _needs_nobody(self._pairs[name].half, to_bad_disk)]
             due = ([] if len(good) < len(broken) else good[:1]) if whole else good
             refused = [each for name in due if (each := await self._resync(name, group=whole))]
             if not refused:
@@ -64,12 +82,11 @@ class Recovery:
     async def _resync(self, name: str, *, group: bool) -> PairRefused | None:
         half = self._pairs[name].half
         # Of a group's pairs whose copy broke off the complete side is good, whatever is named.
-        good = Side.P_VOL if group or half.record.equal else half.record.decided.source
-        good = Side.S_VOL if half.passed_over else good  # whose array was named to go on, though it may not have
+        good = Side.P_VOL if group and not half.passed_over else _good_side(half)
         verb, serial = PairVerb.RECOVER, half.identity.serial
         if half.gives_way:
             verb, serial, good = PairVerb.SWAP_RECOVER, half.identity.peer_serial, Side.S_VOL
-        log.info("pair %s: connected again, and only one side was written: it is resynced", name)
+        log.info("pair %s: only one side was written since the mirror stopped: it is resynced", name)
         request = PairRequest(verb, serial, half.record.decided.epoch, good_side=good, group=group)
         try:
             await self._requests.request(name, request)
@@ -80,12 +97,20 @@ class Recovery:
         return None
 
 
+def _good_side(half: PairHalf) -> Side:
+    if half.passed_over:
+        return Side.S_VOL  # whose array was named to go on, though it may not have
+    return Side.P_VOL if half.record.equal else half.record.decided.source
+
+
 def _is_broken(half: PairHalf) -> bool:
     """Led here, and suspended by a fault that is over."""
     return half.state is PairState.PSUE and half.leads and half.connected
 
 
-def _needs_nobody(half: PairHalf) -> bool:
+def _needs_nobody(half: PairHalf, to_bad_disk: bool) -> bool:
     """True if nothing of what either half has would be given up."""
     record = half.record
-    return half.gives_way or not (record.turned_back or record.lost or half.split_brain)
+    source = half.identity.serial if _good_side(half) is Side.P_VOL else half.identity.peer_serial
+    bad = source in record.lost if to_bad_disk else bool(record.lost)
+    return half.gives_way or not (record.turned_back or bad or half.split_brain)

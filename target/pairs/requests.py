@@ -280,7 +280,7 @@ class Requests:
         self._check_not_reserved(change, values)
         for name in values if verb is PairVerb.DELETE else ():
             check_disk_answers(self._halves[name])
-        log.warning("pair %s: %s by force, without the other array", ", ".join(values), verb.value)
+        log.warning("pair %s: %s by force, without the other array", ", ".join(values), verb.name.lower())
         with self._votes.irrevocable():
             await self._votes.enter(values, {})
             for name in values:

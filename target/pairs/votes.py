@@ -146,7 +146,7 @@ class Votes:
         refused = Frame(FrameType.ANSWER, flags=Answer.REFUSED)
         if not proposal.values.keys() <= self._pairs.keys():
             return refused
-        async with self._halves.changing(proposal.values):
+        async with self._halves.changing(() if self._is_past(proposal.values) else proposal.values):
             mine = self._packed_marks(proposal.values)
             voted = await self._vote_for(proposal)
             for name in proposal.values:
@@ -154,6 +154,12 @@ class Votes:
                 if half.peer is None:  # what was entered may have outlasted its connection, though there is one again
                     await half.part("the link went down while the pair changed")
         return Frame(FrameType.ANSWER, epoch=frame.epoch, payload=encode_marks(mine)) if voted else refused
+
+    def _is_past(self, values: Values) -> bool:
+        """True if this array leads by now, unknown to the other one. Nothing can come of that, and it must wait for no
+        lock: who has that may be waiting for the other array, which holds its own."""
+        halves = [(self._halves[name], value) for name, value in values.items()]
+        return any(half.leads and value.epoch <= half.record.decided.epoch for half, value in halves)
 
     async def _vote_for(self, proposal: Proposal) -> bool:
         values, halves = proposal.values, [self._halves[name] for name in proposal.values]

@@ -16,7 +16,7 @@ from storage_model.errors import CheckCondition
 from storage_model.pair_state import PairRole, PairState
 from storage_model.protocol.copy_frames import Answer, Frame, FrameType
 from storage_model.protocol.forward_frames import CONFIRM_LIMIT, decode_extents, encode_extents
-from storage_model.volume import Buffer, DirectVolume, VolumeError
+from storage_model.volume import Buffer, DirectVolume, MediumFailure, VolumeError
 from target.link.background_tasks import BackgroundTasks
 from target.link.copy_link import LinkDown
 from target.remote_copy.half import PairHalf
@@ -59,11 +59,14 @@ class ConfirmedReads:
                 data = await source(offset_bytes, length_bytes)
             finally:
                 half.ranges.release(held)
+        if half.has_lost:
+            await half.fail(MediumFailure("it has lost writes"))
+            return None
         if half.together.parted or half.record.decided.epoch != epoch:
             return None  # what only this half has may be lost yet, and what it had may have been replaced
         if self.leased(offset_bytes, length_bytes):
             return data
-        if half.role is PairRole.P_VOL and half.may_be_alone:
+        if half.may_be_alone:  # though a write has begun there since
             return data
         future: Future[Frame | LinkDown] = Future()
         self._ask_about(offset_bytes, length_bytes, partial(_tell, future))
@@ -88,7 +91,7 @@ class ConfirmedReads:
         if half.together.parted or (p_vol and not half.ranges.is_free(offset_bytes, offset_bytes + length_bytes)):
             return None
         data = direct.read_now(offset_bytes, length_bytes)
-        if data is None:
+        if data is None or half.has_lost:
             return None
         later: Later[T] = Later()
 
@@ -118,9 +121,9 @@ class ConfirmedReads:
         The P-VOL is made first: so the S-VOL has nothing that it has not, but not the other way round.
         """
         half, beats = self._half, self._half.beats
-        if not half.leases or beats is None or not beats.leased or half.together.parted:
+        if not half.leases or beats is None or not (beats.leased or half.may_be_alone) or half.together.parted:
             return False
-        return half.role is PairRole.S_VOL or half.ranges.is_free(offset_bytes, offset_bytes + length_bytes)
+        return not half.ranges.exclusive or half.ranges.is_free(offset_bytes, offset_bytes + length_bytes)
 
     def _ask_about(self, offset_bytes: int, length_bytes: int, heard: Callable[[Frame | LinkDown], None]) -> None:
         if not self._due or len(self._due[-1].extents) == CONFIRM_LIMIT:

@@ -20,7 +20,7 @@ from storage_model.protocol.copy_frames import Answer, Frame, FrameType
 from storage_model.protocol.hello_frames import PairOffer
 from storage_model.volume import Buffer, CachedVolume, InTransition, Volume, VolumeError
 from target.link.beats import Beats
-from target.link.copy_link import CopyLink
+from target.link.copy_link import CopyLink, LinkDown
 from target.remote_copy.copy_pace import CopyPace, CopyProgress, VerifyProgress
 from target.remote_copy.dirty_regions import RegionMarks
 from target.remote_copy.owner_nexus import OwnerNexus
@@ -78,6 +78,11 @@ class Together(Protocol):
         ...
 
     @property
+    def failing(self) -> bool:
+        """True if that is so of one of them."""
+        ...
+
+    @property
     def gives_way(self) -> bool:
         """See :attr:`PairHalf.gives_way`."""
         ...
@@ -132,7 +137,9 @@ class PairHalf:
         self.marks = marks
         self.link = link
         self.owner = OwnerNexus(identity.name)
-        self.failing = False  # True at a P-VOL whose volume failed under an arbiter, until the pair has recovered
+        self.failing = False  # True at a P-VOL whose volume failed while it was shared, until the pair has recovered
+        self.together = together
+        self._cached = volume if isinstance(volume, CachedVolume) else None
         self.hold(record)
         self.coming: PairEpoch | None = None
         """What is being made durable at this moment, as a vote or as a decision."""
@@ -170,7 +177,6 @@ class PairHalf:
         half has lost what was written before a crash of the array: nothing may be mirrored then."""
         self.tell: Callable[[], None] = lambda: None
         """Tells the other array, if it is there, what is known of the pair by now."""
-        self.together = together
         self.other_paths: Callable[[], bool] = lambda: False
         """True where REPORT TARGET PORT GROUPS tells hosts of paths to the other array."""
         self.access_changed: Callable[[], None] = lambda: None
@@ -183,7 +189,6 @@ class PairHalf:
         self._heals = False
         """True while the volume knows all that this half has lost, and so can tell when it is good again."""
         self._changed = changed
-        self._cached = volume if isinstance(volume, CachedVolume) else None
         together.add(self)
 
     @property
@@ -201,7 +206,8 @@ class PairHalf:
     def gives_way(self) -> bool:
         """True at the P-VOL of a stretched pair whose disk fails, while the S-VOL has all that is acknowledged.
 
-        That is about to take its place: nothing may be acknowledged here alone. One of a group takes the others along.
+        That is about to take its place: nothing may be acknowledged here alone, nor shown. One of a group takes the
+        others along.
         """
         return self.together.gives_way
 
@@ -256,15 +262,16 @@ class PairHalf:
         """True while hosts at both arrays are shown only what both have."""
         self.may_be_alone = p_vol and registers_to_win(record, self.identity.serial) == ()
         """True at a half that needs nobody's word that it still counts."""
-        self.reads_now = self.settled and not (self.shares or self.defers)
+        self.reads_now = self.settled and not (self.shares or self.defers or self.together.failing)
         """True where what the medium has is what hosts may read."""
         self.passed_over = p_vol and state is PairState.PSUE and not record.decided.outdated
         self.passed_over = self.passed_over and record.is_behind(self.identity.serial)
         """True at a P-VOL in whose place the other half has gone on."""
         self.turned_back = self.identity.serial in record.turned_back
         """True at a half that has an earlier state again: hosts would read, and build on, what is over."""
-        self.leases = self.armed and self.shares and self.identity.leased and record.accepted is None
-        """True where a read may do without the other array's word, while the lease holds."""
+        by_lease = self.armed and self.identity.leased and record.accepted is None
+        self.leases = self.shares and (by_lease or self.may_be_alone) and not self.has_lost
+        """True where a read may do without the other array's word: while the lease holds, or :attr:`may_be_alone`."""
         self.forwards_writes = self.defers and self.shares and self.armed
         """True at an S-VOL whose hosts' writes the P-VOL's array makes first."""
         refuses = self.turned_back or self.passed_over or self.identity.quorum
@@ -400,6 +407,20 @@ class PairHalf:
         ldev = self.peer.ldev if self.peer is not None else 0
         return Frame(kind, ldev, 0, self.record.decided.epoch, offset_bytes, length_bytes, flags, payload)
 
+    async def still_counts(self) -> bool:
+        """True if the other array says that it mirrors in this epoch, and does not ask who goes on."""
+        return await self._agreed(self.frame(FrameType.CONFIRM))
+
+    async def tell_suspended(self, flags: int = 0) -> bool:
+        """The mirror has stopped, or is about to. True if the S-VOL's array shows PSUE by now."""
+        return await self._agreed(self.frame(FrameType.STATE, length_bytes=PairState.PSUE, flags=flags))
+
+    async def _agreed(self, frame: Frame) -> bool:
+        try:
+            return self.connected and (await self.link.request(frame)).flags == Answer.DONE
+        except LinkDown:
+            return False
+
     async def flush(self) -> None:
         """The local volume alone. Raises VolumeError, and then both arrays know of what is lost."""
         try:
@@ -439,10 +460,11 @@ class PairHalf:
         That is saved first: a pair that is suspended by a fault may be taken over by force at either array.
         """
         state, news = self.state, False
-        self.failing = self.failing or (self.armed and self.role is PairRole.P_VOL)
+        self.failing = self.failing or (self.shares and self.role is PairRole.P_VOL)
         if self.has_lost and self.fetching:
             self.marks.doubt_copied()  # which the other half still has: it is not read here
         if self.has_lost:
+            self.leases = False
             # What a process before this one has lost, and remembered here, the volume does not know.
             self._heals, self.healed = self._heals or self.identity.serial not in self.record.lost, False
             news = await self.save_lost((self.identity.serial,))

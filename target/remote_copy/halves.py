@@ -32,11 +32,6 @@ class RecordStore(Protocol):
 class Arbiters(Protocol):
     """Finds out who goes on alone (``target.pairs.arbitration``)."""
 
-    @property
-    def under_way(self) -> bool:
-        """True while that is not known."""
-        ...
-
     def begin(self, reason: str) -> None:
         """Unless it is being found out."""
         ...
@@ -66,6 +61,8 @@ class HalfGroup(dict[str, PairHalf]):
         self._now = now
         self.arbiters: Arbiters | None = None
         """Of stretched pairs."""
+        self.parted = False
+        """See ``half.Together``; the arbiters say so."""
 
     def add(self, half: PairHalf) -> None:
         """From now on it is one of them."""
@@ -148,14 +145,14 @@ class HalfGroup(dict[str, PairHalf]):
             await self.stop(faulty, reason)
 
     @property
-    def parted(self) -> bool:
+    def failing(self) -> bool:
         """See ``half.Together``."""
-        return self.arbiters is not None and self.arbiters.under_way
+        return any(half.failing for half in self.values())
 
     @property
     def gives_way(self) -> bool:
         """See :attr:`PairHalf.gives_way`. The P-VOLs of a group stay at one array."""
-        return any(half.failing for half in self.values()) and all(map(_has_nothing_alone, self.values()))
+        return self.failing and all(map(_has_nothing_alone, self.values()))
 
     async def part(self, half: PairHalf, reason: str) -> None:
         """See :meth:`PairHalf.part`."""

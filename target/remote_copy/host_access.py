@@ -63,7 +63,7 @@ TABLE = {
     Standing.OWNER_IN_DOUBT: Access(Verdict.GO, Verdict.WAITS),
     Standing.P_VOL_MOVING: Access(Verdict.WAITS, Verdict.WAITS),
     Standing.P_VOL_INCOMPLETE: Access(Verdict.WHERE_IT_IS, Verdict.NO_DATA),
-    Standing.P_VOL_GIVES_WAY: Access(Verdict.GO, Verdict.SOON),
+    Standing.P_VOL_GIVES_WAY: Access(Verdict.SOON, Verdict.SOON),
     Standing.P_VOL_FENCED: Access(Verdict.GO, Verdict.RETRY),
     Standing.S_VOL: Access(Verdict.GO, Verdict.OTHER_PATH),
     Standing.S_VOL_OPEN: Access(Verdict.GO, Verdict.GO),
@@ -155,7 +155,7 @@ async def check_ready(half: PairHalf) -> None:
 
 
 def _readable(half: PairHalf) -> bool:
-    return TABLE[standing_of(half)].reads is Verdict.GO
+    return TABLE[standing_of(half)].reads in (Verdict.GO, Verdict.SOON)
 
 
 def write_refusal(half: PairHalf) -> CheckCondition:

@@ -274,10 +274,7 @@ class PrimaryVolume:
         if half.identity.serial in half.record.ahead:
             return
         await half.save_ahead(half.identity.serial)
-        if half.connected:
-            frame = half.frame(FrameType.STATE, length_bytes=PairState.PSUE, flags=_BEHIND)
-            with suppress(LinkDown):
-                await half.link.request(frame)
+        await half.tell_suspended(_BEHIND)
 
     async def _write_local(self, offset_bytes: int, length_bytes: int, data: Buffer | None, fua: bool) -> None:
         if data is None:
@@ -289,23 +286,14 @@ class PrimaryVolume:
         """Raises where the fence level stops hosts' writes after a fault, or where the other array goes on."""
         half = self._half
         await half.together.settled(inside=True)
-        if half.record.decided.fence_in_force is FenceLevel.STATUS and not half.fetching:
-            await self._tell_suspended()
+        if half.record.decided.fence_in_force is FenceLevel.STATUS and not (half.fetching or half.peer_suspended):
+            half.peer_suspended = await half.tell_suspended() or half.peer_suspended
         check_write_alone(half)
 
     def _check_fetched(self) -> None:
         """After a fault: has this half all that was acknowledged, or is some of it at the other array only?"""
         if self._half.fetching:
             raise NotReady("the pair broke off before the P-VOL had everything: resync it first")
-
-    async def _tell_suspended(self) -> None:
-        half = self._half
-        if not half.peer_suspended and half.connected:
-            try:
-                reply = await half.link.request(self._half.frame(FrameType.STATE, length_bytes=PairState.PSUE))
-                half.peer_suspended = reply.flags == Answer.DONE
-            except LinkDown:
-                pass
 
     async def fetch(self, offset_bytes: int, length_bytes: int) -> None:
         """Bring the regions up to date that only the S-VOL has; raises NotReady when it cannot be reached."""

@@ -98,7 +98,7 @@ class PairedVolume:
             return data
         if half.defers:
             raise InTransition("the P-VOL has moved: the host has to ask again")
-        if half.passed_over:
+        if half.passed_over or half.gives_way:
             check_read(half)
         if half.role is PairRole.P_VOL:
             return await self._primary.read(offset_bytes, length_bytes)

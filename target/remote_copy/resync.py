@@ -88,6 +88,8 @@ class Resync:
             said = copy.progress.line(half.pace.clock())
             left = f"; {len(half.marks)} of {differing} are left" if len(half.marks) else ""
             log.info("pair %s: %s%s", half.identity.name, said, left)
+        if half.state is PairState.PSUE:  # else the other array shows COPY until a host writes
+            await half.tell_suspended()
         if not whole:
             return
         async with half.changing:

@@ -2,7 +2,8 @@
 
 A store that was restored from a backup has forgotten names, and says so nowhere. So each array has a mark there, a
 number that it counts on. Whoever finds less than it had written does not believe the store; who finds more has itself
-been turned back. Neither counts as reached until both arrays are connected, and the mark is written anew.
+been turned back. Neither counts as reached until the other array has said that it goes on alone with nothing of what
+this one would ask about, and the mark is written anew.
 
 The arrays tell each other their marks. Who does not find the other's asks another witness, and neither counts.
 """
@@ -85,7 +86,8 @@ class Memory(Enum):
 
 
 class WitnessRegisters:
-    """``serials``: this array and the other one. ``connected`` tells whether they can reach each other now.
+    """``serials``: this array and the other one. ``together`` asks that one whether all pairs that mirror here do so
+    there: a link that merely seems to be up may have been cut before the witness forgot who went on.
 
     ``here`` and ``there`` say whether this array reaches the witness, and whether the other one has said so of itself.
     """
@@ -97,7 +99,7 @@ class WitnessRegisters:
         serials: tuple[str, str],
         draw: Callable[[], str],
         sleep: Callable[[float], Awaitable[None]],
-        connected: Callable[[], bool],
+        together: Callable[[], Awaitable[bool]],
     ) -> None:
         self._store = store
         self._marks = marks
@@ -105,7 +107,7 @@ class WitnessRegisters:
         self._mark_key, self._other_key = (f"{self._place}/mark/{serial}" for serial in serials)
         self._draw = draw
         self._sleep = sleep
-        self._connected = connected
+        self._together = together
         self._mark = marks.load_witness_mark()
         """The highest that may be at the witness; the last one may not have arrived."""
         self._least = self._mark - 1
@@ -177,7 +179,7 @@ class WitnessRegisters:
     async def _look(self, *, count: bool) -> None:
         try:
             self._judge(await self._store.read(self._mark_key))
-            anew = self._memory is not Memory.GOOD and self._connected()
+            anew = self._memory is not Memory.GOOD and await self._together()
             if anew or (count and self._memory is Memory.GOOD):
                 await self._count_on(anew=anew)
             await self._compare()

@@ -2,6 +2,7 @@
 
 import argparse
 import contextlib
+import math
 import os
 import resource
 import signal
@@ -16,7 +17,7 @@ from tests.exploration.variants import VARIANTS
 from tests.exploration.workers import WorkerDied, search_all, searched
 
 _FAILED, _USAGE, _INTERRUPTED = 1, 2, 130
-_VARIANT_SECONDS = 60.0
+_VARIANT_SECONDS = 300.0
 
 
 def _arguments() -> argparse.ArgumentParser:
@@ -39,6 +40,11 @@ def _arguments() -> argparse.ArgumentParser:
     parser.add_argument("--depth", type=int, help="events from the beginning, 0: no bound (default: each scope's own)")
     parser.add_argument(
         "--processes", type=int, default=min(2, os.cpu_count() or 1), help="searches at a time (default: %(default)s)"
+    )
+    parser.add_argument(
+        "--any-order",
+        action="store_true",
+        help="of the scopes in which what is under way comes in turn: every order of up to 20 events instead",
     )
     parser.add_argument("--variant", choices=VARIANTS, help="break this rule, and show that it is found")
     parser.add_argument("--variants", action="store_true", help="break each rule in turn")
@@ -72,6 +78,8 @@ def _limits(options: argparse.Namespace) -> Limits:
 
 def _explore(options: argparse.Namespace) -> int:
     scopes = [SCOPES[name] for name in options.scope or SCOPES]
+    if options.any_order:
+        scopes = [scope.in_any_order() for scope in scopes if scope.in_turn or options.scope]
     outcomes: list[Outcome] = []
 
     def found(outcome: Outcome) -> None:
@@ -82,7 +90,7 @@ def _explore(options: argparse.Namespace) -> int:
 
     began = time.monotonic()
     search_all(scopes, _limits(options), options.processes, _say, found)
-    return _summary(outcomes, time.monotonic() - began, own_bounds=options.depth is None)
+    return _summary(outcomes, time.monotonic() - began, own_bounds=options.depth is None and not options.any_order)
 
 
 def _outcome_words(outcome: Outcome) -> str:
@@ -173,7 +181,7 @@ def main() -> int:
         if options.list:
             _list()
             return 0
-        seconds = min(_VARIANT_SECONDS, (options.minutes or 1) * 60)
+        seconds = min(_VARIANT_SECONDS, (options.minutes or math.inf) * 60)
         if options.variant:
             return _break_one(options.variant, seconds)
         if options.variants:

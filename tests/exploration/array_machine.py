@@ -156,6 +156,10 @@ class StretchedView(NamedTuple):
     """That is not yet told to the other array."""
     looks: bool
     """It is about to look for the witness in any case."""
+    leased: bool
+    """It would answer a read without a word of the other array."""
+    promises: bool
+    """It does not go on alone before its clock has."""
 
 
 def nexus_of(host: int, site: int, *, control: bool = False, login: int = 1) -> ITNexus:
@@ -331,6 +335,7 @@ class ArrayMachine:
                 GROUP if len(member.control.group.halves) > 1 else "",
                 member.half.identity.fence,
                 stretched=member.half.identity.stretched,
+                leased=member.half.identity.leased,
             )
             for name, member in self.members.items()
         }

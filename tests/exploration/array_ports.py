@@ -170,3 +170,16 @@ class CachedNumber(NumberVolume):
     async def flush(self) -> None:
         await super().flush()
         self.flushed = self.content
+
+
+class SlowNumber(NumberVolume):
+    """What a read has found it tells when time has passed."""
+
+    def __init__(self, content: int, pass_time: Callable[[float], Awaitable[None]]) -> None:
+        super().__init__(content)
+        self._pass_time = pass_time
+
+    async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
+        data = await super().read(offset_bytes, length_bytes)
+        await self._pass_time(0.0)
+        return data

@@ -26,6 +26,7 @@ CHECKED = {
     "S3": "after one fault some array goes on with it",
     "S4": "when nothing fails any more it mirrors again, the copies are equal and nobody waits",
     "S5": "an owner that was told GOOD is not forgotten, unless the other array had to go on without its own",
+    "S6": "no array goes on alone while the other one would answer a read by its lease",
     "rest": "connected and at rest: both arrays agree, nothing is in doubt, nobody waits; no internal error anywhere",
 }
 

@@ -34,7 +34,7 @@ class MarkedArray(StretchedArray):
         """The marks, as they were at the last look."""
         self.looks = True
         serials = SERIALS[site], SERIALS[1 - site]
-        self.registers = WitnessRegisters(self, self, serials, super().new_register, _once, lambda: self.link.up)
+        self.registers = WitnessRegisters(self, self, serials, super().new_register, _once, self.together)
         self.heard_mark = 0
         self.looking: Task[None] | None = None
         super().__init__(site, image, hosts, kind)
@@ -64,6 +64,10 @@ class MarkedArray(StretchedArray):
         self.registers.hear(frame.length_bytes, there=self.there)
 
     # ------------------------------------------------------------------------------------- ports of the code under test
+
+    async def together(self) -> bool:
+        """As ``OtherArray`` asks it."""
+        return self.link.up and (not self.half.armed or await self.half.still_counts())
 
     async def named(self, register: str, serial: str) -> str | None:
         return await self.registers.named(register, serial)

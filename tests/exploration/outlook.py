@@ -112,6 +112,8 @@ class Outlook:
                     if number < world.sight(state, site).ticks:
                         state = world.step(state, ("tick", site, number))
                         yield state
+            if not all(state.ends) and world.promised(state):
+                state = world.step(state, ("clocks",))
             if state == before:
                 return
 

@@ -67,6 +67,8 @@ class Budget:
     """The witness's answer does not come in time, though the array reaches it."""
     forgets: int = 0
     """The witness comes back with what it had before the beginning, from a backup."""
+    pings: int = 0
+    """Hosts read by leases, and an array sends a beat, which gives the other one a lease."""
     detours: int = 0
     """A host gives a write up that has no answer for seconds. The next one, by its path to the other array, is the same
     again."""
@@ -113,6 +115,10 @@ class Scope:
     they had lost each other, and one went on."""
     plain: bool = False
     """Writes go the way of those that need nothing but the volume, which transports carry out by themselves."""
+    slow: bool = False
+    """Anything may happen between a read of the medium at B and what is done with its data."""
+    outlooks: int = 1
+    """From one state of so many it is gone through how all ends, which is five sixths of the work."""
     only: tuple[str, ...] = ()
     """The one command of each host, if it has no choice."""
     hosts: tuple[int, ...] = field(init=False)
@@ -131,6 +137,10 @@ class Scope:
             words = "what the budget allows at any moment, all else in turn"
             return f"{words}, up to {self.depth} events" if self.depth else words
         return f"every order of up to {self.depth} events" if self.depth else "every order of all events"
+
+    def in_any_order(self) -> "Scope":
+        """Of one that is :attr:`in_turn`: less far, but nothing has to wait for its turn."""
+        return replace(self, in_turn=False, depth=20, outlooks=128)
 
     def is_end(self, heard: Sequence[str]) -> bool:
         """True once a race has ended, by what each host was told last.
@@ -298,6 +308,19 @@ _STRETCHED = (
                Budget(reserves=2), commands=("reserve at A", "reserve at B"), in_turn=False),
     _stretched("stretched-race-cut", "they do, and the link breaks",
                Budget(reserves=2, cuts=1), commands=("reserve at A", "reserve at B")),
+    _stretched("stretched-crossed", "they find back while the witness answers, and a host at B writes",
+               Budget(writes=1, cuts=1), 16, commands=("write at B",), in_turn=False),
+    _stretched("stretched-flapping", "they lose each other twice", Budget(cuts=2)),
+    _stretched("stretched-swap-blind", "the P-VOL follows its new owner while there is no witness, and the link breaks",
+               Budget(reserves=1, cuts=1), commands=("reserve at B",), before="blind"),
+    _stretched("stretched-slow-read", "a host at A writes, the link breaks, and the disk at B is slow with a read",
+               Budget(writes=1, reads=1, cuts=1), 56, commands=("write at A", "read at B"), slow=True),
+    _stretched("stretched-lease", "an array has a lease, and the link breaks",
+               Budget(pings=1, cuts=1), 12, in_turn=False, outlooks=16),
+    _stretched("stretched-lease-crash", "or an array crashes",
+               Budget(pings=1, crashes=1), 12, in_turn=False, outlooks=16),
+    _stretched("stretched-lease-read", "a host at A writes, and hosts at both arrays read by leases",
+               Budget(pings=2, writes=1, reads=2), commands=("write at A", "read at A", "read at B"), in_turn=False),
     _stretched("stretched-witness-restored", "they lose each other, and the witness is restored from a backup",
                Budget(cuts=1, forgets=1)),
     _stretched("stretched-restored", "a host at A writes, and an array comes back with the state from before that",

@@ -2,6 +2,7 @@
 
 Nothing is counted in seconds. Who waits for time to pass may go on at any moment, or never, as an array that is paused.
 So every order is explored in which the arrays can notice the loss of the link, ask the witness, and look again.
+Only leases, promises and the age of commands go by a clock, which is set on by events of its own.
 """
 
 import itertools
@@ -18,12 +19,13 @@ from storage_model.protocol.copy_frames import Frame, FrameStream, FrameType
 from target.link.beats import Beats
 from target.pairs import appointment, arbitration, recovery
 from target.pairs.operators_word import OperatorsWord
+from target.remote_copy.confirmed_reads import ConfirmedReads
 from target.remote_copy.half import PairIdentity
 from target.scsi.task import ScsiTask, TaskOutcome
 from target.scsi.unit_of_pair import UnitOfPair
 from target.witness.registers import Guarded
 from tests.exploration.array_machine import SERIALS, ArrayMachine, DiskImage, Output, StretchedView, View
-from tests.exploration.array_ports import CachedNumber, NumberVolume, PlainNumber
+from tests.exploration.array_ports import BLOCK, CachedNumber, NumberVolume, PlainNumber, SlowNumber
 from tests.plain_write import carry_out
 
 WITNESS = -2
@@ -32,6 +34,8 @@ WITNESS = -2
 
 HOSTS_PATIENCE = 5.0
 """Seconds without an answer, before a host tries another path."""
+CLOCK_STEP = 1.3
+"""Seconds: a lease lasts longer than one step, a promise less than two."""
 
 
 class _Moment(float):
@@ -46,8 +50,8 @@ class _Moment(float):
 _MOMENT = _Moment(1.0)
 
 
-async def _no_operator(word: OperatorsWord) -> None:
-    """Nobody takes over by force here."""
+async def _not_needed(watcher: object) -> None:
+    """Nobody takes over by force here, and no disk fails."""
 
 
 @contextmanager
@@ -61,7 +65,8 @@ def timeless() -> Iterator[None]:
         (arbitration, "HEAD_START_SECONDS", 0.0),
         (appointment, "LOOKS_IN_VAIN", 0),
         (recovery, "range", lambda attempts: endless),
-        (OperatorsWord, "watch", _no_operator),
+        (OperatorsWord, "watch", _not_needed),
+        (recovery.Recovery, "persist", _not_needed),
     ]
     with ExitStack() as stack:
         for where, name, value in patches:
@@ -80,6 +85,9 @@ class Kind:
     """See ``Scope.plain``."""
     marked: bool = False
     """See ``MarkedArray``."""
+    leased: bool = False
+    slow: bool = False
+    """See ``Scope.slow``."""
 
 
 class StretchedArray(ArrayMachine):
@@ -101,10 +109,14 @@ class StretchedArray(ArrayMachine):
 
     def identity(self, name: str, lun: int, fence: FenceLevel) -> PairIdentity:
         """What the configuration says of a pair."""
-        return replace(super().identity(name, lun, fence), stretched=True, quorum=self.kind.quorum)
+        return replace(
+            super().identity(name, lun, fence), stretched=True, quorum=self.kind.quorum, leased=self.kind.leased
+        )
 
     def volume(self, image: DiskImage) -> NumberVolume:
         """What a pair's half lies on."""
+        if self.kind.slow and self.site:
+            return SlowNumber(image.content, self.pass_time)
         kind = CachedNumber if self.kind.cached else PlainNumber if self.kind.plain else NumberVolume
         return kind(image.content)
 
@@ -136,8 +148,8 @@ class StretchedArray(ArrayMachine):
         """Tell the other array that this one is there, and whether it reaches the witness."""
         self.told = self.here, self.mark
         if self.link.up:
-            frame = Frame(FrameType.WITNESS, epoch=self.beats.next(), length_bytes=self.mark, flags=int(self.here))
-            self.link.send(frame)
+            heard = self.beats.heard if self.kind.leased else 0
+            self.link.send(Frame(FrameType.WITNESS, 0, 0, self.beats.next(), heard, self.mark, int(self.here)))
 
     def frame(self, data: bytes) -> None:
         """A frame of the other array arrives."""
@@ -150,6 +162,11 @@ class StretchedArray(ArrayMachine):
     def hear(self, frame: Frame) -> None:
         """What :meth:`beat` tells."""
         self.there, self.beats.heard = bool(frame.flags), frame.epoch
+        self.beats.answered(frame.offset_bytes)
+
+    def clock(self) -> None:
+        """Its clock goes on, as that of the other array does."""
+        self.now += CLOCK_STEP
 
     def elapse(self) -> None:
         """So much time has passed that a host tries elsewhere. The array has sent beats all the while."""
@@ -233,5 +250,7 @@ class StretchedArray(ArrayMachine):
             here=self.here,
             news=self.told != (self.here, self.mark) and self.link.up,
             looks=self.looks,
+            leased=ConfirmedReads(half, half.volume.read).leased(0, BLOCK),
+            promises=self.kind.leased and self.beats.promises,
         )
         return super().view()._replace(stretched=sight)

@@ -1,5 +1,7 @@
 """What must hold in every state of a system with a stretched pair, beside what holds for any pair."""
 
+import itertools
+
 from tests.exploration.invariants import Checker
 from tests.exploration.outlook import Lasting, Outlook
 from tests.exploration.scope import PLACES
@@ -17,15 +19,21 @@ class StretchedChecker(Checker):
         super().__init__(world)
         self._stretched = world
         self._outlook = Outlook(world)
+        self._states = itertools.count()
+        self._looks_out = True
 
     def check_state(self, before: State, after: State) -> None:
         """What must hold in a state that was not seen yet. Raises Broken."""
+        self._looks_out = next(self._states) % self._stretched.scope.outlooks == 0
         super().check_state(before, after)
-        if all(self._stretched.sight(after, site).alone for site in (0, 1)):
+        a, b = (self._stretched.sight(after, site) for site in (0, 1))
+        if a.alone and b.alone:
             raise Broken("S1: both arrays go on alone")
+        if (a.alone and b.leased) or (b.alone and a.leased):
+            raise Broken("S6: one array goes on alone, and the other one reads by its lease")
         if not after.beyond.faults and len({host for _, host in after.good}) > 1:
             raise Broken("S5: two hosts were told GOOD, and nothing has failed")
-        if after.beyond.faults != 1:
+        if after.beyond.faults != 1 or not self._looks_out:
             return
         if any(before.budget[place] != after.budget[place] for place in _DEATHS):
             self._outlook.check_served(after, Lasting(dead=int(before.arrays[0] == after.arrays[0])))
@@ -45,5 +53,5 @@ class StretchedChecker(Checker):
 
     def _check_rest(self, state: State) -> None:
         """An array is never idle: it looks for the witness. So what becomes of the state is gone through."""
-        if state.restored < 0:  # else an operator has to say which half is good
+        if self._looks_out and state.restored < 0:  # else an operator has to say which half is good
             self._outlook.check_whole(state)

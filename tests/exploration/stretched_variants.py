@@ -1,30 +1,37 @@
 """Known-bad arrays of a stretched pair: see ``variants``."""
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from math import inf
 from typing import Any
 
+from storage_model import agreement, pair_request
 from storage_model import arbitration as agreed
-from storage_model import pair_request
+from storage_model.agreement import News, Records, Values
 from storage_model.pair import PairEpoch, PairRecord
 from storage_model.pair_request import PairRequest
-from storage_model.pair_state import PairRole, PairVerb
+from storage_model.pair_state import PairRole, PairState, PairVerb
 from storage_model.protocol.copy_frames import Answer, Frame, FrameType
 from storage_model.protocol.forward_frames import ForwardedCommand, ForwardedOutcome
 from storage_model.standards.scsi_task import ScsiStatus
 from target.link.beats import Beats
-from target.pairs import requests
+from target.pairs import arbitration, reconnection, requests
 from target.pairs.arbitration import Arbitration
 from target.pairs.forwarding import Forwarding
 from target.pairs.pair_control import PairControl
+from target.pairs.votes import Votes
 from target.remote_copy.confirmed_reads import ConfirmedReads
 from target.remote_copy.dirty_regions import RegionMarks
+from target.remote_copy.half import PairHalf
 from target.remote_copy.halves import HalfGroup
 from target.witness.registers import WitnessRegisters
 from tests.exploration.array_machine import SERIALS
 from tests.exploration.scope import SCOPES
 from tests.exploration.stretched_array import StretchedArray
 from tests.exploration.variant import Patches, Variant
+
+_Source = Callable[[int, int], Awaitable[Any]]
 
 
 def _goes_on_without_asking() -> Patches:
@@ -90,7 +97,7 @@ def _reads_unconfirmed() -> Patches:
 def _confirmed_before_the_read() -> Patches:
     honest = ConfirmedReads.read
 
-    async def read(self: ConfirmedReads, source: Callable[[int, int], Awaitable[Any]], offset: int, length: int) -> Any:
+    async def read(self: ConfirmedReads, source: _Source, offset: int, length: int) -> Any:
         async def nothing(offset: int, length: int) -> bytes:
             return b"nothing"
 
@@ -157,6 +164,103 @@ def _last_mark_may_be_missing() -> Patches:
     return [(WitnessRegisters, "_judge", judge)]
 
 
+def _lease_from_the_answer() -> Patches:
+    def answered(self: Beats, number: int) -> None:
+        if number:
+            self._leased_at = self._clock()
+
+    return [(Beats, "answered", answered)]
+
+
+def _promises_are_forgotten() -> Patches:
+    honest = Beats.__init__
+
+    def start(self: Beats, clock: Callable[[], float]) -> None:
+        honest(self, clock)
+        self.release()
+
+    return [(Beats, "__init__", start)]
+
+
+def _reads_what_is_under_way() -> Patches:
+    honest = ConfirmedReads.read
+
+    async def read(self: ConfirmedReads, source: _Source, offset: int, length: int) -> Any:
+        data = await source(offset, length)
+        return data if self.leased(offset, 0) else await honest(self, source, offset, length)
+
+    return [(ConfirmedReads, "read", read)]
+
+
+def _confirmed_in_another_epoch() -> Patches:
+    honest = ConfirmedReads.read
+
+    async def read(self: ConfirmedReads, source: _Source, offset: int, length: int) -> Any:
+        data = await source(offset, length)
+        return await honest(self, lambda *_: asyncio.sleep(0, data), offset, length)
+
+    return [(ConfirmedReads, "read", read)]
+
+
+def _s_vol_is_armed_first() -> Patches:
+    honest_epoch, honest_save = pair_request.next_epoch, PairHalf.save_mirroring
+
+    def next_epoch(record: PairRecord, request: PairRequest, **others: Any) -> PairEpoch:
+        value = honest_epoch(record, request, **others)
+        return replace(value, arbiter=value.arbiter or f"{value.epoch}c")
+
+    async def save_mirroring(self: PairHalf, epoch: int) -> bool:
+        if self.role is PairRole.P_VOL and not await self._agreed(self.frame(FrameType.STATE, 0, PairState.PAIR)):
+            return False
+        return await honest_save(self, epoch)
+
+    return [(requests, "next_epoch", next_epoch), (PairHalf, "save_mirroring", save_mirroring)]
+
+
+def _read_then_put() -> Patches:
+    async def named(self: StretchedArray, register: str, serial: str) -> str | None:
+        found = await self.ask(register, serial, "no such key", "so that nothing is put")
+        if found is None or found.value:
+            return None if found is None else found.value
+        return serial if await self.ask(register, serial) else None
+
+    return [(StretchedArray, "named", named)]
+
+
+def _name_is_not_buried() -> Patches:
+    honest = Arbitration._over
+
+    async def over(self: Arbitration, armed: list[PairHalf], reason: str) -> bool:
+        return not armed[0].peer_suspended or await honest(self, armed, reason)
+
+    return [(Arbitration, "_over", over)]
+
+
+def _asks_in_doubt() -> Patches:
+    def registers_to_win(record: PairRecord, serial: str) -> tuple[str, ...] | None:
+        registers = agreed.registers_to_win(record, serial)
+        return tuple(agreed.arbiters(record)) if registers is None and record.accepted else registers
+
+    return [(arbitration, "registers_to_win", registers_to_win)]
+
+
+def _builds_on_what_is_decided() -> Patches:
+    def alone_epoch(record: PairRecord, serial: str, other: str, number: int) -> PairEpoch:
+        return agreed.alone_epoch(replace(record, accepted=None), serial, other, record.decided.epoch + 1)
+
+    return [(arbitration, "alone_epoch", alone_epoch)]
+
+
+def _loser_keeps_its_owner() -> Patches:
+    def news_of(records: Records, told: Values) -> News:
+        kept = {
+            name: replace(value, owner=records[name].decided.owner) for name, value in told.items() if value.outdated
+        }
+        return agreement.news_of(records, {**told, **kept})
+
+    return [(reconnection, "news_of", news_of)]
+
+
 STRETCHED = (
     Variant("goes-on-without-asking", "an array goes on alone without the witness's word", SCOPES["stretched-link"],
             _goes_on_without_asking),
@@ -195,4 +299,30 @@ STRETCHED = (
             SCOPES["stretched-witness-restored"], _last_mark_may_be_missing),
     Variant("restored-array-counts", "an array with an earlier state asks for what is over",
             SCOPES["stretched-restored"], _marks_do_not_count),
+    Variant("promise-broken", "an array asks the witness as soon as the link is dead", SCOPES["stretched-lease"],
+            lambda: [(Beats, "promises", False)]),
+    Variant("lease-from-the-answer", "a lease counts from the answer to a beat", SCOPES["stretched-lease"],
+            _lease_from_the_answer),
+    Variant("promises-forgotten", "an array that starts asks at once", SCOPES["stretched-lease-crash"],
+            _promises_are_forgotten),
+    Variant("lease-ended-by-a-timer", "a lease holds until the array has noticed that the link is silent",
+            SCOPES["stretched-lease"], lambda: [(Beats, "leased", property(lambda self: self._leased_at > -inf))]),
+    Variant("reads-what-is-under-way", "the P-VOL shows a write that the S-VOL has not got yet",
+            SCOPES["stretched-lease-read"], _reads_what_is_under_way),
+    Variant("confirmed-in-another-epoch", "what was read while the arrays were apart is confirmed after the resync",
+            SCOPES["stretched-slow-read"], _confirmed_in_another_epoch),
+    Variant("s-vol-armed-first", "after a copy the S-VOL may ask the witness before the P-VOL knows that it has to",
+            SCOPES["stretched-flapping"], _s_vol_is_armed_first),
+    Variant("read-then-put", "an array reads the register, and then puts its name", SCOPES["stretched-link"],
+            _read_then_put),
+    Variant("name-not-buried", "the link was back before the name was of use: the register stays the arbiter",
+            SCOPES["stretched-twice"], _name_is_not_buried),
+    Variant("asks-in-doubt", "an array that may have agreed never to go on asks the witness",
+            SCOPES["stretched-swap-blind"], _asks_in_doubt),
+    Variant("builds-on-what-is-decided", "who goes on passes over its own vote", SCOPES["stretched-owner"],
+            _builds_on_what_is_decided),
+    Variant("loser-keeps-its-owner", "the loser takes the winner's epoch without its owner",
+            SCOPES["stretched-owner"], _loser_keeps_its_owner),
+    Variant("old-proposal-waits", "a proposal that is past waits for the locks of an array that leads by now",
+            SCOPES["stretched-crossed"], lambda: [(Votes, "_is_past", lambda *_: False)]),
 )  # fmt: skip

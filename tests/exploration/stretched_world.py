@@ -78,8 +78,15 @@ class StretchedWorld(World):
 
     def _array(self, site: int) -> "Automaton[DiskImage, Output, View]":
         hosts = (*(host for host in self.scope.hosts if self.scope.sites[host] == site), OPERATOR)
-        budget = self.scope.budget
-        kind = Kind(bool(budget.reserves), cached=bool(budget.darks), plain=self.scope.plain, marked=self._marked)
+        scope, budget = self.scope, self.scope.budget
+        kind = Kind(
+            bool(budget.reserves),
+            cached=bool(budget.darks),
+            plain=scope.plain,
+            marked=self._marked,
+            leased=bool(budget.pings),
+            slow=scope.slow,
+        )
         make = MarkedArray if self._marked else StretchedArray
         return Automaton(lambda image: make(site, image, hosts, kind))
 
@@ -144,10 +151,18 @@ class StretchedWorld(World):
         yield from self._ticks(state)
         yield from self._of_witness(state)
         yield from self._in_line(state)
+        if self.promised(state):
+            yield ("clocks",)
+        if state.budget[PLACES["pings"]] and all(state.ends):
+            yield from (("ping", site) for site in (0, 1))
         if state.budget[PLACES["holds"]]:
             yield from (("wait", site) for site in (0, 1) if _forwarded(state.frames[site]) is not None)
         if state.budget[PLACES["darks"]] and all(self.sight(state, site).whole for site in (0, 1)):
             yield from (("dark", site, kept) for site in (0, 1) for kept in self._kept(state, site))
+
+    def promised(self, state: State) -> bool:
+        """True while it makes a difference that clocks go on."""
+        return any(self.sight(state, site).promises for site in (0, 1))
 
     def _in_line(self, state: State) -> Iterator[Event]:
         return (("leave", site) for site in (0, 1) if state.beyond.in_line[site])
@@ -228,6 +243,12 @@ class StretchedWorld(World):
 
     def _beat(self, state: State, site: int) -> State:
         return self._array_step(state, site, ("beat",))
+
+    def _ping(self, state: State, site: int) -> State:
+        return self._beat(self._spend(state, "pings"), site)
+
+    def _clocks(self, state: State) -> State:
+        return self._array_step(self._array_step(state, 0, ("clock",)), 1, ("clock",))
 
     def _look(self, state: State, site: int) -> State:
         return self._array_step(state, site, ("look", *(each for each in state.beyond.names if MARK in each[0])))

@@ -140,6 +140,8 @@ _PLAIN = {
     "leave": "what was forwarded to array {site} has its turn",
     "tick": "at array {site} time passes",
     "beat": "array {site} tells whether it reaches the witness",
+    "ping": "array {site} sends a beat",
+    "clocks": "the clocks of both arrays go on",
     "look": "array {site} notices whether it reaches the witness",
     "reach": "both arrays reach the witness again",
     "arrive": "the witness carries out the request of array {site}",

@@ -1,5 +1,6 @@
 """Searches in processes of their own, as many at a time as there are processors."""
 
+import gc
 import logging
 import math
 import multiprocessing
@@ -50,6 +51,7 @@ def searched(scope: Scope, limits: Limits, tell: Callable[[str], None] = lambda 
 
 def _work(scope: Scope, limits: Limits, results: "multiprocessing.Queue[Line | Outcome]") -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent ends us
+    gc.set_threshold(100_000)  # nearly all that a search makes it keeps
     results.put(Line(f"{scope.name}: {scope.about}; {scope.bound}"))
     results.put(searched(scope, limits, lambda text: results.put(Line(text))))
 

@@ -70,7 +70,7 @@ def told(outcome: Outcome) -> str:
 
 SOON = frozenset(
     "goes-on-without-asking silence-is-refusal owner-passed-over forwarded-twice gate-held younger-each-time "
-    "last-mark-missing".split()
+    "last-mark-missing promise-broken promises-forgotten read-then-put".split()
 )
 """Of a stretched pair; ``scripts/explore --variants`` has time for the others."""
 

@@ -97,9 +97,13 @@ class Disk:
         self.lost: Callable[[str], None] = lambda volume: None
         """Told of each volume of which a flush has failed."""
 
+    @property
+    def stalled(self) -> bool:
+        return self.stalled_until > self.journal.clock()
+
     def delay(self, seconds: float) -> float:
         """How long an operation takes that usually takes so many seconds."""
-        now = asyncio.get_running_loop().time()
+        now = self.journal.clock()
         return max(0.0, self.stalled_until - now) + seconds * self.slowness * self.random.expovariate(1.0)
 
     def image(self) -> Image:
@@ -215,7 +219,7 @@ class SimulatedVolume:
         return not self._under_way
 
     async def read(self, offset_bytes: int, length_bytes: int) -> bytes:
-        if self._disk.random.random() < 0.3 or self._disk.stalled_until > asyncio.get_running_loop().time():
+        if self._disk.random.random() < 0.3 or self._disk.stalled:
             await asyncio.sleep(self._disk.delay(0.0003))
         self._may_fail()
         return bytes(memoryview(self.live)[offset_bytes : offset_bytes + length_bytes])
@@ -225,7 +229,7 @@ class SimulatedVolume:
 
     def can_write_now(self, offset_bytes: int, data: Any) -> bool:
         disk, count = self._disk, len(data)
-        waits = disk.stalled_until > asyncio.get_running_loop().time() or disk.tardy
+        waits = disk.stalled or disk.tardy
         return not (waits or disk.failing or count >= REGION_BYTES or number_of(bytes(data[:BLOCK])) >> 3 & 1)
 
     def write_now(self, offset_bytes: int, data: Any) -> None:
@@ -234,7 +238,7 @@ class SimulatedVolume:
         self._unflushed.append((self._count, offset_bytes, bytes(data)))
 
     def read_run(self, offset_bytes: int, places: list[memoryview]) -> bool:
-        if self._disk.failing or self._disk.stalled_until > asyncio.get_running_loop().time():
+        if self._disk.failing or self._disk.stalled:
             return False
         for place in places:
             place[:] = self.live[offset_bytes : offset_bytes + len(place)]

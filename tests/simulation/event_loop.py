@@ -1,7 +1,8 @@
 """An event loop whose clock is virtual: it jumps to the next timer when nothing is ready, and never waits.
 
 Whatever runs belongs to a :class:`Process` by its context, so that a process can be stopped as by SIGSTOP and killed as
-by SIGKILL: its callbacks are held or dropped, whoever made them.
+by SIGKILL: its callbacks are held or dropped, whoever made them. Each has a clock of its own, which stands still while
+its whole machine is paused.
 """
 
 import asyncio
@@ -10,6 +11,7 @@ import heapq
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator, Iterator
 from contextvars import Context, ContextVar
+from math import inf
 from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
@@ -36,6 +38,8 @@ class Process:
         self.machine = machine
         self.alive = True
         self.paused = False
+        self.lag = 0.0
+        """For so many seconds its clock has stood still."""
         self._held: deque[asyncio.Handle] = deque()
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self._loop = loop
@@ -80,6 +84,11 @@ class Process:
         self.machine.processes.remove(self)
 
 
+def _lag() -> float:
+    process = PROCESS.get()
+    return 0.0 if process is None else process.lag
+
+
 def _close(coroutine: Any) -> None:
     for _ in range(_CLOSING_TRIES):  # one that waits in a ``finally`` ignores the first ones
         with contextlib.suppress(BaseException):
@@ -101,9 +110,21 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self.handled = 0
         """Callbacks that were run."""
 
-    def time(self) -> float:
+    def now(self) -> float:
         """Virtual seconds since the start."""
         return self._now
+
+    def time(self) -> float:
+        """The same by the clock of the process that asks."""
+        return self._now - _lag()
+
+    def happen_at(self, when: float, callback: Callable[[], object], context: Context) -> None:
+        """From outside of the process, whatever its clock says: when it is :meth:`now`."""
+        self._set(when, asyncio.TimerHandle(-inf, callback, (), self, context))
+
+    def _set(self, when: float, timer: asyncio.TimerHandle) -> None:
+        self._numbers += 1
+        heapq.heappush(self._timers, (when, self._numbers, timer))
 
     def call_soon(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> asyncio.Handle:  # type: ignore[override]
         handle = asyncio.Handle(callback, args, self, context)
@@ -119,14 +140,13 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self, when: float, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> asyncio.TimerHandle:
         timer = asyncio.TimerHandle(when, callback, args, self, context)
-        self._numbers += 1
-        heapq.heappush(self._timers, (when, self._numbers, timer))
+        self._set(when + _lag(), timer)
         return timer
 
     def call_later(  # type: ignore[override]
         self, delay: float, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> asyncio.TimerHandle:
-        return self.call_at(self._now + delay, callback, *args, context=context)
+        return self.call_at(self.time() + delay, callback, *args, context=context)
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
         """It is left where it is until its time."""
@@ -171,9 +191,13 @@ class VirtualLoop(asyncio.BaseEventLoop):
             if handle.cancelled():
                 continue
             process: Process | None = handle._context.get(PROCESS)  # type: ignore[attr-defined]
-            if process is not None and (process.paused or not process.alive):
-                process.hold(handle)
-                continue
+            if process is not None:
+                if process.paused or not process.alive:
+                    process.hold(handle)
+                    continue
+                if process.lag and isinstance(handle, asyncio.TimerHandle) and handle.when() + process.lag > self._now:
+                    self._set(handle.when() + process.lag, handle)
+                    continue
             self.handled += 1
             handle._run()
         if self.handled > _HANDLES_MAX:

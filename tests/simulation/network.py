@@ -285,9 +285,9 @@ class Network:
             at = self.random.randrange(1, len(data))
             pieces = [data[:at], data[at:]]
         for piece in pieces:
-            pipe.last_due = max(pipe.last_due, self.loop.time() + self._delay(pipe.path) + len(piece) * 1e-9)
+            pipe.last_due = max(pipe.last_due, self.loop.now() + self._delay(pipe.path) + len(piece) * 1e-9)
             pipe.queue.append(piece)
-            self.loop.call_at(pipe.last_due, receiver.arrive, context=receiver.process.context)
+            self.loop.happen_at(pipe.last_due, receiver.arrive, context=receiver.process.context)
 
     def reset(self, receiver: Endpoint, pipe: _Pipe) -> None:
         """What is under way is lost, and the receiver is told that the connection is no more."""
@@ -295,8 +295,8 @@ class Network:
         pipe.arrived = 0
         if not receiver.gone:
             pipe.queue.append(_RESET)
-            due = self.loop.time() + self._delay(pipe.path)
-            self.loop.call_at(due, receiver.arrive, context=receiver.process.context)
+            due = self.loop.now() + self._delay(pipe.path)
+            self.loop.happen_at(due, receiver.arrive, context=receiver.process.context)
 
     # ----------------------------------------------------------------------------------------------------------- faults
 

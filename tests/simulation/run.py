@@ -44,7 +44,7 @@ class Run(ABC):
         self.network = Network(random, self.journal)
         self.loop = VirtualLoop(self.network.connect, self.network.listen)
         self.network.loop = self.loop
-        self.journal.clock = self.loop.time
+        self.journal.clock = self.loop.now
         self.wall_offset = 1.7e9
 
     @abstractmethod

@@ -34,7 +34,10 @@ _SLOWER = ("disk stalls", "link slow")
 _LONGEST_SECONDS = 8.1
 _SILENCE_SECONDS = 6.0
 """Of all hosts at both arrays, with one fault: until it is noticed, and the other array has been asked for."""
+_LATEST_SECONDS = 6.0
+"""What is late has arrived by then."""
 _MISCOMPARE = 0xE
+_FLUSH = bytes((OperationCode.SYNCHRONIZE_CACHE_10,)) + bytes(9)
 
 
 class StretchedHost:
@@ -55,18 +58,19 @@ class StretchedHost:
 
     async def _work(self, client: Client) -> None:
         random, think = self._world.random, self._world.think
-        while True:
+        while self.working:
             await asyncio.sleep(think * random.expovariate(1.0))
-            if self.working:
-                try:
-                    await self._one(client)
-                except SessionError:
-                    await asyncio.sleep(0.3 * random.random())
+            try:
+                await self._one(client)
+            except SessionError:
+                await asyncio.sleep(0.3 * random.random())
 
     async def _one(self, client: Client) -> None:
         random = self._world.random
         lba, chance = random.randrange(BLOCKS), random.random()
-        if chance < 0.45:
+        if chance < 0.03:
+            await client.execute(LUNS[PAIR], _FLUSH, b"", 0, HELD_SECONDS + 5)
+        elif chance < 0.45:
             await self.read(client, lba)
         elif chance < 0.8:
             value = next(self._world.numbers)
@@ -131,7 +135,12 @@ class _Faults(Faults):
             "disk stalls": self._disk_stalls,
             "witness out of reach": self._witness_cut,
             "witness down": self._witness_down,
+            "witness restored": self._witness_restored,
         }
+        if not world.leased:  # no lease survives it
+            kinds["machine paused"] = self._machine_paused
+        if world.one_at_a_time:  # else it may be the only disk that has a write
+            kinds |= {"disk fails": self._disk_fails, "flush fails": self._flush_fails}
         self._kinds = {kind: kinds[kind] for kind in kinds if random.random() < 0.5}
         self._witness = world.etcd
         self._alone = False
@@ -157,6 +166,33 @@ class _Faults(Faults):
         """While both have everything: what one has alone is gone with its page cache, as with any disk's."""
         if self._world.whole:
             self._array_down(array, power=True)
+
+    def _machine_paused(self) -> None:
+        """As a virtual machine is: its clocks stand still."""
+        array = self._random.choice(self._arrays)
+        process, began = array.process, self._loop.now()
+        if array.name in self._busy or process is None:
+            return
+
+        def wake() -> None:
+            process.lag += self._loop.now() - began
+            process.resume()
+
+        process.pause()
+        self._begin("machine paused", array.name, wake, 7.0)
+
+    def _witness_restored(self) -> None:
+        """Once: now, or when it does the most harm, just after an array was named."""
+
+        def restore() -> None:
+            if not (self._over or self._journal.faults["witness restored"]):
+                self._journal.fault("witness restored")
+                self._witness.restore()
+
+        if self._alone or self._random.random() < 0.3:
+            restore()
+        else:
+            self._witness.named = restore
 
     def _witness_cut(self) -> None:
         array = self._random.choice(self._arrays).name
@@ -185,6 +221,8 @@ class StretchedWorld(Run):
     def __init__(self, seed: int) -> None:
         random = Random(f"stretched {seed}")
         super().__init__(seed, random)
+        self.leased = seed % 2 == 1
+        self.one_at_a_time = random.random() < _ONE_AT_A_TIME
         self.etcd = SimulatedEtcd(self.network, random, self.journal)
         self.arrays = tuple(
             SimulatedArray(
@@ -196,7 +234,7 @@ class StretchedWorld(Run):
                 pairs=(PAIR,),
                 group=(),
                 stretched=True,
-                leased=seed % 2 == 1,
+                leased=self.leased,
             )
             for name in SERIALS
         )
@@ -206,7 +244,7 @@ class StretchedWorld(Run):
             array.disk.slowness = random.choice((1.0, 1.0, 10.0))
         self.answered: list[float] = []
         """When."""
-        self.think = random.choice((0.03, 0.06, 0.2))
+        self.think = random.choice((0.1, 0.3) if self.one_at_a_time else (0.03, 0.06, 0.2))  # those runs are longer
         self.numbers = itertools.count(1)
         self.histories: list[list[Operation]] = [[] for _ in range(BLOCKS)]
         self.hosts = [StretchedHost(*host, self) for host in _HOSTS]
@@ -217,22 +255,26 @@ class StretchedWorld(Run):
             array.start(self.loop)
         await self._create()
         await self.until_whole("the pair does not come to PAIR")
-        for host in self.hosts:
-            _ = Process(host.name, host.machine, self.loop).start(host.run())
+        working = [Process(host.name, host.machine, self.loop).start(host.run()) for host in self.hosts]
         await asyncio.sleep(0.5)
-        if self.random.random() < _ONE_AT_A_TIME:
-            await self.faults.one_at_a_time(3)
-        else:
-            await self.faults.run(self.random.choice((3.0, 8.0)), self.random.choice((0.3, 1.0, 3.0)))
+        await self.misfortunes()
         self.faults.heal()
         self.journal.note("everything is healed")
         await self.until_whole("nothing is broken any more, but the pair does not mirror")
         await asyncio.sleep(1.0)
         for host in self.hosts:
             host.working = False
-        await asyncio.sleep(HELD_SECONDS + 6)
+        await asyncio.gather(*working)
+        await asyncio.sleep(_LATEST_SECONDS)
         await self.until_whole("it does not stay so")
         self._check()
+
+    async def misfortunes(self) -> None:
+        """While hosts work; all is healed afterwards."""
+        if self.one_at_a_time:
+            await self.faults.one_at_a_time(3)
+        else:
+            await self.faults.run(self.random.choice((3.0, 8.0)), self.random.choice((0.3, 1.0, 3.0)))
 
     async def _create(self) -> None:
         """An operator asks for the pair, until it is there."""
@@ -280,7 +322,11 @@ class StretchedWorld(Run):
 
 def run_stretched(seed: int, *, verbose: bool = False, digest: bool = False, tail: int = 0) -> Result:
     """One whole run; see ``world.run_seed``."""
-    world = StretchedWorld(seed)
+    return run_world(StretchedWorld(seed), verbose=verbose, digest=digest, tail=tail)
+
+
+def run_world(world: StretchedWorld, *, verbose: bool = False, digest: bool = False, tail: int = 0) -> Result:
+    """The same of one that was made by hand."""
     with substituted(world.random, world.etcd), surroundings(world, verbose=verbose):
         world.run()
     return world.result(sum(map(len, world.histories)), 0, digest=digest, tail=tail)

@@ -19,21 +19,28 @@ _Data = dict[str, str]
 
 
 class SimulatedEtcd:
-    """``backup`` and ``restore`` are what an administrator should not do."""
+    """It is backed up after each change."""
 
     def __init__(self, network: Network, random: Random, journal: Journal) -> None:
         self.machine = network.machine(WITNESS)
         self.data: _Data = {}
+        self.named: Callable[[], None] = lambda: None
+        """Called when a register has got its name, and the answer is on its way."""
         self._network = network
         self._random = random
         self._journal = journal
-        self._kept: _Data = {}
-
-    def backup(self) -> None:
-        self._kept = dict(self.data)
+        self._backups: list[_Data] = []
 
     def restore(self) -> None:
-        self.data = dict(self._kept)
+        """What an administrator should not do: from a backup so old that both arrays can tell, or from none."""
+        old = [
+            data for data in self._backups if all(int(data.get(key, 0)) < int(mark) - 1 for key, mark in self._marks())
+        ]
+        self.data = self._random.choice([{}, *old])
+        self._backups.clear()
+
+    def _marks(self) -> list[tuple[str, str]]:
+        return [(key, value) for key, value in self.data.items() if "/mark/" in key]
 
     def seen_by(self, machine: str) -> "SimulatedStore":
         return SimulatedStore(self, machine)
@@ -48,6 +55,8 @@ class SimulatedEtcd:
             if not self.machine.up:
                 return
             result = do(self.data)
+            if [self.data] != self._backups[-1:]:
+                self._backups.append(dict(self.data))
             if not back.blocked:
                 loop.call_later(back.delay * (0.5 + random.random()), heard, result, context=Context())
 
@@ -86,6 +95,7 @@ class SimulatedStore:
         def do(data: _Data) -> Guarded:
             if data.get(guard) == expected:
                 data.setdefault(key, value)
+                asyncio.get_running_loop().call_soon(self._etcd.named)
             return Guarded(data.get(guard), data.get(key))
 
         return await self._etcd.ask(self._machine, do)

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 
@@ -9,7 +10,7 @@ import pytest
 
 from storage_model.pair_state import PairRole, PairState, PairVerb, Refusal
 from storage_model.standards.scsi_task import ScsiStatus
-from storage_model.volume import Buffer, MediumFailure
+from storage_model.volume import Buffer, MediumFailure, SpaceExhausted
 from target.remote_copy.watched_medium import PATIENCE_BEATS
 from tests.eventually import eventually
 from tests.unit.pair_in_memory import BLOCK, HeldVolume, Site, block, refusal
@@ -206,6 +207,27 @@ async def test_a_p_vol_that_has_stopped_the_mirror_flushes_for_an_s_vol_that_doe
         await pair.a.control.group.halves.stop(pair.a.half, "the other disk cannot flush")
         assert (pair.a.half.state, pair.b.half.state) == (PairState.PSUE, PairState.PAIR)
         assert await _flushed(pair.b)
+
+
+@pytest.mark.parametrize("bad", ["a", "b"])
+async def test_a_disk_that_is_full_is_tried_ever_more_rarely_until_it_has_room(bad: str) -> None:
+    tries: dict[int, float] = {}
+
+    async def full(offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
+        tries.setdefault(site.half.record.decided.epoch, time.monotonic())
+        raise SpaceExhausted("ENOSPC")
+
+    async with stretched_pair() as pair:
+        site = {"a": pair.a, "b": pair.b}[bad]
+        site.disk.volume.write = full  # type: ignore[method-assign]
+        await try_on(pair, pair.a, 1, "new")
+        await eventually(lambda: len(tries) >= 7, what="copies in vain")
+        *_, before, last = tries.values()
+        assert last - before > 0.08, "eight seconds of the arrays"
+        await eventually(lambda: pair.a.half.state is pair.b.half.state is PairState.PSUE, what="one state at both")
+        del site.disk.volume.write
+        await pair.armed()
+        assert await pair.a.medium(1) == await pair.b.medium(1) == "new"
 
 
 async def _flushed(site: Site) -> bool:

@@ -68,8 +68,11 @@ class Array:
         self._turn = asyncio.Event()
         self._looked = asyncio.Event()
         self.registers = WitnessRegisters(
-            self.store, self.marks, (self.serial, other), lambda: "register", self._sleep, lambda: self.connected
+            self.store, self.marks, (self.serial, other), lambda: "register", self._sleep, self._together
         )
+
+    async def _together(self) -> bool:
+        return self.connected
 
     async def _sleep(self, seconds: float) -> None:
         self._looked.set()
