@@ -192,6 +192,22 @@ class MirroredVolume(Protocol):
 
 
 @runtime_checkable
+class DistantVolume(Protocol):
+    """A volume of which each read and write waits for one answer of a server, and needs no coroutine for that.
+
+    ``done`` is called once, by a later callback of the event loop. False: nothing was begun.
+    """
+
+    def begin_read(self, offset_bytes: int, length_bytes: int, done: Callable[[Buffer | Exception], None]) -> bool:
+        """Read like ``read``."""
+        ...
+
+    def begin_write(self, offset_bytes: int, data: Buffer, done: Callable[[Exception | None], None]) -> bool:
+        """Write like ``write`` with ``fua``."""
+        ...
+
+
+@runtime_checkable
 class AtomicVolume(Protocol):
     """A volume that can also write all or nothing (SBC-4 4.29): whatever ends it, no mixture is ever found there."""
 

@@ -9,9 +9,11 @@ import errno
 import hashlib
 import json
 import os
+import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from storage_model.gateway_record import Beat, GatewayRecord
@@ -30,6 +32,10 @@ _SETTINGS = {
     "rados_osd_op_timeout": "0",  # a write that has timed out may land all the same
     "client_mount_timeout": str(MONITOR_SECONDS),  # instead of 300 s
 }
+_PREFERRED = {
+    "err_to_stderr": "false",
+    "ms_async_op_threads": "1",  # more than one interpreter can keep busy only wake each other
+}
 _BEAT = "~beat."  # behind the record, however many there are
 _KEYS_AT_MOST = 256
 _SHUT_OUT_SECONDS = 365 * 86400.0
@@ -37,6 +43,23 @@ _SHUT_OUT_SECONDS = 365 * 86400.0
 _NOTIFY_MILLISECONDS = 1000
 """Ceph counts whole seconds, and takes less than one for its default of 30."""
 _UNDO_BYTES = 2 << 20
+_GATHERED_ONE_OF, _GATHERING_SECONDS = 3, 0.002
+"""The loop is woken when a third of the requests have ended, or after this time. To wake it, and the host after it,
+costs more than a request does."""
+
+
+class _ForeignThread(threading.local):
+    """One of librbd's. For each call back Python would make its state anew, with a mapping of memory, and end it."""
+
+    is_kept = False
+
+    def keep(self) -> None:
+        """For good: some 20 KiB stay when the thread ends."""
+        ctypes.pythonapi.PyGILState_Ensure()
+        self.is_kept = True
+
+
+_THREAD = _ForeignThread()
 
 
 class ImageName(NamedTuple):
@@ -71,7 +94,9 @@ class RbdImage:
         self._for_record, self._for_image = WorkerThreads(1, "record"), WorkerThreads(4, "rbd")
         self._for_notices = WorkerThreads(1, "notify")
         self._notice_waits = self._woken = False
-        self._ended: deque[tuple[Done, int, bytes | None]] = deque()
+        self._under_way = self._together = 0
+        self._gathering: asyncio.TimerHandle | None = None
+        self._ended: deque[tuple[Done, bytes | VolumeError | None]] = deque()
 
     async def open(self) -> None:
         """Nothing is written. From now on it has ``client``, ``identity`` and ``size_bytes``."""
@@ -82,9 +107,7 @@ class RbdImage:
         user = f"client.{self.name.user or 'admin'}"
         conf = self.name.conf or os.environ.get("CEPH_CONF", "/etc/ceph/ceph.conf")
         with self._explained(dict.fromkeys((errno.ENOENT, errno.EINVAL, errno.EACCES), f"{conf} cannot be read")):
-            cluster = self._rados.Rados(
-                name=user, conffile=self.name.conf or "", conf=_SETTINGS | {"err_to_stderr": "false"}
-            )
+            cluster = self._rados.Rados(name=user, conffile=self.name.conf or "", conf=_SETTINGS | _PREFERRED)
         self._cluster = cluster
         self._opened.callback(cluster.shutdown)
         wrong_key = dict.fromkeys((errno.EPERM, errno.EACCES), f"Ceph does not accept the key of {user}")
@@ -155,25 +178,40 @@ class RbdImage:
 
     # ------------------------------------------------------------------------------------------------------- blocks
 
-    def begin(self, command: str, *arguments: object, done: Done) -> None:
-        """Send one of librbd's ``aio_`` commands."""
-
-        def ended(completion: Any, data: bytes | None = None) -> None:  # in any of librbd's threads
-            self._ended.append((done, completion.get_return_value(), data))
-            if not self._woken:  # looked at after the append, reset before the queue is emptied: none is left behind
-                self._woken = True
-                self._loop.call_soon_threadsafe(self._deliver)
-
+    def begin(self, command: str, first: int | bytes, second: int, done: Done) -> None:
+        """Send one of librbd's ``aio_`` commands: with offset and length, or with data and offset."""
         try:
-            getattr(self._image, command)(*arguments, ended)
+            getattr(self._image, command)(first, second, partial(self._completed, done, second))
         except self._rbd.Error as error:
             raise self._error(getattr(error, "errno", None) or errno.EIO) from None
+        self._under_way += 1
+
+    def _completed(self, done: Done, length_bytes: int, completion: Any, data: bytes | None = None) -> None:
+        """In any of librbd's threads."""
+        if not _THREAD.is_kept:
+            _THREAD.keep()
+        result: bytes | VolumeError | None = data
+        if (code := completion.get_return_value()) < 0:
+            result = self._error(-code)
+        elif data is not None and len(data) != length_bytes:
+            result = MediumFailure(f"{self.name} has shrunk")
+        self._ended.append((done, result))
+        # Looked at after the append, and set before the queue is emptied: none is left behind.
+        if not self._woken and len(self._ended) >= self._together:
+            self._woken = True
+            self._loop.call_soon_threadsafe(self._deliver)
 
     def _deliver(self) -> None:
+        """While many requests are under way their ends are gathered, as a disk controller gathers interrupts."""
+        if self._gathering is not None:
+            self._gathering.cancel()
+        self._together = (self._under_way - len(self._ended)) // _GATHERED_ONE_OF if self._ended else 0
+        self._gathering = self._loop.call_later(_GATHERING_SECONDS, self._deliver) if self._together > 1 else None
         self._woken = False
         while self._ended:
-            done, code, data = self._ended.popleft()
-            done(data if code >= 0 else self._error(-code))
+            done, result = self._ended.popleft()
+            self._under_way -= 1
+            done(result)
 
     async def size(self) -> int:
         """Ask for ``size_bytes`` anew."""

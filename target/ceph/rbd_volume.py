@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
 
-from storage_model.volume import Buffer, Extent, InTransition, MediumFailure
+from storage_model.volume import Buffer, Extent, InTransition
 from target.ceph.rbd_image import RbdImage
 from target.volumes.network_volume import Done, NetworkVolume, extents
 
@@ -15,7 +15,8 @@ _OFFSET_BYTES = 8
 
 
 class RbdVolume(NetworkVolume):
-    """Implements ``Volume`` and ``AtomicVolume``. Its gateway opens and closes the gate, and replaces ``image``."""
+    """Implements ``Volume``, ``DistantVolume`` and ``AtomicVolume``. Its gateway opens and closes the gate, and
+    replaces ``image``."""
 
     def __init__(self, image: RbdImage, block_length: int, close: Callable[[], Awaitable[None]]) -> None:
         super().__init__(str(image.name), image.identity, image.size_bytes, block_length)
@@ -26,9 +27,13 @@ class RbdVolume(NetworkVolume):
 
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
         data: bytes = await self._request(partial(self._begin, "aio_read", offset_bytes, length_bytes))
-        if len(data) != length_bytes:
-            raise MediumFailure(f"{self.name} has shrunk", offset_bytes=offset_bytes + len(data))
         return data
+
+    def begin_read(self, offset_bytes: int, length_bytes: int, done: Done) -> bool:
+        return self._request_now(partial(self._begin, "aio_read", offset_bytes, length_bytes), done)
+
+    def begin_write(self, offset_bytes: int, data: Buffer, done: Done) -> bool:
+        return self._request_now(partial(self._begin, "aio_write", bytes(data), offset_bytes), done)
 
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
         await self._request(partial(self._begin, "aio_write", bytes(data), offset_bytes))
@@ -53,7 +58,7 @@ class RbdVolume(NetworkVolume):
             locked, new = self._locked, bytes(data)
             try:
                 await self._in_thread(lambda: self._still(locked).keep_undo(note))
-                await self._request(lambda done: self._still(locked).begin("aio_write", new, offset_bytes, done=done))
+                await self._request(lambda done: self._still(locked).begin("aio_write", new, offset_bytes, done))
                 await self._in_thread(lambda: self._still(locked).keep_undo(b""))
             except BaseException:
                 self.lose()  # whoever locks the image next rolls it back
@@ -85,8 +90,8 @@ class RbdVolume(NetworkVolume):
     async def close(self) -> None:
         await self._close()
 
-    def _begin(self, command: str, first: object, second: object, done: Done) -> None:
-        self.image.begin(command, first, second, done=done)
+    def _begin(self, command: str, first: int | bytes, second: int, done: Done) -> None:
+        self.image.begin(command, first, second, done)
 
     async def _in_thread(self, begin: "Callable[[], asyncio.Future[Any]]") -> Any:
         return await self._request(

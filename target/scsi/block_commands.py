@@ -10,6 +10,8 @@ from storage_model.standards.scsi_cdb import FUA, cdb_length, decode_block_cdb
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer
+from target.runtime.later import Later
+from target.scsi.block_range_lock import BlockRange
 from target.scsi.command_context import CommandContext, invalid_field
 from target.scsi.logical_unit import MAXIMUM_COMPARE_AND_WRITE_BLOCKS, MAXIMUM_TRANSFER_BYTES, LogicalUnit
 from target.scsi.task import ScsiTask, TaskOutcome
@@ -147,7 +149,15 @@ def read(context: CommandContext) -> Awaitable[TaskOutcome] | TaskOutcome:
             soon = lu.mirrored.read_soon(lba * lu.block_length, length, partial(_data_in, length))
             if soon is not None:
                 return soon
+    elif lu.distant is not None and lu.write_ranges.reads_guarded is None:
+        later: Later[TaskOutcome] = Later()
+        if lu.distant.begin_read(lba * lu.block_length, count * lu.block_length, partial(_was_read, later)):
+            return later
     return _read(lu, flags, lba, count)
+
+
+def _was_read(later: Later[TaskOutcome], data: Buffer | Exception) -> None:
+    later.end(data if isinstance(data, Exception) else TaskOutcome(_GOOD, data, b"", len(data)))
 
 
 def _data_in(length: int, data: Buffer) -> TaskOutcome:
@@ -194,7 +204,24 @@ def write(context: CommandContext) -> Awaitable[TaskOutcome] | TaskOutcome:
         if direct.can_write_now(offset, data):
             direct.write_now(offset, data)
             return outcome
+    elif (
+        lu.distant is not None
+        and 0 < length <= VOLUME_WRITE_BYTES
+        and not (lu.write_ranges.exclusive or context.task.aborted)
+    ):
+        later: Later[TaskOutcome] = Later()
+        held = lu.write_ranges.enter(lba, lba + count)
+        if lu.distant.begin_write(offset, data, partial(_was_written, lu, held, later, length)):
+            return later
+        lu.write_ranges.release(held)
     return write_blocks(lu, context.task, lba, data, length, fua=flags & FUA != 0)
+
+
+def _was_written(
+    lu: LogicalUnit, held: BlockRange, later: Later[TaskOutcome], length: int, error: Exception | None
+) -> None:
+    lu.write_ranges.release(held)
+    later.end(error or TaskOutcome(_GOOD, b"", b"", length))
 
 
 async def write_and_verify(context: CommandContext) -> TaskOutcome:

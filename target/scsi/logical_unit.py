@@ -17,7 +17,7 @@ from storage_model.standards.scsi_pages import Designator, unit_designators
 from storage_model.standards.scsi_sense import AscAscq
 from storage_model.standards.scsi_target_port_groups import AccessState
 from storage_model.standards.scsi_task import ScsiStatus
-from storage_model.volume import DirectVolume, MirroredVolume, RunVolume, Volume
+from storage_model.volume import DirectVolume, DistantVolume, MirroredVolume, RunVolume, Volume
 from target.scsi.background_operation import BackgroundOperation, NoNotes, OperationNotes, Pace, unpaced
 from target.scsi.block_range_lock import BlockRangeLock
 from target.scsi.copy_operations import CopyOperations
@@ -218,6 +218,8 @@ class LogicalUnit:
         """The volume, when transports may carry out runs of commands themselves."""
         self.mirrored: MirroredVolume | None
         """The volume, when commands may ask it to wait for nothing but a copy."""
+        self.distant: DistantVolume | None
+        """The volume, when commands may ask it to wait for nothing but its server."""
         self.faults: Faults | None = None
         """Those that its commands meet, for who tests initiators."""
         self.traffic: Traffic | None = None
@@ -267,6 +269,7 @@ class LogicalUnit:
             volume = self.faults.over(volume)
         self._volume = volume
         self.direct = volume if isinstance(volume, DirectVolume) else None
+        self.distant = volume if isinstance(volume, DistantVolume) else None
         self.runs = volume if isinstance(volume, RunVolume) else None
         self.mirrored = volume if isinstance(volume, MirroredVolume) else None
 

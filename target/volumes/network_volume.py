@@ -11,6 +11,7 @@ import os
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
+from math import inf
 from typing import Any, TypeAlias
 
 from storage_model.volume import Extent, InTransition, MediumFailure, SpaceExhausted, VolumeError
@@ -71,8 +72,10 @@ class NetworkVolume:
         self._refusal: type[VolumeError] | None = None
         self._loop = asyncio.get_running_loop()
         self._changed: asyncio.Future[None] = self._loop.create_future()
-        self._under_way: set[asyncio.Future[Any]] = set()
-        self._given_up: set[asyncio.Future[Any]] = set()
+        self._under_way: dict[Done, float] = {}  # each with the time at which it is given up
+        self._given_up: set[Done] = set()
+        self._alarm_at = inf  # one timer for all of them
+        self._again: set[asyncio.Task[None]] = set()
 
     @property
     def hangs(self) -> bool:
@@ -104,8 +107,8 @@ class NetworkVolume:
         self._changed.set_result(None)
         self._changed = self._loop.create_future()
 
-    def _deadline(self) -> float | None:
-        return None if self.patience is None else self._loop.time() + self.patience
+    def _deadline(self) -> float:
+        return inf if self.patience is None else self._loop.time() + self.patience
 
     async def _request(self, begin: Callable[[Done], object], until: float | None = None) -> Any:
         """Make a request once the gate is open, and again where the server was lost over it. Raises VolumeError.
@@ -115,7 +118,7 @@ class NetworkVolume:
         until = until or self._deadline()
         while True:
             while self.hangs:
-                changed, _ = await asyncio.wait([self._changed], timeout=until and until - self._loop.time())
+                changed, _ = await asyncio.wait([self._changed], timeout=until - self._loop.time())
                 if not changed:
                     raise self._silent()
             if self._refusal is not None:
@@ -123,30 +126,72 @@ class NetworkVolume:
             with suppress(ServerLost):
                 return await self._ask(begin, until)
 
-    async def _ask(self, begin: Callable[[Done], object], until: float | None = None) -> Any:
+    def _request_now(self, begin: Callable[[Done], object], done: Done) -> bool:
+        """The same without a task, a future and a timer, which cost as much as the rest. False: the gate is shut."""
+        if not self.is_open or self._given_up or not self.is_ours():
+            return False
+        until = self._deadline()
+
+        def answered(result: Any) -> None:
+            if not isinstance(result, ServerLost):
+                done(result)
+                return
+            self._again.add(task := self._loop.create_task(self._request(begin, until)))
+            task.add_done_callback(partial(self._made_again, done))
+
+        self._send(begin, answered, until)
+        return True
+
+    def _made_again(self, done: Done, task: asyncio.Task[Any]) -> None:
+        self._again.remove(task)
+        if not task.cancelled():  # as the array ends
+            done(task.exception() or task.result())
+
+    async def _ask(self, begin: Callable[[Done], object], until: float = inf) -> Any:
         """Make a request, whatever the gate says. Raises VolumeError."""
         answer: asyncio.Future[Any] = self._loop.create_future()
-        self._under_way.add(answer)
-        self.idle.clear()
-        try:
-            begin(partial(self._ended, answer))
-        except VolumeError as error:
-            self._ended(answer, error)
-        timer = None if until is None else self._loop.call_at(until, self._give_up, answer)
+
+        def answered(result: Any) -> None:
+            if not answer.cancelled():
+                answer.set_result(result)
+
+        self._send(begin, answered, until)
         try:
             result = await answer
         finally:
-            if timer is not None:
-                timer.cancel()
-            if answer in self._under_way:
-                self._given_up.add(answer)
+            self._give_up(answered)
         if isinstance(result, VolumeError):
             raise result
         return result
 
-    def _give_up(self, answer: "asyncio.Future[Any]") -> None:
-        if not answer.done():
-            answer.set_result(self._silent())
+    def _send(self, begin: Callable[[Done], object], done: Done, until: float) -> None:
+        self._under_way[done] = until
+        self.idle.clear()
+        if until < self._alarm_at:
+            self._set_alarm(until)
+        try:
+            begin(partial(self._ended, done))
+        except VolumeError as error:
+            self._loop.call_soon(self._ended, done, error)
+
+    def _set_alarm(self, at: float) -> None:
+        self._alarm_at = at
+        if at < inf:
+            self._loop.call_at(at, self._alarm, at)
+
+    def _alarm(self, at: float) -> None:
+        if at != self._alarm_at:
+            return  # an earlier one has taken its place
+        late = [done for done, until in self._under_way.items() if until <= at]
+        for done in late:
+            self._give_up(done)
+        self._set_alarm(min(self._under_way.values(), default=inf))
+        for done in late:
+            done(self._silent())
+
+    def _give_up(self, done: Done) -> None:
+        if self._under_way.pop(done, None) is not None:
+            self._given_up.add(done)
 
     def _silent(self) -> InTransition:
         if not self._told_silent:
@@ -154,15 +199,15 @@ class NetworkVolume:
         self._told_silent = True
         return InTransition(f"{self.name} does not answer")
 
-    def _ended(self, answer: "asyncio.Future[Any]", result: Any) -> None:
-        self._under_way.discard(answer)
+    def _ended(self, done: Done, result: Any) -> None:
+        awaited = self._under_way.pop(done, None) is not None
+        if not awaited:
+            self._given_up.discard(done)
+            self.wake()
         self._told_silent = False
         if isinstance(result, ServerLost):
             self.lose()
-        if not self._under_way:
+        if not (self._under_way or self._given_up):
             self.idle.set()
-        if answer.done():
-            self._given_up.discard(answer)
-            self.wake()
-        else:
-            answer.set_result(result)
+        if awaited:
+            done(result)

@@ -3,6 +3,7 @@
 ``scripts/ceph python -m tests.ceph.speed``; needs Debian's tgt-rbd and qemu-block-extra.
 """
 
+import json
 import os
 import re
 import subprocess
@@ -29,6 +30,12 @@ def _rate(url: str, count: int, words: list[str]) -> float:
     return count / float(seconds)
 
 
+def _unlock(image: str) -> None:
+    """The lock of a tgt that was killed would hold the next one up for 30 s."""
+    for lock in json.loads(subprocess.check_output(["rbd", "lock", "ls", "--format=json", image])):
+        subprocess.run(["rbd", "lock", "rm", image, lock["id"], lock["locker"]], check=True)
+
+
 def main() -> None:
     """Prints the medians of the rates, and of their ratios in each round."""
     for words in (
@@ -49,6 +56,7 @@ def main() -> None:
                     for load, (count, more) in LOADS.items():
                         _rate(server.urls[0], 500, more)  # it has the lock then
                         rates[load, server.name].append(_rate(server.urls[0], count, more))
+                _unlock(IMAGE)
     for (load, name), theirs in sorted(rates.items()):
         ratio = median(ours / other for ours, other in zip(rates[load, "array"], theirs, strict=True))
         print(f"{load:6} {name:6} {median(theirs):6.0f} a second; the array has {ratio:.2f} × that")

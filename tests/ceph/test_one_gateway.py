@@ -16,8 +16,10 @@ from storage_model.gateway_record import Member
 from storage_model.pair_state import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.volume import InTransition
+from target.ceph import membership
 from target.ceph.gateway import Gateway
 from target.ceph.rbd_image import ImageName, RbdImage
+from target.ceph.rbd_volume import RbdVolume
 from target.volumes.network_volume import Done
 from tests.ceph.gateways import Gateways
 from tests.ceph.small_ceph import OSDS
@@ -37,6 +39,12 @@ def refusal(*words: str) -> str:
     done = subprocess.run([sys.executable, "-m", "target", *words], capture_output=True, text=True, timeout=SECONDS)
     assert (done.returncode, done.stderr.count("\n")) == (2, 1), done.stderr
     return done.stderr
+
+
+async def served_here(gateways: Gateways) -> RbdVolume:
+    """The image, by a gateway in this process."""
+    name = ImageName(gateways.image, str(gateways.ceph.conf))
+    return (await Gateway.open(name, Member("1", [1], {}), 512, paired=False)).volume
 
 
 async def test_libiscsi_finds_what_it_finds_of_a_file(
@@ -174,14 +182,12 @@ async def test_a_removed_image_fails_for_good(gateways: Gateways) -> None:
 async def test_an_atomic_write_that_is_rolled_back_meanwhile_does_not_succeed(
     gateways: Gateways, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    gateway = await Gateway.open(
-        ImageName(gateways.image, str(gateways.ceph.conf)), Member("1", [1], {}), 512, paired=False
-    )
-    volume, begin = gateway.volume, gateway.volume.image.begin
+    volume = await served_here(gateways)
+    begin = volume.image.begin
 
-    def moved_there_and_back(command: str, *arguments: object, done: Done) -> None:
-        begin(command, *arguments, done=done)
-        if arguments == (X, 0):
+    def moved_there_and_back(command: str, first: int | bytes, second: int, done: Done) -> None:
+        begin(command, first, second, done)
+        if (first, second) == (X, 0):
             volume.close_gate()
 
     monkeypatch.setattr(volume.image, "begin", moved_there_and_back)
@@ -191,6 +197,29 @@ async def test_an_atomic_write_that_is_rolled_back_meanwhile_does_not_succeed(
     finally:
         await volume.close()
     assert not gateways.content().strip(b"\0")
+
+
+async def test_after_a_pause_nothing_is_read_before_the_next_beat(
+    gateways: Gateways, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """librbd may answer for a hole out of its object map, which no fence of Ceph stops."""
+    volume, now = await served_here(gateways), membership._now
+    try:
+        assert not volume.hangs
+        monkeypatch.setattr(membership, "_now", lambda: now() + membership.SILENCE_SECONDS)
+        assert not volume.begin_read(0, 512, print) and volume.hangs
+        assert await volume.read(0, 512) == bytes(512)
+    finally:
+        await volume.close()
+
+
+async def test_the_last_of_many_requests_is_not_left_behind(gateways: Gateways) -> None:
+    """Their ends are gathered, and no other comes that could take it along."""
+    host = await gateways.start(1)
+    for count in range(1, 64, 3):
+        blocks = [bytes((count, at)) * 256 for at in range(count)]
+        assert set(await asyncio.gather(*(host.write(at * 2048, data) for at, data in enumerate(blocks)))) == {GOOD}
+        assert await asyncio.gather(*(host.read(at * 2048) for at in range(count))) == blocks
 
 
 @pytest.mark.parametrize("sites", ["b", "ab"])
