@@ -89,6 +89,11 @@ def _lag() -> float:
     return 0.0 if process is None else process.lag
 
 
+def _when(timer: asyncio.TimerHandle, lag: float) -> float:
+    """Never early by its own clock, however that is rounded."""
+    return timer.when() + (lag and lag + 1e-9)
+
+
 def _close(coroutine: Any) -> None:
     for _ in range(_CLOSING_TRIES):  # one that waits in a ``finally`` ignores the first ones
         with contextlib.suppress(BaseException):
@@ -140,7 +145,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self, when: float, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> asyncio.TimerHandle:
         timer = asyncio.TimerHandle(when, callback, args, self, context)
-        self._set(when + _lag(), timer)
+        self._set(_when(timer, _lag()), timer)
         return timer
 
     def call_later(  # type: ignore[override]
@@ -195,8 +200,8 @@ class VirtualLoop(asyncio.BaseEventLoop):
                 if process.paused or not process.alive:
                     process.hold(handle)
                     continue
-                if process.lag and isinstance(handle, asyncio.TimerHandle) and handle.when() + process.lag > self._now:
-                    self._set(handle.when() + process.lag, handle)
+                if process.lag and isinstance(handle, asyncio.TimerHandle) and handle.when() > self._now - process.lag:
+                    self._set(_when(handle, process.lag), handle)
                     continue
             self.handled += 1
             handle._run()

@@ -4,14 +4,18 @@ import asyncio
 import itertools
 import os
 import signal
+import sqlite3
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import closing
 from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 
+from storage_model.pair_state import PairState
 from storage_model.protocol.pair_status import Arbiter, StatusFlag
 from target.link.link_proxy import Cut
+from target.pairs.arbitration import HEAD_START_SECONDS, START_SECONDS
 from tests.eventually import eventually
 from tests.integration.pair_of_arrays import ArrayUnderTest, PairOfArrays, PairSpec
 from tests.stretched_drill.history import Operation, around, first_impossible
@@ -54,15 +58,19 @@ class Campaign:
             "array B killed": lambda seconds: self._killed(self.arrays.b, seconds),
             "array A frozen": lambda seconds: self._frozen(self.arrays.a, seconds),
             "array B frozen": lambda seconds: self._frozen(self.arrays.b, seconds),
+            "array A lost power": lambda seconds: self._dark(self.arrays.a, seconds),
+            "array B lost power": lambda seconds: self._dark(self.arrays.b, seconds),
             "array A stopped": lambda seconds: self._stopped(self.arrays.a, seconds),
             "witness killed": self._witness_killed,
             "witness lost for A": lambda seconds: self._path_cut(0, seconds),
             "witness lost, then the link": self._witness_then_link,
+            "witness restored behind the loser": self._witness_restored,
         }
 
     async def start(self) -> None:
         """Until the pair mirrors, and has its arbiter."""
         await self.witness.start()
+        await self.witness.back_up()
         spec = PairSpec("data0", size="1MiB", stretched=True, leased=self._leased)
         self.arrays = PairOfArrays(self._directory, (spec,), witnesses=self.witness.urls)
         await self.arrays.start()
@@ -134,6 +142,27 @@ class Campaign:
         await array.kill()
         await asyncio.sleep(seconds)
         await array.start()
+
+    async def _dark(self, array: ArrayUnderTest, seconds: float) -> None:
+        """Its last writes are gone, and it finds that its machine was booted anew."""
+        earlier = array.file("data0")
+        await eventually(lambda: array.file("data0") != earlier, what="a write")
+        await array.kill()
+        (array.state / "data0.vol").write_bytes(earlier)
+        with closing(sqlite3.connect(array.state / "metadata.sqlite")) as state, state:
+            state.execute("UPDATE running SET boot = 'the one before'")
+        await asyncio.sleep(seconds)
+        await array.start()
+
+    async def _witness_restored(self, seconds: float) -> None:
+        """A has gone on; B comes back without a link, and the witness knows nothing of it any more."""
+        self.arrays.cable.cut(Cut.RESET)
+        await self.arrays.b.kill()
+        await self.arrays.a.until(0, PairState.PSUE, HEALING_SECONDS)
+        await self.witness.restore()
+        await self.arrays.b.start()
+        await asyncio.sleep(START_SECONDS + HEAD_START_SECONDS + seconds)
+        self.arrays.cable.restore()
 
     async def _stopped(self, array: ArrayUnderTest, seconds: float) -> None:
         await array.stop()
