@@ -257,8 +257,8 @@ def _check(config: ArrayConfig) -> None:
     load_access_rules(config.access, config.discovery)
     if config.remote_copy is not None:
         load_link_security(config.remote_copy)
-    if config.witness is not None:
-        load_witness(config.witness)
+        if config.witness is not None:
+            load_witness(config.witness, config.remote_copy.peer.host)
     read_fault_files(config)
 
 

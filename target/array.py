@@ -168,7 +168,7 @@ class Array:
             pairs = {pair.volume: pair for pair in config.pairs}
             if config.remote_copy is not None and security is not None:
                 ports = self._server.port_groups, self._server.other_port_groups
-                witness = None if config.witness is None else load_witness(config.witness)
+                witness = None if config.witness is None else load_witness(config.witness, config.remote_copy.peer.host)
                 self.other = OtherArray(config.serial, config.remote_copy, self._store, security, *ports, witness)
             self._at_rest = MediaAtRest(self._store)
             self._changed_at_rest = await self._at_rest.find_changed(self._paired_files())

@@ -86,7 +86,7 @@ class OtherArray:
         return list({id(control.group): control.group for control in self.controls.values()}.values())
 
     def troubles(self) -> Iterator[str]:
-        """What keeps the halves here from theirs, in sentences for an operator."""
+        """What keeps the halves here from theirs, or from their witness, in sentences for an operator."""
         peer = self._config.peer_serial
         if not self.link.up:
             yield f"no link to array {peer}: {self.link.why_down or 'it has not connected yet'}"
@@ -94,6 +94,11 @@ class OtherArray:
             spare = ", ".join(sorted(self._offers.keys() - self.controls.keys()))
             instead = f", but {spare}: a pair has the same name at both arrays" if spare else ""
             yield f"array {peer} has no pair {', '.join(sorted(missing))}{instead}"
+        yield from (f"{', '.join(group.halves)}: {group.trouble}" for group in self.groups if group.trouble)
+        if self._witness.trouble:
+            yield self._witness.trouble
+        elif self._witness.here and not self._witness.there and self.link.up:
+            yield f"array {peer} cannot use the witness: pairctl status says there why"
 
     def group(self, name: str) -> PairGroup | None:
         """The one that has the pairs of this consistency group, if there are any yet; None for a pair alone, ""."""

@@ -104,9 +104,9 @@ async def _ask_again(session: IscsiSession, units: list[PairUnit], given: argpar
 
 
 async def _troubles(session: IscsiSession, units: list[PairUnit], given: argparse.Namespace) -> tuple[str, ...]:
-    """Why one of the pairs is not in touch with its other half, as far as the array tells."""
+    """Why one of the pairs is not in touch with its other half, or with the witness, as far as the array tells."""
     for unit in units:
-        if StatusFlag.LINK_UP not in unit.status.flags:
+        if StatusFlag.LINK_UP not in unit.status.flags or unit.status.arbiter:
             with suppress(PairRefused):
                 return (await report_array(session, unit.lun, given.timeout_seconds)).troubles
     return ()

@@ -79,13 +79,11 @@ class Appointment:
             self._in_vain += 1
             return ""
         self._in_vain = 0
-        if not here and not there:
-            wanted = now if names_p_vol(now) and alike else p_vol_goes_on(self._witness.new_register())
-        elif not now or (names_p_vol(now) and here and there) or not alike:
-            wanted = self._witness.new_register()
-        else:
-            wanted = now
-        return "" if alike and wanted == now else wanted
+        # The witness becomes the arbiter when both reach it, and stays that until neither does.
+        if now and alike and (not (here and there) if names_p_vol(now) else here or there):
+            return ""
+        register = self._witness.new_register()
+        return register if here and there else p_vol_goes_on(register)
 
     async def _appoint(self, arbiter: str) -> None:
         half = next(iter(self._halves.values()))

@@ -74,8 +74,20 @@ class Arbitration:
         self._task: Task[None] | None = None
         self._known = Event()
         self._leaving = False
+        self._vote = ""  # in words
         self._tasks = BackgroundTasks(", ".join(halves))
         self._patience = START_SECONDS if self._armed() else PATIENCE_SECONDS  # it was restarted, or is new
+
+    @property
+    def trouble(self) -> str:
+        """For an operator, while the arrays are apart: what the arbiter has said since this array's start."""
+        if self._halves.parted:
+            return "hosts wait until the witness, or the other array, says which one goes on"
+        return "" if any(half.connected for half in self._halves.values()) else self._vote
+
+    def met(self) -> None:
+        """What the arbiter has said is over."""
+        self._vote = ""
 
     def begin(self, reason: str) -> None:
         """See ``halves.Arbiters``."""
@@ -164,6 +176,7 @@ class Arbitration:
                 return False
             if named not in (serial, ""):
                 await self._halves.step_back(named, register)
+                self._vote = f"the witness has voted for array {named}, which goes on without this one"
                 if any(half.connected for half in armed):
                     armed[0].tell()  # they have met meanwhile
                 return True
@@ -212,7 +225,9 @@ class Arbitration:
                     return False
             if any(half.connected for half in armed):
                 armed[0].tell()  # they have met meanwhile, and the other array does not know this epoch
-        log.warning("pair %s: this array goes on without the other one", ", ".join(names))
+        why = "the witness has voted for it" if registers else "both had agreed on that without a witness"
+        self._vote = f"this array goes on without the other one: {why}"
+        log.warning("pair %s: %s", ", ".join(names), self._vote)
         return True
 
     def _values(self, armed: Sequence[PairHalf]) -> Mapping[str, PairEpoch]:

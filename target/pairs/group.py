@@ -46,7 +46,17 @@ class PairGroup:
     def recover_by_itself(self, sleep: Callable[[float], Awaitable[None]]) -> None:
         """Mirror again after a fault, without an operator where that gives up nothing; ``sleep`` waits for seconds."""
         self._recovery = Recovery(self._pairs, self.requests, sleep)
-        self._reconnection.met = self._recover
+        self._reconnection.met = self._met
+
+    @property
+    def trouble(self) -> str:
+        """See :attr:`Arbitration.trouble`."""
+        return "" if self._arbitration is None else self._arbitration.trouble
+
+    def _met(self) -> None:
+        if self._arbitration is not None:
+            self._arbitration.met()
+        self._recover()
 
     def _recover(self) -> None:
         if self._recovery is not None:

@@ -176,11 +176,10 @@ class HalfGroup(dict[str, PairHalf]):
         counts."""
 
         def behind(records: Records) -> Records:
-            now = self._now()
             if register and not any(register in arbiters(record) for record in records.values()):
                 return {}
             return {
-                pair: replace(suspended(record, now), ahead=(serial,))
+                pair: replace(suspended(record, 0), ahead=(serial,))  # since when nobody knows here
                 for pair, record in records.items()
                 if is_armed(record)
             }

@@ -5,6 +5,8 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
+from storage_model.address import is_loopback
+
 _FILES = ("/etc/machine-id", "/var/lib/dbus/machine-id")
 
 
@@ -23,3 +25,15 @@ def machine_identity() -> str:
             if identity := Path(name).read_text(encoding="ascii").strip():
                 return f"{identity} {socket.gethostname()}"
     return socket.gethostname()
+
+
+def is_this_machine(host: str) -> bool:
+    """True of its addresses and its own name. No name server is asked, and nothing is sent."""
+    if host in ("localhost", socket.gethostname()) or is_loopback(host):
+        return True
+    with suppress(OSError, UnicodeError):
+        family, kind, *_, address = socket.getaddrinfo(host, 9, type=socket.SOCK_DGRAM, flags=socket.AI_NUMERICHOST)[0]
+        with socket.socket(family, kind) as probe:
+            probe.connect(address)  # the kernel chooses the address that it would send from
+            return bool(probe.getsockname()[0] == address[0])
+    return False

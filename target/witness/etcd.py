@@ -7,8 +7,10 @@ only what is as it expects, and reads the outcome in the same transaction, whoev
 import asyncio
 import base64
 import json
+import os
 import ssl
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 from storage_model.address import format_address
@@ -19,6 +21,7 @@ from target.witness.registers import Guarded, StoreUnreachable
 ANSWER_SECONDS = 1.0
 _ANSWER_BYTES = 64 << 10
 """No answer to what is asked here is nearly as long."""
+_NO_ETCD = "it does not answer as etcd 3.4 and later do"
 _Document = dict[str, Any]
 
 
@@ -62,8 +65,8 @@ class Etcd:
         answer = await self.ask("kv/txn", request)
         try:
             return [each["response_range"] for each in answer["responses"][-len(reads) :]]
-        except (KeyError, TypeError) as error:
-            raise StoreUnreachable(f"etcd's answer cannot be understood: {error!r}") from None
+        except (KeyError, TypeError):
+            raise StoreUnreachable(_NO_ETCD) from None
 
     async def ask(self, path: str, request: _Document) -> _Document:
         """One request of the JSON gateway, such as ``kv/range``; raises StoreUnreachable."""
@@ -101,6 +104,17 @@ class Etcd:
 
     async def _post(self, endpoint: Endpoint, path: str, body: bytes) -> _Document:
         where = format_address((endpoint.host, endpoint.port))
+        try:
+            return _document(await self._exchange(endpoint, where, path, body))
+        except ssl.SSLCertVerificationError as error:
+            why = f"its certificate is refused: {error.verify_message} (ca_file in [witness])"
+        except (ssl.SSLError, ConnectionResetError):
+            why = "it refuses TLS, or wants another certificate_file" if endpoint.tls else "it hung up"
+        except OSError as error:
+            why = os.strerror(error.errno) if error.errno and error.errno > 0 else str(error)
+        raise OSError(f"{where}: {why}")
+
+    async def _exchange(self, endpoint: Endpoint, where: str, path: str, body: bytes) -> bytes:
         tls = self._tls if endpoint.tls else None
         reader, writer = await asyncio.open_connection(endpoint.host, endpoint.port, ssl=tls, limit=_ANSWER_BYTES)
         try:
@@ -112,23 +126,20 @@ class Etcd:
                 answer += more
         finally:
             writer.close()
-        head_of_answer, _, text = answer.partition(b"\r\n\r\n")
-        status = head_of_answer.partition(b"\r\n")[0].split(b" ")
-        if status[1:2] != [b"200"]:
-            raise OSError(f"{where}: {_why(text) or head_of_answer[:80].decode(errors='replace') or 'it hung up'}")
-        document = json.loads(text)
-        if not isinstance(document, dict):
-            raise ValueError(f"{where}: not an answer of etcd")
-        return document
+        return answer
 
 
-def _why(text: bytes) -> str:
-    """What etcd says of an error; "" if it is not etcd."""
-    try:
+def _document(answer: bytes) -> _Document:
+    """Raises OSError, with what etcd says of an error."""
+    head, _, text = answer.partition(b"\r\n\r\n")
+    status = head.partition(b"\r\n")[0][:80].decode(errors="replace")
+    with suppress(ValueError):
         document = json.loads(text)
-        return str(document.get("error") or document.get("message") or "")[:300]
-    except (ValueError, AttributeError):
-        return ""
+        if isinstance(document, dict) and status.split(" ")[1:2] == ["200"]:
+            return document
+        if isinstance(document, dict) and (why := document.get("error") or document.get("message")):
+            raise OSError(str(why)[:300])
+    raise OSError(f"{_NO_ETCD}, but with {status!r}" if answer else "it hung up")
 
 
 def _coded(text: str) -> str:
@@ -156,5 +167,5 @@ def _value(found: Mapping[str, Any]) -> str | None:
     try:
         keys = found.get("kvs") or []
         return base64.b64decode(keys[0]["value"]).decode() if keys else None
-    except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise StoreUnreachable(f"etcd's answer cannot be understood: {error!r}") from None
+    except (KeyError, TypeError, ValueError, AttributeError):
+        raise StoreUnreachable(_NO_ETCD) from None

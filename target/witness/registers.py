@@ -51,11 +51,14 @@ class KeyValueStore(Protocol):
 
 
 class NoWitness:
-    """Nobody has named one."""
+    """Nobody has named one, or one that is of use."""
+
+    def __init__(self, why: str = "the configuration has no [witness]") -> None:
+        self._why = why
 
     async def read(self, key: str) -> str | None:
         """Never."""
-        raise StoreUnreachable("the configuration has no [witness]")
+        raise StoreUnreachable(self._why)
 
     async def replace(self, key: str, old: str | None, new: str) -> str | None:
         """Never."""
@@ -110,10 +113,11 @@ class WitnessRegisters:
         self._together = together
         self._mark = marks.load_witness_mark()
         """The highest that may be at the witness; the last one may not have arrived."""
-        self._least = self._mark - 1
+        self._least = max(1, self._mark - 1)
         """What is there, unless the witness has forgotten."""
         self._seen = ""
         self._misses = 0
+        self._fault = ""  # with the last of them
         self._memory = Memory.UNKNOWN
         self._other_mark = 0
         """What the other array has at its witness, by its own word; 0: it reaches none."""
@@ -127,6 +131,15 @@ class WitnessRegisters:
     def mark(self) -> int:
         """What this array has at the witness, for :meth:`hear` there; 0: it does not count."""
         return int(self._seen) if self._memory is Memory.GOOD else 0
+
+    @property
+    def trouble(self) -> str:
+        """Why it does not count, for an operator; "" where it does, or has yet to be asked."""
+        if self._misses >= MISSES:
+            return f"the witness cannot be used: {self._fault}"
+        if self._memory in (Memory.FORGOT, Memory.AHEAD):
+            return f"the witness {self._memory.value}; it does not count until all stretched pairs are connected"
+        return "the other array has another witness: both must name the same endpoints" if self._told_apart else ""
 
     def hear(self, mark: int, *, there: bool) -> None:
         """The other array tells :attr:`mark` and :attr:`here`."""
@@ -153,7 +166,7 @@ class WitnessRegisters:
         try:
             found = await self._store.create(self._key(register), value, self._mark_key, expected)
         except StoreUnreachable as error:
-            log.info("witness: %s", error)
+            log.debug("witness: %s", error)
             return None
         if found.guard == expected:
             return found.value
@@ -172,7 +185,7 @@ class WitnessRegisters:
         """For as long as the array runs."""
         looks = 0
         while True:
-            await self._look(count=looks % LOOKS_PER_MARK == 0)
+            await self._look(count=looks % LOOKS_PER_MARK == 0 or self._misses > 0)  # one that is full can be read
             looks += 1
             await self._sleep(LOOK_SECONDS)
 
@@ -184,12 +197,13 @@ class WitnessRegisters:
                 await self._count_on(anew=anew)
             await self._compare()
         except (StoreUnreachable, VolumeError) as error:
-            self._misses += 1
+            self._misses, self._fault = self._misses + 1, str(error)
             if self._misses == MISSES:
-                log.warning("witness: out of reach: %s", error)
+                log.warning("%s; meanwhile hosts may have to wait for an array that is lost", self.trouble)
+            if self._misses >= MISSES:
                 self._memory = Memory.UNKNOWN
         else:
-            self._misses = 0
+            self._misses = 0 if count or anew else self._misses
         self.here = self._memory is Memory.GOOD and self._one
 
     async def _compare(self) -> None:
@@ -197,13 +211,14 @@ class WitnessRegisters:
         found = await self._store.read(self._other_key) if told else None
         self._one = not told or _number(found) >= told
         if not self._one and not self._told_apart:
-            log.error("witness: the other array has another witness: neither counts until both name the same endpoints")
+            self._told_apart = True
+            log.error("%s", self.trouble)
         self._told_apart = not self._one
 
     async def _count_on(self, *, anew: bool) -> None:
         """``anew``: whatever it has; both arrays are connected, and what they agree on from here on it will know."""
-        found = self._seen and int(self._seen)
-        mark = max(self._mark, found or 0) + 1
+        found = _number(self._seen)
+        mark = max(self._mark, found) + 1 if anew else max(self._mark, found + 1)  # again, if it has not arrived
         await self._marks.save_witness_mark(mark)  # first: it may arrive, and this array stop before it hears so
         self._mark = mark
         self._judge(await self._store.replace(self._mark_key, self._seen or None, str(mark)))
@@ -216,14 +231,14 @@ class WitnessRegisters:
         number = _number(found)
         if number > self._mark:
             self._memory = Memory.AHEAD
-        elif not number and self._mark <= 1:
+        elif not number and self._least == 1:
             self._memory = Memory.UNKNOWN
         else:
             self._memory = Memory.GOOD if number >= self._least else Memory.FORGOT
         if self._memory is Memory.GOOD:
             self._least = max(self._least, number)
-        if self._memory is not before and self._memory in (Memory.FORGOT, Memory.AHEAD):
-            log.warning("witness: it %s; it does not count until the arrays are connected", self._memory.value)
+        if self._memory is not before and self._memory in (Memory.FORGOT, Memory.AHEAD) and self._misses < MISSES:
+            log.warning("%s", self.trouble)
 
 
 def _number(found: str | None) -> int:

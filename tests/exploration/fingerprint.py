@@ -38,6 +38,7 @@ _NEUTRAL = {
     "ShimPortal": frozenset("receive_buffer _tasks _places _log_of_strangers _log_of_sessions _log_of_losers".split()),
     "PairHalf": frozenset({"progress"}),  # of copies: for status and log
     "Appointment": frozenset({"_in_vain"}),  # where time is not counted, once is as good as often
+    "Arbitration": frozenset({"_vote"}),  # for status
     "CopyTask": frozenset({"progress"}),
 }
 _PAST = {"_wait": frozenset({"f"})}

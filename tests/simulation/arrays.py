@@ -61,7 +61,7 @@ def substituted(random: Random, etcd: SimulatedEtcd | None = None) -> Iterator[N
         (target.runtime.freed_memory.Trimming, "session_ended", lambda self: None),
     ]
     if etcd is not None:
-        parts.append((target.array, "load_witness", lambda config: etcd.seen_by(config.endpoints[0].host)))
+        parts.append((target.array, "load_witness", lambda config, other: etcd.seen_by(config.endpoints[0].host)))
     parts += [limit for together in _LIMITS if random.random() < 0.5 for limit in together]
     with ExitStack() as undo:
         for owner, name, part in parts:

@@ -50,9 +50,9 @@ def test_the_witness_when_both_have_found_it() -> None:
 
 
 @pytest.mark.parametrize("here", [True, False])
-def test_the_witness_if_the_other_one_does_not_find_it_for_long(here: bool) -> None:
+def test_as_without_a_witness_if_one_of_both_does_not_find_it_for_long(here: bool) -> None:
     group = Group(Witness(here, not here))
-    assert [group.look() for _ in range(LOOKS_IN_VAIN + 1)] == [""] * LOOKS_IN_VAIN + ["register 1"]
+    assert [group.look() for _ in range(LOOKS_IN_VAIN + 1)] == [""] * LOOKS_IN_VAIN + ["p-vol:register 1"]
 
 
 def test_the_p_vol_where_nobody_finds_a_witness() -> None:

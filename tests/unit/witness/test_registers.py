@@ -160,6 +160,22 @@ async def test_an_answer_from_before_the_last_mark_is_no_sign_of_anything() -> N
     assert await array.look()
 
 
+@pytest.mark.parametrize("enrolled", [False, True])
+async def test_a_witness_that_is_full_does_not_count_though_it_can_be_read(enrolled: bool) -> None:
+    async def refused(key: str, old: str | None, new: str) -> str | None:
+        raise StoreUnreachable("database space exceeded")
+
+    array = Array(Store())
+    assert not enrolled or await array.look()
+    array.store.replace = refused  # type: ignore[method-assign]
+    assert not await array.look(5)
+    assert array.registers.mark == 0 and "space exceeded" in array.registers.trouble
+    del array.store.replace
+    array.connected = not enrolled
+    array.start()
+    assert await array.look() and not array.registers.trouble
+
+
 async def test_one_look_in_vain_is_no_loss() -> None:
     array = Array(Store())
     assert await array.look()
