@@ -197,7 +197,8 @@ class Array:
             check_none_forgotten(config)
         serial = config.serial or (serial_from(config.iqn) if config.iqn else "")
         if not serial:
-            serial = serial_of_place(config.portals) if path is None else draw_serial()
+            portals = [each for group in every_group(config.portals, config.portal_groups) for each in group.portals]
+            serial = serial_of_place(portals) if path is None else draw_serial()
         # A number that nobody has given is only for an array that has none yet.
         self._store = MetadataStore(path and path / "metadata.sqlite", serial, given=bool(config.serial))
         serial = self._store.serial

@@ -22,6 +22,7 @@ from target.scsi.task import ScsiTask
 from target.volumes.file_volume import FileVolume
 from target.volumes.page_cache import PageCache
 from tests.eventually import eventually
+from tests.integration.pair_of_arrays import free_port
 
 ARRAY = """
 [array]
@@ -54,6 +55,17 @@ async def test_without_a_state_directory_files_are_beside_the_configuration(tmp_
     await array.start()
     await array.stop()
     assert (tmp_path / "v0.img").exists()
+
+
+async def test_arrays_that_nobody_has_named_differ_by_the_portals_of_any_group(tmp_path: Path) -> None:
+    names = set()
+    for _ in range(2):
+        text = f'[array]\nportals = []\n[[portal_groups]]\ntag = 2\nportals = ["127.0.0.1:{free_port()}"]\n'
+        array = Array(parse_config(text + VOLUME.format(0), str(tmp_path / "array.toml")))
+        await array.start()
+        names.add(array._config.iqn)
+        await array.stop()
+    assert len(names) == 2
 
 
 async def test_an_encrypted_volume_is_not_served_as_it_lies_there(tmp_path: Path) -> None:
