@@ -3,6 +3,7 @@
 import argparse
 import asyncio
 import logging
+import os
 import resource
 import signal
 import sys
@@ -44,6 +45,7 @@ from target.fault_files import FaultFiles, read_fault_files
 from target.runtime.event_loop import new_event_loop
 from target.runtime.freed_memory import keep_freed_memory, look_rarely_for_cycles
 from target.runtime.signals import handled_signals
+from target.volumes.system_modules import CALLING_BACK
 
 log = logging.getLogger("pairvol.array")
 
@@ -346,6 +348,13 @@ def _raise_descriptor_limit() -> None:
 
 def main(words: list[str] | None = None) -> int:
     """Entry point; the exit status."""
+    status = _run(words)
+    if CALLING_BACK and words is None:  # Ceph was too slow to be waited for; all else is closed
+        os._exit(status)
+    return status
+
+
+def _run(words: list[str] | None) -> int:
     with unhurried_streams():
         try:
             options = argument_parser().parse_args(words)

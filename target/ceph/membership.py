@@ -15,7 +15,7 @@ log = logging.getLogger("pairvol.array")
 BEAT_SECONDS = 0.3
 SILENCE_SECONDS = 2.0
 """A gateway that has not beaten for so long is taken for lost."""
-_CUT_OFF_SECONDS = 5.0
+_CUT_OFF_SECONDS = 7.0
 _DRIFT = 0.9
 
 
@@ -39,7 +39,7 @@ class Membership:
         self._heard_at: dict[str, float] = {}
         self._said, self._said_at = Beat(0, -1, False), 0.0
         self._in_force = -1
-        self._member_until = _now()
+        self._member_until = self._answered_at = _now()
         self._changing = asyncio.Lock()
         self._news, self._looked = asyncio.Event(), asyncio.Event()
         self._adopted: asyncio.Queue[tuple[int, Awaitable[object]]] = asyncio.Queue()
@@ -57,8 +57,8 @@ class Membership:
 
     @property
     def is_cut_off(self) -> bool:
-        """True when it has not been certain for longer than the death of an OSD takes."""
-        return _now() > self._member_until + _CUT_OFF_SECONDS
+        """True when Ceph has not answered for longer than the death of an OSD takes."""
+        return _now() > self._answered_at + _CUT_OFF_SECONDS
 
     def is_in_force(self, version: int) -> bool:
         """True when all gateways act on that version of the record, the one with the image's lock among them."""
@@ -77,12 +77,19 @@ class Membership:
     async def look(self) -> None:
         """Read the record."""
         record, beats = await self._image.read_record()
+        self._answered()
         clients = beats.keys() | record.members.keys()
         same = {client: at for client, at in self._heard_at.items() if beats.get(client) == self._beats.get(client)}
         self._beats, self._heard_at = beats, {client: same.get(client, _now()) for client in clients}
         self._take(record)
         self._looked.set()
         self._looked = asyncio.Event()
+
+    def _answered(self) -> None:
+        if self.is_cut_off:
+            seconds = _now() - self._answered_at
+            log.warning("%s: Ceph answers again, after %.0f s without service (ceph health)", self._image.name, seconds)
+        self._answered_at = _now()
 
     def _take(self, record: GatewayRecord) -> None:
         if record.version > self.record.version:
@@ -126,6 +133,7 @@ class Membership:
                 self._member_until = self._said_at + SILENCE_SECONDS * _DRIFT
             if _now() - began > SILENCE_SECONDS / 2:  # while Ceph is silent nobody can beat
                 self._heard_at = dict.fromkeys(self._heard_at, _now())
+                self._news.set()  # hosts wait for a fresh beat
             await self._strike_out(began - SILENCE_SECONDS)
             await _set_within(self._news, BEAT_SECONDS)
 
@@ -134,6 +142,7 @@ class Membership:
         if is_news or _now() - self._said_at >= BEAT_SECONDS * _DRIFT:
             self._said, self._said_at = beat, _now()
             await self._image.write_beat(beat)
+            self._answered()
         if is_news and len(self.record.members) > 1:
             self._image.notify()
 

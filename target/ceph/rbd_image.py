@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, TypeVar
 from storage_model.gateway_record import Beat, GatewayRecord
 from storage_model.volume import MediumFailure, VolumeError
 from target.volumes.network_volume import Done, ServerLost, volume_error
-from target.volumes.system_modules import system_module
+from target.volumes.system_modules import CALLING_BACK, system_module
 from target.volumes.worker_threads import WorkerThreads
 
 T = TypeVar("T")
@@ -100,6 +100,7 @@ class RbdImage:
 
     async def open(self) -> None:
         """Nothing is written. From now on it has ``client``, ``identity`` and ``size_bytes``."""
+        CALLING_BACK.add(self)
         await self._for_image.run(self._open)
 
     def _open(self) -> None:
@@ -169,6 +170,7 @@ class RbdImage:
                 threads.shut_down()
             with suppress(self._rados.Error, self._rbd.Error):
                 self._opened.close()
+            CALLING_BACK.discard(self)
 
         if self._closing is None:
             closer = WorkerThreads(1, "close")  # unlike asyncio's threads it does not keep the process from ending

@@ -11,6 +11,9 @@ _OF_THE_DISTRIBUTION = [
     "/usr/lib64/python{}.{}/site-packages".format(*sys.version_info),
 ]
 
+CALLING_BACK: set[object] = set()
+"""What has threads of such a library that may call Python. One that does so while the interpreter ends aborts it."""
+
 
 def system_module(name: str, where: str, packages: str) -> Any:
     """Import it. Raises UserError, which begins with ``where``, and names the ``packages`` to install."""

@@ -165,6 +165,7 @@ async def test_hosts_try_again_while_ceph_is_silent_and_other_volumes_go_on(gate
         await stopping.stop()
         gateways.ceph.mend()
     assert await host.write(0, Y) == GOOD and await host.read(0, 8) == Y
+    assert "Ceph answers again" in gateways.arrays[1].log
 
 
 async def test_a_removed_image_fails_for_good(gateways: Gateways) -> None:
