@@ -253,7 +253,7 @@ def forced_epoch(record: PairRecord, request: PairRequest, *, other_serial: str)
     owner = decided.owner if decided.owner is not None and decided.owner.serial == request.serial else None
     own_side = Side.P_VOL if request.serial == decided.p_serial else Side.S_VOL
     whole = (record.equal or decided.source is own_side) and request.serial not in (*record.lost, *record.turned_back)
-    behind = own_side is Side.S_VOL and record.is_behind(request.serial)
+    behind = (own_side is Side.S_VOL or not decided.outdated) and record.is_behind(request.serial)
     current = whole and not behind and decided.outdated != request.serial
     if not current and not request.force:
         raise PairRefused(Refusal.OUTDATED)

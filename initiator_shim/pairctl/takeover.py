@@ -61,7 +61,9 @@ def plan_takeover(status: PairStatus, *, force: bool) -> Plan:
     linked = bool(status.flags & StatusFlag.LINK_UP)
     if status.role is PairRole.SMPL:
         raise _refused(EX_INVSTP, Refusal.NOT_PAIRED, status)
-    if status.role is PairRole.P_VOL:
+    # The P-VOL of a stretched pair that waits for its witness, or has lost the vote, serves no more than an S-VOL does.
+    stopped = not linked and (status.arbiter or StatusFlag.BEHIND in status.flags)
+    if status.role is PairRole.P_VOL and not stopped:
         if status.state is not PairState.PSUE or status.fence is FenceLevel.NEVER:
             return Plan(Way.STAY, TakeoverResult.NOP)
         if linked:
@@ -74,7 +76,7 @@ def plan_takeover(status: PairStatus, *, force: bool) -> Plan:
     if not linked:
         if not force:
             raise TakeoverImpossible(EX_VOLCUR, _BY_FORCE)
-        return Plan(Way.FORCE, TakeoverResult.SVOL)
+        return Plan(Way.FORCE, TakeoverResult.SVOL if status.role is PairRole.S_VOL else TakeoverResult.PVOL_PSUE)
     if status.state is PairState.PSUS:
         return Plan(Way.SWAP, TakeoverResult.SWAP)
     if status.state is PairState.PAIR:

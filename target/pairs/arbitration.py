@@ -83,7 +83,10 @@ class Arbitration:
         """For an operator, while the arrays are apart: what the arbiter has said since this array's start."""
         if self._halves.parted:
             return "hosts wait until the witness, or the other array, says which one goes on"
-        return "" if any(half.connected for half in self._halves.values()) else self._vote
+        over = any(
+            half.connected or half.record.decided.forced or half.role is PairRole.SMPL for half in self._halves.values()
+        )
+        return "" if over else self._vote
 
     def met(self) -> None:
         """What the arbiter has said is over."""

@@ -21,6 +21,8 @@ LOOK_SECONDS = 1.0
 LOOKS_PER_MARK = 10
 MISSES = 2
 """After so many looks in vain the witness counts as lost."""
+_DOUBTED = "the witness %s; it does not count until all stretched pairs are connected"
+_ANOTHER = "the other array has another witness: both must name the same endpoints"
 
 
 class StoreUnreachable(Exception):
@@ -123,7 +125,7 @@ class WitnessRegisters:
         """What the other array has at its witness, by its own word; 0: it reaches none."""
         self._one = True
         """False where it is not known that both arrays ask one witness, and both reach theirs."""
-        self._told_apart = False
+        self._told_apart = self._told_doubt = self._enrolling = False
         self.here = False
         self.there = False
 
@@ -138,8 +140,8 @@ class WitnessRegisters:
         if self._misses >= MISSES:
             return f"the witness cannot be used: {self._fault}"
         if self._memory in (Memory.FORGOT, Memory.AHEAD):
-            return f"the witness {self._memory.value}; it does not count until all stretched pairs are connected"
-        return "the other array has another witness: both must name the same endpoints" if self._told_apart else ""
+            return _DOUBTED % str(self._memory.value)
+        return _ANOTHER if self._told_apart else ""
 
     def hear(self, mark: int, *, there: bool) -> None:
         """The other array tells :attr:`mark` and :attr:`here`."""
@@ -211,22 +213,20 @@ class WitnessRegisters:
         found = await self._store.read(self._other_key) if told else None
         self._one = not told or _number(found) >= told
         if not self._one and not self._told_apart:
-            self._told_apart = True
-            log.error("%s", self.trouble)
+            log.error(_ANOTHER)
         self._told_apart = not self._one
 
     async def _count_on(self, *, anew: bool) -> None:
         """``anew``: whatever it has; both arrays are connected, and what they agree on from here on it will know."""
         found = _number(self._seen)
-        mark = max(self._mark, found) + 1 if anew else max(self._mark, found + 1)  # again, if it has not arrived
+        mark = max(self._mark + (anew and not self._enrolling), found + 1)  # the same again, if it has not arrived
         await self._marks.save_witness_mark(mark)  # first: it may arrive, and this array stop before it hears so
-        self._mark = mark
+        self._mark, self._enrolling = mark, anew
         self._judge(await self._store.replace(self._mark_key, self._seen or None, str(mark)))
         if anew and self._memory is Memory.GOOD:
             log.info("witness: enrolled")
 
     def _judge(self, found: str | None) -> None:
-        before = self._memory
         self._seen = found or ""
         number = _number(found)
         if number > self._mark:
@@ -236,9 +236,10 @@ class WitnessRegisters:
         else:
             self._memory = Memory.GOOD if number >= self._least else Memory.FORGOT
         if self._memory is Memory.GOOD:
-            self._least = max(self._least, number)
-        if self._memory is not before and self._memory in (Memory.FORGOT, Memory.AHEAD) and self._misses < MISSES:
-            log.warning("%s", self.trouble)
+            self._least, self._told_doubt, self._enrolling = max(self._least, number), False, False
+        elif self._memory is not Memory.UNKNOWN and not self._told_doubt:
+            self._told_doubt = True
+            log.warning(_DOUBTED, self._memory.value)
 
 
 def _number(found: str | None) -> int:

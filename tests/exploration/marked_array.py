@@ -51,6 +51,11 @@ class MarkedArray(StretchedArray):
             await self.registers.watch()
         self.here = self.registers.here
 
+    def tick(self, number: int) -> None:
+        """One that is not enrolled looks again and again."""
+        super().tick(number)
+        self.looks |= self.link.up and not self.mark and self.looking is not None and self.looking.done()
+
     def link_opened(self, turned_back: str = "") -> None:
         """Now the witness may be enrolled anew."""
         super().link_opened(turned_back)
@@ -59,7 +64,7 @@ class MarkedArray(StretchedArray):
     def hear(self, frame: Frame) -> None:
         """The other array tells its mark, too: whether that is there has to be seen."""
         super().hear(frame)
-        self.looks |= frame.length_bytes != self.heard_mark and not (self.here and self.heard_mark)
+        self.looks |= frame.length_bytes != self.heard_mark and not (self.here and self.there and self.heard_mark)
         self.heard_mark = frame.length_bytes
         self.registers.hear(frame.length_bytes, there=self.there)
 

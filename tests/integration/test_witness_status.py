@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from initiator_shim.pairctl.takeover import TakeoverResult
 from storage_model.protocol.pair_status import Arbiter
 from storage_model.standards.scsi_task import ScsiStatus
 from target.configuration.load_witness import load_witness
@@ -17,6 +18,8 @@ from tests.eventually import eventually
 from tests.integration.pair_of_arrays import ArrayUnderTest, PairOfArrays, PairSpec
 from tests.integration.test_pairctl_command import pairctl
 from tests.integration.test_witness import etcd
+
+BY_FORCE = "takeover", "data0", "--force", "--yes-i-know", "data0"
 
 
 @asynccontextmanager
@@ -53,6 +56,19 @@ async def test_both_arrays_tell_its_vote(tmp_path: Path, require_tool: Callable[
         await says(arrays.a, "data0: hosts wait until")
         await witness.start()
         await says(arrays.a, "data0: the witness has voted for array 30096")
+        assert "--incomplete" in (await pairctl(arrays.a.port, *BY_FORCE))[2], "B may have acknowledged writes"
+        assert (await pairctl(arrays.a.port, *BY_FORCE, "--incomplete"))[0] == TakeoverResult.PVOL_PSUE
+        assert "voted" not in (await pairctl(arrays.a.port, "status"))[1]
+
+
+async def test_an_operator_ends_the_wait_for_it(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
+    require_tool("etcd")
+    async with etcd(tmp_path) as witness, stretched(tmp_path, witness.urls, Arbiter.WITNESS) as arrays:
+        await witness.kill()
+        await arrays.b.kill()
+        await says(arrays.a, "data0: hosts wait until")
+        assert (await pairctl(arrays.a.port, *BY_FORCE))[0] == TakeoverResult.PVOL_PSUE
+        assert (await arrays.a.write(0, 0, bytes(512))).status == ScsiStatus.GOOD
 
 
 @pytest.mark.parametrize("why", ["has no [witness]", "space exceeded"])

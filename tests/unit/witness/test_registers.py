@@ -170,10 +170,21 @@ async def test_a_witness_that_is_full_does_not_count_though_it_can_be_read(enrol
     array.store.replace = refused  # type: ignore[method-assign]
     assert not await array.look(5)
     assert array.registers.mark == 0 and "space exceeded" in array.registers.trouble
+    assert array.marks.mark == 1 + enrolled
     del array.store.replace
     array.connected = not enrolled
     array.start()
     assert await array.look() and not array.registers.trouble
+
+
+async def test_one_that_comes_back_empty_is_told_of_once(caplog: pytest.LogCaptureFixture) -> None:
+    array = Array(Store())
+    assert await array.look() and await array.look()
+    array.store.lost, array.connected = True, False
+    await array.look(3)
+    array.store.lost, array.store.data = False, {}
+    await array.look(3)
+    assert [text[:25] for text in caplog.messages] == ["the witness cannot be use", "the witness has forgotten"]
 
 
 async def test_one_look_in_vain_is_no_loss() -> None:
