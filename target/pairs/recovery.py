@@ -59,7 +59,8 @@ class Recovery:
     async def _recover(self, *, to_bad_disk: bool = False) -> None:
         await self._until_whole(to_bad_disk)
         for pair in self._pairs.values():
-            pair.half.failing = pair.half.failing and _is_broken(pair.half)
+            # In PAIR it has failed only just now, and its own recovery is yet to come.
+            pair.half.failing = pair.half.failing and (_is_broken(pair.half) or pair.half.shares)
 
     async def _until_whole(self, to_bad_disk: bool) -> None:
         for _ in range(ATTEMPTS):

@@ -255,7 +255,7 @@ class PairHalf:
         self.armed = is_armed(record)
         """True while this half, if it is in PAIR, must not go on alone without the arbiter's word."""
         s_vol = self.role is PairRole.S_VOL
-        self.failing = self.failing and p_vol
+        self.failing = self.failing and p_vol and state is not PairState.COPY
         self.defers = self.identity.stretched and s_vol
         """True at an S-VOL whose hosts read and write the pair, and not this half."""
         self.shares = self.identity.stretched and state is PairState.PAIR

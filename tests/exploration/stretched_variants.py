@@ -155,13 +155,14 @@ def _marks_do_not_count() -> Patches:
 
 
 def _last_mark_may_be_missing() -> Patches:
-    honest = WitnessRegisters._judge
+    honest = WitnessRegisters.named
 
-    def judge(self: WitnessRegisters, found: str | None) -> None:
-        self._least = self._mark - 1
-        honest(self, found)
+    async def named(self: WitnessRegisters, register: str, value: str) -> str | None:
+        if name := await honest(self, register, value):
+            return name
+        return (await self._store.create(self._key(register), value, self._mark_key, str(self._mark - 1))).value
 
-    return [(WitnessRegisters, "_judge", judge)]
+    return [(WitnessRegisters, "named", named)]
 
 
 def _lease_from_the_answer() -> Patches:

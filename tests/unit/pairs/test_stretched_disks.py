@@ -230,6 +230,14 @@ async def test_a_disk_that_is_full_is_tried_ever_more_rarely_until_it_has_room(b
         assert await pair.a.medium(1) == await pair.b.medium(1) == "new"
 
 
+async def test_the_end_of_an_earlier_recovery_does_not_make_a_failing_disk_the_good_one() -> None:
+    """Seed 814101: it was copied from, and lost what only it had by then."""
+    async with stretched_pair() as pair:
+        pair.a.control.group._recover()
+        await pair.a.half.fail(MediumFailure("EIO"))
+        await eventually(lambda: pair.b.half.role is PairRole.P_VOL, what="the other disk in its place")
+
+
 async def _flushed(site: Site) -> bool:
     outcome = await execute(site, _FLUSH)
     assert outcome.status is ScsiStatus.GOOD or outcome.sense[12:14] == b"\x04\x0a"
