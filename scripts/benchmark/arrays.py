@@ -30,7 +30,7 @@ def write_volume(file: Path, size: int) -> None:
 
 def read_through(directory: Path) -> None:
     """What is written of volumes in there is in the page cache: some machines take back what nobody has read lately."""
-    for file in directory.glob("*.img"):
+    for file in directory.rglob("*.img"):
         status = file.stat()
         if status.st_blocks * 512 >= status.st_size:
             with file.open("rb", buffering=0) as volume:
