@@ -66,11 +66,12 @@ class PairedVolume:
 
     def _read_run(self, offset_bytes: int, places: list[memoryview]) -> bool:
         """As :meth:`read_now`."""
-        if self._half.reads_now:
+        half = self._half
+        if half.reads_now:
             return self._runs.read_run(offset_bytes, places)
-        if not self._half.leases or not self._runs.read_run(offset_bytes, places):
+        if not half.leases or not self._runs.read_run(offset_bytes, places):
             return False
-        return self._confirmed.leased(offset_bytes, sum(map(len, places)))
+        return self._confirmed.leased(offset_bytes, len(places[0]) if len(places) == 1 else sum(map(len, places)))
 
     def _write_run(self, offset_bytes: int, parts: list[memoryview]) -> bool:
         """As :meth:`write_now`."""
