@@ -89,8 +89,8 @@ class Arbitration:
         return "" if over else self._vote
 
     def met(self) -> None:
-        """What the arbiter has said is over."""
-        self._vote = ""
+        """What the arbiter has said is over, and so is this array's start."""
+        self._vote, self._patience = "", PATIENCE_SECONDS
 
     def begin(self, reason: str) -> None:
         """See ``halves.Arbiters``."""

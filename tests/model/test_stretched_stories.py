@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.simulation.stories import LosesWrites, WakesBesideAnEmptyWitness
+from tests.simulation.stories import LosesWrites, PowerFailsInTurn, WakesBesideAnEmptyWitness
 from tests.simulation.stretched import run_world
 
 
@@ -16,3 +16,7 @@ def test_no_host_reads_a_disk_that_has_lost_writes_and_the_pair_mirrors_again(se
     world = LosesWrites(seed)
     world.think = 0.03
     assert run_world(world).violations == []
+
+
+def test_an_array_has_the_patience_of_its_start_only_until_it_has_met_the_other_one() -> None:
+    assert run_world(PowerFailsInTurn(0)).violations == []

@@ -38,3 +38,16 @@ class LosesWrites(StretchedWorld):
             while array.disk.flush_fails or self.whole:  # noqa: ASYNC110 (time is virtual)
                 await asyncio.sleep(0.005)
             await self.until_whole("the disk is not copied to")
+
+
+class PowerFailsInTurn(StretchedWorld):
+    """Who has stepped back at its start has asked nobody since: at the next loss it is the S-VOL's array."""
+
+    async def misfortunes(self) -> None:
+        for array in self.arrays:
+            began = self.loop.time()
+            array.kill(power=True)
+            await asyncio.sleep(8.0)
+            assert self.silence(began) < 4.8, "3.3 s, and one answer of the witness may be late"
+            array.start(self.loop)
+            await self.until_whole("it is not copied to")
