@@ -76,6 +76,8 @@ class _Fence:
     nexus: ITNexus
     first: int
     good: float
+    unreached: str
+    """The S-VOL's array, if the link broke after its vote: then the other one answers alone."""
 
 
 class Tables:
@@ -107,6 +109,8 @@ class Tables:
         """The S-VOL's array, while that of the P-VOL has decided entries alone."""
         self._met = {(pair, serial): -1.0 for pair in pairs for serial in serials}
         """Until then it was left behind: what it told meanwhile may be the past."""
+        self.connected: Callable[[str, str], bool] = lambda pair, serial: True
+        """Whether that array reaches the other half now."""
         self.checked = 0
         """Answers that were compared with the table's history."""
 
@@ -253,8 +257,10 @@ class Tables:
     def _fence(self, order: Order, entry: ReservationEntry) -> None:
         history = self._history[order.pair]
         first = next(index for index, moment in enumerate(history) if moment.entry is entry)
+        alone = self._writes_alone(order.pair, order.serial) and not self.connected(order.pair, order.serial)
+        unreached = self._other(order.serial) if alone else ""
         for nexus in sorted(order.victims - {order.order.requester}, key=str):
-            self._fences[order.pair].append(_Fence(nexus, first, self._journal.clock()))
+            self._fences[order.pair].append(_Fence(nexus, first, self._journal.clock(), unreached))
 
     def read_keys(self, pair: str, serial: str, begin: float, generation: int, keys: list[int]) -> None:
         """What READ KEYS answered."""
@@ -301,7 +307,7 @@ class Tables:
         if serial in (self._alone.get(pair), self._cut_off.get(pair)):
             return
         for fence in self._fences.get(pair, ()):
-            if fence.nexus != self._writers.get(value):
+            if fence.nexus != self._writers.get(value) or serial == fence.unreached:
                 continue
             since = self._history[pair][fence.first :]
             if all(_keeps_out(moment.entry.state, fence.nexus, writes=True) for moment in since):

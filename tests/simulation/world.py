@@ -106,6 +106,7 @@ class World(Run):
         self.ledger.parted.append(self.registers.parted)
         self.ledger.incomplete.append(self.registers.incomplete)
         self.tables = Tables(self.journal, serials, ("data0",), self._writes_alone)
+        self.tables.connected = self._connected
         self.ledger.decided += [self.registers.decided, self.tables.decided]
         self.copies = Copies(self.journal, (a, b), features.pairs)
         self._listen_to_disks()
@@ -267,6 +268,10 @@ class World(Run):
         """By what is durable there: the P-VOL's array without the mirror."""
         record = self.ledger.record(pair, serial)
         return record.decided.p_serial == serial and record.state not in MIRRORED
+
+    def _connected(self, pair: str, serial: str) -> bool:
+        control = next(array for array in self.arrays if array.serial == serial).controls.get(pair)
+        return control is not None and control.half.connected
 
     def _mirrors(self, pair: str, serial: str) -> bool:
         """The P-VOL of a pair in COPY or PAIR: what is acknowledged is at both arrays."""
