@@ -1,6 +1,7 @@
 """``scripts/simulate``: the command line of the simulator."""
 
 import argparse
+import asyncio
 import contextlib
 import math
 import os
@@ -121,6 +122,8 @@ def _many(options: argparse.Namespace) -> int:
 
 
 def _interrupted(number: int, frame: FrameType | None) -> None:
+    if asyncio._get_running_loop() is not None:  # a simulated process might swallow it, or make a violation of it
+        os._exit(_INTERRUPTED)
     warnings.simplefilter("ignore")  # a coroutine that was just made, say, will never be awaited
     raise KeyboardInterrupt
 
