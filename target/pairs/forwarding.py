@@ -4,6 +4,9 @@ While one is forwarded it holds nothing here: neither blocks nor the gate, for w
 """
 
 import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from functools import partial
 from struct import Struct
 from typing import Final, Protocol
 
@@ -26,6 +29,8 @@ from target.remote_copy.host_access import check_read, check_write
 from target.remote_copy.p_vol import PrimaryVolume
 from target.runtime.later import Later
 
+log = logging.getLogger("pairvol.pair")
+
 _AGAIN = ForwardedOutcome(ScsiStatus.BUSY)
 """Whether it was done nobody knows, or it has waited so long that the host may have tried elsewhere: it sends it again,
 if it still wants it."""
@@ -33,6 +38,8 @@ if it still wants it."""
 _WRITE_16: Final = Struct(">BxQI2x")
 _OF_ONE_PAIR = 128, 8 << 20
 """Commands at a time, and bytes of their data: the disk of one must not hold up what is forwarded of another."""
+_UNANSWERED = 128, 16 << 20
+"""Frames of writes, and their bytes: twice what the other array sends of one pair over one connection."""
 
 
 class ForwardingUnit(Protocol):
@@ -64,6 +71,7 @@ class Forwarding:
         self._p_vol = p_vol
         self._unit: ForwardingUnit | None = None
         self._allowance = Allowance(*_OF_ONE_PAIR)
+        self._unanswered = Allowance(*_UNANSWERED)
 
     def attach(self, unit: ForwardingUnit) -> None:
         """See the class."""
@@ -116,24 +124,37 @@ class Forwarding:
             outcome = _AGAIN  # by the array of that host, which will soon know
         return Frame(FrameType.ANSWER, payload=outcome.encode())
 
-    async def carry_out_writes(self, frame: Frame) -> Frame:
-        """The answer to FORWARD_WRITES. Raises RemoteProtocolError."""
+    async def carry_out_writes(self, frame: Frame) -> None:
+        """FORWARD_WRITES, which is answered when its last write has ended. Raises RemoteProtocolError.
+
+        As a rule that is after the return: a task to wait in makes a lone write some 7 % slower.
+        """
         half, unit = self._half, self._unit
         writes = decode_forwarded_writes(frame.payload, frame.length_bytes)
         commands = [self._command(write) for write in writes]
         if unit is None or half.beats is None or half.role is not PairRole.P_VOL or half.passed_over:
-            return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
-        if not (half.beats.is_fresh(frame.offset_bytes) and unit.is_plain):
-            return Frame(FrameType.ANSWER, flags=Answer.REFUSED)
-        begun = self._p_vol.make_forwarded(writes)
-        ends = [
-            asyncio.create_task(unit.carry_out(command)) if soon is None else unit.enter(soon, command)
-            for soon, command in zip(begun, commands, strict=True)
-        ]
-        codes = bytes([_code(await end) for end in ends])
-        if half.passed_over:
+            half.link.send(Frame(FrameType.ANSWER, request=frame.request, flags=Answer.STALE_EPOCH))
+            return
+        welcome = half.beats.is_fresh(frame.offset_bytes) and unit.is_plain
+        size = self._unanswered.take_now(len(frame.payload)) if welcome else None
+        if size is None:
+            half.link.send(Frame(FrameType.ANSWER, request=frame.request, flags=Answer.REFUSED))
+            return
+        codes = _Codes(len(writes), partial(self._answer_writes, frame.request, size))
+        slow = []
+        for at, soon in enumerate(self._p_vol.make_forwarded(writes)):
+            if soon is None:
+                slow.append(asyncio.create_task(codes.wait_for(at, unit.carry_out(commands[at]))))
+            else:
+                unit.enter(soon, commands[at]).then = partial(codes.ended, at)
+        for task in slow:
+            await task
+
+    def _answer_writes(self, request: int, size: int, codes: bytes) -> None:
+        self._unanswered.give_back(size)
+        if self._half.passed_over:
             codes = bytes([Answer.LATE]) * len(codes)
-        return Frame(FrameType.ANSWER, payload=codes if any(codes) else b"")
+        self._half.link.send(Frame(FrameType.ANSWER, request=request, payload=codes if any(codes) else b""))
 
     def _command(self, write: ForwardedWrite) -> ForwardedCommand:
         """WRITE (16). Raises RemoteProtocolError."""
@@ -149,7 +170,35 @@ class Forwarding:
             self._unit.give_up()
 
 
-def _code(outcome: ForwardedOutcome) -> int:
+class _Codes:
+    """An ``Answer`` for each of ``count`` writes; ``complete`` is called with all of them."""
+
+    __slots__ = ("_codes", "_complete", "_missing")
+
+    def __init__(self, count: int, complete: Callable[[bytes], None]) -> None:
+        self._codes = bytearray(count)
+        self._missing = count
+        self._complete = complete
+
+    def ended(self, at: int, outcome: ForwardedOutcome | Exception) -> None:
+        self._codes[at] = _code(outcome)
+        self._missing -= 1
+        if not self._missing:
+            self._complete(bytes(self._codes))
+
+    async def wait_for(self, at: int, write: Awaitable[ForwardedOutcome]) -> None:
+        outcome: ForwardedOutcome | Exception
+        try:
+            outcome = await write
+        except Exception as error:
+            outcome = error
+        self.ended(at, outcome)
+
+
+def _code(outcome: ForwardedOutcome | Exception) -> int:
+    if isinstance(outcome, Exception):
+        log.error("a write of a host at the other array could not be handled", exc_info=outcome)
+        return Answer.MEDIUM_FAILURE
     if outcome.status is ScsiStatus.GOOD:
         return Answer.DONE
     if outcome.status is ScsiStatus.CHECK_CONDITION:

@@ -206,6 +206,9 @@ class PairControl:
     async def receive(self, frame: Frame) -> None:
         """A frame of the other array for this pair. Raises RemoteProtocolError, after which the link is cut."""
         half = self.half
+        if frame.type is FrameType.FORWARD_WRITES:
+            await self.forwarding.carry_out_writes(frame)
+            return
         if frame.type is FrameType.PAIR_STATUS:
             await self.group.told(half.identity.name, frame)
             return
@@ -220,8 +223,6 @@ class PairControl:
             reply = await self.unit.changed(frame)
         elif frame.type is FrameType.FORWARD:
             reply = await self.forwarding.carry_out(frame)
-        elif frame.type is FrameType.FORWARD_WRITES:
-            reply = await self.forwarding.carry_out_writes(frame)
         elif frame.type is FrameType.CONFIRM:
             reply = await confirm(half, frame)
         elif frame.type in RESERVATION_FRAMES and self.reservations is not None:

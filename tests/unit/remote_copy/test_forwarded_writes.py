@@ -147,6 +147,32 @@ async def test_a_disk_that_hangs_leaves_room_on_the_link_for_other_pairs(pair: S
     assert all(texts(pair, lba) == {f"{lba}"} for lba in range(1, 101))
 
 
+async def test_an_array_that_keeps_to_no_limit_is_refused_until_there_is_room(pair: Stretched) -> None:
+    half, answers = pair.b.half, list[object]()
+    assert half.beats is not None
+    held = await pair.a.half.ranges.exclude(0, 2 * BLOCK)
+    payload = encode_forwarded_writes([ForwardedWrite(1, BLOCK, block("many"))])
+    for _ in range(130):
+        frame = half.frame(FrameType.FORWARD_WRITES, half.beats.heard, 1, payload=payload)
+        half.link.ask(frame, lambda reply: answers.append(reply.flags if isinstance(reply, Frame) else reply))
+    await eventually(lambda: answers == [Answer.REFUSED] * 2, what="the refusals")
+    pair.a.half.ranges.release(held)
+    await eventually(lambda: answers[2:] == [Answer.DONE] * 128, what="the other answers")
+    assert await outcomes(write(pair, 1, "later")) == [1]
+
+
+@pytest.mark.parametrize("waits", [False, True])
+async def test_an_error_that_nobody_expects_is_answered_and_logged(
+    pair: Stretched, waits: bool, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if waits:
+        monkeypatch.setattr(medium(pair.a), "can_write_now", lambda *_: False)
+    monkeypatch.setattr(medium(pair.a), "write" if waits else "write_now", lambda *_, **__: 1 / 0)
+    (outcome,) = await outcomes(write(pair, 1, "lost"))
+    assert isinstance(outcome, MediumFailure)
+    assert "ZeroDivisionError" in caplog.text
+
+
 @pytest.mark.parametrize("kind", [FrameType.FORWARD_WRITES, FrameType.FORWARDED, FrameType.ANSWER])
 @pytest.mark.parametrize("delivered", [False, True])
 async def test_cut_at_every_frame(pair: Stretched, kind: FrameType, delivered: bool) -> None:
