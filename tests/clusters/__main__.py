@@ -13,7 +13,7 @@ from pathlib import Path
 from scripts.failover_drill.processes import ProcessFailed
 from tests.clusters.cluster import KINDS, PACKAGES, Cluster
 from tests.clusters.faults import FAULTS, Outcome, can_suffer, suffer
-from tests.clusters.table import table
+from tests.clusters.table import row, table
 from tests.linux.guest import StepFailed
 from tests.linux.guest_files import GuestFiles, guest_files
 
@@ -54,7 +54,8 @@ class Runs:
                     cluster = None
                     continue
                 self.outcomes[cell].append(outcome)
-                print(f"{', '.join(cell)}: {outcome}", file=sys.stderr)
+                restarted = "".join(f" host {'AB'[host]} had to be restarted;" for host in sorted(outcome.restarted))
+                print(f"{row(*cell, [outcome])}{restarted} {len(self._cells)} to begin", file=sys.stderr)
         finally:
             if cluster is not None:
                 await cluster.stop()

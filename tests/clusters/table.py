@@ -14,10 +14,11 @@ COLUMNS = (
 def table(outcomes: Mapping[tuple[str, str], Sequence[Outcome]]) -> str:
     """One row for each cluster and fault."""
     head = f"| {' | '.join(COLUMNS)} |\n{'|---' * len(COLUMNS)}|"
-    return "\n".join([head, *(_row(cluster, fault, runs) for (cluster, fault), runs in outcomes.items())])
+    return "\n".join([head, *(row(cluster, fault, runs) for (cluster, fault), runs in outcomes.items())])
 
 
-def _row(cluster: str, fault: str, runs: Sequence[Outcome]) -> str:
+def row(cluster: str, fault: str, runs: Sequence[Outcome]) -> str:
+    """With :data:`COLUMNS`."""
     cells = [
         cluster,
         fault if len(runs) == 1 else f"{fault}, {len(runs)} times",
