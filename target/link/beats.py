@@ -32,6 +32,7 @@ class Beats:
         self._sent: deque[tuple[int, float]] = deque(maxlen=_KEPT)
         self._leased_at = -inf  # when the newest beat was sent that the other array has heard
         self._promised_at = clock()  # an array that starts does not know what it has promised before
+        self._promised_for = 0  # the beat that was answered then
         self.heard = 0
         """The other array's newest."""
 
@@ -39,8 +40,8 @@ class Beats:
         """The number of a beat that is sent now, together with :attr:`heard`."""
         self._count += 1
         self._sent.append((self._count, self._clock()))
-        if self.heard:
-            self._promised_at = self._clock()
+        if self.heard not in (0, self._promised_for):  # to be answered again makes no lease longer
+            self._promised_at, self._promised_for = self._clock(), self.heard
         return self._count
 
     def answered(self, number: int) -> None:
@@ -57,7 +58,7 @@ class Beats:
         """The connection is over: nothing that comes of it is new, and no lease. A promise holds."""
         self._sent.clear()
         self._leased_at = -inf
-        self.heard = 0
+        self._promised_for = self.heard = 0
 
     def is_fresh(self, number: int) -> bool:
         """True if that beat was sent a moment ago."""

@@ -106,9 +106,11 @@ class ArrayUnderTest:
         self.session: IscsiSession | None = None
         self.code = ROOT
         """Where the next :meth:`start` finds the packages."""
+        self.module = "target"
+        """And what it runs."""
 
     async def start(self) -> None:
-        command = [sys.executable, "-m", "target", "--config", str(self.config)]
+        command = [sys.executable, "-m", self.module, "--config", str(self.config)]
         self.process = await ChildProcess.start(f"array-{self.site}", command, self.directory, self.code)
         await self.process.until_ready(20)
         self.session = await self.connect("iqn.2026-11.org.pairvol:operator")
@@ -216,7 +218,7 @@ class PairOfArrays:
         self.a: ArrayUnderTest
         self.b: ArrayUnderTest
 
-    async def start(self) -> None:
+    async def start(self, module: str = "target") -> None:
         host, port = await self.cable.listen()
         listen = f"127.0.0.1:{free_port()}"
         self.cable.target = ("127.0.0.1", int(listen.rpartition(":")[2]))
@@ -224,7 +226,7 @@ class PairOfArrays:
         self.a = ArrayUnderTest("a", self._directory, self.pairs, f"127.0.0.1:{free_port()}", to_b, for_a)
         self.b = ArrayUnderTest("b", self._directory, self.pairs, listen, "127.0.0.1:1", for_b)
         for array in (self.b, self.a):
-            array.code = self._code
+            array.code, array.module = self._code, module
             await array.start()
         await self.linked()
 

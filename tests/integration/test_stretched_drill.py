@@ -10,7 +10,7 @@ import pytest
 from tests.integration.script_run import run_script
 
 run_drill = partial(run_script, "tests.stretched_drill", seconds=120.0)
-FAULTS = ("array A killed", "array B frozen", "link cut", "witness lost, then the link")
+FAULTS = ("array A killed", "array B frozen", "machine B paused", "link cut", "witness lost, then the link")
 
 
 @pytest.mark.slow

@@ -23,7 +23,7 @@ async def _run(options: argparse.Namespace, directory: Path) -> int:
         return 2
     try:
         await campaign.start()
-        chosen = options.fault or random.Random(options.seed).sample(known, len(known))
+        chosen = options.fault or random.Random(options.seed).sample(campaign.bearable, len(campaign.bearable))
         report = await campaign.run(
             [chosen[at % len(chosen)] for at in range(options.faults or len(chosen))], options.seconds
         )

@@ -18,6 +18,7 @@ from target.link.link_proxy import Cut
 from target.pairs.arbitration import HEAD_START_SECONDS, START_SECONDS
 from tests.eventually import eventually
 from tests.integration.pair_of_arrays import ArrayUnderTest, PairOfArrays, PairSpec
+from tests.stretched_drill import pausable_array
 from tests.stretched_drill.history import Operation, around, first_impossible
 from tests.stretched_drill.hosts import BLOCKS, Host
 from tests.stretched_drill.witness import EtcdProcess
@@ -58,6 +59,8 @@ class Campaign:
             "array B killed": lambda seconds: self._killed(self.arrays.b, seconds),
             "array A frozen": lambda seconds: self._frozen(self.arrays.a, seconds),
             "array B frozen": lambda seconds: self._frozen(self.arrays.b, seconds),
+            "machine A paused": lambda seconds: self._paused(self.arrays.a, seconds),
+            "machine B paused": lambda seconds: self._paused(self.arrays.b, seconds),
             "array A lost power": lambda seconds: self._dark(self.arrays.a, seconds),
             "array B lost power": lambda seconds: self._dark(self.arrays.b, seconds),
             "array A stopped": lambda seconds: self._stopped(self.arrays.a, seconds),
@@ -66,6 +69,8 @@ class Campaign:
             "witness lost, then the link": self._witness_then_link,
             "witness restored behind the loser": self._witness_restored,
         }
+        self.bearable = [fault for fault in self.faults if not (leased and fault.endswith("paused"))]
+        """Leases are not for machines that are paused: who asks for both is shown stale reads."""
 
     async def start(self) -> None:
         """Until the pair mirrors, and has its arbiter."""
@@ -73,7 +78,7 @@ class Campaign:
         await self.witness.back_up()
         spec = PairSpec("data0", size="1MiB", stretched=True, leased=self._leased)
         self.arrays = PairOfArrays(self._directory, (spec,), witnesses=self.witness.urls)
-        await self.arrays.start()
+        await self.arrays.start(pausable_array.__name__)
         await self.arrays.create()
         await self.whole()
 
@@ -174,6 +179,20 @@ class Campaign:
         os.kill(array.process.pid, signal.SIGSTOP)
         await asyncio.sleep(seconds)
         os.kill(array.process.pid, signal.SIGCONT)
+
+    async def _paused(self, array: ArrayUnderTest, seconds: float) -> None:
+        """It wakes when the other one has gone on; no time has passed for it, and no packet tells it better."""
+        assert array.process is not None
+        other = self.arrays.b if array is self.arrays.a else self.arrays.a
+        os.kill(array.process.pid, pausable_array.PAUSE)
+        self.arrays.cable.cut(Cut.SILENT)
+        try:
+            await other.until(0, PairState.PSUE, HEALING_SECONDS)
+            await asyncio.sleep(seconds / 2)
+        finally:
+            os.kill(array.process.pid, signal.SIGCONT)
+        await asyncio.sleep(seconds / 2)
+        self.arrays.cable.restore()
 
     async def _witness_killed(self, seconds: float) -> None:
         await self.witness.kill()

@@ -76,6 +76,19 @@ def test_a_promise_outlasts_every_lease_that_comes_of_it(beats: Beats, clock: Cl
     assert not beats.promises
 
 
+@pytest.mark.parametrize("new_connection", [False, True])
+def test_beats_to_a_silent_array_promise_nothing_more(beats: Beats, clock: Clock, new_connection: bool) -> None:
+    """Over a new connection the same number is another beat: that array may have been restarted."""
+    beats.heard = 1
+    beats.next()
+    clock.now += PROMISE_SECONDS
+    if new_connection:
+        beats.forget()
+        beats.heard = 1
+    beats.next()
+    assert beats.promises is new_connection
+
+
 def test_an_array_that_starts_may_have_promised_before(clock: Clock) -> None:
     assert Beats(clock).promises
 
