@@ -32,6 +32,7 @@ class PairMeeting:
         self.apart = ""
         """What keeps the halves of a pair from meeting although both arrays have one: :attr:`difference`."""
         self._told = half.record.decided.epoch, half.state, b"", True, ToldFlag.NONE  # in the last PAIR_STATUS
+        self._outdated_there = ""  # in the last one of the other array
 
     def link_opened(self, offer: PairOffer | None) -> None:
         """The link is up; ``offer`` is what the other array says of its half, if it has one for this pair."""
@@ -168,8 +169,13 @@ class PairMeeting:
     def met(self, told: PairTold) -> None:
         """This half agrees with what the other array has told: they are connected."""
         self._half.peer_suspended = told.state in (PairState.PSUS, PairState.PSUE)
-        self._half.peer = self.offer
+        self._half.peer, self._outdated_there = self.offer, told.decided.outdated
         self._unit.met()
+
+    @property
+    def other_may_write(self) -> bool:
+        """True until a half that was left behind has told that it knows: only then is it known what it has written."""
+        return self._half.record.decided.outdated not in ("", self._outdated_there)
 
     def reconcilable(self, told: PairTold) -> bool:
         """False when both arrays went on alone, each on an operator's word: nothing is merged, and nothing mirrored.

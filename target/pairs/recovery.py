@@ -70,7 +70,7 @@ class Recovery:
             # As one: the S-VOLs of a group stay an image of one moment until all of them are copied to.
             halves = [pair.half for pair in self._pairs.values()]
             whole = all(half.leads and half.state is not PairState.PSUS for half in halves)
-            good = [name for name in broken if _needs_nobody(self._pairs[name].half, to_bad_disk)]
+            good = [name for name in broken if _needs_nobody(self._pairs[name], to_bad_disk)]
             due = ([] if len(good) < len(broken) else good[:1]) if whole else good
             refused = [each for name in due if (each := await self._resync(name, group=whole))]
             if not refused:
@@ -109,9 +109,11 @@ def _is_broken(half: PairHalf) -> bool:
     return half.state is PairState.PSUE and half.leads and half.connected
 
 
-def _needs_nobody(half: PairHalf, to_bad_disk: bool) -> bool:
+def _needs_nobody(pair: Pair, to_bad_disk: bool) -> bool:
     """True if nothing of what either half has would be given up."""
-    record = half.record
+    if pair.meeting.other_may_write:
+        return False
+    half, record = pair.half, pair.half.record
     source = half.identity.serial if _good_side(half) is Side.P_VOL else half.identity.peer_serial
     bad = source in record.lost if to_bad_disk else bool(record.lost)
     return half.gives_way or not (record.turned_back or bad or half.split_brain)

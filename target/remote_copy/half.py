@@ -260,7 +260,7 @@ class PairHalf:
         """True at an S-VOL whose hosts read and write the pair, and not this half."""
         self.shares = self.identity.stretched and state is PairState.PAIR
         """True while hosts at both arrays are shown only what both have."""
-        self.may_be_alone = p_vol and registers_to_win(record, self.identity.serial) == ()
+        self.may_be_alone = p_vol and not self.doubtful_role and registers_to_win(record, self.identity.serial) == ()
         """True at a half that needs nobody's word that it still counts."""
         self.reads_now = self.settled and not (self.shares or self.defers or self.together.failing)
         """True where what the medium has is what hosts may read."""

@@ -7,7 +7,8 @@ its stores had not finished saving is then lost.
 import asyncio
 import itertools
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -383,6 +384,7 @@ class Wire:
         self._losses: dict[asyncio.Task[None], Station] = {}
         self._handlers: dict[asyncio.Task[None], Station] = {}
         self._trap: tuple[Condition, bool] | None = None
+        self._held: dict[Station, tuple[Callable[[], bool], list[tuple[int, bytes]]]] = {}
 
     async def connect(self) -> None:
         self._trap = None
@@ -409,9 +411,21 @@ class Wire:
         """At the next frame that meets the condition: before it arrives, or just after."""
         self._trap = condition, delivered
 
+    @contextmanager
+    def slow_from(self, sender: Station, once: Callable[[], bool] = lambda: True) -> Iterator[None]:
+        """What it sends within, ``once`` that is so, arrives afterwards."""
+        self._held[sender] = once, []
+        yield
+        for connection, data in self._held.pop(sender)[1]:
+            asyncio.get_running_loop().call_soon(self._deliver, connection, sender, data)
+
     def carry(self, sender: Station, frame: Frame) -> None:
         data = b"".join(bytes(part) for part in frame.encode())
-        asyncio.get_running_loop().call_soon(self._deliver, self.connection, sender, data)
+        once, held = self._held.get(sender, (lambda: False, []))
+        if held or once():
+            held.append((self.connection, data))
+        else:
+            asyncio.get_running_loop().call_soon(self._deliver, self.connection, sender, data)
 
     def _deliver(self, connection: int, sender: Station, data: bytes) -> None:
         if not self.up or connection != self.connection:

@@ -8,7 +8,7 @@ import pytest_asyncio
 
 from storage_model.pair_state import PairRole, PairState, Refusal
 from tests.eventually import eventually
-from tests.unit.pair_in_memory import Site, refusal
+from tests.unit.pair_in_memory import Pair, Site, refusal
 from tests.unit.stretched_in_memory import Stretched, read, stretched_pair, try_on, write
 
 
@@ -82,3 +82,17 @@ async def test_the_owners_disk_fails(pair: Stretched, lost: str) -> None:
         pair.wire.cut()
     assert await read(pair.b, 1) == "after"
     assert await wins(pair.b) and await write(pair.b, 1, "b")
+
+
+async def test_a_p_vol_that_may_have_moved_is_not_read_before_there_is_an_arbiter_either() -> None:
+    async with stretched_pair(mirror=False, quorum=True) as pair:
+        pair.registers.reach()
+        await Pair.mirror(pair)
+        with pair.wire.slow_from(pair.b, once=lambda: pair.a.half.doubtful_role):
+            claim = asyncio.create_task(refusal(pair.b.claim()))
+            await eventually(lambda: pair.b.half.role is PairRole.P_VOL, what="the P-VOL at array B")
+            reading = asyncio.create_task(read(pair.a, 0))
+            await pair.quiet()
+            pair.wire.cut()
+        assert await reading is None
+        await claim
