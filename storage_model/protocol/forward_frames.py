@@ -1,8 +1,10 @@
 """Payloads of FORWARD and CONFIRM: what the S-VOL's array of a stretched pair has the P-VOL's do for its hosts.
 
-FORWARD: the CDB (16 bytes), the Data-Out. Its answer: the status (1), the length
-of the sense data (1), what the CDB alone would have moved (4), the sense data, the Data-In. CONFIRM: offset (8) and
-length (4) in bytes of volume of what has been read.
+FORWARD: the CDB (16 bytes), the number of the sender's table of reservations (8), the Data-Out. Its answer: the status
+(1), the length of the sense data (1), what the CDB alone would have moved (4), the sense data, the Data-In.
+
+CONFIRM: offset (8) and length (4) in bytes of volume of what has been read. Where the answer is REFUSED, as the arrays
+do not mirror, its ``offset`` is the number of the table there.
 
 FORWARD_WRITES: number (4), offset (8) and length (4) of each write, then their data. Its answer has an ``Answer`` of
 one byte for each, or nothing if all are DONE.
@@ -17,7 +19,7 @@ from storage_model.errors import RemoteProtocolError
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer
 
-_CDB_LENGTH = 16
+_COMMAND = struct.Struct("!16sQ")
 _OUTCOME = struct.Struct("!BBI")
 _EXTENT = struct.Struct("!QI")
 _WRITE = struct.Struct("!IQI")
@@ -27,23 +29,24 @@ CONFIRM_LIMIT = 256
 
 @dataclass(frozen=True, slots=True)
 class ForwardedCommand:
-    """A command that its array has let through: it has only to be done."""
+    """A command that its array has let through, by the ``table`` of reservations with that number."""
 
     cdb: bytes
     data_out: Buffer = field(default=b"", repr=False)
     data_in_length: int = 0
+    table: int = 0
 
     def encode(self) -> bytes:
         """Encode the command as a frame's payload."""
-        return b"".join((self.cdb.ljust(_CDB_LENGTH, b"\0"), self.data_out))
+        return b"".join((_COMMAND.pack(self.cdb, self.table), self.data_out))
 
     @classmethod
     def decode(cls, payload: Buffer, data_in_length: int) -> "ForwardedCommand":
         """Raises RemoteProtocolError."""
-        if len(payload) < _CDB_LENGTH:
+        if len(payload) < _COMMAND.size:
             raise RemoteProtocolError(f"FORWARD with a payload of {len(payload)} bytes", 0)
-        data = memoryview(payload)
-        return cls(bytes(data[:_CDB_LENGTH]), data[_CDB_LENGTH:], data_in_length)
+        cdb, table = _COMMAND.unpack_from(payload)
+        return cls(cdb, memoryview(payload)[_COMMAND.size :], data_in_length, table)
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,6 +16,7 @@ from storage_model.pair_state import PairVerb, Refusal
 from storage_model.volume import InTransition
 from target.pairs.pair import Pair
 from target.pairs.requests import Requests
+from target.remote_copy.confirmed_reads import check_current
 
 log = logging.getLogger("pairvol.pair")
 
@@ -39,7 +40,10 @@ class Claims:
             if name is None:
                 raise PairRefused(Refusal.OWNED, "its host is there as another nexus")
             request = replace(request, claim=name)
+        before = half.record.decided.epoch
         epoch = await self._claimed(request)
+        if epoch == before and half.identity.stretched:
+            await self._check_kept(request)
         await half.save_withdrawn()  # what a restart remembers must not take from it what it is told it has
         return epoch
 
@@ -53,7 +57,19 @@ class Claims:
                 raise
             with suppress(InTransition):
                 await half.together.settled()
+            if request.claim in half.withdrawn:
+                raise
         return await self._ask(request)
+
+    async def _check_kept(self, request: PairRequest) -> None:
+        """The owner has asked again, and nobody has voted. Raises PairRefused where it may have been left behind."""
+        half = self._half
+        try:
+            await check_current(half)
+        except InTransition as error:
+            raise PairRefused(Refusal.PEER_UNREACHABLE, str(error)) from None
+        if request.claim in half.withdrawn or not half.record.decided.owned_by(request.serial, request.claim):
+            raise PairRefused(Refusal.EPOCH_MOVED, "the nexus is not the owner any more")
 
     async def released(self, nexus: ITNexus) -> None:
         """A RELEASE took effect; if it was the owner's, the pair has no owner any more."""

@@ -6,6 +6,7 @@ While one is forwarded it holds nothing here: neither blocks nor the gate, for w
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from functools import partial
 from struct import Struct
 from typing import Final, Protocol
@@ -96,7 +97,8 @@ class Forwarding:
             return _AGAIN if writes else None
         try:
             beat = half.beats.heard if beat is None else beat
-            frame = half.frame(FrameType.FORWARD, beat, command.data_in_length, payload=command.encode())
+            payload = replace(command, table=half.table).encode()
+            frame = half.frame(FrameType.FORWARD, beat, command.data_in_length, payload=payload)
             size = await self._allowance.take(len(frame.payload) + frame.length_bytes)
             try:
                 reply = await half.link.request(frame)
@@ -118,7 +120,9 @@ class Forwarding:
         if self._unit is None or half.beats is None or half.role is not PairRole.P_VOL:
             return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
         outcome = _AGAIN
-        if half.beats.is_fresh(frame.offset_bytes) and not half.passed_over:
+        # Until they have met this array may make an owner alone, or preempt a host, whom the other one lets through.
+        knows_all = half.connected and frame.epoch >= half.record.decided.epoch and command.table >= half.table
+        if knows_all and half.beats.is_fresh(frame.offset_bytes) and not half.passed_over:
             outcome = await self._unit.carry_out(command)
         if half.passed_over:
             outcome = _AGAIN  # by the array of that host, which will soon know

@@ -2,7 +2,7 @@
 
 import logging
 
-from storage_model.pair import PairRefused
+from storage_model.pair import PairEpoch, PairRefused
 from storage_model.pair_state import PairRole, PairState, Refusal
 from storage_model.protocol.copy_frames import Frame, FrameType, ToldFlag, encode_parts
 from storage_model.protocol.hello_frames import PairOffer
@@ -187,7 +187,8 @@ class PairMeeting:
         left_behind = mine.outdated == half.identity.peer_serial
         half.split_brain = left_behind and decided.epoch <= mine.epoch and told.written
         both_by_force = left_behind and decided.outdated == half.identity.serial
-        if not both_by_force and (decided.epoch != mine.epoch or decided == mine):
+        beside = _went_on(decided, mine, half.vote_is_free) or _went_on(mine, decided, told.vote_is_free)
+        if not (both_by_force or beside) and (decided.epoch != mine.epoch or decided == mine):
             return True
         half.split_brain, half.peer = True, None  # they may have met, before this was durable here and told
         half.heard_apart = max(half.heard_apart, decided.epoch)
@@ -205,6 +206,13 @@ class PairMeeting:
         """The later table counts at both arrays; waits for nobody else. With ``half.changing`` held."""
         if self._reservations is not None and told.reservations:
             await self._reservations.adopt(told.reservations, told.decided.epoch)
+
+
+def _went_on(later: PairEpoch, forced: PairEpoch, nothing_voted: bool) -> bool:
+    """True if ``later`` was made alone, as for an owner, by the array that ``forced`` has left behind: its number says
+    nothing. Not so if the array of ``forced`` has voted for something since."""
+    alone = later.state is PairState.PSUE and later.p_serial == forced.outdated
+    return alone and nothing_voted and later.epoch > forced.epoch
 
 
 def _kind(size_bytes: int, block_length: int, *, quorum: bool, how: str) -> str:

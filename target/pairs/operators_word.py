@@ -43,8 +43,6 @@ class OperatorsWord:
         self._halves = halves
         self._witness = witness
         self._sleep = sleep
-        self._told: dict[str, int] = {}
-        """The epochs that operators have made here, and the witness knows of, by pair."""
 
     async def watch(self) -> None:
         """For as long as the group is there."""
@@ -59,7 +57,7 @@ class OperatorsWord:
     async def _tell(self, half: PairHalf) -> None:
         """That an operator has decided the epoch in which this array serves hosts alone; again, until it is there."""
         name, decided = half.identity.name, half.record.decided
-        if not decided.forced or self._told.get(name) == decided.epoch:
+        if not decided.forced or half.witnessed == decided.epoch:
             return
         for arbiter in arbiters(half.record):
             # The other array, if it has yet to ask, does not even begin.
@@ -67,7 +65,7 @@ class OperatorsWord:
                 return
             if not await self._append(_behind(arbiter, name), f"{half.identity.serial} {decided.epoch}"):
                 return
-        self._told[name] = decided.epoch
+        half.witnessed = decided.epoch
 
     async def _append(self, registers: Callable[[int], str], word: str) -> bool:
         for number in count(1):

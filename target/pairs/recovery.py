@@ -81,21 +81,27 @@ class Recovery:
             await self._sleep(RETRY_SECONDS)
 
     async def _resync(self, name: str, *, group: bool) -> PairRefused | None:
-        half = self._pairs[name].half
-        # Of a group's pairs whose copy broke off the complete side is good, whatever is named.
-        good = Side.P_VOL if group and not half.passed_over else _good_side(half)
-        verb, serial = PairVerb.RECOVER, half.identity.serial
-        if half.gives_way:
-            verb, serial, good = PairVerb.SWAP_RECOVER, half.identity.peer_serial, Side.S_VOL
+        pair = self._pairs[name]
+        request = _request(pair.half, group)
         log.info("pair %s: only one side was written since the mirror stopped: it is resynced", name)
-        request = PairRequest(verb, serial, half.record.decided.epoch, good_side=good, group=group)
         try:
-            await self._requests.request(name, request)
+            await self._requests.request(
+                name, request, lambda: _request(pair.half, group) == request and _needs_nobody(pair, to_bad_disk=True)
+            )
         except PairRefused as refused:
             return refused
         except VolumeError as error:  # the metadata cannot be written: it may be in doubt now
             return PairRefused(Refusal.NO_VOTE, str(error))
         return None
+
+
+def _request(half: PairHalf, group: bool) -> PairRequest:
+    # Of a group's pairs whose copy broke off the complete side is good, whatever is named.
+    good = Side.P_VOL if group and not half.passed_over else _good_side(half)
+    verb, serial = PairVerb.RECOVER, half.identity.serial
+    if half.gives_way:
+        verb, serial, good = PairVerb.SWAP_RECOVER, half.identity.peer_serial, Side.S_VOL
+    return PairRequest(verb, serial, half.record.decided.epoch, good_side=good, group=group)
 
 
 def _good_side(half: PairHalf) -> Side:

@@ -46,6 +46,7 @@ class _Change:
     request: PairRequest
     names: Collection[str]
     written: Collection[str] = ()
+    still_right: Callable[[], bool] | None = None
 
     @property
     def addressed(self) -> str:
@@ -74,15 +75,15 @@ class Requests:
 
     # -------------------------------------------------------------------------------------------------- asked here
 
-    async def request(self, addressed: str, request: PairRequest) -> int:
+    async def request(self, addressed: str, request: PairRequest, still_right: Callable[[], bool] | None = None) -> int:
         """Carry it out; the epoch of the addressed pair that it led to. Raises PairRefused, also when it takes too
-        long."""
+        long. Of what is led here ``still_right`` is asked last before the vote, when no host writes."""
         half = self._halves[addressed]
         claim = None if request.verb is PairVerb.RELEASE else request.claim
         if claim is not None and _keeps(half, request):
             half.withdrawn.pop(claim, None)
             return half.record.decided.epoch
-        change = self._change(half, request)
+        change = replace(self._change(half, request), still_right=still_right)
         # What Figure 4 refuses by the own volumes' states needs nobody else's word.
         if half.identity.stretched and request.claim is not None:
             asked: Values = self._values(change)
@@ -208,8 +209,9 @@ class Requests:
         self._check_not_reserved(change, values)
         if not all(self._halves[name].connected for name in values):
             if change.half.stands_alone:
+                alone = {name: _with_word(self._halves[name], value) for name, value in values.items()}
                 with self._votes.irrevocable():
-                    await self._votes.enter(values, {})
+                    await self._votes.enter(alone, {})
             else:
                 await self._keep_ownership(change, values)
             return change.half.record.decided.epoch
@@ -295,6 +297,8 @@ class Requests:
     def _check_now(self, change: _Change, values: Values) -> None:
         """The last moment: after the vote there is no way back."""
         _check_wanted(change.half, change.request)
+        if change.still_right is not None and not change.still_right():
+            raise PairRefused(Refusal.BUSY, "its reason is gone")
         if change.request.serial != change.half.identity.serial:
             self._check_connected(values)  # it may not count on what was asked for over a connection that is gone
         for name, value in values.items():
@@ -359,6 +363,13 @@ def _check_wanted(half: PairHalf, request: PairRequest) -> None:
         return
     if (request.claim in half.withdrawn) is not (request.verb is PairVerb.RELEASE):
         raise PairRefused(Refusal.BUSY, "its nexus has asked for the contrary since")
+
+
+def _with_word(half: PairHalf, value: PairEpoch) -> PairEpoch:
+    """What follows a takeover is the operator's word, too, as long as the witness has not been told of it."""
+    decided = half.record.decided
+    untold = decided.forced and value.outdated and half.witnessed != decided.epoch
+    return replace(value, forced=True) if untold else value
 
 
 def _with_fence(half: PairHalf, request: PairRequest) -> PairRequest:

@@ -36,6 +36,7 @@ from storage_model.volume import MediumFailure, VolumeError
 from target.link.copy_link import LinkDown
 from target.pairs.reservation_answers import outcome_of, refused, refused_because
 from target.pairs.reservation_ports import ReservationRecordStore, ReservationUnit
+from target.remote_copy.confirmed_reads import check_current
 from target.remote_copy.half import PairHalf
 
 log = logging.getLogger("pairvol.pair")
@@ -114,7 +115,7 @@ class PairReservations:
         for _ in range(ATTEMPTS):
             if aborted():
                 return True  # nobody is told
-            await half.together.settled()
+            await check_current(half)
             if half.role is PairRole.SMPL:
                 raise PairRefused(Refusal.NOT_PAIRED)
             known = self._known_outcome(order)
@@ -136,7 +137,7 @@ class PairReservations:
         half = self._half
         if self.unit.reserved:
             return False
-        left_behind = half.passed_over or half.record.decided.outdated == half.identity.serial
+        left_behind = half.record.decided.outdated == half.identity.serial
         if self.record.accepted is not None or (left_behind and not half.connected):
             return None
         change = self._change(order)
@@ -154,7 +155,8 @@ class PairReservations:
         return order.decision(self._isids)[0](decided.state)
 
     async def settled(self) -> None:
-        """Until no entry is being decided; raises PairRefused while one stays in doubt."""
+        """Until no entry is being decided; raises PairRefused while one stays in doubt, or the table may be old."""
+        await check_current(self._half)
         if self.record.accepted is None:
             return
         async with self._half.changing:
@@ -408,7 +410,7 @@ class PairReservations:
             )
 
     def _show(self) -> None:
-        accepted = self.record.accepted
+        accepted, self._half.table = self.record.accepted, self.record.decided.number
         doubtful = None if accepted is None else seen_from(accepted.entry.state, self._base)
         self.unit.show(seen_from(self.record.decided.state, self._base), doubtful)
 

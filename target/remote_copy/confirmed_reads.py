@@ -9,11 +9,13 @@ S-VOL there before that write has ended.
 from asyncio import Future, create_task
 from collections import deque
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
 from storage_model.errors import CheckCondition
-from storage_model.pair_state import PairRole, PairState
+from storage_model.pair import PairRefused
+from storage_model.pair_state import PairRole, PairState, Refusal
 from storage_model.protocol.copy_frames import Answer, Frame, FrameType
 from storage_model.protocol.forward_frames import CONFIRM_LIMIT, decode_extents, encode_extents
 from storage_model.volume import Buffer, DirectVolume, MediumFailure, VolumeError
@@ -22,6 +24,8 @@ from target.link.copy_link import LinkDown
 from target.remote_copy.half import PairHalf
 from target.runtime.later import Later
 
+_ATTEMPTS = 4
+"""So often the pair may change while it is asked whether it has."""
 _AT_A_TIME = 32
 """More questions wait, and become fewer: the other array must not be busy with them alone."""
 
@@ -159,6 +163,32 @@ def _tell(future: "Future[Frame | LinkDown]", reply: Frame | LinkDown) -> None:
         future.set_result(reply)
 
 
+async def check_current(half: PairHalf) -> None:
+    """To tell a host who owns a stretched pair, or has reserved it, is a read as well: the other array may have gone on
+    alone. On return this one knows all that hosts were told before the call. Raises PairRefused, InTransition."""
+    if not half.identity.stretched:
+        return
+    for _ in range(_ATTEMPTS):
+        await half.together.settled()
+        if _has_the_last_word(half):
+            return
+        if half.connected:
+            with suppress(LinkDown):
+                reply = await half.link.request(half.frame(FrameType.CONFIRM))
+                if reply.flags in (Answer.DONE, Answer.REFUSED) and reply.offset_bytes <= half.table:
+                    return
+                async with half.changing:  # what the other array knows may be on its way to the disk here
+                    continue
+        await half.part("the other array is out of reach")
+    raise PairRefused(Refusal.BUSY if half.connected else Refusal.PEER_UNREACHABLE)
+
+
+def _has_the_last_word(half: PairHalf) -> bool:
+    if half.role is not PairRole.P_VOL:
+        return half.role is PairRole.SMPL
+    return half.may_be_alone if half.armed else not (half.passed_over or half.turned_back or half.doubtful_role)
+
+
 async def confirm(half: PairHalf, frame: Frame) -> Frame:
     """The answer to CONFIRM. Raises RemoteProtocolError."""
     if frame.epoch > half.record.decided.epoch:
@@ -170,5 +200,6 @@ async def confirm(half: PairHalf, frame: Frame) -> Frame:
     # Last: what has happened meanwhile counts.
     if frame.epoch != half.record.decided.epoch:
         return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
-    together = half.state is PairState.PAIR and not half.together.parted
-    return Frame(FrameType.ANSWER, flags=Answer.DONE if together else Answer.REFUSED)
+    if half.state is PairState.PAIR and not half.together.parted:
+        return Frame(FrameType.ANSWER)
+    return Frame(FrameType.ANSWER, offset_bytes=half.table, flags=Answer.REFUSED)

@@ -119,6 +119,10 @@ class PairHalf:
 
     beats: Beats | None = None
     """Tell how old what the other array forwards is; set where the pair is stretched."""
+    table = 0
+    """The number of the table of reservations that is in force here: the other array of a stretched pair may lag."""
+    witnessed = 0
+    """The last epoch that an operator has forced here, and the witness knows of."""
 
     def __init__(
         self,
