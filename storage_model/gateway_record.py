@@ -108,7 +108,7 @@ class GatewayRecord:
         """Why this gateway cannot serve beside those that do; "" if it can."""
         for other in self.members.values():
             there = f"array {other.serial} serves it"
-            if paired:
+            if paired or self.paired_at:
                 return f"{there}, and half of a pair has one gateway only"
             if same := set(other.groups) & set(member.groups):
                 return f"{there} through portal group {min(same)}: give this one another (--portal HOST:PORT,TAG)"

@@ -225,14 +225,24 @@ class Gateway:
         )
 
     async def _locker(self) -> str:
-        """The gateway that has the lock, if any. Raises ImageUnfit where it is no gateway."""
+        """The gateway that has the lock, if any. Raises ImageUnfit where it is no gateway, at the start.
+
+        Later that is waited for: ``rbd snap create`` has the lock for a moment, if it comes between two gateways.
+        """
+        told = ""
         while True:
             locker = await self.volume.image.locker()
             await self.membership.look()
             if not locker or locker in self.membership.record.lockers:
                 return locker
-            if locker == await self.volume.image.locker():
-                raise ImageUnfit(f"{self.volume.name}: it is in use by a client at {locker} (rbd lock ls)")
+            if locker != await self.volume.image.locker():
+                continue
+            in_use = f"{self.volume.name}: it is in use by a client at {locker} (rbd lock ls)"
+            if not self._started.done():
+                raise ImageUnfit(in_use)
+            if told != (told := locker):
+                log.warning("%s; hosts wait", in_use)
+            await self.membership.next_look()
 
     async def _try_to_serve(self) -> None:
         membership, image, client = self.membership, self.volume.image, self.membership.client

@@ -77,6 +77,11 @@ class GatewayUnit:
         if refusal is not None:
             raise CheckCondition(SenseKey.NOT_READY, _NOT_READY[refusal])
 
+    def check_in_touch(self) -> None:
+        """See ``GatewayPort``."""
+        if self._gateway.trouble is not None or not self._gateway.membership.is_certain:
+            raise CheckCondition(SenseKey.NOT_READY, _NOT_READY[self._gateway.refusal or InTransition])
+
     def group_states(self) -> dict[int, AccessState]:
         """See ``GatewayPort``. A gateway that is out of touch speaks for itself alone."""
         gateway, record = self._gateway, self._record
@@ -129,13 +134,13 @@ class GatewayUnit:
 
     async def persistent_reserve_out(self, order: ReservationOrder, aborted: Callable[[], bool]) -> bool:
         """See ``SharedPort``."""
-        ports = tuple(sorted(self.group_states()))
-        decide, _ = replace(order, target_ports=ports).decision(self._reservation.isids)
         action, good = order.service_action, False
 
         def changed(record: GatewayRecord) -> GatewayRecord:
             nonlocal good
-            state = record.reservation
+            state, members = record.reservation, (self._gateway.member, *record.members.values())
+            ports = tuple(sorted({group for member in members for group in member.groups}))
+            decide, _ = replace(order, target_ports=ports).decision(self._reservation.isids)
             kept_out = state.reserved_by is not None and not isinstance(action, ReserveAction)  # SPC-2 5.5.1
             change = None if kept_out or aborted() else decide(state)
             good = change is not None

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import replace
@@ -17,6 +18,8 @@ SILENCE_SECONDS = 2.0
 """A gateway that has not beaten for so long is taken for lost."""
 _CUT_OFF_SECONDS = 7.0
 _DRIFT = 0.9
+_EXCUSES = 3
+"""While Ceph is slow nobody can beat. That holds for so many slow beats of this client: the other one may be dead."""
 
 
 def _now() -> float:
@@ -37,6 +40,7 @@ class Membership:
         self._adopt = adopt
         self._beats: dict[str, Beat] = {}
         self._heard_at: dict[str, float] = {}
+        self._excused: Counter[str] = Counter()  # how often since it was heard
         self._said, self._said_at = Beat(0, -1, False), 0.0
         self._in_force = -1
         self._member_until = self._answered_at = _now()
@@ -81,6 +85,7 @@ class Membership:
         clients = beats.keys() | record.members.keys()
         same = {client: at for client, at in self._heard_at.items() if beats.get(client) == self._beats.get(client)}
         self._beats, self._heard_at = beats, {client: same.get(client, _now()) for client in clients}
+        self._excused = Counter({client: self._excused[client] for client in same})
         self._take(record)
         self._looked.set()
         self._looked = asyncio.Event()
@@ -131,8 +136,9 @@ class Membership:
             await self.look()
             if self.client in self.record.members and self._said.number:
                 self._member_until = self._said_at + SILENCE_SECONDS * _DRIFT
-            if _now() - began > SILENCE_SECONDS / 2:  # while Ceph is silent nobody can beat
-                self._heard_at = dict.fromkeys(self._heard_at, _now())
+            if _now() - began > SILENCE_SECONDS / 2:
+                self._excused.update(self._heard_at.keys())
+                self._heard_at |= {client: _now() for client in self._heard_at if self._excused[client] <= _EXCUSES}
                 self._news.set()  # hosts wait for a fresh beat
             await self._strike_out(began - SILENCE_SECONDS)
             await _set_within(self._news, BEAT_SECONDS)

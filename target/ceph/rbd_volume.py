@@ -1,8 +1,9 @@
 """The blocks of a Ceph RBD image. Without a cache, all that Ceph has acknowledged is durable. [IO]"""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
+from itertools import groupby
 from typing import Any
 
 from storage_model.volume import Buffer, Extent, InTransition
@@ -81,10 +82,8 @@ class RbdVolume(NetworkVolume):
         if not old:
             return
         now = await self._ask(partial(self._begin, "aio_read", offset, len(old)))
-        for at in range(0, len(old), self.block_length):  # only what has changed: the cluster may be full
-            block = slice(at, at + self.block_length)
-            if now[block] != old[block]:
-                await self._ask(partial(self._begin, "aio_write", old[block], offset + at))
+        changed = _differences(old, now, self.block_length)  # no more than that: the cluster may be full
+        await asyncio.gather(*(self._ask(partial(self._begin, "aio_write", data, offset + at)) for at, data in changed))
         await self.image.keep_undo(b"")
 
     async def close(self) -> None:
@@ -97,3 +96,11 @@ class RbdVolume(NetworkVolume):
         return await self._request(
             lambda done: begin().add_done_callback(lambda it: done(it.exception() or it.result()))
         )
+
+
+def _differences(old: bytes, new: bytes, length: int) -> Iterator[tuple[int, bytes]]:
+    """Offset and old data of each run of blocks that differ."""
+    for differs, run in groupby(range(0, len(old), length), lambda at: old[at : at + length] != new[at : at + length]):
+        if differs:
+            offsets = list(run)
+            yield offsets[0], old[offsets[0] : offsets[-1] + length]

@@ -172,8 +172,11 @@ class DeviceServer:
     def conflict(self, lu: LogicalUnit, task: ScsiTask) -> TaskOutcome:
         """The command ends with RESERVATION CONFLICT; with BUSY where a former session of the same host is in its way.
 
-        That one may be a session that the host had before it lost its power: nobody ends it but we.
+        That one may be a session that the host had before it lost its power: nobody ends it but we. Raises
+        CheckCondition where the reservation may be over: hosts try no other path after a conflict.
         """
+        if lu.gateway is not None:
+            lu.gateway.check_in_touch()
         nexus, holder = task.nexus, lu.reservation.reserved_by
         if lu.shared is not None and lu.shared.frees_reserve():
             return TaskOutcome(ScsiStatus.BUSY)

@@ -95,6 +95,10 @@ class GatewayPort(SharedPort, Protocol):
         """What this array is to it, in a word for operators."""
         ...
 
+    def check_in_touch(self) -> None:
+        """Raises ``CheckCondition`` where the others may have changed the reservations without this array."""
+        ...
+
     def group_states(self) -> dict[int, AccessState]:
         """The target port groups of all those arrays, by number."""
         ...
