@@ -105,6 +105,8 @@ class Arbitration:
         armed = self._armed()
         if not armed or not all(half.connected for half in armed):
             return
+        if len(armed) < len(self._halves) and any(half.leads for half in armed):
+            return  # named or not, that one does not go on with S-VOLs of a part of the group
         peer = armed[0].identity.peer_serial
         for register in {register: None for half in armed for register in arbiters(half.record)}:
             if names_p_vol(register) or await self._witness.named(register, peer) != peer:
@@ -230,6 +232,8 @@ class Arbitration:
                 armed[0].tell()  # they have met meanwhile, and the other array does not know this epoch
         why = "the witness has voted for it" if registers else "both had agreed on that without a witness"
         self._vote = f"this array goes on without the other one: {why}"
+        if any(half.role is PairRole.S_VOL for half in armed):
+            self._vote = "the arrays have lost each other during a swap: hosts wait for the link, or for a takeover"
         log.warning("pair %s: %s", ", ".join(names), self._vote)
         return True
 

@@ -191,8 +191,12 @@ class HalfGroup(dict[str, PairHalf]):
         """Suspend every pair that is mirroring from here, if the faulty one still is.
 
         An S-VOL goes alone: its P-VOL hears of it with the next write, and takes the others along before that is
-        acknowledged. Were they suspended here first, a P-VOL that nobody writes would not know.
+        acknowledged. Were they suspended here first, a P-VOL that nobody writes would not know. Those that have an
+        arbiter stop on its word, also for one that has none; nothing is acknowledged alone before.
         """
+        others_ask = not faulty.armed and any(half.armed and half.mirroring for half in self.values())
+        if self.arbiters is not None and faulty.mirroring and others_ask:
+            self.arbiters.begin(reason)
         name, epoch = faulty.identity.name, faulty.record.decided.epoch
 
         def broken(records: Records) -> Records:
@@ -204,6 +208,7 @@ class HalfGroup(dict[str, PairHalf]):
                 pair: suspended(record, now)
                 for pair, record in records.items()
                 if record.state in MIRRORED and (record is own if alone else self[pair].role is PairRole.P_VOL)
+                if is_armed(own) or not is_armed(record)
             }
 
         for pair in await self.save(broken, self, must_be_durable=False):

@@ -393,6 +393,8 @@ class DeviceServer:
         if row is None or not row.touches_medium:
             raise _unsupported(entry is not None)
         _check_accessible(lu, row)
+        if row.writes and lu.write_protected:  # that array may have yet to hear of it
+            raise CheckCondition(SenseKey.DATA_PROTECT, lu.write_protection)
         outcome = row.handler(CommandContext(self, lu, task, task.cdb, row))
         outcome = outcome if isinstance(outcome, TaskOutcome) else await outcome
         return TaskOutcome(ScsiStatus.BUSY) if task.aborted else outcome

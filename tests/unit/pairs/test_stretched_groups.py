@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from storage_model.pair_state import PairState
+from storage_model.pair_state import PairState, PairVerb
 from target.link.beats import Beats
 from target.remote_copy.watched_medium import PATIENCE_BEATS
 from tests.eventually import eventually
@@ -133,3 +133,28 @@ async def test_the_disk_of_one_s_vol_hangs(group: StretchedGroup) -> None:
     disk.hold_reads.set()
     await group.armed()
     await group.check("new")
+
+
+async def test_one_that_is_being_copied_does_not_take_the_others_past_their_arbiter(group: StretchedGroup) -> None:
+    """Hosts at the other array may read those by a lease."""
+    data, log = group.a.members["data"], group.a.members["log"]
+    await data.do(PairVerb.SPLIT)
+    await try_on(group, data, 0, "to be copied")
+    group.b.members["data"].disk.volume.hold.clear()
+    await data.do(PairVerb.RESYNC)
+    StretchedSite.registers.reach()
+    group.wire.cut()
+    writes = [asyncio.create_task(try_on(group, member, 1, "new")) for member in (data, log)]
+    await group.quiet()
+    assert log.half.armed and not any(each.done() for each in writes)
+    StretchedSite.registers.reach(log)
+    await asyncio.gather(*writes)
+    group.b.members["data"].disk.volume.hold.set()
+
+
+async def test_who_stops_does_not_name_an_array_that_lacks_a_part_of_the_group(group: StretchedGroup) -> None:
+    await group.a.members["data"].do(PairVerb.SPLIT)
+    await group.a.group.leave()
+    await group.a.crash()
+    await group.a.start()
+    await try_on(group, group.a.members["log"], 1, "new")

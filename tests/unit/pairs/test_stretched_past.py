@@ -107,6 +107,20 @@ async def test_nor_one_whose_array_does_not_know_of_the_owner_yet(quorum: Stretc
     assert not await late and await read(quorum.a, 0) == "owner"
 
 
+async def test_nor_one_whose_array_does_not_know_of_the_write_protection_yet(pair: Stretched) -> None:
+    await goes_on(pair, pair.a)
+    near, far = host(pair.a, "near", 1), host(pair.b, "far", 2)
+    control = bytearray(pair.a.lu.mode_pages[0x0A])
+    control[4] |= 0x08  # SWP
+    assert await near.answer(bytes((0x15, 0x10, 0, 0, 4 + len(control))), bytes(4) + control) == GOOD
+    with pair.wire.slow_from(pair.a, once=lambda: pair.a.half.connected):
+        await pair.connect()
+        await far.hears()
+        late = asyncio.create_task(far.answer(WRITE, block("late")))
+        await pair.quiet()
+    assert await late == (7, 0x2702)
+
+
 async def test_owners_that_came_and_went_meanwhile_do_not_undo_a_takeover(quorum: Stretched) -> None:
     quorum.both_alone = True
     await goes_on(quorum, quorum.a)
