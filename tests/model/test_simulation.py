@@ -74,7 +74,7 @@ def test_seed_passes(seed: int) -> None:
 
 STRETCHED_CAUGHT_BY = {
     "goes-on-without-asking": 0,
-    "reads-unconfirmed": 9,
+    "reads-unconfirmed": 284,  # few seeds do; the explorer does not depend on luck
     "power-loss-forgotten": 8,
     "register-used-again": 21,
     "told-without-an-answer": 0,
