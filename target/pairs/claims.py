@@ -34,16 +34,17 @@ class Claims:
     async def claim(self, request: PairRequest) -> int:
         """A RESYNC or SWAP RESYNC for a nexus, or a takeover in its name; see :meth:`Requests.request`."""
         half = self._half
-        assert request.claim is not None
+        name = request.claim
+        assert name is not None
         if request.verb is not PairVerb.TAKEOVER:  # there an operator names the owner, who need not be logged in
-            name = half.owner.name_of(request.claim)
+            name = half.owner.name_of(name)
             if name is None:
                 raise PairRefused(Refusal.OWNED, "its host is there as another nexus")
             request = replace(request, claim=name)
         before = half.record.decided.epoch
         epoch = await self._claimed(request)
         if epoch == before and half.identity.stretched:
-            await self._check_kept(request)
+            await self._check_kept(name)
         await half.save_withdrawn()  # what a restart remembers must not take from it what it is told it has
         return epoch
 
@@ -61,14 +62,14 @@ class Claims:
                 raise
         return await self._ask(request)
 
-    async def _check_kept(self, request: PairRequest) -> None:
+    async def _check_kept(self, nexus: ITNexus) -> None:
         """The owner has asked again, and nobody has voted. Raises PairRefused where it may have been left behind."""
         half = self._half
         try:
             await check_current(half)
         except InTransition as error:
             raise PairRefused(Refusal.PEER_UNREACHABLE, str(error)) from None
-        if request.claim in half.withdrawn or not half.record.decided.owned_by(request.serial, request.claim):
+        if nexus in half.withdrawn or not self._owns(nexus):
             raise PairRefused(Refusal.EPOCH_MOVED, "the nexus is not the owner any more")
 
     async def released(self, nexus: ITNexus) -> None:

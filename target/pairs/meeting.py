@@ -178,7 +178,7 @@ class PairMeeting:
         return self._half.record.decided.outdated not in ("", self._outdated_there)
 
     def reconcilable(self, told: PairTold) -> bool:
-        """False when both arrays went on alone, each on an operator's word: nothing is merged, and nothing mirrored.
+        """False when both arrays went on alone, one or both on an operator's word: nothing is merged, or mirrored.
 
         Whichever has the higher number: who was promoted at either array serves hosts, and is not demoted behind them.
         """

@@ -410,7 +410,8 @@ class PairReservations:
             )
 
     def _show(self) -> None:
-        accepted, self._half.table = self.record.accepted, self.record.decided.number
+        self._half.table = self.record.decided.number
+        accepted = self.record.accepted
         doubtful = None if accepted is None else seen_from(accepted.entry.state, self._base)
         self.unit.show(seen_from(self.record.decided.state, self._base), doubtful)
 

@@ -5,6 +5,7 @@ import secrets
 import signal
 from pathlib import Path
 
+from target.ceph.rbd_image import ImageName
 from tests.ceph.small_ceph import SmallCeph
 from tests.integration.array_process import ArrayProcess
 from tests.integration.disk_user import DiskUser
@@ -24,6 +25,11 @@ class Gateways:
     @property
     def volume(self) -> str:
         return f"rbd={self.image},ceph-conf={self.ceph.conf}"
+
+    @property
+    def name(self) -> ImageName:
+        """For a client in this process."""
+        return ImageName(self.image, str(self.ceph.conf))
 
     @property
     def record(self) -> str:

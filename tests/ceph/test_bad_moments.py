@@ -14,7 +14,7 @@ from storage_model.errors import UserError
 from storage_model.gateway_record import Beat, Member
 from target.ceph import membership
 from target.ceph.gateway import Gateway
-from target.ceph.rbd_image import ImageName, RbdImage
+from target.ceph.rbd_image import RbdImage
 from tests.ceph.gateways import Gateways
 from tests.ceph.test_two_gateways import REGISTER, RESERVE_6, X, Y
 from tests.eventually import eventually
@@ -23,14 +23,10 @@ from tests.integration.disk_user import GOOD, SECONDS, STANDBY, TRY_AGAIN
 pytestmark = pytest.mark.slow
 
 
-def name_of(gateways: Gateways) -> ImageName:
-    return ImageName(gateways.image, str(gateways.ceph.conf))
-
-
 @asynccontextmanager
 async def gateway_here(gateways: Gateways, tag: int, *, paired: bool = False) -> AsyncIterator[Gateway]:
     member = Member("7", [tag], {"write_protected": False, "physical": 512})
-    gateway = await Gateway.open(name_of(gateways), member, 512, paired=paired)
+    gateway = await Gateway.open(gateways.name, member, 512, paired=paired)
     try:
         yield gateway
     finally:
@@ -39,7 +35,7 @@ async def gateway_here(gateways: Gateways, tag: int, *, paired: bool = False) ->
 
 async def test_hosts_wait_for_a_client_that_has_the_lock_between_two_gateways(gateways: Gateways) -> None:
     await gateways.start(1)
-    two, other = await gateways.start(2), RbdImage(name_of(gateways))
+    two, other = await gateways.start(2), RbdImage(gateways.name)
     await other.open()
     gateways.send(2, signal.SIGSTOP)
     await gateways.arrays[1].end_by(signal.SIGTERM)
@@ -67,6 +63,7 @@ async def test_a_dead_gateway_is_found_out_though_every_beat_is_slow(
         monkeypatch.setattr(standby.volume.image, "write_beat", slowly)
         await gateways.arrays[1].process.kill()
         await eventually(lambda: standby.membership.serves, within=SECONDS, what="the takeover")
+        assert list(standby.membership.record.members.values()) == [standby.member]
 
 
 async def test_a_gateway_that_was_passed_over_tells_of_no_reservation_that_is_over(gateways: Gateways) -> None:

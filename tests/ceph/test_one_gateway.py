@@ -43,8 +43,7 @@ def refusal(*words: str) -> str:
 
 async def served_here(gateways: Gateways) -> RbdVolume:
     """The image, by a gateway in this process."""
-    name = ImageName(gateways.image, str(gateways.ceph.conf))
-    return (await Gateway.open(name, Member("1", [1], {}), 512, paired=False)).volume
+    return (await Gateway.open(gateways.name, Member("1", [1], {}), 512, paired=False)).volume
 
 
 async def test_libiscsi_finds_what_it_finds_of_a_file(
