@@ -49,7 +49,8 @@ class UnderReservation(Enum):
 
 _CONTROL = 0xFF
 """The last byte of a CDB: NACA, LINK and the vendor's bits (SAM-5 5.2)."""
-_SCSI_2_LUN = 0xE0
+SCSI_2_LUN = 0xE0
+"""The LUN field of SCSI-2 (7.2.2), in byte 1 of every CDB."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,14 +107,15 @@ class CommandRow:
         derive(self, "touches_medium", self.medium is not MediumAccess.NONE)
 
     def refused_bit(self, cdb: bytes, lun: int) -> tuple[int, int] | None:
-        """The field pointer and the bit pointer for a CDB that has forbidden bits: the leftmost one.
+        """Return the field pointer and bit pointer of the leftmost forbidden bit, or None if the CDB is acceptable.
 
-        None: it is only the LUN, which SCSI-2 had in bits 7:5 of byte 1. Linux sends it to a target of which it has not
-        seen a unit yet (a scan of a single LUN), ReactOS always. A field that we have goes first.
+        Bits 7:5 of byte 1 are accepted as the SCSI-2 LUN field if they equal ``lun`` and the command has no supported
+        field there. Linux sends that field in the INQUIRY of a single-LUN scan, and ReactOS in every command. Pass 0
+        for an initiator that is known not to send it.
         """
         wrong = int.from_bytes(cdb[: self.length], "big") & self.forbidden
-        if cdb[1] & _SCSI_2_LUN == lun << 5 & _SCSI_2_LUN and not self.usage[1] & _SCSI_2_LUN:
-            wrong &= ~(_SCSI_2_LUN << 8 * (self.length - 2))
+        if cdb[1] & SCSI_2_LUN == lun << 5 & SCSI_2_LUN and not self.usage[1] & SCSI_2_LUN:
+            wrong &= ~(SCSI_2_LUN << 8 * (self.length - 2))
         if not wrong:
             return None
         from_the_end = wrong.bit_length() - 1

@@ -46,7 +46,7 @@ from target.runtime.later import Later
 from target.scsi.abnormal_end import check_condition, volume_sense
 from target.scsi.asymmetric_access import TargetPortGroups
 from target.scsi.command_context import CommandContext, invalid_field
-from target.scsi.command_row import CommandRow
+from target.scsi.command_row import SCSI_2_LUN, CommandRow
 from target.scsi.command_table import COMMAND_ROWS, ROWS_BY_OPCODE
 from target.scsi.faults import CallLater, Faults
 from target.scsi.known_units import KnownUnits
@@ -73,7 +73,7 @@ _MODE_SENSE = (OperationCode.MODE_SENSE_6, OperationCode.MODE_SENSE_10)
 """They tell what has changed; the next other command reports that something has."""
 
 # Python 3.11 runs a function for each access to a member of an enumeration: a tenth of a microsecond.
-_GOOD, _SIMPLE = ScsiStatus.GOOD, TaskAttribute.SIMPLE
+_GOOD, _SIMPLE, _TEST_UNIT_READY = ScsiStatus.GOOD, TaskAttribute.SIMPLE, OperationCode.TEST_UNIT_READY
 
 log = logging.getLogger("pairvol.scsi")
 
@@ -410,6 +410,8 @@ class DeviceServer:
         if lu.mistaken_by and nexus in lu.mistaken_by and cdb[0] not in _FOR_ANY_UNIT:
             lu.mistaken_by[nexus] = None
             return self._execute_without_unit(task)
+        if cdb[0] == _TEST_UNIT_READY:
+            (lu.omits_lun_in_cdb.discard if cdb[1] & SCSI_2_LUN else lu.omits_lun_in_cdb.add)(nexus)
         attention = None
         if lu.unit_attentions.pending and (row is None or row.unit_attention):
             attention = _unit_attention(lu, task)
@@ -425,7 +427,7 @@ class DeviceServer:
             self.port_groups.check(nexus.target_port, row, cdb)
         first, second = _CDB_WORDS.unpack_from(cdb)
         if first & row.forbidden_words[0] or second & row.forbidden_words[1]:
-            pointers = row.refused_bit(cdb, task.lun)
+            pointers = row.refused_bit(cdb, 0 if nexus in lu.omits_lun_in_cdb else task.lun)
             if pointers is not None:
                 raise invalid_field(*pointers)
         if not lu.accessible:
@@ -592,6 +594,7 @@ class DeviceServer:
     def _forget(self, lu: LogicalUnit, nexus: ITNexus) -> None:
         lu.unit_attentions.remove_nexus(nexus)
         lu.mistaken_by.pop(nexus, None)
+        lu.omits_lun_in_cdb.discard(nexus)
 
     async def nexus_lost(self, nexus: ITNexus, *, logged_out: bool = False) -> None:
         """SAM-5 6.3.4: its tasks end, then its reservations and its prevention of removal (SPC-2 5.5.1).

@@ -244,6 +244,12 @@ class LogicalUnit:
         self.error_counters = ErrorCounters()
         self.diagnostic_buffers = DiagnosticBuffers()
         self.prevents_removal: set[ITNexus] = set()
+        self.omits_lun_in_cdb: set[ITNexus] = set()
+        """Nexuses whose latest TEST UNIT READY had no SCSI-2 LUN field. Bits 7:5 of their CDB byte 1 are never a LUN.
+
+        A SCSI-2 initiator puts the LUN into every CDB, and in TEST UNIT READY those bits can mean nothing else. In READ
+        and WRITE they are also RDPROTECT and WRPROTECT, which must be rejected even if the value equals the LUN.
+        """
         self.mistaken_by: dict[ITNexus, bool | None] = {}
         """Nexuses that take it for the unit that had its LUN before: to them it does not exist until they look.
 

@@ -167,6 +167,7 @@ class GatedArray:
                 f"ranges of LUN {lun}": len(unit.write_ranges._shared) + len(unit.write_ranges.exclusive),
                 f"holders of LUN {lun}": int(unit.reservation.holder is not None),
                 f"removal prevented at LUN {lun}": len(unit.prevents_removal),
+                f"CDB formats noted at LUN {lun}": len(unit.omits_lun_in_cdb),
                 f"nexuses of LUN {lun}": len(unit.unit_attentions.known) + len(unit.unit_attentions.pending),
             }
         return {name: count for name, count in counts.items() if count}

@@ -14,8 +14,9 @@ from storage_model.standards.scsi_task import ScsiStatus
 from target.scsi.command_table import COMMAND_ROWS
 from target.scsi.logical_unit import LogicalUnit, UnitIdentity
 from target.volumes.memory_volume import MemoryVolume
-from tests.conformance.scsi.bench import BLOCK, BLOCKS, NEXUS_A, Bench, make_bench
+from tests.conformance.scsi.bench import BLOCK, BLOCKS, NEXUS_A, NEXUS_B, Bench, make_bench
 
+TEST_UNIT_READY, INQUIRY = bytes(6), bytes.fromhex("12 00 00 0024 00")
 OWN_FIELD = (Code.FORMAT_UNIT, Code.SANITIZE, Code.SEND_DIAGNOSTIC, (Code.MAINTENANCE_IN, 0x0A))
 """Bits 7:5 have a meaning of ours there, which goes first: LONGLIST, IMMED and AUSE, SELF-TEST CODE, PARAMETER DATA
 FORMAT."""
@@ -70,6 +71,39 @@ async def test_what_is_not_the_lun_asks_for_protection(code):
         outcome = await bench.run(with_lun(encode_block_cdb(code, 0, 1), bits), b"d" * 512, lun=lun)
         sense = decode_sense(outcome.sense)
         assert (sense.asc_ascq, sense.field_pointer, sense.bit_pointer) == (0x2400, 1, bits.bit_length() + 4)
+
+
+@pytest.mark.parametrize("lun", [1, 2, 7, 10])
+@pytest.mark.parametrize(
+    "code", [Code.READ_10, Code.WRITE_16, Code.VERIFY_12, Code.WRITE_SAME_10], ids=lambda c: c.name
+)
+async def test_protection_bits_equal_to_the_lun_are_rejected_after_a_test_unit_ready_without_lun(code, lun):
+    bench = bench_of(lun)
+    await bench.run(with_lun(INQUIRY, lun), lun=lun)  # as in the single-LUN scan of Linux
+    await bench.run(TEST_UNIT_READY, lun=lun)
+    outcome = await bench.run(with_lun(encode_block_cdb(code, 0, 1), lun), b"d" * 512, lun=lun)
+    sense = decode_sense(outcome.sense)
+    assert (sense.asc_ascq, sense.field_pointer) == (0x2400, 1)
+
+
+async def test_lun_field_is_accepted_again_after_a_test_unit_ready_with_lun():
+    """A hypervisor that passes commands through probes the disk itself before its SCSI-2 guest boots."""
+    bench = bench_of(3)
+    await bench.run(TEST_UNIT_READY, lun=3)
+    await bench.run(with_lun(TEST_UNIT_READY, 3), lun=3)
+    assert (await bench.run(with_lun(encode_block_cdb(Code.READ_10, 5, 1), 3), lun=3)).status is ScsiStatus.GOOD
+
+
+async def test_second_single_lun_scan_succeeds_on_the_same_nexus():
+    bench = bench_of(3)
+    await bench.run(TEST_UNIT_READY, lun=3)
+    assert (await bench.run(with_lun(INQUIRY, 3), lun=3)).status is ScsiStatus.GOOD
+
+
+async def test_scsi_2_initiator_is_not_affected_by_another_nexus():
+    bench = bench_of(3)
+    await bench.run(TEST_UNIT_READY, lun=3, nexus=NEXUS_B)
+    assert (await bench.run(with_lun(encode_block_cdb(Code.READ_10, 5, 1), 3), lun=3)).status is ScsiStatus.GOOD
 
 
 async def test_protection_information_between_the_blocks_is_never_written():
