@@ -7,11 +7,12 @@ import sys
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 from scripts.libiscsi_suite import matrix
 from scripts.libiscsi_suite.kinds import KINDS, Kind
-from scripts.libiscsi_suite.suite_run import KindRun, list_tests, run_kind
+from scripts.libiscsi_suite.suite_run import TEST_TIMEOUT_SECONDS, KindRun, Tool, list_tests, run_kind
 from storage_model.errors import UserError
 
 _FAILED, _USAGE, _INTERRUPTED = 1, 2, 130
@@ -37,12 +38,22 @@ def _arguments() -> argparse.ArgumentParser:
     parser.add_argument(
         "--jobs", type=int, default=len(KINDS), help="kinds at the same time (all: the tool mostly sleeps)"
     )
+    parser.add_argument(
+        "--lun", type=int, choices=range(256), metavar="LUN", help="serve every kind at this LUN (default: 0 to 7)"
+    )
+    parser.add_argument(
+        "--test-timeout",
+        type=float,
+        default=TEST_TIMEOUT_SECONDS,
+        metavar="SECONDS",
+        help="fail a test that takes longer, and continue with the next (default: %(default)g)",
+    )
     parser.add_argument("--directory", type=Path, help="keep volumes, logs and the tool's output there (must be new)")
     return parser
 
 
 async def _run_kinds(
-    tool: str, kinds: Sequence[Kind], tests: Sequence[str], jobs: int, directory: Path
+    tool: Tool, kinds: Sequence[Kind], tests: Sequence[str], jobs: int, directory: Path
 ) -> list[KindRun]:
     room = asyncio.Semaphore(max(jobs, 1))
 
@@ -59,13 +70,15 @@ async def _report(tool: str, options: argparse.Namespace, directory: Path) -> bo
     """Print everything; whether all is well."""
     kinds = [kind for kind in KINDS if options.kind is None or kind.name in options.kind]
     kinds += [Kind("given", options.volume, single=True)] if options.volume else []
+    if options.lun is not None:
+        kinds = [replace(kind, lun=options.lun) for kind in kinds]
     tests = await list_tests(tool)
     if options.suite is not None:
         for suite in options.suite:
             if not any(test.startswith(f"{suite}.") for test in tests):
                 raise UserError(f"--suite {suite}: {TOOL} has no such suite (see {TOOL} --list)")
         tests = [test for test in tests if test.partition(".")[0] in options.suite]
-    found = await _run_kinds(tool, kinds, tests, options.jobs, directory)
+    found = await _run_kinds(Tool(tool, options.test_timeout), kinds, tests, options.jobs, directory)
     runs = {kind.name: run for kind, run in zip(kinds, found, strict=True)}
     results = {name: run.results for name, run in runs.items()}
     print(*matrix.table(tests, results), sep="\n")
@@ -86,7 +99,7 @@ def main(words: Sequence[str] | None = None) -> int:
     try:
         tool = shutil.which(TOOL)
         if tool is None:
-            raise UserError(f"{TOOL} is not installed (Debian: libiscsi-bin; scripts/test as root installs it)")
+            raise UserError(f"{TOOL} is not installed (Debian: libiscsi-bin)")
         with _directory(options.directory) as directory:
             return 0 if asyncio.run(_report(tool, options, directory)) else _FAILED
     except UserError as error:

@@ -81,18 +81,20 @@ class Kind:
     rate: str = "6MiB"
     single: bool = False
     """There is only one such volume: no two arrays can have it at a time."""
+    lun: int = 0
+    """The kinds use LUN 0 to 7, because these values can be mistaken for protection bits in a CDB."""
 
 
 KINDS = (
-    Kind("memory", "64MiB"),
-    Kind("thin", "64MiB", "thin.img"),
-    Kind("thin-4096", "64MiB,block=4096", "thin-4096.img"),
-    Kind("full", "160MiB,full", "full.img", rate="16MiB"),
-    Kind("physical", "64MiB,physical=128KiB"),
-    Kind("removable", "64MiB,removable"),
-    Kind("encrypted", "64MiB,encrypted", "encrypted.img"),
+    Kind("memory", "64MiB", lun=0),
+    Kind("thin", "64MiB", "thin.img", lun=1),
+    Kind("thin-4096", "64MiB,block=4096", "thin-4096.img", lun=2),
+    Kind("full", "160MiB,full", "full.img", rate="16MiB", lun=3),
+    Kind("physical", "64MiB,physical=128KiB", lun=4),
+    Kind("removable", "64MiB,removable", lun=5),
+    Kind("encrypted", "64MiB,encrypted", "encrypted.img", lun=6),
     # The tool does not know of a medium that nobody can write: its other suites fail where they write.
-    Kind("read-only", "write-protected", "read-only.img", 64 << 20, _WITHOUT_WRITING),
+    Kind("read-only", "write-protected", "read-only.img", 64 << 20, _WITHOUT_WRITING, lun=7),
 )
 
 
@@ -103,6 +105,8 @@ class Run:
     selector: str
     paths: int = 2
     environment: Mapping[str, str] = field(default_factory=dict)
+    tests: list[str] = field(default_factory=list, compare=False)
+    """The ``Suite.Test`` names of a suite, to resume it after a test that timed out."""
 
 
 def runs_of(kind: Kind, tests: Iterable[str]) -> Sequence[Run]:
@@ -117,5 +121,5 @@ def runs_of(kind: Kind, tests: Iterable[str]) -> Sequence[Run]:
         else:
             # With a second path, Sanitize.Reservations leaves a reservation behind that makes Sanitize.Reset fail.
             selector = f"ALL.{suite}"
-            runs.setdefault(suite, Run(selector, paths=1 if selector == SANITIZE else 2))
+            runs.setdefault(suite, Run(selector, paths=1 if selector == SANITIZE else 2)).tests.append(test)
     return list(runs.values())

@@ -7,7 +7,9 @@ import re
 import resource
 import signal
 import sys
+import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -16,14 +18,24 @@ from scripts.libiscsi_suite.kinds import DESTRUCTIVE, SANITIZE, Kind, Run, runs_
 from scripts.libiscsi_suite.suite_output import Outcome, Result, better_known, parse_list, parse_output
 
 READY_SECONDS = 30.0
-RUN_SECONDS = 300.0
-"""One suite may take so long; Sanitize takes two minutes, most of them asleep."""
+TEST_TIMEOUT_SECONDS = 120.0
+"""Default limit for one test. The slowest, in Sanitize, sleep for about half a minute."""
+_POLL_SECONDS = 0.25
+_TEST_START = b"  Test: "
 MAXIMUM_OUTPUT_BYTES = 64 << 20
 """Twenty times what a suite prints. Some of the tool's loops print until the array answers as they hope."""
 PATHS = 2
 """Portals of an array: the second is for the tests of multipath I/O."""
 _PR_SET_PDEATHSIG = 1
 _FAULT = re.compile(r"Traceback|internal error", re.IGNORECASE)
+
+
+@dataclass(frozen=True, slots=True)
+class Tool:
+    """The ``iscsi-test-cu`` executable, and the time limit for each of its tests."""
+
+    path: str
+    test_timeout_seconds: float = TEST_TIMEOUT_SECONDS
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,8 +53,8 @@ async def list_tests(tool: str) -> list[str]:
     return parse_list(output.decode(errors="replace").splitlines())
 
 
-async def run_kind(tool: str, kind: Kind, tests: Sequence[str], directory: Path) -> KindRun:
-    """Sanitize, which mostly sleeps, at the same time as the rest: each against a fresh array of its own."""
+async def run_kind(tool: Tool, kind: Kind, tests: Sequence[str], directory: Path) -> KindRun:
+    """Run ``tests`` on one kind of volume. Sanitize mostly sleeps, so it runs concurrently on an array of its own."""
     sanitize = [run for run in runs_of(kind, tests) if run.selector == SANITIZE]
     others = [run for run in runs_of(kind, tests) if run.selector != SANITIZE]
     parts = {"all": others + sanitize} if kind.single else {"sanitize": sanitize, "others": others}
@@ -53,35 +65,49 @@ async def run_kind(tool: str, kind: Kind, tests: Sequence[str], directory: Path)
     return KindRun(results, [fault for part in found for fault in part.faults])
 
 
-async def _run_on_an_array(tool: str, kind: Kind, runs: Sequence[Run], directory: Path) -> KindRun:
-    """A fresh array with one volume of this kind, and the tool against it; what fails stays in ``directory``."""
+async def _run_on_an_array(tool: Tool, kind: Kind, runs: Sequence[Run], directory: Path) -> KindRun:
+    """Start an array with a volume of this kind and run the tool on it. Output of failures stays in ``directory``."""
     directory.mkdir(parents=True)
     results: dict[str, Result] = {}
     faults: list[str] = []
     array = await ChildProcess.start(kind.name, _array_command(kind, directory), directory)
     try:
-        urls = [url for url in await array.until_ready(READY_SECONDS) if url.startswith("iscsi://")]
+        urls = [url for url in await array.until_ready(READY_SECONDS) if url.endswith(f"/{kind.lun}")]
         for run in runs:
-            output = directory / f"{run.selector.partition('.')[2]}.txt"
-            command = [tool, "-V", *DESTRUCTIVE, "-t", run.selector, *urls[: run.paths]]
-            await _run_tool(command, run.environment, output)
-            with output.open(errors="replace") as lines:
-                found, complaint = parse_output(lines)
-            for test, result in found.items():
+            found = await run_suite(tool, run, urls[: run.paths], directory)
+            for test, result in found.results.items():
                 results[test] = better_known(result, results.get(test, Result(Outcome.NOT_RUN)))
-            if complaint:
-                faults.append(f"{run.selector}: {complaint} (see {output})")
-            if not complaint and all(result.outcome is not Outcome.FAILED for result in found.values()):
-                output.unlink()
+            faults += found.faults
         if not array.running:
-            faults.append("the array has ended")
+            faults.append("the array has exited")
     except ProcessFailed as error:
         faults.append(str(error))
     finally:
         await array.end()
     if _FAULT.search(array.log.read_text(errors="replace")):
-        faults.append(f"the array's log tells of an internal error (see {array.log})")
+        faults.append(f"the array logged an internal error (see {array.log})")
     return KindRun(results, faults)
+
+
+async def run_suite(tool: Tool, run: Run, urls: Sequence[str], directory: Path) -> KindRun:
+    """Run one suite. A test that exceeds the time limit fails, and a new process runs the tests after it."""
+    results: dict[str, Result] = {}
+    selector = run.selector
+    while selector:
+        output = directory / f"{selector.partition(',')[0].partition('.')[2]}.txt"
+        command = [tool.path, "-V", *DESTRUCTIVE, "-t", selector, *urls]
+        has_timed_out = await _run_tool(command, run.environment, output, tool.test_timeout_seconds)
+        with output.open(errors="replace") as lines:
+            found, complaint = parse_output(lines)
+        results |= found
+        if not (has_timed_out and found):
+            break
+        reason = f"timed out after {tool.test_timeout_seconds:g} s (see {output})"
+        results[list(found)[-1]] = Result(Outcome.FAILED, reason)
+        selector, complaint = ",".join(f"ALL.{test}" for test in run.tests if test not in results), ""
+    if not complaint and all(result.outcome is not Outcome.FAILED for result in results.values()):
+        output.unlink()
+    return KindRun(results, [f"{run.selector}: {complaint} (see {output})"] if complaint else [])
 
 
 def _array_command(kind: Kind, directory: Path) -> list[str]:
@@ -93,11 +119,13 @@ def _array_command(kind: Kind, directory: Path) -> list[str]:
             file.write_bytes(os.urandom(1 << 20) * (kind.prefilled_bytes >> 20))
             words = f"{kind.prefilled_bytes},{words}"
     options = ["--portal", "127.0.0.1:0"] * PATHS + ["--background-rate", kind.rate, "--log-level", "warning"]
-    return [sys.executable, "-m", "target", *options, "--volume", words]
+    lower_luns = ["--volume", "1MiB"] * kind.lun
+    return [sys.executable, "-m", "target", *options, *lower_luns, "--volume", words]
 
 
-async def _run_tool(command: Sequence[str], environment: Mapping[str, str], output: Path) -> None:
-    with output.open("wb") as file:
+async def _run_tool(command: Sequence[str], environment: Mapping[str, str], output: Path, limit_seconds: float) -> bool:
+    """Run the tool with its output in a file. Return True if it was killed because one test exceeded the limit."""
+    with output.open("wb") as file, output.open("rb") as printed:
         process = await asyncio.create_subprocess_exec(
             *command,
             stdin=asyncio.subprocess.DEVNULL,
@@ -107,13 +135,18 @@ async def _run_tool(command: Sequence[str], environment: Mapping[str, str], outp
             preexec_fn=_bound,
         )
         try:
-            async with asyncio.timeout(RUN_SECONDS):
-                await process.wait()
-        except TimeoutError:
-            pass  # what it printed has no summary then, and that is told
+            deadline, tail = time.monotonic() + limit_seconds, b""
+            while time.monotonic() < deadline:
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(process.wait(), _POLL_SECONDS)
+                    return False
+                tail = tail[1 - len(_TEST_START) :] + printed.read()  # CUnit does not buffer its output
+                if _TEST_START in tail:
+                    deadline = time.monotonic() + limit_seconds
+            return True
         finally:
             if process.returncode is None:
-                process.send_signal(signal.SIGKILL)
+                process.kill()
                 await process.wait()
 
 
