@@ -138,15 +138,15 @@ class Arbitration:
     async def _run(self, reason: str) -> None:
         log.warning("pair %s: %s: hosts wait until it is known which array goes on", ", ".join(self._halves), reason)
         patience, self._patience = self._patience, PATIENCE_SECONDS
-        if any(half.role is PairRole.S_VOL for half in self._armed()):
-            patience += HEAD_START_SECONDS
+        head_start = HEAD_START_SECONDS if any(half.role is PairRole.S_VOL for half in self._armed()) else 0.0
         apart = 0.0
         try:
             while armed := self._armed():
                 connected = all(half.connected for half in armed)
                 linked = any(half.link.up for half in armed)
                 # Nobody reads by a lease what does not meet: the promises that go on are for other pairs.
-                waits = apart < MEETING_SECONDS if linked else apart < patience or self._promises()
+                delay = (MEETING_SECONDS if linked else patience) + head_start
+                waits = apart < delay or (not linked and self._promises())
                 try:
                     if connected and await self._over(armed, reason):
                         return
