@@ -1,7 +1,6 @@
 """A stretched pair in one event loop, its witness, and hosts at both arrays. Time passes a hundred times faster."""
 
 import asyncio
-import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -86,7 +85,7 @@ class Stretched(Pair):
         """As an array does it: who would be asked is known before the half starts."""
         site.load(End(site))
         site.control.group.recover_by_itself(sleep)
-        beats = Beats(time.monotonic)
+        beats = Beats(asyncio.get_running_loop().time)
         beats.heard = beats.next()  # both count alike, and nobody waits so long
         site.control.group.stretch(self.registers.seen_by(site), beats, sleep)
         await site.control.start()

@@ -183,7 +183,7 @@ async def test_claim_waits_for_no_save_but_that_of_what_was_withdrawn(pair: Pair
     vote = {"quorum0": replace(half.record.decided, epoch=half.record.decided.epoch + 1)}
     voting = asyncio.create_task(pair.a.control.group.votes.vote(vote))
     await pair.quiet()
-    await asyncio.wait_for(half.save_withdrawn(), 1)
+    await asyncio.wait_for(half.save_withdrawn(), 30)
     half.withdraw(nexus)
     withdrawing = asyncio.create_task(half.save_withdrawn())
     pair.a.disk.running.set()

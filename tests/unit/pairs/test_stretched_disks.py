@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 
@@ -214,7 +213,7 @@ async def test_a_disk_that_is_full_is_tried_ever_more_rarely_until_it_has_room(b
     tries: dict[int, float] = {}
 
     async def full(offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
-        tries.setdefault(site.half.record.decided.epoch, time.monotonic())
+        tries.setdefault(site.half.record.decided.epoch, asyncio.get_running_loop().time())
         raise SpaceExhausted("ENOSPC")
 
     async with stretched_pair() as pair:

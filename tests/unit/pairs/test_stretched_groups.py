@@ -1,7 +1,6 @@
 """A group of stretched pairs, of which one has a disk that fails or hangs: all move, or all are suspended."""
 
 import asyncio
-import time
 from collections.abc import AsyncIterator
 from dataclasses import replace
 
@@ -28,7 +27,7 @@ class StretchedSite(GroupSite):
 
     def prepare(self) -> None:
         """As an array does it: who would be asked is known before the halves start."""
-        beats = Beats(time.monotonic)
+        beats = Beats(asyncio.get_running_loop().time)
         beats.heard = beats.next()
         self.group.recover_by_itself(sleep)
         self.group.stretch(self.registers.seen_by(self.members["log"]), beats, sleep)

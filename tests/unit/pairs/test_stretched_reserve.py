@@ -198,9 +198,10 @@ async def test_it_does_not_outlast_a_restart(at: Setting, mine: int, other: int)
         await at.restart(*sites)
 
         async def is_free() -> bool:
-            return await at.holder() is None
+            return [await ask(host, READ) for host in at.hosts] == [GOOD] * 4
 
         await eventually(is_free, what="the end of what was reserved before")
+        assert await at.holder() is None
     assert await ask(at.hosts[mine], RESERVE) is GOOD
     at.pair.wire.cut()
     await at.pair.connect()

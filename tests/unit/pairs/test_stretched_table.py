@@ -5,9 +5,11 @@ from contextlib import suppress
 
 import pytest
 
+from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import InTransition
 from tests.pages import ROOT, Page
-from tests.unit.stretched_in_memory import Stretched, read, stretched_pair, write
+from tests.unit.pair_in_memory import Site, block
+from tests.unit.stretched_in_memory import Stretched, execute, read, sleep, stretched_pair
 
 ROWS = Page(ROOT / "target/pairs/README.md").table("what happens, in this order", "who serves hosts")
 
@@ -49,11 +51,13 @@ class _Story:
         return "both" if len(served) == 2 else served[0] if served else "nobody"
 
 
-async def _serves(site: object) -> bool:
-    """Hosts may read and write there within a second."""
+async def _serves(site: Site) -> bool:
+    """Return whether a host can write and read at this site. Like Linux, it retries during an ALUA transition."""
     try:
         async with asyncio.timeout(0.5):
-            return await write(site, 1, "x") and await read(site, 1) == "x"  # type: ignore[arg-type]
+            while (outcome := await execute(site, "2a000000000100000100", block("x"))).sense[12:14] == b"\x04\x0a":
+                await sleep(1)
+            return outcome.status is ScsiStatus.GOOD and await read(site, 1) == "x"
     except TimeoutError:
         return False
 
