@@ -1,8 +1,13 @@
-"""What every test may use: tools that may be missing, and settings that make a failure repeatable."""
+"""The two test suites, fixtures for external programs, and settings that make a run independent of its caller.
+
+The default suite needs only Python. ``--system`` selects the other suite: tests marked ``system`` or ``slow``, and
+tests that use one of the ``require_*`` fixtures. No test is ever skipped: a missing requirement is a failure.
+"""
 
 import importlib
 import os
 import shutil
+import signal
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import ModuleType
@@ -12,71 +17,99 @@ import pytest
 
 from tests.loop_device import AttachLoop, loop_devices
 
-# A slow machine is no failure, and in CI a red run can be repeated: the same examples each time.
-hypothesis.settings.register_profile("local", deadline=None, print_blob=True)
-hypothesis.settings.register_profile("ci", deadline=None, print_blob=True, derandomize=True, database=None)
+# A slow machine is not a failure. CI uses the same examples each time, so that a failed run can be repeated.
+hypothesis.settings.register_profile(
+    "local", deadline=None, print_blob=True, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+)
+hypothesis.settings.register_profile("ci", hypothesis.settings.get_profile("local"), derandomize=True, database=None)
+hypothesis.settings.load_profile("ci" if os.environ.get("CI", "").lower() in ("true", "1") else "local")
 
-_IN_CI = os.environ.get("CI", "").lower() in ("true", "1")
-hypothesis.settings.load_profile("ci" if _IN_CI else "local")
-
-# Debian keeps daemons in sbin, which is not on an ordinary user's PATH.
+# Debian installs daemons in sbin, which is not on an ordinary user's PATH.
 _TOOL_PATH = os.pathsep.join([os.environ.get("PATH", os.defpath), "/usr/local/sbin", "/usr/sbin", "/sbin"])
-
-_BY_THE_CLOCK = {
-    "integration": "by the clock",
-    **dict.fromkeys(("bad_input", "ceph", "linux", "scenarios"), "beside it"),
-}
-"""Folders whose tests run processes and connections against time limits, and with which others they share a worker."""
+_INSTALL_HINT = "`scripts/test --system` prints the command that installs it"
+_SYSTEM_FIXTURES = {"require_tool", "require_module", "require_root"}
+_SHARED_SERVICES = {"ceph", "linux", "systemd"}
+"""Folders whose tests share a Ceph cluster, a guest or a container, and therefore one pytest-xdist worker."""
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """For pytest-xdist: such tests stay in one worker, and so run one after the other."""
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--system", action="store_true", help="run the slow tests and those that need programs or root")
+
+
+def pytest_configure() -> None:
+    _reset_signals()
+
+
+def _reset_signals() -> None:
+    """Undo ``nohup`` and ``&`` for child processes, which inherit ignored and blocked signals.
+
+    A signal that was ignored gets a handler that does nothing. This process still survives a hangup, and exec(2) resets
+    a handled signal to its default action.
+    """
+    numbers = {signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM}
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, numbers)
+    for number in numbers:
+        if signal.getsignal(number) is signal.SIG_IGN:
+            signal.signal(number, signal.default_int_handler if number is signal.SIGINT else lambda *_: None)
+
+
+@pytest.hookimpl(tryfirst=True)  # pytest-xdist reads the groups in its own implementation of this hook
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Keep the tests of the selected suite."""
+    suites: dict[bool, list[pytest.Item]] = {False: [], True: []}
     for item in items:
-        folder = item.path.relative_to(Path(__file__).parent).parts[0]
-        if folder in _BY_THE_CLOCK:
-            item.add_marker(pytest.mark.xdist_group(_BY_THE_CLOCK[folder]))
+        suites[_is_system_test(item)].append(item)
+        for folder in _SHARED_SERVICES & {item.path.parent.name} if _is_system_test(item) else ():
+            item.add_marker(pytest.mark.xdist_group(folder))
+    items[:] = suites.pop(config.getoption("system"))
+    (others,) = suites.values()
+    config.hook.pytest_deselected(items=others)
 
 
-def _missing(what: str) -> None:
-    """Skip here; fail in CI, where a test that silently never runs would be worth nothing."""
-    reason = f"{what} is missing; scripts/test as root installs it"
-    if _IN_CI:
-        pytest.fail(f"{reason} (CI=true: a missing tool is a failure)", pytrace=False)
-    pytest.skip(reason)
+def _is_system_test(item: pytest.Item) -> bool:
+    is_marked = any(item.get_closest_marker(name) for name in ("system", "slow"))
+    return is_marked or not _SYSTEM_FIXTURES.isdisjoint(getattr(item, "fixturenames", ()))
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    """Name the option if the selected files have tests in the other suite only."""
+    if terminalreporter.stats.keys() - {"", "warnings"} == {"deselected"}:
+        option = "without" if config.getoption("system") else "with"
+        terminalreporter.write_line(f"no test was selected; the other suite runs {option} --system")
 
 
 @pytest.fixture(scope="session")
 def require_tool() -> Callable[[str], str]:
-    """``require_tool("qemu-img")`` is the tool's full path; without the tool the test is skipped, or fails in CI."""
+    """``require_tool("qemu-img")`` returns the program's full path, or fails the test."""
 
     def require(name: str) -> str:
-        path = shutil.which(name, path=_TOOL_PATH)
-        if path is None:
-            _missing(name)
-        assert path is not None
-        return path
+        return shutil.which(name, path=_TOOL_PATH) or pytest.fail(f"{name} is missing; {_INSTALL_HINT}", pytrace=False)
 
     return require
 
 
 @pytest.fixture(scope="session")
 def require_module() -> Callable[[str], ModuleType]:
-    """``require_module("iscsi")`` is the module; without it the test is skipped, or fails in CI."""
+    """``require_module("iscsi")`` returns the module, or fails the test."""
 
     def require(name: str) -> ModuleType:
         try:
             return importlib.import_module(name)
         except ImportError as error:
-            _missing(f"Python module {name} ({error})")
-            raise
+            pytest.fail(f"Python module {name} is missing ({error}); {_INSTALL_HINT}", pytrace=False)
 
     return require
 
 
-@pytest.fixture
-def attach_loop(tmp_path: Path, require_tool: Callable[[str], str]) -> Iterator[AttachLoop]:
-    """``attach_loop()`` is a new loop device over ``disk.img``."""
+@pytest.fixture(scope="session")
+def require_root() -> None:
+    """Fail the test unless it runs as root."""
     if os.geteuid() != 0:
-        _missing("the right to attach a loop device")
+        pytest.fail("this test needs root; run `sudo scripts/test --system`", pytrace=False)
+
+
+@pytest.fixture
+def attach_loop(tmp_path: Path, require_root: None, require_tool: Callable[[str], str]) -> Iterator[AttachLoop]:
+    """``attach_loop()`` returns a new loop device backed by ``disk.img``."""
     with loop_devices(require_tool("losetup"), tmp_path / "disk.img") as attach:
         yield attach

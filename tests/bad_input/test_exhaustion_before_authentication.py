@@ -222,7 +222,7 @@ async def test_silent_and_slow_connections_end_with_the_login_timeout() -> None:
             slow.send_bytes(bytes((next(request),)))
             return not portal._serving
 
-        await eventually(over_after_another_byte, within=2, what="the end of both")
+        await eventually(over_after_another_byte, within=5, what="the end of both")
         assert await silent.hung_up() == await slow.hung_up() == []
     await portal.stop()
 

@@ -227,6 +227,11 @@ async def test_a_pair_over_images(sites: str, gateways: Gateways, tmp_path: Path
     images = {"a": Gateways(gateways.ceph, tmp_path), "b": gateways}
     place = {site: f'rbd = "{images[site].image}"\nceph_conf = "{gateways.ceph.conf}"' for site in sites}
     arrays, data = PairOfArrays(tmp_path, [PairSpec("data", "64MiB", places=place)]), os.urandom(1 << 16)
+
+    async def content() -> bytes:
+        """Export the image in a thread, because this event loop also relays the replication link."""
+        return (await asyncio.to_thread(gateways.content)).rstrip(b"\0")
+
     await arrays.start()
     try:
         a, b = arrays.a, arrays.b
@@ -235,14 +240,14 @@ async def test_a_pair_over_images(sites: str, gateways: Gateways, tmp_path: Path
         await arrays.create()
         await a.control(0, PairOut.SPLIT)
         await a.write(0, 128, data)
-        assert gateways.content().rstrip(b"\0") == data.rstrip(b"\0")
+        assert await content() == data.rstrip(b"\0")
         await a.control(0, PairOut.RESYNC)
         await b.until(0, PairState.PAIR, SECONDS)
         await a.write(0, 256, X)
         await a.kill()
         await b.until(0, PairState.PSUE)
         assert (await pairctl(b.port, "takeover", "data", "--force", "--yes-i-know", "data"))[0] == 2
-        assert gateways.content().rstrip(b"\0") == data + data + X
-        assert "half of a pair at array 30096" in refusal(*gateways.words(2))
+        assert await content() == data + data + X
+        assert "half of a pair at array 30096" in await asyncio.to_thread(refusal, *gateways.words(2))
     finally:
         await arrays.stop()

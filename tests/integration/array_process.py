@@ -16,8 +16,8 @@ from scripts.failover_drill.processes import ChildProcess
 from tests.eventually import eventually
 
 READY_SECONDS = 20.0
-STOP_SECONDS = 2.0
-"""What a signal may take to end an array, whatever it is doing."""
+STOP_SECONDS = 6.0
+"""Limit for an array's exit after a signal on a busy machine. An array that waited for a logout would take 10 s."""
 HOST = "iqn.2026-11.org.example:host"
 
 

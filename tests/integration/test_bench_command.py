@@ -7,7 +7,6 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from functools import partial
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -73,6 +72,7 @@ def test_beside_tgt_and_nbdkit(require_tool: Callable[[str], str], tmp_path: Pat
     assert children_of(tmp_path) == []
 
 
+@pytest.mark.slow
 def test_the_array_alone(tmp_path: Path) -> None:
     figures = tmp_path / "bench.json"
     finished = bench("--pairs", "1", "--only", "login-storm", "--only", "idle-sessions", "--json", str(figures))
@@ -82,6 +82,7 @@ def test_the_array_alone(tmp_path: Path) -> None:
     assert values["idle-sessions"]["figures"][0] > 0.1
 
 
+@pytest.mark.slow
 def test_a_pair_beside_a_volume_without_one(tmp_path: Path) -> None:
     """Two arrays; the one that has the S-VOL is busy only with what is mirrored."""
     figures, name = tmp_path / "bench.json", "pair-write-4k-qd32"
@@ -94,6 +95,7 @@ def test_a_pair_beside_a_volume_without_one(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == [figures] and children_of(tmp_path) == []
 
 
+@pytest.mark.slow
 def test_mirrored_writes_of_two_checkouts(tmp_path: Path) -> None:
     """Here both are this one: each side has a pair of arrays of its own."""
     figures = tmp_path / "bench.json"
@@ -107,6 +109,7 @@ def test_mirrored_writes_of_two_checkouts(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == [figures] and children_of(tmp_path) == []
 
 
+@pytest.mark.slow
 def test_a_floor_that_is_not_held(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """In this process, since the floors must be others: one that nobody can hold and one that everybody holds."""
     measure = "digests-read-4k-qd32"
@@ -116,6 +119,7 @@ def test_a_floor_that_is_not_held(monkeypatch: pytest.MonkeyPatch, tmp_path: Pat
         assert program.main(["--check", "--pairs", "1", "--seconds", "0.1", "--directory", str(tmp_path)]) == status
 
 
+@pytest.mark.slow
 def test_interrupted(tmp_path: Path) -> None:
     """Whatever was measured is told; no process and no file is left."""
     words = ("--only", "digests", "--pairs", "2", "--seconds", "0.5", "--directory", str(tmp_path))
@@ -126,7 +130,6 @@ def test_interrupted(tmp_path: Path) -> None:
         stderr=subprocess.PIPE,
         text=True,
         start_new_session=True,
-        preexec_fn=partial(signal.signal, signal.SIGINT, signal.SIG_DFL),  # a shell's background has it ignored
     )
     assert process.stderr is not None
     try:
@@ -193,6 +196,7 @@ def running_array(tmp_path: Path) -> Iterator[Server]:
         yield server
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("digests", [False, True])
 @pytest.mark.parametrize("length", [4096, 262144])
 def test_our_own_client_writes_what_it_says(server: Server, tmp_path: Path, length: int, digests: bool) -> None:

@@ -2,12 +2,12 @@
 
 import asyncio
 import json
-import shutil
 import ssl
 import subprocess
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from ipaddress import IPv4Address
 from pathlib import Path
 
 import aiomqtt
@@ -18,6 +18,7 @@ from scripts.failover_drill.processes import ChildProcess
 from tests.eventually import eventually
 from tests.integration.array_process import running_array
 from tests.integration.shims import plain_array, shim
+from tests.link_certificates import Authority
 
 SECRET = "correct horse battery"
 ARRAY, SHIM = "pairvol/30095/presence", "pairvol/shim/node/presence"
@@ -33,7 +34,7 @@ class GuardedBroker:
 
     async def start(self) -> None:
         mosquitto = installed_mosquitto()
-        assert mosquitto is not None, "scripts/test installs it"
+        assert mosquitto is not None
         self.process = await ChildProcess.start(
             "broker", [mosquitto, "-c", str(self.directory / "mosquitto.conf")], self.directory
         )
@@ -76,22 +77,14 @@ class Presence:
                 return
 
 
-def openssl(directory: Path, *words: str) -> None:
-    command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -days 2".split()
-    subprocess.run([*command, *words], cwd=directory, check=True, capture_output=True)
-
-
 @pytest.fixture
-async def broker(tmp_path: Path) -> AsyncIterator[GuardedBroker]:
+async def broker(tmp_path: Path, require_tool: Callable[[str], str]) -> AsyncIterator[GuardedBroker]:
     directory = tmp_path / "broker"
     directory.mkdir(mode=0o700)
-    openssl(directory, *"-subj /CN=ca -keyout ca.key -out ca.pem -addext keyUsage=critical,keyCertSign".split())
-    ours = "-subj /CN=broker -keyout own.key -out own.pem -CA ca.pem -CAkey ca.key -addext subjectAltName=IP:127.0.0.1"
-    openssl(directory, *f"{ours} -addext basicConstraints=critical,CA:FALSE".split())
+    Authority(directory, "ca").issue("own", IPv4Address("127.0.0.1"))
     (directory / "secret").write_text(SECRET + "\n")
     (directory / "secret").chmod(0o600)
-    passwords = shutil.which("mosquitto_passwd")
-    assert passwords is not None
+    passwords = require_tool("mosquitto_passwd")
     subprocess.run(
         [passwords, "-b", "-c", str(directory / "users"), "pairvol", SECRET], check=True, capture_output=True
     )
@@ -170,7 +163,7 @@ async def test_a_refused_login_is_one_line_and_stops_nothing(side: str, broker: 
 
 
 async def test_a_certificate_of_somebody_else_gets_no_password(broker: GuardedBroker, tmp_path: Path) -> None:
-    openssl(broker.directory, *"-subj /CN=other -keyout other.key -out other.pem".split())
+    Authority(broker.directory, "other")
     async with running_array(tmp_path, "--config", site(tmp_path, broker, ca_file="broker/other.pem")) as array:
         await eventually(lambda: "certificate verify failed" in array.log, within=20)
         await array.assert_serving()

@@ -252,10 +252,8 @@ def test_port_in_use(taken_port: int) -> None:
     assert_user_error(["--volume", "1MiB", "--portal", f"127.0.0.1:{taken_port}"], f"127.0.0.1:{taken_port}", "in use")
 
 
+@pytest.mark.system  # many containers have no privileged ports
 def test_privileged_port() -> None:
-    first_free = Path("/proc/sys/net/ipv4/ip_unprivileged_port_start")
-    if first_free.exists() and int(first_free.read_text()) <= 1:
-        pytest.skip("this machine has no privileged ports")
     assert_user_error(["--volume", "1MiB", "--portal", "127.0.0.1:1"], "127.0.0.1:1", "ermission")
 
 

@@ -15,6 +15,7 @@ MEBIBYTE = 1 << 20
 run_fuzz = partial(run_script, "tests.fuzzing", seconds=60.0)
 
 
+@pytest.mark.slow
 async def test_a_short_campaign() -> None:
     status, output = await run_fuzz("--minutes", "0.1", "--seed", "1", "--connections", "3")
     assert status == 0, output

@@ -14,6 +14,7 @@ SIZE_BYTES = 8 << 20
 REGIONS = SIZE_BYTES // REGION_BYTES
 
 
+@pytest.mark.slow
 def test_a_delta_resync_sends_what_has_changed(tmp_path: Path) -> None:
     one, tenth, every = delta_resyncs(tmp_path, ROOT, SIZE_BYTES, (0.001, 0.1, 1.0))
     for done, regions in ((one, 1), (tenth, REGIONS // 10), (every, REGIONS)):
@@ -22,6 +23,7 @@ def test_a_delta_resync_sends_what_has_changed(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("onto_data", [False, True])
 def test_an_initial_copy_sends_every_byte_of_a_full_volume(tmp_path: Path, onto_data: bool) -> None:
     """The other copier has the same file, and a target like ours."""
@@ -44,6 +46,7 @@ def _regions(data: bytes) -> list[bytes]:
     return [data[offset : offset + REGION_BYTES] for offset in range(0, len(data), REGION_BYTES)]
 
 
+@pytest.mark.slow
 def test_writes_beside_a_resync(tmp_path: Path) -> None:
     pairs, longer = writes_beside_resync(tmp_path, ROOT, SIZE_BYTES, 1, 64)
     assert [pair.ours.operations for pair in pairs] == [pair.other.operations for pair in pairs] == [64]
@@ -51,6 +54,7 @@ def test_writes_beside_a_resync(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_half_of_the_reserves_exchange_the_roles(tmp_path: Path) -> None:
     times = reserve_times(tmp_path, ROOT, 4)
     assert {way: len(figures) for way, figures in times.items()} == {RESYNC: 2, SWAP_RESYNC: 2}

@@ -26,8 +26,7 @@ def run(*command: str, cwd: Path = ROOT, stdin: bytes = b"") -> bytes:
 @pytest.fixture(scope="module")
 def before(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The packages of the version before, in a folder of their own."""
-    if not (ROOT / ".git").exists():
-        pytest.skip("without the repository there is no other version")
+    assert (ROOT / ".git").exists(), "this test needs a git clone, to find the previous version"
     words = "tag --list v* --merged HEAD --no-contains HEAD --sort=-version:refname"
     releases = run("git", *words.split()).decode().split()
     folder = tmp_path_factory.mktemp("before")

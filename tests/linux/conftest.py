@@ -15,21 +15,11 @@ from tests.linux.linux_array import LinuxArray
 from tests.linux.network import Network
 
 _TOOLS = ("apt-get", "dpkg", "unshare", "nsenter", "taskset", "ip", "ss")
-_IN_CI = os.environ.get("CI", "").lower() in ("true", "1")
-
-
-def cannot(reason: str) -> None:
-    """Skip here; fail in CI, where a test that silently never runs would be worth nothing."""
-    if _IN_CI:
-        pytest.fail(f"{reason} (CI=true: not a skip)", pytrace=False)
-    pytest.skip(reason)
 
 
 @pytest.fixture(scope="session")
-def linux_files(require_tool: Callable[[str], str]) -> Iterator[GuestFiles]:
+def linux_files(require_root: None, require_tool: Callable[[str], str]) -> Iterator[GuestFiles]:
     """The guest's kernel and programs, fetched at the first run."""
-    if os.geteuid() != 0:
-        cannot("a Linux guest needs root: network namespace, TAP device")
     for tool in _TOOLS:
         require_tool(tool)
     try:

@@ -8,7 +8,6 @@ import pytest
 
 from storage_model.volume import VolumeError
 from target.volumes.file_volume import FileVolume
-from tests.linux.conftest import cannot
 from tests.linux.failing_disk import FailingDisk, failing_disk
 
 SIZE = 4 << 20
@@ -18,9 +17,7 @@ LATE = 8 * 4096
 
 
 @pytest.fixture
-def disk(tmp_path: Path, require_tool: Callable[[str], str]) -> Iterator[FailingDisk]:
-    if os.geteuid() != 0:
-        cannot("a disk that fails needs root: loop device, mount")
+def disk(tmp_path: Path, require_root: None, require_tool: Callable[[str], str]) -> Iterator[FailingDisk]:
     for tool in ("mount", "mkfs.ext2"):
         require_tool(tool)
     with failing_disk(tmp_path) as disk:

@@ -1,6 +1,5 @@
 """A real disk fails under the P-VOL of a stretched pair: the other array's takes its place, with all flushed data."""
 
-import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -10,7 +9,6 @@ from storage_model.pair_state import PairRole
 from storage_model.protocol.pair_status import Arbiter, StatusFlag
 from tests.eventually import eventually
 from tests.integration.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, PairSpec
-from tests.linux.conftest import cannot
 from tests.linux.failing_disk import FailingDisk, failing_disk
 from tests.stretched_drill.witness import EtcdProcess
 
@@ -19,9 +17,7 @@ PAGE = 4096 // BLOCK
 
 
 @pytest.fixture
-def disk(tmp_path: Path, require_tool: Callable[[str], str]) -> Iterator[FailingDisk]:
-    if os.geteuid() != 0:
-        cannot("a disk that fails needs root: loop device, mount")
+def disk(tmp_path: Path, require_root: None, require_tool: Callable[[str], str]) -> Iterator[FailingDisk]:
     for tool in ("mount", "mkfs.ext2", "etcd"):
         require_tool(tool)
     with failing_disk(tmp_path) as disk:

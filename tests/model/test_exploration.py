@@ -23,6 +23,7 @@ SMALL = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scope", SMALL, ids=lambda scope: scope.name)
 def test_small_bound_is_explored_to_the_end_without_a_violation(scope: Scope) -> None:
     outcome = searched(scope, Limits(audits=20))
@@ -43,6 +44,7 @@ def test_search_that_is_cut_is_not_complete() -> None:
     assert not outcome.complete and outcome.frontier
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name, scope in SCOPES.items() if not scope.stretched])
 def test_every_scope_begins_well(name: str) -> None:
     outcome = searched(SCOPES[name], Limits(states=600, audits=2))
@@ -50,6 +52,7 @@ def test_every_scope_begins_well(name: str) -> None:
     assert outcome.states >= 600 or outcome.complete
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["stretched-witness", "stretched-plain", "stretched-race"])
 def test_small_scope_of_a_stretched_pair_is_explored_to_the_end(name: str) -> None:
     outcome = searched(SCOPES[name], Limits(audits=5))
@@ -57,6 +60,7 @@ def test_small_scope_of_a_stretched_pair_is_explored_to_the_end(name: str) -> No
     assert outcome.complete and outcome.states > 300
 
 
+@pytest.mark.slow
 def test_stretched_pair_is_written_and_read_while_the_link_breaks() -> None:
     outcome = searched(SCOPES["stretched-forward"], Limits(states=1_000, audits=5))
     assert outcome.violation is None, told(outcome)
@@ -78,6 +82,7 @@ SOON = frozenset(
 @pytest.mark.parametrize(
     "name", [name for name, variant in VARIANTS.items() if name in SOON or not variant.scope.stretched]
 )
+@pytest.mark.slow
 def test_known_bad_variant_is_caught(name: str) -> None:
     variant = VARIANTS[name]
     with variant.in_place():
@@ -102,6 +107,7 @@ def test_trace_tells_who_does_what_and_what_it_said() -> None:
     assert any("sends PROPOSE epoch 3" in line for line in trace)
 
 
+@pytest.mark.slow
 def test_two_searches_are_the_same() -> None:
     first, second = (searched(SMALL[0], Limits(states=3_000, audits=0)) for _ in range(2))
     assert replace(first, seconds=0) == replace(second, seconds=0)

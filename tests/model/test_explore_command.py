@@ -15,6 +15,7 @@ def explore(*arguments: str) -> "subprocess.CompletedProcess[str]":
     return subprocess.run([*COMMAND, *arguments], cwd=ROOT, capture_output=True, text=True, timeout=60)
 
 
+@pytest.mark.slow
 def test_search_ends_with_a_line_of_figures_and_names_what_is_cut() -> None:
     run = explore("--scope", "start", "--scope", "again", "--states", "1500")
     assert (run.returncode, run.stderr) == (0, "")

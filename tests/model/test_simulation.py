@@ -88,6 +88,7 @@ def test_seeds_of_a_stretched_pair_pass() -> None:
     assert sum(bool(result.faults) for result in results) >= 6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", STRETCHED_VARIANTS)
 def test_known_bad_variant_of_a_stretched_pair_is_caught(name: str) -> None:
     with variant(name):
@@ -95,6 +96,7 @@ def test_known_bad_variant_of_a_stretched_pair_is_caught(name: str) -> None:
         assert any(run_stretched(seed).violations for seed in range(first, first + CAUGHT_WITHIN))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", VARIANTS)
 def test_known_bad_variant_is_caught(name: str) -> None:
     results: list[Result] = []

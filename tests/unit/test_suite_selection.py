@@ -1,34 +1,68 @@
-"""A missing tool skips its tests on a developer's machine and fails them in CI."""
+"""``tests/conftest.py``: which suite a test belongs to, missing requirements, and inherited signal dispositions."""
 
+import signal
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
-pytest_plugins = ["pytester"]
+ROOT = Path(__file__).parents[2]
+SAMPLE = """
+import signal, subprocess, sys
+import pytest
 
-NEEDS_TOOL = """
-def test_tool(require_tool):
-    assert require_tool("no-such-tool")
-def test_module(require_module):
-    assert require_module("no_such_module")
+@pytest.fixture
+def server(require_tool):
+    return require_tool("no-such-tool")
+
+def test_missing_tool(require_tool):
+    require_tool("no-such-tool")
+def test_missing_tool_in_fixture(server):
+    pass
+def test_missing_module(require_module):
+    require_module("no_such_module")
 def test_present(require_tool, require_module):
-    assert require_tool("sh").startswith("/")
-    assert require_module("struct").calcsize("I") == 4
+    assert require_tool("sh").startswith("/") and require_module("struct").calcsize("I") == 4
+@pytest.mark.slow
+def test_slow():
+    pass
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP, signal.SIGTERM])
+def test_signal_ends_child(number):
+    kill = f"import os; os.kill(os.getpid(), {number})"
+    assert subprocess.run([sys.executable, "-S", "-c", kill], capture_output=True).returncode == -number
 """
 
 
-@pytest.mark.parametrize(
-    ("ci", "outcome"), [("", {"passed": 1, "skipped": 2}), ("true", {"passed": 1, "failed": 2})], ids=["local", "ci"]
-)
-def test_missing_tool(
-    pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch, ci: str, outcome: dict[str, int]
-) -> None:
-    monkeypatch.setenv("CI", ci)
-    conftest = Path(__file__).parent.parent / "conftest.py"
-    monkeypatch.setenv("PYTHONPATH", str(conftest.parents[1]))  # what it imports from tests
-    pytester.makeconftest(conftest.read_text(encoding="utf-8"))
-    pytester.makeini("[pytest]\nasyncio_default_fixture_loop_scope = function\n")
-    pytester.makepyfile(NEEDS_TOOL)
-    result = pytester.runpytest_subprocess("-p", "no:cacheprovider", "-rsf")
-    result.assert_outcomes(**outcome)
-    result.stdout.fnmatch_lines(["*no-such-tool is missing*"])
+def as_under_nohup_in_background() -> None:
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+
+
+def run_sample(directory: Path, *arguments: str) -> str:
+    (directory / "test_sample.py").write_text(SAMPLE)
+    command = [sys.executable, "-m", "pytest", "-q", "-c", ROOT / "pyproject.toml", "-p", "tests.conftest"]
+    return subprocess.run(
+        [*command, "-p", "no:cacheprovider", f"--basetemp={directory / 'tmp'}", directory, *arguments],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        timeout=120,
+        preexec_fn=as_under_nohup_in_background,
+    ).stdout
+
+
+def test_default_suite_leaves_out_system_tests_and_resets_signals(tmp_path: Path) -> None:
+    assert "3 passed, 5 deselected in" in run_sample(tmp_path)
+
+
+def test_missing_requirement_fails_in_system_suite(tmp_path: Path) -> None:
+    output = run_sample(tmp_path, "--system")
+    assert "2 failed, 2 passed, 3 deselected, 1 error in" in output
+    assert "no-such-tool is missing; `scripts/test --system` prints" in output
+
+
+@pytest.mark.slow
+def test_selecting_only_system_tests_names_the_option(tmp_path: Path) -> None:
+    assert "the other suite runs with --system" in run_sample(tmp_path, "-k", "test_slow")

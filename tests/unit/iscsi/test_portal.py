@@ -298,11 +298,9 @@ async def test_port_in_use(portal: IscsiPortal) -> None:
         await portal.start(address)
 
 
+@pytest.mark.system  # needs an IPv6 loopback address
 async def test_ipv6(portal: IscsiPortal) -> None:
-    try:
-        bound = await portal.start("[::1]:0")
-    except UserError:
-        pytest.skip("no IPv6 loopback")
+    bound = await portal.start("[::1]:0")
     assert bound.startswith("[::1]:")
 
 

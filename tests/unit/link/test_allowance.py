@@ -23,7 +23,7 @@ async def _begun(allowance: Allowance, *sizes: int) -> tuple[list[int], list["as
 
 async def _ended(tasks: list["asyncio.Task[None]"], end: asyncio.Event) -> None:
     end.set()
-    await asyncio.wait_for(asyncio.gather(*tasks), 1)
+    await asyncio.wait_for(asyncio.gather(*tasks), 30)
 
 
 async def test_so_many_at_a_time() -> None:

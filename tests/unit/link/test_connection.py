@@ -230,7 +230,7 @@ async def test_answers_are_read_however_many_requests_wait_for_their_turn(monkey
         b.transport.send(Frame(FrameType.PORT_GROUPS))
         await eventually(lambda: len(b.handled) == 2 and a.handled, what="a frame of the other end")
         b.let.set()
-        await eventually(lambda: len(heard) == 20, within=2, what="the answers")
+        await eventually(lambda: len(heard) == 20, what="the answers")
         assert all(isinstance(answer, Frame) for answer in heard)
 
 

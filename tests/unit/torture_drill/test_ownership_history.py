@@ -108,6 +108,7 @@ def test_nothing_is_judged_after_what_nobody_can_explain(armed: Told) -> None:
     assert armed.settle("nobody we know", armed=None) == ""
 
 
+@pytest.mark.slow
 def test_too_many_orders_are_told(armed: Told) -> None:
     for number in range(20):
         armed(f"host-{number}", RESERVE, UNKNOWN)

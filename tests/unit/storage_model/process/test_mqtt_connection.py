@@ -1,14 +1,20 @@
 """A broker's password and certificates are read before anything else happens, and each fault is one line."""
 
 import logging
-import subprocess
 from pathlib import Path
 
 import pytest
+from cryptography.hazmat.primitives.serialization import (
+    BestAvailableEncryption,
+    Encoding,
+    PrivateFormat,
+    load_pem_private_key,
+)
 
 from storage_model.broker import parse_broker
 from storage_model.errors import UserError
 from storage_model.process.mqtt_connection import MqttConnection
+from tests.link_certificates import Authority
 
 log = logging.getLogger("test")
 SECRET = "correct horse"
@@ -45,10 +51,10 @@ def test_certificates(tmp_path: Path) -> None:
     no_pem = write(tmp_path / "no.pem", b"x")
     assert refusal("mqtts://h", ca_file="nowhere") == "--broker-ca-file: nowhere: No such file or directory"
     assert refusal("mqtts://h", ca_file=no_pem).startswith(f"--broker-ca-file: {no_pem}: NO_CERT")
-    new = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -subj /CN=x -days 2 -out own.pem -keyout"
-    subprocess.run([*new.split(), "locked", "-passout", "pass:abcd"], cwd=tmp_path, check=True, capture_output=True)
-    own, locked = str(tmp_path / "own.pem"), tmp_path / "locked"
-    locked.chmod(0o600)
+    files = Authority(tmp_path).issue("own", None)
+    own, locked = str(files.certificate), files.private_key
+    key = load_pem_private_key(locked.read_bytes(), None)
+    locked.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"abcd")))
     words = refusal("mqtts://h", certificate_file=own, private_key_file=str(locked))
     assert words == f"--broker-private-key-file: {locked} must be without a passphrase"
     words = refusal("mqtts://h", certificate_file=own, private_key_file=no_pem)

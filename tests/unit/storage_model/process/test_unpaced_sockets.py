@@ -103,10 +103,8 @@ async def test_a_refused_connection_leaves_no_socket_behind() -> None:
         assert len(os.listdir("/proc/self/fd")) == before
 
 
+@pytest.mark.system  # needs an IPv6 loopback address
 async def test_the_other_kind_of_address() -> None:
-    try:
-        listening = socket.create_server(("::1", 0), family=socket.AF_INET6)
-    except OSError:
-        pytest.skip("this machine has no IPv6 loopback")
+    listening = socket.create_server(("::1", 0), family=socket.AF_INET6)
     with listening, await connected_unpaced("::1", listening.getsockname()[1]) as sock:
         assert sock.getpeername()[:2] == listening.getsockname()[:2]
