@@ -19,7 +19,7 @@ from scripts.failover_drill.report import Timeline, Told
 from scripts.failover_drill.scenario import NUMBERS, STRETCHED_PAIR, Site, Timing, initiator_name
 from scripts.failover_drill.sites import EXAMPLES, ArrayView, CopyPorts, Portal, start_array
 from scripts.failover_drill.waiting import until
-from scripts.failover_drill.witness import start_witness
+from scripts.failover_drill.witness import embedded_command, start_witness
 from storage_model.pair_state import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import Arbiter
@@ -90,7 +90,8 @@ class SiteLoss:
             self._timeline.progress("starting a witness (etcd), and two arrays with a stretched volume")
             self._directory.mkdir()
             deadline = self._timing.start_up_deadline
-            self._children.append(await start_witness(self._directory, self._witness_port, free_port(), deadline))
+            command = embedded_command(self._directory, self._witness_port)
+            self._children.append(await start_witness(command, self._directory, self._witness_port, deadline))
             await asyncio.gather(*(self._open_array(site) for site in Site))
             await self._write_at_both()
             waited = await self._lose_site()

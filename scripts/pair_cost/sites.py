@@ -17,7 +17,7 @@ from initiator_shim.pair_client import pair_control, report_pair_status
 from scripts.benchmark import arrays
 from scripts.benchmark.own_login import Unit
 from scripts.benchmark.servers import READY_SECONDS, BenchmarkError, Server, free_port, running
-from scripts.failover_drill.witness import witness_command
+from scripts.failover_drill.witness import etcd_command
 from storage_model.pair_state import PairState
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import Arbiter, PairStatus, StatusFlag
@@ -211,7 +211,7 @@ def stretched_pair(directory: Path, root: Path, size_bytes: int, reads: str) -> 
 def _witness(place: Path) -> Iterator[int]:
     """Its port. Without one the P-VOL's array would go on in any case, and ask nobody before it answers a read."""
     port = free_port()
-    with running(witness_command(place, port, free_port()), place / "etcd.log"):
+    with running(etcd_command(place, port, free_port()), place / "etcd.log"):
         yield port
 
 

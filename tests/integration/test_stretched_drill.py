@@ -25,7 +25,12 @@ async def test_hosts_see_one_volume_and_one_array_goes_on(tmp_path: Path, requir
     assert re.search(r"^[1-9]\d{3,} commands of 10 hosts; 0 violations$", output, re.MULTILINE), output
 
 
-async def test_wrong_fault(require_tool: Callable[[str], str]) -> None:
-    require_tool("etcd")
-    status, output = await run_drill("--fault", "earthquake")
+async def test_unknown_fault_is_a_usage_error() -> None:
+    status, output = await run_drill("--witness", "embedded", "--fault", "earthquake")
     assert status == 2 and "earthquake" in output
+
+
+async def test_missing_etcd_is_a_usage_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", "")
+    status, output = await run_drill()
+    assert status == 2 and "use --witness embedded" in output

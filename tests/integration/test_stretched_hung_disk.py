@@ -13,7 +13,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from tests.eventually import eventually
 from tests.integration.pair_of_arrays import ArrayUnderTest, PairOfArrays, PairSpec, sense_of
 from tests.integration.test_hung_disk import PAGE, disk, frozen  # noqa: F401 - a fixture
-from tests.integration.test_witness import etcd
+from tests.stretched_drill.witness import WitnessProcess
 
 WITHIN_SECONDS = 12.0
 """The arrays take 6 to 7; other processes may have the processor."""
@@ -84,12 +84,11 @@ async def test_the_disk_of_one_arrays_state_hangs(
     require_tool: Callable[[str], str],
 ) -> None:
     """With that of its ``volumes``, or alone: it can agree to nothing, and the other one asks the witness."""
-    require_tool("etcd")
     (tmp_path / f"state-{hung}").symlink_to(disk)
     if not volumes:
         (tmp_path / "data0").write_bytes(bytes(4 << 20))
         (disk / "data0.vol").symlink_to(tmp_path / "data0")
-    async with etcd(tmp_path) as witness:
+    async with WitnessProcess(tmp_path) as witness:
         address = f"http://127.0.0.1:{witness.port}"
         arrays = PairOfArrays(tmp_path, (PairSpec("data0", stretched=True),), witnesses=(address, address))
         try:

@@ -1,7 +1,7 @@
 """SIGHUP at both arrays of a stretched pair while hosts write at them: it comes, goes, and begins or ends to be one."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
@@ -13,16 +13,15 @@ from storage_model.protocol.pair_status import Arbiter
 from tests.eventually import eventually
 from tests.integration.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, PairSpec
 from tests.integration.test_pairs_come_and_go import PAIR, VOLUME, both_linked, reload, write
-from tests.stretched_drill.witness import EtcdProcess
+from tests.stretched_drill.witness import WitnessProcess
 
 STRETCHED = "stretched = true\n"
 
 
 @pytest.fixture
-async def arrays(tmp_path: Path, require_tool: Callable[[str], str]) -> AsyncIterator[PairOfArrays]:
+async def arrays(tmp_path: Path) -> AsyncIterator[PairOfArrays]:
     """With a witness, and a pair that has nothing to do with it."""
-    require_tool("etcd")
-    witness = EtcdProcess(tmp_path)
+    witness = WitnessProcess(tmp_path)
     await witness.start()
     arrays = PairOfArrays(tmp_path, (PairSpec("first"),), witnesses=witness.urls)
     try:

@@ -1,20 +1,18 @@
 """Two arrays that were given different witnesses: neither may go on by the word of its own."""
 
-from collections.abc import Callable
 from pathlib import Path
 
 from storage_model.protocol.pair_status import Arbiter
 from tests.eventually import eventually
 from tests.integration.pair_of_arrays import BLOCK, PairOfArrays, PairSpec
-from tests.stretched_drill.witness import EtcdProcess
+from tests.stretched_drill.witness import WitnessProcess
 
 
-async def test_each_has_its_own(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
-    require_tool("etcd")
+async def test_each_has_its_own(tmp_path: Path) -> None:
     places = tmp_path / "one", tmp_path / "other"
     for place in places:
         place.mkdir()
-    one, other = witnesses = [EtcdProcess(place) for place in places]
+    one, other = witnesses = [WitnessProcess(place) for place in places]
     for witness in witnesses:
         await witness.start()
     arrays = PairOfArrays(tmp_path, (PairSpec("data0", stretched=True),), witnesses=(one.urls[0], other.urls[1]))

@@ -1,9 +1,8 @@
-"""A real etcd as the witness: what is asked of it, by http and https, and with a login."""
+"""The witness client with TLS and authentication (etcd only), and with a server that is not a witness."""
 
 import asyncio
 import ssl
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Callable
 from ipaddress import IPv4Address
 from pathlib import Path
 
@@ -13,19 +12,8 @@ from storage_model.secret import Secret
 from target.witness.endpoint import Endpoint
 from target.witness.etcd import Etcd
 from target.witness.registers import Guarded, StoreUnreachable
-from tests.integration.pair_of_arrays import free_port
 from tests.link_certificates import Authority
 from tests.stretched_drill.witness import EtcdProcess
-
-
-@asynccontextmanager
-async def etcd(directory: Path, *words: str, tls: bool = False) -> AsyncIterator[EtcdProcess]:
-    process = EtcdProcess(directory, *words, tls=tls)
-    try:
-        await process.start()
-        yield process
-    finally:
-        await process.stop()
 
 
 def _endpoint(process: EtcdProcess, *, tls: bool = False) -> Endpoint:
@@ -41,19 +29,12 @@ async def _use(store: Etcd) -> None:
     assert [await store.create("r", name, "mark", "2") for name in "ab"] == [Guarded("2", "a")] * 2
 
 
-async def test_what_an_array_asks(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
-    require_tool("etcd")
-    async with etcd(tmp_path) as process:
-        # One member that is not there costs nothing.
-        await _use(Etcd([Endpoint("127.0.0.1", free_port()), _endpoint(process)]))
-
-
 async def test_by_https_and_with_a_login(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
     require_tool("etcd")
     authority = Authority(tmp_path)
     files = authority.issue("etcd", IPv4Address("127.0.0.1"))
     words = f"--cert-file={files.certificate}", f"--key-file={files.private_key}"
-    async with etcd(tmp_path, *words, tls=True) as process:
+    async with EtcdProcess(tmp_path, *words, tls=True) as process:
         context = ssl.create_default_context(cafile=files.ca)
         endpoint = _endpoint(process, tls=True)
         administrator = Etcd([endpoint], context)

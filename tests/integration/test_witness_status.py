@@ -1,7 +1,7 @@
 """What an operator is told of the witness: its vote, and why it does not count. Hosts go on as without it then."""
 
 import socket
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
@@ -17,7 +17,7 @@ from target.witness.registers import NoWitness
 from tests.eventually import eventually
 from tests.integration.pair_of_arrays import ArrayUnderTest, PairOfArrays, PairSpec
 from tests.integration.test_pairctl_command import pairctl
-from tests.integration.test_witness import etcd
+from tests.stretched_drill.witness import EtcdProcess, WitnessProcess
 
 BY_FORCE = "takeover", "data0", "--force", "--yes-i-know", "data0"
 
@@ -45,9 +45,8 @@ async def says(array: ArrayUnderTest, words: str) -> None:
     await eventually(said, within=30, what=words)
 
 
-async def test_both_arrays_tell_its_vote(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
-    require_tool("etcd")
-    async with etcd(tmp_path) as witness, stretched(tmp_path, witness.urls, Arbiter.WITNESS) as arrays:
+async def test_both_arrays_tell_its_vote(tmp_path: Path) -> None:
+    async with WitnessProcess(tmp_path) as witness, stretched(tmp_path, witness.urls, Arbiter.WITNESS) as arrays:
         await arrays.a.kill()
         await says(arrays.b, "data0: this array goes on without the other one: the witness has voted for it")
         await arrays.b.kill()
@@ -61,9 +60,8 @@ async def test_both_arrays_tell_its_vote(tmp_path: Path, require_tool: Callable[
         assert "voted" not in (await pairctl(arrays.a.port, "status"))[1]
 
 
-async def test_an_operator_ends_the_wait_for_it(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
-    require_tool("etcd")
-    async with etcd(tmp_path) as witness, stretched(tmp_path, witness.urls, Arbiter.WITNESS) as arrays:
+async def test_an_operator_ends_the_wait_for_it(tmp_path: Path) -> None:
+    async with WitnessProcess(tmp_path) as witness, stretched(tmp_path, witness.urls, Arbiter.WITNESS) as arrays:
         await witness.kill()
         await arrays.b.kill()
         await says(arrays.a, "data0: hosts wait until")
@@ -71,12 +69,13 @@ async def test_an_operator_ends_the_wait_for_it(tmp_path: Path, require_tool: Ca
         assert (await arrays.a.write(0, 0, bytes(512))).status == ScsiStatus.GOOD
 
 
-@pytest.mark.parametrize("why", ["has no [witness]", "space exceeded"])
-async def test_one_that_is_of_no_use_costs_a_line(why: str, tmp_path: Path, require_tool: Callable[[str], str]) -> None:
-    require_tool("etcd")
+@pytest.mark.parametrize("why", ["has no [witness]", pytest.param("space exceeded", marks=pytest.mark.system)])
+async def test_one_that_is_of_no_use_costs_a_line(why: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     full = "space" in why
+    if full:
+        request.getfixturevalue("require_tool")("etcd")
     async with (
-        etcd(tmp_path, *["--quota-backend-bytes=1"] * full) as witness,
+        EtcdProcess(tmp_path, "--quota-backend-bytes=1") if full else WitnessProcess(tmp_path) as witness,
         stretched(tmp_path, (witness.urls[0] * full, witness.urls[1]), Arbiter.P_VOL) as arrays,
     ):
         await says(arrays.a, why)

@@ -10,7 +10,7 @@ from storage_model.protocol.pair_status import Arbiter, StatusFlag
 from tests.eventually import eventually
 from tests.integration.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, PairSpec
 from tests.linux.failing_disk import FailingDisk, failing_disk
-from tests.stretched_drill.witness import EtcdProcess
+from tests.stretched_drill.witness import WitnessProcess
 
 SYNCHRONIZE_CACHE = bytes((0x35, *bytes(9)))
 PAGE = 4096 // BLOCK
@@ -18,7 +18,7 @@ PAGE = 4096 // BLOCK
 
 @pytest.fixture
 def disk(tmp_path: Path, require_root: None, require_tool: Callable[[str], str]) -> Iterator[FailingDisk]:
-    for tool in ("mount", "mkfs.ext2", "etcd"):
+    for tool in ("mount", "mkfs.ext2"):
         require_tool(tool)
     with failing_disk(tmp_path) as disk:
         yield disk
@@ -35,7 +35,7 @@ async def durably(array: ArrayUnderTest, page: int, text: bytes) -> None:
 
 
 async def test_the_other_disk_takes_its_place(tmp_path: Path, disk: FailingDisk) -> None:
-    witness = EtcdProcess(tmp_path)
+    witness = WitnessProcess(tmp_path)
     await witness.start()
     arrays = PairOfArrays(tmp_path, (PairSpec("data0", stretched=True),), witnesses=witness.urls)
     (tmp_path / "state-a").mkdir()

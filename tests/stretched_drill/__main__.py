@@ -8,14 +8,17 @@ import tempfile
 from functools import partial
 from pathlib import Path
 
+from scripts.failover_drill.witness import ETCD_MISSING, WitnessKind, installed_etcd
 from tests.stretched_drill.campaign import Campaign
+from tests.stretched_drill.witness import EtcdProcess, WitnessProcess
 
 _SEEDS = 1 << 32
 
 
 async def _run(options: argparse.Namespace, directory: Path) -> int:
+    witness = EtcdProcess(directory) if options.witness == WitnessKind.ETCD else WitnessProcess(directory)
     campaign = Campaign(
-        directory, random.Random(options.seed), partial(print, flush=True), leased=options.reads == "lease"
+        directory, witness, random.Random(options.seed), partial(print, flush=True), leased=options.reads == "lease"
     )
     known = list(campaign.faults)
     if wrong := [fault for fault in options.fault or () if fault not in known]:
@@ -51,7 +54,12 @@ def main() -> int:
     )
     parser.add_argument("--reads", choices=("confirmed", "lease"), default="confirmed", help="(%(default)s)")
     parser.add_argument("--directory", type=Path, metavar="DIR", help="keep volumes and logs there")
+    parser.add_argument(
+        "--witness", choices=[kind.value for kind in WitnessKind], default=WitnessKind.ETCD, help="(%(default)s)"
+    )
     options = parser.parse_args()
+    if options.witness == WitnessKind.ETCD and installed_etcd() is None:
+        parser.exit(2, f"scripts/stretched: {ETCD_MISSING}\n")
     print(f"seed {options.seed}")
     if options.directory is not None:
         options.directory.mkdir(parents=True)

@@ -21,7 +21,7 @@ from tests.integration.pair_of_arrays import ArrayUnderTest, PairOfArrays, PairS
 from tests.stretched_drill import pausable_array
 from tests.stretched_drill.history import Operation, around, first_impossible
 from tests.stretched_drill.hosts import BLOCKS, Host
-from tests.stretched_drill.witness import EtcdProcess
+from tests.stretched_drill.witness import WitnessProcess
 
 HOSTS_PER_SITE = 5
 HEALING_SECONDS = 40.0
@@ -42,13 +42,13 @@ class Campaign:
     """``seconds`` is how long each fault lasts; ``leased``: reads rely on leases."""
 
     def __init__(
-        self, directory: Path, random: Random, say: Callable[[str], None] = lambda line: None, *, leased: bool = False
+        self, directory: Path, witness: WitnessProcess, random: Random, say: Callable[[str], None], *, leased: bool
     ) -> None:
         self._directory = directory
         self._leased = leased
         self._random = random
         self._say = say
-        self.witness = EtcdProcess(directory)
+        self.witness = witness
         self.arrays: PairOfArrays
         self.histories: list[list[Operation]] = [[] for _ in range(BLOCKS)]
         self.hosts: list[Host] = []

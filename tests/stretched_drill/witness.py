@@ -1,11 +1,12 @@
-"""etcd in a process of its own, and a path to it for each array that can be cut."""
+"""A witness in its own process, with a network path for each array that a test can cut."""
 
 import shutil
 from contextlib import suppress
 from pathlib import Path
+from typing import Self
 
 from scripts.failover_drill.processes import ChildProcess
-from scripts.failover_drill.witness import start_witness
+from scripts.failover_drill.witness import DATA_DIRECTORY, embedded_command, etcd_command, start_witness
 from target.link.link_proxy import LinkProxy
 from target.witness.endpoint import Endpoint
 from target.witness.etcd import Etcd
@@ -13,39 +14,53 @@ from target.witness.registers import StoreUnreachable
 from tests.eventually import eventually
 from tests.integration.pair_of_arrays import free_port
 
-_START_SECONDS = 20.0
+_START_SECONDS = 30.0
 
 
-class EtcdProcess:
-    """One member, which answers soon after its start; ``paths`` are those of the arrays.
+class WitnessProcess:
+    """The embedded witness. ``paths`` has one proxy for each array. ``async with`` starts and stops it."""
 
-    ``words`` are further ones of its command line; with ``tls`` it has a certificate.
-    """
-
-    def __init__(self, directory: Path, *words: str, tls: bool = False) -> None:
+    def __init__(self, directory: Path) -> None:
         self.paths = LinkProxy(), LinkProxy()
         self.port = free_port()
-        self._peer_port = free_port()
         self._directory = directory
-        self._words = words
-        self._scheme = "https" if tls else "http"
+        self._command = embedded_command(directory, self.port)
         self._process: ChildProcess | None = None
+
+    async def __aenter__(self) -> Self:
+        try:
+            await self.start()
+        except BaseException:
+            await self.stop()
+            raise
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.stop()
 
     @property
     def urls(self) -> tuple[str, str]:
-        """What the arrays' configurations name."""
+        """The endpoint for each array's configuration."""
         one, other = (f"http://127.0.0.1:{path.address[1]}" for path in self.paths)
         return one, other
 
     async def start(self) -> None:
-        """Returns when it can be reached; again, with what it had, after :meth:`kill`."""
-        self._process = await start_witness(
-            self._directory, self.port, self._peer_port, _START_SECONDS, *self._words, scheme=self._scheme
-        )
+        """Start the process and wait until it accepts connections. After :meth:`kill` it still has its keys."""
+        self._process = await start_witness(self._command, self._directory, self.port, _START_SECONDS)
         for path in self.paths:
             if path.target is None:
                 path.target = ("127.0.0.1", self.port)
                 await path.listen()
+
+    async def until_serving(self) -> None:
+        """Wait until a read succeeds. etcd accepts connections before it has elected a leader."""
+
+        async def is_serving() -> bool:
+            with suppress(StoreUnreachable):
+                return await Etcd([Endpoint("127.0.0.1", self.port)]).read("probe") is None
+            return False
+
+        await eventually(is_serving, within=_START_SECONDS, what="a response from the witness")
 
     async def kill(self) -> None:
         """kill -9."""
@@ -54,26 +69,29 @@ class EtcdProcess:
             self._process = None
 
     async def back_up(self) -> None:
-        """For :meth:`restore`; it is away for a moment."""
-        await eventually(self._serves, within=_START_SECONDS, what="etcd's answer")
+        """Kill the process, copy its data directory for :meth:`restore`, and restart it."""
+        await self.until_serving()
         await self.kill()
-        shutil.copytree(self._directory / "etcd", self._directory / "etcd-backup")
+        shutil.copytree(self._directory / DATA_DIRECTORY, self._directory / "witness-backup")
         await self.start()
 
-    async def _serves(self) -> bool:
-        with suppress(StoreUnreachable):
-            return bool(await Etcd([Endpoint("127.0.0.1", self.port)]).replace("backed-up", None, "yes"))
-        return False
-
     async def restore(self) -> None:
-        """It comes back with what it had at :meth:`back_up`."""
+        """Restart the process with the keys that it had at :meth:`back_up`."""
         await self.kill()
-        shutil.rmtree(self._directory / "etcd")
-        shutil.copytree(self._directory / "etcd-backup", self._directory / "etcd")
+        shutil.rmtree(self._directory / DATA_DIRECTORY)
+        shutil.copytree(self._directory / "witness-backup", self._directory / DATA_DIRECTORY)
         await self.start()
 
     async def stop(self) -> None:
-        """For good."""
+        """Kill the process and close the proxies."""
         await self.kill()
         for path in self.paths:
             await path.close()
+
+
+class EtcdProcess(WitnessProcess):
+    """One etcd member. ``options`` are appended to its command line; with ``tls`` it serves https."""
+
+    def __init__(self, directory: Path, *options: str, tls: bool = False) -> None:
+        super().__init__(directory)
+        self._command = [*etcd_command(directory, self.port, free_port(), "https" if tls else "http"), *options]
