@@ -5,7 +5,7 @@ One line in your ``conftest.py`` brings the fixtures: ``pytest_plugins = ["targe
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import TypeAlias
@@ -27,6 +27,7 @@ from target.array import Array
 from target.configuration.config import ArrayConfig, parse_config
 from target.link.link_proxy import Cut, LinkProxy
 from target.pairs.pair_control import PairControl
+from target.witness.embedded import EmbeddedWitness
 
 ANY_VOLUME = ("64MiB",)
 
@@ -273,6 +274,21 @@ def _is_apart(status: PairStatus) -> bool:
     return StatusFlag.LINK_UP not in status.flags and status.state not in (PairState.COPY, PairState.PAIR)
 
 
+@contextmanager
+def running_witness(directory: Path) -> Iterator[str]:
+    """Run the embedded witness in a thread, on a free port of 127.0.0.1, and yield its URL.
+
+    The keys are persisted in ``directory``. Raises UserError.
+    """
+    witness, thread = EmbeddedWitness(directory), LoopThread("witness")
+    try:
+        thread.run(witness.start())
+        yield witness.url
+    finally:
+        thread.run(witness.stop())
+        thread.stop()
+
+
 ArrayFactory: TypeAlias = Callable[..., IscsiArray]
 """Takes the arguments of :func:`array_with`."""
 
@@ -295,3 +311,10 @@ def array_pair(tmp_path: Path) -> Iterator[ArrayPair]:
     """Two sites, each with an array and a shim, and two mirrored volumes."""
     with closing(ArrayPair(tmp_path)) as pair:
         yield pair
+
+
+@pytest.fixture
+def witness_url(tmp_path: Path) -> Iterator[str]:
+    """The URL of an empty embedded witness, for ``endpoints`` in the ``[witness]`` section of both arrays."""
+    with running_witness(tmp_path / "witness") as url:
+        yield url

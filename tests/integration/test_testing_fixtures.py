@@ -1,11 +1,14 @@
 """``target.testing``: what tests of other projects get from it."""
 
+import json
 import os
 import threading
 import time
 from collections.abc import Iterator
 from contextlib import closing
+from http.client import HTTPConnection
 from pathlib import Path
+from typing import Any
 
 import pytest
 from pyscsi.pyscsi.scsi import SCSI
@@ -15,7 +18,7 @@ from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pyscsi_commands import Reserve6
 from initiator_shim.pyscsi_device import ReservationConflict
 from storage_model.errors import UserError
-from target.testing import ArrayPair, IscsiArray, array_with
+from target.testing import ArrayPair, IscsiArray, array_with, running_witness
 
 READ_10 = bytes.fromhex("28000000000000000100")
 
@@ -122,3 +125,17 @@ def test_many_one_after_the_other() -> None:
     for _ in range(50):
         use_one()
     assert held() == before
+
+
+def test_running_witness_persists_keys_and_leaves_no_thread(tmp_path: Path) -> None:
+    def call(url: str, name: str, **request: str) -> Any:
+        with closing(HTTPConnection(url.removeprefix("http://"), timeout=30)) as connection:
+            connection.request("POST", f"/v3/kv/{name}", json.dumps(request))
+            return json.load(connection.getresponse())
+
+    threads = set(threading.enumerate())
+    with running_witness(tmp_path) as url:
+        call(url, "put", key="YQ==", value="Yg==")
+    with running_witness(tmp_path) as url:
+        assert call(url, "range", key="YQ==")["kvs"] == [{"key": "YQ==", "value": "Yg=="}]
+    assert set(threading.enumerate()) <= threads
