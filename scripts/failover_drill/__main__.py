@@ -8,6 +8,7 @@ import shutil
 import signal
 import sys
 import tempfile
+from contextlib import suppress
 from pathlib import Path
 from typing import TextIO
 
@@ -15,76 +16,87 @@ from scripts.failover_drill.broker import BrokerKind, installed_mosquitto
 from scripts.failover_drill.drill import Drill, Options
 from scripts.failover_drill.report import OutputClosed, Timeline
 from scripts.failover_drill.scenario import Failure, Site
+from scripts.failover_drill.witness import ETCD_MISSING, WitnessKind, installed_etcd
 from storage_model.errors import PairvolError
 
 _FAILED, _USAGE, _INTERRUPTED = 1, 2, 130
 _OUTPUT_CLOSED = 141  # as the shell tells of a command that SIGPIPE ended
 _SEEDS = 1 << 32
 _RACES_MAX = 100_000
+_PAUSE_SECONDS = 5.0
+_MAX_PAUSE_SECONDS = 30
 _STDOUT = Path("-")
 
 
 def _arguments() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="scripts/demo",
-        description="The failover drill: two arrays, two shims, two cluster nodes and an MQTT broker, each a process "
-        "of its own, are taken through Figures 7-13 of JP2003-76592A. Then a site is lost whose volume is stretched.",
-        epilog="exit status: 0 every check held, 1 one did not or the drill could not go on, 2 wrong arguments, "
-        "130 interrupted, 141 the reader of the output went away",
+        description="Two-site failover on this machine. Part 1: two cluster hosts race for a quorum disk, before and "
+        "after a failure. Part 2: hosts at both sites write to one active/active volume, and a site is lost.",
+        epilog="exit status: 0 all checks passed, 1 a check failed or a process did not start, 2 invalid arguments, "
+        "130 interrupted, 141 output pipe closed",
+    )
+    parser.add_argument(
+        "--watch",
+        metavar="SECONDS",
+        nargs="?",
+        const=_PAUSE_SECONDS,
+        type=_seconds,
+        help="serve the web UI, wait until a browser opens it, pause after each step (default: %(const)g seconds), "
+        "and keep the arrays running at the end until Ctrl-C",
     )
     what = parser.add_mutually_exclusive_group()
     what.add_argument(
         "--fail",
         metavar="WHAT",
         choices=[failure.value for failure in Failure],
-        help=f"what breaks in Figure 11: {', '.join(Failure)} (default: {Failure.HEARTBEAT}, "
-        "and then the loss of a site)",
+        help=f"the failure in part 1: {', '.join(Failure)} (default: {Failure.HEARTBEAT})",
     )
-    what.add_argument("--races", metavar="N", type=_count, help="repeat the start race N times instead, with jitter")
-    parser.add_argument("--seed", type=int, help="of the jitter; a random one otherwise, and printed")
+    what.add_argument("--races", metavar="N", type=_count, help="only repeat the RESERVE race N times, with jitter")
+    parser.add_argument("--quorum-only", action="store_true", help="stop after part 1")
+    parser.add_argument(
+        "--without-shims",
+        action="store_true",
+        help="only run the first race, with the hosts connected directly to the arrays: both win, and the demo fails",
+    )
+    parser.add_argument("--seed", type=int, help="seed for the jitter (default: random, and printed)")
     parser.add_argument("--first", choices=["a", "b"], help="give this site's host a head start in every race")
+    for option, kinds, role in (("--broker", BrokerKind, "MQTT broker"), ("--witness", WitnessKind, "witness")):
+        choices = [kind.value for kind in kinds]
+        parser.add_argument(option, choices=choices, default="embedded", help=f"the {role} (default: %(default)s)")
     parser.add_argument(
         "--json",
         metavar="FILE",
         type=Path,
-        help="write the transcript there; -: to standard output, and the timeline to standard error",
+        help="write the transcript to FILE; with -, write it to standard output and the timeline to standard error",
     )
-    parser.add_argument(
-        "--without-shims",
-        action="store_true",
-        help="the hosts talk to their arrays directly: both win the start, and the drill fails, as it has to",
-    )
-    parser.add_argument(
-        "--broker",
-        choices=[kind.value for kind in BrokerKind],
-        help="default: mosquitto when it is installed, else embedded",
-    )
-    parser.add_argument(
-        "--directory", metavar="DIR", type=Path, help="keep volumes, states and logs there (must be new)"
-    )
-    parser.add_argument(
-        "--watch",
-        action="store_true",
-        help="print the address of a page that shows both sites, and leave all as it is at the end until Ctrl-C",
-    )
+    parser.add_argument("--directory", metavar="DIR", type=Path, help="keep volumes and logs in this new directory")
     parser.add_argument("--colour", choices=["auto", "always", "never"], default="auto")
     return parser
+
+
+def _seconds(text: str) -> float:
+    with suppress(ValueError):
+        if 0 <= float(text) <= _MAX_PAUSE_SECONDS:
+            return float(text)
+    raise argparse.ArgumentTypeError(f"expected a number from 0 to {_MAX_PAUSE_SECONDS}")
 
 
 def _count(text: str) -> int:
     # A longer number cannot be right, and int() refuses one of thousands of digits.
     count = int(text) if text.isdecimal() and len(text) <= len(str(_RACES_MAX)) else 0
     if not 1 <= count <= _RACES_MAX:
-        raise argparse.ArgumentTypeError(f"a whole number from 1 to {_RACES_MAX}")
+        raise argparse.ArgumentTypeError(f"expected a whole number from 1 to {_RACES_MAX}")
     return count
 
 
 async def _run(drill: Drill) -> bool:
     running = asyncio.current_task()
     assert running is not None
-    # Ctrl-C cancels already; the others end the drill in the same good order.
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        asyncio.get_running_loop().add_signal_handler(number, running.cancel)
+    # asyncio.run() cancels this task at SIGINT; do the same for the others, except for SIGHUP under nohup.
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, running.cancel)
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
+        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, running.cancel)
     return await drill.run()
 
 
@@ -98,7 +110,7 @@ def _discard(stream: TextIO) -> None:
 def _conduct(arguments: argparse.Namespace, options: Options, directory: Path) -> int:
     stream = sys.stderr if arguments.json == _STDOUT else sys.stdout
     colour = arguments.colour == "always" or (arguments.colour == "auto" and stream.isatty())
-    timeline = Timeline(stream, colour)
+    timeline = Timeline(stream, colour, arguments.watch or 0.0)
     opening: dict[str, object] = {"seed": options.seed}
     if options.races:
         opening["series"] = f"{options.races} start races"
@@ -162,22 +174,24 @@ def _options(arguments: argparse.Namespace) -> Options:
         races=arguments.races or 0,
         seed=random.randrange(_SEEDS) if arguments.seed is None else arguments.seed,
         first=Site(arguments.first.upper()) if arguments.first else None,
-        broker=BrokerKind(arguments.broker) if arguments.broker else None,
+        broker=BrokerKind(arguments.broker),
+        witness=WitnessKind(arguments.witness),
         shims=not arguments.without_shims,
-        site_loss=not (arguments.fail or arguments.races or arguments.without_shims or arguments.watch),
-        watch=arguments.watch,
+        site_loss=not (arguments.quorum_only or arguments.races or arguments.without_shims),
+        watch=arguments.watch is not None,
     )
 
 
 def main() -> int:
-    """The exit status, also in --help.
-
-    0: every check held. 1: one did not, or the drill could not go on. 2: usage. 130: interrupted. 141: the reader of
-    the output went away.
-    """
+    """Run the demo and return its exit status, which --help explains."""
+    # A shell starts background jobs with SIGINT ignored, and child processes would inherit that.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     arguments = _arguments().parse_args()
     if arguments.broker == BrokerKind.MOSQUITTO and installed_mosquitto() is None:
-        print("scripts/demo: --broker mosquitto: it is not installed", file=sys.stderr)
+        print("scripts/demo: --broker mosquitto: mosquitto is not installed; omit this option", file=sys.stderr)
+        return _USAGE
+    if arguments.witness == WitnessKind.ETCD and installed_etcd() is None:
+        print(f"scripts/demo: {ETCD_MISSING}", file=sys.stderr)
         return _USAGE
     kept: Path | None = arguments.directory
     try:
@@ -196,7 +210,7 @@ def main() -> int:
     if kept is None and status in (0, _INTERRUPTED, _OUTPUT_CLOSED):
         shutil.rmtree(directory, ignore_errors=True)
     elif status not in (0, _OUTPUT_CLOSED):
-        print(f"scripts/demo: volumes, states and logs are in {directory}", file=sys.stderr)
+        print(f"scripts/demo: volumes and logs are in {directory}", file=sys.stderr)
     return status
 
 

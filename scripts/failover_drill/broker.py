@@ -1,4 +1,4 @@
-"""The MQTT broker of the heartbeat network: mosquitto when it is installed, else the embedded one."""
+"""The MQTT broker of the heartbeat network: the embedded one, or mosquitto on request."""
 
 import asyncio
 import os
@@ -33,19 +33,20 @@ def free_port() -> int:
         return int(probe.getsockname()[1])
 
 
-async def start_broker(directory: Path, deadline: float, kind: BrokerKind | None = None) -> tuple[ChildProcess, int]:
-    """A broker on a free loopback port; returns it and the port. ``kind`` None takes mosquitto when there is one.
+async def start_broker(
+    directory: Path, deadline: float, kind: BrokerKind = BrokerKind.EMBEDDED
+) -> tuple[ChildProcess, int]:
+    """Start a broker on a free loopback port, and return it and the port.
 
-    Raises ProcessFailed when it does not accept connections within ``deadline`` seconds.
+    Raises ProcessFailed if it does not accept connections within ``deadline`` seconds.
     """
-    mosquitto = installed_mosquitto() if kind is not BrokerKind.EMBEDDED else None
     port = free_port()
-    if mosquitto is not None:
+    if kind is BrokerKind.MOSQUITTO:
         configuration = directory / "mosquitto.conf"
         # Started as root it would become the user mosquitto, who cannot enter our private directory.
         user = "user root\n" if os.geteuid() == 0 else ""
         configuration.write_text(f"listener {port} 127.0.0.1\nallow_anonymous true\npersistence false\n{user}")
-        command = [mosquitto, "-c", str(configuration)]
+        command = [installed_mosquitto() or "mosquitto", "-c", str(configuration)]
     else:
         command = [sys.executable, "-m", "scripts.failover_drill.embedded_broker", str(port)]
     broker = await ChildProcess.start("broker", command, directory)
@@ -63,7 +64,7 @@ async def accepting(server: ChildProcess, port: int, deadline: float) -> None:
         async with asyncio.timeout(deadline):
             while not await _accepts(port):
                 if not server.running:
-                    raise ProcessFailed(f"{server.name} ended at once:\n{server.log_tail()}")
+                    raise ProcessFailed(f"{server.name} exited during startup:\n{server.log_tail()}")
                 await asyncio.sleep(_POLL_INTERVAL)
     except TimeoutError:
         raise ProcessFailed(f"{server.name} did not listen within {deadline:g} s:\n{server.log_tail()}") from None

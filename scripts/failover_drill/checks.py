@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from statistics import median
 
-from scripts.failover_drill.scenario import NUMBERS, Expectation, Figure, Outcome, Site, shown_state, site_of_initiator
+from scripts.failover_drill.scenario import Expectation, Figure, Outcome, Site, shown_state, site_of_initiator
 from storage_model.pair_state import PairRole, PairState
 from storage_model.protocol.pair_status import PairStatus
 
@@ -35,11 +35,11 @@ def owner_site(statuses: Statuses) -> Site | None:
 
 def owner_words(owner: Site | None) -> str:
     """The owner, for a person."""
-    return f"host {NUMBERS[owner].host} (site {owner})" if owner else "nobody"
+    return f"{owner.host} (site {owner})" if owner else "none"
 
 
 def _half(site: Site, status: PairStatus | None) -> str:
-    array = f"array {NUMBERS[site].array}"
+    array = site.array
     return f"{array} {status.role.label} {shown_state(status.role, status.state)}" if status else f"{array} down"
 
 
@@ -49,10 +49,10 @@ def halves(statuses: Statuses) -> str:
 
 
 def states_are(name: str, allowed: frozenset[PairState], statuses: Statuses) -> Check:
-    """The pair is in one of these states at every array that lives."""
+    """The pair is in one of these states on every running array."""
     states = {status.state for status in statuses.values() if status}
     words = " or ".join(state.name for state in sorted(allowed))
-    return Check(f"{name}: {words} at every array that lives", bool(states) and states <= allowed, halves(statuses))
+    return Check(f"{name}: {words} on every running array", bool(states) and states <= allowed, halves(statuses))
 
 
 def figure_holds(figure: Figure, statuses: Statuses) -> Check:
@@ -65,13 +65,13 @@ def all_held(name: str, checks: Iterable[Check]) -> Check:
     """Many checks told as one; its detail is about those that failed, if any did."""
     every = list(checks)
     failed = [f"{check.name}: {check.detail}" for check in every if not check.held]
-    return Check(name, not failed, "; ".join(failed) or f"{len(every)} figures, at both arrays")
+    return Check(name, not failed, "; ".join(failed) or f"{len(every)} steps, on both arrays")
 
 
 def one_winner(race: str, good: Iterable[Site]) -> Check:
     """Exactly one RESERVE was answered GOOD."""
     winners = sorted(good)
-    seen = " and ".join(f"host {NUMBERS[site].host}" for site in winners) or "nobody"
+    seen = " and ".join(site.host for site in winners) or "no host"
     return Check(f"{race}: exactly one host won", len(winners) == 1, f"{seen} got GOOD")
 
 
@@ -85,7 +85,7 @@ def failure_outcome(expectation: Expectation, owner_before: Site, good: Iterable
             held = winners == {owner_before} and winners <= expectation.good
         case Outcome.NOBODY:
             held = not winners
-    seen = " and ".join(f"host {NUMBERS[site].host}" for site in sorted(winners)) or "nobody"
+    seen = " and ".join(site.host for site in sorted(winners)) or "no host"
     return Check(f"after the failure: {expectation.outcome.value}", held, f"{seen} got GOOD; {expectation.why}")
 
 
@@ -109,22 +109,22 @@ def ownership_after(expectation: Expectation, before: Statuses, after: Statuses,
     if expectation.outcome is Outcome.ONE_WINS:
         return Check("the winner owns a later epoch", owner is not None and owner is winner and min(new) > old, detail)
     held = owner is owner_site(before) and new == {old}
-    return Check("owner and epoch are the old ones at every array that lives", held, detail)
+    return Check("owner and epoch are unchanged on every running array", held, detail)
 
 
 def refused(who: str, status: str) -> Check:
     """A write to the quorum volume by somebody who does not own it."""
-    return Check(f"a write to the quorum volume by {who} is refused", status == REFUSED, status)
+    return Check(f"a write to the quorum volume by {who} is rejected", status == REFUSED, status)
 
 
-def records_readable(volume: int, acknowledged: set[int], found: set[int], where: str) -> Check:
+def records_readable(pair: str, acknowledged: set[int], found: set[int], where: str) -> Check:
     """Every acknowledged record was read back, whole and in its place."""
     missing = sorted(acknowledged - found)
-    detail = f"{len(acknowledged)} acknowledged, {len(acknowledged) - len(missing)} of them read back at {where}"
+    detail = f"{len(acknowledged)} acknowledged, {len(acknowledged) - len(missing)} read back from {where}"
     if missing:
         detail += f"; missing {missing[:5]}{'…' if len(missing) > 5 else ''}"
     held = bool(acknowledged) and not missing
-    return Check(f"every acknowledged record of volume {volume} is readable", held, detail)
+    return Check(f"every acknowledged write to {pair} is readable", held, detail)
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,7 +180,7 @@ class RaceSeries:
             Check(
                 f"exactly one winner in each of {self.races} races",
                 decided == self.races,
-                f"{wins}, both {self.both}, nobody {self.nobody}",
+                f"{wins}, both {self.both}, neither {self.nobody}",
             ),
             Check("no race timed out", self.timed_out == 0, f"{self.timed_out} timed out"),
         ]

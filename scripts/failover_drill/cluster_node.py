@@ -28,7 +28,7 @@ from scripts.failover_drill.node_protocol import (
     encode_line,
 )
 from scripts.failover_drill.records import AcknowledgementLog, Record
-from scripts.failover_drill.scenario import DATA_PAIRS, NUMBERS, QUORUM, PairedVolume, Site, initiator_name
+from scripts.failover_drill.scenario import DATA_PAIRS, QUORUM, PairedVolume, Site, initiator_name
 from storage_model.errors import PairvolError
 from storage_model.pair_state import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOut
@@ -60,7 +60,7 @@ class ClusterNode:
 
     def __init__(self, settings: NodeSettings, quorum: IscsiSession, data: IscsiSession) -> None:
         self.site = Site(settings.site)
-        self.host = NUMBERS[self.site].host
+        self.host = self.site.number
         self._settings = settings
         self._quorum = Disk(quorum, QUORUM.lun)
         self._data = {pair.lun: Disk(data, pair.lun) for pair in DATA_PAIRS}
@@ -75,8 +75,8 @@ class ClusterNode:
         self._tasks: set[asyncio.Task[None]] = set()
         self._heartbeat = Heartbeat(
             settings.broker,
-            self.host,
-            NUMBERS[self.site.other].host,
+            self.site.host,
+            self.site.other.host,
             settings.heartbeat_interval,
             settings.heartbeat_timeout,
             seen=lambda: emit(Event.PEER_SEEN),
@@ -174,7 +174,7 @@ class ClusterNode:
         if self._part is not Part.STOPPED:
             emit(Event.QUORUM_LOST, reason=reason)
         self._part = Part.RETIRED
-        await self._retire("the quorum volume is out of reach")
+        await self._retire("the quorum volume is unreachable")
 
     async def _retire(self, reason: str) -> None:
         """Stop the applications and leave the cluster (¶39)."""
@@ -258,6 +258,9 @@ class ClusterNode:
         return {}
 
     async def quiesce(self, _: Fields) -> Fields:
+        """Stop the applications. An owner first waits for the result of one renewal, which the checks need."""
+        while self._part is Part.OWNER and not self._renewals:  # noqa: ASYNC110
+            await asyncio.sleep(self._settings.heartbeat_interval)
         return {"last": await self._stop_applications(), "renewals": self._renewals, "part": self._part.value}
 
     async def write_quorum(self, _: Fields) -> Fields:

@@ -4,8 +4,8 @@ import asyncio
 import random
 import signal
 import time
-from collections.abc import Awaitable, Callable, Iterable
-from contextlib import AsyncExitStack
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AsyncExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -16,11 +16,12 @@ from scripts.failover_drill.node_protocol import Event, Fields, Order
 from scripts.failover_drill.proof import Proof
 from scripts.failover_drill.races import run_races
 from scripts.failover_drill.report import Timeline, Told, told_by_nodes
-from scripts.failover_drill.scenario import DATA_PAIRS, NUMBERS, QUORUM, Failure, PairedVolume, Site, Timing
+from scripts.failover_drill.scenario import DATA_PAIRS, QUORUM, Failure, PairedVolume, Site, Timing
 from scripts.failover_drill.site_loss import SiteLoss
 from scripts.failover_drill.stage import Stage
 from scripts.failover_drill.waiting import DrillFailed, until
-from scripts.failover_drill.witness import installed_etcd
+from scripts.failover_drill.web_ui import WebUi
+from scripts.failover_drill.witness import WitnessKind
 from storage_model.errors import PairvolError
 from storage_model.pair_state import PairState
 from storage_model.protocol.pair_cdb import PairOut
@@ -36,26 +37,28 @@ _SETTLED = {Event.TAKEOVER_DONE, Event.RETIRED, Event.BROKEN}
 class Options:
     """What the command line chose. ``races`` 0 walks the figures; ``first`` gives a host a head start in every race.
 
-    Without ``shims`` the hosts talk to their arrays directly, and the drill has to fail. ``site_loss`` is the last act.
+    Without ``shims`` the hosts talk to their arrays directly, and the drill has to fail. ``site_loss`` enables part 2.
     """
 
     failure: Failure = Failure.HEARTBEAT
     races: int = 0
     seed: int = 0
     first: Site | None = None
-    broker: BrokerKind | None = None
+    broker: BrokerKind = BrokerKind.EMBEDDED
+    witness: WitnessKind = WitnessKind.EMBEDDED
     shims: bool = True
-    site_loss: bool = False
+    site_loss: bool = True
     watch: bool = False
-    """Both sites have a page, and stay until Ctrl-C."""
+    """Serve the web UI, wait for a browser before the first step, and wait for Ctrl-C after the last."""
     timing: Timing = field(default_factory=Timing)
 
 
-async def interrupted() -> None:
-    """Returns at Ctrl-C, which ends nothing here."""
+async def _wait_for_ctrl_c(timeline: Timeline, prompt: str) -> None:
+    """Print the prompt and return at SIGINT, which is a normal exit here."""
     loop, pressed = asyncio.get_running_loop(), asyncio.Event()
     loop.add_signal_handler(signal.SIGINT, pressed.set)
     try:
+        timeline.prompt(prompt)
         await pressed.wait()
     finally:
         loop.remove_signal_handler(signal.SIGINT)
@@ -70,56 +73,80 @@ class Drill:
         self._timeline = timeline
         self._random = random.Random(options.seed)
         self._marks: dict[Site, int] = dict.fromkeys(Site, 0)
-        self._untold: list[tuple[int, Fields]] = []
+        self._untold: list[tuple[Site, Fields]] = []
         self._as_in_the_figures: list[Check] = []
         self._checks: list[Check] = []
         self._stage: Stage | None = None
+        self._web_ui = WebUi() if options.watch else None
 
     @property
     def stage(self) -> Stage:
         assert self._stage is not None, "the stage is opened first"
         return self._stage
 
-    def events(self) -> list[tuple[int, Fields]]:
+    def events(self) -> list[tuple[Site, Fields]]:
         """Everything that the nodes told, also after the end."""
         return self._stage.events() if self._stage else []
 
     async def run(self) -> bool:
-        """True if every check held. Raises PairvolError when the stage cannot be set up."""
-        options = self._options
+        """Return True if every check passed. Raises PairvolError if a process does not start."""
         async with AsyncExitStack() as stack:
-            self._timeline.progress("starting a broker, two arrays, two shims and two cluster nodes")
-            self._stage = await Stage.open(
-                self._directory,
-                options.timing,
-                stack,
-                broker=options.broker,
-                hesitation={site: self._hesitation(site) for site in Site},
-                shims=options.shims,
-                pages=options.watch,
-            )
-            if options.watch:
-                self._timeline.progress(f"watch it at {self._stage.page}")
-            await self._to_its_end(self._race_series if options.races else self._figures)
-            if options.watch:
-                self._timeline.progress(f"all stays as it is until Ctrl-C: {self._stage.page}")
-                await interrupted()
-        if options.site_loss:
-            await self._to_its_end(self._site_loss)
-        return self._timeline.proof(self._checks)
+            if self._web_ui:
+                await stack.enter_async_context(self._web_ui.serving())
+            processes = await stack.enter_async_context(AsyncExitStack())
+            await self._quorum_part(processes)
+            if self._options.site_loss:
+                await processes.aclose()
+                await self._site_loss_part(processes)
+            has_passed = self._timeline.proof(self._checks)
+            if self._web_ui:
+                await _wait_for_ctrl_c(
+                    self._timeline, f"The web UI stays at {self._web_ui.url} until you press Ctrl-C."
+                )
+        return has_passed
 
-    async def _to_its_end(self, part: Callable[[], Awaitable[None]]) -> None:
-        """What keeps it from going on is a check that failed."""
+    async def _quorum_part(self, processes: AsyncExitStack) -> None:
+        options = self._options
+        self._timeline.part(
+            "Part 1: a quorum disk that spans both sites",
+            "Two cluster hosts race for the disk with SCSI RESERVE. A proxy on each host (the shim) ensures",
+            "that at most one wins. Figure numbers refer to patent application JP2003-76592A.",
+        )
+        self._timeline.progress("starting an MQTT broker for heartbeats, two arrays, two shims and two hosts")
+        self._stage = await Stage.open(
+            self._directory,
+            options.timing,
+            processes,
+            broker=options.broker,
+            hesitation={site: self._hesitation(site) for site in Site},
+            shims=options.shims,
+            web_ui=self._web_ui,
+        )
+        if self._web_ui:
+            self._timeline.prompt(f"Waiting for a browser: open {self._web_ui.url} to start, or press Ctrl-C to quit.")
+            await self._web_ui.opened.wait()
+            await self._timeline.pause()
+        with self._errors_as_failed_check("part 1"):
+            await (self._race_series() if options.races else self._figures())
+
+    async def _site_loss_part(self, processes: AsyncExitStack) -> None:
+        options = self._options
+        self._timeline.part(
+            "Part 2: the loss of a site",
+            "A stretched pair is active/active: hosts write to both arrays. If the arrays lose contact, a",
+            "witness breaks the tie. The arrays restart with a new configuration for this part.",
+        )
+        part = SiteLoss(self._directory / "stretched", options.timing, self._timeline, options.witness, self._web_ui)
+        with self._errors_as_failed_check("part 2"):
+            await part.start(processes)
+            self._checks += await part.run()
+
+    @contextmanager
+    def _errors_as_failed_check(self, part: str) -> Iterator[None]:
         try:
-            await part()
+            yield
         except PairvolError as error:
-            self._checks.append(Check("the drill comes to its end", False, str(error)))
-
-    async def _site_loss(self) -> None:
-        if installed_etcd() is None:
-            self._timeline.progress("left out: the loss of a site, which needs a witness (Debian: etcd-server)")
-            return
-        self._checks += await SiteLoss(self._directory / "stretched", self._options.timing, self._timeline).run()
+            self._checks.append(Check(f"{part} runs to completion", False, str(error)))
 
     def _hesitation(self, site: Site) -> float:
         first = self._options.first
@@ -134,7 +161,7 @@ class Drill:
         def reached(statuses: Statuses) -> bool:
             return all(status.state is state for status in statuses.values() if status)
 
-        return await self._until(f"pair {pair.title} {state.name}", reached, pair)
+        return await self._until(f"pair {pair.name} is in {state.name}", reached, pair)
 
     async def _order(self, site: Site, order: Order, **fields: object) -> Fields:
         return await self.stage.nodes[site].order(order, self.stage.timing.step_deadline, **fields)
@@ -142,16 +169,17 @@ class Drill:
     def _news(self, names: frozenset[Event] = frozenset(Event)) -> list[Told]:
         """What the nodes told since the last figure; with ``names`` only such events, the others wait for the next."""
         for site, node in self.stage.nodes.items():
-            self._untold += [(NUMBERS[site].host, event) for event in node.events[self._marks[site] :]]
+            self._untold += [(site, event) for event in node.events[self._marks[site] :]]
             self._marks[site] = len(node.events)
         now = [told for told in self._untold if told[1]["event"] in names]
         self._untold = [told for told in self._untold if told[1]["event"] not in names]
         return told_by_nodes(now)
 
-    def _show(self, figure: scenario.Figure, quorum: Statuses, told: Iterable[Told] = ()) -> None:
+    async def _show(self, figure: scenario.Figure, quorum: Statuses, told: Iterable[Told] = ()) -> None:
         """A figure whose quorum states do not depend on the failure: shown, and checked."""
         self._timeline.figure(figure, quorum, [*told, *self._news()])
         self._as_in_the_figures.append(checks.figure_holds(figure, quorum))
+        await self._timeline.pause()
 
     # ------------------------------------------------------------------------------------------------------ the figures
 
@@ -162,29 +190,33 @@ class Drill:
         await self._figure_9()
         await self._figure_10(owner)
         before = await self._figure_11()
-        self._checks.append(checks.all_held("Figures 7 to 11: the quorum pair is as shown", self._as_in_the_figures))
+        self._checks.append(
+            checks.all_held("Figures 7 to 11: quorum0 is in the expected state", self._as_in_the_figures)
+        )
         proof = Proof(self.stage, self._options.failure, owner, before, await self._fail())
         decided = await self._until_decided(proof)
         title = proof.expectation.outcome.value
         self._timeline.figure(scenario.FIGURE_12, decided, self._news(_OF_THE_RACE), title=title)
+        await self._timeline.pause()
         await self._figure_13(proof)
+        await self._timeline.pause()
         self._checks += await proof.checks()
         if proof.expectation.repaired is not None:
             await self._repair(proof, proof.expectation.repaired)
 
     async def _figure_7(self, data_pairs: tuple[PairedVolume, ...]) -> None:
         """The operator creates the pairs and splits the quorum pair; the cluster is stopped."""
-        self._timeline.progress("creating the pairs and copying")
+        self._timeline.progress("creating the pairs and running the initial copy")
         pairs = (QUORUM, *data_pairs)
         for pair in pairs:
-            await self._until("the remote-copy link is up", _link_up, pair)
+            await self._until("the replication link is up", _link_up, pair)
             await self.stage.views[pair.home].pair_control(pair.lun, PairOut.CREATE)
         for pair in pairs:
             await self._until_state(PairState.PAIR, pair)
         await self.stage.views[QUORUM.home].pair_control(QUORUM.lun, PairOut.SPLIT)
-        names = ", ".join(pair.title for pair in pairs)
-        told = [Told("operator", f"created the pairs {names}"), Told("operator", "split the quorum pair")]
-        self._show(scenario.FIGURE_7, await self._until_state(PairState.PSUS), told)
+        names = ", ".join(pair.name for pair in pairs)
+        told = [Told("operator", f"created pairs {names}"), Told("operator", f"split pair {QUORUM.name}")]
+        await self._show(scenario.FIGURE_7, await self._until_state(PairState.PSUS), told)
 
     async def _start(self) -> Site:
         """Both hosts RESERVE at the same moment, give or take the jitter; returns the winner's site."""
@@ -194,10 +226,10 @@ class Drill:
         answers = await asyncio.gather(*(self._order(site, Order.START, at=moment) for site, moment in orders.items()))
         good = [site for site, answer in zip(orders, answers, strict=True) if answer["good"]]
         statuses = await self.stage.statuses(QUORUM)
-        self._show(scenario.START, statuses)
+        await self._show(scenario.START, statuses)
         self._checks.append(checks.one_winner("start", good))
         if len(good) != 1:
-            raise DrillFailed(f"the start has {len(good)} winners, so there is no cluster to go on with")
+            raise DrillFailed(f"the start race had {len(good)} winners, so no cluster can form")
         self._checks.append(
             Check("start: the winner owns the quorum pair", owner_site(statuses) is good[0], checks.halves(statuses))
         )
@@ -205,15 +237,15 @@ class Drill:
 
     async def _figure_8(self, owner: Site) -> None:
         await self._order(owner, Order.MANAGE)
-        self._show(scenario.FIGURE_8, await self._until_state(PairState.PAIR))
+        await self._show(scenario.FIGURE_8, await self._until_state(PairState.PAIR))
 
     async def _figure_9(self) -> None:
         await asyncio.gather(*(self._order(site, Order.MOUNT) for site in Site))
-        self._show(scenario.FIGURE_9, await self.stage.statuses(QUORUM))
+        await self._show(scenario.FIGURE_9, await self.stage.statuses(QUORUM))
 
     async def _figure_10(self, owner: Site) -> None:
         await self._order(owner, Order.ARM)
-        self._show(scenario.FIGURE_10, await self._until_state(PairState.PSUS))
+        await self._show(scenario.FIGURE_10, await self._until_state(PairState.PSUS))
 
     async def _figure_11(self) -> Statuses:
         """Normal running; returns the quorum pair as it is before anything breaks."""
@@ -223,10 +255,10 @@ class Drill:
         statuses = await self.stage.statuses(QUORUM)
         counts = self.stage.acknowledged()
         told = [
-            Told(f"host {NUMBERS[pair.home].host}", f"{len(counts.get(pair.p_volume, ()))} records on {pair.p_volume}")
+            Told(pair.home.host, f"wrote {len(counts.get(pair.p_volume, ()))} records to {pair.name}")
             for pair in DATA_PAIRS
         ]
-        self._show(scenario.FIGURE_11, statuses, told)
+        await self._show(scenario.FIGURE_11, statuses, told)
         return statuses
 
     # ------------------------------------------------------------------------------------------------------ the failure
@@ -274,16 +306,17 @@ class Drill:
         told = []
         if dead is not None:
             await stage.open_array(dead)
-            told.append(Told("operator", f"started array {NUMBERS[dead].array} again, on the state that it left"))
+            told.append(Told("operator", f"restarted {dead.array}"))
         else:
             for cable in stage.cables.link.values():
                 cable.restore()
-            told.append(Told("operator", "mended the remote-copy link"))
+            told.append(Told("operator", "restored the replication link"))
         for pair in DATA_PAIRS:
-            await self._until("the remote-copy link is up", _link_up, pair)
+            await self._until("the replication link is up", _link_up, pair)
         quorum = await self._until_state(quorum_state)
         data = [(pair, await self._until_state(PairState.PAIR, pair)) for pair in DATA_PAIRS]
         self._timeline.figure(scenario.REPAIR, quorum, [*told, *self._news()], data)
+        await self._timeline.pause()
         self._checks += await proof.checks_after_repair(quorum)
 
     # -------------------------------------------------------------------------------------------------------- the races

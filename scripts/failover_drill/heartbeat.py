@@ -1,4 +1,4 @@
-"""The heartbeat network (50) as a node sees it: it beats with the project's event bus, and watches its peer's beats.
+"""The heartbeat network as a node sees it: it beats with the project's event bus, and watches its peer's beats.
 
 Silence, or the peer's last will, tells that the peer is lost. Both only *trigger* arbitration: the epoch at the arrays
 decides it.
@@ -20,11 +20,6 @@ _MQTT_KEEPALIVE = 2
 _QUEUE_MAX = 100
 _FAREWELL_SECONDS = 0.5
 _FAREWELL_ATTEMPTS = 3
-
-
-def bus_name(host: int) -> str:
-    """The name under which a host beats."""
-    return f"host-{host}"
 
 
 class PresenceWatch:
@@ -50,7 +45,7 @@ class PresenceWatch:
         if online and not retained:  # what the broker kept tells nothing of the peer's life now
             self.seen, self._boot_id, self._heard_at = True, boot_id, now
         elif not online and boot_id == self._boot_id:  # a will left over from an earlier life says nothing of this one
-            return self._lost("its last will arrived" if sequence is None else "it left the cluster")
+            return self._lost("its MQTT last will arrived" if sequence is None else "it left the cluster")
         return None
 
     def check(self, now: float) -> str | None:
@@ -71,16 +66,16 @@ class Heartbeat:
     def __init__(
         self,
         broker: tuple[str, int],
-        host: int,
-        peer: int,
+        host: str,
+        peer: str,
         interval: float,
         timeout: float,
         seen: Callable[[], None],
         lost: Callable[[str], None],
     ) -> None:
         self._broker = broker
-        self._bus = EventBus(Broker(*broker), bus_name(host), interval)
-        self._peer_topic = f"pairvol/shim/{bus_name(peer)}/presence"
+        self._bus = EventBus(Broker(*broker), host, interval)
+        self._peer_topic = f"pairvol/shim/{peer}/presence"
         self._interval = interval
         self._watch = PresenceWatch(timeout)
         self._seen, self._lost = seen, lost

@@ -89,7 +89,7 @@ class ChildProcess:
             async with asyncio.timeout(deadline):
                 while (line := (await self.read_line()).decode().strip()) != "ready":
                     if not line and not await self._still_running():
-                        raise ProcessFailed(f"{self.name} ended before it was ready:\n{self.log_tail()}")
+                        raise ProcessFailed(f"{self.name} exited before it was ready:\n{self.log_tail()}")
                     lines.append(line)
         except TimeoutError:
             raise ProcessFailed(f"{self.name} was not ready within {deadline:g} s:\n{self.log_tail()}") from None

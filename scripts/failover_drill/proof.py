@@ -12,7 +12,6 @@ from scripts.failover_drill.records import RECORD_BYTES, Record, records_in
 from scripts.failover_drill.scenario import (
     DATA_PAIRS,
     EXPECTATIONS,
-    NUMBERS,
     QUORUM,
     Failure,
     PairedVolume,
@@ -63,10 +62,10 @@ class Proof:
             found.append(checks.arrays_agree(after))
         found += self._parts_played(winner)
         found += await self._writes_refused(owner_site(after))
-        found.append(checks.states_are("Figure 13, quorum pair", frozenset({self.expectation.quorum}), after))
+        found.append(checks.states_are("after the failure, quorum0", frozenset({self.expectation.quorum}), after))
         for pair in DATA_PAIRS:
             statuses = await self._stage.statuses(pair)
-            name = f"Figure 13, data pair {pair.title}"
+            name = f"after the failure, {pair.name}"
             found.append(checks.states_are(name, frozenset({self.expectation.data}), statuses))
         found += await self._records(winner)
         return found
@@ -75,15 +74,17 @@ class Proof:
         """The winner runs what it should and renews its ownership; everybody else has stopped its applications."""
         found = []
         for site, answer in self._quiesced.items():
-            host = f"host {NUMBERS[site].host}"
+            host = site.host
             if site is not winner:
-                detail = f"it is {answer['part']}"
-                found.append(Check(f"{host} stopped its applications and left", answer["part"] == "retired", detail))
+                detail = f"node state: {answer['part']}"
+                found.append(
+                    Check(f"{host} stopped its applications and left the cluster", answer["part"] == "retired", detail)
+                )
                 continue
-            detail = f"{answer['renewals']} renewals since, it is {answer['part']}"
+            detail = f"{answer['renewals']} renewals since the race; node state: {answer['part']}"
             found.append(
                 Check(
-                    f"{host} still owns: its renewals are GOOD",
+                    f"{host} is still the owner and renews its reservation",
                     answer["part"] == "owner" and answer["renewals"] > 0,
                     detail,
                 )
@@ -94,11 +95,11 @@ class Proof:
     def _applications_go_on(self, winner: Site) -> Check:
         """Records were acknowledged after the failure, on both volumes or on the winner's own."""
         counts = {volume: len(numbers) for volume, numbers in self._stage.acknowledged().items()}
-        volumes = [pair.p_volume for pair in DATA_PAIRS if self.expectation.takeover or pair.home is winner]
-        new = {volume: counts.get(volume, 0) - self._before_counts.get(volume, 0) for volume in volumes}
+        pairs = [pair for pair in DATA_PAIRS if self.expectation.takeover or pair.home is winner]
+        new = {pair.name: counts.get(pair.p_volume, 0) - self._before_counts.get(pair.p_volume, 0) for pair in pairs}
         what = "both applications" if self.expectation.takeover else "its own application"
-        detail = ", ".join(f"{count} new records on {volume}" for volume, count in new.items())
-        return Check(f"host {NUMBERS[winner].host} continues {what}", all(count > 0 for count in new.values()), detail)
+        detail = ", ".join(f"{count} new records on {name}" for name, count in new.items())
+        return Check(f"{winner.host} runs {what}", all(count > 0 for count in new.values()), detail)
 
     async def _writes_refused(self, owner: Site | None) -> list[Check]:
         """Nobody but the owner writes to the quorum volume: not the loser, nor anybody who goes around the shims."""
@@ -107,11 +108,11 @@ class Proof:
         for site in self._quiesced:
             if site is not owner and self._stage.array_lives(site):
                 answer = await self._stage.nodes[site].order(Order.WRITE_QUORUM, deadline)
-                found.append(checks.refused(f"host {NUMBERS[site].host}", answer["status"]))
+                found.append(checks.refused(site.host, answer["status"]))
         intruder = Record(QUORUM.p_volume, 0, 0).encode()
         for site in filter(self._stage.array_lives, Site):
             outcome = await self._stage.views[site].disks[QUORUM.lun].try_write(_INTRUDER_BLOCK, intruder)
-            found.append(checks.refused(f"a stranger, straight to array {NUMBERS[site].array},", describe(outcome)))
+            found.append(checks.refused(f"another initiator, directly to {site.array},", describe(outcome)))
         return found
 
     async def _records(self, winner: Site | None) -> list[Check]:
@@ -131,7 +132,7 @@ class Proof:
         """Nothing moved while the arrays were apart, and nothing was lost: each array has every record."""
         found = [checks.arrays_agree(quorum)]
         owner = owner_site(quorum)
-        found.append(Check("the owner is still the same", owner is self._owner, checks.owner_words(owner)))
+        found.append(Check("the owner is unchanged", owner is self._owner, checks.owner_words(owner)))
         acknowledged = self._stage.acknowledged()
         found += [
             await self._readable_at(site, pair, acknowledged.get(pair.p_volume, set()))
@@ -143,7 +144,7 @@ class Proof:
     async def _readable_at(self, site: Site, pair: PairedVolume, numbers: set[int]) -> Check:
         disk = self._stage.views[site].disks[pair.lun]
         records = await read_records(disk, pair.p_volume, max(numbers, default=0))
-        return checks.records_readable(pair.p_volume, numbers, records, f"array {NUMBERS[site].array}")
+        return checks.records_readable(pair.name, numbers, records, site.array)
 
     def _surviving_copy(self, pair: PairedVolume, acknowledged: set[int]) -> Check:
         """The S-VOL of a dead array's P-VOL has every record that was acknowledged.
@@ -154,8 +155,8 @@ class Proof:
         survivor = pair.home.other
         data = self._stage.volume_file(survivor, pair).read_bytes()[: (max(acknowledged, default=0) + 1) * RECORD_BYTES]
         records = {record.sequence for record in records_in(data, pair.p_volume, 0) if record is not None}
-        place = f"array {NUMBERS[survivor].array}, in the file of volume {pair.number_at(survivor)}"
-        return checks.records_readable(pair.p_volume, acknowledged, records, place)
+        place = f"the backing file of data-{pair.number_at(survivor)} on {survivor.array}"
+        return checks.records_readable(pair.name, acknowledged, records, place)
 
 
 async def read_records(disk: Disk, volume: int, last: int) -> set[int]:

@@ -19,7 +19,7 @@ LABEL = 0
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """``volume`` is the volume number of the patent (70 or 73), ``host`` the writer's (10 or 11)."""
+    """``volume`` is the volume number of the patent (70 or 73), ``host`` the number of the writer's site."""
 
     volume: int
     host: int

@@ -1,5 +1,6 @@
 """What the reader sees: a timeline, figure by figure, then the proof; and the same as JSON."""
 
+import asyncio
 import json
 import time
 from collections.abc import Callable, Iterable
@@ -10,10 +11,10 @@ from typing import Any, TextIO
 from scripts.failover_drill.checks import Check, RaceSeries, Statuses, owner_site, owner_words
 from scripts.failover_drill.node_protocol import Event, Fields
 from scripts.failover_drill.scenario import (
+    DATA_PAIRS,
     FAILURE,
-    NUMBERS,
+    QUORUM,
     SITE_LOST,
-    SITE_OF_HOST,
     Figure,
     PairedVolume,
     Site,
@@ -25,23 +26,25 @@ _WIDTH = 100
 _LABEL = 16
 _MILLISECOND = 1e-3
 
+_PAIR_NAMES = {pair.p_volume: pair.name for pair in DATA_PAIRS}
+
 DESCRIPTIONS: dict[str, Callable[[Fields], str]] = {
     Event.RESERVE: lambda e: f"RESERVE: {e['status']} after {e['seconds'] / _MILLISECOND:.1f} ms",
-    Event.JOINED: lambda e: "lost the start, joins the cluster",
+    Event.JOINED: lambda e: "joined the cluster as a member",
     Event.MANAGED: lambda e: "wrote the cluster management data",
-    Event.MOUNTED: lambda e: f"mounted volume {e['local']}, last record {e['last']}",
-    Event.APPLICATION_STARTED: lambda e: f"application of volume {e['volume']} writes from record {e['first']}",
-    Event.APPLICATION_STOPPED: lambda e: f"stopped the application of volume {e['volume']} at record {e['last']}",
-    Event.APPLICATION_FAILED: lambda e: f"application of volume {e['volume']} failed: {e['reason']}",
-    Event.ARMED: lambda e: "split the quorum pair",
+    Event.MOUNTED: lambda e: f"mounted volume data-{e['local']}, last record {e['last']}",
+    Event.APPLICATION_STARTED: lambda e: f"application on {_PAIR_NAMES[e['volume']]} started at record {e['first']}",
+    Event.APPLICATION_STOPPED: lambda e: f"application on {_PAIR_NAMES[e['volume']]} stopped at record {e['last']}",
+    Event.APPLICATION_FAILED: lambda e: f"application on {_PAIR_NAMES[e['volume']]} failed: {e['reason']}",
+    Event.ARMED: lambda e: f"split pair {QUORUM.name}",
     Event.PEER_LOST: lambda e: f"peer lost: {e['reason']}",
-    Event.RESET: lambda e: "bus device reset (LOGICAL UNIT RESET)",
-    Event.TAKEOVER: lambda e: f"pair of volume {e['volume']}: {e['step']}",
-    Event.TAKEOVER_REFUSED: lambda e: f"volume {e['volume']} stays where it is: {e['reason']}",
-    Event.OWNERSHIP_LOST: lambda e: f"renewal of the ownership: {e['status']}",
-    Event.QUORUM_LOST: lambda e: f"quorum volume out of reach: {e['reason']}",
+    Event.RESET: lambda e: "sent LOGICAL UNIT RESET to the quorum volume",
+    Event.TAKEOVER: lambda e: f"takeover of {_PAIR_NAMES[e['volume']]}: {e['step']}",
+    Event.TAKEOVER_REFUSED: lambda e: f"takeover of {_PAIR_NAMES[e['volume']]} rejected: {e['reason']}",
+    Event.OWNERSHIP_LOST: lambda e: f"reservation renewal failed: {e['status']}",
+    Event.QUORUM_LOST: lambda e: f"quorum volume unreachable: {e['reason']}",
     Event.RETIRED: lambda e: f"left the cluster: {e['reason']}",
-    Event.BROKEN: lambda e: f"BROKEN: {e['reason']}",
+    Event.BROKEN: lambda e: f"ERROR: {e['reason']}",
 }
 """How each event of a node reads in the timeline; those that are not here are not shown."""
 
@@ -86,12 +89,12 @@ class Told:
     text: str
 
 
-def told_by_nodes(events: Iterable[tuple[int, Fields]]) -> list[Told]:
-    """Node events, each with its host, in the order in which they happened."""
+def told_by_nodes(events: Iterable[tuple[Site, Fields]]) -> list[Told]:
+    """Node events, each with its site, in the order in which they happened."""
     ordered = sorted(events, key=lambda pair: float(pair[1]["at"]))
     return [
-        Told(f"host {host}", DESCRIPTIONS[event["event"]](event))
-        for host, event in ordered
+        Told(site.host, DESCRIPTIONS[event["event"]](event))
+        for site, event in ordered
         if event["event"] in DESCRIPTIONS
     ]
 
@@ -99,8 +102,9 @@ def told_by_nodes(events: Iterable[tuple[int, Fields]]) -> list[Told]:
 class Timeline:
     """Prints as it goes, and remembers all for the transcript. Whatever prints may raise OutputClosed."""
 
-    def __init__(self, stream: TextIO, colour: bool) -> None:
+    def __init__(self, stream: TextIO, colour: bool, pause_seconds: float = 0.0) -> None:
         self._stream = stream
+        self._pause_seconds = pause_seconds
         self._palette = Palette(colour)
         self._began = time.monotonic()
         self._figures: list[dict[str, Any]] = []
@@ -126,17 +130,32 @@ class Timeline:
         """What is about to happen; ``facts`` also open the transcript."""
         self._facts.update(facts)
         paint = self._palette
-        self._print(paint.strong("pairvol failover drill") + ": two sites, one quorum pair, one winner")
+        self._print(
+            paint.strong("pairvol demo") + ": two-site failover, with every component a process on this machine"
+        )
         self._print()
-        for site, data in ((Site.A, "70 P-VOL, 72 S-VOL"), (Site.B, "71 S-VOL, 73 P-VOL")):
-            number = NUMBERS[site]
-            quorum = "quorum 60" if site is Site.A else "quorum 61"
-            text = f"host {number.host} ── shim {number.shim} ── array {number.array}    volumes {quorum}, {data}"
-            self._line(f"site {site} ({number.site})", text)
-        self._line("between them", "heartbeat network 50 (MQTT), remote-copy link 40 (TCP)")
+        for site in Site:
+            self._line(f"site {site}", f"{site.host}, {site.array}")
+        self._line("pair roles", "P-VOL is the primary replica, S-VOL the secondary")
+        self._line("pair states", "COPY copying, PAIR mirroring, PSUS and SSUS split, PSUE suspended by a fault")
         for name, value in facts.items():
             self._line(name, str(value))
         self._print()
+
+    def part(self, title: str, *explanation: str) -> None:
+        """Print the heading of a part of the demo."""
+        self._print(self._palette.strong(title))
+        for line in explanation:
+            self._print(f"    {line}")
+        self._print()
+
+    def prompt(self, text: str) -> None:
+        """Print an instruction for the user."""
+        self._print(self._palette.strong(text))
+
+    async def pause(self) -> None:
+        """Give the user time to read the last step and compare it with the web UI."""
+        await asyncio.sleep(self._pause_seconds)
 
     def progress(self, text: str) -> None:
         """Something takes a moment."""
@@ -163,10 +182,10 @@ class Timeline:
         self._print(paint(head) + self._palette.faint(f"{at:.2f} s".rjust(max(_WIDTH - len(head), 9))))
         owner = owner_site(quorum or {})
         if quorum is not None:
-            self._line("quorum 60/61", self._halves(quorum))
+            self._line(QUORUM.name, self._halves(quorum))
             self._line("owner", owner_words(owner))
         for pair, statuses in pairs:
-            self._line(f"data {pair.title}", self._halves(statuses))
+            self._line(pair.name, self._halves(statuses))
         for line in lines:
             self._line(line.who, self._verdict(line.text))
         self._print()
@@ -175,20 +194,20 @@ class Timeline:
                 "figure": figure.name,
                 "title": title,
                 "at": round(at, 3),
-                "owner": NUMBERS[owner].host if owner else None,
+                "owner": owner.host if owner else None,
                 "quorum": quorum and _both_as_json(quorum),
-                "data": {pair.title: _both_as_json(statuses) for pair, statuses in pairs},
+                "data": {pair.name: _both_as_json(statuses) for pair, statuses in pairs},
                 "told": [[line.who, line.text] for line in lines],
             }
         )
 
     def _halves(self, statuses: Statuses) -> str:
-        return "   ".join(self._half(site, statuses[site]) for site in Site)
+        return "   ".join(self._half(site, statuses[site]) for site in Site).rstrip()
 
     def _half(self, site: Site, status: PairStatus | None) -> str:
-        array = f"array {NUMBERS[site].array}"
+        array = site.array
         if status is None:
-            return f"{array}  {self._palette.bad('down'.ljust(28))}"
+            return f"{array}  {self._palette.bad('down')}" + " " * 20
         state = shown_state(status.role, status.state)
         role_and_state = self._palette.strong(f"{status.role.label:5} {state:4}")
         return f"{array}  {role_and_state}  epoch {status.epoch:<4}  "
@@ -198,7 +217,7 @@ class Timeline:
             return self._palette.good(text)
         if text.startswith("RESERVE:"):
             return self._palette.break_(text)
-        return self._palette.bad(text) if text.startswith("BROKEN") else text
+        return self._palette.bad(text) if text.startswith("ERROR") else text
 
     # -------------------------------------------------------------------------------------------------------- the proof
 
@@ -216,45 +235,45 @@ class Timeline:
         }
         self._print(self._palette.heading(f"Races      {series.races} start races"))
         wins = "   ".join(f"site {site} won {count}" for site, count in series.won.items())
-        self._line("winners", f"{wins}   both {series.both}   nobody {series.nobody}")
-        self._line("answers", f"refused {series.refused}   timed out {series.timed_out}")
+        self._line("winners", f"{wins}   both {series.both}   neither {series.nobody}")
+        self._line("RESERVE", f"rejected {series.refused}   timed out {series.timed_out}")
         median, longest = series.latency_median / _MILLISECOND, series.latency_max / _MILLISECOND
-        self._line("latency", f"until both hosts had their answer: median {median:.1f} ms, longest {longest:.1f} ms")
+        self._line("latency", f"until both RESERVEs completed: median {median:.1f} ms, maximum {longest:.1f} ms")
         self._print()
 
     def proof(self, checks: Iterable[Check]) -> bool:
         """Print them; True if all held."""
         self._checks += checks
-        self._print(self._palette.heading("Proof"))
+        self._print(self._palette.heading("Checks"))
         for check in self._checks:
             verdict = self._palette.good("  ok    ") if check.held else self._palette.bad("  FAILED")
             self._print(f"{verdict}  {check.name}")
             self._print(self._palette.faint(f"            {check.detail}"))
         held = all(check.held for check in self._checks)
         failed = sum(not check.held for check in self._checks)
-        words = f"all {len(self._checks)} checks held" if held else f"{failed} of {len(self._checks)} checks FAILED"
+        words = f"all {len(self._checks)} checks passed" if held else f"{failed} of {len(self._checks)} checks FAILED"
         paint = self._palette.good if held else self._palette.bad
         self._print()
         self._print(paint(words) + self._palette.faint(f", {self.seconds:.1f} s"))
         return held
 
-    def write_json(self, path: Path, events: Iterable[tuple[int, Fields]]) -> None:
+    def write_json(self, path: Path, events: Iterable[tuple[Site, Fields]]) -> None:
         """The transcript. Raises OSError."""
         path.write_text(self.json_text(events))
 
-    def json_text(self, events: Iterable[tuple[int, Fields]]) -> str:
+    def json_text(self, events: Iterable[tuple[Site, Fields]]) -> str:
         """The transcript, with its last newline."""
         ordered = sorted(events, key=lambda pair: float(pair[1]["at"]))
         transcript = {
-            "version": 1,
+            "version": 2,
             **self._facts,
             "seconds": round(self.seconds, 3),
             "passed": bool(self._checks) and all(check.held for check in self._checks),
             "figures": self._figures,
             "checks": [{"name": c.name, "held": c.held, "detail": c.detail} for c in self._checks],
             "events": [
-                {"host": host, "site": SITE_OF_HOST[host].value, **event, "at": round(event["at"] - self._began, 4)}
-                for host, event in ordered
+                {"host": site.host, "site": site.value, **event, "at": round(event["at"] - self._began, 4)}
+                for site, event in ordered
             ],
         }
         return json.dumps(transcript, indent=1) + "\n"

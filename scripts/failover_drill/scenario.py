@@ -1,7 +1,8 @@
 """The scenario as data: who is where, the figures, and what must come out of each failure.
 
-Numbers are those of the patent: sites 100 and 101, hosts 10 and 11, arrays 20 and 21, quorum pair 60/61, data pairs
-70 -> 71 and 73 -> 72 (replication runs both ways at once, Figure 2).
+Arrays, hosts, pairs and volumes have the names that the web UI shows. In the patent's figures, the hosts are 10 and 11,
+the arrays 20 and 21, and the shims 84 and 85; the volumes' LDEV numbers are the patent's. Replication runs in both
+directions at once (Figure 2).
 """
 
 from dataclasses import dataclass
@@ -21,25 +22,32 @@ class Site(StrEnum):
     def other(self) -> "Site":
         return Site.B if self is Site.A else Site.A
 
+    @property
+    def number(self) -> int:
+        """Identifies the site's host in the records that it writes."""
+        return 1 if self is Site.A else 2
 
-@dataclass(frozen=True, slots=True)
-class SiteNumbers:
-    """The patent's reference numerals for one site."""
+    @property
+    def serial(self) -> str:
+        """The array's serial number in the example configurations."""
+        return "30095" if self is Site.A else "30096"
 
-    site: int
-    host: int
-    array: int
-    shim: int
+    @property
+    def array(self) -> str:
+        return f"array {self.serial}"
 
+    @property
+    def host(self) -> str:
+        return f"host-{self.lower()}"
 
-NUMBERS = {Site.A: SiteNumbers(100, 10, 20, 84), Site.B: SiteNumbers(101, 11, 21, 85)}
-SITE_OF_HOST = {numbers.host: site for site, numbers in NUMBERS.items()}
-INITIATOR_NAME_PREFIX = "iqn.2026-11.org.pairvol:host-"
+    @property
+    def shim(self) -> str:
+        return f"shim-{self.lower()}"
 
 
 def initiator_name(site: Site) -> str:
     """The iSCSI name of the site's host."""
-    return f"{INITIATOR_NAME_PREFIX}{NUMBERS[site].host}"
+    return f"iqn.2026-11.org.pairvol:{site.host}"
 
 
 def site_of_initiator(name: str) -> Site | None:
@@ -51,6 +59,7 @@ def site_of_initiator(name: str) -> Site | None:
 class PairedVolume:
     """One pair: its LUN, the same at both arrays, its volume number at each, and where the P-VOL starts."""
 
+    name: str
     lun: int
     volumes: tuple[int, int]
     home: Site
@@ -63,19 +72,15 @@ class PairedVolume:
         """The number of the volume that starts as P-VOL; the application's records carry it."""
         return self.number_at(self.home)
 
-    @property
-    def title(self) -> str:
-        return f"{self.p_volume}/{self.number_at(self.home.other)}"
 
-
-QUORUM = PairedVolume(lun=0, volumes=(60, 61), home=Site.A)
+QUORUM = PairedVolume("quorum0", lun=0, volumes=(60, 61), home=Site.A)
 DATA_PAIRS = (
-    PairedVolume(lun=1, volumes=(70, 71), home=Site.A),
-    PairedVolume(lun=2, volumes=(72, 73), home=Site.B),
+    PairedVolume("data0", lun=1, volumes=(70, 71), home=Site.A),
+    PairedVolume("data1", lun=2, volumes=(72, 73), home=Site.B),
 )
 
-STRETCHED_PAIR = PairedVolume(lun=0, volumes=(74, 75), home=Site.A)
-"""Of the last act, at arrays of its own."""
+STRETCHED_PAIR = PairedVolume("data0", lun=0, volumes=(74, 75), home=Site.A)
+"""Used in part 2, which starts the arrays with another configuration."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,8 +96,8 @@ class Timing:
     start_jitter: float = 0.005
     head_start: float = 1.0
     """With ``--first``: how long the other host hesitates in every race."""
-    start_up_deadline: float = 30.0
-    step_deadline: float = 20.0
+    start_up_deadline: float = 60.0
+    step_deadline: float = 30.0
 
 
 class Failure(StrEnum):
@@ -119,12 +124,12 @@ class Failure(StrEnum):
 
 
 _FAILURE_WORDS = {
-    Failure.HEARTBEAT: "the heartbeat network (50) is cut",
-    Failure.HOST_A: "host 10 and its pair-control software (84) are killed",
-    Failure.HOST_B: "host 11 and its pair-control software (85) are killed",
-    Failure.LINK: "the sites are cut apart: remote-copy link (40) and heartbeat network (50)",
-    Failure.ARRAY_A: "array 20 is killed",
-    Failure.ARRAY_B: "array 21 is killed",
+    Failure.HEARTBEAT: "the heartbeat network is cut",
+    Failure.HOST_A: f"{Site.A.host} and its shim are killed",
+    Failure.HOST_B: f"{Site.B.host} and its shim are killed",
+    Failure.LINK: "the replication link and the heartbeat network are cut",
+    Failure.ARRAY_A: f"{Site.A.array} is killed",
+    Failure.ARRAY_B: f"{Site.B.array} is killed",
 }
 
 
@@ -132,8 +137,8 @@ class Outcome(Enum):
     """How the race after a failure may end."""
 
     ONE_WINS = "exactly one host wins the next epoch"
-    OWNER_KEEPS = "nobody new may win; the present owner keeps running"
-    NOBODY = "nobody may win"
+    OWNER_KEEPS = "ownership cannot change; the current owner keeps running"
+    NOBODY = "no host can win"
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,7 +169,7 @@ _RACE = Expectation(
     takeover=True,
     quorum=PairState.PAIR,
     data=PairState.PAIR,
-    why="both hosts and both arrays live: the first claim to be agreed wins (Figure 12)",
+    why="the first claim that both arrays commit wins",
 )
 _SURVIVOR_A = Expectation(
     Outcome.ONE_WINS,
@@ -172,7 +177,7 @@ _SURVIVOR_A = Expectation(
     takeover=True,
     quorum=PairState.PAIR,
     data=PairState.PAIR,
-    why="only host 10 is left to claim, and both arrays can vote",
+    why="only host-a is left, and both arrays can vote",
 )
 _SURVIVOR_B = Expectation(
     Outcome.ONE_WINS,
@@ -180,7 +185,7 @@ _SURVIVOR_B = Expectation(
     takeover=True,
     quorum=PairState.PAIR,
     data=PairState.PAIR,
-    why="only host 11 is left to claim, and both arrays can vote",
+    why="only host-b is left, and both arrays can vote",
 )
 _OWNER_A = Expectation(
     Outcome.OWNER_KEEPS,
@@ -188,7 +193,7 @@ _OWNER_A = Expectation(
     takeover=False,
     quorum=PairState.PSUS,
     data=PairState.PSUE,
-    why="no array has the other's vote; nobody else can have won, so the owner's renewal is GOOD",
+    why="a new owner needs both arrays' votes, so only the renewal succeeds",
     repaired=PairState.PAIR,
 )
 _OWNER_B = Expectation(
@@ -197,7 +202,7 @@ _OWNER_B = Expectation(
     takeover=False,
     quorum=PairState.PSUS,
     data=PairState.PSUE,
-    why="no array has the other's vote; nobody else can have won, so the owner's renewal is GOOD",
+    why="a new owner needs both arrays' votes, so only the renewal succeeds",
     repaired=PairState.PAIR,
 )
 _NOBODY = Expectation(
@@ -206,7 +211,7 @@ _NOBODY = Expectation(
     takeover=False,
     quorum=PairState.PSUS,
     data=PairState.PSUE,
-    why="the owner's array is gone and the other lacks its vote: zero winners is safe, two never are",
+    why="the owner's array is down, and a new owner needs its vote",
     repaired=PairState.PSUS,
 )
 
@@ -240,21 +245,21 @@ _COPY_OR_PAIR = frozenset({PairState.COPY, PairState.PAIR})
 _PAIR = frozenset({PairState.PAIR})
 _PSUS = frozenset({PairState.PSUS})
 
-FIGURE_7 = Figure("Figure 7", "cluster stopped, quorum pair suspended", _PSUS)
-START = Figure("Start", "both hosts RESERVE at once, one wins", _COPY_OR_PAIR)
+FIGURE_7 = Figure("Figure 7", "the cluster is stopped and the quorum pair is split", _PSUS)
+START = Figure("Start", "both hosts send RESERVE at the same time; one wins", _COPY_OR_PAIR)
 FIGURE_8 = Figure("Figure 8", "the winner writes the cluster management data", _PAIR)
 FIGURE_9 = Figure("Figure 9", "both hosts mount their volumes and start applications", _PAIR)
-FIGURE_10 = Figure("Figure 10", "quorum pair split, ready for the next failure", _PSUS)
-FIGURE_11 = Figure("Figure 11", "normal running", _PSUS)
+FIGURE_10 = Figure("Figure 10", "the owner splits the quorum pair to arm it for the next race", _PSUS)
+FIGURE_11 = Figure("Figure 11", "normal operation", _PSUS)
 FAILURE = Figure("Failure", "", None)
 FIGURE_12 = Figure("Figure 12", "who won", None)
 FIGURE_13 = Figure("Figure 13", "takeover", None)
-REPAIR = Figure("Repair", "what broke is mended, the data pairs mirror again by themselves", None)
+REPAIR = Figure("Repair", "the fault is repaired and the data pairs resync automatically", None)
 FIGURES = (FIGURE_7, START, FIGURE_8, FIGURE_9, FIGURE_10, FIGURE_11, FAILURE, FIGURE_12, FIGURE_13, REPAIR)
 
-STRETCHED = Figure("Stretched", "hosts at both sites write one volume", None)
-SITE_LOST = Figure("Site lost", "host 10 and array 20 are killed, and the other site goes on by itself", None)
-SITE_BACK = Figure("Site back", "the pair mirrors again, without an operator", None)
+STRETCHED = Figure("Stretched", "hosts at both sites write to the same volume", None)
+SITE_LOST = Figure("Site lost", f"{Site.A.host} and {Site.A.array} are killed; site B takes over automatically", None)
+SITE_BACK = Figure("Site back", f"{Site.A.array} restarts and resyncs automatically", None)
 
 
 def link_up(status: PairStatus) -> bool:

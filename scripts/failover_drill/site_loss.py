@@ -1,9 +1,10 @@
-"""The last act: hosts at both sites write one stretched volume, site A is lost, and site B goes on by itself."""
+"""Part 2: hosts at both sites write to one stretched volume, site A is lost, and site B takes over."""
 
 import asyncio
 import itertools
 import time
 from contextlib import AsyncExitStack, suppress
+from dataclasses import replace
 from pathlib import Path
 
 from initiator_shim.initiator.session_errors import SessionError
@@ -16,10 +17,11 @@ from scripts.failover_drill.processes import ChildProcess, end_all
 from scripts.failover_drill.proof import read_records
 from scripts.failover_drill.records import Record
 from scripts.failover_drill.report import Timeline, Told
-from scripts.failover_drill.scenario import NUMBERS, STRETCHED_PAIR, Site, Timing, initiator_name
+from scripts.failover_drill.scenario import STRETCHED_PAIR, Site, Timing, initiator_name
 from scripts.failover_drill.sites import EXAMPLES, ArrayView, CopyPorts, Portal, start_array
 from scripts.failover_drill.waiting import until
-from scripts.failover_drill.witness import embedded_command, start_witness
+from scripts.failover_drill.web_ui import WebUi
+from scripts.failover_drill.witness import WitnessKind, embedded_command, etcd_command, start_witness
 from storage_model.pair_state import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import Arbiter
@@ -48,7 +50,7 @@ class _Writer:
         disk = Disk(self._session, STRETCHED_PAIR.lun, _PATIENCE)
         for number in self._numbers:
             began = time.monotonic()
-            await disk.write(number, Record(STRETCHED_PAIR.p_volume, NUMBERS[self._site].host, number).encode())
+            await disk.write(number, Record(STRETCHED_PAIR.p_volume, self._site.number, number).encode())
             self.longest = max(self.longest, time.monotonic() - began)
             self.acknowledged.append(number)
             await asyncio.sleep(self._interval)
@@ -66,9 +68,13 @@ class _Writer:
 
 
 class SiteLoss:
-    """Two arrays with one stretched volume, a host at each, and etcd as the witness; all of them its own."""
+    """Two arrays with one stretched volume, a host at each, and a witness."""
 
-    def __init__(self, directory: Path, timing: Timing, timeline: Timeline) -> None:
+    def __init__(
+        self, directory: Path, timing: Timing, timeline: Timeline, witness: WitnessKind, web_ui: WebUi | None
+    ) -> None:
+        self._witness = witness
+        self._web_ui = web_ui
         self._directory = directory
         self._timing = timing
         self._timeline = timeline
@@ -83,34 +89,40 @@ class SiteLoss:
         self._acknowledged: set[int] = set()
         self._next = {site: first for first, site in enumerate(Site)}
 
+    async def start(self, stack: AsyncExitStack) -> None:
+        """Start the witness and both arrays; ``stack`` stops them. Raises PairvolError."""
+        stack.push_async_callback(self._close)
+        self._timeline.progress(f"starting the witness ({self._witness}) and two arrays with a stretched volume")
+        directory, port = self._directory, self._witness_port
+        directory.mkdir()
+        if self._witness is WitnessKind.ETCD:
+            command = etcd_command(directory, port, free_port())
+        else:
+            command = embedded_command(directory, port)
+        self._children.append(await start_witness(command, directory, port, self._timing.start_up_deadline))
+        await asyncio.gather(*(self._open_array(site) for site in Site))
+
     async def run(self) -> list[Check]:
-        """Raises PairvolError when it cannot go on."""
-        async with AsyncExitStack() as stack:
-            stack.push_async_callback(self._close)
-            self._timeline.progress("starting a witness (etcd), and two arrays with a stretched volume")
-            self._directory.mkdir()
-            deadline = self._timing.start_up_deadline
-            command = embedded_command(self._directory, self._witness_port)
-            self._children.append(await start_witness(command, self._directory, self._witness_port, deadline))
-            await asyncio.gather(*(self._open_array(site) for site in Site))
-            await self._write_at_both()
-            waited = await self._lose_site()
-            return [
-                Check(
-                    f"site {LOST} is lost: site {LEFT} goes on by itself",
-                    waited < self._timing.step_deadline,
-                    f"one write of host {NUMBERS[LEFT].host} took {waited:.1f} s, and none failed",
-                ),
-                *await self._site_returns(),
-            ]
+        """Lose site A, restart it, and return the checks. Raises PairvolError if a step fails."""
+        await self._write_at_both()
+        await self._timeline.pause()
+        waited = await self._lose_site()
+        await self._timeline.pause()
+        takeover = Check(
+            f"site loss: site {LEFT} takes over automatically",
+            waited < self._timing.step_deadline,
+            f"the slowest write of {LEFT.host} took {waited:.1f} s, and no write failed",
+        )
+        return [takeover, *await self._site_returns()]
 
     async def _open_array(self, site: Site) -> None:
         """Start it, or start it again on the state that it left."""
         config = self._directory / f"stretched-{site.lower()}.toml"
         text = (EXAMPLES / config.name).read_text()
         config.write_text(text.replace(_WITNESS_IN_EXAMPLES, f"http://127.0.0.1:{self._witness_port}"))
+        options = self._web_ui.array_options(site) if self._web_ui else ()
         array, portal = await start_array(
-            site, config, self._directory, self._ports[site], self._timing.start_up_deadline, ("127.0.0.1", 0)
+            site, config, self._directory, self._ports[site], self._timing.start_up_deadline, ("127.0.0.1", 0), *options
         )
         self._children.append(array)
         self._arrays[site], self._portals[site] = array, portal
@@ -119,7 +131,8 @@ class SiteLoss:
     async def _open_host(self, site: Site) -> None:
         portal = self._portals[site]
         session = await IscsiSession.connect(*portal.address, portal.target_name, initiator_name(site))
-        self._hosts[site] = _Writer(site, session, self._timing.record_interval, self._next[site])
+        host = self._hosts[site] = _Writer(site, session, self._timing.record_interval, self._next[site])
+        await until(f"{site.host} writes", self._statuses, lambda _: host.written() > 0, self._timing.step_deadline)
 
     async def _end_host(self, site: Site) -> None:
         host = self._hosts.pop(site)
@@ -137,7 +150,9 @@ class SiteLoss:
         def mirroring(statuses: Statuses) -> bool:
             return all(status is not None and status.arbiter is Arbiter.WITNESS for status in statuses.values())
 
-        return await until("the stretched pair mirrors", self._statuses, mirroring, self._timing.step_deadline)
+        return await until(
+            "the stretched pair is failover-ready", self._statuses, mirroring, self._timing.step_deadline
+        )
 
     # ----------------------------------------------------------------------------------------------------- what happens
 
@@ -145,14 +160,14 @@ class SiteLoss:
         def linked(statuses: Statuses) -> bool:
             return all(status is not None and scenario.link_up(status) for status in statuses.values())
 
-        await until("the remote-copy link is up", self._statuses, linked, self._timing.step_deadline)
+        await until("the replication link is up", self._statuses, linked, self._timing.step_deadline)
         await self._views[LOST].pair_control(STRETCHED_PAIR.lun, PairOut.CREATE)
         await self._mirroring()
         for site in Site:
             await self._open_host(site)
         await asyncio.sleep(self._timing.normal_running)
         told = [
-            Told(f"host {NUMBERS[site].host}", f"{host.written()} records, through array {NUMBERS[site].array}")
+            Told(site.host, f"wrote {host.written()} records through {site.array}")
             for site, host in self._hosts.items()
         ]
         self._timeline.figure(scenario.STRETCHED, None, told, [(STRETCHED_PAIR, await self._statuses())])
@@ -170,10 +185,10 @@ class SiteLoss:
             # One more may have been mirrored before the site was lost.
             return left is not None and left.role is PairRole.P_VOL and other.written() > before + 1
 
-        statuses = await until(f"site {LEFT} goes on", self._statuses, goes_on, self._timing.step_deadline)
+        statuses = await until(f"site {LEFT} takes over", self._statuses, goes_on, self._timing.step_deadline)
         told = [
-            Told("etcd", f"says that array {NUMBERS[LEFT].array} goes on alone"),
-            Told(f"host {NUMBERS[LEFT].host}", f"writes again after {other.longest:.1f} s"),
+            Told("witness", f"{LEFT.array} won the tiebreak"),
+            Told(LEFT.host, f"writes resumed after {other.longest:.1f} s"),
         ]
         self._timeline.figure(scenario.SITE_LOST, None, told, [(STRETCHED_PAIR, statuses)])
         return other.longest
@@ -182,19 +197,21 @@ class SiteLoss:
         await self._open_array(LOST)
         statuses = await self._mirroring()
         await self._open_host(LOST)
-        returned = self._hosts[LOST]
-        await until("the host that is back writes", self._statuses, lambda _: returned.written() > 0, _PATIENCE)
-        told = [Told(f"host {NUMBERS[LOST].host}", "writes again, through its own array")]
+        told = [Told(LOST.host, f"writes resumed through {LOST.array}")]
         self._timeline.figure(scenario.SITE_BACK, None, told, [(STRETCHED_PAIR, statuses)])
+        await self._timeline.pause()
         for site in list(self._hosts):
             await self._end_host(site)
-        states = states_are(f"stretched pair {STRETCHED_PAIR.title}", frozenset({PairState.PAIR}), statuses)
+        states = states_are(
+            f"site loss: after the resync, {STRETCHED_PAIR.name}", frozenset({PairState.PAIR}), statuses
+        )
         return [states, *[await self._readable_at(site) for site in Site]]
 
     async def _readable_at(self, site: Site) -> Check:
         volume, disk = STRETCHED_PAIR.p_volume, self._views[site].disks[STRETCHED_PAIR.lun]
         found = await read_records(disk, volume, max(self._acknowledged))
-        return records_readable(volume, self._acknowledged, found, f"array {NUMBERS[site].array}")
+        check = records_readable(STRETCHED_PAIR.name, self._acknowledged, found, site.array)
+        return replace(check, name=f"site loss: {check.name} on {site.array}")
 
     async def _close(self) -> None:
         for host in self._hosts.values():

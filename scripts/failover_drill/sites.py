@@ -11,14 +11,14 @@ from initiator_shim.initiator.transport import IscsiSession
 from scripts.failover_drill.disk import CommandFailed, Disk
 from scripts.failover_drill.node_protocol import Event, Fields, NodeSettings, Order, decode_line, encode_line
 from scripts.failover_drill.processes import ROOT, ChildProcess, ProcessFailed
-from scripts.failover_drill.scenario import DATA_PAIRS, NUMBERS, QUORUM, Site
+from scripts.failover_drill.scenario import DATA_PAIRS, QUORUM, Site
 from storage_model.errors import PairvolError
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus
 from target.link.link_proxy import Address
 
 EXAMPLES = ROOT / "scripts" / "examples"
-_CONDUCTOR_NAME = "iqn.2026-11.org.pairvol:drill-conductor"
+_CONDUCTOR_NAME = "iqn.2026-11.org.pairvol:operator"
 _EVENTS_MAX = 20000
 _PORTAL_GROUPS = {Site.A: 1, Site.B: 2}
 """Their tags in the example configurations, where each site has its own."""
@@ -63,7 +63,7 @@ async def start_array(
     site: Site, config: Path, directory: Path, ports: CopyPorts, deadline: float, portal: Address, *words: str
 ) -> tuple[ChildProcess, Portal]:
     """``pairvol-array`` with this configuration, and further ``words``; state and logs under ``directory``."""
-    name = f"array-{NUMBERS[site].array}"
+    name = f"array-{site.serial}"
     command = [sys.executable, "-m", "target"]
     command += ["--config", str(config)]
     command += ["--portal", f"{_text(portal)},{_PORTAL_GROUPS[site]}"]
@@ -78,7 +78,7 @@ async def start_shim(
     site: Site, directory: Path, array: Portal, broker: Address, deadline: float
 ) -> tuple[ChildProcess, Portal]:
     """``pairvol-shim`` in front of the site's array."""
-    name = f"shim-{NUMBERS[site].shim}"
+    name = site.shim
     command = [sys.executable, "-m", "initiator_shim", "--listen", "127.0.0.1:0", "--array", _text(array.address)]
     command += ["--broker", f"mqtt://{_text(broker)}", "--name", name]
     child = await ChildProcess.start(name, command, directory)
@@ -143,7 +143,7 @@ class NodeHandle:
     async def start(cls, settings: NodeSettings, directory: Path, deadline: float) -> "NodeHandle":
         site = Site(settings.site)
         command = [sys.executable, "-m", "scripts.failover_drill.cluster_node", settings.to_json()]
-        handle = cls(site, await ChildProcess.start(f"node-{NUMBERS[site].host}", command, directory))
+        handle = cls(site, await ChildProcess.start(site.host, command, directory))
         try:
             await handle.wait_for({Event.READY}, deadline)
         except BaseException:
@@ -165,7 +165,7 @@ class NodeHandle:
                 self._news.notify_all()
         for waiting in self._answers.values():
             if not waiting.done():
-                waiting.set_exception(NodeFailed(f"{self.child.name} ended:\n{self.child.log_tail()}"))
+                waiting.set_exception(NodeFailed(f"{self.child.name} exited:\n{self.child.log_tail()}"))
         async with self._news:
             self._news.notify_all()
 
@@ -179,7 +179,7 @@ class NodeHandle:
             async with asyncio.timeout(deadline):
                 result = await answer
         except TimeoutError:
-            raise NodeFailed(f"{self.child.name} did not answer '{order}' within {deadline:g} s") from None
+            raise NodeFailed(f"{self.child.name} did not respond to '{order}' within {deadline:g} s") from None
         if "error" in result:
             raise NodeFailed(f"{self.child.name}: {order}: {result['error']}")
         return result
@@ -194,7 +194,7 @@ class NodeHandle:
             async with asyncio.timeout(deadline), self._news:
                 while (event := self.seen(names, since)) is None:
                     if self._reading.done():
-                        raise NodeFailed(f"{self.child.name} ended:\n{self.child.log_tail()}")
+                        raise NodeFailed(f"{self.child.name} exited:\n{self.child.log_tail()}")
                     await self._news.wait()
                 return event
         except TimeoutError:

@@ -11,7 +11,7 @@ from scripts.failover_drill.checks import Statuses
 from scripts.failover_drill.node_protocol import Fields, NodeSettings
 from scripts.failover_drill.processes import ChildProcess, end_all
 from scripts.failover_drill.records import read_acknowledgements
-from scripts.failover_drill.scenario import NUMBERS, QUORUM, PairedVolume, Site, Timing
+from scripts.failover_drill.scenario import QUORUM, PairedVolume, Site, Timing
 from scripts.failover_drill.sites import (
     EXAMPLES,
     ArrayView,
@@ -22,6 +22,7 @@ from scripts.failover_drill.sites import (
     start_shim,
     state_directory,
 )
+from scripts.failover_drill.web_ui import WebUi
 from storage_model.protocol.pair_status import PairStatus
 from target.link.link_proxy import Cut, LinkProxy
 
@@ -47,7 +48,7 @@ class Stage:
         self.nodes: dict[Site, NodeHandle] = {}
         self.views: dict[Site, ArrayView] = {}
         self.broker_port = 0
-        self._pages: dict[Site, str] = {}
+        self._web_ui: WebUi | None = None
         self._copy_ports: dict[Site, CopyPorts] = {}
         self._children: list[ChildProcess] = []
         self._stack = stack
@@ -59,22 +60,22 @@ class Stage:
         timing: Timing,
         stack: AsyncExitStack,
         *,
-        broker: BrokerKind | None,
+        broker: BrokerKind,
         hesitation: dict[Site, float],
         shims: bool,
-        pages: bool = False,
+        web_ui: WebUi | None,
     ) -> "Stage":
         """All processes up, the sessions logged in, nothing paired yet. ``stack`` takes them down."""
         stage = cls(directory, timing, stack)
         stack.push_async_callback(stage._close)
-        stage._pages = {site: f"127.0.0.1:{free_port()}" for site in Site} if pages else {}
+        stage._web_ui = web_ui
         await stage._open_broker(broker)
         await stage._open_link()
         await asyncio.gather(*(stage.open_array(site) for site in Site))
         await asyncio.gather(*(stage._open_host(site, hesitation[site], shims) for site in Site))
         return stage
 
-    async def _open_broker(self, kind: BrokerKind | None) -> None:
+    async def _open_broker(self, kind: BrokerKind) -> None:
         broker, self.broker_port = await start_broker(self.directory, self.timing.start_up_deadline, kind)
         self._children.append(broker)
         for cable in self.cables.heartbeat.values():
@@ -102,21 +103,11 @@ class Stage:
             address,
             "--broker",
             broker,
-            *self._words_for_page(site),
+            *(self._web_ui.array_options(site) if self._web_ui else ()),
         )
         self._children.append(child)
         self.arrays[site], self.portals[site] = child, portal
         self.views[site] = await ArrayView.open(child.name, portal)
-
-    @property
-    def page(self) -> str:
-        """The URL of the page of site A, which shows both."""
-        return f"http://{self._pages[Site.A]}/"
-
-    def _words_for_page(self, site: Site) -> tuple[str, ...]:
-        if not self._pages:
-            return ()
-        return "--http", self._pages[site], "--http-other", f"http://{self._pages[site.other]}"
 
     async def _open_host(self, site: Site, hesitation: float, through_shim: bool) -> None:
         timing = self.timing
@@ -141,7 +132,7 @@ class Stage:
         self.nodes[site] = await NodeHandle.start(settings, self.directory, timing.start_up_deadline)
 
     def _acknowledgements(self, site: Site) -> Path:
-        return self.directory / f"acknowledged-by-{NUMBERS[site].host}.log"
+        return self.directory / f"acknowledged-by-{site.host}.log"
 
     def volume_file(self, site: Site, pair: PairedVolume) -> Path:
         """The file behind the pair's volume at this site, as the example configuration names it."""
@@ -152,9 +143,9 @@ class Stage:
         """Every acknowledged record so far, by volume, of both hosts."""
         return read_acknowledgements(path for site in Site if (path := self._acknowledgements(site)).exists())
 
-    def events(self) -> list[tuple[int, Fields]]:
-        """Everything that the nodes told, each with its host."""
-        return [(NUMBERS[site].host, event) for site, node in self.nodes.items() for event in node.events]
+    def events(self) -> list[tuple[Site, Fields]]:
+        """Everything that the nodes told, each with its site."""
+        return [(site, event) for site, node in self.nodes.items() for event in node.events]
 
     def array_lives(self, site: Site) -> bool:
         return self.arrays[site].running

@@ -24,5 +24,5 @@ async def until(
         if condition(statuses):
             return statuses
         if time.monotonic() > give_up_at:
-            raise DrillFailed(f"{what}: not within {deadline:g} s; {halves(statuses)}")
+            raise DrillFailed(f"timed out after {deadline:g} s waiting until {what}; {halves(statuses)}")
         await asyncio.sleep(_POLL_INTERVAL)

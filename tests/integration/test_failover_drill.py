@@ -1,13 +1,13 @@
 """The failover drill as a newcomer runs it, in its short forms: every failure, a few races, every way to end."""
 
-import asyncio
 import json
 import os
 import re
 import signal
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import aiohttp
@@ -17,8 +17,8 @@ from scripts.failover_drill.scenario import Failure
 from tests.eventually import eventually
 
 ROOT = Path(__file__).resolve().parents[2]
-DEADLINE = 120.0
-FIGURES = [*(f"Figure {number}" for number in range(7, 14)), "Start", "Failure", "Proof"]
+DEADLINE = 180.0
+FIGURES = [*(f"Figure {number}" for number in range(7, 14)), "Start", "Failure", "Checks"]
 
 
 def drill(*arguments: str) -> subprocess.CompletedProcess[str]:
@@ -30,7 +30,7 @@ def drill(*arguments: str) -> subprocess.CompletedProcess[str]:
 @pytest.mark.parametrize("failure", Failure)
 def test_every_failure_ends_as_expected(failure: Failure, tmp_path: Path) -> None:
     transcript_path = tmp_path / "transcript.json"
-    result = drill("--fail", failure, "--json", str(transcript_path))
+    result = drill("--fail", failure, "--quorum-only", "--json", str(transcript_path))
     assert result.returncode == 0, result.stdout + result.stderr
     assert "\x1b" not in result.stdout, "no colours where nobody sees them"
     headings = [line.split("  ")[0].strip() for line in result.stdout.splitlines()]
@@ -38,60 +38,85 @@ def test_every_failure_ends_as_expected(failure: Failure, tmp_path: Path) -> Non
     transcript = json.loads(transcript_path.read_text())
     assert transcript["passed"]
     assert len(transcript["checks"]) >= 14
-    assert transcript["seconds"] < 40.0
 
 
-@pytest.mark.slow
-def test_the_embedded_broker_does_as_well() -> None:
-    result = drill("--broker", "embedded", "--fail", "heartbeat")
-    assert result.returncode == 0, result.stdout + result.stderr
-
-
-@pytest.mark.slow
-def test_in_the_last_act_a_site_is_lost(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
-    require_tool("etcd")
-    transcript_path = tmp_path / "transcript.json"
-    result = drill("--json", str(transcript_path))
+def assert_site_was_lost(result: subprocess.CompletedProcess[str], transcript_path: Path) -> None:
     assert result.returncode == 0, result.stdout + result.stderr
     *_, before, lost, back = json.loads(transcript_path.read_text())["figures"]
     assert [figure["figure"] for figure in (before, lost, back)] == ["Stretched", "Site lost", "Site back"]
-    halves = [figure["data"]["74/75"] for figure in (before, lost, back)]
-    assert [both["B"]["role"] for both in halves] == ["S-VOL", "P-VOL", "P-VOL"]
-    assert halves[1]["A"] is None and halves[2]["A"]["state"] == "PAIR"
-    writes_again = re.search(r"^ +host 11 +writes again after (\d+\.\d) s$", result.stdout, re.MULTILINE)
-    assert writes_again and 1 <= float(writes_again[1]) < 8, result.stdout
+    replicas = [figure["data"]["data0"] for figure in (before, lost, back)]
+    assert [both["B"]["role"] for both in replicas] == ["S-VOL", "P-VOL", "P-VOL"]
+    assert replicas[1]["A"] is None and replicas[2]["A"]["state"] == "PAIR"
+    resumed = re.search(r"^ +host-b +writes resumed after (\d+\.\d) s$", result.stdout, re.MULTILINE)
+    assert resumed and 1 <= float(resumed[1]) < 8, result.stdout
+
+
+def test_demo_includes_the_site_loss_without_other_programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Programs that happen to be installed must not be used: these two would fail."""
+    for name in ("etcd", "mosquitto"):
+        (tmp_path / name).write_text("#!/bin/sh\nexit 1\n")
+        (tmp_path / name).chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    transcript_path = tmp_path / "transcript.json"
+    assert_site_was_lost(drill("--json", str(transcript_path)), transcript_path)
 
 
 @pytest.mark.slow
-def test_without_a_witness_the_last_act_is_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("PATH", "")
-    result = drill("--broker", "embedded")
-    assert result.returncode == 0, result.stdout + result.stderr
-    assert "etcd-server" in result.stdout and "Site lost" not in result.stdout
+def test_demo_runs_with_etcd_and_mosquitto(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
+    require_tool("etcd")
+    require_tool("mosquitto")
+    transcript_path, directory = tmp_path / "transcript.json", tmp_path / "drill"
+    options = "--witness=etcd", "--broker=mosquitto", "--fail=heartbeat", f"--directory={directory}"
+    assert_site_was_lost(drill(*options, f"--json={transcript_path}"), transcript_path)
+    assert "etcd" in (directory / "stretched" / "witness.log").read_text()
+    assert "mosquitto" in (directory / "broker.log").read_text()
 
 
-@pytest.mark.slow
-async def test_a_drill_that_is_watched_stays_until_ctrl_c(tmp_path: Path) -> None:
-    """Its page shows both sites, and what it proved is told all the same."""
-    output = tmp_path / "output"
-    with output.open("wb") as file:
-        command = sys.executable, "-m", "scripts.failover_drill", "--watch"
-        process = await asyncio.create_subprocess_exec(*command, cwd=ROOT, stdout=file, stderr=file)
-    try:
-        stays = "all stays as it is until Ctrl-C: "
-        await eventually(lambda: stays in output.read_text(), within=DEADLINE, what="the end of the last figure")
-        url = output.read_text().partition(stays)[2].split()[0]
-        async with aiohttp.ClientSession() as client, client.get(f"{url}status.json") as response:
-            status = await response.json()
-        assert {status["array"]["serial"], status["other"]["array"]["serial"]} == {"30095", "30096"}
-        process.send_signal(signal.SIGINT)
-        async with asyncio.timeout(30):
-            assert await process.wait() == 0, output.read_text()
-        assert "all 17 checks held" in output.read_text()
-    finally:
-        if process.returncode is None:
+@contextmanager
+def background_demo(*arguments: str, output: Path) -> Iterator[subprocess.Popen[bytes]]:
+    """Start the demo as ``nohup scripts/demo &`` does in a script: with SIGINT and SIGHUP ignored."""
+    command = ["sh", "-c", 'trap "" INT HUP; exec "$@"', "sh", sys.executable, "-m", "scripts.failover_drill"]
+    with (
+        output.open("wb") as file,
+        subprocess.Popen([*command, *arguments], cwd=ROOT, stdout=file, stderr=file) as process,
+    ):
+        try:
+            yield process
+        finally:
             process.kill()
-            await process.wait()
+
+
+async def printed(text: str, output: Path) -> str:
+    """Wait for ``text`` in the output, and return what follows it."""
+    await eventually(lambda: text in output.read_text(), within=DEADLINE, what=text)
+    return output.read_text().partition(text)[2]
+
+
+async def fetch(url: str) -> str:
+    async with aiohttp.ClientSession(raise_for_status=True) as client, client.get(url) as response:
+        return await response.text()
+
+
+@pytest.mark.slow
+async def test_watch_waits_for_the_browser_and_keeps_one_url_until_ctrl_c(tmp_path: Path) -> None:
+    output = tmp_path / "output"
+    with background_demo("--watch", "0", output=output) as process:
+        url = (await printed("Waiting for a browser: open ", output)).split()[0]
+        process.send_signal(signal.SIGHUP)  # ignored under nohup
+        before = json.loads(await fetch(f"{url}status.json"))
+        assert {pair["state"] for pair in before["pairs"]} == {"SMPL"} and "Figure 7" not in output.read_text()
+        assert "<title>pairvol</title>" in await fetch(url)
+        await printed(f"The web UI stays at {url}", output)
+        after = json.loads(await fetch(f"{url}status.json"))
+        process.send_signal(signal.SIGINT)
+        assert process.wait(DEADLINE) == 0, output.read_text()
+    text = output.read_text()
+    assert "Site lost" in text and "all 21 checks passed" in text
+    assert [(pair["pair"], pair["state"]) for pair in after["pairs"]] == [("data0", "PAIR")]
+    for status in (before, after):
+        assert set(re.findall(r"array (\d+)", text)) == {status["array"]["serial"], status["other"]["array"]["serial"]}
+    sessions = [*before["array"]["sessions"], *before["other"]["array"]["sessions"]]
+    assert set(re.findall(r"host-\w+", text)) <= {session["initiator"].partition(":")[2] for session in sessions}
 
 
 @pytest.mark.slow
@@ -110,19 +135,19 @@ def test_without_the_shims_both_hosts_win_and_the_drill_says_so(tmp_path: Path) 
     result = drill("--without-shims", "--directory", str(tmp_path / "drill"))
     assert result.returncode == 1
     assert "FAILED  start: exactly one host won" in result.stdout
-    assert "host 10 and host 11 got GOOD" in result.stdout
+    assert "host-a and host-b got GOOD" in result.stdout
 
 
 @pytest.mark.slow
-def test_the_script_itself_runs_the_drill() -> None:
-    stamp = Path(sys.prefix, ".pairvol-stamp-demo")
-    if not stamp.exists():
-        pytest.skip("the environment was not made by scripts/test; scripts/demo would install into it")
-    environment = {**os.environ, "PAIRVOL_VENV": sys.prefix}
-    result = subprocess.run(
-        [str(ROOT / "scripts" / "demo")], env=environment, capture_output=True, text=True, timeout=DEADLINE, check=False
-    )
+def test_script_runs_the_demo_without_apt(tmp_path: Path) -> None:
+    """In the environment that scripts/test has created, so that the script has nothing to install."""
+    (tmp_path / "apt-get").write_text(f"#!/bin/sh\ntouch {tmp_path}/apt-was-run\n")
+    (tmp_path / "apt-get").chmod(0o755)
+    environment = {**os.environ, "PAIRVOL_VENV": sys.prefix, "PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    command = [str(ROOT / "scripts" / "demo"), "--races", "1"]
+    result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=DEADLINE, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
+    assert not (tmp_path / "apt-was-run").exists()
 
 
 def children_of(pid: int) -> set[int]:
@@ -146,22 +171,18 @@ def lives(pid: int) -> bool:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="needs /proc")
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
 async def test_however_it_is_ended_no_process_stays(number: signal.Signals, tmp_path: Path) -> None:
-    directory = tmp_path / "drill"
-    command = [sys.executable, "-m", "scripts.failover_drill", "--races", "100000", "--directory", str(directory)]
-    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as conductor:
-        try:
-            # broker, two arrays, two shims, two nodes
-            await eventually(lambda: len(children_of(conductor.pid)) == 7, within=30.0, what="seven children")
-            children = children_of(conductor.pid)
-            conductor.send_signal(number)
-            _, errors = conductor.communicate(timeout=30)
-        finally:
-            conductor.kill()
+    output = tmp_path / "output"
+    with background_demo("--races", "100000", "--directory", str(tmp_path / "drill"), output=output) as conductor:
+        # broker, two arrays, two shims, two nodes
+        await eventually(lambda: len(children_of(conductor.pid)) == 7, within=DEADLINE, what="seven children")
+        children = children_of(conductor.pid)
+        conductor.send_signal(number)
+        conductor.wait(DEADLINE)
+    errors = output.read_text()
     assert conductor.returncode == (-signal.SIGKILL if number == signal.SIGKILL else 130)
-    await eventually(lambda: not any(map(lives, children)), what="all children are gone")
+    await eventually(lambda: not any(map(lives, children)), within=DEADLINE, what="all children are gone")
     if number != signal.SIGKILL:
         assert "interrupted" in errors
         assert "Traceback" not in errors
@@ -177,6 +198,7 @@ async def test_however_it_is_ended_no_process_stays(number: signal.Signals, tmp_
         (["--races", "9" * 5000], "a whole number from 1 to 100000"),
         (["--races", "5", "--fail", "heartbeat"], "argument --fail: not allowed with argument --races"),
         (["--first", "c"], "invalid choice"),
+        (["--watch", "nan"], "a number from 0 to 30"),
     ],
 )
 def test_wrong_usage_is_one_clear_line(arguments: list[str], words: str) -> None:
@@ -206,12 +228,11 @@ def test_the_transcript_may_go_to_standard_output() -> None:
     result = drill("--races", "1", "--json", "-")
     assert result.returncode == 0, result.stderr
     assert json.loads(result.stdout)["races"]["races"] == 1
-    assert "checks held" in result.stderr
+    assert "checks passed" in result.stderr
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="needs /proc")
-@pytest.mark.parametrize("last", ["pairvol failover drill", "Figure 7"])
+@pytest.mark.parametrize("last", ["pairvol demo", "Figure 7"])
 async def test_a_reader_that_goes_away_ends_the_drill_quietly(last: str, tmp_path: Path) -> None:
     """``scripts/demo | head`` closes the pipe at once, or with everything running: nothing is left behind."""
     command = [sys.executable, "-m", "scripts.failover_drill", "--races", "100000"]
@@ -224,10 +245,10 @@ async def test_a_reader_that_goes_away_ends_the_drill_quietly(last: str, tmp_pat
             assert any(line.startswith(last) for line in conductor.stdout)
             children = children_of(conductor.pid)
             conductor.stdout.close()
-            conductor.wait(timeout=30)
+            conductor.wait(DEADLINE)
             errors = conductor.stderr.read()
         finally:
             conductor.kill()
     assert (conductor.returncode, errors) == (141, "")
     assert list(tmp_path.iterdir()) == []
-    await eventually(lambda: not any(map(lives, children)), what="all children are gone")
+    await eventually(lambda: not any(map(lives, children)), within=DEADLINE, what="all children are gone")

@@ -38,7 +38,7 @@ _SERVER = re.compile(r"pairvol-(array|shim) ")
 _FILE = re.compile(r"# (\w+\.py)\n")
 _PORT = re.compile(r"\b(32[67]\d|1883)\b")
 _LAUNCHER = re.compile(r"\bscripts/([a-z-]+)(?= |$)", re.MULTILINE)
-_TOOLS = {"qemu-io": "qemu-io", "openssl": "openssl", "scripts/demo": "etcd", "scripts/stretched": "etcd"}
+_TOOLS = {"qemu-io": "qemu-io", "openssl": "openssl", "scripts/stretched": "etcd"}
 """What a command needs beyond this project."""
 
 
@@ -48,7 +48,7 @@ def commands_of(each: Page) -> list[Block]:
 
 def masked(line: str) -> str:
     """Without what another run has otherwise: numbers, and which of the two sites."""
-    line = re.sub(r"\bsite [AB]\b", "site", line)
+    line = re.sub(r"\b(site|host)( [AB]|-[ab])\b", r"\1", line)
     return " ".join(re.sub(r"\d+(\.\d+)?", "N", line).split())
 
 

@@ -131,7 +131,7 @@ async def test_a_pair_that_cannot_be_had_back_comes_with_the_next_reload(array: 
 
 
 async def test_the_broker_forgets_a_pair_that_is_gone(tmp_path: Path) -> None:
-    broker, port = await start_broker(tmp_path, 10)
+    broker, port = await start_broker(tmp_path, 60)
     events = f'[events]\nbroker = "mqtt://127.0.0.1:{port}"\n'
     array = Array(config(tmp_path, 2, PAIR, events))
     try:

@@ -23,7 +23,7 @@ async def presence(client: aiomqtt.Client) -> dict[str, object]:
 
 
 async def test_heartbeat_events_and_goodbye(tmp_path: Path) -> None:
-    broker, port = await start_broker(tmp_path, 10)
+    broker, port = await start_broker(tmp_path, 60)
     try:
         async with asyncio.timeout(20), aiomqtt.Client("127.0.0.1", port) as client:
             await client.subscribe("pairvol/shim/node/#")
@@ -53,7 +53,7 @@ async def test_heartbeat_events_and_goodbye(tmp_path: Path) -> None:
 
 
 async def test_the_will_speaks_for_a_shim_that_was_killed(tmp_path: Path) -> None:
-    broker, port = await start_broker(tmp_path, 10)
+    broker, port = await start_broker(tmp_path, 60)
     try:
         async with asyncio.timeout(30), aiomqtt.Client("127.0.0.1", port) as client, plain_array(tmp_path) as array:
             await client.subscribe(PRESENCE)

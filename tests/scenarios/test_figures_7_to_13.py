@@ -27,13 +27,12 @@ VARYING = (
     (re.compile(r"after [\d.]+ ms"), "after … ms"),
     (re.compile(r"no heartbeat for [\d.]+ s"), "no heartbeat for … s"),
     (re.compile(r"(at|from|of|last) record \d+"), r"\1 record …"),
-    (re.compile(r"^\d+ records on"), "… records on"),
+    (re.compile(r"^wrote \d+ records"), "wrote … records"),
     # Whether a loser is told to stop before its writes are refused is a matter of milliseconds, and so are the words in
     # which a lost connection shows.
-    (re.compile(r"application of volume (\d+) failed: .*"), r"application of volume \1 ended"),
-    (re.compile(r"stopped the application of volume (\d+) at record …"), r"application of volume \1 ended"),
-    (re.compile(r"out of reach: .*"), "out of reach"),
-    (re.compile(r"stays where it is: .*"), "stays where it is"),
+    (re.compile(r"application on (\w+) (failed:|stopped at) .*"), r"application on \1 ended"),
+    (re.compile(r"unreachable: .*"), "unreachable"),
+    (re.compile(r"rejected: .*"), "rejected"),
 )
 # A moment after the start the copy may still be under way, or done.
 COPY_OR_PAIR = "COPY or PAIR"
@@ -52,7 +51,12 @@ CASES = [
 def run_drill(failure: str, first: str, transcript: Path) -> dict[str, Any]:
     command = [sys.executable, "-m", "scripts.failover_drill", "--fail", failure, "--first", first, "--seed", "7"]
     result = subprocess.run(
-        [*command, "--json", str(transcript)], cwd=ROOT, capture_output=True, text=True, timeout=DEADLINE, check=False
+        [*command, "--quorum-only", "--json", str(transcript)],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE,
+        check=False,
     )
     assert result.returncode == 0, f"{result.stdout}\n{result.stderr}"
     loaded: dict[str, Any] = json.loads(transcript.read_text())
@@ -73,17 +77,17 @@ def readable(transcript: dict[str, Any]) -> str:
     for figure in transcript["figures"]:
         number = figure["figure"]
         lines += ["", f"{number}: {figure['title']}"]
-        for name, statuses in [("quorum 60/61", figure["quorum"]), *figure["data"].items()]:
-            halves = (half(20, statuses["A"], number), half(21, statuses["B"], number))
+        for name, statuses in [("quorum0", figure["quorum"]), *figure["data"].items()]:
+            halves = (half(30095, statuses["A"], number), half(30096, statuses["B"], number))
             lines.append(f"  {name}: " + ", ".join(halves))
         if number != "Failure":
-            lines.append(f"  owner: {'host ' + str(figure['owner']) if figure['owner'] else 'nobody'}")
+            lines.append(f"  owner: {figure['owner'] or 'none'}")
         # Hosts act side by side; what each of them did is in order.
         for who, text in sorted(figure["told"], key=lambda told: str(told[0])):
             for pattern, replacement in VARYING:
                 text = pattern.sub(replacement, text)
             lines.append(f"  {who}: {text}")
-    lines += ["", "Proof"]
+    lines += ["", "Checks"]
     lines += [f"  {'ok' if check['held'] else 'FAILED'} {check['name']}" for check in transcript["checks"]]
     return "\n".join(lines) + "\n"
 

@@ -6,16 +6,18 @@ from pathlib import Path
 import aiomqtt
 import pytest
 
-from scripts.failover_drill.broker import BrokerKind, installed_mosquitto, start_broker
+from scripts.failover_drill.broker import BrokerKind, start_broker
 from target.link.link_proxy import Cut, LinkProxy
 
 DEADLINE = 30.0
 
 
-@pytest.mark.parametrize("kind", BrokerKind)
-async def test_a_broker_keeps_presence_and_delivers_a_last_will(kind: BrokerKind, tmp_path: Path) -> None:
-    if kind is BrokerKind.MOSQUITTO and installed_mosquitto() is None:
-        pytest.skip("mosquitto is not installed")
+@pytest.mark.parametrize("kind", [BrokerKind.EMBEDDED, pytest.param(BrokerKind.MOSQUITTO, marks=pytest.mark.system)])
+async def test_a_broker_keeps_presence_and_delivers_a_last_will(
+    kind: BrokerKind, tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
+    if kind is BrokerKind.MOSQUITTO:
+        request.getfixturevalue("require_tool")("mosquitto")
     broker, port = await start_broker(tmp_path, DEADLINE, kind)
     cable = LinkProxy(("127.0.0.1", port))
     await cable.listen()

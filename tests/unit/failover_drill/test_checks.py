@@ -57,7 +57,7 @@ def both(state: PairState, epoch: int = 5, owner: Site | None = Site.A) -> dict[
 
 
 def changed(statuses: dict[Site, PairStatus | None], **fields: object) -> dict[Site, PairStatus | None]:
-    """Let array 21 say something else in these fields; all other statuses stay."""
+    """Let array 30096 say something else in these fields; all other statuses stay."""
     other = statuses[Site.B]
     assert other is not None
     return {**statuses, Site.B: replace(other, **fields)}  # type: ignore[arg-type]
@@ -134,17 +134,17 @@ def test_an_owner_who_keeps_it_stays_in_its_epoch() -> None:
 
 
 def test_records_must_be_there_and_be_some() -> None:
-    assert checks.records_readable(70, {1, 2, 3}, {1, 2, 3, 4}, "array 20").held
-    missing = checks.records_readable(70, {1, 2, 3}, {1, 3}, "array 20")
+    assert checks.records_readable("data0", {1, 2, 3}, {1, 2, 3, 4}, "array 30095").held
+    missing = checks.records_readable("data0", {1, 2, 3}, {1, 3}, "array 30095")
     assert not missing.held
     assert "[2]" in missing.detail
-    assert not checks.records_readable(70, set(), {1}, "array 20").held
+    assert not checks.records_readable("data0", set(), {1}, "array 30095").held
 
 
 def test_only_a_reservation_conflict_counts_as_refused() -> None:
-    assert checks.refused("host 11", "RESERVATION CONFLICT").held
-    assert not checks.refused("host 11", "GOOD").held
-    assert not checks.refused("host 11", "CHECK CONDITION 7h 27h/00h").held
+    assert checks.refused("host-b", "RESERVATION CONFLICT").held
+    assert not checks.refused("host-b", "GOOD").held
+    assert not checks.refused("host-b", "CHECK CONDITION 7h 27h/00h").held
 
 
 def race(*good: Site, seconds: float | None = 0.01) -> Race:

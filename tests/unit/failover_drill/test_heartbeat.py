@@ -34,7 +34,7 @@ def test_beats_keep_the_peer_alive() -> None:
 
 
 def test_the_last_will_is_told_from_a_farewell() -> None:
-    for sequence, reason in ((None, "its last will arrived"), (7, "it left the cluster")):
+    for sequence, reason in ((None, "its MQTT last will arrived"), (7, "it left the cluster")):
         watch = PresenceWatch(timeout=1.0)
         watch.receive(presence(), False, now=0.0)
         assert watch.receive(presence(seq=sequence, online=False), False, now=0.1) == reason

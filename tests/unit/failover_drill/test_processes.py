@@ -90,7 +90,6 @@ async def test_what_is_written_to_a_dead_child_is_an_error(tmp_path: Path) -> No
         await fill(child)
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="PR_SET_PDEATHSIG is Linux's")
 async def test_children_die_with_a_conductor_that_is_killed(tmp_path: Path) -> None:
     conductor = f"""
 import asyncio, pathlib, sys

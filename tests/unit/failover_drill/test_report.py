@@ -23,7 +23,7 @@ def test_colours_are_only_decoration() -> None:
         stream = io.StringIO()
         timeline = Timeline(stream, colour)
         timeline.opening(seed=7)
-        timeline.figure(FIGURE_7, NOBODY_KNOWS, [Told("host 10", "RESERVE: GOOD after 1.0 ms")])
+        timeline.figure(FIGURE_7, NOBODY_KNOWS, [Told("host-a", "RESERVE: GOOD after 1.0 ms")])
         timeline.proof([Check("something", True, "seen")])
         texts.append(stream.getvalue())
     plain, coloured = texts
@@ -50,14 +50,14 @@ def test_the_transcript_is_json_with_everything(tmp_path: Path) -> None:
     timeline.races(RaceSeries.of([race]))
     timeline.proof([Check("something", True, "seen")])
     path = tmp_path / "transcript.json"
-    timeline.write_json(path, [(11, {"event": "ready", "at": 5.0}), (10, {"event": "ready", "at": 4.0})])
+    timeline.write_json(path, [(Site.B, {"event": "ready", "at": 5.0}), (Site.A, {"event": "ready", "at": 4.0})])
     transcript = json.loads(path.read_text())
     assert transcript["passed"]
     assert transcript["seed"] == 7
     assert transcript["figures"][0]["told"] == [["operator", "split"]]
     assert transcript["figures"][0]["quorum"] == {"A": None, "B": None}
     assert transcript["races"]["won"] == {"site A": 1, "site B": 0}
-    assert [event["host"] for event in transcript["events"]] == [10, 11]
+    assert [event["host"] for event in transcript["events"]] == ["host-a", "host-b"]
 
 
 def test_a_transcript_without_a_proof_has_not_passed(tmp_path: Path) -> None:
@@ -77,12 +77,12 @@ def test_a_reader_that_went_away_is_told_apart_from_other_errors() -> None:
 
 def test_node_events_are_told_in_the_order_of_their_time() -> None:
     events = [
-        (10, {"event": "joined", "at": 2.0}),
-        (11, {"event": "armed", "at": 1.0}),
-        (10, {"event": "ready", "at": 0.0}),
+        (Site.A, {"event": "joined", "at": 2.0}),
+        (Site.B, {"event": "armed", "at": 1.0}),
+        (Site.A, {"event": "ready", "at": 0.0}),
     ]
     told = told_by_nodes(events)
-    assert [line.who for line in told] == ["host 11", "host 10"], "what has no description is not told"
+    assert [line.who for line in told] == ["host-b", "host-a"], "what has no description is not told"
 
 
 def test_every_event_is_told_or_left_out_on_purpose() -> None:

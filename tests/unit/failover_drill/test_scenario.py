@@ -10,7 +10,6 @@ from scripts.failover_drill.scenario import (
     DATA_PAIRS,
     EXPECTATIONS,
     FIGURES,
-    NUMBERS,
     QUORUM,
     Expectation,
     Failure,
@@ -73,7 +72,7 @@ def test_the_figures_are_those_of_the_patent_in_their_order() -> None:
 def test_a_host_is_known_by_its_initiator_name() -> None:
     for site in Site:
         assert site_of_initiator(initiator_name(site)) is site
-    assert site_of_initiator("iqn.2026-11.org.pairvol:drill-conductor") is None
+    assert site_of_initiator("iqn.2026-11.org.pairvol:operator") is None
 
 
 def test_a_suspended_s_vol_shows_ssus() -> None:
@@ -96,6 +95,8 @@ def test_the_example_configurations_are_the_sites_of_the_scenario(site: Site) ->
         assert volume.quorum == (pair is QUORUM)
         assert volume.file == f"{'quorum' if volume.quorum else 'data'}-{volume.ldev}.img"
     assert len(volumes) == 1 + len(DATA_PAIRS)
+    assert example(site).serial == site.serial
+    assert [pair.name for pair in example(site).pairs] == [pair.name for pair in (QUORUM, *DATA_PAIRS)]
 
 
 def test_the_example_configurations_are_each_other_s_peers() -> None:
@@ -116,4 +117,3 @@ def test_the_example_configurations_are_each_other_s_peers() -> None:
 def test_the_example_configurations_are_toml_without_secrets() -> None:
     for site in Site:
         assert "array" in tomllib.loads((EXAMPLES / f"site-{site.lower()}.toml").read_text())
-    assert {numbers.host for numbers in NUMBERS.values()} == {10, 11}
