@@ -16,6 +16,7 @@ from zlib import crc32
 from storage_model.errors import UserError
 from storage_model.volume import Buffer
 from target.volumes.directory_sync import sync_parent_directory
+from target.volumes.flagged_io import write_durably
 
 _MAGIC = b"PVATOMIC"
 _HEADER = Struct(">8sQII")  # magic, offset and length of the data in the volume, checksum of both and of the data
@@ -127,7 +128,7 @@ def _write_durably(descriptor: int, offset_bytes: int, data: Buffer) -> None:
     view = memoryview(data)
     done = 0
     while done < len(view):
-        done += os.pwritev(descriptor, [view[done:]], offset_bytes + done, os.RWF_DSYNC)
+        done += write_durably(descriptor, view[done:], offset_bytes + done)
 
 
 def _read_exactly(descriptor: int, offset_bytes: int, length: int) -> bytes:

@@ -34,6 +34,7 @@ from target.runtime.relieved_loop import Relief, relief_of_loop
 from target.volumes.atomic_write_log import AtomicWriteLog, finish_atomic_write
 from target.volumes.block_device import check_device, is_block_device, is_missing_device
 from target.volumes.file_extents import FileExtents
+from target.volumes.flagged_io import read_cached, write_durably
 from target.volumes.memory_file_system import lies_in_memory
 from target.volumes.page_cache import PageCache
 from target.volumes.unflushed_writes import EXACT_LIMIT, UnflushedWrites
@@ -62,7 +63,6 @@ _STALL_SECONDS: Final = 0.02
 """A copy into the page cache that takes longer has waited for the disk: the kernel throttles who writes too fast."""
 _AFTER_STALL_SECONDS = 1.0
 _WITHIN_PAGE: Final = 4095
-_NOWAIT: Final = os.RWF_NOWAIT
 _ZERO_CHUNK_BYTES = 1 << 20
 
 _FALLOC_FL_KEEP_SIZE = 0x01
@@ -213,7 +213,7 @@ class FileVolume:
             return data if len(data) == length_bytes else None
         buffer = bytearray(length_bytes)
         try:
-            if os.preadv(self._descriptor, (buffer,), offset_bytes, _NOWAIT) == length_bytes:
+            if read_cached(self._descriptor, (buffer,), offset_bytes) == length_bytes:
                 return buffer
         except OSError:
             pass  # whatever it is: ``read`` meets it again
@@ -222,7 +222,7 @@ class FileVolume:
     def read_run(self, offset_bytes: int, places: list[memoryview]) -> bool:
         """``RunVolume``: when the page cache has all of it."""
         try:
-            done = os.preadv(self._descriptor, places, offset_bytes, 0 if self._in_memory else _NOWAIT)
+            done = (os.preadv if self._in_memory else read_cached)(self._descriptor, places, offset_bytes)
         except OSError:
             return False
         return done == (len(places[0]) if len(places) == 1 else sum(map(len, places)))
@@ -258,7 +258,7 @@ class FileVolume:
         try:
             done = self._on_loop(os.pwrite, data, offset_bytes, length)
             if done < length:
-                self._write_all(memoryview(data)[done:], offset_bytes + done, 0)
+                self._write_all(memoryview(data)[done:], offset_bytes + done)
         except OSError as error:
             raise _volume_error(error, self.path, writes=True, offset_bytes=offset_bytes) from error
 
@@ -298,7 +298,7 @@ class FileVolume:
         """In a thread."""
         started = monotonic()
         sleeps = _sleeps_of_this_thread() if started < self._stalls_watched_until else None
-        self._write_all(data, offset_bytes, 0)
+        self._write_all(data, offset_bytes)
         ended = monotonic()
         if ended - started > _STALL_SECONDS:
             self._stalled(ended, sleeps)
@@ -314,7 +314,7 @@ class FileVolume:
             if self._can_tell_cached:
                 buffer = bytearray(length_bytes)
                 try:
-                    done = os.preadv(self._descriptor, (buffer,), offset_bytes, _NOWAIT)
+                    done = read_cached(self._descriptor, (buffer,), offset_bytes)
                     if done == length_bytes:
                         return buffer
                 except OSError as error:  # EAGAIN: nothing of it is cached. Whatever else: the thread finds it again.
@@ -332,7 +332,7 @@ class FileVolume:
         length = len(data)
         if length <= _DIRECT_BYTES:
             if self._in_memory:
-                self._write_all(data, offset_bytes, 0)
+                self._write_all(data, offset_bytes)
                 return
             if not fua and not (offset_bytes | length) & _WITHIN_PAGE:
                 if self.can_write_now(offset_bytes, data):
@@ -341,10 +341,10 @@ class FileVolume:
                     await self._change(offset_bytes, length, partial(self._copy_in, offset_bytes, data))
                 return
         if fua:
-            work = partial(self._write_all, data, offset_bytes, os.RWF_DSYNC)
+            work = partial(self._write_all, data, offset_bytes, durably=True)
             await self._change_durably(offset_bytes, length, partial(self._errors.after, work, MediumFailure))
         else:
-            await self._change(offset_bytes, length, partial(self._write_all, data, offset_bytes, 0))
+            await self._change(offset_bytes, length, partial(self._write_all, data, offset_bytes))
 
     async def write_atomic(self, offset_bytes: int, data: Buffer) -> None:
         """Written twice, durable each time (see ``atomic_write_log``)."""
@@ -517,16 +517,12 @@ class FileVolume:
                 raise MediumFailure(f"{self.path} is shorter than the volume", offset_bytes=offset_bytes + done)
             done += count
 
-    def _write_all(self, data: Buffer, offset_bytes: int, flags: int) -> None:
+    def _write_all(self, data: Buffer, offset_bytes: int, *, durably: bool = False) -> None:
+        write = write_durably if durably else os.pwrite
         done = 0
         try:
-            if not flags:
-                done = os.pwrite(self._descriptor, data, offset_bytes)  # less work for Python than a vector
-                if done == len(data):
-                    return
-            view = memoryview(data)
-            while done < len(view):
-                done += os.pwritev(self._descriptor, [view[done:]], offset_bytes + done, flags)
+            while done < len(data):
+                done += write(self._descriptor, memoryview(data)[done:] if done else data, offset_bytes + done)
         except OSError as error:
             raise _volume_error(error, self.path, writes=True, offset_bytes=offset_bytes + done) from error
 
@@ -540,7 +536,7 @@ class FileVolume:
             self._can_unmap = False
         zeros = memoryview(bytes(min(length_bytes, _ZERO_CHUNK_BYTES)))
         for done in range(0, length_bytes, _ZERO_CHUNK_BYTES):
-            self._write_all(zeros[: length_bytes - done], offset_bytes + done, 0)
+            self._write_all(zeros[: length_bytes - done], offset_bytes + done)
 
 
 def _sleeps_of_this_thread() -> int:

@@ -13,6 +13,7 @@ from storage_model.volume import MediumFailure
 from target.runtime import eager
 from target.volumes import file_volume
 from target.volumes.file_volume import FileVolume
+from target.volumes.flagged_io import RWF_NOWAIT
 from target.volumes.memory_file_system import lies_in_memory
 
 SIZE = 1 << 20
@@ -73,7 +74,7 @@ async def write_in_callback(volume, offset, data):
 
 def refuse(code):
     def preadv(descriptor, buffers, offset, flags=0):
-        if flags & os.RWF_NOWAIT:
+        if flags & RWF_NOWAIT:
             raise OSError(code, os.strerror(code))
         return PREADV(descriptor, buffers, offset, flags)
 
@@ -104,7 +105,7 @@ async def test_what_is_cached_in_part_is_continued(disk, calls):
     def half(descriptor, buffers, offset, flags=0):
         views = [memoryview(buffer) for buffer in buffers]
         read.append((offset, sum(map(len, views))))
-        if flags & os.RWF_NOWAIT:
+        if flags & RWF_NOWAIT:
             return PREADV(descriptor, [views[0][:4096]], offset)
         return PREADV(descriptor, views, offset)
 
