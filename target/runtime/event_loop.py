@@ -1,13 +1,17 @@
 """The array's event loop: asyncio's, but for a moment's patience before it sleeps. [IO]"""
 
 import asyncio
+import logging
 import os
 import selectors
 from collections.abc import Callable
 from time import perf_counter
 from typing import Final
 
+from target.runtime.handoff_check import find_handoff_obstacle
 from target.runtime.relieved_loop import RelievedLoop
+
+log = logging.getLogger("pairvol.array")
 
 PATIENCE_SECONDS: Final = 50e-6
 """How long the loop looks for the next event before it sleeps. To sleep and to be woken costs a virtual machine about
@@ -77,5 +81,8 @@ class PatientSelector(selectors.EpollSelector):
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
-    """For ``asyncio.Runner``."""
+    """Create the array's loop: with the handoff if this interpreter can run it, otherwise plain, with a warning."""
+    if obstacle := find_handoff_obstacle():
+        log.warning("event loop: handoff disabled: %s; all disk writes use worker threads, which is slower", obstacle)
+        return asyncio.SelectorEventLoop(PatientSelector())
     return RelievedLoop(PatientSelector())

@@ -5,6 +5,7 @@ all of it. An aligned write is done on the event loop: it is a copy into the pag
 would cost several times over. An unaligned one may have to read the rest of its page first, and takes a thread; so do
 all while the disk is slower than what is written, which is when the kernel makes a writer wait. A file in memory has
 no device to wait for. The file is never mapped: a full disk must be an ENOSPC that becomes a sense code, not a SIGBUS.
+On an event loop without the handoff (``relieved_loop``) a hung disk would stall everything, so all writes take threads.
 
 When the kernel cannot write back what it has taken, it says so once, and drops it. Here every flush and every write
 with FUA fails from then on, until all that may be lost has been written anew (``unflushed_writes``).
@@ -21,9 +22,10 @@ import logging
 import os
 import resource
 import stat
+import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from time import monotonic
 from typing import Any, Final, TypeVar
@@ -62,6 +64,8 @@ instead of 33.
 _STALL_SECONDS: Final = 0.02
 """A copy into the page cache that takes longer has waited for the disk: the kernel throttles who writes too fast."""
 _AFTER_STALL_SECONDS = 1.0
+_HUNG_SECONDS = 1.0
+"""A write that a worker thread has been executing for longer counts as hung."""
 _WITHIN_PAGE: Final = 4095
 _ZERO_CHUNK_BYTES = 1 << 20
 
@@ -107,7 +111,7 @@ class FileVolume:
         self._write_in_threads_until = self._stalls_watched_until = 0.0  # of the monotonic clock
         self._held = False  # on the event loop: others find it so when the disk hangs
         self._let_go: asyncio.Event | None = None  # of who waits for that
-        self._relief: Relief | None = None
+        self._changing_since: dict[int, float] = {}  # by worker thread, of the monotonic clock
         self._extents = FileExtents(descriptor, block_length)
         self._can_unmap = True
         self._atomic_log: AtomicWriteLog | None = None
@@ -177,8 +181,13 @@ class FileVolume:
 
     @property
     def hangs(self) -> bool:
-        """True while a write waits for the disk on the event loop, and others go on with that."""
-        return self._held
+        """True while the disk blocks a write, in a callback of the event loop or in a worker thread."""
+        now = monotonic()
+        return self._held or any(now - since > _HUNG_SECONDS for since in self._changing_since.copy().values())
+
+    @cached_property
+    def _relief(self) -> Relief | None:
+        return relief_of_loop()
 
     @property
     def has_lost(self) -> bool:
@@ -230,7 +239,7 @@ class FileVolume:
     def write_run(self, offset_bytes: int, parts: list[memoryview]) -> bool:
         """``RunVolume``: whole pages, while the disk makes nobody wait."""
         length = len(parts[0]) if len(parts) == 1 else sum(map(len, parts))
-        if (offset_bytes | length) & _WITHIN_PAGE or self._held:
+        if (offset_bytes | length) & _WITHIN_PAGE or self._held or self._relief is None:
             return False
         if self._write_in_threads_until and monotonic() < self._write_in_threads_until:
             return False
@@ -249,6 +258,8 @@ class FileVolume:
         """``DirectVolume``: whole pages, while the disk makes nobody wait."""
         length = len(data)
         if length > _DIRECT_BYTES or (offset_bytes | length) & _WITHIN_PAGE or self._in_memory or self._held:
+            return False
+        if self._relief is None:
             return False
         return not self._write_in_threads_until or monotonic() >= self._write_in_threads_until
 
@@ -269,8 +280,7 @@ class FileVolume:
         if len(recent) > EXACT_LIMIT:
             self.unflushed.condense()
         relief = self._relief
-        if relief is None:
-            relief = self._relief = relief_of_loop()
+        assert relief is not None, "only a loop with the handoff writes in its callbacks"
         at_disk, losses = relief.at_disk, self.unflushed.losses
         self._held, started = True, monotonic()
         sleeps = _sleeps_of_this_thread() if started < self._stalls_watched_until else None
@@ -407,7 +417,7 @@ class FileVolume:
         unflushed = self.unflushed
         unflushed.write(offset_bytes, length_bytes)
         losses = unflushed.losses
-        await self._in_thread(work, writes=True)
+        await self._in_thread(partial(self._run_change, work), writes=True)
         if unflushed.losses == losses:  # else it may be among what was lost, and stays there
             unflushed.write(offset_bytes, length_bytes)
 
@@ -469,6 +479,15 @@ class FileVolume:
             raise _volume_error(error, self.path, writes=writes) from error
 
     # --- in threads
+
+    def _run_change(self, work: Callable[[], None]) -> None:
+        """Call ``work``, and record its start for :attr:`hangs`."""
+        thread = threading.get_ident()
+        self._changing_since[thread] = monotonic()
+        try:
+            work()
+        finally:
+            del self._changing_since[thread]
 
     def _grow_file(self, size_bytes: int) -> None:
         before = self.file_bytes()

@@ -2,13 +2,16 @@ from collections.abc import Iterator
 
 import pytest
 
-from target.volumes import file_volume
 from tests.unit.plain_session import Disk
+
+
+@pytest.fixture(autouse=True)
+def _as_in_an_array(writes_on_loop: None, cached_disk: None) -> None:
+    """Read and write on the event loop, which the fast path requires."""
 
 
 @pytest.fixture
 def disk(monkeypatch: pytest.MonkeyPatch) -> Iterator[Disk]:
-    monkeypatch.setattr(file_volume, "lies_in_memory", lambda descriptor: False)
     disk = Disk(monkeypatch)
     yield disk
     disk.thaw()

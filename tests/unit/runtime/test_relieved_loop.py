@@ -1,7 +1,9 @@
 """The loop goes on while a callback is held up at a disk, which goes on later: one callback at a time, each once."""
 
 import asyncio
+import contextvars
 import random
+import socket
 import threading
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
@@ -59,6 +61,7 @@ def test_the_loop_goes_on_while_a_disk_hangs() -> None:
             done.set()
 
         loop.call_soon(write)
+        await asyncio.sleep(0)
         for number in range(3):
             await asyncio.to_thread(str)
             told.append(f"tick {number}")
@@ -133,6 +136,72 @@ def test_a_task_at_a_disk_holds_up_no_other() -> None:
     assert run(main) == ["tick 0", "tick 1", "tick 2", "written", "ended"]
 
 
+@pytest.mark.parametrize("kind", ["callback", "timer", "thread", "task", "future"])
+def test_callback_with_the_context_of_the_blocked_callback_runs(kind: str) -> None:
+    async def main(loop: RelievedLoop) -> None:
+        disk, context, ran, errors = Disk(), contextvars.Context(), asyncio.Event(), []
+        loop.set_exception_handler(lambda _, error: errors.append(error))
+        loop.call_soon(visit, loop, disk.write, "", context=context)
+        await asyncio.sleep(0)  # another thread runs the loop from here on
+
+        async def task() -> None:
+            await asyncio.sleep(0)
+            ran.set()
+
+        def future() -> None:
+            done = loop.create_future()
+            done.add_done_callback(lambda _: ran.set(), context=context)
+            done.set_result(None)
+
+        schedule: dict[str, Callable[[], object]] = {
+            "callback": lambda: loop.call_soon(ran.set, context=context),
+            "timer": lambda: loop.call_later(0.001, ran.set, context=context),
+            "thread": lambda: loop.call_soon_threadsafe(ran.set, context=context),
+            "task": lambda: loop.create_task(task(), context=context),
+            "future": future,
+        }
+        schedule[kind]()
+        await eventually(lambda: ran.is_set() or errors, what="the callback")
+        disk.answers.set()
+        assert not errors
+
+    run(main)
+
+
+def test_transport_whose_callback_is_blocked_still_sends_and_closes() -> None:
+    """From Python 3.15 on, a transport passes its context to the callbacks that it registers later."""
+    disk, length = Disk(), 4 << 20
+
+    async def main(loop: RelievedLoop) -> None:
+        blocked, errors = asyncio.Event(), []
+        loop.set_exception_handler(lambda _, error: errors.append(error))
+        transports: list[Any] = []
+
+        class Blocking(asyncio.Protocol):
+            def connection_made(self, transport: asyncio.BaseTransport) -> None:
+                transports.append(transport)
+
+            def data_received(self, data: bytes) -> None:
+                blocked.set()
+                visit(loop, disk.write, "")
+
+        listening = socket.create_server(("127.0.0.1", 0))
+        listening.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 64 << 10)
+        async with await loop.create_server(Blocking, sock=listening):
+            reader, writer = await asyncio.open_connection(*listening.getsockname())
+            writer.write(b"x")
+            await blocked.wait()
+            transports[0].write(bytes(length))
+            transports[0].close()
+            reading = asyncio.create_task(reader.read())
+            await eventually(lambda: reading.done() or errors, what="the end of the stream")
+            disk.answers.set()
+            assert len(await reading) == length and not errors
+            writer.close()
+
+    run(main)
+
+
 @pytest.mark.parametrize("first", [0, 1, 2])
 def test_several_disks_hang_and_answer_in_any_order(first: int) -> None:
     async def main(loop: RelievedLoop) -> list[int]:
@@ -164,7 +233,7 @@ def test_it_ends_where_it_began_when_the_disk_answers() -> None:
 
     async def main(loop: RelievedLoop) -> int:
         loop.call_soon(visit, loop, disk.write, "")
-        await asyncio.to_thread(str)
+        await asyncio.sleep(0)  # not to_thread(): from Python 3.14 on it does not suspend if its thread is done at once
         threading.Timer(0.05, answer).start()
         return threading.get_ident()
 

@@ -27,7 +27,7 @@ def write(flags: int = 0) -> bytes:
 
 
 @pytest.fixture
-async def volume(tmp_path: Path) -> AsyncIterator[FileVolume]:
+async def volume(tmp_path: Path, writes_on_loop: None, cached_disk: None) -> AsyncIterator[FileVolume]:
     volume = FileVolume.open(tmp_path / "volume", 1 << 20, create=True)
     await volume.write(0, bytes(range(256)) * 32)
     yield volume

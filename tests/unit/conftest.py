@@ -1,0 +1,29 @@
+"""Fixtures for the unit tests of several packages."""
+
+import os
+from types import SimpleNamespace
+
+import pytest
+
+from target.runtime.relieved_loop import relief_of_loop
+from target.volumes import file_volume
+
+
+@pytest.fixture
+def writes_on_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make file volumes write on pytest's plain event loop, as they do on the array's.
+
+    No thread ever takes that loop over, so the order of events does not depend on the load of the machine.
+    """
+    unwatched = SimpleNamespace(at_disk=[], unwatched=False)
+    monkeypatch.setattr(file_volume, "relief_of_loop", lambda: relief_of_loop() or unwatched)
+
+
+@pytest.fixture
+def cached_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make file volumes behave as on a disk whose pages are all cached, whichever file system holds ``tmp_path``.
+
+    tmpfs takes other paths through the volume, and not every file system supports RWF_NOWAIT.
+    """
+    monkeypatch.setattr(file_volume, "lies_in_memory", lambda descriptor: False)
+    monkeypatch.setattr(file_volume, "read_cached", os.preadv)

@@ -1,0 +1,144 @@
+"""If the interpreter cannot run the event-loop handoff, the array warns once and writes in worker threads."""
+
+import asyncio
+import os
+import subprocess
+import sys
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from storage_model.standards.iscsi_pdu import DataInPdu
+from target.remote_copy.watched_medium import PATIENCE_BEATS, DiskHangs, WatchedMedium
+from target.runtime import handoff_check, relieved_loop
+from target.runtime.event_loop import new_event_loop
+from target.runtime.handoff_check import find_handoff_obstacle
+from target.runtime.relieved_loop import RelievedLoop
+from target.volumes import file_volume
+from target.volumes.file_volume import FileVolume
+from tests.eventually import eventually
+from tests.unit.plain_session import PAGE, Disk, in_the_arrays_loop, session
+
+Patch = pytest.MonkeyPatch
+
+
+def _raise(*_arguments: object) -> None:
+    raise TypeError("changed")
+
+
+def _deadlock(patch: Patch) -> None:
+    patch.setattr(relieved_loop.Relief, "relieve", lambda relief, visit: None)
+    patch.setattr(handoff_check, "_SELF_CHECK_TIMEOUT_SECONDS", 0.05)
+
+
+OBSTACLES: dict[str, Callable[[Patch], None]] = {
+    "has not been tested with cpython 3.": lambda patch: patch.setattr(handoff_check, "TESTED_VERSIONS", ()),
+    "free-threaded": lambda patch: patch.setattr(sys, "abiflags", "t"),
+    "debug mode": lambda patch: patch.setenv("PYTHONASYNCIODEBUG", "1"),
+    "asyncio has no _leave_task": lambda patch: patch.delattr(asyncio.tasks, "_leave_task"),
+    "self-check failed (TypeError": lambda patch: patch.setattr(RelievedLoop, "prepare_relief", _raise),
+    "cannot enter context": lambda patch: patch.setattr(relieved_loop._ReadyQueue, "popleft", deque.popleft),
+    "self-check failed (timeout)": _deadlock,
+}
+
+
+@pytest.mark.parametrize("cause", OBSTACLES)
+def test_obstacle_gives_a_plain_loop_and_one_warning(
+    cause: str, monkeypatch: Patch, caplog: pytest.LogCaptureFixture
+) -> None:
+    OBSTACLES[cause](monkeypatch)
+    with closing(new_event_loop()) as loop:
+        assert not isinstance(loop, RelievedLoop)
+    (record,) = caplog.records
+    assert record.levelname == "WARNING" and cause in record.message and "worker threads" in record.message
+
+
+def test_self_check_passes_on_this_interpreter_and_leaves_no_thread(caplog: pytest.LogCaptureFixture) -> None:
+    before = set(threading.enumerate())
+    assert {find_handoff_obstacle() for _ in range(50)} == {""}
+    for thread in set(threading.enumerate()) - before:
+        thread.join(30)
+        assert not thread.is_alive()
+    with closing(new_event_loop()) as loop:
+        assert isinstance(loop, RelievedLoop)
+    assert not caplog.records
+
+
+def test_array_is_imported_without_the_private_names() -> None:
+    removal = "del asyncio.tasks._enter_task, asyncio.tasks._leave_task, asyncio.events._set_running_loop"
+    subprocess.run([sys.executable, "-c", f"import asyncio; {removal}; import target.__main__"], check=True, timeout=60)
+
+
+@pytest.fixture
+def disk(cached_disk: None, monkeypatch: Patch) -> Iterator[Disk]:
+    """A disk that can hang, under an interpreter that is unknown."""
+    monkeypatch.setattr(handoff_check, "TESTED_VERSIONS", ())
+    disk = Disk(monkeypatch)
+    yield disk
+    disk.thaw()
+
+
+def test_hung_disk_does_not_stall_another_volume_without_handoff(disk: Disk, tmp_path: Path) -> None:
+    async def test() -> None:
+        async with session(tmp_path / "v") as host:
+            disk.freeze(host.units[0])
+            batch = [host.writes(number * 8, bytes((number,)) * PAGE, lun=number % 2) for number in range(16)]
+            host.send(*batch)
+            assert {pdu.itt for pdu in await host.answers(8)} == {pdu.itt for pdu in batch[1::2]}
+            host.send(host.reads(8, lun=1))
+            (answer,) = await host.answers(1)
+            assert isinstance(answer, DataInPdu) and answer.data == b"\1" * PAGE
+            disk.thaw()
+            assert {pdu.itt for pdu in await host.answers(8)} == {pdu.itt for pdu in batch[::2]}
+            assert (tmp_path / "v" / "0").read_bytes()[: 16 * PAGE : 2 * PAGE] == bytes(range(0, 16, 2))
+
+    in_the_arrays_loop(test)
+
+
+async def test_no_write_blocks_a_plain_loop(cached_disk: None, tmp_path: Path, monkeypatch: Patch) -> None:
+    """The pytest fixtures host their arrays on such a loop."""
+    threads, pwrite = [], os.pwrite
+
+    def recording_pwrite(*arguments):
+        threads.append(threading.current_thread())
+        return pwrite(*arguments)
+
+    volume = FileVolume.open(tmp_path / "v.img", 1 << 20, create=True)
+    monkeypatch.setattr(os, "pwrite", recording_pwrite)
+    assert not volume.can_write_now(0, bytes(PAGE)) and not volume.write_run(0, [memoryview(bytes(PAGE))])
+    await volume.write(0, bytes(PAGE))
+    await volume.close()
+    assert len(threads) == 1 and threading.current_thread() not in threads
+
+
+def test_disk_watchdog_fails_a_hung_write_without_handoff(disk: Disk, tmp_path: Path, monkeypatch: Patch) -> None:
+    monkeypatch.setattr(file_volume, "_HUNG_SECONDS", 0.0)
+
+    async def test() -> None:
+        failed, recovered = asyncio.Event(), asyncio.Event()
+
+        async def fail(error: DiskHangs) -> None:
+            failed.set()
+
+        async with session(tmp_path / "v") as host:
+            volume = host.units[0].volume
+            assert isinstance(volume, FileVolume)
+            medium = WatchedMedium("data", volume, lambda: True, fail, watched=True)
+            medium.answers = recovered.set
+            disk.freeze(host.units[0])
+            write = medium.write(0, bytes(PAGE))
+            await eventually(lambda: volume.hangs, what="the report that a reload and a shutdown rely on")
+            for _ in range(PATIENCE_BEATS + 1):
+                medium.beat()
+            with pytest.raises(DiskHangs):
+                await write
+            await failed.wait()
+            disk.thaw()
+            await recovered.wait()
+            assert not medium.hangs and not volume.hangs
+
+    in_the_arrays_loop(test)
