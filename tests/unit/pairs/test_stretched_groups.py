@@ -9,6 +9,7 @@ import pytest
 from storage_model.pair_state import PairState, PairVerb
 from target.link.beats import Beats
 from target.remote_copy.watched_medium import PATIENCE_BEATS
+from target.volumes.memory_volume import MemoryVolume
 from tests.eventually import eventually
 from tests.unit.group_in_memory import Group, GroupSite
 from tests.unit.pair_in_memory import Site
@@ -116,22 +117,57 @@ async def test_the_disk_of_one_s_vol_fails(group: StretchedGroup) -> None:
     disk.broken = False
 
 
-async def test_the_disk_of_one_s_vol_hangs(group: StretchedGroup) -> None:
-    """None of the others takes a write that it has not: the S-VOLs stay an image of one moment."""
-    disk = group.b.members["log"].disk.volume
-    disk.hold_reads.clear()
-    reading = asyncio.create_task(read(group.b.members["log"], 2))
+async def hang_s_vol_of_log(group: StretchedGroup) -> "asyncio.Task[str | None]":
+    """Let the disk watchdog time out on a read of the S-VOL of "log"; return the host's read."""
+    log = group.b.members["log"]
+    log.disk.volume.hold_reads.clear()
+    reading = asyncio.create_task(read(log, 2))
     await group.quiet()
     waits_in_vain(group.b)
-    await reading
+    return reading
+
+
+async def stored(member: Site, lba: int) -> str:
+    """Return the text of a block, also from a disk whose reads hang."""
+    return bytes(await MemoryVolume.read(member.disk.volume, lba * 512, 512)).rstrip(b"\0").decode()
+
+
+async def test_the_disk_of_one_s_vol_hangs(group: StretchedGroup) -> None:
+    """After a write that one S-VOL lacks has been acknowledged, no S-VOL takes a write."""
+    await (await hang_s_vol_of_log(group))
+    await try_on(group, group.a.members["log"], 2, "new")
     await group.write("new")
     group.check_p_vols(group.a)
     await group.check("new")
     for number, (name, member) in enumerate(group.b.members.items()):
-        assert name == "log" or await member.medium(number) == "old", name
-    disk.hold_reads.set()
+        assert await stored(member, number) == "old", name
+    group.b.members["log"].disk.volume.hold_reads.set()
     await group.armed()
     await group.check("new")
+
+
+async def test_write_is_not_acknowledged_alone_before_the_whole_group_is_suspended(group: StretchedGroup) -> None:
+    """The S-VOLs are suspended one by one, so some still apply writes after one has stopped.
+
+    Until all have stopped, a write that one lacks can be neither acknowledged nor read: no later write depends on it.
+    """
+    log = group.a.members["log"]
+    # The P-VOLs' array learns of the failure, but none of its requests to suspend an S-VOL arrives.
+    with group.wire.slow_from(group.a, lambda: group.a.group.halves.parted):
+        with group.wire.slow_from(group.b):
+            hung = await hang_s_vol_of_log(group)
+            writing = asyncio.create_task(try_on(group, log, 10, "new"))
+            await group.quiet()
+        await group.quiet()
+        reading = asyncio.create_task(read(log, 10))
+        await group.quiet()
+        assert await log.medium(10) == "new"
+        assert [member.half.state for member in group.b.members.values()] == [*[PairState.PAIR] * 2, PairState.PSUE]
+        assert not writing.done() and not (reading.done() and reading.result() == "new")
+    await writing
+    assert {member.half.state for member in group.members} == {PairState.PSUE}
+    await asyncio.gather(hung, reading)
+    group.b.members["log"].disk.volume.hold_reads.set()
 
 
 async def test_one_that_is_being_copied_does_not_take_the_others_past_their_arbiter(group: StretchedGroup) -> None:
