@@ -152,19 +152,13 @@ def test_an_ordered_command_in_the_same_segment_as_the_read_before_it() -> None:
 # ---------------------------------------------------------------- the page cache
 
 
-def test_what_was_written_is_in_the_cache_and_what_was_thrown_out_is_not(file: int) -> None:
+def test_written_pages_are_cached_and_a_hole_is_not(file: int) -> None:
+    """Without cachestat(2), which came with Linux 6.5 and which a container may forbid, no page counts as cached."""
     cache = PageCache(file)
-    if not cache.has(0, SIZE):
-        assert not cache.can_tell, "the file has just been written"
-        pytest.skip("this kernel does not tell: cachestat(2) came with Linux 6.5")
-    assert cache.has(5 * PAGE_BYTES + 512, 512) and cache.has(SIZE - 512, 512)
-    os.fsync(file)
-    os.posix_fadvise(file, 0, SIZE, os.POSIX_FADV_DONTNEED)
-    if cache.has(0, SIZE):
-        pytest.skip("the file system keeps the pages: it lies in memory")
-    assert cache.can_tell
-    os.pread(file, SIZE, 0)
-    assert cache.has(0, SIZE)
+    os.ftruncate(file, 4 * SIZE)
+    for offset, length in (0, SIZE), (5 * PAGE_BYTES + 512, 512), (SIZE - 512, 512):
+        assert cache.has(offset, length) is cache.can_tell
+    assert not cache.has(3 * SIZE, 512) and not cache.has(0, 4 * SIZE)
 
 
 def test_a_kernel_that_does_not_tell_is_not_asked_again(file: int, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -280,11 +274,10 @@ async def test_reads_through_the_portal_are_lent(
         return found
 
     monkeypatch.setattr(volume, "lend_now", watched)
-    if watched(0, SIZE // 4) is None:
-        pytest.skip("this kernel does not tell what is cached: cachestat(2) came with Linux 6.5")
+    monkeypatch.setattr(PageCache, "has", lambda cache, offset, length: True)  # also on a kernel without cachestat(2)
     count = SIZE // 4 // BLOCK
     host.send(*(read_blocks(itt, itt % 4 * count, count) for itt in range(2, 34)))
-    await eventually(lambda: len(lent) > 2, what="the first reads")
+    await eventually(lambda: len(lent) > 1, what="the first reads")
     data: dict[int, bytes] = dict.fromkeys(range(2, 34), b"")
     while any(len(part) < count * BLOCK for part in data.values()):
         pdu = await host.receive()
@@ -293,7 +286,7 @@ async def test_reads_through_the_portal_are_lent(
     for itt, part in data.items():
         start = itt % 4 * count * BLOCK
         assert part == CONTENT[start : start + count * BLOCK]
-    assert len(lent) == 33 and set(lent) == {SIZE // 4}
+    assert len(lent) == 32 and set(lent) == {SIZE // 4}
 
 
 async def test_a_volume_file_that_is_cut_short_ends_the_connection_and_nothing_else(

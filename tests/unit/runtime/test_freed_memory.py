@@ -1,7 +1,6 @@
 """Freed memory is kept while it is of use, and given back once for all sessions that end within a second."""
 
 import asyncio
-import ctypes
 import gc
 import weakref
 from pathlib import Path
@@ -39,11 +38,16 @@ async def test_sessions_that_end_together_cost_one_trim(monkeypatch: pytest.Monk
     assert library.trims == 2
 
 
+async def test_c_library_without_mallopt_and_malloc_trim_is_left_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(freed_memory, "_libc", object)
+    freed_memory.keep_freed_memory()
+    Trimming()._trim()
+
+
+@pytest.mark.system  # needs glibc
 async def test_what_was_freed_leaves_the_process(monkeypatch: pytest.MonkeyPatch) -> None:
     """Sizes are those of transfers; every second block stays, so that no end of the heap could fall off by itself."""
     monkeypatch.setattr(freed_memory, "_TRIM_SECONDS", 0.01)
-    if not hasattr(ctypes.CDLL(None), "malloc_trim"):
-        pytest.skip("the C library is not glibc")
     freed_memory.keep_freed_memory()
     blocks = [bytearray(b"x" * (256 << 10)) for _ in range(256)]
     kept = blocks[::2]

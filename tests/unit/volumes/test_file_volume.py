@@ -94,7 +94,7 @@ async def test_contents_survive_close_and_open(tmp_path):
 @pytest.mark.parametrize(
     ("code", "error"), [(errno.ENOSPC, SpaceExhausted), (errno.EDQUOT, SpaceExhausted), (errno.EIO, MediumFailure)]
 )
-async def test_errors_of_the_host_are_volume_errors(volume, monkeypatch, code, error):
+async def test_errors_of_the_host_are_volume_errors(cached_disk, volume, monkeypatch, code, error):
     def fail(*_arguments):
         raise OSError(code, os.strerror(code))
 

@@ -53,9 +53,14 @@ async def test_a_read_only_file_grows_only_by_itself(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("thin", [True, False])
-async def test_a_growth_that_fails_changes_nothing(tmp_path: Path, thin: bool) -> None:
-    """No file system has files of 2**63 bytes less one block."""
+async def test_a_growth_that_fails_changes_nothing(tmp_path: Path, thin: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The error is injected, because some file systems, such as tmpfs, accept any size."""
+
+    def too_large(descriptor: int, length: int) -> None:
+        raise OSError(errno.EFBIG, os.strerror(errno.EFBIG))
+
     volume = FileVolume.open(tmp_path / "v", MIB, create=True, thin=thin)
+    monkeypatch.setattr(os, "ftruncate", too_large)
     with pytest.raises(UserError, match=f"{tmp_path / 'v'}: cannot"):
         await volume.grow((1 << 63) - 512)
     assert volume.size_bytes == volume.file_bytes() == MIB
