@@ -2,6 +2,8 @@
 
 import re
 import shlex
+import struct
+from collections.abc import Collection
 from dataclasses import dataclass, field
 
 from storage_model.errors import UserError
@@ -9,6 +11,11 @@ from storage_model.errors import UserError
 MIN_SECRET_BYTES = 12
 """96 bits: a shorter one is too weak without IPsec (RFC 7143 §9.2.1)."""
 MAX_SECRET_BYTES = 255
+
+# The extended attribute system.posix_acl_access (linux/posix_acl_xattr.h): a version, then tag, permissions and ID.
+_ACL_HEADER = struct.pack("<I", 2)
+_ACL_ENTRY = struct.Struct("<HHI")
+_ACL_USER, _ACL_GROUP_OBJ, _ACL_GROUP = 0x02, 0x04, 0x08
 
 
 class Secret:
@@ -66,9 +73,30 @@ def is_variable(text: str) -> bool:
     return re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]{0,254}", text) is not None
 
 
-def check_secret_file(*, regular: bool, permissions: int, path: str, where: str) -> None:
-    """``permissions`` as stat gives them. A file that others than its owner may read or change is a UserError."""
+def check_secret_file(
+    *, regular: bool, permissions: int, path: str, where: str, acl: bytes = b"", trusted_uids: Collection[int] = ()
+) -> None:
+    """Raise UserError unless only the file's owner and ``trusted_uids`` have access to it.
+
+    ``permissions`` are the mode bits from stat. ``acl`` is the file's POSIX access ACL, or empty if it has none.
+    """
     if not regular:
         raise UserError(f"{where}: {path} is not a regular file")
-    if permissions & 0o077:
+    if permissions & 0o007 or (permissions >> 3) & _group_class_permissions(acl, trusted_uids):
         raise UserError(f"{where}: {path} is open to others than its owner: chmod 600 {shlex.quote(path)}")
+
+
+def _group_class_permissions(acl: bytes, trusted_uids: Collection[int]) -> int:
+    """Return the rwx bits that the ACL grants to any group or untrusted user, before its mask applies.
+
+    If a file has an ACL, the group bits of its mode are that mask (acl(5)). A systemd credential therefore shows mode
+    0440, although only root and the service's user can read it. Without a valid ACL the group bits count in full.
+    """
+    entries = acl[len(_ACL_HEADER) :]
+    if not acl.startswith(_ACL_HEADER) or not entries or len(entries) % _ACL_ENTRY.size:
+        return 0o7
+    granted = 0
+    for tag, bits, uid in _ACL_ENTRY.iter_unpack(entries):
+        if tag in (_ACL_GROUP_OBJ, _ACL_GROUP) or (tag == _ACL_USER and uid not in trusted_uids):
+            granted |= bits
+    return granted & 0o7

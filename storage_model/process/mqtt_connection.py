@@ -12,12 +12,11 @@ from storage_model.address import is_loopback
 from storage_model.broker import Broker
 from storage_model.errors import UserError
 from storage_model.log_budget import LogBudget
-from storage_model.process.secret_files import read_secret, read_secret_file
+from storage_model.process.secret_files import check_private_key, read_secret
 from storage_model.secret import Secret, SecretSource
 
 _RETRY_SECONDS = 1.0
 _ANSWER_SECONDS = 5.0
-_PRIVATE_KEY_LIMIT = 64 << 10
 _LINES, _LINES_PER_SECOND = 10, 1 / 300
 
 
@@ -101,10 +100,7 @@ def _tls_context(broker: Broker) -> ssl.SSLContext:
     try:
         context = ssl.create_default_context(cafile=broker.ca_file)
         if broker.certificate_file is not None and broker.private_key_file is not None:
-            key = "private_key_file"
-            private_key = SecretSource(broker.private_key_file, where=broker.where(key))
-            if b"ENCRYPTED" in read_secret_file(private_key, _PRIVATE_KEY_LIMIT):
-                raise UserError(f"{broker.where(key)}: {broker.private_key_file} must be without a passphrase")
+            check_private_key(broker.private_key_file, broker.where("private_key_file"))
             key = "certificate_file"
             # Whatever else it finds, OpenSSL must not ask for a passphrase at the terminal.
             context.load_cert_chain(broker.certificate_file, broker.private_key_file, lambda: "")

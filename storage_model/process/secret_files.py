@@ -1,4 +1,4 @@
-"""Secrets come from files that only their owner can read, or from the environment. [IO]
+"""Secrets from the environment, or from files that only their owner and this process's user can access. [IO]
 
 Every error is a UserError, which names places and never a secret.
 """
@@ -16,6 +16,8 @@ from storage_model.secret import (
     make_secret,
 )
 
+_MAX_PRIVATE_KEY_BYTES = 64 << 10
+
 
 def read_secret(source: SecretSource, what: str = "CHAP secret", minimum: int = MIN_SECRET_BYTES) -> Secret:
     """``what`` it is called in an error, ``minimum`` is in bytes."""
@@ -29,16 +31,37 @@ def read_secret(source: SecretSource, what: str = "CHAP secret", minimum: int = 
 
 
 def read_secret_file(source: SecretSource, limit: int) -> bytes:
-    """Up to ``limit`` bytes of a file that only its owner can read."""
+    """Return up to ``limit`` bytes of the file. Raises UserError if another user or a group has access to it."""
     path = source.file
     assert path is not None
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)  # a FIFO must not stop us
         try:
-            mode = os.fstat(descriptor).st_mode
-            check_secret_file(regular=stat.S_ISREG(mode), permissions=stat.S_IMODE(mode), path=path, where=source.where)
+            status = os.fstat(descriptor)
+            check_secret_file(
+                regular=stat.S_ISREG(status.st_mode),
+                permissions=stat.S_IMODE(status.st_mode),
+                path=path,
+                where=source.where,
+                acl=_read_acl(descriptor),
+                trusted_uids=(0, status.st_uid, os.geteuid()),
+            )
             return os.read(descriptor, limit)
         finally:
             os.close(descriptor)
     except OSError as error:
         raise UserError(f"{source.place}: {error.strerror}") from None
+
+
+def check_private_key(path: str, where: str) -> None:
+    """Check a TLS private key before OpenSSL loads it: it is a secret file, and has no passphrase to prompt for."""
+    if b"ENCRYPTED" in read_secret_file(SecretSource(path, where=where), _MAX_PRIVATE_KEY_BYTES):
+        raise UserError(f"{where}: {path} has a passphrase; remove it with openssl pkey")
+
+
+def _read_acl(descriptor: int) -> bytes:
+    """Return the POSIX access ACL, or b"" if there is none or it is unreadable: the mode alone is the stricter test."""
+    try:
+        return os.getxattr(descriptor, "system.posix_acl_access")
+    except OSError:
+        return b""

@@ -5,13 +5,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from storage_model.errors import UserError
-from storage_model.process.secret_files import read_secret, read_secret_file
-from storage_model.secret import Secret, SecretSource
+from storage_model.process.secret_files import check_private_key, read_secret
+from storage_model.secret import Secret
 from target.configuration.remote_copy import LinkTlsConfig, RemoteCopyConfig
 from target.link.login import MIN_KEY_BYTES
 from target.link.tls import LinkTls
-
-_PRIVATE_KEY_LIMIT = 64 << 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,13 +27,7 @@ def load_link_security(config: RemoteCopyConfig) -> LinkSecurity:
 
 
 def _load_tls(config: LinkTlsConfig) -> LinkTls:
-    private_key = SecretSource(config.private_key_file, where=config.where + "private_key_file")
-    if b"ENCRYPTED" in read_secret_file(
-        private_key, _PRIVATE_KEY_LIMIT
-    ):  # OpenSSL would ask for a passphrase at the terminal
-        raise UserError(
-            f"{config.where}private_key_file: {config.private_key_file} has a passphrase, which is not possible"
-        )
+    check_private_key(config.private_key_file, config.where + "private_key_file")
     for key, file in (("certificate_file", config.certificate_file), ("ca_file", config.ca_file)):
         try:
             Path(file).read_bytes()

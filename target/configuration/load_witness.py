@@ -5,7 +5,7 @@ import ssl
 
 from storage_model.address import is_loopback
 from storage_model.errors import UserError
-from storage_model.process.secret_files import read_secret
+from storage_model.process.secret_files import check_private_key, read_secret
 from target.configuration.witness import WitnessConfig
 from target.runtime.machine_identity import is_this_machine
 from target.witness.etcd import Etcd
@@ -31,6 +31,8 @@ def load_witness(config: WitnessConfig, other_host: str) -> KeyValueStore:
 
 
 def _context(config: WitnessConfig) -> ssl.SSLContext:
+    if config.private_key_file is not None:
+        check_private_key(config.private_key_file, config.where + "private_key_file")
     try:
         context = ssl.create_default_context(cafile=config.ca_file)
         if config.certificate_file is not None:

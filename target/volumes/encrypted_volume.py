@@ -14,12 +14,15 @@ from pathlib import Path
 from typing import Protocol
 
 from storage_model.errors import UserError
+from storage_model.process.secret_files import read_secret_file
+from storage_model.secret import SecretSource
 from storage_model.volume import AtomicVolume, Buffer, Extent, MediumFailure, Volume
 from target.volumes.block_cipher import KEY_BYTES, BlockCipher
 from target.volumes.directory_sync import sync_parent_directory
 
 _DIRECT_BYTES = 64 << 10
 """Larger pieces are encrypted in a thread."""
+_MAX_KEY_FILE_BYTES = 64 << 10
 
 
 class StoredVolume(Volume, AtomicVolume, Protocol):
@@ -42,9 +45,7 @@ class KeyFile:
                 raise UserError(f"volume file {volume}: its key {path} is missing, without which it cannot be read")
             if not path.exists():
                 _make(path)
-            if path.stat().st_mode & 0o077:
-                raise UserError(f"key file {path}: others can read it (chmod 600)")
-            key = path.read_bytes()
+            key = read_secret_file(SecretSource(str(path), where="key file", joint=" "), _MAX_KEY_FILE_BYTES)
         except OSError as error:
             raise UserError(f"key file {path}: {error.strerror}") from None
         if len(key) != KEY_BYTES:

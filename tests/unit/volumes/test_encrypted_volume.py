@@ -133,7 +133,7 @@ def test_a_volume_without_its_key_is_left_alone(tmp_path: Path) -> None:
 def test_a_key_that_others_can_read(tmp_path: Path) -> None:
     KeyFile.open(tmp_path / "data.img")
     (tmp_path / "data.img.key").chmod(0o640)
-    with pytest.raises(UserError, match="others can read it"):
+    with pytest.raises(UserError, match="is open to others than its owner: chmod 600"):
         KeyFile.open(tmp_path / "data.img")
 
 

@@ -56,6 +56,6 @@ def test_certificates(tmp_path: Path) -> None:
     key = load_pem_private_key(locked.read_bytes(), None)
     locked.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"abcd")))
     words = refusal("mqtts://h", certificate_file=own, private_key_file=str(locked))
-    assert words == f"--broker-private-key-file: {locked} must be without a passphrase"
+    assert words == f"--broker-private-key-file: {locked} has a passphrase; remove it with openssl pkey"
     words = refusal("mqtts://h", certificate_file=own, private_key_file=no_pem)
     assert words.startswith(f"--broker-certificate-file: {own}: ")
