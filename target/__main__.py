@@ -238,7 +238,8 @@ def _from_file(name: str) -> ArrayConfig:
     except (OSError, UnicodeDecodeError) as error:
         reason = error.strerror if isinstance(error, OSError) else "not UTF-8"
         raise UserError(f"{name}: {reason}") from None
-    return parse_config(text, name)
+    credentials = os.environ.get("CREDENTIALS_DIRECTORY")
+    return parse_config(text, name, os.path.abspath(credentials) if credentials else None)
 
 
 def _from_words(options: argparse.Namespace) -> ArrayConfig:

@@ -15,6 +15,7 @@ from storage_model.pair_reservation import SECOND_ARRAY
 from storage_model.sizes import parse_copy_rate, parse_size
 from target.configuration.access import NO_PROOF, AccessConfig, check_luns, parse_access, parse_discovery
 from target.configuration.addresses import parse_address
+from target.configuration.credentials import expand_credentials
 from target.configuration.pairs import PairConfig, parse_pairs
 from target.configuration.portals import PortalGroupConfig, every_group, parse_portal_groups
 from target.configuration.remote_copy import SERIAL, RemoteCopyConfig, parse_remote_copy
@@ -99,10 +100,10 @@ def check_iqn(text: str, where: str) -> str:
     return text
 
 
-def parse_config(text: str, source: str) -> ArrayConfig:
+def parse_config(text: str, source: str, credentials_directory: str | None = None) -> ArrayConfig:
     """A whole configuration file; ``source`` is its name for errors."""
     try:
-        top = _Table(source, "", tomllib.loads(text))
+        top = _Table(source, "", expand_credentials(tomllib.loads(text), credentials_directory, source))
     except (ValueError, RecursionError) as error:  # RecursionError: thousands of brackets; ValueError: of digits
         raise UserError(f"{source}: not TOML: {error}") from None
     config = _array(_Table(source, "array", top.take("array", dict, required=True)), source)
