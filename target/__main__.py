@@ -15,12 +15,14 @@ from pathlib import Path
 from typing import NoReturn
 
 from storage_model import __version__
+from storage_model.address import is_loopback
 from storage_model.broker import BROKER_KEYS, FORBIDDEN_KEY, broker_flag, broker_of_arguments
 from storage_model.errors import UserError
 from storage_model.process.accepting import tell_accept_failures
 from storage_model.process.secret_files import read_secret
 from storage_model.process.service import begin_log, notify
 from storage_model.process.standard_streams import announce, unhurried_streams
+from storage_model.secret import Secret
 from storage_model.suggestion import did_you_mean
 from storage_model.volume import VolumeError
 from target.array import Array
@@ -40,7 +42,7 @@ from target.configuration.load_witness import load_witness
 from target.configuration.portals import parse_portal_word, replace_portals
 from target.configuration.volume_files import in_working_directory
 from target.configuration.volumes import parse_volume_words
-from target.configuration.web import WebConfig, parse_web_words
+from target.configuration.web import WebConfig, override_web
 from target.fault_files import FaultFiles, read_fault_files
 from target.runtime.event_loop import new_event_loop
 from target.runtime.freed_memory import keep_freed_memory, look_rarely_for_cycles
@@ -168,10 +170,10 @@ def argument_parser() -> argparse.ArgumentParser:
         "--allow-faults", action="store_true", help="hosts may ask for errors on demand (pairctl fault): for tests"
     )
     parser.add_argument(
-        "--http", metavar="HOST:PORT", help="show this array there: a page, status.json, metrics (pairvol[web])"
+        "--http", metavar="HOST:PORT", help="serve the web UI and metrics here; needs pairvol[web] (http.listen)"
     )
-    parser.add_argument("--http-token-file", metavar="FILE", help="with --http: a password for whoever looks")
-    parser.add_argument("--http-other", metavar="URL", help="with --http: the other array's page, with the same token")
+    parser.add_argument("--http-token-file", metavar="FILE", help="the password of the web UI (http.token_file)")
+    parser.add_argument("--http-other", metavar="URL", help="the peer's web UI, with the same password (http.other)")
     parser.add_argument(
         "--trace",
         action="append",
@@ -205,8 +207,7 @@ def configuration(words: list[str] | None) -> tuple[ArrayConfig, str]:
     if options.background_rate:
         rate = parse_background_rate(options.background_rate, "--background-rate")
         config = replace(config, background_rate=rate)
-    if (web := parse_web_words(options.http, options.http_token_file, options.http_other)) is not None:
-        config = replace(config, web=web)
+    config = replace(config, web=override_web(config.web, options.http, options.http_token_file, options.http_other))
     if options.trace:
         config = replace(config, trace=tuple(options.trace))
     if options.allow_faults:
@@ -262,7 +263,21 @@ def _check(config: ArrayConfig) -> None:
         load_link_security(config.remote_copy)
         if config.witness is not None:
             load_witness(config.witness, config.remote_copy.peer.host)
+    if config.web is not None:
+        _load_web_token(config.web)
     read_fault_files(config)
+
+
+def _load_web_token(config: WebConfig) -> Secret | None:
+    """Read the password of the web UI. Raises UserError; only a loopback address may be without one."""
+    if config.token is not None:
+        return read_secret(config.token, "token")
+    if not is_loopback(config.address.host):
+        raise UserError(
+            f"web UI at {config.address}: other hosts can reach it; set a password with http.token_file or"
+            " --http-token-file"
+        )
+    return None
 
 
 async def _serve(config: ArrayConfig, reread: Callable[[], ArrayConfig]) -> None:
@@ -307,9 +322,8 @@ async def _shown(array: Array, config: WebConfig | None) -> AsyncIterator[None]:
     try:
         from target.web.server import WebServer
     except ImportError as error:
-        raise UserError(f"--http needs {error.name}: pip install 'pairvol[web]'") from None
-    token = None if config.token is None else read_secret(config.token, "token")
-    server = WebServer(array, token, config.other)
+        raise UserError(f"the web UI ([http], --http) needs {error.name}: pip install 'pairvol[web]'") from None
+    server = WebServer(array, _load_web_token(config), config.other)
     try:
         log.info("this array is shown at %s", await server.start(config.address))
         yield

@@ -21,7 +21,7 @@ from target.configuration.portals import PortalGroupConfig, every_group, parse_p
 from target.configuration.remote_copy import SERIAL, RemoteCopyConfig, parse_remote_copy
 from target.configuration.table import ConfigTable as _Table
 from target.configuration.volumes import VolumeConfig, parse_volumes
-from target.configuration.web import WebConfig
+from target.configuration.web import WebConfig, parse_web
 from target.configuration.witness import WitnessConfig, parse_witness
 
 DEFAULT_PORTAL = "127.0.0.1:3260"
@@ -116,6 +116,7 @@ def parse_config(text: str, source: str, credentials_directory: str | None = Non
     pairs = parse_pairs(source, top.take("pairs", list, []), {volume.name: volume for volume in volumes})
     witness = top.take("witness", dict)
     broker = _broker(_Table(source, "events", top.take("events", dict, {})))
+    web = parse_web(source, top.take("http", dict, {}))
     access = parse_access(source, top.take("access", list, []))
     check_luns(access, {volume.lun for volume in volumes})
     discovery = parse_discovery(source, top.take("discovery", dict, {}))
@@ -139,6 +140,7 @@ def parse_config(text: str, source: str, credentials_directory: str | None = Non
         remote_copy=remote_copy,
         pairs=pairs,
         broker=broker,
+        web=web,
         access=access,
         discovery=discovery,
         portal_groups=groups,

@@ -13,7 +13,8 @@ from target.configuration.volumes import VolumeConfig
 # Or looked at more closely.
 _FREE_OF_ARRAY = ("volumes", "pairs", "portals", "portal_groups", "access", "discovery", "copy_rate", "source")
 _FREE_OF_VOLUME = ("size_bytes",)
-_WHERE = {"remote_copy": "[remote_copy]", "witness": "[witness]", "broker": "events.broker"}  # else it is array.NAME
+# Any other field is the key array.NAME.
+_WHERE = {"remote_copy": "[remote_copy]", "witness": "[witness]", "broker": "events.broker", "web": "[http]"}
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,32 +1,57 @@
-"""``--http``: where an array shows itself, and to whom."""
+"""Settings of the web UI: the ``[http]`` section, and the ``--http`` options that override its keys."""
 
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Any
 
 from storage_model.address import Address
 from storage_model.errors import UserError
 from storage_model.secret import SecretSource
 from target.configuration.addresses import parse_address
+from target.configuration.table import ConfigTable
 
-_FLAGS = "--http-token-file", "--http-other"
+_OPTIONS = {"listen": "--http", "token_file": "--http-token-file", "other": "--http-other"}
 
 
 @dataclass(frozen=True, slots=True)
 class WebConfig:
-    """``token`` None: whoever reaches the address may look. ``other`` is the URL of the other array's page, or ""."""
+    """Without ``token`` no password is required. ``other`` is the URL of the peer's web UI, or ""."""
 
     address: Address
     token: SecretSource | None = None
     other: str = ""
 
 
-def parse_web_words(address: str | None, token_file: str | None, other: str | None) -> WebConfig | None:
-    """Raises UserError."""
-    if address is None:
-        for flag, value in zip(_FLAGS, (token_file, other), strict=True):
-            if value is not None:
-                raise UserError(f"{flag}: it belongs to --http")
+def parse_web(source: str, values: dict[str, Any]) -> WebConfig | None:
+    """Parse ``[http]``; ``token_file`` is relative to the directory of the file ``source``. Raises UserError."""
+    table = ConfigTable(source, "http", values)
+    listen, token_file, other = (table.take(key, str) for key in _OPTIONS)
+    table.end()
+    return _apply(None, listen, token_file and table.beside(token_file), other, table.where)
+
+
+def override_web(
+    web: WebConfig | None, listen: str | None, token_file: str | None, other: str | None
+) -> WebConfig | None:
+    """Replace each setting for which the command line has an option, and keep the others. Raises UserError."""
+    return _apply(web, listen, token_file, other, _OPTIONS.__getitem__)
+
+
+def _apply(
+    web: WebConfig | None, listen: str | None, token_file: str | None, other: str | None, where: Callable[[str], str]
+) -> WebConfig | None:
+    if listen is not None:
+        address = parse_address(listen, where("listen"))
+        web = WebConfig(address) if web is None else replace(web, address=address)
+    if web is None:
+        if token_file is not None or other is not None:
+            given = where("other" if token_file is None else "token_file")
+            raise UserError(f"{given} requires {where('listen')}")
         return None
-    if other is not None and not other.startswith(("http://", "https://")):
-        raise UserError(f"--http-other {other}: not the URL of a page, as http://192.0.2.1:8080")
-    token = None if token_file is None else SecretSource(file=token_file, where=_FLAGS[0], joint=" ")
-    return WebConfig(parse_address(address, "--http"), token, other or "")
+    if token_file is not None:
+        web = replace(web, token=SecretSource(file=token_file, where=where("token_file")))
+    if other is not None:
+        if not other.startswith(("http://", "https://")):
+            raise UserError(f"{where('other')}: {other!r} is not a URL such as http://192.0.2.1:8080")
+        web = replace(web, other=other)
+    return web

@@ -10,7 +10,7 @@ from typing import Any
 import aiohttp
 from aiohttp import web
 
-from storage_model.address import Address, is_loopback
+from storage_model.address import Address
 from storage_model.errors import UserError
 from storage_model.secret import Secret
 from target.array import Array
@@ -44,8 +44,6 @@ class WebServer:
 
     async def start(self, address: Address) -> str:
         """The URL of the page. Raises UserError."""
-        if self._token is None and not is_loopback(address.host):
-            raise UserError(f"--http {address}: others can reach it: --http-token-file names a file with a password")
         status(self._array, self._timeline)  # the array counts from when it is first asked
         app = web.Application(middlewares=[self._admit])
         app.add_routes(
@@ -57,7 +55,7 @@ class WebServer:
             await web.TCPSite(self._runner, address.host, address.port).start()
         except OSError as error:
             await self.stop()
-            raise UserError(f"--http {address}: cannot listen: {error.strerror}") from None
+            raise UserError(f"web UI at {address} (http.listen, --http): cannot listen: {error.strerror}") from None
         host, port = self._runner.addresses[0][:2]
         self._client = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(_OTHER_SECONDS))
         return f"http://{Address(host, port)}/"

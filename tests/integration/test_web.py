@@ -113,8 +113,8 @@ async def test_a_password(tmp_path: Path) -> None:
 
 def test_where_others_could_look_a_password_is_needed() -> None:
     words = *ANY, "--volume", "1M"
-    assert_user_error([*words, "--http", "0.0.0.0:0"], "others can reach it: --http-token-file")
-    assert_user_error([*words, "--http-other", "http://192.0.2.1"], "--http-other: it belongs to --http")
+    assert_user_error([*words, "--http", "0.0.0.0:0"], "other hosts can reach it", "--http-token-file")
+    assert_user_error([*words, "--http-other", "http://192.0.2.1"], "--http-other requires --http")
 
 
 async def test_rules_and_dashboard_in_a_real_prometheus(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
