@@ -43,6 +43,7 @@ from target.configuration.portals import parse_portal_word, replace_portals
 from target.configuration.volume_files import in_working_directory
 from target.configuration.volumes import parse_volume_words
 from target.configuration.web import WebConfig, override_web
+from target.control_socket import Command, send_command, serving_commands
 from target.fault_files import FaultFiles, read_fault_files
 from target.runtime.event_loop import new_event_loop
 from target.runtime.freed_memory import keep_freed_memory, look_rarely_for_cycles
@@ -92,8 +93,9 @@ words of --discovery (the keys of a [discovery] section): those with chap- and m
 
 Prints one iscsi:// URL per LUN, then a line "ready", and serves until SIGINT or SIGTERM; at SIGTERM, initiators are
 asked to log out first. SIGHUP reads --config again: volumes that have grown, come or go, access rules, and the states
-and redirections of portal groups change while the array serves.
-Exit status: 0 ended by a signal, 2 wrong configuration or arguments.
+and redirections of portal groups change while the array serves. --reload does the same, returns when the reload is
+complete, and prints the reason if it is refused.
+Exit status: 0 ended by a signal, or reloaded; 2 wrong configuration or arguments, or reload refused.
 """
 
 
@@ -169,6 +171,12 @@ def argument_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--allow-faults", action="store_true", help="hosts may ask for errors on demand (pairctl fault): for tests"
     )
+    _add_operation_arguments(parser)
+    return parser
+
+
+def _add_operation_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the options for monitoring, tracing, checking and reloading."""
     parser.add_argument(
         "--http", metavar="HOST:PORT", help="serve the web UI and metrics here; needs pairvol[web] (http.listen)"
     )
@@ -181,9 +189,12 @@ def argument_parser() -> argparse.ArgumentParser:
         help="log a line for each SCSI command, or write all that hosts send and hear for Wireshark; repeatable",
     )
     parser.add_argument("--check", action="store_true", help="look at the configuration, and serve nothing")
+    parser.add_argument("--control-socket", metavar="PATH", help="accept --reload requests on this Unix socket")
+    parser.add_argument(
+        "--reload", action="store_true", help="reload the array that runs with --control-socket; wait for the result"
+    )
     parser.add_argument("--version", action="version", version=f"%(prog)s {__version__}")
     parser.add_argument("--log-level", choices=["debug", "info", "warning", "error"], default="info", help="(info)")
-    return parser
 
 
 def configuration(words: list[str] | None) -> tuple[ArrayConfig, str]:
@@ -280,7 +291,7 @@ def _load_web_token(config: WebConfig) -> Secret | None:
     return None
 
 
-async def _serve(config: ArrayConfig, reread: Callable[[], ArrayConfig]) -> None:
+async def _serve(config: ArrayConfig, reread: Callable[[], ArrayConfig], control_socket: str | None) -> None:
     stopped: asyncio.Future[signal.Signals] = asyncio.get_running_loop().create_future()
     hang_up = asyncio.Event()
 
@@ -296,10 +307,11 @@ async def _serve(config: ArrayConfig, reread: Callable[[], ArrayConfig]) -> None
         await array.start()
         look_rarely_for_cycles()
         faults = FaultFiles(array)
-        reloading = asyncio.create_task(_reload_at(hang_up, array, faults, reread))
+        reload = partial(_reload, array, faults, reread, asyncio.Lock())
+        reloading = asyncio.create_task(_reload_at(hang_up, reload))
         try:
             faults.follow(config)
-            async with _shown(array, config.web):
+            async with _shown(array, config.web), serving_commands(control_socket, {"reload": reload}):
                 announce(*array.urls, "ready")
                 notify("READY=1")
                 await stopped
@@ -331,23 +343,47 @@ async def _shown(array: Array, config: WebConfig | None) -> AsyncIterator[None]:
         await server.stop()
 
 
-async def _reload_at(
-    hang_up: asyncio.Event, array: Array, faults: FaultFiles, reread: Callable[[], ArrayConfig]
-) -> None:
+async def _reload_at(hang_up: asyncio.Event, reload: Command) -> None:
     """Each SIGHUP is one reload, after the one that is under way; several that wait are one."""
     while await hang_up.wait():
         hang_up.clear()
+        await reload()
+
+
+async def _reload(
+    array: Array, faults: FaultFiles, reread: Callable[[], ArrayConfig], lock: asyncio.Lock
+) -> str | None:
+    """Read the configuration again and apply it, holding ``lock``. Log the result; return None or the error."""
+    async with lock:
         try:
             config = reread()
             read_fault_files(config)
             await array.reload(config)
             faults.follow(config)
-            log.info("configuration reloaded")
-        except UserError as error:
-            log.error("configuration not reloaded, the old one holds: %s", error)
+        except (UserError, VolumeError) as error:
+            failure = f"configuration not reloaded, the old one holds: {error}"
         except Exception as error:  # a bug of ours must not end the array
-            log.error("configuration not reloaded: internal error: %s: %s", type(error).__name__, error)
+            failure = f"configuration not reloaded: internal error: {type(error).__name__}: {error}"
             log.debug("reload", exc_info=error)
+        else:
+            log.info("configuration reloaded")
+            return None
+        log.error("%s", failure)
+        return failure
+
+
+def _request_reload(options: argparse.Namespace) -> int:
+    """Run ``--reload``, and return the exit status. Raises UserError."""
+    if options.control_socket is None:
+        raise UserError("--reload requires --control-socket PATH, with the path that the running array was given")
+    defaults = vars(argument_parser().parse_args(["--reload", f"--control-socket={options.control_socket}"]))
+    if vars(options) != defaults:
+        raise UserError("--reload takes only --control-socket; the running array keeps the options it was started with")
+    try:
+        send_command(options.control_socket, "reload")
+    except KeyboardInterrupt:  # the reload continues in the array
+        return 128 + signal.SIGINT
+    return 0
 
 
 def _raise_descriptor_limit() -> None:
@@ -376,6 +412,8 @@ def _run(words: list[str] | None) -> int:
             if options.example is not None:
                 print(examples()[options.example].read_text(encoding="utf-8"), end="")
                 return 0
+            if options.reload:
+                return _request_reload(options)
             config, log_level = configuration(words)
             if options.check:
                 _check(config)
@@ -385,7 +423,7 @@ def _run(words: list[str] | None) -> int:
             _raise_descriptor_limit()
             keep_freed_memory()
             with asyncio.Runner(loop_factory=new_event_loop) as runner:
-                runner.run(_serve(config, lambda: configuration(words)[0]))
+                runner.run(_serve(config, lambda: configuration(words)[0], options.control_socket))
         except (UserError, VolumeError, OSError) as error:  # of a medium that fails as the array starts or ends
             print(f"pairvol-array: {error}", file=sys.stderr)
             return 2
