@@ -21,7 +21,6 @@ etcd etcd-server the witness of stretched pairs
 /usr/lib/python3/dist-packages/nbd.py python3-libnbd NBD volumes
 tshark tshark packet traces
 systemd-analyze systemd the service units
-systemd-nspawn systemd-container the service units
 debootstrap debootstrap the service units
 prometheus prometheus metrics, alert rules and the dashboard
 mandb man-db the manual pages in the wheel
