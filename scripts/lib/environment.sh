@@ -42,7 +42,7 @@ pairvol_fingerprint() {
 
 # Succeeds if the environment works and, if PYTHON is set, was created by that interpreter's installation.
 pairvol_venv_is_usable() {
-    local describe='import sys; print(sys.base_prefix, sys.version)' found
+    local describe='import sys; assert sys.version_info >= (3, 11); print(sys.base_prefix, sys.version)' found
     found="$("$PAIRVOL_PYTHON" -c "$describe" 2>/dev/null)" && [ -x "$PAIRVOL_VENV/bin/pip" ] || return 1
     [ -z "${PYTHON:-}" ] || [ "$found" = "$("$PYTHON" -c "$describe" 2>/dev/null)" ]
 }
