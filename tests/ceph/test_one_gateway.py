@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from scripts.libiscsi_suite.kinds import Kind
-from scripts.libiscsi_suite.suite_run import list_tests, run_kind
+from scripts.libiscsi_suite.suite_run import Tool, list_tests, run_kind
 from storage_model.gateway_record import Member
 from storage_model.pair_state import PairState
 from storage_model.protocol.pair_cdb import PairOut
@@ -53,7 +53,7 @@ async def test_libiscsi_finds_what_it_finds_of_a_file(
     tool = require_tool("iscsi-test-cu")
     tests = [test for test in await list_tests(tool) if not test.startswith("Sanitize.")]
     kinds = Kind("file", "64MiB", "thin.img"), Kind("rbd", gateways.volume)
-    file, image = await asyncio.gather(*(run_kind(tool, kind, tests, tmp_path) for kind in kinds))
+    file, image = await asyncio.gather(*(run_kind(Tool(tool), kind, tests, tmp_path) for kind in kinds))
     assert image.faults == [] and len(image.results) == len(tests)
     assert {
         test: result for test, result in image.results.items() if result.outcome != file.results[test].outcome

@@ -18,9 +18,7 @@ UNITS = Path(__file__).parents[2] / "scripts" / "service"
 
 
 @pytest.fixture(scope="package")
-def root(require_tool: Callable[[str], str], pytestconfig: pytest.Config) -> Iterator[Path]:
-    if os.geteuid() != 0:
-        pytest.fail("the systemd tests need root for namespaces and mounts", pytrace=False)
+def root(require_root: None, require_tool: Callable[[str], str], pytestconfig: pytest.Config) -> Iterator[Path]:
     for tool in ("apt-get", "unshare", "nsenter", "mount", "pivot_root"):
         require_tool(tool)
 

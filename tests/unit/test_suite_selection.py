@@ -42,7 +42,7 @@ def as_under_nohup_in_background() -> None:
 
 def run_sample(directory: Path, *arguments: str) -> str:
     (directory / "test_sample.py").write_text(SAMPLE)
-    command = [sys.executable, "-m", "pytest", "-q", "-c", ROOT / "pyproject.toml", "-p", "tests.conftest"]
+    command = [sys.executable, "-m", "pytest", "-q", "-c", "pyproject.toml", "-p", "tests.conftest"]
     return subprocess.run(
         [*command, "-p", "no:cacheprovider", f"--basetemp={directory / 'tmp'}", directory, *arguments],
         cwd=ROOT,
