@@ -32,7 +32,7 @@ GUEST_SECRET = b"a guest has its own"
 
 async def connect(running: ShimUnderTest, stack: AsyncExitStack) -> asyncio.StreamReader:
     reader, writer = await asyncio.open_connection("127.0.0.1", running.port)
-    stack.callback(writer.transport.abort)
+    stack.callback(writer.close)  # holds the writer, which closes its connection when it is collected
     return reader
 
 
