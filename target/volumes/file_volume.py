@@ -590,7 +590,7 @@ def _open_descriptor(path: Path, create: bool, read_only: bool) -> int:
     except IsADirectoryError as error:
         raise UserError(f"volume file {path}: not a regular file") from error
     except PermissionError as error:
-        refused = "no permission to read it" if read_only else "it is read-only, or not ours to write"
+        refused = "no permission to read it" if read_only else "no permission to write it; a write-protected volume can serve it"
         raise UserError(f"volume file {path}: {refused}") from error
     except OSError as error:
         if error.errno == errno.EBUSY:

@@ -167,7 +167,9 @@ def test_missing_tools(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys.modules[__name__], "SYSTEM_PATH", "")
     monkeypatch.setenv("PATH", "/nowhere")
     finished = bench("--only", "read-4k-qd32-vs-tgt")
-    assert finished.returncode == 2 and "apt-get install qemu-utils tgt" in finished.stderr
+    assert finished.returncode == 2
+    packages = set(finished.stderr.partition("apt-get install")[2].split())
+    assert packages - {"qemu-block-extra"} == {"qemu-utils", "tgt"}  # that one is found by its file, not on PATH
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,7 @@ from tests.pages import ROOT, Page
 from tests.unit.pair_in_memory import Site, block
 from tests.unit.stretched_in_memory import Stretched, execute, read, sleep, stretched_pair
 
+_RETRY_SECONDS = 1.0
 ROWS = Page(ROOT / "target/pairs/README.md").table("what happens, in this order", "who serves hosts")
 
 
@@ -56,7 +57,7 @@ async def _serves(site: Site) -> bool:
     try:
         async with asyncio.timeout(0.5):
             while (outcome := await execute(site, "2a000000000100000100", block("x"))).sense[12:14] == b"\x04\x0a":
-                await sleep(1)
+                await sleep(_RETRY_SECONDS)
             return outcome.status is ScsiStatus.GOOD and await read(site, 1) == "x"
     except TimeoutError:
         return False
