@@ -12,22 +12,22 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 
 from initiator_shim.arbitration import Decision
-from initiator_shim.chap_arguments import add_chap_arguments, chap_credentials
+from initiator_shim.chap_arguments import add_chap_arguments, load_chap_credentials
 from initiator_shim.config import ShimConfig, parse_address
 from initiator_shim.control_session import ControlSession
 from initiator_shim.event_bus import EventBus
 from initiator_shim.initiator.chap import ChapCredentials
-from initiator_shim.initiator.session_errors import SessionError, needs_rule
+from initiator_shim.initiator.session_errors import SessionError, access_rule_hint
 from initiator_shim.initiator.transport import discover
 from initiator_shim.portal import DecisionListener, ShimPortal
 from storage_model import __version__
-from storage_model.address import Address
-from storage_model.broker import BROKER_KEYS, FORBIDDEN_KEY, broker_flag, broker_of_arguments
 from storage_model.errors import PairvolError, UserError
 from storage_model.nexus import ITNexus
-from storage_model.process.accepting import tell_accept_failures
-from storage_model.process.service import begin_log, notify
-from storage_model.process.standard_streams import announce, unhurried_streams
+from storage_model.options.address import Address
+from storage_model.options.broker import BROKER_KEYS, FORBIDDEN_KEY, broker_flag, broker_from_arguments
+from storage_model.process.accepting import log_accept_failures
+from storage_model.process.service import configure_logging, sd_notify
+from storage_model.process.standard_streams import non_blocking_streams, print_checked
 
 _log = logging.getLogger("pairvol-shim")
 
@@ -89,15 +89,15 @@ def argument_parser() -> argparse.ArgumentParser:
 def parse_arguments(arguments: list[str] | None = None) -> tuple[ShimConfig, bool]:
     """The configuration, and whether to be quiet. Raises UserError."""
     given = argument_parser().parse_args(arguments)
-    broker = broker_of_arguments(vars(given))
+    broker = broker_from_arguments(vars(given))
     listen, array = parse_address(given.listen, "--listen"), parse_address(given.array, "--array")
     advertise = None if given.advertise is None else parse_address(given.advertise, "--advertise")
-    config = ShimConfig(listen, array, given.deadline, given.name, broker, chap_credentials(given), advertise)
+    config = ShimConfig(listen, array, given.deadline, given.name, broker, load_chap_credentials(given), advertise)
     return config, given.quiet
 
 
 @asynccontextmanager
-async def running(config: ShimConfig) -> AsyncIterator[tuple[str, ...]]:
+async def serve_shim(config: ShimConfig) -> AsyncIterator[tuple[str, ...]]:
     """The shim serves within; the URLs of the units behind it. Raises UserError when it cannot start."""
     name = f"iqn.2026-11.org.pairvol:{config.name.lower()}.pairvol-shim"
     isid = b"\x80" + secrets.token_bytes(5)  # RFC 7143 §11.12.5, type 10b: random, another one for each start
@@ -107,10 +107,12 @@ async def running(config: ShimConfig) -> AsyncIterator[tuple[str, ...]]:
 
     controls: dict[str, ControlSession] = {}
     bus = EventBus(config.broker, config.name) if config.broker else None
-    portal = ShimPortal(config.array, config.deadline, controls, new_control, _publisher(bus), config.advertise)
+    portal = ShimPortal(
+        config.array, config.deadline, controls, new_control, _make_decision_publisher(bus), config.advertise
+    )
     async with AsyncExitStack() as cleanup:
         cleanup.push_async_callback(_stop_all, controls)
-        for target_name in await _targets(config.array, name, config.chap):
+        for target_name in await _discover_targets(config.array, name, config.chap):
             controls[target_name] = new_control(target_name)
             try:
                 await controls[target_name].start(must_connect=True)
@@ -119,42 +121,42 @@ async def running(config: ShimConfig) -> AsyncIterator[tuple[str, ...]]:
         address = await portal.listen(config.listen)
         cleanup.push_async_callback(portal.stop)
         if bus is not None:
-            cleanup.push_async_callback(_end, asyncio.create_task(bus.run()))
+            cleanup.push_async_callback(_cancel_and_wait, asyncio.create_task(bus.run()))
         units = ((target_name, lun) for target_name, control in controls.items() for lun in control.luns)
         yield tuple(f"iscsi://{address}/{target_name}/{lun}" for target_name, lun in units)
 
 
 async def run(config: ShimConfig) -> None:
     """Serves until SIGINT or SIGTERM. Raises UserError when it cannot start."""
-    tell_accept_failures(_log)
+    log_accept_failures(_log)
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
     for signal_number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(signal_number, stop.set)
-    async with running(config) as urls:
-        announce(*urls, "ready")
-        notify("READY=1")
+    async with serve_shim(config) as urls:
+        print_checked(*urls, "ready")
+        sd_notify("READY=1")
         await stop.wait()
-        notify("STOPPING=1")
+        sd_notify("STOPPING=1")
 
 
-async def _targets(array: Address, initiator_name: str, chap: ChapCredentials | None) -> list[str]:
+async def _discover_targets(array: Address, initiator_name: str, chap: ChapCredentials | None) -> list[str]:
     try:
         targets = await discover(array.host, array.port, initiator_name, chap=chap)
     except SessionError as error:
         raise UserError(f"--array {array}: {error}") from None
     if not targets:
-        raise UserError(f"--array {array}: it shows no targets: {needs_rule(initiator_name)}")
+        raise UserError(f"--array {array}: it shows no targets: {access_rule_hint(initiator_name)}")
     return [target_name for target_name, _ in targets]
 
 
-def _publisher(bus: EventBus | None) -> DecisionListener | None:
+def _make_decision_publisher(bus: EventBus | None) -> DecisionListener | None:
     if bus is None:
         return None
 
     def publish(decision: Decision, nexus: ITNexus, lun: int) -> None:
         event: dict[str, object] = {
-            "event": "won" if decision.won else "refused",
+            "event": "won" if decision.has_won else "refused",
             "lun": lun,
             "nexus": nexus.initiator_port_name,
             "epoch": decision.epoch,
@@ -170,17 +172,17 @@ async def _stop_all(controls: dict[str, ControlSession]) -> None:
     await asyncio.gather(*(control.stop() for control in controls.values()))
 
 
-async def _end(task: asyncio.Task[None]) -> None:
+async def _cancel_and_wait(task: asyncio.Task[None]) -> None:
     task.cancel()
     await asyncio.wait([task])
 
 
 def main() -> int:
     """The ``pairvol-shim`` command."""
-    with unhurried_streams():
+    with non_blocking_streams():
         try:
             config, quiet = parse_arguments()
-            begin_log("warning" if quiet else "info")
+            configure_logging("warning" if quiet else "info")
             asyncio.run(run(config))
         except PairvolError as error:
             print(f"pairvol-shim: {error}", file=sys.stderr)

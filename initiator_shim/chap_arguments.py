@@ -4,10 +4,10 @@ import argparse
 
 from initiator_shim.initiator.chap import ChapCredentials
 from storage_model.errors import UserError
+from storage_model.options.secret import Secret, SecretSource
 from storage_model.process.secret_files import read_secret
-from storage_model.secret import Secret, SecretSource
 
-_TEXTS = {
+_OPTION_HELP = {
     "--chap-user": ("NAME", "log in to the array with CHAP under this name"),
     "--chap-secret-file": ("FILE", "and the secret in this file, which only its owner may read"),
     "--chap-secret-env": ("NAME", "or in this variable of the environment"),
@@ -18,14 +18,14 @@ _TEXTS = {
 
 
 def add_chap_arguments(parser: argparse.ArgumentParser, default: str | None = None) -> None:
-    for flag, (metavar, text) in _TEXTS.items():
+    for flag, (metavar, text) in _OPTION_HELP.items():
         parser.add_argument(flag, metavar=metavar, help=text, default=default)
 
 
-def chap_credentials(given: argparse.Namespace) -> ChapCredentials | None:
+def load_chap_credentials(given: argparse.Namespace) -> ChapCredentials | None:
     """What the options of :func:`add_chap_arguments` say; None: no CHAP. Raises UserError."""
-    own = _account("--chap", given.chap_user, given.chap_secret_file, given.chap_secret_env)
-    target = _account("--mutual", given.mutual_user, given.mutual_secret_file, given.mutual_secret_env)
+    own = _load_account("--chap", given.chap_user, given.chap_secret_file, given.chap_secret_env)
+    target = _load_account("--mutual", given.mutual_user, given.mutual_secret_file, given.mutual_secret_env)
     if own is None:
         if target is not None:
             raise UserError("--mutual-user: an array proves itself only to who does, too: --chap-user is missing")
@@ -36,7 +36,7 @@ def chap_credentials(given: argparse.Namespace) -> ChapCredentials | None:
         raise UserError(f"--mutual-secret: {error}") from None
 
 
-def _account(flag: str, user: str | None, file: str | None, variable: str | None) -> tuple[str, Secret] | None:
+def _load_account(flag: str, user: str | None, file: str | None, variable: str | None) -> tuple[str, Secret] | None:
     if user is None:
         if file is not None or variable is not None:
             raise UserError(f"{flag}-user is missing: a secret is somebody's")
@@ -44,4 +44,4 @@ def _account(flag: str, user: str | None, file: str | None, variable: str | None
     if (file is None) == (variable is None):
         raise UserError(f"{flag}-secret-file or {flag}-secret-env must say where the secret is")
     key = "file" if variable is None else "env"
-    return user, read_secret(SecretSource(file, variable, f"{flag}-secret-{key}", joint=" "))
+    return user, read_secret(SecretSource(file, variable, f"{flag}-secret-{key}", separator=" "))

@@ -4,11 +4,11 @@ from dataclasses import dataclass
 from urllib.parse import urlsplit
 
 from initiator_shim.initiator.chap import ChapCredentials
-from storage_model.address import ISCSI_PORT, Address, is_any_address, split_address
-from storage_model.broker import Broker
 from storage_model.errors import UserError
+from storage_model.options.address import ISCSI_PORT, Address, is_wildcard_address, split_address
+from storage_model.options.broker import Broker
 
-DEADLINE_LIMITS = (0.1, 60.0)
+DEADLINE_RANGE_SECONDS = (0.1, 60.0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,12 +26,12 @@ class ShimConfig:
     """What hosts are told instead of where they have reached the shim, through address translation."""
 
     def __post_init__(self) -> None:
-        low, high = DEADLINE_LIMITS
+        low, high = DEADLINE_RANGE_SECONDS
         if not low <= self.deadline <= high:
             raise UserError(f"--deadline {self.deadline:g}: must be between {low:g} and {high:g} seconds")
         if not self.name or any(character in self.name for character in "/+# "):
             raise UserError(f"--name {self.name!r}: a word without '/', '+', '#' and spaces is needed")
-        if self.advertise is not None and (not self.advertise.port or is_any_address(self.advertise.host)):
+        if self.advertise is not None and (not self.advertise.port or is_wildcard_address(self.advertise.host)):
             raise UserError(f"--advertise {self.advertise}: must be the address and port that hosts reach")
 
 

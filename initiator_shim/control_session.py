@@ -7,22 +7,22 @@ import asyncio
 import logging
 
 from initiator_shim.initiator.chap import ChapCredentials
-from initiator_shim.initiator.logical_units import relative_target_port, report_luns
+from initiator_shim.initiator.logical_units import read_relative_target_port, report_luns
 from initiator_shim.initiator.session_errors import SessionLost
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
-from storage_model.address import Address
 from storage_model.errors import PairvolError
+from storage_model.options.address import Address
 from storage_model.volume import Buffer
 
-_RETRY_SECONDS = (0.1, 0.25, 0.5, 1.0)  # the last one again and again
+_RETRY_DELAYS_SECONDS = (0.1, 0.25, 0.5, 1.0)  # the last one again and again
 _KEEPALIVE_SECONDS = 5.0
-_LOGIN_SECONDS = 3.0
+_LOGIN_TIMEOUT_SECONDS = 3.0
 _log = logging.getLogger(__name__)
 
 
 class ControlSession:
-    """A command port (``command_port.CommandPort``) that outlives connections.
+    """A command port (``command_port.CommandExecutor``) that outlives connections.
 
     Commands wait for a session within their own timeout; one that was in flight when a session was lost fails.
     """
@@ -44,18 +44,18 @@ class ControlSession:
         self._chap = chap
         self._session: IscsiSession | None = None
         self._ready = asyncio.Event()
-        self._keeper: asyncio.Task[None] | None = None
+        self._reconnect_task: asyncio.Task[None] | None = None
 
     async def start(self, *, must_connect: bool) -> None:
         """With ``must_connect`` the first attempt is made here, and its SessionError reaches the caller."""
         if must_connect:
             await self._open()
-        self._keeper = asyncio.create_task(self._keep_open(), name=f"control session {self.target_name}")
+        self._reconnect_task = asyncio.create_task(self._keep_open(), name=f"control session {self.target_name}")
 
     async def stop(self) -> None:
-        if self._keeper is not None:
-            self._keeper.cancel()
-            await asyncio.wait([self._keeper])
+        if self._reconnect_task is not None:
+            self._reconnect_task.cancel()
+            await asyncio.wait([self._reconnect_task])
         if self._session is not None:
             await self._session.logout(timeout=1.0)
 
@@ -72,7 +72,7 @@ class ControlSession:
         assert self._session is not None
         return await self._session.execute(lun, cdb, data_out, data_in_length, deadline - loop.time())
 
-    def drop(self) -> None:
+    def reset(self) -> None:
         """Start over: the same initiator port logging in again makes the array forget our tasks (RFC 7143 §6.3.5).
 
         So a command that was not answered in time cannot take effect after one that is sent later.
@@ -87,13 +87,13 @@ class ControlSession:
             self.target_name,
             self._initiator_name,
             self._isid,
-            _LOGIN_SECONDS,
+            _LOGIN_TIMEOUT_SECONDS,
             keepalive=_KEEPALIVE_SECONDS,
             chap=self._chap,
         )
         try:
             self.luns = await report_luns(session)
-            port = await relative_target_port(session, self.luns[0]) if self.luns else None
+            port = await read_relative_target_port(session, self.luns[0]) if self.luns else None
         except BaseException:
             session.close()
             raise
@@ -116,5 +116,5 @@ class ControlSession:
             except PairvolError as error:
                 if not failures:
                     _log.warning("control session with %s at %s: %s; trying again", self.target_name, self.array, error)
-                await asyncio.sleep(_RETRY_SECONDS[min(failures, len(_RETRY_SECONDS) - 1)])
+                await asyncio.sleep(_RETRY_DELAYS_SECONDS[min(failures, len(_RETRY_DELAYS_SECONDS) - 1)])
                 failures += 1

@@ -18,11 +18,11 @@ from collections import deque
 
 import aiomqtt
 
-from storage_model.broker import Broker
+from storage_model.options.broker import Broker
 from storage_model.process.mqtt_connection import MqttConnection, is_cancelled
 
-BEAT_SECONDS = 1.0
-EVENTS_MAX = 100
+HEARTBEAT_SECONDS = 1.0
+MAX_QUEUED_EVENTS = 100
 _log = logging.getLogger(__name__)
 
 
@@ -32,30 +32,34 @@ class EventBus:
     Raises UserError when the broker's password or certificates cannot be read.
     """
 
-    def __init__(self, broker: Broker, name: str, beat_seconds: float = BEAT_SECONDS) -> None:
+    def __init__(self, broker: Broker, name: str, beat_seconds: float = HEARTBEAT_SECONDS) -> None:
         self._connection = MqttConnection(broker, _log)
-        self._beat_seconds = beat_seconds
+        self._heartbeat_seconds = beat_seconds
         self._topic = f"pairvol/shim/{name}"
         self._boot_id = uuid.uuid4().hex
         self._seq = 0
         self.epoch = 0
-        self._events: deque[dict[str, object]] = deque(maxlen=EVENTS_MAX)
-        self._news = asyncio.Event()
+        self._events: deque[dict[str, object]] = deque(maxlen=MAX_QUEUED_EVENTS)
+        self._wakeup = asyncio.Event()
 
     def publish(self, event: dict[str, object], epoch: int) -> None:
         """Queues an event; the oldest goes when too many wait."""
         self.epoch = max(self.epoch, epoch)
         self._events.append(event)
-        self._news.set()
+        self._wakeup.set()
 
     async def run(self) -> None:
         """Until cancelled; a cancelled bus says goodbye instead of leaving that to its will."""
-        await self._connection.run(self._will, self._beat, keepalive=max(2, round(3 * self._beat_seconds)))
+        await self._connection.run(
+            self._last_will, self._publish_loop, keepalive=max(2, round(3 * self._heartbeat_seconds))
+        )
 
-    def _will(self) -> aiomqtt.Will:
-        return aiomqtt.Will(f"{self._topic}/presence", self._presence(online=False, seq=None), qos=1, retain=True)
+    def _last_will(self) -> aiomqtt.Will:
+        return aiomqtt.Will(
+            f"{self._topic}/presence", self._presence_payload(online=False, seq=None), qos=1, retain=True
+        )
 
-    async def _beat(self, client: aiomqtt.Client) -> None:
+    async def _publish_loop(self, client: aiomqtt.Client) -> None:
         loop = asyncio.get_running_loop()
         next_beat = loop.time()
         try:
@@ -65,14 +69,14 @@ class EventBus:
                 if loop.time() >= next_beat:
                     self._seq += 1
                     await self._publish_presence(client, online=True)
-                    next_beat += self._beat_seconds
+                    next_beat += self._heartbeat_seconds
                 while self._events:
                     await client.publish(f"{self._topic}/event", json.dumps(self._events[0]), qos=1)
                     self._events.popleft()
-                self._news.clear()
+                self._wakeup.clear()
                 try:
                     async with asyncio.timeout_at(next_beat):
-                        await self._news.wait()
+                        await self._wakeup.wait()
                 except TimeoutError:
                     pass
         except asyncio.CancelledError:
@@ -80,8 +84,8 @@ class EventBus:
             raise
 
     async def _publish_presence(self, client: aiomqtt.Client, *, online: bool) -> None:
-        presence = self._presence(online=online, seq=self._seq)
+        presence = self._presence_payload(online=online, seq=self._seq)
         await client.publish(f"{self._topic}/presence", presence, qos=1, retain=True)
 
-    def _presence(self, *, online: bool, seq: int | None) -> str:
+    def _presence_payload(self, *, online: bool, seq: int | None) -> str:
         return json.dumps({"boot_id": self._boot_id, "seq": seq, "epoch": self.epoch, "online": online})

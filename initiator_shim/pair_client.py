@@ -3,10 +3,10 @@
 PAIR CONTROL IN and OUT execute on the logical unit that the pair is about (see ``storage_model.protocol.pair_cdb``).
 """
 
-from initiator_shim.initiator.command_port import CommandPort, execute_past_unit_attention, sense_of
+from initiator_shim.initiator.command_executor import CommandExecutor, execute_with_ua_retry, parse_sense
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.task import ScsiOutcome
-from storage_model.pair_state import Refusal
+from storage_model.pair.states import Refusal
 from storage_model.protocol.array_report import MAX_REPORT_BYTES, ArrayReport
 from storage_model.protocol.pair_cdb import PairControlOut, PairIn, encode_pair_control_in, encode_report_status
 from storage_model.protocol.pair_status import PairStatus
@@ -24,10 +24,10 @@ class PairRefused(SessionError):
         self.status = status
         self.sense = sense
         self.refusal = None if sense is None else _REFUSALS.get((sense.sense_key, sense.asc_ascq))
-        super().__init__(self.refusal.text if self.refusal else _describe(status, sense))
+        super().__init__(self.refusal.text if self.refusal else _describe_status(status, sense))
 
     @property
-    def not_a_pair_array(self) -> bool:
+    def is_unsupported(self) -> bool:
         """The logical unit does not know pair-control commands at all, so that it cannot be a quorum volume."""
         return self.sense is not None and (
             (self.sense.sense_key, self.sense.asc_ascq)
@@ -35,7 +35,7 @@ class PairRefused(SessionError):
         )
 
 
-def _describe(status: int, sense: SenseData | None) -> str:
+def _describe_status(status: int, sense: SenseData | None) -> str:
     if sense is not None and sense.asc_ascq == AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS:
         return "some of the group's volumes are hidden from this initiator by the array's access rules"
     if sense is not None:
@@ -44,36 +44,36 @@ def _describe(status: int, sense: SenseData | None) -> str:
     return f"the array answered {ScsiStatus(status).name.replace('_', ' ') if known else f'status {status:02X}h'}"
 
 
-async def report_pair_status(port: CommandPort, lun: int, timeout: float) -> PairStatus:
+async def report_pair_status(port: CommandExecutor, lun: int, timeout: float) -> PairStatus:
     """REPORT PAIR STATUS. Raises PairRefused, or another SessionError."""
     cdb = encode_report_status(STATUS_LENGTH_BYTES)
-    outcome = await execute_past_unit_attention(port, lun, cdb, b"", STATUS_LENGTH_BYTES, timeout)
-    _check(outcome)
+    outcome = await execute_with_ua_retry(port, lun, cdb, b"", STATUS_LENGTH_BYTES, timeout)
+    _raise_unless_good(outcome)
     try:
         return PairStatus.decode(outcome.data_in)
     except ValueError as error:
         raise SessionError(str(error)) from None
 
 
-async def report_array(port: CommandPort, lun: int, timeout: float) -> ArrayReport:
+async def report_array(port: CommandExecutor, lun: int, timeout: float) -> ArrayReport:
     """REPORT ARRAY. Raises PairRefused, or another SessionError."""
     cdb = encode_pair_control_in(PairIn.REPORT_ARRAY, MAX_REPORT_BYTES)
-    outcome = await execute_past_unit_attention(port, lun, cdb, b"", MAX_REPORT_BYTES, timeout)
-    _check(outcome)
+    outcome = await execute_with_ua_retry(port, lun, cdb, b"", MAX_REPORT_BYTES, timeout)
+    _raise_unless_good(outcome)
     try:
         return ArrayReport.decode(outcome.data_in)
     except ValueError as error:
         raise SessionError(str(error)) from None
 
 
-async def pair_control(
-    port: CommandPort, lun: int, command: PairControlOut, parameter_list: bytes, timeout: float
+async def send_pair_control(
+    port: CommandExecutor, lun: int, command: PairControlOut, parameter_list: bytes, timeout: float
 ) -> None:
     """PAIR CONTROL OUT; returns on GOOD. Raises PairRefused, or another SessionError."""
     assert command.parameter_list_length == len(parameter_list)
-    _check(await execute_past_unit_attention(port, lun, command.encode(), parameter_list, 0, timeout))
+    _raise_unless_good(await execute_with_ua_retry(port, lun, command.encode(), parameter_list, 0, timeout))
 
 
-def _check(outcome: ScsiOutcome) -> None:
+def _raise_unless_good(outcome: ScsiOutcome) -> None:
     if outcome.status != ScsiStatus.GOOD:
-        raise PairRefused(outcome.status, sense_of(outcome))
+        raise PairRefused(outcome.status, parse_sense(outcome))

@@ -7,29 +7,29 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from initiator_shim.arbitration import Decision, arbitrate, describe, give_back
+from initiator_shim.arbitration import Decision, arbitrate, describe_decision, withdraw_claim
 from initiator_shim.control_session import ControlSession
-from initiator_shim.initiator.transport import parse_redirection, plain_reason
+from initiator_shim.initiator.transport import describe_os_error, parse_redirection
 from initiator_shim.relay.connection import RelayedConnection
-from initiator_shim.relay.kernel_passage import KernelPassage
 from initiator_shim.relay.relay import ArbitrationNeeded, LoginStarted, Redirected
-from storage_model.address import Address
-from storage_model.connection_places import ConnectionPlaces, PlaceLimits
+from initiator_shim.relay.splice import SplicePipe
 from storage_model.errors import PairvolError, UserError
 from storage_model.nexus import ITNexus
+from storage_model.options.address import Address
 from storage_model.process.accepting import listen
-from storage_model.process.rationed_log import LINES_ABOUT_SESSIONS, LINES_ABOUT_STRANGERS, RationedLog
+from storage_model.process.connection_limits import ConnectionLimits, PortalLimits
+from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, SESSION_LOG_BURSTS, RateLimitedLog
 
 # All of these together, each with its way to the array, are fewer than the 1024 descriptors that a process has as a
 # rule. Initiators stay in discovery for milliseconds.
-PLACES = PlaceLimits(sessions=256, logins=(128, 96), discovery_sessions=(32, 24))
+CONNECTION_LIMITS = PortalLimits(sessions=256, logins=(128, 96), discovery_sessions=(32, 24))
 RECEIVE_BUFFER_BYTES = 256 << 10
-REDIRECTS_MAX = 64
-TARGETS_MAX = 64
-_WITHDRAWALS_PENDING_MAX = 64
+MAX_REDIRECTS = 64
+MAX_TARGETS = 64
+_MAX_PENDING_WITHDRAWALS = 64
 _WITHDRAW_RETRY_SECONDS = 1.0
-_STOP_SECONDS = 6.0
-_CONNECT_SECONDS = 5.0
+_STOP_TIMEOUT_SECONDS = 6.0
+_CONNECT_TIMEOUT_SECONDS = 5.0
 _log = logging.getLogger(__name__)
 
 DecisionListener = Callable[[Decision, ITNexus, int], None]
@@ -82,17 +82,17 @@ class ShimPortal:
         self._on_decision = on_decision
         self._advertise = advertise
         self.receive_buffer = memoryview(bytearray(RECEIVE_BUFFER_BYTES))  # one for all connections
-        self._passage: KernelPassage | None = None
+        self._splice_pipe: SplicePipe | None = None
         self._server: asyncio.Server | None = None
         self._connections: set[RelayedConnection] = set()
-        self._places: ConnectionPlaces[RelayedConnection] = ConnectionPlaces(
-            PLACES, lambda connection: not connection.relay.initiator_name, RelayedConnection.make_room
+        self._limits: ConnectionLimits[RelayedConnection] = ConnectionLimits(
+            CONNECTION_LIMITS, lambda connection: not connection.relay.initiator_name, RelayedConnection.evict
         )
-        self._log_of_strangers = RationedLog(_log, *LINES_ABOUT_STRANGERS)
-        self._log_of_sessions = RationedLog(_log, *LINES_ABOUT_SESSIONS)
-        self._log_of_losers = RationedLog(_log, *LINES_ABOUT_STRANGERS)
+        self._unauthenticated_log = RateLimitedLog(_log, *PRE_LOGIN_LOG_BURSTS)
+        self._session_log = RateLimitedLog(_log, *SESSION_LOG_BURSTS)
+        self._conflict_log = RateLimitedLog(_log, *PRE_LOGIN_LOG_BURSTS)
         self._tasks: set[asyncio.Task[None]] = set()
-        self._claims: dict[_HostKey, _ClaimLock] = {}
+        self._claim_locks: dict[_HostKey, _ClaimLock] = {}
         self._withdrawals: set[_ClaimKey] = set()
         self._redirects: dict[str, Address] = {}
 
@@ -101,7 +101,7 @@ class ShimPortal:
         try:
             self._server = await listen(self._accept, address.host, address.port)
         except OSError as error:
-            raise UserError(f"--listen {address}: {plain_reason(error)}") from None
+            raise UserError(f"--listen {address}: {describe_os_error(error)}") from None
         host, port = self._server.sockets[0].getsockname()[:2]
         return Address(host, port)
 
@@ -113,76 +113,76 @@ class ShimPortal:
         for connection in list(self._connections):
             connection.close("the shim stops")
         if self._tasks:
-            _, late = await asyncio.wait(self._tasks, timeout=_STOP_SECONDS)
+            _, late = await asyncio.wait(self._tasks, timeout=_STOP_TIMEOUT_SECONDS)
             for task in late:
                 task.cancel()
             if late:
                 await asyncio.wait(late)
-        if self._passage is not None:
-            self._passage.close()
+        if self._splice_pipe is not None:
+            self._splice_pipe.close()
 
     # ------------------------------------------------------------------------------------------- for the connections
 
     @property
-    def passage(self) -> KernelPassage:
+    def splice_pipe(self) -> SplicePipe:
         """Made when a long data segment first comes, and one for all of them."""
-        if self._passage is None:
-            self._passage = KernelPassage()
-        return self._passage
+        if self._splice_pipe is None:
+            self._splice_pipe = SplicePipe()
+        return self._splice_pipe
 
     def _accept(self) -> asyncio.BaseProtocol:
         return RelayedConnection(self, self._advertise).host_side
 
     def admit(self, connection: RelayedConnection) -> None:
         self._connections.add(connection)
-        self._places.admit(connection.host, connection)
+        self._limits.admit(connection.host, connection)
 
-    def log_in(self, connection: RelayedConnection) -> str:
+    def admit_session(self, connection: RelayedConnection) -> str:
         """Only what the array has let in is a session, so that nobody takes places in another's name."""
         relay = connection.relay
-        name = None if relay.discovery else relay.nexus.initiator_name
-        return self._places.log_in(connection.host, connection, relay.account, name)
+        name = None if relay.is_discovery else relay.nexus.initiator_name
+        return self._limits.admit_session(connection.host, connection, relay.chap_user, name)
 
     def may_log(self, connection: RelayedConnection) -> bool:
         """Lines about connections are rationed, those of strangers more so."""
-        log = self._log_of_strangers if connection.relay.in_login else self._log_of_sessions
-        return log.may_write(connection.host)
+        log = self._unauthenticated_log if connection.relay.in_login else self._session_log
+        return log.should_log(connection.host)
 
     def connection_closed(self, connection: RelayedConnection) -> None:
         self._connections.discard(connection)
-        self._places.leave(connection.host, connection)
+        self._limits.release(connection.host, connection)
 
     def handle(self, connection: RelayedConnection, event: LoginStarted | Redirected | ArbitrationNeeded) -> None:
         match event:
             case LoginStarted():
-                self._spawn(self._login_started(connection, event))
+                self._spawn(self._on_login_started(connection, event))
             case Redirected():
-                self._redirected(event)
+                self._on_redirected(event)
             case ArbitrationNeeded():
                 self._spawn(self._arbitrate(connection, event))
 
     def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(coroutine)
         self._tasks.add(task)
-        task.add_done_callback(self._task_ended)
+        task.add_done_callback(self._on_task_done)
 
-    def _task_ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()):
             _log.error("internal error", exc_info=error)
 
-    async def _login_started(self, connection: RelayedConnection, event: LoginStarted) -> None:
+    async def _on_login_started(self, connection: RelayedConnection, event: LoginStarted) -> None:
         if event.target_name is not None and event.target_name not in self._controls:
-            await self._control_for_new_target(event.target_name)
+            await self._open_control_session(event.target_name)
         address = self._redirects.pop(event.initiator_name, self._array)
         try:
-            await connection.connect_array(address, _CONNECT_SECONDS)
+            await connection.connect_array(address, _CONNECT_TIMEOUT_SECONDS)
         except (OSError, TimeoutError) as error:
             connection.close(f"the array at {address} cannot be reached: {error or 'no answer in time'}")
 
-    async def _control_for_new_target(self, target_name: str) -> None:
+    async def _open_control_session(self, target_name: str) -> None:
         """A target that came after the shim's start. Whether it exists is for the array to say, at its first login."""
-        if len(self._controls) >= TARGETS_MAX:
+        if len(self._controls) >= MAX_TARGETS:
             return
         control = self._new_control(target_name)
         try:
@@ -194,14 +194,14 @@ class ShimPortal:
         else:
             self._controls[target_name] = control
 
-    def _redirected(self, event: Redirected) -> None:
+    def _on_redirected(self, event: Redirected) -> None:
         """The next connection of this initiator goes where the array sent it (RFC 7143 §11.13.5)."""
         try:
             address = parse_redirection(event.address)
         except PairvolError as error:
             _log.warning("the array redirects to a place that cannot be read: %s", error)
             return
-        if len(self._redirects) >= REDIRECTS_MAX:
+        if len(self._redirects) >= MAX_REDIRECTS:
             self._redirects.pop(next(iter(self._redirects)))
         self._redirects[event.initiator_name] = address
 
@@ -219,41 +219,41 @@ class ShimPortal:
             return
         nexus = replace(event.nexus, target_port=control.target_port)
         key = (target_name, nexus, event.lun)
-        async with self._turn(key):
+        async with self._lock_claim(key):
             self._withdrawals.discard(key)  # this arbitration withdraws for itself
-            decision = await arbitrate(control, nexus, event.lun, deadline, lambda: relay.is_wanted(event.itt))
-            connection.decided(event.itt, decision)
-            if not decision.given_back:
-                control.drop()
-        level = logging.DEBUG if not decision.arbitrated else logging.INFO if decision.won else logging.WARNING
-        if decision.won or self._log_of_losers.may_write(nexus.initiator_name):  # who may repeat it for ever
-            _log.log(level, "%s", describe(decision, nexus, event.lun))
-        if self._on_decision is not None and decision.arbitrated:
+            decision = await arbitrate(control, nexus, event.lun, deadline, lambda: relay.is_reserve_pending(event.itt))
+            connection.on_decision(event.itt, decision)
+            if not decision.is_withdrawn:
+                control.reset()
+        level = logging.DEBUG if not decision.is_arbitrated else logging.INFO if decision.has_won else logging.WARNING
+        if decision.has_won or self._conflict_log.should_log(nexus.initiator_name):  # who may repeat it for ever
+            _log.log(level, "%s", describe_decision(decision, nexus, event.lun))
+        if self._on_decision is not None and decision.is_arbitrated:
             self._on_decision(decision, nexus, event.lun)
-        if not decision.given_back and len(self._withdrawals) < _WITHDRAWALS_PENDING_MAX:
+        if not decision.is_withdrawn and len(self._withdrawals) < _MAX_PENDING_WITHDRAWALS:
             self._withdrawals.add(key)
-            self._spawn(self._give_back_later(control, key, decision))
+            self._spawn(self._retry_withdraw(control, key, decision))
 
-    async def _give_back_later(self, control: ControlSession, key: _ClaimKey, lost: Decision) -> None:
+    async def _retry_withdraw(self, control: ControlSession, key: _ClaimKey, lost: Decision) -> None:
         """The host was told RESERVATION CONFLICT; the array must hear it too, when it can be reached again."""
         _, nexus, lun = key
         while key in self._withdrawals:
-            async with self._turn(key):
+            async with self._lock_claim(key):
                 if key not in self._withdrawals:
                     return
-                decision = await give_back(control, nexus, lun, lost)
-                if decision.given_back:
+                decision = await withdraw_claim(control, nexus, lun, lost)
+                if decision.is_withdrawn:
                     self._withdrawals.discard(key)
                     _log.info("the reservation of LUN %d by %s was given back", lun, nexus.initiator_port_name)
                     return
-                control.drop()
+                control.reset()
             await asyncio.sleep(_WITHDRAW_RETRY_SECONDS)
 
     @asynccontextmanager
-    async def _turn(self, claimed: _ClaimKey) -> AsyncIterator[None]:
+    async def _lock_claim(self, claimed: _ClaimKey) -> AsyncIterator[None]:
         target_name, nexus, lun = claimed
         key = target_name, nexus.initiator_name, lun
-        claim = self._claims.setdefault(key, _ClaimLock())
+        claim = self._claim_locks.setdefault(key, _ClaimLock())
         claim.users += 1
         try:
             async with claim.lock:
@@ -261,4 +261,4 @@ class ShimPortal:
         finally:
             claim.users -= 1
             if not claim.users:
-                del self._claims[key]
+                del self._claim_locks[key]

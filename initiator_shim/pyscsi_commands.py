@@ -13,7 +13,7 @@ from pyscsi.pyscsi.scsi_opcode import OpCode
 from pyscsi.utils.converter import scsi_ba_to_int
 
 from storage_model.nexus import ITNexus
-from storage_model.pair_state import FenceLevel
+from storage_model.pair.states import FenceLevel
 from storage_model.protocol.pair_cdb import (
     PAIR_CONTROL_IN,
     PAIR_CONTROL_OUT,
@@ -52,7 +52,7 @@ PAIR_IN = OpCode("PAIR_CONTROL_IN", PAIR_CONTROL_IN, {"REPORT_STATUS": 0x00})
 PAIR_OUT = OpCode("PAIR_CONTROL_OUT", PAIR_CONTROL_OUT, {verb.name: int(verb) for verb in PairOut})
 
 
-class _Plain6(SCSICommand):
+class _OpcodeOnly6(SCSICommand):
     """A six-byte CDB without fields (SPC-2 7.21, 7.23)."""
 
     _cdb_bits = {"opcode": [0xFF, 0]}  # noqa: RUF012 (pyscsi's way)
@@ -62,21 +62,21 @@ class _Plain6(SCSICommand):
         self.cdb = self.build_cdb(opcode=self.opcode.value)
 
 
-class Reserve6(_Plain6):
+class Reserve6(_OpcodeOnly6):
     """RESERVE(6) of the whole logical unit (SPC-2 7.21)."""
 
     def __init__(self, opcode: Any = RESERVE_6) -> None:
-        _Plain6.__init__(self, opcode)
+        _OpcodeOnly6.__init__(self, opcode)
 
 
-class Release6(_Plain6):
+class Release6(_OpcodeOnly6):
     """RELEASE(6) (SPC-2 7.23)."""
 
     def __init__(self, opcode: Any = RELEASE_6) -> None:
-        _Plain6.__init__(self, opcode)
+        _OpcodeOnly6.__init__(self, opcode)
 
 
-class _Plain10(SCSICommand):
+class _OpcodeOnly10(SCSICommand):
     """A ten-byte CDB without third party or extents (SPC-2 7.22, 7.24)."""
 
     _cdb_bits = {"opcode": [0xFF, 0]}  # noqa: RUF012 (pyscsi's way)
@@ -86,18 +86,18 @@ class _Plain10(SCSICommand):
         self.cdb = self.build_cdb(opcode=self.opcode.value)
 
 
-class Reserve10(_Plain10):
+class Reserve10(_OpcodeOnly10):
     """RESERVE(10) of the whole logical unit (SPC-2 7.22)."""
 
     def __init__(self, opcode: Any = RESERVE_10) -> None:
-        _Plain10.__init__(self, opcode)
+        _OpcodeOnly10.__init__(self, opcode)
 
 
-class Release10(_Plain10):
+class Release10(_OpcodeOnly10):
     """RELEASE(10) (SPC-2 7.24)."""
 
     def __init__(self, opcode: Any = RELEASE_10) -> None:
-        _Plain10.__init__(self, opcode)
+        _OpcodeOnly10.__init__(self, opcode)
 
 
 class PersistentReserveIn(SCSICommand):

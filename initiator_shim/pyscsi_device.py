@@ -16,7 +16,7 @@ from pyscsi.pyscsi.scsi_sense import SCSICheckCondition
 
 from initiator_shim.config import parse_unit_url
 from initiator_shim.initiator.chap import ChapCredentials
-from initiator_shim.initiator.command_port import UNIT_ATTENTIONS_MAX
+from initiator_shim.initiator.command_executor import MAX_UNIT_ATTENTIONS
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import DEFAULT_INITIATOR_NAME, IscsiSession
 from storage_model.errors import UserError
@@ -160,7 +160,7 @@ class PyscsiDevice(metaclass=SCSIDeviceCommandExceptionMeta):
 
     def _clear_unit_attentions(self) -> None:
         """Take pending unit attentions away, as libiscsi does when it connects: scripts expect a unit without any."""
-        for _ in range(UNIT_ATTENTIONS_MAX):
+        for _ in range(MAX_UNIT_ATTENTIONS):
             if self._run_cdb(_TEST_UNIT_READY, b"", 0).status == ScsiStatus.GOOD:
                 return
 

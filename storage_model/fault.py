@@ -64,7 +64,7 @@ class Fault:
         if self.blocks < 1 or (self.times is not None and self.times < 1) or (self.lba is not None and self.lba < 0):
             raise UserError(f"fault {self.kind.value}: lba begins with 0, blocks and times with 1")
 
-    def meets(self, access: Access) -> bool:
+    def applies_to(self, access: Access) -> bool:
         """Whether such a command meets it, wherever it reads or writes."""
         if self.kind is FaultKind.FULL:
             return access is Access.WRITE
@@ -77,7 +77,7 @@ class Fault:
         first = max(lba, self.lba)
         return first if first < min(lba + blocks, self.lba + self.blocks) else None
 
-    def after_one(self) -> "Fault | None":
+    def consume_one(self) -> "Fault | None":
         """What is left of it when one command has met it."""
         if self.times is None:
             return self
@@ -125,7 +125,7 @@ def parse_fault(text: str, where: str) -> Fault:
             int(options.get("blocks", "1"), 0),
             int(options["times"], 0) if "times" in options else None,
             float(seconds or 0),
-            _sense(options["sense"]) if "sense" in options else None,
+            _parse_sense(options["sense"]) if "sense" in options else None,
         )
     except ValueError as error:
         raise UserError(f"{where}: {text!r}: {error}") from None
@@ -133,7 +133,7 @@ def parse_fault(text: str, where: str) -> Fault:
         raise UserError(f"{where}: {error}") from None
 
 
-def _sense(text: str) -> tuple[int, int]:
+def _parse_sense(text: str) -> tuple[int, int]:
     match = _SENSE.fullmatch(text)
     if match is None:
         raise ValueError(f"sense={text} is not KEY/ASC/ASCQ in hexadecimal, as 3/11/00")
@@ -143,13 +143,13 @@ def _sense(text: str) -> tuple[int, int]:
 
 def parse_faults(text: str, where: str) -> tuple[Fault, ...]:
     """One fault a line; ``#`` begins a comment. Raises UserError."""
-    faults = tuple(parse_fault(line, f"{where}:{number}") for number, line in _lines(text.splitlines()))
+    faults = tuple(parse_fault(line, f"{where}:{number}") for number, line in _strip_comments(text.splitlines()))
     if len(faults) > MAX_FAULTS:
         raise UserError(f"{where}: {len(faults)} faults, at most {MAX_FAULTS} are possible")
     return faults
 
 
-def _lines(lines: Iterable[str]) -> Iterator[tuple[int, str]]:
+def _strip_comments(lines: Iterable[str]) -> Iterator[tuple[int, str]]:
     for number, line in enumerate(lines, 1):
         if words := line.partition("#")[0].strip():
             yield number, words

@@ -7,7 +7,7 @@ MAX_NAME_BYTES = 223
 """An iSCSI name has at most so many bytes in UTF-8 (RFC 7143 §4.2.7.1)."""
 
 
-def normalised_name(name: str) -> str:
+def normalise_name(name: str) -> str:
     """An iSCSI name as it is compared: NFKC, without regard to case (RFC 7143 §4.2.7.1, RFC 3722).
 
     NFKC comes first, as it makes capitals of symbols that have no lower case, and again, as some letters compose with
@@ -16,12 +16,12 @@ def normalised_name(name: str) -> str:
     return unicodedata.normalize("NFKC", unicodedata.normalize("NFKC", name).lower())
 
 
-def is_name_length(name: str) -> bool:
+def is_valid_name_length(name: str) -> bool:
     """Whether the name keeps to MAX_NAME_BYTES as it is spelled, and as it is compared: it may grow to the elevenfold.
 
     What is far too long is not normalised, which may take a time quadratic in its length.
     """
-    return len(name.encode()) <= MAX_NAME_BYTES and len(normalised_name(name).encode()) <= MAX_NAME_BYTES
+    return len(name.encode()) <= MAX_NAME_BYTES and len(normalise_name(name).encode()) <= MAX_NAME_BYTES
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +31,7 @@ class ITNexus:
     Reservations and ownership belong to a nexus, never to a session object: a session that logs in again with the
     same initiator name and ISID is the same nexus.
 
-    ``initiator_name`` is the iSCSI name, kept as :func:`normalised_name` gives it: spellings of one name are the same
+    ``initiator_name`` is the iSCSI name, kept as :func:`normalise_name` gives it: spellings of one name are the same
     (RFC 7143 §4.2.7.3), also where a claim or a TransportID has one. ``isid`` has six bytes; ``target_port`` is the
     relative target port identifier.
     """
@@ -41,7 +41,7 @@ class ITNexus:
     target_port: int = 1
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "initiator_name", normalised_name(self.initiator_name))
+        object.__setattr__(self, "initiator_name", normalise_name(self.initiator_name))
 
     @property
     def initiator_port_name(self) -> str:
@@ -52,19 +52,19 @@ class ITNexus:
         return f"{self.initiator_port_name} -> port {self.target_port}"
 
 
-def nexus_fields(nexus: ITNexus) -> list[object]:
+def nexus_to_json(nexus: ITNexus) -> list[object]:
     """For JSON."""
     return [nexus.initiator_name, nexus.isid.hex(), nexus.target_port]
 
 
-def nexus_from(name: object, isid: str, port: object) -> ITNexus:
-    """From :func:`nexus_fields`; raises ValueError."""
+def nexus_from_json(name: object, isid: str, port: object) -> ITNexus:
+    """From :func:`nexus_to_json`; raises ValueError."""
     if not isinstance(port, int) or not 0 <= port <= 0xFFFF or len(isid) != 12:
         raise ValueError(f"{name!r}, {isid!r}, {port!r} is not a nexus")
     return ITNexus(str(name), bytes.fromhex(isid), port)
 
 
-def uint32(number: object) -> int:
+def check_uint32(number: object) -> int:
     """Raises ValueError unless it is one."""
     if not isinstance(number, int) or not 0 <= number <= 0xFFFFFFFF:
         raise ValueError(f"{number!r} is not a 32-bit number")

@@ -24,7 +24,7 @@ class FileRange:
     def __len__(self) -> int:
         return self.length_bytes
 
-    def part(self, start: int, end: int) -> "FileRange":
+    def subrange(self, start: int, end: int) -> "FileRange":
         """The bytes from ``start`` to before ``end`` of it."""
         return FileRange(self.descriptor, self.offset_bytes + start, end - start)
 
@@ -53,11 +53,11 @@ class InTransition(VolumeError):
     """The write may be possible again in a moment, as the link comes back: NOT READY (04h/0Ah), which hosts retry."""
 
 
-class StandsBy(VolumeError):
+class InStandby(VolumeError):
     """Another array serves the volume now: NOT READY (04h/0Bh), at which multipath software turns to that one."""
 
 
-class NotBegun(VolumeError):
+class NotStarted(VolumeError):
     """Nothing was done, and this way it cannot be: the command has to be carried out by itself."""
 
 
@@ -71,7 +71,7 @@ class Extent:
 
     offset_bytes: int
     length_bytes: int
-    mapped: bool
+    is_mapped: bool
 
 
 class Volume(Protocol):
@@ -106,7 +106,7 @@ class DirectVolume(Protocol):
         """Read like ``read``, but at once; None: it would have to wait."""
         ...
 
-    def lend_now(self, offset_bytes: int, length_bytes: int) -> FileRange | None:
+    def file_range_now(self, offset_bytes: int, length_bytes: int) -> FileRange | None:
         """Where the data can be read without waiting, to be used at once; None: it would have to wait, or is no file.
 
         Who sends it from there sends what the file has when it leaves, which may be later than now.
@@ -123,18 +123,18 @@ class DirectVolume(Protocol):
 
 
 @runtime_checkable
-class RunVolume(Protocol):
+class VectoredVolume(Protocol):
     """A volume that takes many commands for neighbouring blocks as one operation."""
 
-    def read_run(self, offset_bytes: int, places: list[memoryview]) -> bool:
+    def readv_now(self, offset_bytes: int, places: list[memoryview]) -> bool:
         """Read from there on, into one place after the other. False: it would have to wait, or something is wrong.
 
         The places have anything in them then.
         """
         ...
 
-    def write_run(self, offset_bytes: int, parts: list[memoryview]) -> bool:
-        """Write the parts, one behind the other. False: as with :meth:`read_run`; some may have been written."""
+    def writev_now(self, offset_bytes: int, parts: list[memoryview]) -> bool:
+        """Write the parts, one behind the other. False: as with :meth:`readv_now`; some may have been written."""
         ...
 
 
@@ -143,14 +143,14 @@ class CachedVolume(Protocol):
     """A volume whose medium can fail to keep what was written and not flushed."""
 
     @property
-    def has_lost(self) -> bool:
+    def has_lost_writes(self) -> bool:
         """True after such a failure, until all that may be lost has been written anew and flushed.
 
         Meanwhile ``flush`` and a write with ``fua`` raise MediumFailure, whoever asks.
         """
         ...
 
-    def forget_lost(self) -> None:
+    def clear_lost_writes(self) -> None:
         """The caller knows what may be lost until now, also what nobody has flushed since, and has it written anew; or
         nobody wants it any more."""
         ...
@@ -161,16 +161,16 @@ class MirroredVolume(Protocol):
     """A volume of which there is a copy elsewhere, which is often all that a write has to wait for."""
 
     @property
-    def mirrors(self) -> bool | None:
+    def is_mirroring(self) -> bool | None:
         """True: writes go to the copy, too; False: there is none; None: what a write has to do is a longer story."""
         ...
 
     @property
-    def reads_alone(self) -> bool:
+    def can_read_locally(self) -> bool:
         """False while each read has to be confirmed elsewhere."""
         ...
 
-    def read_soon(self, offset_bytes: int, length_bytes: int, result: Callable[[Buffer], T]) -> Awaitable[T] | None:
+    def submit_read(self, offset_bytes: int, length_bytes: int, result: Callable[[Buffer], T]) -> Awaitable[T] | None:
         """Read like ``read``. None: nothing was begun.
 
         The caller awaits what is returned, at once and to its end. It gives what ``result`` makes of the data, or
@@ -178,7 +178,7 @@ class MirroredVolume(Protocol):
         """
         ...
 
-    def write_soon(
+    def submit_write(
         self, offset_bytes: int, data: Buffer, result: T, commands: int = 1, *, more: bool = False
     ) -> Awaitable[T] | None:
         """Write like ``write`` without ``fua``: every read finds the data from now on. None: nothing was begun.
@@ -192,7 +192,7 @@ class MirroredVolume(Protocol):
 
 
 @runtime_checkable
-class DistantVolume(Protocol):
+class CallbackVolume(Protocol):
     """A volume of which each read and write waits for one answer of a server, and needs no coroutine for that.
 
     ``done`` is called once, by a later callback of the event loop. False: nothing was begun.
@@ -218,13 +218,13 @@ class AtomicVolume(Protocol):
         """
         ...
 
-    async def forget_atomic_writes(self) -> None:
+    async def erase_atomic_journal(self) -> None:
         """Overwrite what past atomic writes left outside the blocks of the volume (SBC-3 4.11: SANITIZE)."""
         ...
 
 
 @runtime_checkable
-class KeyedVolume(Protocol):
+class EncryptingVolume(Protocol):
     """A volume whose medium holds its data encrypted."""
 
     async def replace_key(self) -> None:

@@ -15,40 +15,38 @@ from pathlib import Path
 from typing import NoReturn
 
 from storage_model import __version__
-from storage_model.address import is_loopback
-from storage_model.broker import BROKER_KEYS, FORBIDDEN_KEY, broker_flag, broker_of_arguments
 from storage_model.errors import UserError
-from storage_model.process.accepting import tell_accept_failures
+from storage_model.options.address import is_loopback
+from storage_model.options.broker import BROKER_KEYS, FORBIDDEN_KEY, broker_flag, broker_from_arguments
+from storage_model.options.secret import Secret
+from storage_model.options.suggestion import did_you_mean
+from storage_model.process.accepting import log_accept_failures
 from storage_model.process.secret_files import read_secret
-from storage_model.process.service import begin_log, notify
-from storage_model.process.standard_streams import announce, unhurried_streams
-from storage_model.secret import Secret
-from storage_model.suggestion import did_you_mean
+from storage_model.process.service import configure_logging, sd_notify
+from storage_model.process.standard_streams import non_blocking_streams, print_checked
 from storage_model.volume import VolumeError
 from target.array import Array
-from target.configuration.access import check_luns, parse_access_words, parse_discovery_words
-from target.configuration.access_rules import load_access_rules
-from target.configuration.addresses import parse_address
+from target.configuration.access import check_luns, parse_access_option, parse_discovery_option
 from target.configuration.config import (
     DEFAULT_PORTAL,
     ArrayConfig,
+    assign_default_files,
     check_iqn,
-    keep_volumes,
     parse_background_rate,
     parse_config,
 )
-from target.configuration.link_security import load_link_security
-from target.configuration.load_witness import load_witness
-from target.configuration.portals import parse_portal_word, replace_portals
-from target.configuration.volume_files import in_working_directory
-from target.configuration.volumes import parse_volume_words
+from target.configuration.credentials import load_access_rules, load_link_security, load_witness
+from target.configuration.portals import parse_portal_option, replace_portals
+from target.configuration.table import parse_address
+from target.configuration.volume_files import make_paths_absolute
+from target.configuration.volumes import parse_volume_option
 from target.configuration.web import WebConfig, override_web
 from target.control_socket import Command, send_command, serving_commands
-from target.fault_files import FaultFiles, read_fault_files
+from target.fault_files import FaultFileWatcher, read_fault_files
 from target.runtime.event_loop import new_event_loop
-from target.runtime.freed_memory import keep_freed_memory, look_rarely_for_cycles
-from target.runtime.signals import handled_signals
-from target.volumes.system_modules import CALLING_BACK
+from target.runtime.memory_tuning import tune_gc, tune_malloc
+from target.runtime.signals import handle_signals
+from target.volumes.system_modules import NATIVE_CALLBACK_SOURCES
 
 log = logging.getLogger("pairvol.array")
 
@@ -108,7 +106,7 @@ class _Parser(argparse.ArgumentParser):
         raise UserError(f"{message}{guess} (see --help)")
 
 
-def examples() -> dict[str, Path]:
+def find_examples() -> dict[str, Path]:
     """The configurations with a comment per key, by name."""
     here = Path(__file__).parent
     folder = here / "examples"  # of an installed package; in a checkout they are beside the commands that show them
@@ -126,7 +124,7 @@ def argument_parser() -> argparse.ArgumentParser:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--config", metavar="FILE", help="TOML file; the options below override what it says")
-    names = sorted(examples())
+    names = sorted(find_examples())
     parser.add_argument("--example", choices=names, metavar="NAME", help=f"print a configuration: {', '.join(names)}")
     parser.add_argument(
         "--portal",
@@ -197,24 +195,24 @@ def _add_operation_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--log-level", choices=["debug", "info", "warning", "error"], default="info", help="(info)")
 
 
-def configuration(words: list[str] | None) -> tuple[ArrayConfig, str]:
+def load_configuration(words: list[str] | None) -> tuple[ArrayConfig, str]:
     """Configuration and log level from command-line words; raises UserError."""
     options = argument_parser().parse_args(words)
-    config = _from_file(options.config) if options.config else _from_words(options)
+    config = _config_from_file(options.config) if options.config else _config_from_options(options)
     if options.config and options.volume:
         raise UserError("--volume: volumes come from the file when --config is given")
     if options.portal or options.advertise:
-        config = _with_portals(config, options)
+        config = _override_portals(config, options)
     if options.access:
-        access = tuple(parse_access_words(text, number) for number, text in enumerate(options.access))
+        access = tuple(parse_access_option(text, number) for number, text in enumerate(options.access))
         check_luns(access, {volume.lun for volume in config.volumes})
         config = replace(config, access=access)
     if options.discovery is not None:
-        config = replace(config, discovery=parse_discovery_words(options.discovery))
+        config = replace(config, discovery=parse_discovery_option(options.discovery))
     if options.iqn:
         config = replace(config, iqn=check_iqn(options.iqn, "--iqn"))
     if options.state_dir:
-        config = keep_volumes(replace(config, state_dir=options.state_dir))
+        config = assign_default_files(replace(config, state_dir=options.state_dir))
     if options.background_rate:
         rate = parse_background_rate(options.background_rate, "--background-rate")
         config = replace(config, background_rate=rate)
@@ -223,7 +221,7 @@ def configuration(words: list[str] | None) -> tuple[ArrayConfig, str]:
         config = replace(config, trace=tuple(options.trace))
     if options.allow_faults:
         config = replace(config, allow_faults=True)
-    if (broker := broker_of_arguments(vars(options))) is not None:
+    if (broker := broker_from_arguments(vars(options))) is not None:
         config = replace(config, broker=broker)
     listen, peer = options.copy_listen, options.copy_peer
     if config.remote_copy is None and (listen or peer):
@@ -236,15 +234,15 @@ def configuration(words: list[str] | None) -> tuple[ArrayConfig, str]:
     return config, options.log_level
 
 
-def _with_portals(config: ArrayConfig, options: argparse.Namespace) -> ArrayConfig:
+def _override_portals(config: ArrayConfig, options: argparse.Namespace) -> ArrayConfig:
     """A file's groups stay as they are, but for those that the command line names."""
-    words = [parse_portal_word(text) for text in options.portal or ()]
+    words = [parse_portal_option(text) for text in options.portal or ()]
     kept = config.portals if options.config or not words else ()
     portals, groups = replace_portals(kept, config.portal_groups, words, options.advertise or ())
     return replace(config, portals=portals, portal_groups=groups)
 
 
-def _from_file(name: str) -> ArrayConfig:
+def _config_from_file(name: str) -> ArrayConfig:
     try:
         text = Path(name).read_text(encoding="utf-8")
     except (OSError, UnicodeDecodeError) as error:
@@ -254,10 +252,10 @@ def _from_file(name: str) -> ArrayConfig:
     return parse_config(text, name, os.path.abspath(credentials) if credentials else None)
 
 
-def _from_words(options: argparse.Namespace) -> ArrayConfig:
+def _config_from_options(options: argparse.Namespace) -> ArrayConfig:
     if not options.volume:
         raise UserError("nothing to serve: give --volume SIZE or --config FILE (see --help)")
-    volumes = tuple(in_working_directory(parse_volume_words(text, lun)) for lun, text in enumerate(options.volume))
+    volumes = tuple(make_paths_absolute(parse_volume_option(text, lun)) for lun, text in enumerate(options.volume))
     names: set[str] = set()
     for volume in volumes:
         if volume.name in names:
@@ -267,7 +265,7 @@ def _from_words(options: argparse.Namespace) -> ArrayConfig:
     return ArrayConfig(portals=portals, volumes=volumes)
 
 
-def _check(config: ArrayConfig) -> None:
+def _check_config(config: ArrayConfig) -> None:
     """What is wrong without looking at volumes, secrets in files included. Raises UserError."""
     load_access_rules(config.access, config.discovery)
     if config.remote_copy is not None:
@@ -300,22 +298,22 @@ async def _serve(config: ArrayConfig, reread: Callable[[], ArrayConfig], control
             stopped.set_result(number)
 
     ending = {number: partial(stop, number) for number in (signal.SIGINT, signal.SIGTERM)}
-    with handled_signals({**ending, signal.SIGHUP: hang_up.set}):
-        tell_accept_failures(log)
+    with handle_signals({**ending, signal.SIGHUP: hang_up.set}):
+        log_accept_failures(log)
         read_fault_files(config)  # before anything is made
         array = Array(config)
         await array.start()
-        look_rarely_for_cycles()
-        faults = FaultFiles(array)
+        tune_gc()
+        faults = FaultFileWatcher(array)
         reload = partial(_reload, array, faults, reread, asyncio.Lock())
-        reloading = asyncio.create_task(_reload_at(hang_up, reload))
+        reloading = asyncio.create_task(_reload_on_sighup(hang_up, reload))
         try:
-            faults.follow(config)
-            async with _shown(array, config.web), serving_commands(control_socket, {"reload": reload}):
-                announce(*array.urls, "ready")
-                notify("READY=1")
+            faults.watch(config)
+            async with _serve_web_ui(array, config.web), serving_commands(control_socket, {"reload": reload}):
+                print_checked(*array.urls, "ready")
+                sd_notify("READY=1")
                 await stopped
-                notify("STOPPING=1")
+                sd_notify("STOPPING=1")
         finally:
             faults.stop()
             reloading.cancel()
@@ -326,7 +324,7 @@ async def _serve(config: ArrayConfig, reread: Callable[[], ArrayConfig], control
 
 
 @asynccontextmanager
-async def _shown(array: Array, config: WebConfig | None) -> AsyncIterator[None]:
+async def _serve_web_ui(array: Array, config: WebConfig | None) -> AsyncIterator[None]:
     """The array has pages within, if it shall have any. Raises UserError."""
     if config is None:
         yield
@@ -335,7 +333,7 @@ async def _shown(array: Array, config: WebConfig | None) -> AsyncIterator[None]:
         from target.web.server import WebServer
     except ImportError as error:
         raise UserError(f"the web UI ([http], --http) needs {error.name}: pip install 'pairvol[web]'") from None
-    server = WebServer(array, _load_web_token(config), config.other)
+    server = WebServer(array, _load_web_token(config), config.peer_url)
     try:
         log.info("this array is shown at %s", await server.start(config.address))
         yield
@@ -343,7 +341,7 @@ async def _shown(array: Array, config: WebConfig | None) -> AsyncIterator[None]:
         await server.stop()
 
 
-async def _reload_at(hang_up: asyncio.Event, reload: Command) -> None:
+async def _reload_on_sighup(hang_up: asyncio.Event, reload: Command) -> None:
     """Each SIGHUP is one reload, after the one that is under way; several that wait are one."""
     while await hang_up.wait():
         hang_up.clear()
@@ -351,7 +349,7 @@ async def _reload_at(hang_up: asyncio.Event, reload: Command) -> None:
 
 
 async def _reload(
-    array: Array, faults: FaultFiles, reread: Callable[[], ArrayConfig], lock: asyncio.Lock
+    array: Array, faults: FaultFileWatcher, reread: Callable[[], ArrayConfig], lock: asyncio.Lock
 ) -> str | None:
     """Read the configuration again and apply it, holding ``lock``. Log the result; return None or the error."""
     async with lock:
@@ -359,7 +357,7 @@ async def _reload(
             config = reread()
             read_fault_files(config)
             await array.reload(config)
-            faults.follow(config)
+            faults.watch(config)
         except (UserError, VolumeError) as error:
             failure = f"configuration not reloaded, the old one holds: {error}"
         except Exception as error:  # a bug of ours must not end the array
@@ -400,30 +398,30 @@ def _raise_descriptor_limit() -> None:
 def main(words: list[str] | None = None) -> int:
     """Entry point; the exit status."""
     status = _run(words)
-    if CALLING_BACK and words is None:  # Ceph was too slow to be waited for; all else is closed
+    if NATIVE_CALLBACK_SOURCES and words is None:  # Ceph was too slow to be waited for; all else is closed
         os._exit(status)
     return status
 
 
 def _run(words: list[str] | None) -> int:
-    with unhurried_streams():
+    with non_blocking_streams():
         try:
             options = argument_parser().parse_args(words)
             if options.example is not None:
-                print(examples()[options.example].read_text(encoding="utf-8"), end="")
+                print(find_examples()[options.example].read_text(encoding="utf-8"), end="")
                 return 0
             if options.reload:
                 return _request_reload(options)
-            config, log_level = configuration(words)
+            config, log_level = load_configuration(words)
             if options.check:
-                _check(config)
+                _check_config(config)
                 print(f"{config.source}: nothing wrong")
                 return 0
-            begin_log(log_level)
+            configure_logging(log_level)
             _raise_descriptor_limit()
-            keep_freed_memory()
+            tune_malloc()
             with asyncio.Runner(loop_factory=new_event_loop) as runner:
-                runner.run(_serve(config, lambda: configuration(words)[0], options.control_socket))
+                runner.run(_serve(config, lambda: load_configuration(words)[0], options.control_socket))
         except (UserError, VolumeError, OSError) as error:  # of a medium that fails as the array starts or ends
             print(f"pairvol-array: {error}", file=sys.stderr)
             return 2

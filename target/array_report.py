@@ -10,11 +10,11 @@ from storage_model.protocol.array_report import ArrayReport, SessionReport, Unit
 from target.configuration.config import ArrayConfig
 from target.iscsi.portal import IscsiPortal
 from target.scsi.device_server import DeviceServer
-from target.scsi.logical_unit import LogicalUnit
-from target.scsi.traffic import Traffic
+from target.scsi.unit.io_statistics import IoStatistics
+from target.scsi.unit.logical_unit import LogicalUnit
 
 
-def report(
+def build_array_report(
     config: ArrayConfig,
     base: Path,
     since: float,
@@ -27,11 +27,11 @@ def report(
 
     Whoever does not see all volumes hears of no sessions but those of his own host, and of no ``troubles``.
     """
-    visible = server.units_of(nexus)
+    visible = server.visible_units(nexus)
     everything = visible is server.logical_units
     volumes = {volume.lun: volume for volume in config.volumes}
     places: Mapping[int, str] = {
-        lun: volume.remote or "memory" if volume.file is None else str(base / volume.file)
+        lun: volume.remote_url or "memory" if volume.file is None else str(base / volume.file)
         for lun, volume in volumes.items()
     }
     return ArrayReport(
@@ -40,9 +40,15 @@ def report(
         __version__,
         since,
         time.time(),
-        tuple(_unit(unit, volumes[lun].name, places[lun]) for lun, unit in sorted(visible.items()) if lun in volumes),
         tuple(
-            SessionReport(host.initiator_name, host.isid.hex(), serving.peer, serving.portal_group_tag, serving.since)
+            _build_unit_report(unit, volumes[lun].name, places[lun])
+            for lun, unit in sorted(visible.items())
+            if lun in volumes
+        ),
+        tuple(
+            SessionReport(
+                host.initiator_name, host.isid.hex(), serving.peer, serving.portal_group_tag, serving.login_time
+            )
             for serving in portal.logged_in
             if (host := serving.nexus) is not None and (everything or host.initiator_name == nexus.initiator_name)
         ),
@@ -50,11 +56,11 @@ def report(
     )
 
 
-def _unit(unit: LogicalUnit, name: str, place: str) -> UnitReport:
-    if unit.traffic is None:
-        unit.traffic = Traffic(time.monotonic)
-    traffic, reservation = unit.traffic, unit.reservation
-    reserved = str(reservation.persistent) if reservation.persistent.in_use else ""
+def _build_unit_report(unit: LogicalUnit, name: str, place: str) -> UnitReport:
+    if unit.io_stats is None:
+        unit.io_stats = IoStatistics(time.monotonic)
+    traffic, reservation = unit.io_stats, unit.reservation
+    reserved = str(reservation.persistent) if reservation.persistent.is_in_use else ""
     if reservation.holder is not None:
         reserved = f"RESERVE by {reservation.holder.initiator_name}"
     return UnitReport(
@@ -66,7 +72,7 @@ def _unit(unit: LogicalUnit, name: str, place: str) -> UnitReport:
         "" if unit.pair is None else unit.pair.status().pair_name,
         reserved,
         traffic.reads.commands,
-        traffic.reads.length_bytes,
+        traffic.reads.total_bytes,
         traffic.writes.commands,
-        traffic.writes.length_bytes,
+        traffic.writes.total_bytes,
     )

@@ -13,62 +13,62 @@ from target.configuration.config import ArrayConfig
 
 log = logging.getLogger("pairvol.array")
 
-LOOK_SECONDS = 0.1
+POLL_SECONDS = 0.1
 """A file that has changed holds so soon."""
-_SHOWN = 4
+_MAX_LOGGED_FAULTS = 4
 
 
 def read_fault_files(config: ArrayConfig) -> Mapping[int, tuple[Fault, ...]]:
     """By LUN, the faults of volumes that have a file for them; raises UserError."""
-    return {lun: _read(path) for lun, path in _files(config).items()}
+    return {lun: _read_faults(path) for lun, path in _fault_file_paths(config).items()}
 
 
-class FaultFiles:
+class FaultFileWatcher:
     """Puts faults into force whenever their files change."""
 
     def __init__(self, array: Array) -> None:
         self._array = array
-        self._watching: asyncio.Task[None] | None = None
+        self._poll_task: asyncio.Task[None] | None = None
 
-    def follow(self, config: ArrayConfig) -> None:
+    def watch(self, config: ArrayConfig) -> None:
         """From now on the files of this configuration."""
         self.stop()
-        if files := _files(config):
-            versions = {lun: self._renew(lun, path) for lun, path in files.items()}
-            self._watching = asyncio.create_task(self._watch(files, versions))
+        if files := _fault_file_paths(config):
+            versions = {lun: self._reload(lun, path) for lun, path in files.items()}
+            self._poll_task = asyncio.create_task(self._poll(files, versions))
 
     def stop(self) -> None:
         """The volumes keep the faults that they have."""
-        if self._watching is not None:
-            self._watching.cancel()
+        if self._poll_task is not None:
+            self._poll_task.cancel()
 
-    async def _watch(self, files: Mapping[int, Path], versions: dict[int, tuple[int, ...]]) -> None:
+    async def _poll(self, files: Mapping[int, Path], versions: dict[int, tuple[int, ...]]) -> None:
         while True:
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
             for lun, path in files.items():
-                if _version(path) != versions[lun]:
-                    versions[lun] = self._renew(lun, path)
+                if _file_version(path) != versions[lun]:
+                    versions[lun] = self._reload(lun, path)
 
-    def _renew(self, lun: int, path: Path) -> tuple[int, ...]:
-        version = _version(path)
+    def _reload(self, lun: int, path: Path) -> tuple[int, ...]:
+        version = _file_version(path)
         try:
-            faults = _read(path)
+            faults = _read_faults(path)
         except UserError as error:
             log.error("LUN %d keeps the faults that it has: %s", lun, error)
             return version
         if lun in self._array.units:
             self._array.units[lun].set_faults(faults, asyncio.get_running_loop().call_later)
-            words = [*map(str, faults[:_SHOWN]), *(["…"] if len(faults) > _SHOWN else [])]
+            words = [*map(str, faults[:_MAX_LOGGED_FAULTS]), *(["…"] if len(faults) > _MAX_LOGGED_FAULTS else [])]
             log.info("LUN %d: faults on demand: %s", lun, "; ".join(words) or "none")
         return version
 
 
-def _files(config: ArrayConfig) -> dict[int, Path]:
+def _fault_file_paths(config: ArrayConfig) -> dict[int, Path]:
     base = Path(config.source).parent
     return {volume.lun: base / volume.faults for volume in config.volumes if volume.faults is not None}
 
 
-def _read(path: Path) -> tuple[Fault, ...]:
+def _read_faults(path: Path) -> tuple[Fault, ...]:
     try:
         text = path.read_text(encoding="utf-8")
     except (OSError, UnicodeDecodeError) as error:
@@ -77,7 +77,7 @@ def _read(path: Path) -> tuple[Fault, ...]:
     return parse_faults(text, str(path))
 
 
-def _version(path: Path) -> tuple[int, ...]:
+def _file_version(path: Path) -> tuple[int, ...]:
     """What tells one content of a file from the next."""
     try:
         status = os.stat(path)

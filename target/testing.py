@@ -12,24 +12,24 @@ from typing import TypeAlias
 
 import pytest
 
-from initiator_shim.__main__ import running
+from initiator_shim.__main__ import serve_shim
 from initiator_shim.config import ShimConfig, parse_unit_url
 from initiator_shim.pyscsi_device import PyscsiDevice
-from storage_model.address import Address, format_address
 from storage_model.errors import UserError
 from storage_model.fault import Access, Fault, FaultKind, parse_fault
-from storage_model.pair_request import PairRequest
-from storage_model.pair_state import PairState, PairVerb
+from storage_model.options.address import Address, format_address
+from storage_model.pair.request import PairRequest
+from storage_model.pair.states import PairState, PairVerb
 from storage_model.process.loop_thread import LoopThread
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
-from target.__main__ import configuration
+from target.__main__ import load_configuration
 from target.array import Array
 from target.configuration.config import ArrayConfig, parse_config
-from target.link.link_proxy import Cut, LinkProxy
-from target.pairs.pair_control import PairControl
+from target.link.proxy import CutMode, LinkProxy
+from target.pairs.control import PairControl
 from target.witness.embedded import EmbeddedWitness
 
-ANY_VOLUME = ("64MiB",)
+DEFAULT_VOLUMES = ("64MiB",)
 
 
 class IscsiArray:
@@ -39,23 +39,23 @@ class IscsiArray:
     """
 
     def __init__(self, config: ArrayConfig) -> None:
-        self._open = ExitStack()
+        self._exit_stack = ExitStack()
         self.thread = LoopThread("iSCSI array")
         """Where it runs."""
-        self._open.callback(self.thread.stop)
+        self._exit_stack.callback(self.thread.stop)
         try:
-            self.array = self.thread.run(_started(config))
+            self.array = self.thread.run(_start_array(config))
             """To be used in :attr:`thread` only."""
         except BaseException:
-            self._open.close()
+            self._exit_stack.close()
             raise
-        self._open.callback(lambda: self.thread.run(self.array.stop()))
+        self._exit_stack.callback(lambda: self.thread.run(self.array.stop()))
         self.urls: tuple[str, ...] = tuple(self.array.urls)
         """``iscsi://HOST:PORT/TARGET/LUN`` of each volume, as libiscsi and QEMU take it."""
 
     def close(self) -> None:
         """Its devices first. More than once does no harm."""
-        self._open.close()
+        self._exit_stack.close()
 
     @property
     def url(self) -> str:
@@ -64,7 +64,7 @@ class IscsiArray:
 
     def device(self, lun: int = 0, host: str = "host-a") -> PyscsiDevice:
         """A pyscsi device, logged in. Another ``host`` is another initiator, as tests of reservations need it."""
-        return self._open.enter_context(PyscsiDevice(self.urls[lun], f"iqn.2026-11.org.pairvol:{host}"))
+        return self._exit_stack.enter_context(PyscsiDevice(self.urls[lun], f"iqn.2026-11.org.pairvol:{host}"))
 
     # ------------------------------------------------------------------------------------------------ what goes wrong
 
@@ -83,28 +83,28 @@ class IscsiArray:
         ``on``: "read", "write" or "flush" alone. ``lba`` None: whichever blocks. ``sense``: another sense key, and
         another additional sense code (ASC << 8 | ASCQ). ``times``: so many commands, and then no more.
         """
-        self._add(lun, Fault(FaultKind.FAIL, _access(on), lba, blocks, times, sense=sense))
+        self._add_fault(lun, Fault(FaultKind.FAIL, _parse_access(on), lba, blocks, times, sense=sense))
 
     def full(self, *, times: int | None = None, lun: int = 0) -> None:
         """Writes find no space: DATA PROTECT, SPACE ALLOCATION FAILED WRITE PROTECT."""
-        self._add(lun, Fault(FaultKind.FULL, times=times))
+        self._add_fault(lun, Fault(FaultKind.FULL, times=times))
 
     def busy(self, times: int | None = None, on: str | None = None, *, lun: int = 0) -> None:
         """Reads and writes end with BUSY."""
-        self._add(lun, Fault(FaultKind.BUSY, _access(on), times=times))
+        self._add_fault(lun, Fault(FaultKind.BUSY, _parse_access(on), times=times))
 
     def delay(self, seconds: float, on: str | None = None, *, times: int | None = None, lun: int = 0) -> None:
         """Reads and writes begin so much later. They can be aborted meanwhile."""
-        self._add(lun, Fault(FaultKind.DELAY, _access(on), times=times, seconds=seconds))
+        self._add_fault(lun, Fault(FaultKind.DELAY, _parse_access(on), times=times, seconds=seconds))
 
     def fault(self, words: str, *, lun: int = 0) -> None:
         """The same in words, as in a file of faults: ``fail,on=read,lba=100``."""
-        self._add(lun, parse_fault(words, "fault"))
+        self._add_fault(lun, parse_fault(words, "fault"))
 
     def heal(self) -> None:
         """No volume has any faults left."""
         for lun in range(len(self.urls)):
-            self.thread.call(partial(self._set, lun, ()))
+            self.thread.call(partial(self._set_faults, lun, ()))
 
     def drop_sessions(self) -> None:
         """All connections break; initiators may log in again at once."""
@@ -112,32 +112,32 @@ class IscsiArray:
         assert portal is not None, "it has started"
         self.thread.call(lambda: portal.drop_all("a fault on demand"))
 
-    def _add(self, lun: int, fault: Fault) -> None:
+    def _add_fault(self, lun: int, fault: Fault) -> None:
         if lun >= len(self.urls):
             raise UserError(f"no LUN {lun}: the array has {len(self.urls)}")
-        self.thread.call(lambda: self._set(lun, (*self._faults(lun), fault)))
+        self.thread.call(lambda: self._set_faults(lun, (*self._get_faults(lun), fault)))
 
-    def _faults(self, lun: int) -> Iterable[Fault]:
+    def _get_faults(self, lun: int) -> Iterable[Fault]:
         faults = self.array.units[lun].faults
-        return () if faults is None else faults.left
+        return () if faults is None else faults.active
 
-    def _set(self, lun: int, faults: Iterable[Fault]) -> None:
+    def _set_faults(self, lun: int, faults: Iterable[Fault]) -> None:
         self.array.units[lun].set_faults(faults, asyncio.get_running_loop().call_later)
 
 
-def _access(on: str | None) -> Access | None:
+def _parse_access(on: str | None) -> Access | None:
     if on not in (None, *(access.value for access in Access)):
         raise UserError(f"on={on!r}: a fault is met by read, write or flush")
     return None if on is None else Access(on)
 
 
-async def _started(config: ArrayConfig) -> Array:
+async def _start_array(config: ArrayConfig) -> Array:
     array = Array(config)
     await array.start()
     return array
 
 
-def array_with(volumes: Sequence[str] = ANY_VOLUME, access: Sequence[str] = ()) -> IscsiArray:
+def start_array(volumes: Sequence[str] = DEFAULT_VOLUMES, access: Sequence[str] = ()) -> IscsiArray:
     """On a free port of 127.0.0.1. ``volumes`` and ``access`` have the words of ``--volume`` and ``--access``.
 
     See ``pairvol-array --help``. LUNs count from 0. Raises UserError.
@@ -145,7 +145,7 @@ def array_with(volumes: Sequence[str] = ANY_VOLUME, access: Sequence[str] = ()) 
     words = ["--portal", "127.0.0.1:0"]
     words += [word for volume in volumes for word in ("--volume", volume)]
     words += [word for rule in access for word in ("--access", rule)]
-    return IscsiArray(configuration(words)[0])
+    return IscsiArray(load_configuration(words)[0])
 
 
 class Site(IscsiArray):
@@ -158,31 +158,31 @@ class Site(IscsiArray):
 
     def start_shim(self) -> None:
         """What logs in before its pairs are made knows other disks."""
-        shim = running(ShimConfig(Address("127.0.0.1", 0), parse_unit_url(self.url, "").address, 3.0, self._serial))
+        shim = serve_shim(ShimConfig(Address("127.0.0.1", 0), parse_unit_url(self.url, "").address, 3.0, self._serial))
         self.shim_urls = self.thread.run(shim.__aenter__())
-        self._open.callback(lambda: self.thread.run(shim.__aexit__(None, None, None)))
+        self._exit_stack.callback(lambda: self.thread.run(shim.__aexit__(None, None, None)))
 
     @property
     def pairs(self) -> list[PairControl]:
         """Its halves of them."""
-        assert self.array.other is not None
-        return list(self.array.other.controls.values())
+        assert self.array.peer is not None
+        return list(self.array.peer.controls.values())
 
     @property
-    def listens_at(self) -> tuple[str, int]:
+    def link_address(self) -> tuple[str, int]:
         """For the other array."""
-        assert self.array.other is not None
-        return self.array.other.link.listens_at
+        assert self.array.peer is not None
+        return self.array.peer.link.listen_address
 
     def host(self, lun: int = 0) -> PyscsiDevice:
         """A pyscsi device of a host at this site, logged in through the shim."""
         name = f"iqn.2026-11.org.pairvol:host-{self._serial}"
-        return self._open.enter_context(PyscsiDevice(self.shim_urls[lun], name))
+        return self._exit_stack.enter_context(PyscsiDevice(self.shim_urls[lun], name))
 
 
-_PAIR_SECONDS = 10.0
+_PAIR_TIMEOUT_SECONDS = 10.0
 _SERIALS = {"a": "30095", "b": "30096"}
-_SITE = """
+_SITE_TEMPLATE = """
 [array]
 iqn = "iqn.2026-11.org.pairvol:site-{site}"
 serial = "{serial}"
@@ -196,7 +196,7 @@ listen = "127.0.0.1:0"
 peer = "{peer}"
 peer_serial = "{peer_serial}"
 """
-_PAIR = """
+_PAIR_TEMPLATE = """
 [[volumes]]
 name = "{name}"
 size = "16MiB"
@@ -215,62 +215,64 @@ class ArrayPair:
     """
 
     def __init__(self, directory: Path) -> None:
-        self._open = ExitStack()
+        self._exit_stack = ExitStack()
         try:
-            self.b = self._site("b", directory, ("127.0.0.1", 9))  # array A dials: it has the lower serial number
-            self._cable = LinkProxy(self.b.listens_at)
-            peer = self.b.thread.run(self._cable.listen())
-            self._open.callback(lambda: self.b.thread.run(self._cable.close()))
-            self.a = self._site("a", directory, peer)
-            self.a.thread.run(self._mirror())
+            self.b = self._start_site("b", directory, ("127.0.0.1", 9))  # array A dials: it has the lower serial number
+            self._link_proxy = LinkProxy(self.b.link_address)
+            peer = self.b.thread.run(self._link_proxy.listen())
+            self._exit_stack.callback(lambda: self.b.thread.run(self._link_proxy.close()))
+            self.a = self._start_site("a", directory, peer)
+            self.a.thread.run(self._create_pairs())
             for site in (self.a, self.b):
                 site.start_shim()
         except BaseException:
-            self._open.close()
+            self._exit_stack.close()
             raise
 
     def close(self) -> None:
         """More than once does no harm."""
-        self._open.close()
+        self._exit_stack.close()
 
     def wait_until_mirrored(self) -> None:
         """Both pairs are in PAIR on return: the host that has won the quorum disk keeps it there."""
-        self.a.thread.run(self._until(lambda status: status.state is PairState.PAIR))
+        self.a.thread.run(self._wait_until(lambda status: status.state is PairState.PAIR))
 
     def cut_link(self) -> None:
         """The arrays can no longer reach each other; both have suspended their pairs on return."""
-        self.b.thread.call(partial(self._cable.cut, Cut.RESET))
-        self.a.thread.run(self._until(_is_apart))
+        self.b.thread.call(partial(self._link_proxy.cut, CutMode.RESET))
+        self.a.thread.run(self._wait_until(_is_partitioned))
 
     def restore_link(self) -> None:
         """They have met again on return. What becomes of the pairs takes its time."""
-        self.b.thread.call(self._cable.restore)
-        self.a.thread.run(self._until(lambda status: StatusFlag.LINK_UP in status.flags))
+        self.b.thread.call(self._link_proxy.restore)
+        self.a.thread.run(self._wait_until(lambda status: StatusFlag.LINK_UP in status.flags))
 
-    def _site(self, site: str, directory: Path, peer: tuple[str, int]) -> Site:
+    def _start_site(self, site: str, directory: Path, peer: tuple[str, int]) -> Site:
         serial, peer_serial = _SERIALS[site], _SERIALS["b" if site == "a" else "a"]
         tag = 2 if site == "a" else 3
-        text = _SITE.format(site=site, tag=tag, serial=serial, peer=format_address(peer), peer_serial=peer_serial)
-        text += _PAIR.format(name="quorum", quorum="true") + _PAIR.format(name="data", quorum="false")
+        text = _SITE_TEMPLATE.format(
+            site=site, tag=tag, serial=serial, peer=format_address(peer), peer_serial=peer_serial
+        )
+        text += _PAIR_TEMPLATE.format(name="quorum", quorum="true") + _PAIR_TEMPLATE.format(name="data", quorum="false")
         array = Site(parse_config(text, str(directory / f"site-{site}.toml")))
-        return self._open.enter_context(closing(array))
+        return self._exit_stack.enter_context(closing(array))
 
-    async def _mirror(self) -> None:
-        await self._until(lambda status: StatusFlag.LINK_UP in status.flags)
+    async def _create_pairs(self) -> None:
+        await self._wait_until(lambda status: StatusFlag.LINK_UP in status.flags)
         for pair in self.a.pairs:
             await pair.request(PairRequest(PairVerb.CREATE, _SERIALS["a"], no_copy=True))
-        await self._until(lambda status: status.state is PairState.PAIR)
+        await self._wait_until(lambda status: status.state is PairState.PAIR)
         quorum, _ = self.a.pairs
         await quorum.request(PairRequest(PairVerb.SPLIT, _SERIALS["a"]))  # so that a RESERVE can win it
 
-    async def _until(self, reached: Callable[[PairStatus], bool]) -> None:
+    async def _wait_until(self, reached: Callable[[PairStatus], bool]) -> None:
         """Both arrays say so of both pairs; theirs is looked at from another thread, and only read."""
-        async with asyncio.timeout(_PAIR_SECONDS):
+        async with asyncio.timeout(_PAIR_TIMEOUT_SECONDS):
             while not all(reached(pair.status()) for site in (self.a, self.b) for pair in site.pairs):  # noqa: ASYNC110
                 await asyncio.sleep(0.001)
 
 
-def _is_apart(status: PairStatus) -> bool:
+def _is_partitioned(status: PairStatus) -> bool:
     return StatusFlag.LINK_UP not in status.flags and status.state not in (PairState.COPY, PairState.PAIR)
 
 
@@ -290,14 +292,14 @@ def running_witness(directory: Path) -> Iterator[str]:
 
 
 ArrayFactory: TypeAlias = Callable[..., IscsiArray]
-"""Takes the arguments of :func:`array_with`."""
+"""Takes the arguments of :func:`start_array`."""
 
 
 @pytest.fixture
 def iscsi_array_factory() -> Iterator[ArrayFactory]:
     """Starts arrays, as many as a test wants: ``iscsi_array_factory(["1GiB,block=4096"], ["read-only"])``."""
     with ExitStack() as arrays:
-        yield lambda *arguments, **options: arrays.enter_context(closing(array_with(*arguments, **options)))
+        yield lambda *arguments, **options: arrays.enter_context(closing(start_array(*arguments, **options)))
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from types import ModuleType
 import hypothesis
 import pytest
 
-from tests.loop_device import AttachLoop, loop_devices
+from tests.support.loop_device import AttachLoop, loop_devices
 
 # A slow machine is not a failure. CI uses the same examples each time, so that a failed run can be repeated.
 hypothesis.settings.register_profile(

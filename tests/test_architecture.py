@@ -1,16 +1,14 @@
-"""The repository keeps its architecture: ``tests/architecture_rules.py``, applied to every tracked file."""
+"""The repository keeps its architecture: ``tests/support/architecture_rules.py``, applied to every tracked file."""
 
 import subprocess
 import warnings
 from functools import cache
-from pathlib import Path
 
 import pytest
 
-from tests import architecture_rules as rules
-from tests.architecture_rules import Rule, SourceFile, Violation
-
-ROOT = Path(__file__).resolve().parent.parent
+from scripts.failover_drill.processes import ROOT
+from tests.support import architecture_rules as rules
+from tests.support.architecture_rules import Rule, SourceFile, Violation
 
 
 @cache
@@ -66,14 +64,14 @@ def test_only_io_files_import_io_files() -> None:
     assert_none([v for source in package_sources() for v in rules.only_io_imports_io(source, kinds)])
 
 
-@pytest.mark.parametrize("package", ["storage_model", "initiator_shim"])
+@pytest.mark.parametrize("package", rules.PACKAGES)
 def test_no_import_circle(package: str) -> None:
     assert_none(list(rules.no_import_circle(source for source in package_sources() if source.package == package)))
 
 
 def test_tests_wait_for_events_not_for_time() -> None:
     """But for the rooms that are programs of their own, whose clock is virtual, or whose pace is meant."""
-    programs = tuple(f"tests/{room}/" for room in ("exploration", "simulation", "torture_drill", "fuzzing"))
+    programs = tuple(f"tests/{room}/" for room in ("model_check", "simulation", "chaos/pairs", "fuzz"))
     tests = [source for source in sources() if source.package == "tests" and not source.path.startswith(programs)]
     assert_none([violation for source in tests for violation in rules.no_constant_sleep(source)])
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from initiator_shim.initiator.session_errors import TargetNotTrusted
 from storage_model.errors import RemoteProtocolError, UserError
-from storage_model.secret import Secret
+from storage_model.options.secret import Secret
 from storage_model.standards.iscsi_chap import (
     ChapAlgorithm,
     challenge_length,
@@ -18,9 +18,9 @@ from storage_model.standards.iscsi_chap import (
 from storage_model.standards.iscsi_codes import RejectReason
 
 RandomBytes = Callable[[int], bytes]
-_OFFER = ",".join(str(int(algorithm)) for algorithm in sorted(ChapAlgorithm, reverse=True))
+_OFFERED_ALGORITHMS = ",".join(str(int(algorithm)) for algorithm in sorted(ChapAlgorithm, reverse=True))
 _CHALLENGE_KEYS = {"CHAP_A", "CHAP_I", "CHAP_C"}
-_PROOF_KEYS = {"CHAP_N", "CHAP_R"}
+_RESPONSE_KEYS = {"CHAP_N", "CHAP_R"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,8 +47,8 @@ class InitiatorChap:
     """
 
     def __init__(self, credentials: ChapCredentials, random_bytes: RandomBytes | None) -> None:
-        self.done = False
-        self.answered = False
+        self.is_done = False
+        self.has_responded = False
         self._credentials = credentials
         self._random_bytes = random_bytes
         self._algorithm: ChapAlgorithm | None = None
@@ -56,28 +56,28 @@ class InitiatorChap:
         self._challenge = b""
 
     def offer(self) -> dict[str, str]:
-        return {"CHAP_A": _OFFER}
+        return {"CHAP_A": _OFFERED_ALGORITHMS}
 
     def receive(self, pairs: Mapping[str, str]) -> dict[str, str]:
         """``pairs`` are the CHAP keys of one response; what to answer, empty at the end."""
-        if not self.answered and set(pairs) == _CHALLENGE_KEYS:
-            return self._answer(pairs)
-        if self.answered and not self.done and set(pairs) == _PROOF_KEYS:
+        if not self.has_responded and set(pairs) == _CHALLENGE_KEYS:
+            return self._respond(pairs)
+        if self.has_responded and not self.is_done and set(pairs) == _RESPONSE_KEYS:
             self._verify(pairs)
             return {}
-        raise _broken("the target's CHAP keys are missing, or not due now")
+        raise _protocol_error("the target's CHAP keys are missing, or not due now")
 
-    def _answer(self, pairs: Mapping[str, str]) -> dict[str, str]:
+    def _respond(self, pairs: Mapping[str, str]) -> dict[str, str]:
         own = self._credentials
-        if pairs["CHAP_A"] not in _OFFER.split(","):
-            raise _broken("the target chose a CHAP algorithm that was not offered")
+        if pairs["CHAP_A"] not in _OFFERED_ALGORITHMS.split(","):
+            raise _protocol_error("the target chose a CHAP algorithm that was not offered")
         algorithm = self._algorithm = ChapAlgorithm(int(pairs["CHAP_A"]))
-        challenge = _binary(pairs["CHAP_C"])
-        response = chap_response(algorithm, _identifier(pairs["CHAP_I"]), own.secret, challenge)
+        challenge = _parse_binary(pairs["CHAP_C"])
+        response = chap_response(algorithm, _parse_identifier(pairs["CHAP_I"]), own.secret, challenge)
         answer = {"CHAP_N": own.user, "CHAP_R": encode_binary(response)}
-        self.answered = True
+        self.has_responded = True
         if own.target_secret is None:
-            self.done = True
+            self.is_done = True
             return answer
         assert self._random_bytes is not None, "who challenges a target needs a random source"
         self._identifier = self._random_bytes(1)[0]
@@ -90,24 +90,24 @@ class InitiatorChap:
         assert self._algorithm is not None and own.target_secret is not None and own.target_user is not None
         expected = chap_response(self._algorithm, self._identifier, own.target_secret, self._challenge)
         right_name = hmac.compare_digest(pairs["CHAP_N"].encode(), own.target_user.encode())
-        if not (right_name & hmac.compare_digest(_binary(pairs["CHAP_R"]), expected)):
+        if not (right_name & hmac.compare_digest(_parse_binary(pairs["CHAP_R"]), expected)):
             raise TargetNotTrusted
-        self.done = True
+        self.is_done = True
 
 
-def _identifier(text: str) -> int:
+def _parse_identifier(text: str) -> int:
     try:
         return decode_identifier(text)
     except ValueError as error:
-        raise _broken(f"the target's CHAP_I is {error}") from None
+        raise _protocol_error(f"the target's CHAP_I is {error}") from None
 
 
-def _binary(text: str) -> bytes:
+def _parse_binary(text: str) -> bytes:
     try:
         return decode_binary(text)
     except ValueError as error:
-        raise _broken(f"a CHAP value of the target's is {error}") from None
+        raise _protocol_error(f"a CHAP value of the target's is {error}") from None
 
 
-def _broken(message: str) -> RemoteProtocolError:
+def _protocol_error(message: str) -> RemoteProtocolError:
     return RemoteProtocolError(message, RejectReason.PROTOCOL_ERROR)

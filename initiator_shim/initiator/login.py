@@ -21,13 +21,13 @@ from storage_model.standards.iscsi_text import (
     YES,
     Kind,
     format_text,
-    in_range,
     negotiate,
+    parse_in_range,
     parse_text,
 )
 
-_EXCHANGES_MAX = 32  # a target that never lets the login end is a broken one
-_TEXT_BYTES_MAX = 65536
+_MAX_EXCHANGES = 32  # a target that never lets the login end is a broken one
+_MAX_TEXT_BYTES = 65536
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +60,7 @@ class SessionParameters:
 
 
 @dataclass(slots=True)
-class Negotiated:
+class NegotiatedParameters:
     """What holds for the session. The defaults are RFC 7143 §13's, for keys the target never answered."""
 
     tsih: int = 0
@@ -86,7 +86,7 @@ class InitiatorLogin:
     cmd_sn: int
     itt: int = 0
     random_bytes: RandomBytes | None = field(default=None, repr=False)
-    result: Negotiated = field(default_factory=Negotiated)
+    result: NegotiatedParameters = field(default_factory=NegotiatedParameters)
     exp_stat_sn: int = 0
     _stage: Stage = Stage.SECURITY_NEGOTIATION
     _offered: dict[str, str] = field(default_factory=dict)
@@ -104,36 +104,36 @@ class InitiatorLogin:
         else:
             pairs |= {"SessionType": "Normal", "TargetName": own.target_name}
         pairs["AuthMethod"] = self._offered["AuthMethod"] = own.auth_method
-        return self._request(pairs)
+        return self._build_request(pairs)
 
     def receive(self, response: LoginResponsePdu) -> LoginRequestPdu | None:
         self._exchanges += 1
-        if self._exchanges > _EXCHANGES_MAX:
-            raise _broken("the target does not let the login end")
+        if self._exchanges > _MAX_EXCHANGES:
+            raise _protocol_error("the target does not let the login end")
         self._check_status(response)
         self.exp_stat_sn = (response.stat_sn + 1) % (1 << 32)
         self._text += bytes(response.data)
-        if len(self._text) > _TEXT_BYTES_MAX:
-            raise _broken("the target's login text has no end")
+        if len(self._text) > _MAX_TEXT_BYTES:
+            raise _protocol_error("the target's login text has no end")
         if response.cont:  # §6.2: an empty request asks for the rest
-            return self._request({}, transit=False)
+            return self._build_request({}, transit=False)
         received = parse_text(self._text)
         self._text.clear()
         proof = {key: received.pop(key) for key in CHAP_KEYS if key in received}
-        answers = self._take(received) | self._authenticate(proof)
+        answers = self._process_keys(received) | self._authenticate(proof)
         if not response.transit:
-            return self._request(answers, transit="CHAP_A" not in answers)
+            return self._build_request(answers, transit="CHAP_A" not in answers)
         self._check_authenticated()
         if response.csg != self._stage:
-            raise _broken(f"the target answers in stage {response.csg}, we are in {self._stage}")
+            raise _protocol_error(f"the target answers in stage {response.csg}, we are in {self._stage}")
         if response.nsg == Stage.FULL_FEATURE_PHASE:
             self.result.tsih = response.tsih
             return None
         if response.nsg != Stage.LOGIN_OPERATIONAL_NEGOTIATION or self._stage != Stage.SECURITY_NEGOTIATION:
-            raise _broken(f"the target goes from login stage {self._stage} to {response.nsg}")
+            raise _protocol_error(f"the target goes from login stage {self._stage} to {response.nsg}")
         self._stage = Stage.LOGIN_OPERATIONAL_NEGOTIATION
         self._offered |= self._operational_offer()
-        return self._request(answers | self._operational_offer())
+        return self._build_request(answers | self._operational_offer())
 
     def _check_status(self, response: LoginResponsePdu) -> None:
         if response.status >> 8 == LoginStatus.TARGET_MOVED_TEMPORARILY >> 8:
@@ -146,11 +146,11 @@ class InitiatorLogin:
         """What CHAP has us say next; ``proof`` are the target's CHAP keys."""
         if self._chap is None:
             if proof:
-                raise _broken("the target sends CHAP keys that nobody asked for")
+                raise _protocol_error("the target sends CHAP keys that nobody asked for")
             return {}
         if proof:
             return self._chap.receive(proof)
-        return {} if self._chap.answered else self._chap.offer()
+        return {} if self._chap.has_responded else self._chap.offer()
 
     def _check_authenticated(self) -> None:
         """The stage may end only when both have said what they must."""
@@ -159,7 +159,7 @@ class InitiatorLogin:
             return
         if self._chap is None and chap.target_secret is None:
             return  # it asked for nothing, and so do we
-        if self._chap is None or not self._chap.done:
+        if self._chap is None or not self._chap.is_done:
             raise TargetNotTrusted("the target leaves out CHAP")
 
     def _operational_offer(self) -> dict[str, str]:
@@ -185,7 +185,7 @@ class InitiatorLogin:
             "DataSequenceInOrder": YES,
         }
 
-    def _request(self, pairs: dict[str, str], transit: bool = True) -> LoginRequestPdu:
+    def _build_request(self, pairs: dict[str, str], transit: bool = True) -> LoginRequestPdu:
         security = self._stage == Stage.SECURITY_NEGOTIATION
         following = Stage.LOGIN_OPERATIONAL_NEGOTIATION if security else Stage.FULL_FEATURE_PHASE
         return LoginRequestPdu(
@@ -199,7 +199,7 @@ class InitiatorLogin:
             data=format_text(pairs),
         )
 
-    def _take(self, received: dict[str, str]) -> dict[str, str]:
+    def _process_keys(self, received: dict[str, str]) -> dict[str, str]:
         """Applies the target's values; answers those it offered on its own account."""
         answers: dict[str, str] = {}
         for key, value in received.items():
@@ -210,21 +210,21 @@ class InitiatorLogin:
                 self._apply(key, value)
             elif key in self._offered:
                 if value not in RESERVED_VALUES:
-                    self._apply(key, self._confirmed(key, value))
+                    self._apply(key, self._resolve_offered_key(key, value))
             elif rule.default is not None:
                 answers[key] = negotiate(key, value, rule.default)
         return answers
 
-    def _confirmed(self, key: str, value: str) -> str:
+    def _resolve_offered_key(self, key: str, value: str) -> str:
         """The outcome of a key that we offered: what the rule makes of our value and the target's answer (§6.2)."""
         offered = self._offered[key]
         if KEYS[key].kind is Kind.LIST:
             if value not in offered.split(","):
-                raise _broken(f"the target chose {key}={value}, offered was {offered}")
+                raise _protocol_error(f"the target chose {key}={value}, offered was {offered}")
             return value
         outcome = negotiate(key, value, offered)
         if outcome in RESERVED_VALUES:
-            raise _broken(f"the target answered {key}={value}")
+            raise _protocol_error(f"the target answered {key}={value}")
         return outcome
 
     def _apply(self, key: str, value: str) -> None:
@@ -243,21 +243,21 @@ class InitiatorLogin:
             case "ImmediateData":
                 result.immediate_data = value == YES
             case "MaxRecvDataSegmentLength":
-                result.target_max_recv_data_segment_length = _number(key, value)
+                result.target_max_recv_data_segment_length = _parse_number(key, value)
             case "MaxBurstLength":
-                result.max_burst_length = _number(key, value)
+                result.max_burst_length = _parse_number(key, value)
             case "FirstBurstLength":
-                result.first_burst_length = _number(key, value)
+                result.first_burst_length = _parse_number(key, value)
             case "TargetPortalGroupTag":
                 result.target_portal_group_tag = int(value) if value.isdecimal() else None
 
 
-def _number(key: str, value: str) -> int:
-    number = in_range(key, value)
+def _parse_number(key: str, value: str) -> int:
+    number = parse_in_range(key, value)
     if number is None:
-        raise _broken(f"the target answered {key}={value}")
+        raise _protocol_error(f"the target answered {key}={value}")
     return number
 
 
-def _broken(message: str) -> RemoteProtocolError:
+def _protocol_error(message: str) -> RemoteProtocolError:
     return RemoteProtocolError(message, RejectReason.PROTOCOL_ERROR)

@@ -1,6 +1,6 @@
 """PDUs on their way out of an initiator session: CmdSN and ExpStatSN, digests, and how a command's data leaves."""
 
-from initiator_shim.initiator.login import Negotiated
+from initiator_shim.initiator.login import NegotiatedParameters
 from initiator_shim.initiator.task import ScsiTask
 from storage_model.errors import RemoteProtocolError
 from storage_model.standards.iscsi_codes import NO_LUN, RESERVED_TAG, RejectReason
@@ -17,10 +17,10 @@ from storage_model.standards.serial_number import serial_add, serial_le, serial_
 from storage_model.volume import Buffer
 
 
-class InitiatorOutgoing:
+class PduSender:
     """Collects the buffers of one batch. Without digests and with a closed window until :meth:`open`."""
 
-    def __init__(self, negotiated: Negotiated) -> None:
+    def __init__(self, negotiated: NegotiatedParameters) -> None:
         self.exp_stat_sn = 0
         self._negotiated = negotiated
         self._cmd_sn = 1
@@ -29,18 +29,18 @@ class InitiatorOutgoing:
         self._data_digest = False
         self._buffers: list[Buffer] = []
 
-    def open(self, max_cmd_sn: int) -> None:
+    def begin_full_feature_phase(self, max_cmd_sn: int) -> None:
         """The full feature phase begins, with the window of the last Login Response."""
         self._max_cmd_sn = max_cmd_sn
         self._header_digest = self._negotiated.header_digest
         self._data_digest = self._negotiated.data_digest
 
     @property
-    def window_open(self) -> bool:
+    def is_window_open(self) -> bool:
         """The target would take another command (RFC 7143 §4.2.2.1)."""
         return serial_le(self._cmd_sn, self._max_cmd_sn)
 
-    def count(self, stat_sn: int | None, exp_cmd_sn: int, max_cmd_sn: int) -> None:
+    def update_sequence(self, stat_sn: int | None, exp_cmd_sn: int, max_cmd_sn: int) -> None:
         """What a PDU from the target says of the numbers (RFC 7143 §4.2.2.1, §4.2.2.2).
 
         ``stat_sn`` is None when the PDU does not use one up. Raises RemoteProtocolError when one is missing.
@@ -53,7 +53,7 @@ class InitiatorOutgoing:
         if not impossible and serial_lt(self._max_cmd_sn, max_cmd_sn):
             self._max_cmd_sn = max_cmd_sn
 
-    def take(self) -> list[Buffer]:
+    def take_buffers(self) -> list[Buffer]:
         buffers, self._buffers = self._buffers, []
         return buffers
 

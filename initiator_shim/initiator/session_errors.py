@@ -20,7 +20,7 @@ class CommandRejected(SessionError):
     """The target answered with a Reject, or with a response code other than 'completed' (RFC 7143 §11.4.3, §11.17)."""
 
 
-def needs_rule(initiator_name: str) -> str:
+def access_rule_hint(initiator_name: str) -> str:
     """What to do for an initiator that an array does not let in."""
     return f"it needs an access rule for {initiator_name}, from this host's address"
 
@@ -31,7 +31,7 @@ class LoginRefused(SessionError):
     def __init__(self, status: int, initiator_name: str) -> None:
         known = status in LoginStatus._value2member_map_
         words = LoginStatus(status).name.replace("_", " ").lower() if known else "unknown reason"
-        mend = f": {needs_rule(initiator_name)}" if status == LoginStatus.AUTHORIZATION_FAILURE else ""
+        mend = f": {access_rule_hint(initiator_name)}" if status == LoginStatus.AUTHORIZATION_FAILURE else ""
         super().__init__(f"the target refused the login: {words} (status {status:04X}h){mend}")
         self.status = status
 

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, field
 
-from initiator_shim.initiator.login import Negotiated
+from initiator_shim.initiator.login import NegotiatedParameters
 from initiator_shim.initiator.session_errors import SessionError
 from storage_model.errors import RemoteProtocolError
 from storage_model.standards.iscsi_codes import RejectReason
@@ -28,7 +28,7 @@ class ScsiOutcome:
 class LoggedIn:
     """The session is in the full-feature phase."""
 
-    negotiated: Negotiated
+    negotiated: NegotiatedParameters
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +85,7 @@ class ScsiTask:
             data=memoryview(self.data_out)[:immediate_length],
         )
 
-    def take_data_in(self, pdu: DataInPdu) -> None:
+    def append_data_in(self, pdu: DataInPdu) -> None:
         """Raises RemoteProtocolError when the data does not follow in order (DataPDUInOrder, DataSequenceInOrder)
         or is more than was asked for."""
         if pdu.buffer_offset != len(self.data_in):

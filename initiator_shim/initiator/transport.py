@@ -8,19 +8,19 @@ import os
 from typing import Any
 
 from initiator_shim.initiator.chap import ChapCredentials
-from initiator_shim.initiator.login import Negotiated, SessionParameters
+from initiator_shim.initiator.login import NegotiatedParameters, SessionParameters
 from initiator_shim.initiator.session import InitiatorSession
-from initiator_shim.initiator.session_errors import LoginRedirected, SessionError, SessionLost, needs_rule
+from initiator_shim.initiator.session_errors import LoginRedirected, SessionError, SessionLost, access_rule_hint
 from initiator_shim.initiator.task import Completed, Ended, Event, Failed, LoggedIn, ScsiOutcome
-from storage_model.address import ISCSI_PORT, Address, split_address
 from storage_model.errors import RemoteProtocolError, UserError
+from storage_model.options.address import ISCSI_PORT, Address, split_address
 from storage_model.standards.iscsi_codes import RESERVED_TAG
 from storage_model.standards.scsi_task import TaskFunction
 from storage_model.volume import Buffer
 
 DEFAULT_INITIATOR_NAME = "iqn.2026-11.org.pairvol:initiator"
 DEFAULT_ISID = bytes.fromhex("800000000001")  # RFC 7143 §11.12.5: type 10b, "random"
-_REDIRECTS_MAX = 4
+_MAX_REDIRECTS = 4
 
 
 class IscsiSession:
@@ -31,9 +31,9 @@ class IscsiSession:
         self._machine = machine
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
-        self._waiting: dict[int, asyncio.Future[Any]] = {}
+        self._pending: dict[int, asyncio.Future[Any]] = {}
         self._timer: asyncio.TimerHandle | None = None
-        self._logged_in: asyncio.Future[Negotiated] = self._loop.create_future()
+        self._logged_in: asyncio.Future[NegotiatedParameters] = self._loop.create_future()
         self.ended: asyncio.Future[SessionError] = self._loop.create_future()
         self.target_name: str = machine.parameters.target_name or ""
 
@@ -57,7 +57,7 @@ class IscsiSession:
         is used where the target asks for it; with a target's secret in it, only a target that proves itself will do.
         """
         if target_name is None:
-            target_name = await _only_target(host, port, initiator_name, timeout, chap)
+            target_name = await _discover_single_target(host, port, initiator_name, timeout, chap)
         digest = "CRC32C" if digests else "None,CRC32C"
         parameters = SessionParameters(
             initiator_name, isid, target_name, header_digest=digest, data_digest=digest, chap=chap
@@ -70,7 +70,7 @@ class IscsiSession:
     ) -> "IscsiSession":
         """Connects, logs in, and follows redirections (RFC 7143 §11.13.5, class 1)."""
         deadline = asyncio.get_running_loop().time() + timeout
-        for _ in range(_REDIRECTS_MAX):
+        for _ in range(_MAX_REDIRECTS):
             session = cls(InitiatorSession(parameters, deadline, keepalive, os.urandom))
             try:
                 await session._log_in(host, port, deadline)
@@ -82,28 +82,28 @@ class IscsiSession:
     async def _log_in(self, host: str, port: int, deadline: float) -> None:
         try:
             async with asyncio.timeout_at(deadline):
-                await self._loop.create_connection(lambda: _Wire(self), host, port)
+                await self._loop.create_connection(lambda: _SessionProtocol(self), host, port)
                 await self._logged_in
         except TimeoutError:
             self.close()
             raise SessionLost(f"{host}:{port} does not answer in time") from None
         except OSError as error:
             self.close()
-            raise SessionLost(f"cannot connect to {host}:{port}: {plain_reason(error)}") from None
+            raise SessionLost(f"cannot connect to {host}:{port}: {describe_os_error(error)}") from None
         except BaseException:
             self.close()
             raise
 
     @property
-    def negotiated(self) -> Negotiated:
+    def negotiated(self) -> NegotiatedParameters:
         return self._machine.negotiated
 
     async def execute(
         self, lun: int, cdb: bytes, data_out: Buffer = b"", data_in_length: int = 0, timeout: float = 30.0
     ) -> ScsiOutcome:
         """Runs one SCSI command; waits while the target's command window is shut. Cancelling aborts the task."""
-        itt = self._machine.command(lun, cdb, data_out, data_in_length, self._loop.time() + timeout)
-        outcome = await self._result(itt)
+        itt = self._machine.submit_command(lun, cdb, data_out, data_in_length, self._loop.time() + timeout)
+        outcome = await self._wait_for_result(itt)
         assert isinstance(outcome, ScsiOutcome)
         return outcome
 
@@ -116,7 +116,7 @@ class IscsiSession:
     ) -> int:
         """Answers the response code of RFC 7143 §11.6.1: 0 is 'function complete'."""
         deadline = self._loop.time() + timeout
-        response = await self._result(
+        response = await self._wait_for_result(
             self._machine.task_management(TaskFunction(function), lun, referenced_task_tag, deadline)
         )
         assert isinstance(response, int)
@@ -124,18 +124,18 @@ class IscsiSession:
 
     async def text(self, pairs: dict[str, str], timeout: float = 10.0) -> list[tuple[str, str]]:
         """A text exchange; keys of the answer may repeat."""
-        answer = await self._result(self._machine.text(pairs, self._loop.time() + timeout))
+        answer = await self._wait_for_result(self._machine.send_text(pairs, self._loop.time() + timeout))
         assert isinstance(answer, list)
         return answer
 
     async def ping(self, timeout: float = 5.0) -> None:
         """A NOP-Out that the target must answer."""
-        await self._result(self._machine.ping(self._loop.time() + timeout))
+        await self._wait_for_result(self._machine.ping(self._loop.time() + timeout))
 
     async def logout(self, timeout: float = 2.0) -> None:
         """Closes the session in good order; returns when the connection is closed, whatever the target answers."""
         try:
-            await self._result(self._machine.logout(self._loop.time() + timeout))
+            await self._wait_for_result(self._machine.logout(self._loop.time() + timeout))
         except SessionError:
             pass
         finally:
@@ -145,9 +145,9 @@ class IscsiSession:
         """Drops the connection without a word."""
         self._dispatch(self._machine.connection_lost("the session was closed"))
 
-    async def _result(self, itt: int) -> Any:
+    async def _wait_for_result(self, itt: int) -> Any:
         future: asyncio.Future[Any] = self._loop.create_future()
-        self._waiting[itt] = future
+        self._pending[itt] = future
         self._flush()
         try:
             return await future
@@ -156,7 +156,7 @@ class IscsiSession:
             self._flush()
             raise
         finally:
-            self._waiting.pop(itt, None)
+            self._pending.pop(itt, None)
 
     # --------------------------------------------------------------------------------------------- called by the wire
 
@@ -170,7 +170,7 @@ class IscsiSession:
     def connection_lost(self, reason: str) -> None:
         self._dispatch(self._machine.connection_lost(reason))
 
-    def _deadline_reached(self) -> None:
+    def _on_deadline(self) -> None:
         self._timer = None
         self._dispatch(self._machine.handle_deadline(self._loop.time()))
 
@@ -181,11 +181,11 @@ class IscsiSession:
                     if not self._logged_in.done():
                         self._logged_in.set_result(negotiated)
                 case Completed(itt, result):
-                    future = self._waiting.get(itt)
+                    future = self._pending.get(itt)
                     if future is not None and not future.done():
                         future.set_result(result)
                 case Failed(itt, error):
-                    future = self._waiting.get(itt)
+                    future = self._pending.get(itt)
                     if future is not None and not future.done():
                         future.set_exception(error)
                 case Ended(error):
@@ -211,10 +211,10 @@ class IscsiSession:
             self._timer = None
         deadline = self._machine.next_deadline()
         if deadline is not None:
-            self._timer = self._loop.call_at(deadline, self._deadline_reached)
+            self._timer = self._loop.call_at(deadline, self._on_deadline)
 
 
-class _Wire(asyncio.Protocol):
+class _SessionProtocol(asyncio.Protocol):
     """asyncio's callbacks, apart from the session's public face."""
 
     def __init__(self, session: IscsiSession) -> None:
@@ -254,17 +254,19 @@ async def discover(
     return targets
 
 
-async def _only_target(host: str, port: int, initiator_name: str, timeout: float, chap: ChapCredentials | None) -> str:
+async def _discover_single_target(
+    host: str, port: int, initiator_name: str, timeout: float, chap: ChapCredentials | None
+) -> str:
     targets = await discover(host, port, initiator_name, timeout, chap)
     if not targets:
-        raise UserError(f"{host}:{port} shows no targets: {needs_rule(initiator_name)}")
+        raise UserError(f"{host}:{port} shows no targets: {access_rule_hint(initiator_name)}")
     if len(targets) > 1:
         names = ", ".join(name for name, _ in targets)
         raise UserError(f"{host}:{port} has {len(targets)} targets ({names}): name one")
     return targets[0][0]
 
 
-def plain_reason(error: OSError) -> str:
+def describe_os_error(error: OSError) -> str:
     """The system's own words; asyncio wraps them in its own."""
     return os.strerror(error.errno) if error.errno is not None and error.errno > 0 else str(error)
 

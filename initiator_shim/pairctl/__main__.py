@@ -12,67 +12,75 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 
-from initiator_shim.chap_arguments import chap_credentials
+from initiator_shim.chap_arguments import load_chap_credentials
 from initiator_shim.config import parse_unit_url
 from initiator_shim.initiator.logical_units import report_luns
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.transport import IscsiSession
-from initiator_shim.pair_client import PairRefused, pair_control, report_array, report_pair_status
-from initiator_shim.pairctl.arguments import chosen_name, pair_command, parse_arguments
-from initiator_shim.pairctl.array_view import array_lines
-from initiator_shim.pairctl.cci import cli_table, currency
-from initiator_shim.pairctl.copies import begin_verify, set_copy_rate, verify_outcome, verifying
+from initiator_shim.pair_client import PairRefused, report_array, report_pair_status, send_pair_control
+from initiator_shim.pairctl.arguments import build_pair_command, parse_arguments, selected_name
+from initiator_shim.pairctl.array_view import format_array_report
+from initiator_shim.pairctl.cci import check_currency, format_cli_table
 from initiator_shim.pairctl.display import (
     PairUnit,
     as_json,
-    owners,
+    format_owners,
+    format_pair_table,
+    format_remarks,
+    format_role_and_state,
     parse_state,
-    remarks,
-    select,
+    select_by_name,
     select_group,
     state_label,
-    state_words,
-    table,
 )
 from initiator_shim.pairctl.exit_codes import (
-    ANSWERING,
     EX_ENORMT,
     EX_EWSTOT,
     EX_EWSUSE,
     INTERRUPTED,
     OK,
+    STATUS_CODE_VERBS,
     USER_ERROR,
     WAIT_TIMED_OUT,
-    volchk_status,
+    volchk_exit_code,
 )
-from initiator_shim.pairctl.orders import find_pairs, order, take_over
-from initiator_shim.pairctl.progress import CopyProgress, copying, fitting, redraw, work
+from initiator_shim.pairctl.operations import change_pairs, find_pairs, take_over
+from initiator_shim.pairctl.progress import (
+    CopyProgress,
+    fit_to_terminal,
+    format_copy_details,
+    is_copying_or_verifying,
+    redraw,
+)
+from initiator_shim.pairctl.verify_and_rate import is_verifying, set_copy_rate, start_verify, verify_outcome
 from storage_model.errors import PairvolError, UserError
 from storage_model.fault import parse_fault
 from storage_model.nexus import ITNexus
-from storage_model.pair_state import PairState, Refusal
-from storage_model.protocol.pair_cdb import PAIRCTL_NAME, PairControlOut, PairOut
+from storage_model.options.sizes import parse_copy_rate
+from storage_model.pair.states import PairState, Refusal
+from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME, PairControlOut, PairOut
 from storage_model.protocol.pair_status import StatusFlag
-from storage_model.sizes import parse_copy_rate
 from storage_model.standards.scsi_sense import AscAscq
 
 _POLL_SECONDS = 0.2
-_SHORTEST_INTERVAL = 0.05
+_MIN_INTERVAL_SECONDS = 0.05
 
 
-def _tell(text: str) -> None:
+def _print_error(text: str) -> None:
     print(f"pairctl: {text}", file=sys.stderr)
 
 
 @asynccontextmanager
-async def _session(url: str, flag: str, given: argparse.Namespace) -> AsyncIterator[IscsiSession]:
+async def _open_session(url: str, flag: str, given: argparse.Namespace) -> AsyncIterator[IscsiSession]:
     """Logged in, and out at the end. A SessionError within names the address: there may be two sessions."""
     unit = parse_unit_url(url, flag)
     isid = b"\x80" + secrets.token_bytes(5)  # two pairctl at once are two nexuses
     host, port = unit.address.host, unit.address.port
     try:
-        timeout, chap = given.timeout_seconds, chap_credentials(given)
-        session = await IscsiSession.connect(host, port, unit.target_name, PAIRCTL_NAME, isid, timeout, chap=chap)
+        timeout, chap = given.timeout_seconds, load_chap_credentials(given)
+        session = await IscsiSession.connect(
+            host, port, unit.target_name, PAIRCTL_INITIATOR_NAME, isid, timeout, chap=chap
+        )
         try:
             yield session
         finally:
@@ -88,22 +96,22 @@ class _ArrayFailed(SessionError):
     """A session failed, and the text names the array's address."""
 
 
-def _chosen(units: list[PairUnit], given: argparse.Namespace) -> list[PairUnit]:
-    chosen_name(given)
-    return select(units, given.name) if given.name is not None else select_group(units, given.group, given.pair)
+def _select_units(units: list[PairUnit], given: argparse.Namespace) -> list[PairUnit]:
+    selected_name(given)
+    return select_by_name(units, given.name) if given.name is not None else select_group(units, given.group, given.pair)
 
 
-async def _find(session: IscsiSession, given: argparse.Namespace) -> list[PairUnit]:
+async def _find_selected(session: IscsiSession, given: argparse.Namespace) -> list[PairUnit]:
     """The pairs that the command line names."""
-    return _chosen(await find_pairs(session, given.timeout_seconds), given)
+    return _select_units(await find_pairs(session, given.timeout_seconds), given)
 
 
-async def _ask_again(session: IscsiSession, units: list[PairUnit], given: argparse.Namespace) -> list[PairUnit]:
+async def _refresh_status(session: IscsiSession, units: list[PairUnit], given: argparse.Namespace) -> list[PairUnit]:
     seconds = given.timeout_seconds
     return [replace(unit, status=await report_pair_status(session, unit.lun, seconds)) for unit in units]
 
 
-async def _troubles(session: IscsiSession, units: list[PairUnit], given: argparse.Namespace) -> tuple[str, ...]:
+async def _fetch_problems(session: IscsiSession, units: list[PairUnit], given: argparse.Namespace) -> tuple[str, ...]:
     """Why one of the pairs is not in touch with its other half, or with the witness, as far as the array tells."""
     for unit in units:
         if StatusFlag.LINK_UP not in unit.status.flags or unit.status.arbiter:
@@ -112,41 +120,41 @@ async def _troubles(session: IscsiSession, units: list[PairUnit], given: argpars
     return ()
 
 
-def _is_named(given: argparse.Namespace) -> bool:
+def _has_selection(given: argparse.Namespace) -> bool:
     return (given.name, given.group, given.pair) != (None, None, None)
 
 
 # ---------------------------------------------------------------------------------------------------------- what shows
 
 
-async def _with_peer(units: list[PairUnit], given: argparse.Namespace) -> list[PairUnit]:
-    async with _session(given.peer, "--peer", given) as session:
+async def _add_peer_status(units: list[PairUnit], given: argparse.Namespace) -> list[PairUnit]:
+    async with _open_session(given.peer, "--peer", given) as session:
         theirs = {unit.status.pair_name: unit.status for unit in await find_pairs(session, given.timeout_seconds)}
     return [replace(unit, peer=theirs.get(unit.status.pair_name)) for unit in units]
 
 
-async def _display(session: IscsiSession, given: argparse.Namespace) -> int:
+async def _cmd_display(session: IscsiSession, given: argparse.Namespace) -> int:
     all_units = await find_pairs(session, given.timeout_seconds)
-    units = _chosen(all_units, given) if _is_named(given) else all_units
+    units = _select_units(all_units, given) if _has_selection(given) else all_units
     if given.peer:
-        units = await _with_peer(units, given)
+        units = await _add_peer_status(units, given)
     if given.json:
         print(json.dumps([as_json(unit) for unit in units], indent=2))
     elif given.cli:
-        print(cli_table(units, given.columns, local=given.local), end="")
+        print(format_cli_table(units, given.columns, local=given.local), end="")
     else:
-        text = table(units) + remarks(units, all_units, peer_asked=bool(given.peer))
-        text += "".join(f"{line}\n" for line in await _troubles(session, units, given))
-        print(text + (owners(units) + work(units) if given.verbose else ""), end="")
+        text = format_pair_table(units) + format_remarks(units, all_units, peer_asked=bool(given.peer))
+        text += "".join(f"{line}\n" for line in await _fetch_problems(session, units, given))
+        print(text + (format_owners(units) + format_copy_details(units) if given.verbose else ""), end="")
     return OK
 
 
-async def _volchk(session: IscsiSession, given: argparse.Namespace) -> int:
-    units = await _find(session, given)
-    number = volchk_status([unit.status for unit in units], with_state=given.with_state)
+async def _cmd_volchk(session: IscsiSession, given: argparse.Namespace) -> int:
+    units = await _find_selected(session, given)
+    number = volchk_exit_code([unit.status for unit in units], with_state=given.with_state)
     if given.json:
         pairs = [as_json(unit) for unit in units]
-        print(json.dumps({"name": chosen_name(given), "exit_status": number, "pairs": pairs}, indent=2))
+        print(json.dumps({"name": selected_name(given), "exit_status": number, "pairs": pairs}, indent=2))
         return number
     for unit in units:
         status = unit.status
@@ -158,110 +166,112 @@ async def _volchk(session: IscsiSession, given: argparse.Namespace) -> int:
     return number
 
 
-async def _curchk(session: IscsiSession, given: argparse.Namespace) -> int:
-    answers = [(unit.status.pair_name, *currency(unit.status)) for unit in await _find(session, given)]
+async def _cmd_curchk(session: IscsiSession, given: argparse.Namespace) -> int:
+    answers = [(unit.status.pair_name, *check_currency(unit.status)) for unit in await _find_selected(session, given)]
     for name, _, word in answers:
         print(f"paircurchk : {name} : {word}")
     return max(number for _, number, _ in answers)
 
 
-async def _array(session: IscsiSession, given: argparse.Namespace) -> int:
+async def _cmd_array(session: IscsiSession, given: argparse.Namespace) -> int:
     """With --follow, on a terminal, drawn anew in its place."""
     lun = min(await report_luns(session, given.timeout_seconds), default=0)
     report, drawn = await report_array(session, lun, given.timeout_seconds), 0
-    lines = array_lines(report)
+    lines = format_array_report(report)
     while True:
         if given.json:
             print(json.dumps(report.as_json(), indent=None if given.follow else 2), flush=True)
         elif given.follow and sys.stdout.isatty():
-            lines = fitting(lines, *shutil.get_terminal_size(), "lines")
+            lines = fit_to_terminal(lines, *shutil.get_terminal_size(), "lines")
             print(redraw(lines, drawn), end="", flush=True)
             drawn = len(lines)
         else:
             print("\n".join(lines), flush=True)
         if not given.follow:
             return OK
-        await asyncio.sleep(max(_SHORTEST_INTERVAL, given.interval))
+        await asyncio.sleep(max(_MIN_INTERVAL_SECONDS, given.interval))
         before, report = report, await report_array(session, lun, given.timeout_seconds)
-        lines = array_lines(report, before)
+        lines = format_array_report(report, before)
 
 
-async def _watch(session: IscsiSession, given: argparse.Namespace) -> int:
+async def _cmd_watch(session: IscsiSession, given: argparse.Namespace) -> int:
     """On a terminal the lines are drawn anew in their place; elsewhere a line is printed when it has changed."""
     all_units = await find_pairs(session, given.timeout_seconds)
-    units = _chosen(all_units, given) if _is_named(given) else all_units
+    units = _select_units(all_units, given) if _has_selection(given) else all_units
     progress, drawn, shown = CopyProgress(), 0, list[str]()
     loop = asyncio.get_running_loop()
     while True:
-        lines = progress.lines(units, loop.time())
+        lines = progress.format_lines(units, loop.time())
         if given.json:
             lines = [json.dumps(as_json(unit)) for unit in units]
         if sys.stdout.isatty() and not given.json:
-            lines = fitting(lines, *shutil.get_terminal_size())
+            lines = fit_to_terminal(lines, *shutil.get_terminal_size())
             print(redraw(lines, drawn), end="", flush=True)
             drawn = len(lines)
         else:
             print("".join(f"{line}\n" for line in lines if line not in shown), end="", flush=True)
             shown = lines
-        if not copying(units) and not given.follow:
+        if not is_copying_or_verifying(units) and not given.follow:
             return OK
-        await asyncio.sleep(max(_SHORTEST_INTERVAL, given.interval))
-        units = await _ask_again(session, units, given)
+        await asyncio.sleep(max(_MIN_INTERVAL_SECONDS, given.interval))
+        units = await _refresh_status(session, units, given)
 
 
 # ----------------------------------------------------------------------------------------------------- what waits, acts
 
 
-async def _wait(session: IscsiSession, given: argparse.Namespace) -> int:
+async def _cmd_wait(session: IscsiSession, given: argparse.Namespace) -> int:
     wanted = parse_state(given.state)
-    units = await _find(session, given)
+    units = await _find_selected(session, given)
     loop = asyncio.get_running_loop()
     deadline = loop.time() + given.timeout
     as_cci = given.verb == "evtwait"
-    what = f"{given.verb} {chosen_name(given)}"
+    what = f"{given.verb} {selected_name(given)}"
     while True:
-        units = await _ask_again(session, units, given)
+        units = await _refresh_status(session, units, given)
         states = [unit.status.state for unit in units]
         if all(state is wanted for state in states):
             return OK
         if not as_cci and PairState.SMPL in states and wanted is not PairState.SMPL:
             single = next(unit for unit in units if unit.status.state is PairState.SMPL)
-            _tell(f"{what}: {single.status.pair_name} is not paired; pairctl create makes it one")
+            _print_error(f"{what}: {single.status.pair_name} is not paired; pairctl create makes it one")
             return WAIT_TIMED_OUT
         if as_cci and PairState.PSUE in states and wanted is not PairState.PSUE:
             failed = next(unit for unit in units if unit.status.state is PairState.PSUE)
-            _tell(f"{what}: {EX_EWSUSE}: {failed.status.pair_name} is suspended by an error (PSUE)")
+            _print_error(f"{what}: {EX_EWSUSE}: {failed.status.pair_name} is suspended by an error (PSUE)")
             return EX_EWSUSE
         if loop.time() >= deadline:
             now = ", ".join(state.name for state in states)
-            _tell(f"{what}: not {wanted.name} in {given.timeout:g} s, but {now}")
+            _print_error(f"{what}: not {wanted.name} in {given.timeout:g} s, but {now}")
             return EX_EWSTOT if as_cci else WAIT_TIMED_OUT
         await asyncio.sleep(min(_POLL_SECONDS, max(0.0, deadline - loop.time())))
 
 
-async def _order(session: IscsiSession, given: argparse.Namespace) -> int:
-    units = await _find(session, given)
-    number = await order(session, units, pair_command(given), given.verb, given.timeout_seconds, _tell)
+async def _cmd_change_pair(session: IscsiSession, given: argparse.Namespace) -> int:
+    units = await _find_selected(session, given)
+    number = await change_pairs(
+        session, units, build_pair_command(given), given.verb, given.timeout_seconds, _print_error
+    )
     if number == OK:
-        for unit in await _ask_again(session, units, given):
-            print(f"{unit.status.pair_name}: {state_words(unit.status)}")
+        for unit in await _refresh_status(session, units, given):
+            print(f"{unit.status.pair_name}: {format_role_and_state(unit.status)}")
         if getattr(given, "wait", False):
-            return await _watch(session, argparse.Namespace(**vars(given), interval=0.5, follow=False, json=False))
+            return await _cmd_watch(session, argparse.Namespace(**vars(given), interval=0.5, follow=False, json=False))
     else:
-        for line in await _troubles(session, units, given):
-            _tell(line)
+        for line in await _fetch_problems(session, units, given):
+            _print_error(line)
     return number
 
 
-async def _verify(session: IscsiSession, given: argparse.Namespace) -> int:
-    units = await _find(session, given)
-    number = await begin_verify(session, units, given.timeout_seconds, _tell)
+async def _cmd_verify(session: IscsiSession, given: argparse.Namespace) -> int:
+    units = await _find_selected(session, given)
+    number = await start_verify(session, units, given.timeout_seconds, _print_error)
     if number != OK:
         return number
-    units = await _ask_again(session, units, given)
-    while given.wait and verifying(units):
+    units = await _refresh_status(session, units, given)
+    while given.wait and is_verifying(units):
         await asyncio.sleep(_POLL_SECONDS)
-        units = await _ask_again(session, units, given)
+        units = await _refresh_status(session, units, given)
     if given.json:
         print(json.dumps([as_json(unit) for unit in units], indent=2))
     if not given.wait:
@@ -272,22 +282,22 @@ async def _verify(session: IscsiSession, given: argparse.Namespace) -> int:
     return max(number for number, _ in outcomes)
 
 
-async def _rate(session: IscsiSession, given: argparse.Namespace) -> int:
+async def _cmd_rate(session: IscsiSession, given: argparse.Namespace) -> int:
     rate = parse_copy_rate(given.rate, "RATE")
-    return await set_copy_rate(session, await _find(session, given), rate, given.timeout_seconds, _tell)
+    return await set_copy_rate(session, await _find_selected(session, given), rate, given.timeout_seconds, _print_error)
 
 
-def _faults(given: argparse.Namespace) -> bytes:
+def _encode_faults(given: argparse.Namespace) -> bytes:
     """The parameter list of SET FAULTS; raises UserError."""
     words = [] if given.faults == ["none"] else given.faults
     return "".join(f"{parse_fault(each, 'FAULT')}\n" for each in words).encode()
 
 
-async def _fault(session: IscsiSession, given: argparse.Namespace) -> int:
-    faults = _faults(given)
+async def _cmd_fault(session: IscsiSession, given: argparse.Namespace) -> int:
+    faults = _encode_faults(given)
     command = PairControlOut(PairOut.SET_FAULTS, parameter_list_length=len(faults))
     try:
-        await pair_control(session, given.lun, command, faults, given.timeout_seconds)
+        await send_pair_control(session, given.lun, command, faults, given.timeout_seconds)
     except PairRefused as refused:
         if refused.sense is not None and refused.sense.asc_ascq == AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS:
             raise UserError("fault: the array takes none: start it with --allow-faults") from None
@@ -295,10 +305,10 @@ async def _fault(session: IscsiSession, given: argparse.Namespace) -> int:
     return OK
 
 
-async def _activate(session: IscsiSession, given: argparse.Namespace) -> int:
+async def _cmd_activate(session: IscsiSession, given: argparse.Namespace) -> int:
     for lun in given.luns:
         try:
-            await pair_control(session, lun, PairControlOut(PairOut.ACTIVATE), b"", given.timeout_seconds)
+            await send_pair_control(session, lun, PairControlOut(PairOut.ACTIVATE), b"", given.timeout_seconds)
         except PairRefused as refused:
             cause = "it is not on Ceph, or has a pair" if refused.refusal is Refusal.NOT_CONFIGURED else refused
             raise UserError(f"activate {lun}: {cause}") from None
@@ -306,25 +316,25 @@ async def _activate(session: IscsiSession, given: argparse.Namespace) -> int:
     return OK
 
 
-async def _take_over(session: IscsiSession, given: argparse.Namespace) -> int:
-    units = await _find(session, given)
+async def _cmd_takeover(session: IscsiSession, given: argparse.Namespace) -> int:
+    units = await _find_selected(session, given)
     results = await take_over(
         session,
         units,
         given.timeout_seconds,
-        _tell,
+        _print_error,
         force=given.force,
         incomplete=given.incomplete,
-        owner=_owner(given.owner),
+        owner=_parse_owner(given.owner),
     )
     if given.json:
-        after = await _ask_again(session, units, given)
+        after = await _refresh_status(session, units, given)
         named = [{"exit_status": results.get(unit.status.pair_name), **as_json(unit)} for unit in after]
         print(json.dumps(named, indent=2))
     return max(results.values())
 
 
-def _owner(text: str | None) -> ITNexus | None:
+def _parse_owner(text: str | None) -> ITNexus | None:
     if text is None:
         return None
     match = re.fullmatch(r"([^,]+)(?:,i,0x([0-9a-fA-F]{12})(?:,t,0x([0-9a-fA-F]{1,4}))?)?", text)
@@ -339,9 +349,9 @@ def _owner(text: str | None) -> ITNexus | None:
     return ITNexus(match[1], bytes.fromhex(match[2] or "00" * 6), tag)
 
 
-def _confirm(given: argparse.Namespace) -> None:
+def _confirm_forced_takeover(given: argparse.Namespace) -> None:
     """Before anybody is asked: the operator says the name once more. Raises UserError."""
-    name = chosen_name(given)
+    name = selected_name(given)
     said = given.yes_i_know
     if said is None:
         print(
@@ -358,31 +368,31 @@ def _confirm(given: argparse.Namespace) -> None:
 
 # ------------------------------------------------------------------------------------------------------------ the whole
 
-_ACTIONS = {
-    "display": _display,
-    "volchk": _volchk,
-    "curchk": _curchk,
-    "watch": _watch,
-    "wait": _wait,
-    "evtwait": _wait,
-    "takeover": _take_over,
-    "verify": _verify,
-    "rate": _rate,
-    "fault": _fault,
-    "array": _array,
-    "activate": _activate,
+_COMMANDS = {
+    "display": _cmd_display,
+    "volchk": _cmd_volchk,
+    "curchk": _cmd_curchk,
+    "watch": _cmd_watch,
+    "wait": _cmd_wait,
+    "evtwait": _cmd_wait,
+    "takeover": _cmd_takeover,
+    "verify": _cmd_verify,
+    "rate": _cmd_rate,
+    "fault": _cmd_fault,
+    "array": _cmd_array,
+    "activate": _cmd_activate,
 }
 
 
-def _check_beforehand(given: argparse.Namespace) -> None:
+def _validate_arguments(given: argparse.Namespace) -> None:
     """What is wrong with the words alone is told before anybody is asked."""
     if given.verb in ("array", "activate"):
         return
     if given.verb == "fault":
-        _faults(given)
+        _encode_faults(given)
         return
-    if given.verb not in ("display", "watch") or _is_named(given):
-        chosen_name(given)
+    if given.verb not in ("display", "watch") or _has_selection(given):
+        selected_name(given)
     if given.verb in ("wait", "evtwait"):
         parse_state(given.state)
     if given.verb == "split" and given.force and not given.simplex:
@@ -394,19 +404,19 @@ def _check_beforehand(given: argparse.Namespace) -> None:
     if given.verb == "rate":
         parse_copy_rate(given.rate, "RATE")
     if given.verb == "takeover":
-        _owner(given.owner)
+        _parse_owner(given.owner)
         if not given.force and (given.yes_i_know or given.incomplete or given.owner):
             raise UserError("takeover: --yes-i-know, --incomplete and --owner belong to --force")
         if given.force:
-            _confirm(given)
+            _confirm_forced_takeover(given)
 
 
 async def _run(given: argparse.Namespace) -> int:
     url, flag = given.array, "--array"
     if given.verb == "resync" and given.swapp:
         url, flag = given.peer, "--peer"  # Figure 4: a swap resync ends normally at the S-VOL only
-    async with _session(url, flag, given) as session:
-        return await _ACTIONS.get(given.verb, _order)(session, given)
+    async with _open_session(url, flag, given) as session:
+        return await _COMMANDS.get(given.verb, _cmd_change_pair)(session, given)
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -414,11 +424,11 @@ def main(arguments: list[str] | None = None) -> int:
     program = "pairctl" if arguments is not None else sys.argv[0]
     given = parse_arguments(sys.argv[1:] if arguments is None else arguments, program)
     try:
-        _check_beforehand(given)
+        _validate_arguments(given)
         return asyncio.run(_run(given))
     except PairvolError as error:
-        _tell(str(error))
-        return EX_ENORMT if given.verb in ANSWERING else USER_ERROR
+        _print_error(str(error))
+        return EX_ENORMT if given.verb in STATUS_CODE_VERBS else USER_ERROR
     except BrokenPipeError:  # whoever read our output has seen enough
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # else the flush at exit complains
         return OK

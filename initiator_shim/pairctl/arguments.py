@@ -7,15 +7,15 @@ from pathlib import PurePath
 from typing import NoReturn, TypeAlias
 
 from initiator_shim.chap_arguments import add_chap_arguments
-from initiator_shim.pairctl.cci import instance_of, without_cci
+from initiator_shim.pairctl.cci import parse_instance, translate_cci_options
 from initiator_shim.pairctl.display import STATES
-from initiator_shim.pairctl.exit_codes import ANSWERING, EX_ENORMT, USER_ERROR
+from initiator_shim.pairctl.exit_codes import EX_ENORMT, STATUS_CODE_VERBS, USER_ERROR
 from storage_model import __version__
 from storage_model.errors import UserError
-from storage_model.pair_state import FenceLevel
+from storage_model.pair.states import FenceLevel
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 
-_ARRAY = "iscsi://127.0.0.1:3260"
+_DEFAULT_ARRAY_URL = "iscsi://127.0.0.1:3260"
 ALIASES = {
     "display": ("status", "pairdisplay"),
     "create": ("paircreate",),
@@ -52,11 +52,11 @@ exit status:
   228  the pair is not in a state for it (EX_INVSTP, invalid state)
 volchk, evtwait and takeover answer by their exit status (pairctl VERB --help), with 242 in the place of 2.
 """
-_BY_FORCE = (
+_FORCE_DELETE_HELP = (
     "also where the pair has an owner or registered hosts, or its S-VOL alone is complete; it ends at both arrays, at"
     " this one alone only while the other cannot be reached"
 )
-_VOLCHK = """\
+_VOLCHK_EPILOG = """\
 exit status:
   1  SMPL, 2  P-VOL, 3  S-VOL
 with -ss:
@@ -66,20 +66,20 @@ with -ss:
   236 the volumes of the group are in different roles (EX_ENQVOL)
   242 nobody to ask: wrong arguments, no such pair, or the array cannot be reached (EX_ENORMT)
 """
-_CURCHK = """\
+_CURCHK_EPILOG = """\
 exit status (of a group: the highest):
   0    the S-VOL has all that the P-VOL has
   225  it may lack something, or is no S-VOL (EX_VOLCUR)
   242  nobody to ask: wrong arguments, no such pair, or the array cannot be reached (EX_ENORMT)
 """
-_EVTWAIT = """\
+_EVTWAIT_EPILOG = """\
 exit status:
   0    every pair is in the state
   233  not in time (EX_EWSTOT)
   234  a pair is suspended by an error, and will not reach the state by itself (EX_EWSUSE)
   242  nobody to ask: wrong arguments, no such pair, or the array cannot be reached (EX_ENORMT)
 """
-_TAKEOVER = """\
+_TAKEOVER_EPILOG = """\
 Give it to the array that shall have the P-VOL. A pair in PAIR is split and swapped, one in PSUS is swapped. Without the
 other array it needs --force, which asks for the name to be typed in. By force, what the other array wrote since then
 stays there, outdated, until a resync names the good side: pairctl resync NAME --good p or --good s.
@@ -97,7 +97,7 @@ exit status (of a group: the highest):
   228  the pair is not in a state for it
   242  nobody to ask: wrong arguments, not confirmed, no such pair, or the array cannot be reached
 """
-_VERIFY = """\
+_VERIFY_EPILOG = """\
 Digests of both copies travel, not the data. What differs is marked, and stays as it is until the next resync copies it
 from the good side: pairctl split NAME; pairctl resync NAME. A region that is being written whenever it is looked at is
 not compared, and counts as busy.
@@ -107,11 +107,11 @@ exit status with --wait (of a group: the highest):
   225  regions differ (EX_VOLCUR)
   228  broken off: the pair has changed, or the link went down
 """
-_RATE = """\
+_RATE_EPILOG = """\
 Of the array that is asked: it counts while that array has the P-VOL. It holds until the array ends, or until another
 copy_rate of the pair is read from its configuration (SIGHUP).
 """
-_FAULT = """\
+_FAULT_EPILOG = """\
 FAULT is KIND[,on=read|write|flush][,lba=N][,blocks=N][,sense=KEY/ASC/ASCQ][,times=N], and KIND one of
   fail           MEDIUM ERROR, which names the block; or that sense code
   full           no space is left for a write
@@ -120,7 +120,7 @@ FAULT is KIND[,on=read|write|flush][,lba=N][,blocks=N][,sense=KEY/ASC/ASCQ][,tim
 """
 
 
-def pair_command(given: argparse.Namespace) -> PairControlOut:
+def build_pair_command(given: argparse.Namespace) -> PairControlOut:
     """The PAIR CONTROL OUT that a verb's arguments stand for."""
     options = PairOption.NONE
     match given.verb:
@@ -159,18 +159,18 @@ def parse_arguments(arguments: list[str], program: str = "pairctl") -> argparse.
     if any(name in names for names in ALIASES.values()):
         arguments = [name, *arguments]
     verb = next((verb for verb in ALIASES if {verb, *ALIASES[verb]} & set(arguments)), "")
-    parser = argument_parser(EX_ENORMT if verb in ANSWERING else USER_ERROR, _known_array(arguments))
-    return parser.parse_args(without_cci(arguments, verb))
+    parser = argument_parser(EX_ENORMT if verb in STATUS_CODE_VERBS else USER_ERROR, _default_array_url(arguments))
+    return parser.parse_args(translate_cci_options(arguments, verb))
 
 
-def _known_array(arguments: list[str]) -> str:
+def _default_array_url(arguments: list[str]) -> str:
     """CCI's instance numbers stand for arrays: here in the environment, as there in /etc/horcm0.conf."""
-    instance = instance_of(arguments) or os.environ.get("HORCMINST", "")
-    default = os.environ.get("PAIRCTL_ARRAY", _ARRAY)
+    instance = parse_instance(arguments) or os.environ.get("HORCMINST", "")
+    default = os.environ.get("PAIRCTL_ARRAY", _DEFAULT_ARRAY_URL)
     return os.environ.get(f"PAIRCTL_ARRAY_{instance}", default)
 
 
-def chosen_name(given: argparse.Namespace) -> str:
+def selected_name(given: argparse.Namespace) -> str:
     """What the pairs are called on the command line. Raises UserError unless it is said exactly once."""
     names = [name for name in (given.name, given.group, given.pair) if name is not None]
     if len(names) == 2 and given.name is None:
@@ -180,48 +180,52 @@ def chosen_name(given: argparse.Namespace) -> str:
     return str(names[0])
 
 
-def argument_parser(failure_status: int = USER_ERROR, default_array: str = _ARRAY) -> argparse.ArgumentParser:
+def argument_parser(
+    failure_status: int = USER_ERROR, default_array: str = _DEFAULT_ARRAY_URL
+) -> argparse.ArgumentParser:
     parser = _Parser(
         prog="pairctl",
         description="Controls the pair volumes of an array, in-band over iSCSI.",
         epilog=EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    _add_session(parser, default_array, 10.0)
+    _add_session_options(parser, default_array, 10.0)
     add_chap_arguments(parser)
     parser.add_argument("--version", action="version", version=f"%(prog)s {__version__}")
     verbs = parser.add_subparsers(dest="verb", required=True, metavar="VERB")
     _add_display(_add_verb(verbs, "display", "show the pairs of the array (pairdisplay)"))
-    _add_changes(verbs)
-    _add_takeover(_add_verb(verbs, "takeover", "make this array's volume the P-VOL (horctakeover)", _TAKEOVER))
-    volchk = _add_verb(verbs, "volchk", "tell the role, and the state, by the exit status (pairvolchk)", _VOLCHK)
+    _add_state_change_verbs(verbs)
+    _add_takeover(_add_verb(verbs, "takeover", "make this array's volume the P-VOL (horctakeover)", _TAKEOVER_EPILOG))
+    volchk = _add_verb(verbs, "volchk", "tell the role, and the state, by the exit status (pairvolchk)", _VOLCHK_EPILOG)
     volchk.add_argument("-ss", dest="with_state", action="store_true", help="the state as well")
     volchk.add_argument("--json", action="store_true", help="a JSON object instead of a line")
-    _add_verb(verbs, "curchk", "tell by the exit status whether the S-VOL here is current (paircurchk)", _CURCHK)
-    evtwait = _add_verb(verbs, "evtwait", "wait until the pairs are in a state (pairevtwait)", _EVTWAIT)
+    _add_verb(verbs, "curchk", "tell by the exit status whether the S-VOL here is current (paircurchk)", _CURCHK_EPILOG)
+    evtwait = _add_verb(verbs, "evtwait", "wait until the pairs are in a state (pairevtwait)", _EVTWAIT_EPILOG)
     evtwait.add_argument("-s", dest="state", required=True, metavar="STATE", help=f"one of {', '.join(STATES)}")
-    evtwait.add_argument("-t", dest="timeout", type=_seconds, default=60.0, metavar="N", help="seconds (default 60)")
+    evtwait.add_argument(
+        "-t", dest="timeout", type=_parse_seconds, default=60.0, metavar="N", help="seconds (default 60)"
+    )
     wait = verbs.add_parser("wait", help="wait until the pair is in a state: evtwait, with the exit status of pairctl")
     wait.add_argument("name", metavar="NAME", help="a pair or a group")
     wait.add_argument("state", metavar="STATE", help=f"one of {', '.join(STATES)}")
-    wait.add_argument("--timeout", type=_seconds, default=60.0, metavar="S", help="seconds (default %(default)s)")
+    wait.add_argument("--timeout", type=_parse_seconds, default=60.0, metavar="S", help="seconds (default %(default)s)")
     wait.set_defaults(verb="wait", group=None, pair=None)
-    _add_copies(verbs)
-    _add_without_pairs(verbs)
+    _add_verify_and_rate(verbs)
+    _add_array_verbs(verbs)
     _add_watch(_add_verb(verbs, "watch", "show how far the pairs are with copying, until none copies"))
     parser.failure_status = failure_status
     for verb in set(verbs.choices.values()):
         # Only what is given there: a default would undo what was given before the verb.
-        _add_session(verb, argparse.SUPPRESS, argparse.SUPPRESS)
+        _add_session_options(verb, argparse.SUPPRESS, argparse.SUPPRESS)
         add_chap_arguments(verb, argparse.SUPPRESS)
         verb.failure_status = failure_status
     return parser
 
 
-Verbs: TypeAlias = "argparse._SubParsersAction[_Parser]"
+Subparsers: TypeAlias = "argparse._SubParsersAction[_Parser]"
 
 
-def _add_changes(verbs: Verbs) -> None:
+def _add_state_change_verbs(verbs: Subparsers) -> None:
     """create, split, resync and delete."""
     create = _add_verb(verbs, "create", "make a pair: SMPL to COPY (paircreate)")
     place = create.add_mutually_exclusive_group()
@@ -238,7 +242,7 @@ def _add_changes(verbs: Verbs) -> None:
     way.add_argument("-rw", dest="writable", action="store_true", help="open the S-VOL for writes")
     way.add_argument("-S", dest="simplex", action="store_true", help="end the pair: back to SMPL, as delete does")
     split.set_defaults(writable=False)
-    split.add_argument("--force", action="store_true", help=f"with -S: {_BY_FORCE}")
+    split.add_argument("--force", action="store_true", help=f"with -S: {_FORCE_DELETE_HELP}")
     resync = _add_verb(verbs, "resync", "resynchronise: PSUS to COPY (pairresync)")
     swaps = resync.add_mutually_exclusive_group()
     swaps.add_argument("--swap", "-swaps", action="store_true", help="given at the S-VOL: exchange the roles")
@@ -250,16 +254,16 @@ def _add_changes(verbs: Verbs) -> None:
     resync.add_argument("--force", action="store_true", help="with --good: even if that half was never complete")
     _add_peer(resync, "with -swapp: the S-VOL's array, which is told")
     delete = _add_verb(verbs, "delete", "end the pair: back to SMPL (pairsplit -S)")
-    delete.add_argument("--force", action="store_true", help=_BY_FORCE)
+    delete.add_argument("--force", action="store_true", help=_FORCE_DELETE_HELP)
 
 
-def _add_without_pairs(verbs: Verbs) -> None:
+def _add_array_verbs(verbs: Subparsers) -> None:
     """fault, array and activate."""
     fault = verbs.add_parser(
         "fault",
         help="errors on demand, of an array that was started with --allow-faults",
         description="Have the commands of a LUN meet these faults, in the place of any others.",
-        epilog=_FAULT,
+        epilog=_FAULT_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     fault.add_argument("lun", type=int, metavar="LUN", help="of the volume, with a pair or without")
@@ -269,7 +273,7 @@ def _add_without_pairs(verbs: Verbs) -> None:
         help="show the array, its volumes and the hosts that are logged in",
         description="Shows the array, its volumes and the hosts that are logged in: what this initiator may see.",
     )
-    _add_following(array)
+    _add_follow_options(array)
     array.add_argument("--json", action="store_true", help="a JSON object; with --follow one a line")
     text = "make this array the active gateway of volumes on Ceph, while hosts use them"
     activate = verbs.add_parser("activate", help=text, description=text)
@@ -295,26 +299,30 @@ def _add_takeover(takeover: argparse.ArgumentParser) -> None:
     takeover.add_argument("--json", action="store_true", help="a JSON list, one object for each pair")
 
 
-def _add_copies(verbs: Verbs) -> None:
+def _add_verify_and_rate(verbs: Subparsers) -> None:
     """verify and rate."""
-    verify = _add_verb(verbs, "verify", "compare both copies while hosts write; at the P-VOL's array, in PAIR", _VERIFY)
+    verify = _add_verb(
+        verbs, "verify", "compare both copies while hosts write; at the P-VOL's array, in PAIR", _VERIFY_EPILOG
+    )
     verify.add_argument("--wait", action="store_true", help="until it has ended, and tell the outcome")
     verify.add_argument("--json", action="store_true", help="a JSON list, one object for each pair")
-    rate = _add_verb(verbs, "rate", "limit how fast the pairs are copied and compared, also while they are", _RATE)
+    rate = _add_verb(
+        verbs, "rate", "limit how fast the pairs are copied and compared, also while they are", _RATE_EPILOG
+    )
     rate.add_argument("rate", metavar="RATE", help="bytes a second (20MiB), or unlimited")
 
 
-def _add_following(verb: argparse.ArgumentParser) -> None:
-    verb.add_argument("--interval", type=_seconds, default=1.0, metavar="S", help="seconds (default %(default)s)")
+def _add_follow_options(verb: argparse.ArgumentParser) -> None:
+    verb.add_argument("--interval", type=_parse_seconds, default=1.0, metavar="S", help="seconds (default %(default)s)")
     verb.add_argument("--follow", action="store_true", help="go on until Ctrl-C")
 
 
 def _add_watch(watch: argparse.ArgumentParser) -> None:
-    _add_following(watch)
+    _add_follow_options(watch)
     watch.add_argument("--json", action="store_true", help="one JSON object a line, for each pair that has changed")
 
 
-def _seconds(text: str) -> float:
+def _parse_seconds(text: str) -> float:
     """An argument's type: a span of time. NaN is neither over nor to come; nobody means infinity."""
     try:
         seconds = float(text)
@@ -325,7 +333,7 @@ def _seconds(text: str) -> float:
     return seconds
 
 
-def _add_session(parser: argparse.ArgumentParser, array: str, timeout_seconds: float | str) -> None:
+def _add_session_options(parser: argparse.ArgumentParser, array: str, timeout_seconds: float | str) -> None:
     """The options about the session, with these defaults."""
     default = "" if array == argparse.SUPPRESS else " (default %(default)s)"
     parser.add_argument(
@@ -337,7 +345,7 @@ def _add_session(parser: argparse.ArgumentParser, array: str, timeout_seconds: f
     )
     parser.add_argument(
         "--timeout-seconds",
-        type=_seconds,
+        type=_parse_seconds,
         default=timeout_seconds,
         metavar="S",
         help=f"for each command to the array{default}",
@@ -362,7 +370,7 @@ def _add_peer(parser: argparse.ArgumentParser, text: str) -> None:
     parser.add_argument("--peer", metavar="iscsi://HOST:PORT[/IQN]", help=text)
 
 
-def _add_verb(verbs: Verbs, name: str, text: str, epilog: str | None = None) -> "_Parser":
+def _add_verb(verbs: Subparsers, name: str, text: str, epilog: str | None = None) -> "_Parser":
     parser = verbs.add_parser(
         name,
         aliases=ALIASES[name],

@@ -2,48 +2,55 @@
 
 from collections.abc import Sequence
 
+from storage_model.options.sizes import format_bytes
 from storage_model.protocol.array_report import ArrayReport, UnitReport
-from storage_model.sizes import readable_bytes
 
-_UNITS = "LUN", "VOLUME", "SIZE", "READ", "WRITTEN", "PAIR", "RESERVED", "PLACE"
-_SESSIONS = "HOST", "FROM", "PORTAL GROUP", "FOR"
+_UNIT_COLUMNS = "LUN", "VOLUME", "SIZE", "READ", "WRITTEN", "PAIR", "RESERVED", "PLACE"
+_SESSION_COLUMNS = "HOST", "FROM", "PORTAL GROUP", "FOR"
 
 
-def array_lines(report: ArrayReport, before: ArrayReport | None = None) -> list[str]:
+def format_array_report(report: ArrayReport, before: ArrayReport | None = None) -> list[str]:
     """With an earlier report: how much is read and written a second; else since somebody first asked."""
-    up = _span(report.now - report.since)
+    up = _format_duration(report.now - report.since)
     earlier = {} if before is None else {unit.lun: unit for unit in before.units}
     seconds = 0.0 if before is None else report.now - before.now
-    units = [_unit(unit, earlier.get(unit.lun), seconds) for unit in report.units]
+    units = [_unit_row(unit, earlier.get(unit.lun), seconds) for unit in report.units]
     sessions = [
-        (session.initiator, session.address, str(session.portal_group), _span(report.now - session.since))
+        (session.initiator, session.address, str(session.portal_group), _format_duration(report.now - session.since))
         for session in report.sessions
     ]
     title = f"{report.name}  serial {report.serial}, version {report.version}, up {up}"
-    return [title, *report.troubles, "", *_table(_UNITS, units), "", *_table(_SESSIONS, sessions)]
+    return [
+        title,
+        *report.troubles,
+        "",
+        *_format_table(_UNIT_COLUMNS, units),
+        "",
+        *_format_table(_SESSION_COLUMNS, sessions),
+    ]
 
 
-def _unit(unit: UnitReport, before: UnitReport | None, seconds: float) -> tuple[str, ...]:
+def _unit_row(unit: UnitReport, before: UnitReport | None, seconds: float) -> tuple[str, ...]:
     reads, writes = (unit.reads, unit.read_bytes), (unit.writes, unit.written_bytes)
     suffix = ""
     if before is not None and seconds > 0:
         suffix = "/s"
-        reads = _rate(reads, (before.reads, before.read_bytes), seconds)
-        writes = _rate(writes, (before.writes, before.written_bytes), seconds)
-    moved = [f"{number}{suffix}, {readable_bytes(length)}{suffix}" for number, length in (reads, writes)]
-    size = readable_bytes(unit.size_bytes)
+        reads = _per_second(reads, (before.reads, before.read_bytes), seconds)
+        writes = _per_second(writes, (before.writes, before.written_bytes), seconds)
+    moved = [f"{number}{suffix}, {format_bytes(length)}{suffix}" for number, length in (reads, writes)]
+    size = format_bytes(unit.size_bytes)
     return str(unit.lun), unit.volume, size, *moved, unit.pair or "-", unit.reserved or "-", unit.place
 
 
-def _rate(now: tuple[int, int], before: tuple[int, int], seconds: float) -> tuple[int, int]:
+def _per_second(now: tuple[int, int], before: tuple[int, int], seconds: float) -> tuple[int, int]:
     return round((now[0] - before[0]) / seconds), round((now[1] - before[1]) / seconds)
 
 
-def _table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
+def _format_table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
     widths = [max(map(len, column)) for column in zip(head, *rows, strict=True)]
     return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in (head, *rows)]
 
 
-def _span(seconds: float) -> str:
+def _format_duration(seconds: float) -> str:
     minutes, rest = divmod(max(0, round(seconds)), 60)
     return f"{minutes // 60}:{minutes % 60:02}:{rest:02}"

@@ -8,40 +8,40 @@ from collections.abc import Sequence
 
 from initiator_shim.pairctl.display import PairUnit, state_label
 from initiator_shim.pairctl.exit_codes import EX_VOLCUR, OK
-from storage_model.pair_state import FenceLevel, PairRole, PairState
+from storage_model.pair.states import FenceLevel, PairRole, PairState
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 
-_INSTANCE = re.compile(r"-I(?:H|M|TC|SI)?([0-9]*)")
-_SHOWN = re.compile(r"-f[cdemx]+")
-_PACE = re.compile(r"1[0-5]|[1-9]")
+_INSTANCE_OPTION = re.compile(r"-I(?:H|M|TC|SI)?([0-9]*)")
+_FORMAT_OPTION = re.compile(r"-f[cdemx]+")
+_COPY_PACE_VALUE = re.compile(r"1[0-5]|[1-9]")
 
 
-def instance_of(arguments: Sequence[str]) -> str | None:
+def parse_instance(arguments: Sequence[str]) -> str | None:
     """The number behind ``-IH0``, ``-ITC0`` or ``-I0``: of CCI's daemon, which knows an array. None: there is none."""
-    found = [match[1] for match in map(_INSTANCE.fullmatch, arguments) if match is not None]
+    found = [match[1] for match in map(_INSTANCE_OPTION.fullmatch, arguments) if match is not None]
     return found[-1] if found else None
 
 
-def without_cci(arguments: Sequence[str], verb: str) -> list[str]:
+def translate_cci_options(arguments: Sequence[str], verb: str) -> list[str]:
     """The same words for our own parser.
 
     ``-c 15``, CCI's pace of a copy, is left out: ours is a rate, which the configuration and ``pairctl rate`` set.
     """
-    words = [word for word in arguments if not _INSTANCE.fullmatch(word)]
+    words = [word for word in arguments if not _INSTANCE_OPTION.fullmatch(word)]
     if verb == "display":
-        return [f"--columns={word[2:]}" if _SHOWN.fullmatch(word) else word for word in words]
+        return [f"--columns={word[2:]}" if _FORMAT_OPTION.fullmatch(word) else word for word in words]
     if verb in ("create", "resync"):
         for at, word in enumerate(words[:-1]):
-            if word == "-c" and _PACE.fullmatch(words[at + 1]):
+            if word == "-c" and _COPY_PACE_VALUE.fullmatch(words[at + 1]):
                 return words[:at] + words[at + 2 :]
     return words
 
 
 _COLUMNS = "Group PairVol L/R Port# TID LU Seq# LDEV# P/S Status Fence % P-LDEV# M".split()
-_PERCENT = _COLUMNS.index("%")
+_PERCENT_COLUMN = _COLUMNS.index("%")
 
 
-def cli_table(units: Sequence[PairUnit], options: str, *, local: bool) -> str:
+def format_cli_table(units: Sequence[PairUnit], options: str, *, local: bool) -> str:
     """``pairdisplay -CLI``: a line for each half, columns between spaces.
 
     ``options`` c: the percentage, too; x: LDEVs in hexadecimal.
@@ -52,9 +52,11 @@ def cli_table(units: Sequence[PairUnit], options: str, *, local: bool) -> str:
         rows.append(_row(unit.status, "L", unit.lun, form))
         if not local:
             peer = unit.peer
-            rows.append(_other(unit.status, unit.lun, form) if peer is None else _row(peer, "R", unit.lun, form))
+            rows.append(
+                _implied_peer_row(unit.status, unit.lun, form) if peer is None else _row(peer, "R", unit.lun, form)
+            )
     if "c" not in options:
-        rows = [row[:_PERCENT] + row[_PERCENT + 1 :] for row in rows]
+        rows = [row[:_PERCENT_COLUMN] + row[_PERCENT_COLUMN + 1 :] for row in rows]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return "".join(" ".join(map(str.ljust, row, widths)).rstrip() + "\n" for row in rows)
 
@@ -70,7 +72,7 @@ def _row(status: PairStatus, side: str, lun: int, form: str) -> list[str]:
     return [*row, state, status.fence.name, percent, other, "W" if writable else "-"]
 
 
-def _other(own: PairStatus, lun: int, form: str) -> list[str]:
+def _implied_peer_row(own: PairStatus, lun: int, form: str) -> list[str]:
     """The other half as this array sees it, which knows nothing of it without a link."""
     role = {PairRole.P_VOL: PairRole.S_VOL, PairRole.S_VOL: PairRole.P_VOL}.get(own.role, PairRole.SMPL)
     known = StatusFlag.LINK_UP in own.flags
@@ -81,7 +83,7 @@ def _other(own: PairStatus, lun: int, form: str) -> list[str]:
     return [*row, state_label(role, own.state), own.fence.name, "-", form.format(own.ldev), "-"]
 
 
-def currency(status: PairStatus) -> tuple[int, str]:
+def check_currency(status: PairStatus) -> tuple[int, str]:
     """``paircurchk``: whether this half, an S-VOL, has what the P-VOL has. The exit status, and the manual's word.
 
     CCI cannot tell for an S-VOL in PAIR with fence level never; our arrays know of each write that was not mirrored.
@@ -92,15 +94,15 @@ def currency(status: PairStatus) -> tuple[int, str]:
         return EX_VOLCUR, "inconsistent: it is being copied to"
     if status.state is PairState.PAIR:
         return OK, "OK"
-    same = status.state is PairState.PSUE and status.fence is FenceLevel.DATA and not status.flags & _SUSPECT
+    same = status.state is PairState.PSUE and status.fence is FenceLevel.DATA and not status.flags & _SUSPECT_FLAGS
     return (OK, "OK") if same else (EX_VOLCUR, "suspected: the P-VOL may have been written since")
 
 
-_SUSPECT = (
-    StatusFlag.BEHIND
-    | StatusFlag.OUTDATED
-    | StatusFlag.TURNED_BACK
-    | StatusFlag.LOST
+_SUSPECT_FLAGS = (
+    StatusFlag.STALE
+    | StatusFlag.SUPERSEDED
+    | StatusFlag.ROLLED_BACK
+    | StatusFlag.DISK_FAILED
     | StatusFlag.SPLIT_BRAIN
-    | StatusFlag.S_VOL_INCOMPLETE
+    | StatusFlag.S_VOL_INCONSISTENT
 )

@@ -6,9 +6,9 @@ The table has the form that operators of real arrays know from CCI's ``pairdispl
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from initiator_shim.pairctl.advice import about_halves, since_words
+from initiator_shim.pairctl.hints import format_suspended_since, recovery_hints
 from storage_model.errors import UserError
-from storage_model.pair_state import PairRole, PairState
+from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut
 from storage_model.protocol.pair_json import pair_as_json
 from storage_model.protocol.pair_status import Arbiter, PairStatus, StatusFlag
@@ -26,7 +26,7 @@ class PairUnit:
     peer: PairStatus | None = None
 
 
-def select(units: Sequence[PairUnit], name: str) -> list[PairUnit]:
+def select_by_name(units: Sequence[PairUnit], name: str) -> list[PairUnit]:
     """The pair of this name, or the pairs of the group. Raises UserError when there is neither."""
     chosen = [unit for unit in units if unit.status.pair_name == name]
     chosen = chosen or [unit for unit in units if unit.status.group_name == name]
@@ -58,7 +58,7 @@ def parse_state(text: str) -> PairState:
 # ---------------------------------------------------------------------------------------------------------- the table
 
 
-def table(units: Sequence[PairUnit]) -> str:
+def format_pair_table(units: Sequence[PairUnit]) -> str:
     """Two lines for each pair: (L) as the array reports it, (R) from the other array, or implied when not asked.
 
     Without a link nothing is implied about the other half's LDEV and state, which then are dashes.
@@ -86,13 +86,13 @@ def _remote_line(unit: PairUnit) -> tuple[str, ...]:
         return _line(unit.peer, "R", unit.lun)
     own = unit.status
     role = {PairRole.P_VOL: PairRole.S_VOL, PairRole.S_VOL: PairRole.P_VOL}.get(own.role, PairRole.SMPL)
-    known = _peer_known(own)
-    fence, percent, partner, writable = _tail(own, known and role is PairRole.S_VOL, str(own.ldev))
+    known = _is_peer_connected(own)
+    fence, percent, partner, writable = _trailing_columns(own, known and role is PairRole.S_VOL, str(own.ldev))
     label = role.label if known or own.role is not PairRole.SMPL else "----"
     return (
         own.group_name or "-",
         f"{own.pair_name}(R)",
-        _port(unit.lun),
+        _port_column(unit.lun),
         own.peer_serial,
         f"{_peer_ldev(own)}.{label}",
         state_label(role, own.state) if known else "----",
@@ -103,28 +103,28 @@ def _remote_line(unit: PairUnit) -> tuple[str, ...]:
     )
 
 
-def _peer_known(status: PairStatus) -> bool:
+def _is_peer_connected(status: PairStatus) -> bool:
     """True if the array is in touch with the other half: an array that is not reports an LDEV of 0."""
     return bool(status.flags & StatusFlag.LINK_UP)
 
 
 def _peer_ldev(status: PairStatus) -> str:
-    return str(status.peer_ldev) if _peer_known(status) else "-"
+    return str(status.peer_ldev) if _is_peer_connected(status) else "-"
 
 
 def _line(status: PairStatus, side: str, lun: int) -> tuple[str, ...]:
     return (
         status.group_name or "-",
         f"{status.pair_name}({side})",
-        _port(lun),
+        _port_column(lun),
         status.serial,
         f"{status.ldev}.{status.role.label}",
         state_label(status.role, status.state),
-        *_tail(status, status.role is PairRole.S_VOL, _peer_ldev(status)),
+        *_trailing_columns(status, status.role is PairRole.S_VOL, _peer_ldev(status)),
     )
 
 
-def _tail(status: PairStatus, is_s_vol: bool, partner_ldev: str) -> tuple[str, str, str, str]:
+def _trailing_columns(status: PairStatus, is_s_vol: bool, partner_ldev: str) -> tuple[str, str, str, str]:
     """Fence, percentage, the partner's LDEV, and W for an S-VOL that takes writes."""
     paired = status.role is not PairRole.SMPL
     writable = is_s_vol and bool(status.flags & StatusFlag.S_VOL_WRITABLE)
@@ -136,7 +136,7 @@ def _tail(status: PairStatus, is_s_vol: bool, partner_ldev: str) -> tuple[str, s
     )
 
 
-def _port(lun: int) -> str:
+def _port_column(lun: int) -> str:
     return f"(CL1-A-1,0,{lun:>2})"
 
 
@@ -147,72 +147,78 @@ def state_label(role: PairRole, state: PairState) -> str:
     return "SSUS" if role is PairRole.S_VOL and state is PairState.PSUS else state.name
 
 
-def state_words(status: PairStatus) -> str:
+def format_role_and_state(status: PairStatus) -> str:
     """As a change answers it."""
     if status.role is PairRole.SMPL:
         return "not paired"
     return f"{status.role.label} {state_label(status.role, status.state)}"
 
 
-def remarks(shown: Sequence[PairUnit], all_units: Sequence[PairUnit], *, peer_asked: bool) -> str:
+def format_remarks(shown: Sequence[PairUnit], all_units: Sequence[PairUnit], *, peer_asked: bool) -> str:
     """What the table of ``shown`` cannot say: which halves are out of reach, and that (R) lines are implied.
 
     ``all_units`` are the array's pairs, of which another one may prove that the link itself is up.
     """
-    in_touch = {unit.status.peer_serial for unit in all_units if _peer_known(unit.status)}
+    in_touch = {unit.status.peer_serial for unit in all_units if _is_peer_connected(unit.status)}
     lines = []
     for unit in shown:
         if peer_asked and unit.peer is None:
             lines.append(f"{unit.status.pair_name}: the array asked with --peer has no such pair")
-        elif not _peer_known(unit.status):
-            lines.append(_out_of_touch(unit, unit.status.peer_serial in in_touch))
-        lines += _alone(unit.status, unit.peer) + about_halves(unit.status)
-        lines += [_mistaken(half) for half in (unit.status, unit.peer) if half is not None and half.mistaken_nexuses]
+        elif not _is_peer_connected(unit.status):
+            lines.append(_disconnected_remark(unit, unit.status.peer_serial in in_touch))
+        lines += _standalone_remarks(unit.status, unit.peer) + recovery_hints(unit.status)
+        lines += [
+            _stale_lun_remark(replica)
+            for replica in (unit.status, unit.peer)
+            if replica is not None and replica.stale_lun_sessions
+        ]
     if any(unit.peer is None for unit in shown):
         hint = "" if peer_asked else "; --peer asks the other array"
         lines.append(f"(R) as array {shown[0].status.serial} sees it{hint}")
     return "".join(f"{line}\n" for line in lines)
 
 
-def _out_of_touch(unit: PairUnit, link_up: bool) -> str:
+def _disconnected_remark(unit: PairUnit, link_up: bool) -> str:
     name, peer = unit.status.pair_name, unit.status.peer_serial
     if link_up:
         return f"{name}: the pair is not {'yet connected' if unit.peer else 'configured'} at array {peer}"
-    down = f"the link to array {peer} is down{since_words(unit.status)}"
+    down = f"the link to array {peer} is down{format_suspended_since(unit.status)}"
     return f"{name}: {down}{'' if unit.peer else ', or the pair is not configured there'}"
 
 
-def _mistaken(half: PairStatus) -> str:
+def _stale_lun_remark(replica: PairStatus) -> str:
     """They used the volume before the pair was created, or deleted."""
-    count = half.mistaken_nexuses
+    count = replica.stale_lun_sessions
     who = "1 host session knows" if count == 1 else f"{count} host sessions know"
     return (
-        f"{half.pair_name}: at array {half.serial} {who} another disk at this LUN, and must look anew before using it."
+        f"{replica.pair_name}: at array {replica.serial} {who} another disk at this LUN, and must look anew before using it."
         " On Linux: echo 1 > /sys/block/sdX/device/delete, then iscsiadm -m session -R"
     )
 
 
-def _alone(status: PairStatus, peer: PairStatus | None) -> list[str]:
+def _standalone_remarks(status: PairStatus, peer: PairStatus | None) -> list[str]:
     """What it left behind that one array went on alone, until a resync names the good side.
 
     Of two forced takeovers, one at each array, neither half is outdated, and no resync joins them.
     """
     flags, name = status.flags, status.pair_name
     lines = []
-    if flags & StatusFlag.OUTDATED:
+    if flags & StatusFlag.SUPERSEDED:
         lines.append(f"{name}: outdated: array {status.peer_serial} went on without this half")
-    if flags & StatusFlag.PEER_OUTDATED:
+    if flags & StatusFlag.PEER_SUPERSEDED:
         lines.append(f"{name}: went on alone: the half at array {status.peer_serial} is outdated")
     if flags & StatusFlag.SPLIT_BRAIN:
-        joins = any(each is not None and each.flags & _JOINS for each in (status, peer))
-        lines.append(f"{name}: SPLIT BRAIN: both halves have data that the other lacks: {_way_out(status, joins)}")
+        joins = any(each is not None and each.flags & _CAN_RESYNC_FLAGS for each in (status, peer))
+        lines.append(
+            f"{name}: SPLIT BRAIN: both halves have data that the other lacks: {_split_brain_hint(status, joins)}"
+        )
     return lines
 
 
-_JOINS = StatusFlag.LINK_UP | StatusFlag.OUTDATED
+_CAN_RESYNC_FLAGS = StatusFlag.LINK_UP | StatusFlag.SUPERSEDED
 
 
-def _way_out(status: PairStatus, joins: bool) -> str:
+def _split_brain_hint(status: PairStatus, joins: bool) -> str:
     """Not connected, this array cannot tell whether the other one was changed by force as well."""
     if joins:
         return "resync --good p or --good s"
@@ -223,13 +229,13 @@ def _way_out(status: PairStatus, joins: bool) -> str:
     )
 
 
-_ARBITERS = {
+_ARBITER_DESCRIPTIONS = {
     Arbiter.P_VOL: "without a witness: if the arrays lose each other, the P-VOL's goes on",
     Arbiter.WITNESS: "if the arrays lose each other, the witness says which one goes on",
 }
 
 
-def owners(units: Sequence[PairUnit]) -> str:
+def format_owners(units: Sequence[PairUnit]) -> str:
     """One line for each quorum pair: its epoch, and who owns it where; and one for what hosts at both arrays write."""
     lines = []
     for unit in units:
@@ -243,7 +249,7 @@ def owners(units: Sequence[PairUnit]) -> str:
             doubt = ", in doubt" if status.flags & StatusFlag.IN_DOUBT else ""
             lines.append(f"{status.pair_name}: epoch {status.epoch}{doubt}, {owner}\n")
         if status.arbiter:
-            lines.append(f"{status.pair_name}: {_ARBITERS[status.arbiter]}\n")
+            lines.append(f"{status.pair_name}: {_ARBITER_DESCRIPTIONS[status.arbiter]}\n")
     return "".join(lines)
 
 
@@ -259,7 +265,7 @@ def as_json(unit: PairUnit) -> dict[str, object]:
     }
 
 
-def goal_reached(command: PairControlOut, status: PairStatus) -> bool:
+def is_in_target_state(command: PairControlOut, status: PairStatus) -> bool:
     """Whether the pair is already where the verb leads. Such a pair of a group is left out, but never of CREATE: it may
     have its P-VOL at the other array, or other data."""
     match command.service_action:

@@ -6,7 +6,7 @@ there; whatever goes wrong with them ends with a number above 220, never with th
 
 from collections.abc import Sequence
 
-from storage_model.pair_state import PairRole, PairState, Refusal
+from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.pair_status import PairStatus
 
 OK, USER_ERROR, WAIT_TIMED_OUT, INTERRUPTED = 0, 2, 3, 130
@@ -29,7 +29,7 @@ EX_ENQVOL = 236
 EX_ENORMT = 242
 """Nobody to ask: wrong arguments, no such pair, or the array cannot be reached."""
 
-ANSWERING = frozenset({"volchk", "curchk", "evtwait", "takeover"})
+STATUS_CODE_VERBS = frozenset({"volchk", "curchk", "evtwait", "takeover"})
 """The verbs whose exit status is the answer."""
 
 _REJECTED = frozenset(
@@ -46,23 +46,23 @@ _REJECTED = frozenset(
 )
 
 
-def refusal_number(refusal: Refusal | None) -> int:
+def refusal_exit_code(refusal: Refusal | None) -> int:
     """EX_CMDRJE or EX_INVSTP."""
     return EX_CMDRJE if refusal is None or refusal in _REJECTED else EX_INVSTP
 
 
-def refusal_words(number: int) -> str:
+def exit_code_text(number: int) -> str:
     """What CCI calls the number."""
     return {EX_INVSTP: "invalid state", EX_VOLCRE: "volume currency error", EX_VOLCUR: "volume currency error"}.get(
         number, "command rejected"
     )
 
 
-_STATES = {PairState.COPY: 2, PairState.PAIR: 3, PairState.PSUS: 4, PairState.PSUE: 5}
+_STATE_DIGITS = {PairState.COPY: 2, PairState.PAIR: 3, PairState.PSUS: 4, PairState.PSUE: 5}
 _PDUB = 6
 
 
-def volchk_status(statuses: Sequence[PairStatus], *, with_state: bool) -> int:
+def volchk_exit_code(statuses: Sequence[PairStatus], *, with_state: bool) -> int:
     """1 SMPL, 2 P-VOL, 3 S-VOL; ``with_state`` 11, 22-26 and 32-36: COPY, PAIR, PSUS, PSUE, PDUB.
 
     PDUB is a group whose pairs are in different states. A group of different roles is EX_ENQVOL.
@@ -76,4 +76,4 @@ def volchk_status(statuses: Sequence[PairStatus], *, with_state: bool) -> int:
     if role is PairRole.SMPL:
         return 11
     states = {status.state for status in statuses}
-    return 10 * (role + 1) + (_STATES[states.pop()] if len(states) == 1 else _PDUB)
+    return 10 * (role + 1) + (_STATE_DIGITS[states.pop()] if len(states) == 1 else _PDUB)

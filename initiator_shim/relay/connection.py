@@ -15,20 +15,20 @@ from contextlib import suppress
 from typing import Protocol
 
 from initiator_shim.arbitration import Decision
-from initiator_shim.relay.kernel_passage import KernelPassage
 from initiator_shim.relay.relay import Event, LoginStarted, Relay
-from storage_model.address import Address, is_loopback
+from initiator_shim.relay.splice import SplicePipe
 from storage_model.errors import RemoteProtocolError
-from storage_model.process.unpaced_sockets import connected_unpaced
+from storage_model.options.address import Address, is_loopback
+from storage_model.process.loopback_tcp import connect_loopback
 from storage_model.standards.iscsi_codes import LoginStatus
 from storage_model.volume import Buffer
 
-_LOGIN_SECONDS = 15.0
-_FLUSH_SECONDS = 5.0  # for what was written before a close
-_NAME_LENGTH = 223  # RFC 7143 §4.2.7.1
-_LONG_BYTES = 32 << 10  # from here on a system call more costs less than to receive and to write
-_LONG_RECEIVE_BYTES = 64 << 10
-_HEADER_BYTES = 512  # a header with its digest, or some: nothing is known of what comes behind
+_LOGIN_TIMEOUT_SECONDS = 15.0
+_CLOSE_TIMEOUT_SECONDS = 5.0  # for what was written before a close
+_MAX_NAME_LENGTH = 223  # RFC 7143 §4.2.7.1
+_MIN_SPLICE_BYTES = 32 << 10  # from here on a system call more costs less than to receive and to write
+_LARGE_RECEIVE_BYTES = 64 << 10
+_HEADER_READ_BYTES = 512  # a header with its digest, or some: nothing is known of what comes behind
 _log = logging.getLogger(__name__)
 
 
@@ -38,7 +38,7 @@ class ConnectionOwner(Protocol):
     receive_buffer: memoryview
 
     @property
-    def passage(self) -> KernelPassage: ...
+    def splice_pipe(self) -> SplicePipe: ...
 
     def admit(self, connection: "RelayedConnection") -> None:
         """A host has connected; another connection may have to go for it."""
@@ -46,7 +46,7 @@ class ConnectionOwner(Protocol):
 
     def handle(self, connection: "RelayedConnection", event: Event) -> None: ...
 
-    def log_in(self, connection: "RelayedConnection") -> str:
+    def admit_session(self, connection: "RelayedConnection") -> str:
         """The array has let it in. Takes the session in and answers "", or says why there is no place for it."""
         ...
 
@@ -64,31 +64,31 @@ class _Side(asyncio.BufferedProtocol):
         self.owner = owner
         self.name = name
         self.transport: asyncio.Transport | None = None
-        self.full = False
+        self.is_full = False
         self.descriptor = -1
         self._buffer = buffer
-        self._long = False  # what comes is: then no more is received than up to the next header
+        self._is_splicing = False  # what comes is: then no more is received than up to the next header
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         self.transport = transport
         self.descriptor = transport.get_extra_info("socket").fileno()
         transport.set_write_buffer_limits(0)  # what is left over is a copy: no more of it than there is
-        self.owner.side_connected(self)
+        self.owner.on_side_connected(self)
 
     def get_buffer(self, sizehint: int) -> memoryview:
         """Long data segments are on their way before this is received, which is then a header, or nothing yet."""
-        if not self._long:
+        if not self._is_splicing:
             return self._buffer
-        unseen = self.owner.pass_unseen(self)
-        return self._buffer[: min(unseen, _LONG_BYTES) + _HEADER_BYTES]
+        unseen = self.owner.splice_payload(self)
+        return self._buffer[: min(unseen, _MIN_SPLICE_BYTES) + _HEADER_READ_BYTES]
 
     def buffer_updated(self, nbytes: int) -> None:
-        self.owner.received(self, self._buffer[:nbytes])
-        if self._long or nbytes >= _LONG_RECEIVE_BYTES:
+        self.owner.on_data(self, self._buffer[:nbytes])
+        if self._is_splicing or nbytes >= _LARGE_RECEIVE_BYTES:
             # After much at once, the next header is looked for; it tells whether long segments come.
-            unseen = self.owner.relay.unseen(from_host=self is self.owner.host_side)
-            self._long = unseen >= _LONG_BYTES or nbytes >= _LONG_RECEIVE_BYTES
+            unseen = self.owner.relay.passthrough_bytes(from_host=self is self.owner.host_side)
+            self._is_splicing = unseen >= _MIN_SPLICE_BYTES or nbytes >= _LARGE_RECEIVE_BYTES
 
     def write(self, outgoing: Sequence[Buffer]) -> None:
         """The memory of ``outgoing`` may be used again when this returns.
@@ -108,17 +108,17 @@ class _Side(asyncio.BufferedProtocol):
             transport.write(bytes(run[sent:]))
 
     def pause_writing(self) -> None:
-        self.full = True
-        self.owner.steer()
+        self.is_full = True
+        self.owner.update_flow_control()
 
     def resume_writing(self) -> None:
-        self.full = False
-        self.owner.steer()
+        self.is_full = False
+        self.owner.update_flow_control()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self.owner.lost(self.name, exc)
+        self.owner.on_side_lost(self.name, exc)
 
-    def read(self, wanted: bool) -> None:
+    def set_reading(self, wanted: bool) -> None:
         if self.transport is None or self.transport.is_closing():
             return
         if wanted:
@@ -131,7 +131,7 @@ class _Side(asyncio.BufferedProtocol):
         transport = self.transport
         if transport is not None and not transport.is_closing():
             transport.close()
-            asyncio.get_running_loop().call_later(_FLUSH_SECONDS, transport.abort)
+            asyncio.get_running_loop().call_later(_CLOSE_TIMEOUT_SECONDS, transport.abort)
 
 
 class RelayedConnection:
@@ -149,10 +149,10 @@ class RelayedConnection:
         self.host = ""
         self._host_address = "an unknown address"
         self.relay = Relay("")
-        self._dialling = False
+        self._is_connecting = False
         self._login_timer: asyncio.TimerHandle | None = None
 
-    def side_connected(self, side: _Side) -> None:
+    def on_side_connected(self, side: _Side) -> None:
         assert side.transport is not None
         if side is self.host_side:
             address = self._advertise or Address(*side.transport.get_extra_info("sockname")[:2])
@@ -160,31 +160,31 @@ class RelayedConnection:
                 self.host = peer[0]
                 self._host_address = str(Address(*peer[:2]))
             self.relay = Relay(str(address))
-            self._login_timer = self._loop.call_later(_LOGIN_SECONDS, self._login_too_slow)
+            self._login_timer = self._loop.call_later(_LOGIN_TIMEOUT_SECONDS, self._on_login_timeout)
             self._owner.admit(self)
             return
-        if self.relay.closed:  # the host left while we were connecting
+        if self.relay.is_closed:  # the host left while we were connecting
             side.transport.abort()
             return
-        self._dialling = False
-        self.relay.array_connected(str(Address(*side.transport.get_extra_info("peername")[:2])))
+        self._is_connecting = False
+        self.relay.set_array_address(str(Address(*side.transport.get_extra_info("peername")[:2])))
         self._flush()
-        self.steer()
+        self.update_flow_control()
 
     async def connect_array(self, address: Address, timeout: float) -> None:
         """Raises OSError or TimeoutError."""
-        if self.relay.closed:
+        if self.relay.is_closed:
             return
         async with asyncio.timeout(timeout):
             if is_loopback(address.host):
-                connected = await connected_unpaced(address.host, address.port)
+                connected = await connect_loopback(address.host, address.port)
                 await self._loop.create_connection(lambda: self._array_side, sock=connected)
             else:
                 await self._loop.create_connection(lambda: self._array_side, address.host, address.port)
 
-    def received(self, side: _Side, data: Buffer) -> None:
+    def on_data(self, side: _Side, data: Buffer) -> None:
         relay = self.relay
-        if relay.closed:
+        if relay.is_closed:
             return
         try:
             if side is self.host_side:
@@ -192,68 +192,68 @@ class RelayedConnection:
             else:
                 events = relay.receive_from_array(data)
         except RemoteProtocolError as error:
-            self._broken(side.name, error)
+            self._on_protocol_error(side.name, error)
             return
-        if events or self._login_timer is not None or relay.holds:
-            self._after(events)
+        if events or self._login_timer is not None or relay.is_holding:
+            self._process_events(events)
         elif side is self.host_side:
             self._array_side.write(relay.data_to_array())
         else:
             self.host_side.write(relay.data_to_host())
 
-    def pass_unseen(self, side: _Side) -> int:
+    def splice_payload(self, side: _Side) -> int:
         """What nobody here has to see goes on inside the kernel; answers how much of it is still to come."""
         from_host = side is self.host_side
         other = self._array_side if from_host else self.host_side
         relay, transport = self.relay, other.transport
-        unseen = relay.unseen(from_host=from_host)
-        while unseen >= _LONG_BYTES and transport is not None and not transport.is_closing():
+        unseen = relay.passthrough_bytes(from_host=from_host)
+        while unseen >= _MIN_SPLICE_BYTES and transport is not None and not transport.is_closing():
             if transport.get_write_buffer_size():
                 break
             try:
-                passage = self._owner.passage
+                passage = self._owner.splice_pipe
             except OSError:  # no descriptor is left for it: then all is received
                 break
-            moved = passage.move(side.descriptor, other.descriptor, unseen, transport.write)
+            moved = passage.splice(side.descriptor, other.descriptor, unseen, transport.write)
             if not moved:
                 break
-            relay.passed_unseen(moved, from_host=from_host)
+            relay.record_spliced(moved, from_host=from_host)
             unseen -= moved
         return unseen
 
-    def decided(self, itt: int, decision: Decision) -> None:
+    def on_decision(self, itt: int, decision: Decision) -> None:
         """Lets the held response out."""
-        if self.relay.closed:
+        if self.relay.is_closed:
             return
         try:
-            if decision.won and not decision.arbitrated:
-                events = self.relay.pass_on(itt)
+            if decision.has_won and not decision.is_arbitrated:
+                events = self.relay.release_unchanged(itt)
             else:
-                events = self.relay.arbitration_decided(itt, decision.won)
+                events = self.relay.release_arbitrated(itt, decision.has_won)
         except RemoteProtocolError as error:  # in what came behind it
-            self._broken(self._array_side.name, error)
+            self._on_protocol_error(self._array_side.name, error)
             return
-        self._after(events)
+        self._process_events(events)
 
-    def _broken(self, name: str, error: RemoteProtocolError) -> None:
+    def _on_protocol_error(self, name: str, error: RemoteProtocolError) -> None:
         self._flush()
         self.close(f"the {name} broke the protocol: {error}")
 
-    def steer(self) -> None:
+    def update_flow_control(self) -> None:
         """Reads from each side only what the other can take."""
-        self.host_side.read(not self._dialling and not self._array_side.full)
-        self._array_side.read(not self.host_side.full and self.relay.wants_array_data)
+        self.host_side.set_reading(not self._is_connecting and not self._array_side.is_full)
+        self._array_side.set_reading(not self.host_side.is_full and self.relay.wants_array_data)
 
     @property
-    def _host(self) -> str:
+    def _host_label(self) -> str:
         """The host's name, once it has said it, and address."""
         # Nobody has checked the name yet when a login fails: it must not write lines of its own into the log.
-        name = "".join(char if char.isprintable() else "?" for char in self.relay.initiator_name[:_NAME_LENGTH])
+        name = "".join(char if char.isprintable() else "?" for char in self.relay.initiator_name[:_MAX_NAME_LENGTH])
         return f"{name or 'a host'} at {self._host_address}"
 
-    def lost(self, side: str, error: Exception | None) -> None:
+    def on_side_lost(self, side: str, error: Exception | None) -> None:
         """``side`` has closed its connection, in good order or not; behind a logout it may do so as it likes."""
-        if self.relay.logged_out:
+        if self.relay.is_logged_out:
             self._close("logged out")
             return
         if self.relay.login_status >> 8 == LoginStatus.TARGET_MOVED_TEMPORARILY >> 8:
@@ -270,7 +270,7 @@ class RelayedConnection:
         """The shim ends it."""
         self._close(f"connection closed by the shim: {reason}")
 
-    def make_room(self, reason: str) -> None:
+    def evict(self, reason: str) -> None:
         """The shim ends it at once, since another needs its sockets: what was written may wait for who never reads."""
         self.close(reason)
         for side in (self.host_side, self._array_side):
@@ -279,10 +279,10 @@ class RelayedConnection:
 
     def _close(self, words: str) -> None:
         """Either side is gone or must go: both go. The array then drops the nexus, and what it reserved."""
-        if self.relay.closed:
+        if self.relay.is_closed:
             return
         if self._owner.may_log(self):
-            _log.info("%s: %s", self._host, words)
+            _log.info("%s: %s", self._host_label, words)
         self.relay.connection_lost()
         if self._login_timer is not None:
             self._login_timer.cancel()
@@ -290,27 +290,27 @@ class RelayedConnection:
         self._array_side.close()
         self._owner.connection_closed(self)
 
-    def _after(self, events: list[Event]) -> None:
-        if self._login_timer is not None and not self.relay.in_login and not self._log_in(self._login_timer):
+    def _process_events(self, events: list[Event]) -> None:
+        if self._login_timer is not None and not self.relay.in_login and not self._finish_login(self._login_timer):
             return
-        self._dialling = self._dialling or any(isinstance(event, LoginStarted) for event in events)
+        self._is_connecting = self._is_connecting or any(isinstance(event, LoginStarted) for event in events)
         self._flush()
-        self.steer()
+        self.update_flow_control()
         for event in events:
             self._owner.handle(self, event)
 
-    def _log_in(self, timer: asyncio.TimerHandle) -> bool:
+    def _finish_login(self, timer: asyncio.TimerHandle) -> bool:
         """The array has let the host in, which has not heard of it yet. False: there is no place, and it is told so."""
-        if refusal := self._owner.log_in(self):
-            self.relay.refuse_login(LoginStatus.OUT_OF_RESOURCES)
+        if refusal := self._owner.admit_session(self):
+            self.relay.reject_login(LoginStatus.OUT_OF_RESOURCES)
             self.host_side.write(self.relay.data_to_host())
             self.close(f"login refused with status {LoginStatus.OUT_OF_RESOURCES:04X}h: {refusal}")
             return False
         timer.cancel()
         self._login_timer = None
         if self._owner.may_log(self):
-            where = "for discovery" if self.relay.discovery else f"to {self.relay.target_name}"
-            _log.info("%s: logged in %s", self._host, where)
+            where = "for discovery" if self.relay.is_discovery else f"to {self.relay.target_name}"
+            _log.info("%s: logged in %s", self._host_label, where)
         return True
 
     def _flush(self) -> None:
@@ -319,5 +319,5 @@ class RelayedConnection:
         if self._array_side.transport is not None:
             self._array_side.write(self.relay.data_to_array())
 
-    def _login_too_slow(self) -> None:
+    def _on_login_timeout(self) -> None:
         self.close("no login in time")

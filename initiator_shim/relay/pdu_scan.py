@@ -24,12 +24,12 @@ from storage_model.standards.iscsi_codes import BHS_LENGTH, RejectReason
 from storage_model.standards.iscsi_stream import DIGEST_LENGTH, PduStream, RawPdu
 from storage_model.volume import Buffer
 
-_OPCODE_BYTES = 256  # the first byte: the opcode, and the I bit above it (RFC 7143 §11.2.1)
+_FIRST_BYTE_VALUES = 256  # the first byte: the opcode, and the I bit above it (RFC 7143 §11.2.1)
 # Opcode; TotalAHSLength and DataSegmentLength; ITT; the operation code, when it is a SCSI Command (RFC 7143 §11.3).
 _PEEK = Struct(">B3xI8xI12xB")
 
 
-class Interest(IntEnum):
+class InterceptRule(IntEnum):
     """When a PDU with some opcode is of interest."""
 
     NEVER = 0
@@ -40,10 +40,10 @@ class Interest(IntEnum):
     """A SCSI Command: then, too, when its operation code is a watched one."""
 
 
-_ALWAYS, _COMMAND = int(Interest.ALWAYS), int(Interest.TAG_OR_OPERATION)
+_ALWAYS, _COMMAND = int(InterceptRule.ALWAYS), int(InterceptRule.TAG_OR_OPERATION)
 
 
-class PduScan:
+class PduScanner:
     """One direction of a connection, from its first byte on.
 
     ``login_segment_length``: the DataSegmentLength that no PDU may exceed as long as login lasts. Until
@@ -53,18 +53,18 @@ class PduScan:
 
     def __init__(self, login_segment_length: int) -> None:
         self._stream = PduStream(login_segment_length)
-        self._interests = bytes((Interest.ALWAYS,)) * _OPCODE_BYTES
+        self._rules = bytes((InterceptRule.ALWAYS,)) * _FIRST_BYTE_VALUES
         self._tags: Container[int] = ()
         self._operations: Container[int] = ()
         self._max_data_segment_length = login_segment_length
         self._header_length, self._data_digest = BHS_LENGTH, 0  # in bytes, the header with its digest but without AHS
-        self._head = b""  # of a header that is not whole yet
-        self._to_skip = 0  # the rest of a PDU whose beginning went on
-        self._to_take = 0  # the rest of a PDU whose beginning is in the stream
+        self._partial_header = b""  # of a header that is not whole yet
+        self._bytes_to_skip = 0  # the rest of a PDU whose beginning went on
+        self._bytes_to_capture = 0  # the rest of a PDU whose beginning is in the stream
 
     def begin_full_feature_phase(
         self,
-        interests: Mapping[int, Interest],
+        interests: Mapping[int, InterceptRule],
         tags: Container[int],
         operations: Container[int] = (),
         *,
@@ -73,7 +73,7 @@ class PduScan:
         max_data_segment_length: int,
     ) -> None:
         """From the next PDU on. ``interests`` has the opcodes that matter; ``tags`` may change at any time."""
-        self._interests = bytes(interests.get(byte & 0x3F, Interest.NEVER) for byte in range(_OPCODE_BYTES))
+        self._rules = bytes(interests.get(byte & 0x3F, InterceptRule.NEVER) for byte in range(_FIRST_BYTE_VALUES))
         self._tags, self._operations = tags, operations
         self._header_length = BHS_LENGTH + (DIGEST_LENGTH if header_digest else 0)
         self._data_digest = DIGEST_LENGTH if data_digest else 0
@@ -87,35 +87,35 @@ class PduScan:
         Raises RemoteProtocolError (reason: a RejectReason) for a data segment that is longer than it may be, or for a
         damaged header of a PDU that is taken out.
         """
-        if self._head:
-            wanted = BHS_LENGTH - len(self._head)
-            self._head += data[position : position + wanted]
+        if self._partial_header:
+            wanted = BHS_LENGTH - len(self._partial_header)
+            self._partial_header += data[position : position + wanted]
             position = min(position + wanted, len(data))
-            if len(self._head) < BHS_LENGTH:
+            if len(self._partial_header) < BHS_LENGTH:
                 return position, None
-            head, self._head = memoryview(self._head), b""
-            _, pdu = self._walk(head, 0, passed)
+            head, self._partial_header = memoryview(self._partial_header), b""
+            _, pdu = self._scan(head, 0, passed)
             if pdu is not None:
                 return position, pdu
-        return self._walk(data, position, passed)
+        return self._scan(data, position, passed)
 
     @property
-    def unseen(self) -> int:
+    def passthrough_bytes(self) -> int:
         """How many of the bytes that come next go on whatever they are: the rest of a PDU of no interest."""
-        return self._to_skip
+        return self._bytes_to_skip
 
-    def passed_unseen(self, count: int) -> None:
+    def record_spliced(self, count: int) -> None:
         """So many of them went on without :meth:`advance`."""
-        self._to_skip -= count
+        self._bytes_to_skip -= count
 
-    def _walk(self, data: memoryview, position: int, passed: list[Buffer]) -> tuple[int, RawPdu | None]:
+    def _scan(self, data: memoryview, position: int, passed: list[Buffer]) -> tuple[int, RawPdu | None]:
         """The hot loop, 0.4 µs for a PDU: what it needs of ``self`` is in local names."""
-        if self._to_take:
-            return self._take(data, position)
+        if self._bytes_to_capture:
+            return self._capture(data, position)
         start, end = position, len(data)
-        interests, tags, operations, peek = self._interests, self._tags, self._operations, _PEEK.unpack_from
+        interests, tags, operations, peek = self._rules, self._tags, self._operations, _PEEK.unpack_from
         longest, header_length, data_digest = self._max_data_segment_length, self._header_length, self._data_digest
-        position += self._to_skip
+        position += self._bytes_to_skip
         last = end - BHS_LENGTH  # where a whole header may begin
         while position <= last:
             first, lengths, itt, operation = peek(data, position)
@@ -123,9 +123,9 @@ class PduScan:
             if interest and (interest == _ALWAYS or itt in tags or (interest == _COMMAND and operation in operations)):
                 if position > start:
                     passed.append(data[start:position])
-                self._to_skip = 0
-                self._begin_taking(lengths)
-                return self._take(data, position)
+                self._bytes_to_skip = 0
+                self._begin_capture(lengths)
+                return self._capture(data, position)
             if lengths > longest:  # too long, or there is an AHS, whose length stands in the upper byte
                 if position > start:
                     passed.append(data[start:position])
@@ -136,10 +136,10 @@ class PduScan:
             else:
                 position += header_length
         if position < end:
-            self._to_skip, self._head = 0, bytes(data[position:])
+            self._bytes_to_skip, self._partial_header = 0, bytes(data[position:])
             end = position
         else:
-            self._to_skip = position - end
+            self._bytes_to_skip = position - end
         if end > start:
             passed.append(data[start:end])
         return len(data), None
@@ -155,15 +155,15 @@ class PduScan:
         segment_length = (length + 3 & ~3) + self._data_digest if length else 0
         return self._header_length + (lengths >> 24) * 4 + segment_length
 
-    def _begin_taking(self, lengths: int) -> None:
+    def _begin_capture(self, lengths: int) -> None:
         """The stream gets its rules here, so that a PDU that the end of login catches half-way keeps its own."""
-        self._to_take = self._pdu_length(lengths)
+        self._bytes_to_capture = self._pdu_length(lengths)
         stream = self._stream
         stream.header_digest, stream.data_digest = self._header_length > BHS_LENGTH, self._data_digest > 0
         stream.max_data_segment_length = self._max_data_segment_length
 
-    def _take(self, data: memoryview, position: int) -> tuple[int, RawPdu | None]:
-        piece = bytes(data[position : position + self._to_take])
-        self._to_take -= len(piece)
+    def _capture(self, data: memoryview, position: int) -> tuple[int, RawPdu | None]:
+        piece = bytes(data[position : position + self._bytes_to_capture])
+        self._bytes_to_capture -= len(piece)
         pdus = self._stream.receive_data(piece)
         return position + len(piece), (pdus[0] if pdus else None)

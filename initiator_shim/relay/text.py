@@ -8,13 +8,13 @@ from dataclasses import dataclass, field
 
 from storage_model.errors import RemoteProtocolError
 from storage_model.standards.iscsi_codes import RejectReason
-from storage_model.standards.iscsi_text import in_range
+from storage_model.standards.iscsi_text import parse_in_range
 from storage_model.volume import Buffer
 
 MAX_RECV_DATA_SEGMENT_LENGTH = 1 << 20
 _LOGIN_SEGMENT_LENGTH = 8192  # RFC 7143 §13.12: holds for both sides as long as login lasts
 
-CAPS = {
+KEY_LIMITS = {
     # One connection of the host is one connection to the array, and a relay recovers no connection (§13.2, §13.20).
     "MaxConnections": 1,
     "ErrorRecoveryLevel": 0,
@@ -22,13 +22,13 @@ CAPS = {
     "MaxRecvDataSegmentLength": MAX_RECV_DATA_SEGMENT_LENGTH,
 }
 
-Pair = tuple[bytes, bytes]
+KeyValue = tuple[bytes, bytes]
 
 
-def capped(key: str, value: str) -> str:
+def clamp_value(key: str, value: str) -> str:
     """``value``, or what a relay can honour when that is less."""
-    cap = CAPS.get(key)
-    number = None if cap is None else in_range(key, value)
+    cap = KEY_LIMITS.get(key)
+    number = None if cap is None else parse_in_range(key, value)
     return value if cap is None or number is None or number <= cap else str(cap)
 
 
@@ -39,33 +39,33 @@ class TextStream:
     A pair may be cut anywhere between two PDUs (RFC 7143 §6.2, C bit): its beginning waits here for its end.
     """
 
-    rewrite: Callable[[list[Pair]], list[Pair]]
-    _rest: bytes = b""
+    rewrite: Callable[[list[KeyValue]], list[KeyValue]]
+    _partial_pair: bytes = b""
 
-    def begin(self) -> None:
+    def reset(self) -> None:
         """Another negotiation: the pair that the last one broke off in has no end."""
-        self._rest = b""
+        self._partial_pair = b""
 
-    def pass_on(self, segment: Buffer, more_follows: bool, limit: int) -> bytes:
+    def rewrite_segment(self, segment: Buffer, more_follows: bool, limit: int) -> bytes:
         """The segment to relay instead of ``segment``, at most ``limit`` bytes.
 
         Raises RemoteProtocolError (reason: a RejectReason) when it does not fit any more.
         """
-        text = self._rest + bytes(segment)
-        self._rest = b""
+        text = self._partial_pair + bytes(segment)
+        self._partial_pair = b""
         if more_follows:
-            whole, _, self._rest = text.rpartition(b"\0")
+            whole, _, self._partial_pair = text.rpartition(b"\0")
             text = whole + b"\0" if whole else b""
         items = [item for item in text.split(b"\0") if item]
         if any(b"=" not in item for item in items):
             return text  # malformed, for the receiver to refuse
-        rewritten = b"".join(_joined(pair) for pair in self.rewrite([item.partition(b"=")[::2] for item in items]))
+        rewritten = b"".join(_encode_pair(pair) for pair in self.rewrite([item.partition(b"=")[::2] for item in items]))
         if text and text[-1] != 0:
             rewritten = rewritten[:-1]  # a missing last NUL, too, is the receiver's to judge
         if len(rewritten) > limit and more_follows:
             cut = rewritten.rfind(b"\0", 0, limit) + 1
-            rewritten, self._rest = rewritten[:cut], rewritten[cut:] + self._rest
-        if len(rewritten) > limit or len(self._rest) > limit:
+            rewritten, self._partial_pair = rewritten[:cut], rewritten[cut:] + self._partial_pair
+        if len(rewritten) > limit or len(self._partial_pair) > limit:
             raise RemoteProtocolError("a text does not fit its PDU with the shim's address in it", _TOO_LONG)
         return rewritten
 
@@ -73,96 +73,96 @@ class TextStream:
 _TOO_LONG = RejectReason.INVALID_PDU_FIELD
 
 
-def _joined(pair: Pair) -> bytes:
+def _encode_pair(pair: KeyValue) -> bytes:
     key, value = pair
     return key + b"=" + value + b"\0"
 
 
 @dataclass(slots=True)
-class LoginWatch:
+class LoginTracker:
     """What the relay learns from the texts of both sides. Addresses are ``host:port``.
 
-    A segment limit that a side declares is in force from :meth:`negotiation_ended` on (RFC 7143 §6.4).
+    A segment limit that a side declares is in force from :meth:`end_negotiation` on (RFC 7143 §6.4).
     """
 
     own_address: str
     array_address: str = ""
     initiator_name: str = ""
     target_name: str | None = None
-    discovery: bool = False
-    account: str = ""
+    is_discovery: bool = False
+    chap_user: str = ""
     redirected_to: str | None = None
     host_segment_limit: int = _LOGIN_SEGMENT_LENGTH
     array_segment_limit: int = _LOGIN_SEGMENT_LENGTH
-    over: bool = False
+    is_complete: bool = False
     """The login has ended: who the host is and which digests hold cannot change any more, whatever a text says."""
-    _latest: dict[str, str] = field(default_factory=dict)
+    _digests: dict[str, str] = field(default_factory=dict)
     _declared_limits: dict[bool, int] = field(default_factory=dict)  # by whether it is the host's
 
     @property
     def header_digest(self) -> bool:
-        return self._latest.get("HeaderDigest") == "CRC32C"
+        return self._digests.get("HeaderDigest") == "CRC32C"
 
     @property
     def data_digest(self) -> bool:
-        return self._latest.get("DataDigest") == "CRC32C"
+        return self._digests.get("DataDigest") == "CRC32C"
 
-    def from_host(self, pairs: list[Pair]) -> list[Pair]:
-        return [self._seen(pair, host=True) for pair in pairs]
+    def rewrite_from_host(self, pairs: list[KeyValue]) -> list[KeyValue]:
+        return [self._track_and_clamp(pair, host=True) for pair in pairs]
 
-    def from_array(self, pairs: list[Pair]) -> list[Pair]:
+    def rewrite_from_array(self, pairs: list[KeyValue]) -> list[KeyValue]:
         """Also makes every TargetAddress the shim's, once for each target (SendTargets answers, redirections)."""
-        kept: list[Pair] = []
+        kept: list[KeyValue] = []
         target: list[bytes] = []  # the addresses of the target named last
         for key, value in pairs:
             if key == b"TargetAddress":
                 target.append(value)
                 continue
-            kept += self._shim_address(target)
+            kept += self._rewrite_addresses(target)
             target = []
-            kept.append(self._seen((key, value), host=False))
-        return kept + self._shim_address(target)
+            kept.append(self._track_and_clamp((key, value), host=False))
+        return kept + self._rewrite_addresses(target)
 
-    def _seen(self, pair: Pair, host: bool) -> Pair:
+    def _track_and_clamp(self, pair: KeyValue, host: bool) -> KeyValue:
         """Notes the pair, and caps it."""
         try:
             key, value = pair[0].decode(), pair[1].decode()
         except UnicodeDecodeError:
             return pair  # for the receiver to refuse
-        changed = capped(key, value)
+        changed = clamp_value(key, value)
         match key:
             case "MaxRecvDataSegmentLength":
-                self._note_segment_limit(changed, host)
-            case _ if self.over:
+                self._track_segment_limit(changed, host)
+            case _ if self.is_complete:
                 pass
             case "InitiatorName" if host:
                 self.initiator_name = value
             case "TargetName" if host:
                 self.target_name = value
             case "SessionType" if host:
-                self.discovery = value == "Discovery"
+                self.is_discovery = value == "Discovery"
             case "CHAP_N" if host:
-                self.account = value
+                self.chap_user = value
             case "HeaderDigest" | "DataDigest":
                 # The side that spoke last has answered the other's offer, and its answer is the outcome (§6.2.1).
-                self._latest[key] = value
+                self._digests[key] = value
         return pair if changed == value else (pair[0], changed.encode())
 
-    def _note_segment_limit(self, value: str, host: bool) -> None:
-        limit = in_range("MaxRecvDataSegmentLength", value)
+    def _track_segment_limit(self, value: str, host: bool) -> None:
+        limit = parse_in_range("MaxRecvDataSegmentLength", value)
         if limit is not None:
             self._declared_limits[host] = limit
 
-    def negotiation_begins(self) -> None:
+    def begin_negotiation(self) -> None:
         """What was declared in one that did not end has never been in force."""
         self._declared_limits.clear()
 
-    def negotiation_ended(self) -> None:
+    def end_negotiation(self) -> None:
         self.host_segment_limit = self._declared_limits.get(True, self.host_segment_limit)
         self.array_segment_limit = self._declared_limits.get(False, self.array_segment_limit)
         self._declared_limits.clear()
 
-    def _shim_address(self, addresses: list[bytes]) -> list[Pair]:
+    def _rewrite_addresses(self, addresses: list[bytes]) -> list[KeyValue]:
         """One address for a target's several: the shim's, with the portal group of the portal that the shim dials."""
         if not addresses:
             return []

@@ -137,11 +137,11 @@ def _stretched() -> Iterator[Comparison]:
         sides = Side("stretched at the S-VOL", load), Side("stretched at the P-VOL", load)
         yield Comparison(f"stretched-{_direction(load)}-4k-qd{depth}", *sides)
         load = replace(load, write=False)
-        for half in ("P-VOL", "S-VOL"):
-            sides = Side(f"leased at the {half}", load), Side("volume in SMPL", load)
-            yield Comparison(f"leased-read-4k-qd{depth}-{half.lower()}", *sides)
-            sides = Side(f"stretched at the {half}", load), Side("volume in SMPL", load)
-            yield Comparison(f"confirmed-read-4k-qd{depth}-{half.lower()}", *sides)
+        for replica in ("P-VOL", "S-VOL"):
+            sides = Side(f"leased at the {replica}", load), Side("volume in SMPL", load)
+            yield Comparison(f"leased-read-4k-qd{depth}-{replica.lower()}", *sides)
+            sides = Side(f"stretched at the {replica}", load), Side("volume in SMPL", load)
+            yield Comparison(f"confirmed-read-4k-qd{depth}-{replica.lower()}", *sides)
 
 
 def comparisons() -> list[Comparison]:

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from statistics import median
 
 from scripts.failover_drill.scenario import Expectation, Figure, Outcome, Site, shown_state, site_of_initiator
-from storage_model.pair_state import PairRole, PairState
+from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_status import PairStatus
 
 Statuses = Mapping[Site, PairStatus | None]
@@ -38,21 +38,21 @@ def owner_words(owner: Site | None) -> str:
     return f"{owner.host} (site {owner})" if owner else "none"
 
 
-def _half(site: Site, status: PairStatus | None) -> str:
+def _replica(site: Site, status: PairStatus | None) -> str:
     array = site.array
     return f"{array} {status.role.label} {shown_state(status.role, status.state)}" if status else f"{array} down"
 
 
-def halves(statuses: Statuses) -> str:
+def replicas(statuses: Statuses) -> str:
     """Both halves in words."""
-    return ", ".join(_half(site, statuses[site]) for site in Site)
+    return ", ".join(_replica(site, statuses[site]) for site in Site)
 
 
 def states_are(name: str, allowed: frozenset[PairState], statuses: Statuses) -> Check:
     """The pair is in one of these states on every running array."""
     states = {status.state for status in statuses.values() if status}
     words = " or ".join(state.name for state in sorted(allowed))
-    return Check(f"{name}: {words} on every running array", bool(states) and states <= allowed, halves(statuses))
+    return Check(f"{name}: {words} on every running array", bool(states) and states <= allowed, replicas(statuses))
 
 
 def figure_holds(figure: Figure, statuses: Statuses) -> Check:
@@ -96,7 +96,7 @@ def arrays_agree(statuses: Statuses) -> Check:
     epochs = {status.epoch for status in known}
     roles = sorted(status.role for status in known)
     held = len(known) == 2 and len(owners) == len(epochs) == 1 and roles == [PairRole.P_VOL, PairRole.S_VOL]
-    detail = f"epoch {' / '.join(map(str, sorted(epochs)))}, {halves(statuses)}"
+    detail = f"epoch {' / '.join(map(str, sorted(epochs)))}, {replicas(statuses)}"
     return Check("both arrays agree on owner, epoch and roles", held, detail)
 
 

@@ -30,7 +30,7 @@ from scripts.failover_drill.node_protocol import (
 from scripts.failover_drill.records import AcknowledgementLog, Record
 from scripts.failover_drill.scenario import DATA_PAIRS, QUORUM, PairedVolume, Site, initiator_name
 from storage_model.errors import PairvolError
-from storage_model.pair_state import PairRole, PairState
+from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.standards.scsi_task import ScsiStatus
 

@@ -10,7 +10,7 @@ from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
 from scripts.failover_drill.records import RECORD_BYTES
 from storage_model.errors import PairvolError
-from storage_model.pair_state import Refusal
+from storage_model.pair.states import Refusal
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut, encode_report_status
 from storage_model.protocol.pair_status import PairStatus
 from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb

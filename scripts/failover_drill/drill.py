@@ -23,9 +23,9 @@ from scripts.failover_drill.waiting import DrillFailed, until
 from scripts.failover_drill.web_ui import WebUi
 from scripts.failover_drill.witness import WitnessKind
 from storage_model.errors import PairvolError
-from storage_model.pair_state import PairState
+from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
-from target.link.link_proxy import Cut
+from target.link.proxy import CutMode
 
 _START_LEAD = 0.1
 _DECIDED = {Event.RESERVE, Event.OWNERSHIP_LOST, Event.QUORUM_LOST, Event.BROKEN}
@@ -231,7 +231,7 @@ class Drill:
         if len(good) != 1:
             raise DrillFailed(f"the start race had {len(good)} winners, so no cluster can form")
         self._checks.append(
-            Check("start: the winner owns the quorum pair", owner_site(statuses) is good[0], checks.halves(statuses))
+            Check("start: the winner owns the quorum pair", owner_site(statuses) is good[0], checks.replicas(statuses))
         )
         return good[0]
 
@@ -269,10 +269,10 @@ class Drill:
         marks = {site: len(node.events) for site, node in stage.nodes.items()}
         if failure in (Failure.HEARTBEAT, Failure.LINK):
             for cable in stage.cables.heartbeat.values():
-                cable.cut(Cut.SILENT)
+                cable.cut(CutMode.SILENT)
         if failure is Failure.LINK:
             for cable in stage.cables.link.values():
-                cable.cut(Cut.SILENT)
+                cable.cut(CutMode.SILENT)
         if failure.dead_host is not None:
             await stage.kill_host(failure.dead_host)
         if failure.dead_array is not None:

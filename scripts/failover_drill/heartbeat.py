@@ -13,7 +13,7 @@ from contextlib import suppress
 import aiomqtt
 
 from initiator_shim.event_bus import EventBus
-from storage_model.broker import Broker
+from storage_model.options.broker import Broker
 
 _CONNECT_SECONDS = 1.0
 _MQTT_KEEPALIVE = 2

@@ -160,7 +160,7 @@ class Proof:
 
 
 async def read_records(disk: Disk, volume: int, last: int) -> set[int]:
-    """The numbers of the records found on the volume, up to ``last``."""
+    """The numbers of the records found on the volume, up to ``mark_out_of_sync``."""
     found: set[int] = set()
     for first in range(0, last + 1, _READ_BLOCKS):
         try:

@@ -12,7 +12,7 @@ from scripts.failover_drill.scenario import QUORUM, Site
 from scripts.failover_drill.sites import NodeFailed
 from scripts.failover_drill.stage import Stage
 from storage_model.errors import PairvolError
-from storage_model.pair_state import PairState
+from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 
 _LEAD = 0.004

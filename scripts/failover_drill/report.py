@@ -182,10 +182,10 @@ class Timeline:
         self._print(paint(head) + self._palette.faint(f"{at:.2f} s".rjust(max(_WIDTH - len(head), 9))))
         owner = owner_site(quorum or {})
         if quorum is not None:
-            self._line(QUORUM.name, self._halves(quorum))
+            self._line(QUORUM.name, self._replicas(quorum))
             self._line("owner", owner_words(owner))
         for pair, statuses in pairs:
-            self._line(pair.name, self._halves(statuses))
+            self._line(pair.name, self._replicas(statuses))
         for line in lines:
             self._line(line.who, self._verdict(line.text))
         self._print()
@@ -201,10 +201,10 @@ class Timeline:
             }
         )
 
-    def _halves(self, statuses: Statuses) -> str:
-        return "   ".join(self._half(site, statuses[site]) for site in Site).rstrip()
+    def _replicas(self, statuses: Statuses) -> str:
+        return "   ".join(self._replica(site, statuses[site]) for site in Site).rstrip()
 
-    def _half(self, site: Site, status: PairStatus | None) -> str:
+    def _replica(self, site: Site, status: PairStatus | None) -> str:
         array = site.array
         if status is None:
             return f"{array}  {self._palette.bad('down')}" + " " * 20

@@ -8,7 +8,7 @@ directions at once (Figure 2).
 from dataclasses import dataclass
 from enum import Enum, StrEnum
 
-from storage_model.pair_state import PairRole, PairState
+from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 
 

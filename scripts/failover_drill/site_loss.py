@@ -22,7 +22,7 @@ from scripts.failover_drill.sites import EXAMPLES, ArrayView, CopyPorts, Portal,
 from scripts.failover_drill.waiting import until
 from scripts.failover_drill.web_ui import WebUi
 from scripts.failover_drill.witness import WitnessKind, embedded_command, etcd_command, start_witness
-from storage_model.pair_state import PairRole, PairState
+from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import Arbiter
 

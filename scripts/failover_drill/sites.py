@@ -15,7 +15,7 @@ from scripts.failover_drill.scenario import DATA_PAIRS, QUORUM, Site
 from storage_model.errors import PairvolError
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus
-from target.link.link_proxy import Address
+from target.link.proxy import Address
 
 EXAMPLES = ROOT / "scripts" / "examples"
 _CONDUCTOR_NAME = "iqn.2026-11.org.pairvol:operator"

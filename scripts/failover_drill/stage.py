@@ -24,7 +24,7 @@ from scripts.failover_drill.sites import (
 )
 from scripts.failover_drill.web_ui import WebUi
 from storage_model.protocol.pair_status import PairStatus
-from target.link.link_proxy import Cut, LinkProxy
+from target.link.proxy import CutMode, LinkProxy
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,7 +171,7 @@ class Stage:
                 await view.close()
         # Whoever waits for an answer through a cut cable learns now that none will come.
         for cable in self.cables.heartbeat.values():
-            cable.cut(Cut.RESET)
+            cable.cut(CutMode.RESET)
         await asyncio.gather(*(node.end() for node in self.nodes.values()), return_exceptions=True)
         await end_all(self._children)
         for cable in (*self.cables.link.values(), *self.cables.heartbeat.values()):

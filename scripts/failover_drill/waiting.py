@@ -4,7 +4,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 
-from scripts.failover_drill.checks import Statuses, halves
+from scripts.failover_drill.checks import Statuses, replicas
 from storage_model.errors import PairvolError
 
 _POLL_INTERVAL = 0.02
@@ -24,5 +24,5 @@ async def until(
         if condition(statuses):
             return statuses
         if time.monotonic() > give_up_at:
-            raise DrillFailed(f"timed out after {deadline:g} s waiting until {what}; {halves(statuses)}")
+            raise DrillFailed(f"timed out after {deadline:g} s waiting until {what}; {replicas(statuses)}")
         await asyncio.sleep(_POLL_INTERVAL)

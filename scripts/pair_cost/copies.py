@@ -15,8 +15,8 @@ from scripts.benchmark.loads import Client, Load
 from scripts.benchmark.samples import Pair
 from scripts.benchmark.servers import BenchmarkError, Server, free_port, running, wait_until
 from scripts.pair_cost.sites import P_VOL, S_VOL, Copied, fill, two_sites
-from storage_model.differential_bitmap import REGION_BYTES
-from storage_model.pair_state import PairState
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 
 MEBIBYTE = 1 << 20

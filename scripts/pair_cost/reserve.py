@@ -9,7 +9,7 @@ from pathlib import Path
 from scripts.benchmark import arrays
 from scripts.benchmark.servers import BenchmarkError
 from scripts.pair_cost.sites import PAIRED, Sites, logged_in, operator, two_sites, until
-from storage_model.pair_state import PairState
+from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 
 RESYNC, SWAP_RESYNC = "pair resync", "pair swap resync"

@@ -13,12 +13,12 @@ from typing import NamedTuple, TypeVar
 
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.transport import IscsiSession
-from initiator_shim.pair_client import pair_control, report_pair_status
+from initiator_shim.pair_client import report_pair_status, send_pair_control
 from scripts.benchmark import arrays
 from scripts.benchmark.own_login import Unit
 from scripts.benchmark.servers import READY_SECONDS, BenchmarkError, Server, free_port, running
 from scripts.failover_drill.witness import etcd_command
-from storage_model.pair_state import PairState
+from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import Arbiter, PairStatus, StatusFlag
 
@@ -89,7 +89,7 @@ class Sites:
     def control(self, action: PairOut) -> None:
         """One verb, at the first array."""
         out = PairControlOut(action, PairOption.NONE, None, 0, 0)
-        self._ask(lambda session: pair_control(session, PAIRED, out, b"", _ANSWER_SECONDS))
+        self._ask(lambda session: send_pair_control(session, PAIRED, out, b"", _ANSWER_SECONDS))
 
     def until(self, state: PairState) -> None:
         """Until the pair is in that state."""

@@ -8,16 +8,16 @@ from logging import INFO, WARNING, Logger
 import aiomqtt
 from aiomqtt.exceptions import MqttConnectError
 
-from storage_model.address import is_loopback
-from storage_model.broker import Broker
 from storage_model.errors import UserError
-from storage_model.log_budget import LogBudget
+from storage_model.options.address import is_loopback
+from storage_model.options.broker import Broker
+from storage_model.options.secret import Secret, SecretSource
+from storage_model.process.log_rate_limit import LogRateLimit
 from storage_model.process.secret_files import check_private_key, read_secret
-from storage_model.secret import Secret, SecretSource
 
 _RETRY_SECONDS = 1.0
-_ANSWER_SECONDS = 5.0
-_LINES, _LINES_PER_SECOND = 10, 1 / 300
+_BROKER_TIMEOUT_SECONDS = 5.0
+_LOG_BURST_LINES, _LOG_LINES_PER_SECOND = 10, 1 / 300
 
 
 class MqttConnection:
@@ -25,10 +25,10 @@ class MqttConnection:
 
     def __init__(self, broker: Broker, log: Logger) -> None:
         self._broker = broker
-        self._password = _password(broker)
-        self._tls = _tls_context(broker) if broker.tls else None
+        self._password = _read_password(broker)
+        self._tls = _make_tls_context(broker) if broker.tls else None
         self._log = log
-        self._budget = LogBudget(_LINES, _LINES_PER_SECOND)
+        self._log_limit = LogRateLimit(_LOG_BURST_LINES, _LOG_LINES_PER_SECOND)
         nearby = broker.host == "localhost" or is_loopback(broker.host)
         if self._password is not None and not broker.tls and not nearby:
             log.warning("the password for the MQTT broker at %s goes there unencrypted: mqtts:// hides it", broker)
@@ -45,9 +45,9 @@ class MqttConnection:
         told = ""
         while True:
             try:
-                async with self._client(will(), keepalive, identifier) as client:
+                async with self._make_client(will(), keepalive, identifier) as client:
                     told = ""
-                    self._tell(INFO, "connected to the MQTT broker at %s", self._broker)
+                    self._log_limited(INFO, "connected to the MQTT broker at %s", self._broker)
                     await serve(client)
             except aiomqtt.MqttError as error:
                 if is_cancelled():  # the goodbye failed, and its error took the place of the cancellation
@@ -55,10 +55,12 @@ class MqttConnection:
                 if str(error) != told:
                     told = str(error)
                     what = "refuses our login" if isinstance(error, MqttConnectError) else "cannot be reached"
-                    self._tell(WARNING, "the MQTT broker at %s %s: %s; all else goes on", self._broker, what, told)
+                    self._log_limited(
+                        WARNING, "the MQTT broker at %s %s: %s; all else goes on", self._broker, what, told
+                    )
             await asyncio.sleep(_RETRY_SECONDS)
 
-    def _client(self, will: aiomqtt.Will, keepalive: int, identifier: str | None) -> aiomqtt.Client:
+    def _make_client(self, will: aiomqtt.Will, keepalive: int, identifier: str | None) -> aiomqtt.Client:
         return aiomqtt.Client(
             self._broker.host,
             self._broker.port,
@@ -67,12 +69,12 @@ class MqttConnection:
             tls_context=self._tls,
             identifier=identifier,
             will=will,
-            timeout=_ANSWER_SECONDS,
+            timeout=_BROKER_TIMEOUT_SECONDS,
             keepalive=keepalive,
         )
 
-    def _tell(self, level: int, text: str, *arguments: object) -> None:
-        if self._budget.spend(asyncio.get_running_loop().time()) is not None:
+    def _log_limited(self, level: int, text: str, *arguments: object) -> None:
+        if self._log_limit.try_acquire(asyncio.get_running_loop().time()) is not None:
             self._log.log(level, text, *arguments)
 
 
@@ -82,29 +84,29 @@ def is_cancelled() -> bool:
     return task is not None and task.cancelling() > 0
 
 
-def _password(broker: Broker) -> Secret | None:
+def _read_password(broker: Broker) -> Secret | None:
     if broker.password_file is None and broker.password_env is None:
         return None
     key = "password_env" if broker.password_file is None else "password_file"
-    source = SecretSource(broker.password_file, broker.password_env, broker.where(key))
+    source = SecretSource(broker.password_file, broker.password_env, broker.key_label(key))
     secret = read_secret(source, "password", 1)
     try:
         secret.value.decode()
     except UnicodeDecodeError:
-        raise UserError(f"{source.place}: the password is not UTF-8") from None
+        raise UserError(f"{source.location}: the password is not UTF-8") from None
     return secret
 
 
-def _tls_context(broker: Broker) -> ssl.SSLContext:
+def _make_tls_context(broker: Broker) -> ssl.SSLContext:
     key = "ca_file"
     try:
         context = ssl.create_default_context(cafile=broker.ca_file)
         if broker.certificate_file is not None and broker.private_key_file is not None:
-            check_private_key(broker.private_key_file, broker.where("private_key_file"))
+            check_private_key(broker.private_key_file, broker.key_label("private_key_file"))
             key = "certificate_file"
             # Whatever else it finds, OpenSSL must not ask for a passphrase at the terminal.
             context.load_cert_chain(broker.certificate_file, broker.private_key_file, lambda: "")
     except OSError as error:  # ssl.SSLError is one
         reason = getattr(error, "reason", None) or error.strerror or error
-        raise UserError(f"{broker.where(key)}: {getattr(broker, key)}: {reason}") from None
+        raise UserError(f"{broker.key_label(key)}: {getattr(broker, key)}: {reason}") from None
     return context

@@ -7,7 +7,7 @@ import os
 import stat
 
 from storage_model.errors import UserError
-from storage_model.secret import (
+from storage_model.options.secret import (
     MAX_SECRET_BYTES,
     MIN_SECRET_BYTES,
     Secret,
@@ -26,8 +26,8 @@ def read_secret(source: SecretSource, what: str = "CHAP secret", minimum: int = 
     elif (found := os.environb.get(os.fsencode(source.variable))) is not None:
         value = found
     else:
-        raise UserError(f"{source.where}: the environment has no variable {source.variable}")
-    return make_secret(value, source.place, what, minimum)
+        raise UserError(f"{source.key_label}: the environment has no variable {source.variable}")
+    return make_secret(value, source.location, what, minimum)
 
 
 def read_secret_file(source: SecretSource, limit: int) -> bytes:
@@ -42,7 +42,7 @@ def read_secret_file(source: SecretSource, limit: int) -> bytes:
                 regular=stat.S_ISREG(status.st_mode),
                 permissions=stat.S_IMODE(status.st_mode),
                 path=path,
-                where=source.where,
+                where=source.key_label,
                 acl=_read_acl(descriptor),
                 trusted_uids=(0, status.st_uid, os.geteuid()),
             )
@@ -50,12 +50,12 @@ def read_secret_file(source: SecretSource, limit: int) -> bytes:
         finally:
             os.close(descriptor)
     except OSError as error:
-        raise UserError(f"{source.place}: {error.strerror}") from None
+        raise UserError(f"{source.location}: {error.strerror}") from None
 
 
 def check_private_key(path: str, where: str) -> None:
     """Check a TLS private key before OpenSSL loads it: it is a secret file, and has no passphrase to prompt for."""
-    if b"ENCRYPTED" in read_secret_file(SecretSource(path, where=where), _MAX_PRIVATE_KEY_BYTES):
+    if b"ENCRYPTED" in read_secret_file(SecretSource(path, key_label=where), _MAX_PRIVATE_KEY_BYTES):
         raise UserError(f"{where}: {path} has a passphrase; remove it with openssl pkey")
 
 

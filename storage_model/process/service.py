@@ -6,11 +6,11 @@ import socket
 
 from storage_model.errors import UserError
 
-_PRIORITIES = {logging.DEBUG: 7, logging.INFO: 6, logging.WARNING: 4, logging.ERROR: 3, logging.CRITICAL: 2}
+_SYSLOG_PRIORITIES = {logging.DEBUG: 7, logging.INFO: 6, logging.WARNING: 4, logging.ERROR: 3, logging.CRITICAL: 2}
 """syslog's, which the journal reads at the beginning of a line (sd-daemon(3))."""
 
 
-def notify(state: str) -> None:
+def sd_notify(state: str) -> None:
     """Tell the service manager, if there is one: ``READY=1``, ``STOPPING=1`` (sd_notify(3)). Raises UserError."""
     address = os.environ.get("NOTIFY_SOCKET", "")
     if not address:
@@ -22,11 +22,11 @@ def notify(state: str) -> None:
         raise UserError(f"NOTIFY_SOCKET {address}: {error.strerror}") from None
 
 
-def begin_log(level: str) -> None:
+def configure_logging(level: str) -> None:
     """All that the program logs goes to standard error. The journal knows the time and the program by itself."""
     handler = logging.StreamHandler()
     plain = "%(levelname)s %(name)s: %(message)s"
-    handler.setFormatter(_ForJournal(plain) if _is_journal(2) else logging.Formatter(f"%(asctime)s {plain}"))
+    handler.setFormatter(_JournalFormatter(plain) if _is_journal(2) else logging.Formatter(f"%(asctime)s {plain}"))
     logging.basicConfig(level=level.upper(), handlers=[handler])
 
 
@@ -39,7 +39,7 @@ def _is_journal(descriptor: int) -> bool:
     return os.environ.get("JOURNAL_STREAM") == f"{status.st_dev}:{status.st_ino}"
 
 
-class _ForJournal(logging.Formatter):
+class _JournalFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
-        priority = _PRIORITIES.get(record.levelno, 5)
+        priority = _SYSLOG_PRIORITIES.get(record.levelno, 5)
         return "\n".join(f"<{priority}>{line}" for line in super().format(record).splitlines())

@@ -69,12 +69,14 @@ class ArrayReport:
         """Raises ValueError. What a later version has added is left out."""
         try:
             values = json.loads(bytes(data))
-            units = tuple(_known(UnitReport, unit) for unit in values.pop("units"))
-            sessions = tuple(_known(SessionReport, session) for session in values.pop("sessions"))
-            return _known(cls, values | {"units": units, "sessions": sessions, "troubles": tuple(values["troubles"])})
+            units = tuple(_from_known_fields(UnitReport, unit) for unit in values.pop("units"))
+            sessions = tuple(_from_known_fields(SessionReport, session) for session in values.pop("sessions"))
+            return _from_known_fields(
+                cls, values | {"units": units, "sessions": sessions, "troubles": tuple(values["troubles"])}
+            )
         except (KeyError, TypeError, AttributeError, RecursionError) as error:
             raise ValueError(f"not an array's report: {error!r}") from None
 
 
-def _known(kind: type[T], values: dict[str, Any]) -> T:
+def _from_known_fields(kind: type[T], values: dict[str, Any]) -> T:
     return kind(**{field.name: values[field.name] for field in fields(kind)})  # type: ignore[arg-type]

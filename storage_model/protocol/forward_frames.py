@@ -23,7 +23,7 @@ _COMMAND = struct.Struct("!16sQ")
 _OUTCOME = struct.Struct("!BBI")
 _EXTENT = struct.Struct("!QI")
 _WRITE = struct.Struct("!IQI")
-CONFIRM_LIMIT = 256
+MAX_CONFIRM_EXTENTS = 256
 """No CONFIRM has more extents."""
 
 
@@ -34,11 +34,11 @@ class ForwardedCommand:
     cdb: bytes
     data_out: Buffer = field(default=b"", repr=False)
     data_in_length: int = 0
-    table: int = 0
+    reservation_version: int = 0
 
     def encode(self) -> bytes:
         """Encode the command as a frame's payload."""
-        return b"".join((_COMMAND.pack(self.cdb, self.table), self.data_out))
+        return b"".join((_COMMAND.pack(self.cdb, self.reservation_version), self.data_out))
 
     @classmethod
     def decode(cls, payload: Buffer, data_in_length: int) -> "ForwardedCommand":
@@ -110,6 +110,6 @@ def encode_extents(extents: Sequence[tuple[int, int]]) -> bytes:
 
 def decode_extents(payload: Buffer) -> list[tuple[int, int]]:
     """The reverse of :func:`encode_extents`; raises RemoteProtocolError."""
-    if len(payload) % _EXTENT.size or len(payload) > CONFIRM_LIMIT * _EXTENT.size:
+    if len(payload) % _EXTENT.size or len(payload) > MAX_CONFIRM_EXTENTS * _EXTENT.size:
         raise RemoteProtocolError(f"CONFIRM with a payload of {len(payload)} bytes", 0)
     return [(offset, length) for offset, length in _EXTENT.iter_unpack(payload)]

@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from storage_model.errors import RemoteProtocolError
-from storage_model.pair_state import FenceLevel
-from storage_model.protocol.copy_frames import Frame, FrameType, decode_json
-from storage_model.state_counts import StateCounts
+from storage_model.pair.generation import Generation
+from storage_model.pair.states import FenceLevel
+from storage_model.protocol.link_frames import Frame, FrameType, decode_json
 from storage_model.volume import Buffer
 
 VERSIONS = (1,)
@@ -27,7 +27,7 @@ FEATURES = frozenset({KEY_FEATURE, STRETCHED_FEATURE})
 
 
 @dataclass(frozen=True, slots=True)
-class PairOffer:
+class AdvertisedPair:
     """One pair in HELLO or PAIRS: what the two halves must have in common, and the LDEV by which frames name it.
 
     ``group`` is its consistency group, "" if it is alone. ``fence`` is the level that a new pair gets. ``medium`` is
@@ -42,17 +42,27 @@ class PairOffer:
     quorum: bool
     group: str = ""
     fence: FenceLevel = FenceLevel.NEVER
-    medium: str = ""
+    volume_id: str = ""
     stretched: bool = False
     leased: bool = False
 
     def to_json(self) -> dict[str, object]:
         """Encode the offer as the frames have it, in JSON."""
-        document = {name: getattr(self, name) for name in self.__slots__} | {"fence": self.fence.name}
-        return {name: value for name, value in document.items() if value or name not in ("stretched", "leased")}
+        return {
+            "name": self.name,
+            "ldev": self.ldev,
+            "size_bytes": self.size_bytes,
+            "block_length": self.block_length,
+            "quorum": self.quorum,
+            "group": self.group,
+            "fence": self.fence.name,
+            "medium": self.volume_id,
+            **({"stretched": True} if self.stretched else {}),
+            **({"leased": True} if self.leased else {}),
+        }
 
     @classmethod
-    def from_json(cls, document: dict[str, Any]) -> "PairOffer":
+    def from_json(cls, document: dict[str, Any]) -> "AdvertisedPair":
         """Raises KeyError, TypeError, ValueError or OverflowError."""
         return cls(
             str(document["name"]),
@@ -78,14 +88,14 @@ class Hello:
 
     serial: str
     peer_serial: str
-    pairs: tuple[PairOffer, ...]
+    pairs: tuple[AdvertisedPair, ...]
     versions: tuple[int, ...] = VERSIONS
     identity: str = ""
     nonce: str = ""
     required: tuple[str, ...] = ()
-    counts: StateCounts = field(default=StateCounts())
+    generation: Generation = field(default=Generation())
 
-    def frame(self) -> Frame:
+    def to_frame(self) -> Frame:
         """Encode the HELLO as a frame."""
         document = {
             "versions": self.versions,
@@ -94,7 +104,7 @@ class Hello:
             "identity": self.identity,
             "nonce": self.nonce,
             "required": self.required,
-            "counts": [self.counts.own, self.counts.peer],
+            "counts": [self.generation.own, self.generation.peer],
             "pairs": [pair.to_json() for pair in self.pairs],
         }
         return Frame(FrameType.HELLO, payload=json.dumps(document).encode())
@@ -108,27 +118,29 @@ class Hello:
             return cls(
                 str(document["serial"]),
                 str(document["peer"]),
-                tuple(PairOffer.from_json(pair) for pair in document["pairs"]),
+                tuple(AdvertisedPair.from_json(pair) for pair in document["pairs"]),
                 tuple(int(version) for version in document["versions"]),
                 str(document["identity"]),
                 str(document["nonce"]),
                 tuple(str(feature) for feature in document["required"]),
-                StateCounts(int(own), int(peer)),
+                Generation(int(own), int(peer)),
             )
         except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:  # JSON here has Infinity
             raise RemoteProtocolError(f"HELLO cannot be read: {error!r}", 0) from None
 
 
-def pairs_frame(offers: Iterable[PairOffer], changed: Iterable[str]) -> Frame:
+def pairs_frame(offers: Iterable[AdvertisedPair], changed: Iterable[str]) -> Frame:
     """PAIRS: all that the array has now, as in its HELLO, and the names of those that have come, gone or changed."""
     document = {"pairs": [offer.to_json() for offer in offers], "changed": list(changed)}
     return Frame(FrameType.PAIRS, payload=json.dumps(document).encode())
 
 
-def decode_pairs(payload: Buffer) -> tuple[list[PairOffer], frozenset[str]]:
+def decode_pairs(payload: Buffer) -> tuple[list[AdvertisedPair], frozenset[str]]:
     """From the payload of PAIRS; raises RemoteProtocolError."""
     document = decode_json(payload)
     try:
-        return [PairOffer.from_json(offer) for offer in document["pairs"]], frozenset(map(str, document["changed"]))
+        return [AdvertisedPair.from_json(offer) for offer in document["pairs"]], frozenset(
+            map(str, document["changed"])
+        )
     except (KeyError, TypeError, ValueError, OverflowError) as error:
         raise RemoteProtocolError(f"PAIRS cannot be read: {error!r}", 0) from None

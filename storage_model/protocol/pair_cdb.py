@@ -23,15 +23,15 @@ from enum import IntEnum, IntFlag
 import construct as c
 
 from storage_model.errors import CheckCondition
-from storage_model.nexus import MAX_NAME_BYTES, ITNexus, is_name_length
-from storage_model.pair_state import FenceLevel, Side
-from storage_model.sizes import MAX_SIZE_BYTES, MINIMUM_COPY_RATE
+from storage_model.nexus import MAX_NAME_BYTES, ITNexus, is_valid_name_length
+from storage_model.options.sizes import MAX_SIZE_BYTES, MINIMUM_COPY_RATE
+from storage_model.pair.states import FenceLevel, Side
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.volume import Buffer
 
 PAIR_CONTROL_IN = 0xC0
 PAIR_CONTROL_OUT = 0xC1
-PAIRCTL_NAME = "iqn.2026-11.org.pairvol:pairctl"
+PAIRCTL_INITIATOR_NAME = "iqn.2026-11.org.pairvol:pairctl"
 """The initiator name of ``pairctl``."""
 
 
@@ -224,7 +224,7 @@ def decode_claim(parameter_list: Buffer) -> ITNexus:
         name = fields.name.decode()
     except UnicodeDecodeError:
         raise _bad_parameter(_CLAIM_HEADER_LENGTH) from None
-    if not is_name_length(name):
+    if not is_valid_name_length(name):
         raise _bad_parameter(_CLAIM_HEADER_LENGTH)
     return ITNexus(name, bytes(fields.isid), fields.target_port)
 

@@ -2,11 +2,11 @@
 
 from typing import Final
 
-from storage_model.pair_state import PairRole
+from storage_model.pair.states import PairRole
 from storage_model.protocol.pair_status import PairStatus, StatusFlag, VerifyState
 
 OTHER_SIDE: Final = {"p": "s", "s": "p"}
-INCOMPLETE: Final = {StatusFlag.P_VOL_INCOMPLETE: "p", StatusFlag.S_VOL_INCOMPLETE: "s"}
+INCONSISTENT_SIDES: Final = {StatusFlag.P_VOL_INCONSISTENT: "p", StatusFlag.S_VOL_INCONSISTENT: "s"}
 """Which side a flag is about."""
 
 
@@ -40,18 +40,18 @@ def pair_as_json(status: PairStatus) -> dict[str, object]:
         "link_up": bool(status.flags & StatusFlag.LINK_UP),
         "s_vol_writable": bool(status.flags & StatusFlag.S_VOL_WRITABLE),
         "in_doubt": bool(status.flags & StatusFlag.IN_DOUBT),
-        "outdated": bool(status.flags & StatusFlag.OUTDATED),
-        "peer_outdated": bool(status.flags & StatusFlag.PEER_OUTDATED),
+        "outdated": bool(status.flags & StatusFlag.SUPERSEDED),
+        "peer_outdated": bool(status.flags & StatusFlag.PEER_SUPERSEDED),
         "split_brain": bool(status.flags & StatusFlag.SPLIT_BRAIN),
-        "turned_back": bool(status.flags & StatusFlag.TURNED_BACK),
-        "peer_turned_back": bool(status.flags & StatusFlag.PEER_TURNED_BACK),
+        "turned_back": bool(status.flags & StatusFlag.ROLLED_BACK),
+        "peer_turned_back": bool(status.flags & StatusFlag.PEER_ROLLED_BACK),
         "good_side": good_side(status) or None,
-        "behind": bool(status.flags & StatusFlag.BEHIND),
-        "peer_behind": bool(status.flags & StatusFlag.PEER_BEHIND),
+        "behind": bool(status.flags & StatusFlag.STALE),
+        "peer_behind": bool(status.flags & StatusFlag.PEER_STALE),
         "suspended_at": status.suspended_at or None,
-        "mistaken_nexuses": status.mistaken_nexuses,
-        "lost_writes": bool(status.flags & StatusFlag.LOST),
-        "peer_lost_writes": bool(status.flags & StatusFlag.PEER_LOST),
+        "mistaken_nexuses": status.stale_lun_sessions,
+        "lost_writes": bool(status.flags & StatusFlag.DISK_FAILED),
+        "peer_lost_writes": bool(status.flags & StatusFlag.PEER_DISK_FAILED),
         "copy_rate": status.copy_rate or None,
         "bytes_per_second": status.bytes_per_second,
         "seconds_left": seconds_left(status),
@@ -83,17 +83,17 @@ def seconds_left(status: PairStatus) -> int | None:
 
 def good_side(status: PairStatus) -> str:
     """The side that a resync takes without force, ``p`` or ``s``; "" if it may be either, or neither."""
-    refused = refused_sides(status)
+    refused = sides_needing_force(status)
     return OTHER_SIDE[refused.pop()] if len(refused) == 1 else ""
 
 
-def refused_sides(status: PairStatus) -> set[str]:
+def sides_needing_force(status: PairStatus) -> set[str]:
     """The sides that a resync takes with force only."""
     flags, own = status.flags, "p" if status.role is PairRole.P_VOL else "s"
-    sides = {side for flag, side in INCOMPLETE.items() if flag & flags}
-    back = flags & (StatusFlag.TURNED_BACK | StatusFlag.PEER_TURNED_BACK)
-    if flags & StatusFlag.LOST or back == StatusFlag.TURNED_BACK:
+    sides = {side for flag, side in INCONSISTENT_SIDES.items() if flag & flags}
+    back = flags & (StatusFlag.ROLLED_BACK | StatusFlag.PEER_ROLLED_BACK)
+    if flags & StatusFlag.DISK_FAILED or back == StatusFlag.ROLLED_BACK:
         sides.add(own)
-    if flags & StatusFlag.PEER_LOST or back == StatusFlag.PEER_TURNED_BACK:
+    if flags & StatusFlag.PEER_DISK_FAILED or back == StatusFlag.PEER_ROLLED_BACK:
         sides.add(OTHER_SIDE[own])
     return sides

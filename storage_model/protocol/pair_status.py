@@ -6,7 +6,7 @@ from enum import IntEnum, IntFlag
 import construct as c
 
 from storage_model.nexus import ITNexus
-from storage_model.pair_state import FenceLevel, PairRole, PairState
+from storage_model.pair.states import FenceLevel, PairRole, PairState
 from storage_model.volume import Buffer
 
 
@@ -22,27 +22,27 @@ class StatusFlag(IntFlag):
     """An epoch was voted for here and is not known to be decided."""
     CONFIGURED = 0x10
     """A pair is configured for the volume (names and the peer are valid even in SMPL)."""
-    OUTDATED = 0x20
+    SUPERSEDED = 0x20
     """The other array went on without this half: it is not promotable until a resync names a good side."""
-    PEER_OUTDATED = 0x40
+    PEER_SUPERSEDED = 0x40
     """This array went on without the other half, by a forced takeover or by its arbiter's word."""
     SPLIT_BRAIN = 0x80
     """After a forced takeover, the half left behind has (or, after its restart, may have) data of its own; or both
     halves were changed by force, so that they do not agree any more."""
-    TURNED_BACK = 0x100
+    ROLLED_BACK = 0x100
     """This half's array came back with an earlier state, from a backup or a snapshot: it serves nobody until a resync
     names the good side."""
-    PEER_TURNED_BACK = 0x200
-    P_VOL_INCOMPLETE = 0x400
+    PEER_ROLLED_BACK = 0x200
+    P_VOL_INCONSISTENT = 0x400
     """A copy broke off before the P-VOL had everything: only the S-VOL has."""
-    S_VOL_INCOMPLETE = 0x800
-    LOST = 0x1000
+    S_VOL_INCONSISTENT = 0x800
+    DISK_FAILED = 0x1000
     """The disk of this half could not keep acknowledged writes: not good until it has been copied to."""
-    PEER_LOST = 0x2000
+    PEER_DISK_FAILED = 0x2000
     """That of the other half."""
-    BEHIND = 0x4000
+    STALE = 0x4000
     """A fault has stopped the mirror, and this half is known to lack writes that were acknowledged since."""
-    PEER_BEHIND = 0x8000
+    PEER_STALE = 0x8000
     """The other half does."""
 
 
@@ -92,7 +92,7 @@ _STATUS = c.Struct(
     "bytes_per_second" / c.Int64ub,
     "verify" / c.Byte,
     "reserved_tail" / c.Padding(5),
-    "mistaken_nexuses" / c.Int16ub,
+    "stale_lun_sessions" / c.Int16ub,
     "verified_bytes" / c.Int64ub,
     "verify_differing_bytes" / c.Int64ub,
     "verify_busy_bytes" / c.Int64ub,
@@ -109,7 +109,7 @@ class PairStatus:
     ``copy_rate`` limits the copies and comparisons that this array drives (0: no limit), ``bytes_per_second`` is how
     fast the one under way goes, in bytes of the volume; ``verify_busy_bytes`` were being written whenever it looked.
     ``suspended_at``: when a fault stopped the mirror, in seconds since 1970 (0: it did not, or nobody knows).
-    ``mistaken_nexuses``: so many take it for the disk that was there before, and are refused until they have looked.
+    ``stale_lun_sessions``: so many take it for the disk that was there before, and are refused until they have looked.
     """
 
     role: PairRole
@@ -136,7 +136,7 @@ class PairStatus:
     verify_differing_bytes: int = 0
     verify_busy_bytes: int = 0
     suspended_at: int = 0
-    mistaken_nexuses: int = 0
+    stale_lun_sessions: int = 0
     arbiter: Arbiter = Arbiter.NONE
 
     def encode(self) -> bytes:
@@ -157,7 +157,7 @@ class PairStatus:
                 if fields.owner_name
                 else None
             )
-            plain = {name: fields[name] for name in cls.__slots__ if name not in _CONVERTED}
+            plain = {name: fields[name] for name in cls.__slots__ if name not in _CONVERTED_FIELDS}
             return cls(
                 role=PairRole(fields.role),
                 state=PairState(fields.state),
@@ -172,4 +172,4 @@ class PairStatus:
             raise ValueError("pair status data cannot be read: it is cut short, or of another version") from None
 
 
-_CONVERTED = frozenset({"role", "state", "fence", "flags", "verify", "arbiter", "owner"})
+_CONVERTED_FIELDS = frozenset({"role", "state", "fence", "flags", "verify", "arbiter", "owner"})

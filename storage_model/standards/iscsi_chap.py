@@ -6,7 +6,7 @@ from collections.abc import Callable
 from enum import IntEnum
 from typing import Any
 
-from storage_model.secret import Secret
+from storage_model.options.secret import Secret
 from storage_model.standards.iscsi_text import parse_number
 
 MAX_BINARY_BYTES = 1024  # §12.1.3, of the decoded value

@@ -19,8 +19,8 @@ PADS: Final = (b"", b"\0\0\0", b"\0\0", b"\0")
 """What fills a data segment up to whole words, by its length modulo 4 (§11.2.3)."""
 _NO_DATA: Final = memoryview(b"")
 _NO_LENGTHS: Final = b"\0\0\0\0"  # TotalAHSLength and DataSegmentLength
-_LONG: Final = 16 << 10  # a receive of this much may be the beginning of a single PDU
-_WORTH_A_RECEIVE: Final = 4096  # less than this of a data segment is received together with what follows it
+_LONG_RECEIVE_BYTES: Final = 16 << 10  # a receive of this much may be the beginning of a single PDU
+_MIN_IN_PLACE_BYTES: Final = 4096  # less than this of a data segment is received together with what follows it
 
 
 @dataclass(slots=True)
@@ -100,7 +100,7 @@ class PduStream:
         self.max_data_segment_length = max_data_segment_length
         self.header_digest = False
         self.data_digest = False
-        self.place: Callable[[bytes, int], memoryview | None] | None = None
+        self.find_buffer: Callable[[bytes, int], memoryview | None] | None = None
         self._head = bytearray()  # of a PDU whose header is not whole yet
         self._bhs = b""
         self._ahs = b""
@@ -117,7 +117,12 @@ class PduStream:
         """
         pdus: list[RawPdu] = []
         if not isinstance(data, bytes):
-            if len(data) >= _LONG and self._segment is None and not self._head and self._begin_long(memoryview(data)):
+            if (
+                len(data) >= _LONG_RECEIVE_BYTES
+                and self._segment is None
+                and not self._head
+                and self._begin_long(memoryview(data))
+            ):
                 return pdus
             data = bytes(data)
         position, end = 0, len(data)
@@ -131,7 +136,7 @@ class PduStream:
                 pdus.append(RawPdu(data[position : position + BHS_LENGTH], b"", _NO_DATA))
                 position += BHS_LENGTH
                 continue
-            used = self._whole_pdu(data, position, end, pdus)
+            used = self._parse_pdu(data, position, end, pdus)
             if not used:
                 return pdus
             position += used
@@ -140,7 +145,7 @@ class PduStream:
         return pdus
 
     @property
-    def between_pdus(self) -> bool:
+    def is_at_pdu_boundary(self) -> bool:
         """True if nothing of a PDU has come whose rest is still to come."""
         return self._segment is None and not self._head
 
@@ -158,14 +163,14 @@ class PduStream:
         self._fill_segment(view[header_length:], [])
         return True
 
-    def space(self) -> memoryview | None:
+    def segment_buffer(self) -> memoryview | None:
         """Where the rest of a long data segment belongs; tell :meth:`fill` how much of it was received there."""
         segment = self._segment
-        if segment is None or len(segment) - self._filled < _WORTH_A_RECEIVE:
+        if segment is None or len(segment) - self._filled < _MIN_IN_PLACE_BYTES:
             return None
         return segment[self._filled :]
 
-    def fill(self, count: int) -> list[RawPdu]:
+    def receive_in_place(self, count: int) -> list[RawPdu]:
         """``count`` bytes, more than none, were received into what :meth:`space` has just answered."""
         pdus: list[RawPdu] = []
         self._filled += count
@@ -187,7 +192,7 @@ class PduStream:
             return 0, 0
         return length, (-length & 3) + (DIGEST_LENGTH if self.data_digest else 0)
 
-    def _whole_pdu(self, data: bytes, start: int, end: int, pdus: list[RawPdu]) -> int:
+    def _parse_pdu(self, data: bytes, start: int, end: int, pdus: list[RawPdu]) -> int:
         """Takes the PDU at ``start``; when it is not whole, keeps its beginning and answers 0."""
         segment_start = start + self._header_length(data[start + 4])
         if end < segment_start:
@@ -204,7 +209,9 @@ class PduStream:
             return 0
         segment = memoryview(data)[segment_start:segment_end] if length else _NO_DATA
         failed = (
-            length > 0 and self.data_digest and self._damaged(segment, data[segment_end : segment_end + tail_length])
+            length > 0
+            and self.data_digest
+            and self._has_digest_error(segment, data[segment_end : segment_end + tail_length])
         )
         pdus.append(RawPdu(bhs, ahs, segment, failed))
         return segment_end + tail_length - start
@@ -216,7 +223,7 @@ class PduStream:
             raise RemoteProtocolError("header digest does not match", RejectReason.PROTOCOL_ERROR)
         return ahs
 
-    def _damaged(self, segment: memoryview, tail: bytes | bytearray) -> bool:
+    def _has_digest_error(self, segment: memoryview, tail: bytes | bytearray) -> bool:
         """``tail`` is padding and digest; the digest covers the padding (§11.2.3)."""
         return crc32c(segment, bytes(tail[:-DIGEST_LENGTH])) != tail[-DIGEST_LENGTH:]
 
@@ -247,7 +254,7 @@ class PduStream:
 
     def _begin_segment(self, bhs: bytes, ahs: bytes, length: int, tail_length: int) -> None:
         self._bhs, self._ahs = bhs, ahs
-        place = self.place(bhs, length) if self.place is not None else None
+        place = self.find_buffer(bhs, length) if self.find_buffer is not None else None
         self._segment = memoryview(bytearray(length)) if place is None else place
         self._filled = 0
         self._tail.clear()
@@ -271,5 +278,5 @@ class PduStream:
         if self._filled < len(segment) or len(self._tail) < self._tail_length:
             return
         self._segment = None
-        failed = self.data_digest and self._damaged(segment, self._tail)
+        failed = self.data_digest and self._has_digest_error(segment, self._tail)
         pdus.append(RawPdu(self._bhs, self._ahs, segment.toreadonly(), failed))

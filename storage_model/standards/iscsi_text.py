@@ -99,7 +99,7 @@ KEYS: Mapping[str, KeyRule] = {
 }
 
 
-def _bad(message: str) -> RemoteProtocolError:
+def _initiator_error(message: str) -> RemoteProtocolError:
     return RemoteProtocolError(message, LoginStatus.INITIATOR_ERROR)
 
 
@@ -118,12 +118,12 @@ def parse_pairs(data: Buffer, max_pairs: int = MAX_PAIRS) -> list[tuple[str, str
         text = _decode_without_alias(raw)
     items = [item for item in text.split("\0", max_pairs + 1) if item]
     if len(items) > max_pairs:
-        raise _bad(f"more than {max_pairs} keys in one text")
+        raise _initiator_error(f"more than {max_pairs} keys in one text")
     pairs: list[tuple[str, str]] = []
     for item in items:
         key, equals, value = item.partition("=")
         if not equals or not 1 <= len(key) <= MAX_KEY_LENGTH or not key.isascii():
-            raise _bad("text has an item that is not key=value with an ASCII key of 1 to 63 bytes")
+            raise _initiator_error("text has an item that is not key=value with an ASCII key of 1 to 63 bytes")
         pairs.append((key, value))
     return pairs
 
@@ -134,7 +134,7 @@ def _decode_without_alias(raw: bytes) -> str:
     try:
         return b"\0".join(items).decode()
     except UnicodeDecodeError:
-        raise _bad("text is not UTF-8") from None
+        raise _initiator_error("text is not UTF-8") from None
 
 
 def parse_text(data: Buffer, max_pairs: int = MAX_PAIRS) -> dict[str, str]:
@@ -142,7 +142,7 @@ def parse_text(data: Buffer, max_pairs: int = MAX_PAIRS) -> dict[str, str]:
     pairs = parse_pairs(data, max_pairs)
     parsed = dict(pairs)
     if len(parsed) != len(pairs):
-        raise _bad("text has a key twice")
+        raise _initiator_error("text has a key twice")
     return parsed
 
 
@@ -157,11 +157,11 @@ def parse_number(text: str) -> int:
     if len(text) > 20:
         raise ValueError("number too long")
     if text[:2] in ("0x", "0X"):
-        return _digits(text[2:], "0123456789abcdefABCDEF", 16)
-    return _digits(text, "0123456789", 10)
+        return _parse_digits(text[2:], "0123456789abcdefABCDEF", 16)
+    return _parse_digits(text, "0123456789", 10)
 
 
-def _digits(text: str, alphabet: str, base: int) -> int:
+def _parse_digits(text: str, alphabet: str, base: int) -> int:
     if not text or text.strip(alphabet):  # int() alone would take "1_0" and " 1"
         raise ValueError(f"not a number: {text!r}")
     return int(text, base)
@@ -184,13 +184,13 @@ def negotiate(key: str, offered: str, own: str) -> str:
             return REJECT
         both = (offered, own)
         return (NO if NO in both else YES) if kind is _AND else (YES if YES in both else NO)
-    number = in_range(key, offered)
+    number = parse_in_range(key, offered)
     if number is None:
         return REJECT
     return str((min if kind is _MINIMUM else max)(number, int(own)))
 
 
-def in_range(key: str, text: str) -> int | None:
+def parse_in_range(key: str, text: str) -> int | None:
     """The number that ``text`` gives for a numeric key, or None when it is not one or out of the key's range."""
     rule = KEYS[key]
     try:

@@ -42,16 +42,16 @@ class TcpConversation:
     """The packets of one connection, from whoever opened it to whoever listened. Ends are host and port."""
 
     def __init__(self, client: tuple[str, int], server: tuple[str, int]) -> None:
-        self._ends = tuple((ip_address(host), port) for host, port in (client, server))
-        self._sent = [1, 1]  # by the client, by the server: what is next
+        self._endpoints = tuple((ip_address(host), port) for host, port in (client, server))
+        self._next_seq = [1, 1]  # by the client, by the server: what is next
 
-    def opening(self) -> Iterator[bytes]:
+    def handshake(self) -> Iterator[bytes]:
         """The handshake."""
-        self._sent = [0, 0]
+        self._next_seq = [0, 0]
         yield self._packet(0, _SYN)
-        self._sent[0] = 1
+        self._next_seq[0] = 1
         yield self._packet(1, _SYN | _ACK)
-        self._sent[1] = 1
+        self._next_seq[1] = 1
         yield self._packet(0, _ACK)
 
     def data(self, data: Buffer, *, by_server: bool) -> Iterator[bytes]:
@@ -60,16 +60,18 @@ class TcpConversation:
         for start in range(0, len(whole), _SEGMENT_BYTES):
             part = whole[start : start + _SEGMENT_BYTES]
             yield self._packet(side, _ACK | _PUSH, bytes(part))
-            self._sent[side] = (self._sent[side] + len(part)) & 0xFFFFFFFF
+            self._next_seq[side] = (self._next_seq[side] + len(part)) & 0xFFFFFFFF
 
     def end(self, *, by_server: bool) -> bytes:
         """One side sends nothing more."""
         return self._packet(int(by_server), _ACK | _FIN)
 
     def _packet(self, side: int, flags: int, data: bytes = b"") -> bytes:
-        (source, source_port), (target, target_port) = self._ends[side], self._ends[1 - side]
-        acknowledged = self._sent[1 - side] if flags & _ACK else 0
-        tcp = _TCP.pack(source_port, target_port, self._sent[side], acknowledged, 5 << 4, flags, 0xFFFF, 0, 0) + data
+        (source, source_port), (target, target_port) = self._endpoints[side], self._endpoints[1 - side]
+        acknowledged = self._next_seq[1 - side] if flags & _ACK else 0
+        tcp = (
+            _TCP.pack(source_port, target_port, self._next_seq[side], acknowledged, 5 << 4, flags, 0xFFFF, 0, 0) + data
+        )
         if isinstance(source, IPv4Address) and isinstance(target, IPv4Address):
             return _IPV4.pack(0x45, 0, 20 + len(tcp), 0, 0x4000, 64, 6, 0, source.packed, target.packed) + tcp
         return _IPV6.pack(0x60000000, len(tcp), 6, 64, _v6(source), _v6(target)) + tcp

@@ -44,7 +44,7 @@ HEADER_LENGTH = 16
 
 IDENTIFICATION_CSCD = 0xE4
 BLOCK_TO_BLOCK_SEGMENT = 0x02
-OWN_UNIT = 0xFFFF
+THIS_UNIT_CSCD_ID = 0xFFFF
 """The CSCD descriptor ID of the logical unit that the command is sent to (SPC-4 table 150)."""
 
 
@@ -380,7 +380,7 @@ def third_party_copy_page(commands: Sequence[tuple[int, Sequence[int]]], block_l
             _descriptor(0x0001, _supported_commands(commands)),
             _descriptor(0x0004, parameter_data),
             _descriptor(0x0008, bytes((len(IMPLEMENTED_DESCRIPTORS),)) + IMPLEMENTED_DESCRIPTORS),
-            _descriptor(0x000C, (2).to_bytes(2, "big") + OWN_UNIT.to_bytes(2, "big")),
+            _descriptor(0x000C, (2).to_bytes(2, "big") + THIS_UNIT_CSCD_ID.to_bytes(2, "big")),
             _descriptor(0x8001, general),
             _descriptor(0xC001, bytes(28)),  # held data: none
         )

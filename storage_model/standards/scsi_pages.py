@@ -49,7 +49,7 @@ def ascii_field(text: str, length: int) -> bytes:
 def standard_inquiry(
     vendor: str, product: str, revision: str, *, removable: bool = False, present: bool = True, ports: int = 1
 ) -> bytes:
-    """SPC-4 6.4.2. ``present`` false is the answer of a LUN where no logical unit is; ``ports``: target ports."""
+    """SPC-4 6.4.2. ``current`` false is the answer of a LUN where no logical unit is; ``ports``: target ports."""
     return bytes(
         STANDARD_INQUIRY.build(
             {

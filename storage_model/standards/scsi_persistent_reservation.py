@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import construct as c
 
 from storage_model.errors import CheckCondition
-from storage_model.nexus import is_name_length
+from storage_model.nexus import is_valid_name_length
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 
 BASIC_LENGTH = 24
@@ -99,7 +99,7 @@ class TransportId:
         return bytes((format_code << 6 | _PROTOCOL_ISCSI, 0)) + length.to_bytes(2, "big") + name.ljust(length, b"\0")
 
 
-def _refused(byte: int) -> CheckCondition:
+def _invalid_parameter(byte: int) -> CheckCondition:
     """The pointer has sixteen bits, which every list that is accepted fits."""
     return CheckCondition(
         SenseKey.ILLEGAL_REQUEST,
@@ -109,13 +109,13 @@ def _refused(byte: int) -> CheckCondition:
     )
 
 
-def _wrong_length() -> CheckCondition:
+def _length_error() -> CheckCondition:
     return CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.PARAMETER_LIST_LENGTH_ERROR)
 
 
 def _check_list_length(length: int, least: int) -> None:
     if not least <= length <= MAXIMUM_LIST_LENGTH:
-        raise _wrong_length()
+        raise _length_error()
 
 
 def decode_transport_ids(data: bytes, offset: int) -> list[TransportId]:
@@ -128,7 +128,7 @@ def decode_transport_ids(data: bytes, offset: int) -> list[TransportId]:
     while at < len(data):
         length = _transport_id_length(data[at : at + _HEADER_LENGTH], offset + at)
         if at + length > len(data):
-            raise _refused(offset + at + 2)
+            raise _invalid_parameter(offset + at + 2)
         found.append(_decode_transport_id(data[at : at + length], offset + at))
         at += length
     return found
@@ -137,10 +137,10 @@ def decode_transport_ids(data: bytes, offset: int) -> list[TransportId]:
 def _transport_id_length(header: bytes, offset: int) -> int:
     """Bytes of a TransportID, its header included (SPC-4 7.6.4.1, 7.6.4.6)."""
     if len(header) < _HEADER_LENGTH or header[0] & 0x0F != _PROTOCOL_ISCSI:
-        raise _refused(offset)
+        raise _invalid_parameter(offset)
     length = _HEADER_LENGTH + int.from_bytes(header[2:4], "big")
     if length < TRANSPORT_ID_MINIMUM_LENGTH or length % 4:
-        raise _refused(offset + 2)
+        raise _invalid_parameter(offset + 2)
     return length
 
 
@@ -149,19 +149,19 @@ def _decode_transport_id(data: bytes, offset: int) -> TransportId:
     raw, terminator, _ = data[_HEADER_LENGTH:].partition(b"\0")
     format_code = data[0] >> 6
     if not terminator or format_code not in (_DEVICE_NAME, _INITIATOR_PORT):
-        raise _refused(offset)
+        raise _invalid_parameter(offset)
     try:
         text = raw.decode()
     except UnicodeDecodeError:
-        raise _refused(offset + _HEADER_LENGTH) from None
+        raise _invalid_parameter(offset + _HEADER_LENGTH) from None
     isid = None
     if format_code == _INITIATOR_PORT:
         text, separator, digits = text.rpartition(_SEPARATOR)
         if not separator or not _ISID.fullmatch(digits):
-            raise _refused(offset + _HEADER_LENGTH)
+            raise _invalid_parameter(offset + _HEADER_LENGTH)
         isid = int(digits, 16).to_bytes(6, "big")
-    if not is_name_length(text) or not _ISCSI_NAME.fullmatch(text):
-        raise _refused(offset + _HEADER_LENGTH)
+    if not is_valid_name_length(text) or not _ISCSI_NAME.fullmatch(text):
+        raise _invalid_parameter(offset + _HEADER_LENGTH)
     return TransportId(text, isid)
 
 
@@ -188,7 +188,7 @@ class BasicParameters:
             _check_list_length(len(data), BASIC_LENGTH + 4 + announced)
             more = data[BASIC_LENGTH + 4 : BASIC_LENGTH + 4 + announced]
         elif len(data) != BASIC_LENGTH:
-            raise _wrong_length()
+            raise _length_error()
         return cls(fields.key, fields.action_key, flags.spec_i_pt, flags.all_tg_pt, flags.aptpl, more)
 
     def encode(self) -> bytes:
@@ -240,10 +240,10 @@ class MoveParameters:
 def decode_move_destination(data: bytes) -> TransportId:
     """The TransportID of REGISTER AND MOVE: one, of at least 24 bytes (SPC-4 6.16.4). Raises CheckCondition."""
     if len(data) < TRANSPORT_ID_MINIMUM_LENGTH or len(data) % 4:
-        raise _refused(20)
+        raise _invalid_parameter(20)
     found = decode_transport_ids(data, BASIC_LENGTH)
     if len(found) != 1:
-        raise _refused(20)
+        raise _invalid_parameter(20)
     return found[0]
 
 

@@ -178,7 +178,7 @@ class SenseData:
         return f"{self.sense_key:X}h {self.asc:02X}h/{self.ascq:02X}h"
 
 
-def sense_of(error: CheckCondition) -> SenseData:
+def to_sense_data(error: CheckCondition) -> SenseData:
     """The sense data that tells what a handler raised."""
     return SenseData(
         error.sense_key,
@@ -231,7 +231,7 @@ def _encode_fixed(sense: SenseData) -> bytes:
     information = sense.information
     valid = information is not None and information <= 0xFFFFFFFF
     specific, pointer = _field_pointer_bytes(sense)
-    forwarded = _forwarded(sense)
+    forwarded = _encode_forwarded(sense)
     return (
         _FIXED.pack(
             FIXED_CURRENT | (0x80 if valid else 0),
@@ -247,7 +247,7 @@ def _encode_fixed(sense: SenseData) -> bytes:
     )
 
 
-def _forwarded(sense: SenseData) -> bytes:
+def _encode_forwarded(sense: SenseData) -> bytes:
     """The status and the sense data of a copy's source or destination, as the copy manager got them."""
     if sense.segment is None or sense.segment.status is None:
         return b""

@@ -41,7 +41,7 @@ SETTABLE_STATES = (
 """What a group of ours can be in. A change takes no time, so nothing is ever transitioning."""
 
 
-def access_state(name: str) -> AccessState | None:
+def parse_access_state(name: str) -> AccessState | None:
     """The settable state of that name, as configurations write it; None when there is none."""
     return next((state for state in SETTABLE_STATES if str(state) == name), None)
 

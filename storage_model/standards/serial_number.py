@@ -5,7 +5,7 @@ numbers exactly half a circle apart are not ordered: both comparisons answer Fal
 """
 
 MODULUS = 1 << 32
-_HALF = 1 << 31
+_MIDPOINT = 1 << 31
 
 
 def serial_add(number: int, count: int) -> int:
@@ -15,12 +15,12 @@ def serial_add(number: int, count: int) -> int:
 
 def serial_lt(left: int, right: int) -> bool:
     """True when ``left`` comes before ``right``."""
-    return 0 < (right - left) % MODULUS < _HALF
+    return 0 < (right - left) % MODULUS < _MIDPOINT
 
 
 def serial_le(left: int, right: int) -> bool:
     """True when ``left`` equals ``right`` or comes before it."""
-    return (right - left) % MODULUS < _HALF
+    return (right - left) % MODULUS < _MIDPOINT
 
 
 def in_window(number: int, first: int, last: int) -> bool:

@@ -12,25 +12,25 @@ from dataclasses import replace
 from typing import Protocol
 
 from storage_model.errors import UserError
-from storage_model.gateway_record import GatewayRecord, Member
-from storage_model.volume import InTransition, MediumFailure, StandsBy, VolumeError
-from target.ceph.membership import BEAT_SECONDS, SILENCE_SECONDS, Membership
-from target.ceph.rbd_image import ImageName, ImageUnfit, RbdImage
+from storage_model.volume import InStandby, InTransition, MediumFailure, VolumeError
+from target.ceph.membership import HEARTBEAT_SECONDS, MEMBER_TIMEOUT_SECONDS, Membership
+from target.ceph.rbd_image import ImageName, ImageUnusable, RbdImage
 from target.ceph.rbd_volume import RbdVolume
+from target.ceph.record import GatewayRecord, Member
 from target.volumes.network_volume import ServerLost
 
 log = logging.getLogger("pairvol.array")
 
-_START_SECONDS = 30.0
-_GIVE_WAY_SECONDS = 5.0
-_AGAIN_SECONDS = 1.0
-_SIZE_SECONDS = 1.0
+_START_TIMEOUT_SECONDS = 30.0
+_DEMOTE_TIMEOUT_SECONDS = 5.0
+_RECONNECT_DELAY_SECONDS = 1.0
+_SIZE_POLL_SECONDS = 1.0
 
 
-class Follower(Protocol):
+class GatewayListener(Protocol):
     """The logical unit, as its gateway sees it."""
 
-    def adopt(self, record: GatewayRecord) -> Awaitable[object]:
+    def apply_record(self, record: GatewayRecord) -> Awaitable[object]:
         """See :class:`Membership`."""
         ...
 
@@ -38,7 +38,7 @@ class Follower(Protocol):
         """The gate of the volume is about to open, or has closed."""
         ...
 
-    def grown(self) -> None:
+    def on_resized(self) -> None:
         """The volume has."""
         ...
 
@@ -49,14 +49,14 @@ class Gateway:
     def __init__(self, image: RbdImage, member: Member, block_length: int, *, paired: bool) -> None:
         self.member = member
         self.volume = RbdVolume(image, block_length, self._close)
-        self.membership = Membership(image, self._adopt)
+        self.membership = Membership(image, self._apply_record)
         # Ceph's fence cannot stop a read of a hole that librbd answers out of its object map.
-        self.volume.is_ours = lambda: self.membership.is_certain
-        self.follower: Follower | None = None
-        self.trouble: VolumeError | None = None
+        self.volume.has_lease = lambda: self.membership.has_lease
+        self.listener: GatewayListener | None = None
+        self.error: VolumeError | None = None
         """Why it has no part in the record now."""
-        self._paired = paired
-        self._former = ""  # the client that it was before
+        self._is_paired = paired
+        self._previous_client = ""  # the client that it was before
         self._started: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._task = asyncio.create_task(self._run())
 
@@ -64,41 +64,43 @@ class Gateway:
     async def open(cls, name: ImageName, member: Member, block_length: int, *, paired: bool) -> "Gateway":
         """Returns when it serves, or stands by. Raises UserError, and then the image was not written."""
         try:
-            async with asyncio.timeout(_START_SECONDS):
-                gateway = cls(await _opened(name), member, block_length, paired=paired)
+            async with asyncio.timeout(_START_TIMEOUT_SECONDS):
+                gateway = cls(await _open_image(name), member, block_length, paired=paired)
                 try:
                     await gateway._started
                 except BaseException:
                     await gateway._close()
                     raise
         except TimeoutError:
-            raise UserError(f"{name}: its OSDs do not answer within {_START_SECONDS:g} s (ceph status)") from None
+            raise UserError(
+                f"{name}: its OSDs do not answer within {_START_TIMEOUT_SECONDS:g} s (ceph status)"
+            ) from None
         except VolumeError as error:
             raise UserError(str(error)) from None
         return gateway
 
     @property
-    def refusal(self) -> type[VolumeError] | None:
+    def access_error(self) -> type[VolumeError] | None:
         """What a command ends with that wants the medium now; None: it is served, or waits for the lock."""
         membership = self.membership
-        if isinstance(self.trouble, ImageUnfit):
+        if isinstance(self.error, ImageUnusable):
             return MediumFailure
-        if (self.trouble is not None or membership.is_cut_off) and len(membership.record.members) > 1:
-            return StandsBy
-        if self.trouble is not None or not membership.record.active:
+        if (self.error is not None or membership.is_ceph_unreachable) and len(membership.record.members) > 1:
+            return InStandby
+        if self.error is not None or not membership.record.active:
             return InTransition
-        return None if membership.is_active else StandsBy
+        return None if membership.is_active else InStandby
 
-    def _adopt(self, record: GatewayRecord) -> Awaitable[object]:
+    def _apply_record(self, record: GatewayRecord) -> Awaitable[object]:
         if not (self.membership.is_active and self.volume.is_open):
             self._close_gate()
-        return asyncio.gather() if self.follower is None else self.follower.adopt(record)
+        return asyncio.gather() if self.listener is None else self.listener.apply_record(record)
 
     def _close_gate(self) -> None:
         """What has waited while another gateway served must never be written: its host has gone on there."""
-        waits = self.trouble is None and self.membership.is_active
-        waits |= self._paired and not isinstance(self.trouble, ImageUnfit)
-        self.volume.close_gate(None if waits else self.refusal)
+        waits = self.error is None and self.membership.is_active
+        waits |= self._is_paired and not isinstance(self.error, ImageUnusable)
+        self.volume.close_gate(None if waits else self.access_error)
 
     # ------------------------------------------------------------------------------------ one client after the other
 
@@ -106,169 +108,176 @@ class Gateway:
         while True:
             try:
                 async with asyncio.TaskGroup() as tasks:
-                    await self.volume.image.make_record()
+                    await self.volume.image.create_record()
                     membership = self.membership
-                    for work in (membership.beat, membership.confirm_adopted, self._take_part, self._watch_image):
+                    for work in (
+                        membership.run_heartbeat,
+                        membership.confirm_applied,
+                        self._run_member,
+                        self._poll_image_size,
+                    ):
                         _ = tasks.create_task(work())
             except ExceptionGroup as errors:
                 if not self._started.done():
                     self._started.set_exception(errors.exceptions[0])
                     return
-                self._troubled(errors.exceptions[0])
+                self._record_error(errors.exceptions[0])
             await self._stop_serving()
-            self._former = self.membership.client
+            self._previous_client = self.membership.client
             await self.volume.image.close()
-            await self._connect_anew()
+            await self._reconnect()
 
-    def _troubled(self, error: Exception) -> None:
-        if str(error) != str(self.trouble):
+    def _record_error(self, error: Exception) -> None:
+        if str(error) != str(self.error):
             log.error("%s; connecting anew", error, exc_info=None if isinstance(error, VolumeError) else error)
-        self.trouble = error if isinstance(error, VolumeError) else ServerLost(str(error))
+        self.error = error if isinstance(error, VolumeError) else ServerLost(str(error))
         self._close_gate()
 
-    async def _connect_anew(self) -> None:
+    async def _reconnect(self) -> None:
         while True:
-            await asyncio.sleep(_AGAIN_SECONDS)
+            await asyncio.sleep(_RECONNECT_DELAY_SECONDS)
             try:
-                image = await _opened(self.volume.image.name, self.volume.identity)
+                image = await _open_image(self.volume.image.name, self.volume.volume_id)
             except VolumeError as error:
-                self._troubled(error)
+                self._record_error(error)
             else:
-                self.volume.image, self.membership = image, Membership(image, self._adopt)
-                self.volume.lost.clear()
+                self.volume.image, self.membership = image, Membership(image, self._apply_record)
+                self.volume.disconnected.clear()
                 return
 
     async def _close(self) -> None:
-        await _not_for_ever(self._leave())
+        await _close_with_timeout(self._leave())
 
     async def _leave(self) -> None:
         """Another gateway goes on at once."""
         self._task.cancel()
         await asyncio.wait([self._task])
-        membership, self.follower = self.membership, None
-        self.trouble = ImageUnfit(f"{self.volume.name} is closed")
+        membership, self.listener = self.membership, None
+        self.error = ImageUnusable(f"{self.volume.name} is closed")
         with suppress(VolumeError):
             if await self._stop_serving():
                 await self.volume.image.unlock()
             if membership.client in membership.record.members:
-                await membership.change(lambda record: record.without(membership.client))
+                await membership.update(lambda record: record.without_gateway(membership.client))
         await self.volume.image.close()
 
-    async def _watch_image(self) -> None:
+    async def _poll_image_size(self) -> None:
         volume = self.volume
         while True:
-            size = await volume.image.size()
+            size = await volume.image.refresh_size()
             if size < volume.size_bytes:
-                raise ImageUnfit(f"{volume.name} has shrunk from {volume.size_bytes} to {size} bytes")
-            volume.stored_bytes = size - size % volume.block_length
-            if volume.stored_bytes > volume.size_bytes and self.follower is not None:
-                await self.membership.change(lambda record: replace(record, size_bytes=volume.stored_bytes))
-                await volume.grow(volume.stored_bytes)
-                self.follower.grown()
-            await asyncio.sleep(_SIZE_SECONDS)
+                raise ImageUnusable(f"{volume.name} has shrunk from {volume.size_bytes} to {size} bytes")
+            volume.backing_bytes = size - size % volume.block_length
+            if volume.backing_bytes > volume.size_bytes and self.listener is not None:
+                await self.membership.update(lambda record: replace(record, size_bytes=volume.backing_bytes))
+                await volume.grow(volume.backing_bytes)
+                self.listener.on_resized()
+            await asyncio.sleep(_SIZE_POLL_SECONDS)
 
     # ------------------------------------------------------------------------------------------- member, and active
 
-    async def _take_part(self) -> None:
+    async def _run_member(self) -> None:
         membership = self.membership
         await self._join()
         await self.volume.image.watch()
         while True:
             record = membership.record
-            if self.volume.lost.is_set():
+            if self.volume.disconnected.is_set():
                 raise ServerLost(f"{self.volume.name}: a request was cut off")
-            if membership.serves and not self.volume.is_open:
-                await self._give_way()
+            if membership.is_serving and not self.volume.is_open:
+                await self._demote()
             elif membership.client not in record.members:
                 await self._join()
             elif not record.active:
-                await membership.change(self._named_if_nobody_is)
-            elif membership.is_active and not membership.serves:
-                await self._try_to_serve()
+                await membership.update(self._claim_active_if_vacant)
+            elif membership.is_active and not membership.is_serving:
+                await self._try_promote()
             else:
-                if not self._started.done() and membership.is_certain:
+                if not self._started.done() and membership.has_lease:
                     self._started.set_result(None)
-                self.volume.wake()
-                await membership.next_look()
+                self.volume.wake_waiters()
+                await membership.wait_for_refresh()
 
-    def _named_if_nobody_is(self, record: GatewayRecord) -> GatewayRecord:
+    def _claim_active_if_vacant(self, record: GatewayRecord) -> GatewayRecord:
         client = self.membership.client
         return replace(record, active=record.active or client) if client in record.members else record
 
     async def _join(self) -> None:
         """Who is in the way may be this array itself before a crash: there is time for it to be struck out."""
         membership, volume = self.membership, self.volume
-        await self._locker()
-        for _ in range(round(2 * SILENCE_SECONDS / BEAT_SECONDS)):
-            await membership.change(self._joined)
+        await self._find_lock_owner()
+        for _ in range(round(2 * MEMBER_TIMEOUT_SECONDS / HEARTBEAT_SECONDS)):
+            await membership.update(self._add_self_to_record)
             if membership.client in membership.record.members:
-                self.trouble = None
+                self.error = None
                 self._close_gate()
                 return
-            await asyncio.sleep(BEAT_SECONDS)
-        raise ImageUnfit(f"{volume.name}: {membership.record.rivalry(self.member, paired=self._paired)}")
+            await asyncio.sleep(HEARTBEAT_SECONDS)
+        raise ImageUnusable(f"{volume.name}: {membership.record.member_conflict(self.member, paired=self._is_paired)}")
 
-    def _joined(self, record: GatewayRecord) -> GatewayRecord:
+    def _add_self_to_record(self, record: GatewayRecord) -> GatewayRecord:
         volume, member = self.volume, self.member
-        record = replace(record.without(self._former), table=record.table)  # its sessions are still there
-        if objection := record.objection(member, volume.image.size_bytes, volume.block_length):
-            raise ImageUnfit(f"{volume.name}: {objection}")
-        if record.rivalry(member, paired=self._paired):
+        record = replace(
+            record.without_gateway(self._previous_client), reservation_update=record.reservation_update
+        )  # its sessions are still there
+        if objection := record.image_mismatch(member, volume.image.size_bytes, volume.block_length):
+            raise ImageUnusable(f"{volume.name}: {objection}")
+        if record.member_conflict(member, paired=self._is_paired):
             return record
         return replace(
             record,
             members={**record.members, self.membership.client: member},
             size_bytes=max(record.size_bytes, volume.size_bytes),
             block_length=volume.block_length,
-            paired_at=member.serial if self._paired else "",
+            paired_at=member.serial if self._is_paired else "",
             parameters=record.parameters if record.members or self._started.done() else "{}",  # a power on
         )
 
-    async def _locker(self) -> str:
+    async def _find_lock_owner(self) -> str:
         """The gateway that has the lock, if any. Raises ImageUnfit where it is no gateway, at the start.
 
         Later that is waited for: ``rbd snap create`` has the lock for a moment, if it comes between two gateways.
         """
         told = ""
         while True:
-            locker = await self.volume.image.locker()
-            await self.membership.look()
+            locker = await self.volume.image.read_lock_owner()
+            await self.membership.refresh()
             if not locker or locker in self.membership.record.lockers:
                 return locker
-            if locker != await self.volume.image.locker():
+            if locker != await self.volume.image.read_lock_owner():
                 continue
             in_use = f"{self.volume.name}: it is in use by a client at {locker} (rbd lock ls)"
             if not self._started.done():
-                raise ImageUnfit(in_use)
+                raise ImageUnusable(in_use)
             if told != (told := locker):
                 log.warning("%s; hosts wait", in_use)
-            await self.membership.next_look()
+            await self.membership.wait_for_refresh()
 
-    async def _try_to_serve(self) -> None:
+    async def _try_promote(self) -> None:
         membership, image, client = self.membership, self.volume.image, self.membership.client
-        locker = await self._locker()
+        locker = await self._find_lock_owner()
         if not membership.is_active or locker in membership.record.members:
-            await membership.next_look()
+            await membership.wait_for_refresh()
             return
         if locker:
             log.warning("%s: breaking the lock of the gateway that was at %s", image.name, locker)
             await image.break_lock(locker)
             return
-        await membership.change(lambda record: record.locked_by(client))
+        await membership.update(lambda record: record.with_locker(client))
         await image.lock()
         await self.volume.roll_back()
-        await membership.look()  # with the lock: whatever was decided before is in force here
+        await membership.refresh()  # with the lock: whatever was decided before is in force here
         membership.set_serving(True)
-        if self.follower is not None:
-            await self.follower.set_serving(True)
+        if self.listener is not None:
+            await self.listener.set_serving(True)
         if membership.is_active:
             self.volume.open_gate()
             log.info("%s: this gateway is the active one", image.name)
 
-    async def _give_way(self) -> None:
+    async def _demote(self) -> None:
         """Where a request does not end this gateway falls silent, so that the next one shuts it out."""
         try:
-            async with asyncio.timeout(_GIVE_WAY_SECONDS):
+            async with asyncio.timeout(_DEMOTE_TIMEOUT_SECONDS):
                 await self._stop_serving()
         except TimeoutError:
             raise ServerLost(f"{self.volume.name}: Ceph does not answer, and another gateway is to serve") from None
@@ -279,24 +288,24 @@ class Gateway:
     async def _stop_serving(self) -> bool:
         """Returns when Ceph has no request of this gateway. True if it had the lock."""
         self._close_gate()
-        if self.follower is not None:
-            await self.follower.set_serving(False)
+        if self.listener is not None:
+            await self.listener.set_serving(False)
         await self.volume.idle.wait()
-        return self.membership.serves
+        return self.membership.is_serving
 
 
-async def _opened(name: ImageName, identity: str = "") -> RbdImage:
+async def _open_image(name: ImageName, identity: str = "") -> RbdImage:
     image = RbdImage(name)
     try:
         await image.open()
-        if identity not in ("", image.identity):
-            raise ImageUnfit(f"{name}: it is another image than hosts know; a restart serves it as a new disk")
+        if identity not in ("", image.volume_id):
+            raise ImageUnusable(f"{name}: it is another image than hosts know; a restart serves it as a new disk")
     except BaseException:
-        await _not_for_ever(image.close())
+        await _close_with_timeout(image.close())
         raise
     return image
 
 
-async def _not_for_ever(closing: Coroutine[None, None, None]) -> None:
+async def _close_with_timeout(closing: Coroutine[None, None, None]) -> None:
     """All that was acknowledged is durable, and the next gateway breaks the lock: a silent Ceph is not waited for."""
-    await asyncio.wait([asyncio.create_task(closing)], timeout=_GIVE_WAY_SECONDS)
+    await asyncio.wait([asyncio.create_task(closing)], timeout=_DEMOTE_TIMEOUT_SECONDS)

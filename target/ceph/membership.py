@@ -8,17 +8,17 @@ from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import replace
 
-from storage_model.gateway_record import Beat, GatewayRecord
 from target.ceph.rbd_image import RbdImage
+from target.ceph.record import GatewayHeartbeat, GatewayRecord
 
 log = logging.getLogger("pairvol.array")
 
-BEAT_SECONDS = 0.3
-SILENCE_SECONDS = 2.0
+HEARTBEAT_SECONDS = 0.3
+MEMBER_TIMEOUT_SECONDS = 2.0
 """A gateway that has not beaten for so long is taken for lost."""
-_CUT_OFF_SECONDS = 7.0
-_DRIFT = 0.9
-_EXCUSES = 3
+_CEPH_TIMEOUT_SECONDS = 7.0
+_CLOCK_DRIFT_FACTOR = 0.9
+_MAX_TIMEOUT_EXTENSIONS = 3
 """While Ceph is slow nobody can beat. That holds for so many slow beats of this client: the other one may be dead."""
 
 
@@ -35,19 +35,19 @@ class Membership:
     def __init__(self, image: RbdImage, adopt: Callable[[GatewayRecord], Awaitable[object]]) -> None:
         self.client = image.client
         self.record = GatewayRecord(version=-1)
-        self.serves = False
+        self.is_serving = False
         self._image = image
-        self._adopt = adopt
-        self._beats: dict[str, Beat] = {}
-        self._heard_at: dict[str, float] = {}
-        self._excused: Counter[str] = Counter()  # how often since it was heard
-        self._said, self._said_at = Beat(0, -1, False), 0.0
-        self._in_force = -1
-        self._member_until = self._answered_at = _now()
-        self._changing = asyncio.Lock()
-        self._news, self._looked = asyncio.Event(), asyncio.Event()
-        self._adopted: asyncio.Queue[tuple[int, Awaitable[object]]] = asyncio.Queue()
-        image.notified = self._news.set
+        self._apply_record = adopt
+        self._heartbeats: dict[str, GatewayHeartbeat] = {}
+        self._last_seen_at: dict[str, float] = {}
+        self._timeout_extensions: Counter[str] = Counter()  # how often since it was heard
+        self._last_heartbeat, self._last_heartbeat_at = GatewayHeartbeat(0, -1, False), 0.0
+        self._applied_version = -1
+        self._lease_expires_at = self._last_reply_at = _now()
+        self._update_lock = asyncio.Lock()
+        self._wakeup, self._refreshed = asyncio.Event(), asyncio.Event()
+        self._pending_effects: asyncio.Queue[tuple[int, Awaitable[object]]] = asyncio.Queue()
+        image.on_notify = self._wakeup.set
 
     @property
     def is_active(self) -> bool:
@@ -55,115 +55,127 @@ class Membership:
         return self.record.active == self.client
 
     @property
-    def is_certain(self) -> bool:
+    def has_lease(self) -> bool:
         """False when its last beat is so old that others may have taken it for lost."""
-        return _now() < self._member_until
+        return _now() < self._lease_expires_at
 
     @property
-    def is_cut_off(self) -> bool:
+    def is_ceph_unreachable(self) -> bool:
         """True when Ceph has not answered for longer than the death of an OSD takes."""
-        return _now() > self._answered_at + _CUT_OFF_SECONDS
+        return _now() > self._last_reply_at + _CEPH_TIMEOUT_SECONDS
 
-    def is_in_force(self, version: int) -> bool:
+    def is_applied_by_all(self, version: int) -> bool:
         """True when all gateways act on that version of the record, the one with the image's lock among them."""
-        beats = [self._beats.get(client) for client in self.record.members]
-        return all(beat and beat.version >= version for beat in beats) and any(beat and beat.serves for beat in beats)
+        beats = [self._heartbeats.get(client) for client in self.record.members]
+        return all(beat and beat.version >= version for beat in beats) and any(
+            beat and beat.is_serving for beat in beats
+        )
 
     def set_serving(self, serves: bool) -> None:
         """Tell the others whether this client has the lock."""
-        self.serves = serves
-        self._news.set()
+        self.is_serving = serves
+        self._wakeup.set()
 
-    async def next_look(self) -> None:
+    async def wait_for_refresh(self) -> None:
         """Returns when the record has been read again, or should have been."""
-        await _set_within(self._looked, BEAT_SECONDS)
+        await _wait_for_event(self._refreshed, HEARTBEAT_SECONDS)
 
-    async def look(self) -> None:
+    async def refresh(self) -> None:
         """Read the record."""
         record, beats = await self._image.read_record()
-        self._answered()
+        self._record_reply()
         clients = beats.keys() | record.members.keys()
-        same = {client: at for client, at in self._heard_at.items() if beats.get(client) == self._beats.get(client)}
-        self._beats, self._heard_at = beats, {client: same.get(client, _now()) for client in clients}
-        self._excused = Counter({client: self._excused[client] for client in same})
-        self._take(record)
-        self._looked.set()
-        self._looked = asyncio.Event()
+        same = {
+            client: at for client, at in self._last_seen_at.items() if beats.get(client) == self._heartbeats.get(client)
+        }
+        self._heartbeats, self._last_seen_at = beats, {client: same.get(client, _now()) for client in clients}
+        self._timeout_extensions = Counter({client: self._timeout_extensions[client] for client in same})
+        self._apply_if_newer(record)
+        self._refreshed.set()
+        self._refreshed = asyncio.Event()
 
-    def _answered(self) -> None:
-        if self.is_cut_off:
-            seconds = _now() - self._answered_at
+    def _record_reply(self) -> None:
+        if self.is_ceph_unreachable:
+            seconds = _now() - self._last_reply_at
             log.warning("%s: Ceph answers again, after %.0f s without service (ceph health)", self._image.name, seconds)
-        self._answered_at = _now()
+        self._last_reply_at = _now()
 
-    def _take(self, record: GatewayRecord) -> None:
+    def _apply_if_newer(self, record: GatewayRecord) -> None:
         if record.version > self.record.version:
             self.record = record
-            self._adopted.put_nowait((record.version, self._adopt(record)))
+            self._pending_effects.put_nowait((record.version, self._apply_record(record)))
 
-    async def change(self, how: Callable[[GatewayRecord], GatewayRecord]) -> int:
+    async def update(self, how: Callable[[GatewayRecord], GatewayRecord]) -> int:
         """Make of the newest record what ``how`` does, which may be asked several times. The version that has it."""
-        async with self._changing:
-            await self.look()
-            while (changed := how(self.record)) != self.record and not await self._write(changed):
+        async with self._update_lock:
+            await self.refresh()
+            while (changed := how(self.record)) != self.record and not await self._compare_and_swap(changed):
                 pass
             return self.record.version
 
-    async def _write(self, changed: GatewayRecord, silent: Collection[str] = ()) -> bool:
+    async def _compare_and_swap(self, changed: GatewayRecord, silent: Collection[str] = ()) -> bool:
         changed = replace(changed, version=changed.version + 1)
-        written = await self._image.write_record(changed, {client: self._beats.get(client) for client in silent})
+        written = await self._image.write_record(changed, {client: self._heartbeats.get(client) for client in silent})
         if written:
-            self._take(changed)  # the look may find a later one, which does not tell what this one did to whom
+            self._apply_if_newer(
+                changed
+            )  # the look may find a later one, which does not tell what this one did to whom
             self._image.notify()
-        await self.look()
+        await self.refresh()
         return written
 
-    async def confirm_adopted(self) -> None:
+    async def confirm_applied(self) -> None:
         """Until it is cancelled: a version is told as in force when the commands have ended that it aborts."""
         while True:
-            version, effects = await self._adopted.get()
+            version, effects = await self._pending_effects.get()
             await asyncio.shield(effects)
-            self._in_force = version
-            self._news.set()
+            self._applied_version = version
+            self._wakeup.set()
 
-    async def beat(self) -> None:
+    async def run_heartbeat(self) -> None:
         """Until it is cancelled."""
         while True:
-            self._news.clear()
+            self._wakeup.clear()
             began = _now()
             if self.client in self.record.members:
-                await self._say(Beat(self._said.number + 1, self._in_force, self.serves))
-            await self.look()
-            if self.client in self.record.members and self._said.number:
-                self._member_until = self._said_at + SILENCE_SECONDS * _DRIFT
-            if _now() - began > SILENCE_SECONDS / 2:
-                self._excused.update(self._heard_at.keys())
-                self._heard_at |= {client: _now() for client in self._heard_at if self._excused[client] <= _EXCUSES}
-                self._news.set()  # hosts wait for a fresh beat
-            await self._strike_out(began - SILENCE_SECONDS)
-            await _set_within(self._news, BEAT_SECONDS)
+                await self._send_heartbeat(
+                    GatewayHeartbeat(self._last_heartbeat.number + 1, self._applied_version, self.is_serving)
+                )
+            await self.refresh()
+            if self.client in self.record.members and self._last_heartbeat.number:
+                self._lease_expires_at = self._last_heartbeat_at + MEMBER_TIMEOUT_SECONDS * _CLOCK_DRIFT_FACTOR
+            if _now() - began > MEMBER_TIMEOUT_SECONDS / 2:
+                self._timeout_extensions.update(self._last_seen_at.keys())
+                self._last_seen_at |= {
+                    client: _now()
+                    for client in self._last_seen_at
+                    if self._timeout_extensions[client] <= _MAX_TIMEOUT_EXTENSIONS
+                }
+                self._wakeup.set()  # hosts wait for a fresh beat
+            await self._evict_timed_out(began - MEMBER_TIMEOUT_SECONDS)
+            await _wait_for_event(self._wakeup, HEARTBEAT_SECONDS)
 
-    async def _say(self, beat: Beat) -> None:
-        is_news = beat[1:] != self._said[1:]
-        if is_news or _now() - self._said_at >= BEAT_SECONDS * _DRIFT:
-            self._said, self._said_at = beat, _now()
-            await self._image.write_beat(beat)
-            self._answered()
+    async def _send_heartbeat(self, beat: GatewayHeartbeat) -> None:
+        is_news = beat[1:] != self._last_heartbeat[1:]
+        if is_news or _now() - self._last_heartbeat_at >= HEARTBEAT_SECONDS * _CLOCK_DRIFT_FACTOR:
+            self._last_heartbeat, self._last_heartbeat_at = beat, _now()
+            await self._image.write_heartbeat(beat)
+            self._record_reply()
         if is_news and len(self.record.members) > 1:
             self._image.notify()
 
-    async def _strike_out(self, silent_since: float) -> None:
-        for client, at in self._heard_at.items():
+    async def _evict_timed_out(self, silent_since: float) -> None:
+        for client, at in self._last_seen_at.items():
             if at < silent_since and client != self.client:
                 member = self.record.members.get(client)
-                if await self._write(self.record.without(client), {client}) and member:
+                if await self._compare_and_swap(self.record.without_gateway(client), {client}) and member:
                     log.warning(
                         "%s: array %s has fallen silent, and is no gateway any more", self._image.name, member.serial
                     )
                 return
 
 
-async def _set_within(event: asyncio.Event, seconds: float) -> None:
+async def _wait_for_event(event: asyncio.Event, seconds: float) -> None:
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             await event.wait()

@@ -7,16 +7,16 @@ from ipaddress import IPv4Network, IPv6Network, ip_network
 from typing import Any
 
 from storage_model.errors import UserError
-from storage_model.secret import SecretSource, is_variable
+from storage_model.options.secret import SecretSource, is_env_var_name
+from storage_model.options.suggestion import did_you_mean
 from storage_model.standards.iscsi_chap import MAX_NAME_BYTES
-from storage_model.suggestion import did_you_mean
 from target.configuration.table import ConfigTable
 
 MAX_RULES = 1024
 MAX_PATTERN_LENGTH = 223  # of an iSCSI name, RFC 7143 §4.2.7.1
 
-_REPEATED_WORDS = ("address", "lun")
-_ACCOUNT_WORDS = tuple(
+_REPEATABLE_KEYS = ("address", "lun")
+_ACCOUNT_KEYS = tuple(
     f"{account}-{key}" for account in ("chap", "mutual") for key in ("user", "secret-file", "secret-env")
 )
 _READ_ONLY = "read-only"
@@ -45,7 +45,7 @@ class AccessConfig:
     """Whether these hosts are at this array's site: where a pair is stretched they are led to the array at theirs."""
 
 
-NO_PROOF = AccessConfig()
+NO_AUTH = AccessConfig()
 """For discovery, by default."""
 
 
@@ -53,24 +53,24 @@ def parse_access(source: str, entries: Sequence[Any]) -> tuple[AccessConfig, ...
     """The ``[[access]]`` tables of the file ``source``. Secret files are relative to that file's directory."""
     if len(entries) > MAX_RULES:
         raise UserError(f"{source}: {len(entries)} access rules, at most {MAX_RULES} are possible")
-    return tuple(_rule(source, number, entry) for number, entry in enumerate(entries))
+    return tuple(_parse_rule(source, number, entry) for number, entry in enumerate(entries))
 
 
-def _rule(source: str, number: int, entry: Any) -> AccessConfig:
+def _parse_rule(source: str, number: int, entry: Any) -> AccessConfig:
     table = ConfigTable(source, f"access[{number}]", entry)
-    initiator = _pattern(table.take("initiator", str, "*"), table.where("initiator"))
+    initiator = _check_pattern(table.take("initiator", str, "*"), table.key_location("initiator"))
     addresses = table.take("addresses", list)
     if addresses == []:
-        raise UserError(f"{table.where('addresses')} = [] must name at least one network")
+        raise UserError(f"{table.key_location('addresses')} = [] must name at least one network")
     luns = table.take("luns", list)
     read_only = table.take("read_only", bool, False)
     near = table.take("near", bool)
-    chap, mutual = _accounts(table)
-    table.end()
+    chap, mutual = _parse_table_accounts(table)
+    table.reject_unknown_keys()
     return AccessConfig(
         initiator,
-        tuple(_network(text, table.where("addresses")) for text in addresses or ()),
-        None if luns is None else tuple(sorted({_lun(lun, table.where("luns")) for lun in luns})),
+        tuple(_parse_network(text, table.key_location("addresses")) for text in addresses or ()),
+        None if luns is None else tuple(sorted({_parse_lun(lun, table.key_location("luns")) for lun in luns})),
         read_only,
         chap,
         mutual,
@@ -82,33 +82,33 @@ def _rule(source: str, number: int, entry: Any) -> AccessConfig:
 def parse_discovery(source: str, values: Any) -> AccessConfig:
     """The ``[discovery]`` table: with which account an initiator looks for targets; without one, with none."""
     table = ConfigTable(source, "discovery", values)
-    chap, mutual = _accounts(table)
-    table.end()
+    chap, mutual = _parse_table_accounts(table)
+    table.reject_unknown_keys()
     return AccessConfig(chap=chap, mutual=mutual, where=f"{source}: discovery")
 
 
-def _accounts(table: ConfigTable) -> tuple[AccountConfig | None, AccountConfig | None]:
+def _parse_table_accounts(table: ConfigTable) -> tuple[AccountConfig | None, AccountConfig | None]:
     """That of the initiator, and that of the array, which proves itself to it."""
     accounts: dict[str, AccountConfig | None] = {}
     for name in ("chap", "mutual"):
         user, file, variable = (table.take(f"{name}_{key}", str) for key in ("user", "secret_file", "secret_env"))
-        path = file and table.beside(file)
-        accounts[name] = _account(user, path, variable, table.where(f"{name}_"), "_")
-    return _chap_of(accounts, table.where("mutual_user"), "chap_user"), accounts["mutual"]
+        path = file and table.resolve_path(file)
+        accounts[name] = _parse_account(user, path, variable, table.key_location(f"{name}_"), "_")
+    return _check_chap_account(accounts, table.key_location("mutual_user"), "chap_user"), accounts["mutual"]
 
 
-def parse_access_words(text: str, number: int = 0) -> AccessConfig:
+def parse_access_option(text: str, number: int = 0) -> AccessConfig:
     """``--access initiator=PATTERN,address=NETWORK,lun=N,read-only,chap-user=NAME,chap-secret-file=PATH,…``.
 
     ``address`` and ``lun`` may repeat. Errors never show a word's value: somebody may have put a secret there.
     """
     where = f"--access (number {number + 1})"
-    single, repeated = _words(text, where, ("initiator", *_ACCOUNT_WORDS), _REPEATED_WORDS, (_READ_ONLY,))
-    chap, mutual = _accounts_of(single, where)
+    single, repeated = _split_option(text, where, ("initiator", *_ACCOUNT_KEYS), _REPEATABLE_KEYS, (_READ_ONLY,))
+    chap, mutual = _parse_option_accounts(single, where)
     return AccessConfig(
-        _pattern(single.get("initiator", "*"), f"{where}: initiator"),
-        tuple(_network(text, f"{where}: address") for text in repeated["address"]),
-        tuple(sorted({_lun(lun, f"{where}: lun") for lun in repeated["lun"]})) if repeated["lun"] else None,
+        _check_pattern(single.get("initiator", "*"), f"{where}: initiator"),
+        tuple(_parse_network(text, f"{where}: address") for text in repeated["address"]),
+        tuple(sorted({_parse_lun(lun, f"{where}: lun") for lun in repeated["lun"]})) if repeated["lun"] else None,
         _READ_ONLY in single,
         chap,
         mutual,
@@ -116,15 +116,15 @@ def parse_access_words(text: str, number: int = 0) -> AccessConfig:
     )
 
 
-def parse_discovery_words(text: str) -> AccessConfig:
+def parse_discovery_option(text: str) -> AccessConfig:
     """``--discovery chap-user=NAME,chap-secret-file=PATH,mutual-user=NAME,…``."""
     where = "--discovery"
-    single, _ = _words(text, where, _ACCOUNT_WORDS)
-    chap, mutual = _accounts_of(single, where)
+    single, _ = _split_option(text, where, _ACCOUNT_KEYS)
+    chap, mutual = _parse_option_accounts(single, where)
     return AccessConfig(chap=chap, mutual=mutual, where=where)
 
 
-def _words(
+def _split_option(
     text: str, where: str, once: Sequence[str], repeatable: Sequence[str] = (), flags: Sequence[str] = ()
 ) -> tuple[dict[str, str], dict[str, list[str]]]:
     """The values of the words that may be there once, flags among them, and of those that may repeat."""
@@ -147,10 +147,10 @@ def _words(
     return single, repeated
 
 
-def _accounts_of(words: Mapping[str, str], where: str) -> tuple[AccountConfig | None, AccountConfig | None]:
+def _parse_option_accounts(words: Mapping[str, str], where: str) -> tuple[AccountConfig | None, AccountConfig | None]:
     """Read the accounts for CHAP and mutual CHAP from the words of a command-line option."""
     accounts = {
-        name: _account(
+        name: _parse_account(
             words.get(f"{name}-user"),
             words.get(f"{name}-secret-file"),
             words.get(f"{name}-secret-env"),
@@ -159,7 +159,7 @@ def _accounts_of(words: Mapping[str, str], where: str) -> tuple[AccountConfig | 
         )
         for name in ("chap", "mutual")
     }
-    return _chap_of(accounts, f"{where}: mutual-user", "chap-user"), accounts["mutual"]
+    return _check_chap_account(accounts, f"{where}: mutual-user", "chap-user"), accounts["mutual"]
 
 
 def check_luns(rules: Sequence[AccessConfig], luns: Collection[int]) -> None:
@@ -170,13 +170,13 @@ def check_luns(rules: Sequence[AccessConfig], luns: Collection[int]) -> None:
                 raise UserError(f"{rule.where}: LUN {lun} is none of the volumes'")
 
 
-def _pattern(text: str, where: str) -> str:
+def _check_pattern(text: str, where: str) -> str:
     if not 0 < len(text) <= MAX_PATTERN_LENGTH or not text.isprintable():
         raise UserError(f"{where} = {text!r} must be an iSCSI name or a shell pattern for names")
     return text
 
 
-def _network(text: object, where: str) -> Network:
+def _parse_network(text: object, where: str) -> Network:
     """An address or a network, IPv4 or IPv6. An IPv4 one in IPv6's clothes (RFC 4291 §2.5.5.2) is IPv4."""
     try:
         network = ip_network(str(text))
@@ -190,13 +190,13 @@ def _network(text: object, where: str) -> Network:
     return network
 
 
-def _lun(value: object, where: str) -> int:
+def _parse_lun(value: object, where: str) -> int:
     if isinstance(value, bool) or not re.fullmatch("[0-9]{1,5}", str(value)) or int(str(value)) > 16383:
         raise UserError(f"{where}: {value!r} is not a LUN (0 to 16383)")
     return int(str(value))
 
 
-def _account(
+def _parse_account(
     user: str | None, file: str | None, variable: str | None, where: str, separator: str
 ) -> AccountConfig | None:
     """``where`` ends with the account's prefix, so that a key can be named by adding to it."""
@@ -212,13 +212,15 @@ def _account(
         either = f"{where}{secret_file} or {where.rpartition(' ')[2]}{secret_env}"
         raise UserError(f"{either} must say where the secret is{both}")
     if file is not None:
-        return AccountConfig(user, SecretSource(file=file, where=where + secret_file))
-    if variable is None or not is_variable(variable):
+        return AccountConfig(user, SecretSource(file=file, key_label=where + secret_file))
+    if variable is None or not is_env_var_name(variable):
         raise UserError(f"{where}{secret_env} must be the name of an environment variable")
-    return AccountConfig(user, SecretSource(variable=variable, where=where + secret_env))
+    return AccountConfig(user, SecretSource(variable=variable, key_label=where + secret_env))
 
 
-def _chap_of(accounts: Mapping[str, AccountConfig | None], where: str, chap_user: str) -> AccountConfig | None:
+def _check_chap_account(
+    accounts: Mapping[str, AccountConfig | None], where: str, chap_user: str
+) -> AccountConfig | None:
     if accounts["mutual"] is not None and accounts["chap"] is None:
         raise UserError(f"{where}: a target proves itself only to an initiator that does, too: {chap_user} is missing")
     return accounts["chap"]

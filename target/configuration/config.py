@@ -8,18 +8,18 @@ import tomllib
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
 
-from storage_model.address import Address
-from storage_model.broker import BROKER_KEYS, FORBIDDEN_KEY, Broker, parse_broker
 from storage_model.errors import UserError
-from storage_model.pair_reservation import SECOND_ARRAY
-from storage_model.sizes import parse_copy_rate, parse_size
-from target.configuration.access import NO_PROOF, AccessConfig, check_luns, parse_access, parse_discovery
-from target.configuration.addresses import parse_address
-from target.configuration.credentials import expand_credentials
+from storage_model.options.address import Address
+from storage_model.options.broker import BROKER_KEYS, FORBIDDEN_KEY, Broker, parse_broker
+from storage_model.options.sizes import parse_copy_rate, parse_size
+from storage_model.reservations.replicated import SECOND_ARRAY_PORT_OFFSET
+from target.configuration.access import NO_AUTH, AccessConfig, check_luns, parse_access, parse_discovery
 from target.configuration.pairs import PairConfig, parse_pairs
-from target.configuration.portals import PortalGroupConfig, every_group, parse_portal_groups
-from target.configuration.remote_copy import SERIAL, RemoteCopyConfig, parse_remote_copy
+from target.configuration.portals import PortalGroupConfig, all_portal_groups, parse_portal_groups
+from target.configuration.remote_copy import SERIAL_PATTERN, RemoteCopyConfig, parse_remote_copy
+from target.configuration.systemd_credentials import expand_credentials
 from target.configuration.table import ConfigTable as _Table
+from target.configuration.table import parse_address
 from target.configuration.volumes import VolumeConfig, parse_volumes
 from target.configuration.web import WebConfig, parse_web
 from target.configuration.witness import WitnessConfig, parse_witness
@@ -45,10 +45,10 @@ class ArrayConfig:
     source: str = field(default="command line", compare=False)
     access: tuple[AccessConfig, ...] = ()
     """Who may log in, and to what; the first rule that fits holds. Empty: everybody, to everything."""
-    discovery: AccessConfig = NO_PROOF
+    discovery: AccessConfig = NO_AUTH
     """Only its accounts count: how initiators prove themselves for discovery."""
     portal_groups: tuple[PortalGroupConfig, ...] = ()
-    """Further ones, and settings of group 1, whose portals ``portals`` are (see ``portals.every_group``)."""
+    """Further ones, and settings of group 1, whose portals ``portals`` are (see ``portals.all_portal_groups``)."""
     background_rate: int = DEFAULT_BACKGROUND_RATE
     """Bytes per second that SANITIZE and FORMAT UNIT write, of all volumes together."""
     witness: WitnessConfig | None = None
@@ -75,20 +75,20 @@ def parse_background_rate(text: str, where: str) -> int:
     return rate
 
 
-def keep_volumes(config: ArrayConfig) -> ArrayConfig:
+def assign_default_files(config: ArrayConfig) -> ArrayConfig:
     """With a state directory, volumes that nobody has given a place live there, each in a file of its name."""
     if config.state_dir is None:
         return config
     volumes = (
         volume
-        if volume.file is not None or volume.memory or volume.remote
+        if volume.file is not None or volume.memory or volume.remote_url
         else replace(volume, file=f"{volume.name}.img")
         for volume in config.volumes
     )
     return replace(config, volumes=tuple(volumes))
 
 
-def serial_from(iqn: str) -> str:
+def serial_from_iqn(iqn: str) -> str:
     """An array serial number for an array that was given none: the same for the same name."""
     return str(10_000 + int.from_bytes(sha256(iqn.encode()).digest()[:4], "big") % 90_000)
 
@@ -106,32 +106,32 @@ def parse_config(text: str, source: str, credentials_directory: str | None = Non
         top = _Table(source, "", expand_credentials(tomllib.loads(text), credentials_directory, source))
     except (ValueError, RecursionError) as error:  # RecursionError: thousands of brackets; ValueError: of digits
         raise UserError(f"{source}: not TOML: {error}") from None
-    config = _array(_Table(source, "array", top.take("array", dict, required=True)), source)
+    config = _parse_array(_Table(source, "array", top.take("array", dict, required=True)), source)
     volumes = parse_volumes(source, top.take("volumes", list, []))
     remote_copy = None
     if (link := top.take("remote_copy", dict)) is not None:
         if config.iqn and not config.serial:
-            config = replace(config, serial=serial_from(config.iqn))
+            config = replace(config, serial=serial_from_iqn(config.iqn))
         remote_copy = parse_remote_copy(source, link, config.serial)
     pairs = parse_pairs(source, top.take("pairs", list, []), {volume.name: volume for volume in volumes})
     witness = top.take("witness", dict)
-    broker = _broker(_Table(source, "events", top.take("events", dict, {})))
+    broker = _parse_events(_Table(source, "events", top.take("events", dict, {})))
     web = parse_web(source, top.take("http", dict, {}))
     access = parse_access(source, top.take("access", list, []))
     check_luns(access, {volume.lun for volume in volumes})
     discovery = parse_discovery(source, top.take("discovery", dict, {}))
     groups = parse_portal_groups(source, top.take("portal_groups", list, []), config.portals)
-    if not every_group(config.portals, groups):
+    if not all_portal_groups(config.portals, groups):
         raise UserError(f"{source}: array.portals = [] must name at least one address")
-    top.end()
+    top.reject_unknown_keys()
     if remote_copy is not None and not config.serial:
         raise UserError(f"{source}: array.serial is missing: the other array names it as its peer_serial")
     if pairs and remote_copy is None:
         raise UserError(f"{source}: pairs need a [remote_copy] section that says where the other array is")
     highest = max((group.tag for group in groups), default=0)
-    if pairs and highest >= SECOND_ARRAY:
+    if pairs and highest >= SECOND_ARRAY_PORT_OFFSET:
         raise UserError(
-            f"{source}: portal_groups.tag = {highest} must be below {SECOND_ARRAY} where pairs are: in the table of a"
+            f"{source}: portal_groups.tag = {highest} must be below {SECOND_ARRAY_PORT_OFFSET} where pairs are: in the table of a"
             " pair's persistent reservations the numbers above are those of the other array"
         )
     config = replace(
@@ -146,30 +146,31 @@ def parse_config(text: str, source: str, credentials_directory: str | None = Non
         portal_groups=groups,
         witness=None if witness is None else parse_witness(source, witness),
     )
-    return keep_volumes(config)
+    return assign_default_files(config)
 
 
-def _array(array: _Table, source: str) -> ArrayConfig:
+def _parse_array(array: _Table, source: str) -> ArrayConfig:
     """What the [array] section says."""
     iqn = array.take("iqn", str)
     if iqn is not None:
-        check_iqn(iqn, array.where("iqn"))
+        check_iqn(iqn, array.key_location("iqn"))
     serial = array.take("serial", str)
-    if serial is not None and not SERIAL.fullmatch(serial):
-        raise UserError(f"{array.where('serial')} = {serial!r} must be five to twelve digits")
+    if serial is not None and not SERIAL_PATTERN.fullmatch(serial):
+        raise UserError(f"{array.key_location('serial')} = {serial!r} must be five to twelve digits")
     portals = tuple(
-        parse_address(str(text), array.where("portals")) for text in array.take("portals", list, [DEFAULT_PORTAL])
+        parse_address(str(text), array.key_location("portals"))
+        for text in array.take("portals", list, [DEFAULT_PORTAL])
     )
     state_dir = array.take("state_dir", str)
     if state_dir is not None:
-        state_dir = array.beside(state_dir)  # not to the working directory: the next start may have another one
+        state_dir = array.resolve_path(state_dir)  # not to the working directory: the next start may have another one
     rate = array.take("background_rate", str)
     background_rate = DEFAULT_BACKGROUND_RATE
     if rate is not None:
-        background_rate = parse_background_rate(rate, array.where("background_rate"))
-    copy_rate = parse_copy_rate(array.take("copy_rate", str, "unlimited"), array.where("copy_rate"))
+        background_rate = parse_background_rate(rate, array.key_location("background_rate"))
+    copy_rate = parse_copy_rate(array.take("copy_rate", str, "unlimited"), array.key_location("copy_rate"))
     allow_faults = array.take("allow_faults", bool, False)
-    array.end()
+    array.reject_unknown_keys()
     return ArrayConfig(
         iqn or "",
         serial or "",
@@ -182,13 +183,13 @@ def _array(array: _Table, source: str) -> ArrayConfig:
     )
 
 
-def _broker(events: _Table) -> Broker | None:
+def _parse_events(events: _Table) -> Broker | None:
     url = events.take("broker", str)
     values = {key: events.take(key, str) for key in (*BROKER_KEYS, FORBIDDEN_KEY)}
-    events.end()
+    events.reject_unknown_keys()
     for key, value in values.items():
         if value is not None and url is None:
-            raise UserError(f"{events.where(key)}: {events.where('broker')} is missing")
+            raise UserError(f"{events.key_location(key)}: {events.key_location('broker')} is missing")
         if value is not None and key.endswith("_file"):
-            values[key] = events.beside(value)
-    return None if url is None else parse_broker(url, values, events.where)
+            values[key] = events.resolve_path(value)
+    return None if url is None else parse_broker(url, values, events.key_location)

@@ -1,28 +1,129 @@
-"""Paths of systemd credentials (``LoadCredential=``) in the configuration file."""
+"""The access rules of a configuration, with the secrets that it names. [IO]
 
-import re
-from typing import Any
+The remote-copy link's key and certificates are read from where the configuration says they are.
+
+The witness's files are read from where the configuration says they are.
+"""
+
+import logging
+import ssl
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
 
 from storage_model.errors import UserError
+from storage_model.options.address import is_loopback
+from storage_model.options.secret import Secret
+from storage_model.process.secret_files import check_private_key, read_secret
+from target.configuration.access import NO_AUTH, AccessConfig, AccountConfig
+from target.configuration.remote_copy import LinkTlsConfig, RemoteCopyConfig
+from target.configuration.witness import WitnessConfig
+from target.iscsi.access import AccessRule
+from target.iscsi.chap import ChapAccount
+from target.link.authentication import MIN_KEY_BYTES
+from target.link.tls import LinkTls
+from target.runtime.machine_identity import is_this_machine
+from target.scsi.unit.lun_mask import LunMask
+from target.witness.etcd import Etcd
+from target.witness.registers import KeyValueStore, NoWitness
 
-_PREFIX = re.compile(r"\$(CREDENTIALS_DIRECTORY|\{CREDENTIALS_DIRECTORY\})/")
 
+def load_access_rules(
+    configs: Sequence[AccessConfig], discovery: AccessConfig = NO_AUTH
+) -> tuple[tuple[AccessRule, ...], AccessRule]:
+    """The rules, and the one with the accounts for discovery, with their secrets, read now.
 
-def expand_credentials(value: Any, directory: str | None, source: str, key: str = "") -> Any:
-    """Return parsed TOML in which ``directory`` replaces a leading ``$CREDENTIALS_DIRECTORY`` in ``*_file`` keys.
-
-    Raises UserError if a key uses the variable and ``directory`` is None.
+    Raises UserError, which names places and never a secret.
     """
-    if isinstance(value, dict):
-        prefix = f"{key}." if key else ""
-        return {name: expand_credentials(item, directory, source, prefix + name) for name, item in value.items()}
-    if isinstance(value, list):
-        return [expand_credentials(item, directory, source, key) for item in value]
-    if not (isinstance(value, str) and key.endswith("_file") and (match := _PREFIX.match(value))):
-        return value
-    if directory is None:
-        raise UserError(
-            f"{source}: {key} = {value!r}: CREDENTIALS_DIRECTORY is not set; add LoadCredential= to the systemd unit,"
-            " or set the variable to the directory that holds the file"
+    configs = (*configs, discovery)
+    rules = tuple(
+        AccessRule(
+            config.initiator,
+            config.addresses,
+            _build_lun_mask(config),
+            _load_account(config.chap),
+            _load_account(config.mutual),
         )
-    return f"{directory}/{value[match.end() :]}"
+        for config in configs
+    )
+    _check_secrets_differ(configs, rules)
+    return rules[:-1], rules[-1]
+
+
+def _build_lun_mask(config: AccessConfig) -> LunMask | None:
+    mask = LunMask(None if config.luns is None else frozenset(config.luns), config.read_only, config.near)
+    return None if mask == LunMask() else mask
+
+
+def _load_account(config: AccountConfig | None) -> ChapAccount | None:
+    return None if config is None else ChapAccount(config.user, read_secret(config.secret))
+
+
+def _check_secrets_differ(configs: Sequence[AccessConfig], rules: Sequence[AccessRule]) -> None:
+    """No secret may serve both directions: the target would answer an initiator's challenge (RFC 7143 §9.2.1)."""
+    initiators = {rule.chap.secret: config.where for rule, config in zip(rules, configs, strict=True) if rule.chap}
+    for rule, config in zip(rules, configs, strict=True):
+        if rule.mutual is not None and rule.mutual.secret in initiators:
+            other = initiators[rule.mutual.secret]
+            raise UserError(f"{config.where}: the mutual secret is also the CHAP secret of {other}: they must differ")
+
+
+@dataclass(frozen=True, slots=True)
+class LinkSecurity:
+    """What the link has of both."""
+
+    key: Secret | None = None
+    tls: LinkTls | None = None
+
+
+def load_link_security(config: RemoteCopyConfig) -> LinkSecurity:
+    """Read now. Raises UserError, which names places and never a secret."""
+    key = None if config.key is None else read_secret(config.key, "link key", MIN_KEY_BYTES)
+    return LinkSecurity(key, None if config.tls is None else _load_tls(config.tls))
+
+
+def _load_tls(config: LinkTlsConfig) -> LinkTls:
+    check_private_key(config.private_key_file, config.where + "private_key_file")
+    for key, file in (("certificate_file", config.certificate_file), ("ca_file", config.ca_file)):
+        try:
+            Path(file).read_bytes()
+        except OSError as error:
+            raise UserError(f"{config.where}{key}: {file}: {error.strerror}") from None
+    try:
+        return LinkTls.from_files(config.certificate_file, config.private_key_file, config.ca_file)
+    except (ssl.SSLError, ValueError) as error:
+        files = f"{config.certificate_file}, {config.private_key_file}, {config.ca_file}"
+        reason = getattr(error, "reason", None) or error
+        raise UserError(f"{config.where}certificate_file, private_key_file, ca_file: {files}: {reason}") from None
+
+
+log = logging.getLogger("pairvol.witness")
+
+_SAME_MACHINE_REASON = "it is on this array's machine, and would be lost with it"
+_MIN_PASSWORD_BYTES = 1
+
+
+def load_witness(config: WitnessConfig, other_host: str) -> KeyValueStore:
+    """Read now; the other array is at ``other_host``. Raises UserError, which names places and never a secret."""
+    hosts = [endpoint.host for endpoint in config.endpoints]
+    if all(map(is_this_machine, hosts)):
+        # It counts where all is tried on one machine, and behind loopback, which may be a tunnel.
+        if not is_this_machine(other_host) and not any(host == "localhost" or is_loopback(host) for host in hosts):
+            return NoWitness(_SAME_MACHINE_REASON)
+        log.warning("witness: unless that is a tunnel, %s", _SAME_MACHINE_REASON)
+    password = None if config.password is None else read_secret(config.password, "etcd password", _MIN_PASSWORD_BYTES)
+    tls = _load_tls_context(config) if any(endpoint.tls for endpoint in config.endpoints) else None
+    return Etcd(config.endpoints, tls, config.user, password)
+
+
+def _load_tls_context(config: WitnessConfig) -> ssl.SSLContext:
+    if config.private_key_file is not None:
+        check_private_key(config.private_key_file, config.where + "private_key_file")
+    try:
+        context = ssl.create_default_context(cafile=config.ca_file)
+        if config.certificate_file is not None:
+            context.load_cert_chain(config.certificate_file, config.private_key_file, password="")
+    except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
+        reason = getattr(error, "reason", None) or getattr(error, "strerror", None) or error
+        raise UserError(f"{config.where}ca_file, certificate_file, private_key_file: {reason}") from None
+    return context

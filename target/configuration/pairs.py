@@ -5,10 +5,10 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from storage_model.agreement import MAX_GROUP_PAIRS
 from storage_model.errors import UserError
-from storage_model.pair_state import FenceLevel
-from storage_model.sizes import parse_copy_rate
+from storage_model.options.sizes import parse_copy_rate
+from storage_model.pair.agreement import MAX_GROUP_PAIRS
+from storage_model.pair.states import FenceLevel
 from target.configuration.table import ConfigTable
 from target.configuration.volumes import VolumeConfig, check_name
 
@@ -23,9 +23,9 @@ class PairConfig:
     fence: FenceLevel
     copy_rate: int | None = None
     """Bytes per second at which it is copied; None: its part of the array's. 0: as fast as it goes."""
-    stretched: bool = False
+    is_stretched: bool = False
     """Hosts read and write it at both arrays, and one of them goes on when they lose each other."""
-    leased: bool = False
+    uses_read_lease: bool = False
     """Reads of a stretched pair do not ask the other array, but rely on a lease."""
 
 
@@ -35,36 +35,36 @@ def parse_pairs(source: str, entries: list[Any], volumes: Mapping[str, VolumeCon
     members = Counter[str]()
     for number, entry in enumerate(entries):
         table = ConfigTable(source, f"pairs[{number}]", entry)
-        name = check_name(table.take("name", str, required=True), table.where("name"))
-        group = check_name(table.take("group", str, name), table.where("group"))
+        name = check_name(table.take("name", str, required=True), table.key_location("name"))
+        group = check_name(table.take("group", str, name), table.key_location("group"))
         volume = table.take("volume", str, required=True)
         fence = table.take("fence", str, "never")
         rate = table.take("copy_rate", str)
-        copy_rate = None if rate is None else parse_copy_rate(rate, table.where("copy_rate"))
+        copy_rate = None if rate is None else parse_copy_rate(rate, table.key_location("copy_rate"))
         stretched = table.take("stretched", bool, False)
         reads = table.take("reads", str, "confirmed")
-        table.end()
+        table.reject_unknown_keys()
         if name in pairs:
-            raise UserError(f"{table.where('name')} = {name!r} is used twice")
+            raise UserError(f"{table.key_location('name')} = {name!r} is used twice")
         if volume not in volumes or volume in paired:
             reason = "is in two pairs" if volume in paired else "is not one of the volumes"
-            raise UserError(f"{table.where('volume')} = {volume!r} {reason}")
+            raise UserError(f"{table.key_location('volume')} = {volume!r} {reason}")
         if volumes[volume].memory:
-            raise UserError(f"{table.where('volume')} = {volume!r} is in memory: a paired volume needs a file")
+            raise UserError(f"{table.key_location('volume')} = {volume!r} is in memory: a paired volume needs a file")
         if volumes[volume].write_protected or volumes[volume].removable:
             # A copy is written by the other array, and its medium cannot be taken out at one site only.
             kind = "write protected" if volumes[volume].write_protected else "removable"
-            raise UserError(f"{table.where('volume')} = {volume!r} is {kind}, which a paired volume cannot be")
+            raise UserError(f"{table.key_location('volume')} = {volume!r} is {kind}, which a paired volume cannot be")
         if volumes[volume].encrypted:
-            raise UserError(f"{table.where('volume')} = {volume!r} is encrypted: a paired volume is not")
+            raise UserError(f"{table.key_location('volume')} = {volume!r} is encrypted: a paired volume is not")
         if fence.upper() not in FenceLevel.__members__:
-            raise UserError(f"{table.where('fence')} = {fence!r} must be never, data or status")
+            raise UserError(f"{table.key_location('fence')} = {fence!r} must be never, data or status")
         if reads not in ("confirmed", "lease"):
-            raise UserError(f"{table.where('reads')} = {reads!r} must be confirmed or lease")
+            raise UserError(f"{table.key_location('reads')} = {reads!r} must be confirmed or lease")
         if reads == "lease" and not stretched:
-            raise UserError(f"{table.where('reads')} = 'lease' is for stretched pairs")
+            raise UserError(f"{table.key_location('reads')} = 'lease' is for stretched pairs")
         if stretched and fence != "never":
-            raise UserError(f"{table.where('stretched')} = true is not possible with fence = {fence!r}")
+            raise UserError(f"{table.key_location('stretched')} = true is not possible with fence = {fence!r}")
         if (
             stretched
             and any(pair.group == group for pair in pairs.values())
@@ -73,14 +73,14 @@ def parse_pairs(source: str, entries: list[Any], volumes: Mapping[str, VolumeCon
                 for each in (volume, *(pair.volume for pair in pairs.values() if pair.group == group))
             )
         ):
-            raise UserError(f"{table.where('stretched')} = true: a quorum volume has a group of its own then")
-        if any(pair.group == group and pair.stretched is not stretched for pair in pairs.values()):
-            raise UserError(f"{table.where('stretched')} must be the same for all pairs of group {group}")
+            raise UserError(f"{table.key_location('stretched')} = true: a quorum volume has a group of its own then")
+        if any(pair.group == group and pair.is_stretched is not stretched for pair in pairs.values()):
+            raise UserError(f"{table.key_location('stretched')} must be the same for all pairs of group {group}")
         paired.add(volume)
         pairs[name] = PairConfig(name, group, volume, FenceLevel[fence.upper()], copy_rate, stretched, reads == "lease")
         members[group] += 1
         if members[group] > MAX_GROUP_PAIRS:
-            raise UserError(f"{table.where('group')} = {group!r} has more than {MAX_GROUP_PAIRS} pairs")
+            raise UserError(f"{table.key_location('group')} = {group!r} has more than {MAX_GROUP_PAIRS} pairs")
     return tuple(pairs.values())
 
 

@@ -5,16 +5,15 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from storage_model.address import Address, format_address, is_any_address
 from storage_model.errors import UserError
-from storage_model.standards.scsi_target_port_groups import SETTABLE_STATES, AccessState, access_state
-from target.configuration.addresses import parse_address
-from target.configuration.table import ConfigTable
+from storage_model.options.address import Address, format_address, is_wildcard_address
+from storage_model.standards.scsi_target_port_groups import SETTABLE_STATES, AccessState, parse_access_state
+from target.configuration.table import ConfigTable, parse_address
 
 MAX_PORTAL_GROUPS = 64
 MAX_PORTALS = 64
 """One portal group has at most so many portals."""
-FIRST_GROUP = 1
+DEFAULT_GROUP_TAG = 1
 """Its portals are array.portals."""
 
 
@@ -34,10 +33,10 @@ class PortalGroupConfig:
     advertise: tuple[str, ...] = ()
 
 
-def every_group(portals: Sequence[Address], groups: Iterable[PortalGroupConfig]) -> tuple[PortalGroupConfig, ...]:
+def all_portal_groups(portals: Sequence[Address], groups: Iterable[PortalGroupConfig]) -> tuple[PortalGroupConfig, ...]:
     """The groups that have a portal, by tag. ``portals`` are those of group 1; ``groups`` may have its settings."""
-    by_tag = {FIRST_GROUP: PortalGroupConfig(FIRST_GROUP)} | {group.tag: group for group in groups}
-    by_tag[FIRST_GROUP] = replace(by_tag[FIRST_GROUP], portals=tuple(portals))
+    by_tag = {DEFAULT_GROUP_TAG: PortalGroupConfig(DEFAULT_GROUP_TAG)} | {group.tag: group for group in groups}
+    by_tag[DEFAULT_GROUP_TAG] = replace(by_tag[DEFAULT_GROUP_TAG], portals=tuple(portals))
     return tuple(group for _, group in sorted(by_tag.items()) if group.portals)
 
 
@@ -46,69 +45,71 @@ def parse_portal_groups(source: str, entries: list[Any], portals: Sequence[Addre
     if len(entries) > MAX_PORTAL_GROUPS:
         raise UserError(f"{source}: {len(entries)} portal_groups, at most {MAX_PORTAL_GROUPS} are possible")
     groups: dict[int, PortalGroupConfig] = {}
-    taken = {address: FIRST_GROUP for address in portals if address[1]}
+    taken = {address: DEFAULT_GROUP_TAG for address in portals if address[1]}
     for number, entry in enumerate(entries):
         table = ConfigTable(source, f"portal_groups[{number}]", entry)
-        group = _portal_group(table)
+        group = _parse_portal_group(table)
         if group.tag in groups:
-            raise UserError(f"{table.where('tag')} = {group.tag} is used twice")
+            raise UserError(f"{table.key_location('tag')} = {group.tag} is used twice")
         for address in group.portals:
             if address in taken:
-                where, text = table.where("portals"), format_address(address)
+                where, text = table.key_location("portals"), format_address(address)
                 raise UserError(f"{where}: {text!r} belongs to portal group {taken[address]} already")
             if address[1]:
                 taken[address] = group.tag
-        own = portals if group.tag == FIRST_GROUP else group.portals
+        own = portals if group.tag == DEFAULT_GROUP_TAG else group.portals
         if group.redirect in (*map(format_address, own), *group.advertise):
-            raise UserError(f"{table.where('redirect')} = {group.redirect!r} is a portal of the group itself")
+            raise UserError(f"{table.key_location('redirect')} = {group.redirect!r} is a portal of the group itself")
         groups[group.tag] = group
     return tuple(groups.values())
 
 
-def _portal_group(table: ConfigTable) -> PortalGroupConfig:
+def _parse_portal_group(table: ConfigTable) -> PortalGroupConfig:
     tag = table.take("tag", int, required=True)
     if not 1 <= tag <= 0xFFFF:
-        raise UserError(f"{table.where('tag')} = {tag} must be 1 to 65535")
-    where = table.where("portals")
+        raise UserError(f"{table.key_location('tag')} = {tag} must be 1 to 65535")
+    where = table.key_location("portals")
     portals = tuple(parse_address(str(text), where) for text in table.take("portals", list, []))
-    if tag == FIRST_GROUP and portals:
-        raise UserError(f"{where}: the portals of group {FIRST_GROUP} are array.portals")
-    if tag != FIRST_GROUP and not 1 <= len(portals) <= MAX_PORTALS:
+    if tag == DEFAULT_GROUP_TAG and portals:
+        raise UserError(f"{where}: the portals of group {DEFAULT_GROUP_TAG} are array.portals")
+    if tag != DEFAULT_GROUP_TAG and not 1 <= len(portals) <= MAX_PORTALS:
         raise UserError(f"{where} must name 1 to {MAX_PORTALS} addresses")
     name = table.take("alua", str, str(AccessState.ACTIVE_OPTIMIZED))
-    state = access_state(name)
+    state = parse_access_state(name)
     if state is None:
         possible = ", ".join(map(str, SETTABLE_STATES))
-        raise UserError(f"{table.where('alua')} = {name!r} must be one of {possible}")
+        raise UserError(f"{table.key_location('alua')} = {name!r} must be one of {possible}")
     redirect = table.take("redirect", str, "")
     if redirect:
-        redirect = _dialled(redirect, table.where("redirect"))
+        redirect = _parse_reachable_address(redirect, table.key_location("redirect"))
     advertise = table.take("advertise", object, [])  # one address, or a list
     texts = advertise if isinstance(advertise, list) else [advertise]
     if len(texts) > MAX_PORTALS:
-        raise UserError(f"{table.where('advertise')} has {len(texts)} addresses, at most {MAX_PORTALS} are possible")
-    told = tuple(_dialled(str(text), table.where("advertise")) for text in texts)
-    table.end()
+        raise UserError(
+            f"{table.key_location('advertise')} has {len(texts)} addresses, at most {MAX_PORTALS} are possible"
+        )
+    told = tuple(_parse_reachable_address(str(text), table.key_location("advertise")) for text in texts)
+    table.reject_unknown_keys()
     return PortalGroupConfig(tag, portals, state, redirect, told)
 
 
-def _dialled(text: str, where: str) -> str:
+def _parse_reachable_address(text: str, where: str) -> str:
     """``host:port`` of a place where initiators are sent."""
     address = parse_address(text, where)
     if not address[1]:
         raise UserError(f"{where} = {text!r}: nobody can log in to port 0")
-    if is_any_address(address[0]):
+    if is_wildcard_address(address[0]):
         raise UserError(f"{where} = {text!r}: that is any address, name the one that initiators reach")
     return format_address(address)
 
 
-def parse_portal_word(text: str, option: str = "--portal") -> tuple[Address, int]:
+def parse_portal_option(text: str, option: str = "--portal") -> tuple[Address, int]:
     """``HOST:PORT[,TAG]`` of the command line; without a tag, group 1."""
     where = f"{option} {text}"
     address, comma, tag = text.partition(",")
     if comma and not (re.fullmatch("[0-9]{1,5}", tag) and 1 <= int(tag) <= 0xFFFF):
         raise UserError(f"{where}: {tag!r} is not a portal group tag (1 to 65535)")
-    return parse_address(address, option), int(tag) if comma else FIRST_GROUP
+    return parse_address(address, option), int(tag) if comma else DEFAULT_GROUP_TAG
 
 
 def replace_portals(
@@ -124,23 +125,23 @@ def replace_portals(
     named: dict[int, tuple[Address, ...]] = {}
     for address, tag in words:
         named[tag] = (*named.get(tag, ()), address)
-    portals = named.pop(FIRST_GROUP, portals)
+    portals = named.pop(DEFAULT_GROUP_TAG, portals)
     by_tag = {group.tag: group for group in groups}
     for tag, addresses in named.items():
         by_tag[tag] = replace(by_tag.get(tag, PortalGroupConfig(tag)), portals=addresses)
     if len(by_tag) > MAX_PORTAL_GROUPS or any(len(addresses) > MAX_PORTALS for addresses in named.values()):
         raise UserError(f"--portal: at most {MAX_PORTAL_GROUPS} groups of {MAX_PORTALS} portals are possible")
-    tags = {group.tag for group in every_group(portals, by_tag.values())}
-    for tag, told in _advertised(advertise, tags).items():
+    tags = {group.tag for group in all_portal_groups(portals, by_tag.values())}
+    for tag, told in _parse_advertise_options(advertise, tags).items():
         by_tag[tag] = replace(by_tag.get(tag, PortalGroupConfig(tag)), advertise=told)
     return portals, tuple(by_tag.values())
 
 
-def _advertised(words: Iterable[str], tags: Collection[int]) -> dict[int, tuple[str, ...]]:
+def _parse_advertise_options(words: Iterable[str], tags: Collection[int]) -> dict[int, tuple[str, ...]]:
     told: dict[int, tuple[str, ...]] = {}
     for text in words:
-        _, tag = parse_portal_word(text, "--advertise")
+        _, tag = parse_portal_option(text, "--advertise")
         if tag not in tags:
             raise UserError(f"--advertise {text}: there is no portal group {tag} (--portal HOST:PORT,{tag} makes it)")
-        told[tag] = (*told.get(tag, ()), _dialled(text.partition(",")[0], "--advertise"))
+        told[tag] = (*told.get(tag, ()), _parse_reachable_address(text.partition(",")[0], "--advertise"))
     return told

@@ -7,21 +7,35 @@ from storage_model.errors import UserError
 from storage_model.standards.scsi_target_port_groups import AccessState
 from target.configuration.config import ArrayConfig
 from target.configuration.pairs import PairConfig
-from target.configuration.portals import PortalGroupConfig, every_group
+from target.configuration.portals import PortalGroupConfig, all_portal_groups
 from target.configuration.volumes import VolumeConfig
 
 # Or looked at more closely.
-_FREE_OF_ARRAY = ("volumes", "pairs", "portals", "portal_groups", "access", "discovery", "copy_rate", "source")
-_FREE_OF_VOLUME = ("size_bytes",)
+_RELOADABLE_ARRAY_FIELDS = (
+    "volumes",
+    "pairs",
+    "portals",
+    "portal_groups",
+    "access",
+    "discovery",
+    "copy_rate",
+    "source",
+)
+_RELOADABLE_VOLUME_FIELDS = ("size_bytes",)
 # Any other field is the key array.NAME.
-_WHERE = {"remote_copy": "[remote_copy]", "witness": "[witness]", "broker": "events.broker", "web": "[http]"}
+_CONFIG_KEY_BY_FIELD = {
+    "remote_copy": "[remote_copy]",
+    "witness": "[witness]",
+    "broker": "events.broker",
+    "web": "[http]",
+}
 
 
 @dataclass(frozen=True, slots=True)
 class VolumeChanges:
     """Volumes as the new configuration has them, but for ``removed``, which it has not."""
 
-    kept: tuple[VolumeConfig, ...]
+    retained: tuple[VolumeConfig, ...]
     added: tuple[VolumeConfig, ...]
     removed: tuple[VolumeConfig, ...]
 
@@ -31,12 +45,12 @@ def volume_changes(old: ArrayConfig, new: ArrayConfig) -> VolumeChanges:
     before = {volume.name: volume for volume in old.volumes}
     after = {volume.name: volume for volume in new.volumes}
     removed = tuple(volume for volume in old.volumes if volume.name not in after)
-    _check_fixed(old, new)
+    _check_array_unchanged(old, new)
     for volume in new.volumes:
         if volume.name in before:
-            _check_same(before[volume.name], volume, new.source)
+            _check_volume_unchanged(before[volume.name], volume, new.source)
             if volume.rbd is not None and old.is_paired(volume) != new.is_paired(volume):
-                raise _fixed(new.source, f"whether {volume.remote} has a pair")
+                raise _not_reloadable_error(new.source, f"whether {volume.remote_url} has a pair")
     freed = {volume.file: volume.name for volume in removed if volume.file is not None}
     added = tuple(volume for volume in new.volumes if volume.name not in before)
     for volume in added:
@@ -74,40 +88,44 @@ def changed_copy_rates(old: ArrayConfig, new: ArrayConfig) -> dict[str, int | No
     return {pair.name: pair.copy_rate for pair in new.pairs if pair.copy_rate != before.get(pair.name, pair.copy_rate)}
 
 
-def _check_fixed(old: ArrayConfig, new: ArrayConfig) -> None:
+def _check_array_unchanged(old: ArrayConfig, new: ArrayConfig) -> None:
     for field in fields(ArrayConfig):
-        if field.name not in _FREE_OF_ARRAY and getattr(old, field.name) != getattr(new, field.name):
-            raise _fixed(new.source, _WHERE.get(field.name, f"array.{field.name}"))
-    before, after = ({group.tag: group.portals for group in _groups(config)} for config in (old, new))
+        if field.name not in _RELOADABLE_ARRAY_FIELDS and getattr(old, field.name) != getattr(new, field.name):
+            raise _not_reloadable_error(new.source, _CONFIG_KEY_BY_FIELD.get(field.name, f"array.{field.name}"))
+    before, after = ({group.tag: group.portals for group in _portal_groups(config)} for config in (old, new))
     for tag in sorted(before.keys() | after.keys()):
         if before.get(tag) != after.get(tag):
-            raise _fixed(new.source, f"the portals of group {tag}")
+            raise _not_reloadable_error(new.source, f"the portals of group {tag}")
 
 
-def _check_same(before: VolumeConfig, after: VolumeConfig, source: str) -> None:
+def _check_volume_unchanged(before: VolumeConfig, after: VolumeConfig, source: str) -> None:
     for field in fields(VolumeConfig):
-        if field.name not in _FREE_OF_VOLUME and getattr(before, field.name) != getattr(after, field.name):
+        if field.name not in _RELOADABLE_VOLUME_FIELDS and getattr(before, field.name) != getattr(after, field.name):
             # Without numbers of its own a volume has its place's, which a volume removed before it changes.
             kept = f" (lun = {before.lun} and ldev = {before.ldev} keep its numbers)"
             hint = kept if field.name in ("lun", "ldev") else ""
-            raise _fixed(source, f"{field.name} of volume {after.name}", hint)
+            raise _not_reloadable_error(source, f"{field.name} of volume {after.name}", hint)
 
 
-def _fixed(source: str, what: str, hint: str = "") -> UserError:
+def _not_reloadable_error(source: str, what: str, hint: str = "") -> UserError:
     return UserError(f"{source}: {what} cannot change while the array runs{hint}")
 
 
-def _groups(config: ArrayConfig) -> tuple[PortalGroupConfig, ...]:
-    return every_group(config.portals, config.portal_groups)
+def _portal_groups(config: ArrayConfig) -> tuple[PortalGroupConfig, ...]:
+    return all_portal_groups(config.portals, config.portal_groups)
 
 
-def state_changes(old: ArrayConfig, new: ArrayConfig) -> dict[int, AccessState]:
+def access_state_changes(old: ArrayConfig, new: ArrayConfig) -> dict[int, AccessState]:
     """The groups whose configured access state is another one. One that a host has set stays, if the file did."""
-    before = {group.tag: group.access_state for group in _groups(old)}
-    return {group.tag: group.access_state for group in _groups(new) if before.get(group.tag) is not group.access_state}
+    before = {group.tag: group.access_state for group in _portal_groups(old)}
+    return {
+        group.tag: group.access_state
+        for group in _portal_groups(new)
+        if before.get(group.tag) is not group.access_state
+    }
 
 
-def checked_growth(config: VolumeConfig, size_bytes: int, file_bytes: int, source: str) -> int:
+def check_new_size(config: VolumeConfig, size_bytes: int, file_bytes: int, source: str) -> int:
     """The size that a volume of ``size_bytes`` shall have; ``file_bytes``: what its file has.
 
     Raises UserError for what is no growth.

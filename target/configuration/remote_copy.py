@@ -4,13 +4,12 @@ import re
 from dataclasses import dataclass, field
 from typing import Any
 
-from storage_model.address import Address
 from storage_model.errors import UserError
-from storage_model.secret import SecretSource
-from target.configuration.addresses import parse_address
-from target.configuration.table import ConfigTable
+from storage_model.options.address import Address
+from storage_model.options.secret import SecretSource
+from target.configuration.table import ConfigTable, parse_address
 
-SERIAL = re.compile(r"[0-9]{5,12}")
+SERIAL_PATTERN = re.compile(r"[0-9]{5,12}")
 _TLS_KEYS = ("certificate_file", "private_key_file", "ca_file")
 
 
@@ -39,24 +38,26 @@ class RemoteCopyConfig:
 def parse_remote_copy(source: str, values: dict[str, Any], serial: str) -> RemoteCopyConfig:
     """Read ``[remote_copy]`` of array ``serial``; files are relative to the directory of the file ``source``."""
     table = ConfigTable(source, "remote_copy", values)
-    listen = parse_address(table.take("listen", str, required=True), table.where("listen"))
-    peer = parse_address(table.take("peer", str, required=True), table.where("peer"))
+    listen = parse_address(table.take("listen", str, required=True), table.key_location("listen"))
+    peer = parse_address(table.take("peer", str, required=True), table.key_location("peer"))
     peer_serial = table.take("peer_serial", str, required=True)
     key = table.take_secret("key")
-    tls = _tls(table)
-    table.end()
-    if not SERIAL.fullmatch(peer_serial) or peer_serial == serial:
-        raise UserError(f"{table.where('peer_serial')} = {peer_serial!r} must be the other array's serial number")
+    tls = _parse_tls(table)
+    table.reject_unknown_keys()
+    if not SERIAL_PATTERN.fullmatch(peer_serial) or peer_serial == serial:
+        raise UserError(
+            f"{table.key_location('peer_serial')} = {peer_serial!r} must be the other array's serial number"
+        )
     return RemoteCopyConfig(listen, peer, peer_serial, key, tls)
 
 
-def _tls(table: ConfigTable) -> LinkTlsConfig | None:
+def _parse_tls(table: ConfigTable) -> LinkTlsConfig | None:
     files: dict[str, str | None] = {key: table.take(key, str) for key in _TLS_KEYS}
-    paths = [table.beside(file) for file in files.values() if file is not None]
+    paths = [table.resolve_path(file) for file in files.values() if file is not None]
     if not paths:
         return None
     for key, file in files.items():
         if file is None:
-            raise UserError(f"{table.where(key)} is missing: TLS needs {', '.join(_TLS_KEYS)}")
+            raise UserError(f"{table.key_location(key)} is missing: TLS needs {', '.join(_TLS_KEYS)}")
     certificate, private_key, ca = paths
-    return LinkTlsConfig(certificate, private_key, ca, table.where(""))
+    return LinkTlsConfig(certificate, private_key, ca, table.key_location(""))

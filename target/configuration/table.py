@@ -1,11 +1,15 @@
-"""One TOML table, read key by key: every wrong or unknown key is one line that names file and key."""
+"""One TOML table, read key by key: every wrong or unknown key is one line that names file and key.
+
+Addresses in the array's configuration.
+"""
 
 from pathlib import PurePath
 from typing import Any
 
 from storage_model.errors import UserError
-from storage_model.secret import SecretSource, is_variable
-from storage_model.suggestion import did_you_mean
+from storage_model.options.address import Address, split_address
+from storage_model.options.secret import SecretSource, is_env_var_name
+from storage_model.options.suggestion import did_you_mean
 
 
 class ConfigTable:
@@ -17,42 +21,50 @@ class ConfigTable:
         self._source = source
         self._path = path
         self._values: dict[str, Any] = dict(values)
-        self._known: list[str] = []
+        self._known_keys: list[str] = []
 
-    def where(self, key: str) -> str:
+    def key_location(self, key: str) -> str:
         return f"{self._source}: {self._path + '.' if self._path else ''}{key}"
 
-    def beside(self, file: str) -> str:
+    def resolve_path(self, file: str) -> str:
         """The path of a file or directory that the table names: a relative one is relative to the table's own file."""
         return str(PurePath(self._source).parent / file)
 
     def take(self, key: str, kind: type, default: Any = None, *, required: bool = False) -> Any:
-        self._known.append(key)
+        self._known_keys.append(key)
         if key not in self._values:
             if required:
-                raise UserError(f"{self.where(f'[{key}]' if kind is dict else key)} is missing")
+                raise UserError(f"{self.key_location(f'[{key}]' if kind is dict else key)} is missing")
             return default
         value = self._values.pop(key)
         if kind is list and isinstance(value, dict):  # TOML's own trap
-            raise UserError(f"{self.where(f'[{key}]')} must be written with two brackets, [[{key}]]")
+            raise UserError(f"{self.key_location(f'[{key}]')} must be written with two brackets, [[{key}]]")
         if not isinstance(value, kind) or (kind is int and isinstance(value, bool)):
             words = {str: "text", int: "a whole number", bool: "true or false", list: "a list", dict: "a table"}
-            raise UserError(f"{self.where(key)} = {value!r} must be {words[kind]}")
+            raise UserError(f"{self.key_location(key)} = {value!r} must be {words[kind]}")
         return value
 
     def take_secret(self, name: str) -> SecretSource | None:
         """Where ``name`` is kept: the keys ``NAME_file`` and ``NAME_env``, of which there is one at most."""
         file, variable = self.take(f"{name}_file", str), self.take(f"{name}_env", str)
         if file is not None and variable is not None:
-            raise UserError(f"{self.where(f'{name}_file')} or {name}_env must say where the {name} is, not both")
+            raise UserError(f"{self.key_location(f'{name}_file')} or {name}_env must say where the {name} is, not both")
         if file is not None:
-            return SecretSource(file=self.beside(file), where=self.where(f"{name}_file"))
+            return SecretSource(file=self.resolve_path(file), key_label=self.key_location(f"{name}_file"))
         if variable is None:
             return None
-        if not is_variable(variable):  # not shown: somebody may have put the secret itself there
-            raise UserError(f"{self.where(f'{name}_env')} must be the name of an environment variable")
-        return SecretSource(variable=variable, where=self.where(f"{name}_env"))
+        if not is_env_var_name(variable):  # not shown: somebody may have put the secret itself there
+            raise UserError(f"{self.key_location(f'{name}_env')} must be the name of an environment variable")
+        return SecretSource(variable=variable, key_label=self.key_location(f"{name}_env"))
 
-    def end(self) -> None:
+    def reject_unknown_keys(self) -> None:
         for key in self._values:
-            raise UserError(f"{self.where(key)} is not a known key{did_you_mean(key, self._known)}")
+            raise UserError(f"{self.key_location(key)} is not a known key{did_you_mean(key, self._known_keys)}")
+
+
+def parse_address(text: str, where: str) -> Address:
+    """``host:port`` or ``[ipv6]:port``; port 0 lets the system choose. ``where`` names the place in an error."""
+    try:
+        return split_address(text)
+    except ValueError:
+        raise UserError(f"{where}: {text!r} is not an address (host:port, as 127.0.0.1:3260 or [::1]:3260)") from None

@@ -10,11 +10,11 @@ from storage_model.errors import UserError
 from target.configuration.config import ArrayConfig
 from target.configuration.volumes import VolumeConfig
 
-_COUNTED = re.compile(r"volume[0-9]+\.img")
-"""Matches the files of volumes that the command line counts: see ``config.keep_volumes``."""
+_AUTO_NAMED_FILE = re.compile(r"volume[0-9]+\.img")
+"""Matches the files of volumes that the command line counts: see ``config.assign_default_files``."""
 
 
-def in_working_directory(volume: VolumeConfig) -> VolumeConfig:
+def make_paths_absolute(volume: VolumeConfig) -> VolumeConfig:
     """What the command line says of a relative path."""
     volume = replace(volume, ceph_conf=volume.ceph_conf and os.path.abspath(volume.ceph_conf))
     return volume if volume.file is None else replace(volume, file=os.path.abspath(volume.file))
@@ -25,14 +25,14 @@ def base_directory(config: ArrayConfig) -> Path:
     return Path(config.source).parent if config.state_dir is None else Path(config.state_dir)
 
 
-def check_none_forgotten(config: ArrayConfig) -> None:
+def check_no_misplaced_files(config: ArrayConfig) -> None:
     """Raises ``UserError`` where a new, empty file would be served while the full one lies elsewhere."""
     base = base_directory(config)
     used = {(base / volume.file).name for volume in config.volumes if volume.file is not None}
     for volume in config.volumes:
         if volume.file is None or (base / volume.file).exists():
             continue
-        for place in _other_places(config, volume.file, used):
+        for place in _candidate_paths(config, volume.file, used):
             if place.is_file():
                 raise UserError(
                     f"volume {volume.name}: {base / volume.file} is missing, but {place} is there."
@@ -40,27 +40,31 @@ def check_none_forgotten(config: ArrayConfig) -> None:
                 )
 
 
-def _other_places(config: ArrayConfig, file: str, used: set[str]) -> Iterator[Path]:
+def _candidate_paths(config: ArrayConfig, file: str, used: set[str]) -> Iterator[Path]:
     base = base_directory(config)
-    if _COUNTED.fullmatch(file):  # counted otherwise than before: one was left out, or came first
+    if _AUTO_NAMED_FILE.fullmatch(file):  # counted otherwise than before: one was left out, or came first
         yield from (
-            path for path in sorted(base.glob("*.img")) if _COUNTED.fullmatch(path.name) and path.name not in used
+            path
+            for path in sorted(base.glob("*.img"))
+            if _AUTO_NAMED_FILE.fullmatch(path.name) and path.name not in used
         )
     elif not os.path.isabs(file):
         yield Path(config.source).parent / file  # before there was a state directory
 
 
-def with_known_paths(old: ArrayConfig, new: ArrayConfig) -> ArrayConfig:
+def keep_equivalent_paths(old: ArrayConfig, new: ArrayConfig) -> ArrayConfig:
     """The new configuration, with the old path of each file that it only spells otherwise."""
     before = {volume.name: volume.file for volume in old.volumes}
     volumes = (
-        replace(volume, file=before[volume.name]) if _same(old, before.get(volume.name), new, volume.file) else volume
+        replace(volume, file=before[volume.name])
+        if _is_path_alias(old, before.get(volume.name), new, volume.file)
+        else volume
         for volume in new.volumes
     )
     return replace(new, volumes=tuple(volumes))
 
 
-def _same(old: ArrayConfig, before: str | None, new: ArrayConfig, after: str | None) -> bool:
+def _is_path_alias(old: ArrayConfig, before: str | None, new: ArrayConfig, after: str | None) -> bool:
     if before is None or after is None or before == after:
         return False
     try:

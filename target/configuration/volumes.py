@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from storage_model.errors import UserError
-from storage_model.sizes import parse_size
-from storage_model.suggestion import did_you_mean
+from storage_model.options.sizes import parse_size
+from storage_model.options.suggestion import did_you_mean
 from target.configuration.table import ConfigTable
 
 MAX_VOLUMES = 4096
@@ -51,27 +51,27 @@ class VolumeConfig:
     """The URI of an NBD server's export, in the place of a file."""
 
     @property
-    def remote(self) -> str | None:
+    def remote_url(self) -> str | None:
         """Where it is, if that is another machine's business."""
         return self.nbd if self.rbd is None else f"rbd:{self.rbd}"
 
 
-_VALUE_WORDS = ("file", "block", "physical", "name", "faults", "rbd", "ceph-conf", "ceph-user", "nbd")
+_VALUE_KEYS = ("file", "block", "physical", "name", "faults", "rbd", "ceph-conf", "ceph-user", "nbd")
 _VALUE_USAGE = "file=PATH, block=512|4096, physical=SIZE, name=NAME, faults=PATH, rbd=POOL/IMAGE, nbd=URI"
-_FLAG_WORDS = ("memory", "thin", "full", "write-protected", "removable", "encrypted", "quorum")
+_FLAG_KEYS = ("memory", "thin", "full", "write-protected", "removable", "encrypted", "quorum")
 
 
-def parse_volume_words(text: str, lun: int) -> VolumeConfig:
+def parse_volume_option(text: str, lun: int) -> VolumeConfig:
     """``--volume 64MiB,file=PATH,block=4096,full``; a file that is there needs no size."""
     where = f"--volume {text}"
     words = text.split(",")
-    size = words.pop(0) if words[0].partition("=")[0] not in _VALUE_WORDS else None
+    size = words.pop(0) if words[0].partition("=")[0] not in _VALUE_KEYS else None
     options: dict[str, str] = {}
     for word in words:
         key, _, value = word.partition("=")
-        if key not in _VALUE_WORDS + _FLAG_WORDS or bool(value) == (key in _FLAG_WORDS):
-            known = ", ".join((_VALUE_USAGE, *_FLAG_WORDS))
-            guess = did_you_mean(key, _VALUE_WORDS + _FLAG_WORDS) if key not in _VALUE_WORDS + _FLAG_WORDS else ""
+        if key not in _VALUE_KEYS + _FLAG_KEYS or bool(value) == (key in _FLAG_KEYS):
+            known = ", ".join((_VALUE_USAGE, *_FLAG_KEYS))
+            guess = did_you_mean(key, _VALUE_KEYS + _FLAG_KEYS) if key not in _VALUE_KEYS + _FLAG_KEYS else ""
             raise UserError(f"{where}: {word!r} is not one of {known}{guess}")
         if key in options:
             raise UserError(f"{where}: {key} is there twice")
@@ -82,7 +82,7 @@ def parse_volume_words(text: str, lun: int) -> VolumeConfig:
         raise UserError(f"{where}: a volume is in memory or in a file, not both")
     if size is None and options.keys().isdisjoint(("file", "rbd", "nbd")):
         raise UserError(f"{where}: a volume without a file= that is there needs a size")
-    block_length = _block_length(options.get("block", "512"), where)
+    block_length = _parse_block_length(options.get("block", "512"), where)
     size_bytes = None if size is None else parse_size(size, where)
     if size_bytes is not None:
         _check_whole_blocks(size_bytes, block_length, where)
@@ -99,7 +99,7 @@ def parse_volume_words(text: str, lun: int) -> VolumeConfig:
         write_protected="write-protected" in options,
         removable="removable" in options,
         encrypted="encrypted" in options,
-        physical_block_length=_physical_block_length(physical, block_length, where),
+        physical_block_length=_check_physical_length(physical, block_length, where),
         memory="memory" in options,
         faults=options.get("faults"),
         rbd=options.get("rbd"),
@@ -119,7 +119,7 @@ def parse_volumes(source: str, entries: list[Any]) -> tuple[VolumeConfig, ...]:
     ldevs: dict[int, str] = {}
     files: dict[str | None, str] = {}
     for number, entry in enumerate(entries):
-        volume = _volume(ConfigTable(source, f"volumes[{number}]", entry), number)
+        volume = _parse_volume(ConfigTable(source, f"volumes[{number}]", entry), number)
         for key, value, taken in (
             ("name", volume.name, volumes),
             ("lun", volume.lun, luns),
@@ -135,36 +135,36 @@ def parse_volumes(source: str, entries: list[Any]) -> tuple[VolumeConfig, ...]:
     return tuple(volumes.values())
 
 
-def _volume(table: ConfigTable, number: int) -> VolumeConfig:
-    name = check_name(table.take("name", str, required=True), table.where("name"))
+def _parse_volume(table: ConfigTable, number: int) -> VolumeConfig:
+    name = check_name(table.take("name", str, required=True), table.key_location("name"))
     lun = table.take("lun", int, number)
     if not 0 <= lun <= 16383:
-        raise UserError(f"{table.where('lun')} = {lun} must be 0 to 16383")
+        raise UserError(f"{table.key_location('lun')} = {lun} must be 0 to 16383")
     ldev = table.take("ldev", int, number + 1)
     if not 1 <= ldev <= 65535:
-        raise UserError(f"{table.where('ldev')} = {ldev} must be 1 to 65535")
-    block_length = _block_length(table.take("block", int, 512), table.where("block"))
+        raise UserError(f"{table.key_location('ldev')} = {ldev} must be 1 to 65535")
+    block_length = _parse_block_length(table.take("block", int, 512), table.key_location("block"))
     size = table.take("size", str)
     file = table.take("file", str)
     quorum = table.take("quorum", bool, False)
     provisioning = table.take("provisioning", str, "thin")
     if provisioning not in ("thin", "full"):
-        raise UserError(f"{table.where('provisioning')} = {provisioning!r} must be thin or full")
+        raise UserError(f"{table.key_location('provisioning')} = {provisioning!r} must be thin or full")
     write_protected = table.take("write_protected", bool, False)
     removable = table.take("removable", bool, False)
     encrypted = table.take("encrypted", bool, False)
     memory = table.take("memory", bool, False)
     faults = table.take("faults", str)
     remote = {key: table.take(key, str) for key in ("rbd", "ceph_conf", "ceph_user", "nbd")}
-    physical = _physical_block_length(table.take("physical", int), block_length, table.where("physical"))
-    table.end()
+    physical = _check_physical_length(table.take("physical", int), block_length, table.key_location("physical"))
+    table.reject_unknown_keys()
     if memory and file is not None:
-        raise UserError(f"{table.where('memory')} = true, but file = {file!r}: a volume has one place")
+        raise UserError(f"{table.key_location('memory')} = true, but file = {file!r}: a volume has one place")
     if size is None and file is None and remote["rbd"] is None and remote["nbd"] is None:
-        raise UserError(f"{table.where('size')} is missing (only a volume whose file is there needs none)")
-    size_bytes = None if size is None else parse_size(size, table.where("size"))
+        raise UserError(f"{table.key_location('size')} is missing (only a volume whose file is there needs none)")
+    size_bytes = None if size is None else parse_size(size, table.key_location("size"))
     if size_bytes is not None:
-        _check_whole_blocks(size_bytes, block_length, table.where("size"))
+        _check_whole_blocks(size_bytes, block_length, table.key_location("size"))
     volume = VolumeConfig(
         name=name,
         lun=lun,
@@ -182,14 +182,14 @@ def _volume(table: ConfigTable, number: int) -> VolumeConfig:
         faults=faults,
         **remote,
     )
-    return _check_remote(volume, table.where("rbd" if volume.nbd is None else "nbd"))
+    return _check_remote(volume, table.key_location("rbd" if volume.nbd is None else "nbd"))
 
 
 def _check_remote(volume: VolumeConfig, where: str) -> VolumeConfig:
     """Raises UserError for what a volume on Ceph or on an NBD server cannot be."""
     if volume.rbd is None and (volume.ceph_conf or volume.ceph_user):
         raise UserError(f"{where}: Ceph's configuration and user belong to a volume with rbd=POOL/IMAGE")
-    if volume.remote is None:
+    if volume.remote_url is None:
         return volume
     for wrong, mend in (
         (
@@ -214,13 +214,13 @@ def _check_remote(volume: VolumeConfig, where: str) -> VolumeConfig:
     return volume
 
 
-def _block_length(value: object, where: str) -> int:
+def _parse_block_length(value: object, where: str) -> int:
     if str(value) not in ("512", "4096"):
         raise UserError(f"{where}: a block of {value!r} bytes is not supported (512 or 4096)")
     return int(str(value))
 
 
-def _physical_block_length(length: int | None, block_length: int, where: str) -> int | None:
+def _check_physical_length(length: int | None, block_length: int, where: str) -> int | None:
     """READ CAPACITY(16) tells it as a power of two of logical blocks (SBC-3 5.16.2)."""
     if length is not None and (length & (length - 1) or not block_length <= length <= MAX_PHYSICAL_BLOCK_BYTES):
         possible = f"a power of two from {block_length} to {MAX_PHYSICAL_BLOCK_BYTES}"

@@ -4,11 +4,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
-from storage_model.address import Address
 from storage_model.errors import UserError
-from storage_model.secret import SecretSource
-from target.configuration.addresses import parse_address
-from target.configuration.table import ConfigTable
+from storage_model.options.address import Address
+from storage_model.options.secret import SecretSource
+from target.configuration.table import ConfigTable, parse_address
 
 _OPTIONS = {"listen": "--http", "token_file": "--http-token-file", "other": "--http-other"}
 
@@ -19,15 +18,15 @@ class WebConfig:
 
     address: Address
     token: SecretSource | None = None
-    other: str = ""
+    peer_url: str = ""
 
 
 def parse_web(source: str, values: dict[str, Any]) -> WebConfig | None:
     """Parse ``[http]``; ``token_file`` is relative to the directory of the file ``source``. Raises UserError."""
     table = ConfigTable(source, "http", values)
     listen, token_file, other = (table.take(key, str) for key in _OPTIONS)
-    table.end()
-    return _apply(None, listen, token_file and table.beside(token_file), other, table.where)
+    table.reject_unknown_keys()
+    return _apply(None, listen, token_file and table.resolve_path(token_file), other, table.key_location)
 
 
 def override_web(
@@ -49,9 +48,9 @@ def _apply(
             raise UserError(f"{given} requires {where('listen')}")
         return None
     if token_file is not None:
-        web = replace(web, token=SecretSource(file=token_file, where=where("token_file")))
+        web = replace(web, token=SecretSource(file=token_file, key_label=where("token_file")))
     if other is not None:
         if not other.startswith(("http://", "https://")):
             raise UserError(f"{where('other')}: {other!r} is not a URL such as http://192.0.2.1:8080")
-        web = replace(web, other=other)
+        web = replace(web, peer_url=other)
     return web

@@ -5,7 +5,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from storage_model.errors import UserError
-from storage_model.secret import SecretSource
+from storage_model.options.secret import SecretSource
 from target.configuration.table import ConfigTable
 from target.witness.endpoint import Endpoint
 
@@ -31,23 +31,23 @@ def parse_witness(source: str, values: dict[str, Any]) -> WitnessConfig:
     table = ConfigTable(source, "witness", values)
     texts = table.take("endpoints", list, required=True)
     if not 0 < len(texts) <= MAX_ENDPOINTS:
-        raise UserError(f"{table.where('endpoints')} must name 1 to {MAX_ENDPOINTS} members of an etcd cluster")
-    endpoints = tuple(_endpoint(str(text), table.where("endpoints")) for text in texts)
+        raise UserError(f"{table.key_location('endpoints')} must name 1 to {MAX_ENDPOINTS} members of an etcd cluster")
+    endpoints = tuple(_parse_endpoint(str(text), table.key_location("endpoints")) for text in texts)
     files = {key: table.take(key, str) for key in ("ca_file", "certificate_file", "private_key_file")}
-    ca, certificate, private_key = (None if file is None else table.beside(file) for file in files.values())
+    ca, certificate, private_key = (None if file is None else table.resolve_path(file) for file in files.values())
     if (certificate is None) != (private_key is None):
-        raise UserError(f"{table.where('certificate_file')} and private_key_file belong together")
+        raise UserError(f"{table.key_location('certificate_file')} and private_key_file belong together")
     if any(files.values()) and not all(endpoint.tls for endpoint in endpoints):
-        raise UserError(f"{table.where('endpoints')} must be https:// where files for TLS are named")
+        raise UserError(f"{table.key_location('endpoints')} must be https:// where files for TLS are named")
     user = table.take("user", str, "")
     password = table.take_secret("password")
     if bool(user) != (password is not None):
-        raise UserError(f"{table.where('user')} needs password_file or password_env, and they need it")
-    table.end()
-    return WitnessConfig(endpoints, ca, certificate, private_key, user, password, table.where(""))
+        raise UserError(f"{table.key_location('user')} needs password_file or password_env, and they need it")
+    table.reject_unknown_keys()
+    return WitnessConfig(endpoints, ca, certificate, private_key, user, password, table.key_location(""))
 
 
-def _endpoint(text: str, where: str) -> Endpoint:
+def _parse_endpoint(text: str, where: str) -> Endpoint:
     try:
         url = urlsplit(text)
         port = url.port or DEFAULT_PORT

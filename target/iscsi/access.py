@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 
-from storage_model.address import peer_address
-from storage_model.nexus import normalised_name
+from storage_model.nexus import normalise_name
+from storage_model.options.address import peer_address
 from target.iscsi.chap import Challenges, ChapAccount, RandomBytes
-from target.scsi.lun_mask import LunMask
+from target.scsi.unit.lun_mask import LunMask
 
 Network = IPv4Network | IPv6Network
 
@@ -30,19 +30,19 @@ class AccessRule:
     def matches(self, name: str, address: IPv4Address | IPv6Address | None) -> bool:
         if self.addresses and not any(address is not None and address in network for network in self.addresses):
             return False
-        return fnmatchcase(normalised_name(name), normalised_name(self.initiator))
+        return fnmatchcase(normalise_name(name), normalise_name(self.initiator))
 
-    def takes_from(self, old: "AccessRule", luns: Collection[int]) -> bool:
+    def revokes_access(self, old: "AccessRule", luns: Collection[int]) -> bool:
         """Whether who was let in by the ``old`` rule loses something: one of ``luns``, writing, or its account.
 
         A new secret counts from the next login on, as on other targets: it can be changed while hosts work.
         """
         if self.chap is not None and (old.chap is None or self.chap.user != old.chap.user):
             return True
-        return (self.mask or LunMask()).takes_from(old.mask or LunMask(), luns)
+        return (self.mask or LunMask()).revokes_access(old.mask or LunMask(), luns)
 
 
-EVERYBODY = AccessRule()
+ALLOW_ALL = AccessRule()
 
 
 class AccessControl:
@@ -54,13 +54,13 @@ class AccessControl:
 
     def __init__(self, rules: Sequence[AccessRule] = (), random_bytes: RandomBytes | None = None) -> None:
         self.rules = tuple(rules)
-        self.discovery = EVERYBODY
+        self.discovery = ALLOW_ALL
         self.challenges = Challenges(random_bytes or _no_random_source)
 
-    def rule_for(self, name: str, host: str) -> AccessRule | None:
+    def find_rule(self, name: str, host: str) -> AccessRule | None:
         """What holds for an initiator of that name at that address; None: it may not log in."""
         if not self.rules:
-            return EVERYBODY
+            return ALLOW_ALL
         address = peer_address(host)
         return next((rule for rule in self.rules if rule.matches(name, address)), None)
 

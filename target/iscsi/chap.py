@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from storage_model.errors import RemoteProtocolError
-from storage_model.secret import Secret
+from storage_model.options.secret import Secret
 from storage_model.standards.iscsi_chap import (
     ChapAlgorithm,
     challenge_length,
@@ -21,8 +21,8 @@ from storage_model.standards.iscsi_chap import (
 from storage_model.standards.iscsi_codes import LoginStatus
 
 RandomBytes = Callable[[int], bytes]
-RECENT_CHALLENGES = 4096
-_DRAWS = 4
+MAX_RECENT_CHALLENGES = 4096
+_MAX_CHALLENGE_ATTEMPTS = 4
 
 _RESPONSE_KEYS = {"CHAP_N", "CHAP_R"}
 _MUTUAL_KEYS = {"CHAP_I", "CHAP_C"}
@@ -45,10 +45,10 @@ class Challenges:
 
     def __init__(self, random_bytes: RandomBytes) -> None:
         self._random_bytes = random_bytes
-        self._open: set[bytes] = set()
+        self._outstanding: set[bytes] = set()
         self._recent: dict[bytes, None] = {}
 
-    def identifier(self) -> int:
+    def new_identifier(self) -> int:
         """CHAP_I, 0 to 255."""
         return self._random_bytes(1)[0]
 
@@ -58,24 +58,24 @@ class Challenges:
         Raises RemoteProtocolError (TARGET_ERROR) when the random source repeats itself: a predictable challenge is as
         good as none (CVE-2024-45751).
         """
-        for _ in range(_DRAWS):
+        for _ in range(_MAX_CHALLENGE_ATTEMPTS):
             challenge = self._random_bytes(length)
-            if len(challenge) == length and not self.issued(challenge):
+            if len(challenge) == length and not self.was_issued(challenge):
                 break
         else:
             raise RemoteProtocolError("the random source repeats itself", LoginStatus.TARGET_ERROR)
-        self._open.add(challenge)
+        self._outstanding.add(challenge)
         self._recent[challenge] = None
-        if len(self._recent) > RECENT_CHALLENGES:
+        if len(self._recent) > MAX_RECENT_CHALLENGES:
             del self._recent[next(iter(self._recent))]
         return challenge
 
-    def issued(self, challenge: bytes) -> bool:
+    def was_issued(self, challenge: bytes) -> bool:
         """True when it is ours, on whatever connection: the peer reflects it (RFC 7143 §9.2.1)."""
-        return challenge in self._open or challenge in self._recent
+        return challenge in self._outstanding or challenge in self._recent
 
-    def close(self, challenge: bytes) -> None:
-        self._open.discard(challenge)
+    def release(self, challenge: bytes) -> None:
+        self._outstanding.discard(challenge)
 
 
 class TargetChap:
@@ -85,7 +85,7 @@ class TargetChap:
     """
 
     def __init__(self, account: ChapAccount, mutual: ChapAccount | None, challenges: Challenges) -> None:
-        self.done = False
+        self.is_authenticated = False
         self._account = account
         self._mutual = mutual
         self._challenges = challenges
@@ -98,22 +98,26 @@ class TargetChap:
         keys = set(pairs)
         if self._algorithm is None and keys == {"CHAP_A"}:
             return self._begin(pairs["CHAP_A"])
-        if self._algorithm is None or self.done or keys not in (_RESPONSE_KEYS, _RESPONSE_KEYS | _MUTUAL_KEYS):
-            raise _failure("CHAP keys are missing, or not due now")
-        self._verify(self._algorithm, pairs["CHAP_N"], _binary(pairs["CHAP_R"]))
-        self.done = True
-        return self._prove(self._algorithm, pairs) if "CHAP_C" in keys else []
+        if (
+            self._algorithm is None
+            or self.is_authenticated
+            or keys not in (_RESPONSE_KEYS, _RESPONSE_KEYS | _MUTUAL_KEYS)
+        ):
+            raise _auth_failure("CHAP keys are missing, or not due now")
+        self._verify(self._algorithm, pairs["CHAP_N"], _decode_value(pairs["CHAP_R"]))
+        self.is_authenticated = True
+        return self._answer_challenge(self._algorithm, pairs) if "CHAP_C" in keys else []
 
     def close(self) -> None:
         """The login is over, whatever its end."""
-        self._challenges.close(self._challenge)
+        self._challenges.release(self._challenge)
 
     def _begin(self, offered: str) -> list[tuple[str, str]]:
         algorithm = choose_algorithm(offered)
         if algorithm is None:
-            raise _failure("no CHAP algorithm of the initiator's is known here")
+            raise _auth_failure("no CHAP algorithm of the initiator's is known here")
         self._challenge = self._challenges.issue(challenge_length(algorithm))
-        self._algorithm, self._identifier = algorithm, self._challenges.identifier()
+        self._algorithm, self._identifier = algorithm, self._challenges.new_identifier()
         return [
             ("CHAP_A", str(int(algorithm))),
             ("CHAP_I", str(self._identifier)),
@@ -127,28 +131,28 @@ class TargetChap:
         right_name = hmac.compare_digest(name.encode(), account.user.encode())
         right_response = hmac.compare_digest(response, expected)
         if not (right_name & right_response):
-            raise _failure("the CHAP user name or response is wrong")
+            raise _auth_failure("the CHAP user name or response is wrong")
 
-    def _prove(self, algorithm: ChapAlgorithm, pairs: Mapping[str, str]) -> list[tuple[str, str]]:
+    def _answer_challenge(self, algorithm: ChapAlgorithm, pairs: Mapping[str, str]) -> list[tuple[str, str]]:
         if self._mutual is None:
-            raise _failure("the initiator wants the target to prove itself, and there is no mutual secret")
-        challenge = _binary(pairs["CHAP_C"])
+            raise _auth_failure("the initiator wants the target to prove itself, and there is no mutual secret")
+        challenge = _decode_value(pairs["CHAP_C"])
         try:
             identifier = decode_identifier(pairs["CHAP_I"])
         except ValueError as error:
-            raise _failure(f"CHAP_I is {error}") from None
-        if self._challenges.issued(challenge):
-            raise _failure("the initiator reflects a CHAP challenge of ours")
+            raise _auth_failure(f"CHAP_I is {error}") from None
+        if self._challenges.was_issued(challenge):
+            raise _auth_failure("the initiator reflects a CHAP challenge of ours")
         response = chap_response(algorithm, identifier, self._mutual.secret, challenge)
         return [("CHAP_N", self._mutual.user), ("CHAP_R", encode_binary(response))]
 
 
-def _binary(text: str) -> bytes:
+def _decode_value(text: str) -> bytes:
     try:
         return decode_binary(text)
     except ValueError as error:
-        raise _failure(f"a CHAP value is {error}") from None
+        raise _auth_failure(f"a CHAP value is {error}") from None
 
 
-def _failure(message: str) -> RemoteProtocolError:
+def _auth_failure(message: str) -> RemoteProtocolError:
     return RemoteProtocolError(message, LoginStatus.AUTHENTICATION_FAILURE)

@@ -35,7 +35,6 @@ from storage_model.standards.iscsi_stream import PduStream, RawPdu
 from storage_model.standards.scsi_task import TaskFunctionResponse
 from storage_model.volume import Buffer
 from target.iscsi.access import AccessControl
-from target.iscsi.digest_lane import DigestLane
 from target.iscsi.events import (
     ConnectionEnded,
     Event,
@@ -45,26 +44,27 @@ from target.iscsi.events import (
     PduRejected,
     TargetDescription,
 )
-from target.iscsi.lane import Lane, PlainUnits
+from target.iscsi.fast_path import FastPath, FastPathProvider
+from target.iscsi.fast_path_digests import DigestFastPath
 from target.iscsi.login import LoginNegotiation
 from target.iscsi.login_phase import LoginPhase
-from target.iscsi.outgoing import Outgoing
-from target.iscsi.outstanding_commands import Command, OutstandingCommands, SharedRoom
+from target.iscsi.outgoing import SendQueue
+from target.iscsi.outstanding_commands import BufferUsage, Command, OutstandingCommands
+from target.iscsi.pending_writes import CommandCallback, PendingWrites
 from target.iscsi.session import CommandWindow, SessionParameters
 from target.iscsi.task_management import TaskManagementRequests
 from target.iscsi.text_phase import TextPhase
-from target.iscsi.write_run import Ended, WriteRun
-from target.runtime.later import Later
+from target.runtime.completion import Completion
 from target.runtime.sendable import Sendable
-from target.scsi.lun_mask import LunMask
-from target.scsi.task import Begun, ScsiTask, TaskOutcome
+from target.scsi.unit.lun_mask import LunMask
+from target.scsi.unit.task import ScsiTask, TaskOutcome, TaskResult
 
-BeginTask: TypeAlias = Callable[[ScsiTask], Begun]
-"""Begins a SCSI task: the type of ``ScsiPort.begin``."""
+BeginTask: TypeAlias = Callable[[ScsiTask], TaskResult]
+"""Begins a SCSI task: the type of ``ScsiTarget.begin``."""
 T = TypeVar("T")
 LOGIN_DATA_SEGMENT_LENGTH = 8192  # MaxRecvDataSegmentLength before it is declared (§13.12)
 # The requests that take a CmdSN (§4.2.2.1).
-_NUMBERED = frozenset(
+_CMD_SN_OPCODES = frozenset(
     {
         Opcode.SCSI_COMMAND,
         Opcode.NOP_OUT,
@@ -73,7 +73,7 @@ _NUMBERED = frozenset(
         Opcode.LOGOUT_REQUEST,
     }
 )
-_REJECTED: dict[int, RejectReason] = {
+_REJECT_REASONS: dict[int, RejectReason] = {
     Opcode.SNACK_REQUEST: RejectReason.SNACK_REJECT,
     Opcode.LOGIN_REQUEST: RejectReason.PROTOCOL_ERROR,
 }
@@ -93,7 +93,7 @@ _FULL_FEATURE: Final = Phase.FULL_FEATURE
 
 class Connection:
     """``local_address`` is the ``host:port`` that the initiator reached, ``peer_host`` its own address without a port,
-    by which ``access`` knows it; ``now`` is monotonic seconds. ``room`` is what all connections of a portal share;
+    by which ``access`` knows it; ``now`` is monotonic seconds. ``buffer_usage`` is what all connections of a portal share;
     with ``lends``, :meth:`data_to_send` may answer ranges of files besides buffers.
     """
 
@@ -106,7 +106,7 @@ class Connection:
         limits: Limits | None = None,
         access: AccessControl | None = None,
         peer_host: str = "",
-        room: SharedRoom | None = None,
+        room: BufferUsage | None = None,
         lends: bool = False,
     ) -> None:
         self.phase = Phase.LOGIN
@@ -116,26 +116,26 @@ class Connection:
         self._stream = PduStream(LOGIN_DATA_SEGMENT_LENGTH)
         self._login = LoginNegotiation(target, self._limits, access, peer_host)
         self._window: CommandWindow[RawPdu] = CommandWindow(0, self._limits.queue_depth)
-        self._outgoing = Outgoing(self._window)
+        self._outgoing = SendQueue(self._window)
         self._login_phase = LoginPhase(self._login, self._outgoing)
         self._events: list[Event] = []
         self._tasks: OutstandingCommands | None = None
-        self._room = room
-        self._lends = lends
-        self.lane: Lane | DigestLane | None = None
-        self.beginning: Command | None = None
+        self._buffer_usage = room
+        self._can_zero_copy = lends
+        self.fast_path: FastPath | DigestFastPath | None = None
+        self.current_command: Command | None = None
         """The one that :meth:`run_commands` begins at this moment, and a disk may hold up."""
         self._text: TextPhase | None = None
-        self._task_management = TaskManagementRequests(self._window, self._limits.task_management)
+        self._task_management = TaskManagementRequests(self._window, self._limits.task_management_requests)
         self._logout_itt = RESERVED_TAG
-        self._session_ended = False  # by a logout that is not answered yet
+        self._has_session_ended = False  # by a logout that is not answered yet
         self._logout_deadline: float | None = None  # of the logout that we asked for
         self._login_deadline = now + self._limits.login_timeout
         self._last_received = now
         self._pinged_at: float | None = None
         self._ping_timeout = self._limits.nop_timeout
         self._ping_ttt = 0
-        self._has_rival = False
+        self._is_probe_requested = False
 
     # ------------------------------------------------------------------ what the portal sees
 
@@ -145,7 +145,7 @@ class Connection:
         return self._login.initiator_name
 
     @property
-    def account(self) -> str:
+    def chap_user(self) -> str:
         """The CHAP user that the initiator has proved to be, once it has logged in; "" where it need not."""
         chap = self._login.rule.chap
         return "" if chap is None else chap.user
@@ -159,60 +159,60 @@ class Connection:
         """What the initiator may see and write."""
         return self._login.rule.mask
 
-    def renew_access(self, luns: Collection[int]) -> bool:
+    def recheck_access(self, luns: Collection[int]) -> bool:
         """Put the initiator under the rules of this moment; False when they take something away that it had."""
-        return self._login.renew_access(luns)
+        return self._login.recheck_access(luns)
 
     def receive_data(self, data: Buffer, now: float) -> list[Event]:
         """What the bytes bring about. Never raises for what a peer sends; a hopeless peer gives ConnectionEnded."""
         return self._receive(self._stream.receive_data, data, now)
 
-    def run_plain(self, received: memoryview, now: float) -> tuple[int, Sequence[Buffer]]:
+    def run_fast_path(self, received: memoryview, now: float) -> tuple[int, Sequence[Buffer]]:
         """Carries out the plain commands that ``received`` begins with, before :meth:`receive_data` gets the rest.
 
-        See :meth:`Lane.run`.
+        See :meth:`FastPath.run`.
         """
-        tasks, lane = self._tasks, self.lane
+        tasks, lane = self._tasks, self.fast_path
         if lane is None:
             return 0, ()
-        lane.awaited = lane.refused = 0
+        lane.partial_pdu_bytes = lane.deferred_read_bytes = 0
         if (
             tasks is None
-            or tasks.waiting
+            or tasks.has_backlog
             or self.phase is not _FULL_FEATURE
-            or not self._stream.between_pdus
-            or not self._window.in_order
+            or not self._stream.is_at_pdu_boundary
+            or not self._window.can_accept_next
         ):
             return 0, ()
         self._last_received = now
-        return lane.run(received, now)
+        return lane.process(received, now)
 
-    def hears(self, now: float) -> None:
+    def record_activity(self, now: float) -> None:
         """Something has come, and there is nothing to do about it yet."""
         self._last_received = now
 
-    def enter_run(self, tags: Sequence[int]) -> None:
-        """See :class:`WriteRun`."""
+    def add_batch(self, tags: Sequence[int]) -> None:
+        """See :class:`PendingWrites`."""
         assert self._tasks is not None
-        self._tasks.enter_run(tags)
+        self._tasks.add_batch(tags)
 
-    def take_apart(self, tags: Sequence[int], headers: bytes) -> list[Command]:
+    def split_batch(self, tags: Sequence[int], headers: bytes) -> list[Command]:
         """The commands of a run, each to be completed by itself."""
         assert self._tasks is not None
-        return self._tasks.take_apart(tags, headers)
+        return self._tasks.split_batch(tags, headers)
 
-    def answer_run(self, tags: Sequence[int], *, silently: bool) -> None:
+    def complete_batch(self, tags: Sequence[int], *, silently: bool) -> None:
         """The commands of a run have ended, all with GOOD, or were none."""
         assert self._tasks is not None
-        self._tasks.answer_run(tags, silently=silently or self.phase is not _FULL_FEATURE)
+        self._tasks.complete_batch(tags, silently=silently or self.phase is not _FULL_FEATURE)
 
-    def receive_space(self) -> memoryview | None:
+    def segment_buffer(self) -> memoryview | None:
         """Where the next bytes belong when they are the rest of a long data segment: then :meth:`received_there`."""
-        return self._stream.space() if self.phase is not Phase.ENDED else None
+        return self._stream.segment_buffer() if self.phase is not Phase.ENDED else None
 
-    def received_there(self, count: int, now: float) -> list[Event]:
+    def receive_in_place(self, count: int, now: float) -> list[Event]:
         """Process ``count`` bytes that were received into what :meth:`receive_space` has just answered."""
-        return self._receive(self._stream.fill, count, now)
+        return self._receive(self._stream.receive_in_place, count, now)
 
     def _receive(self, cut: Callable[[T], list[RawPdu]], received: T, now: float) -> list[Event]:
         self._last_received = now
@@ -246,13 +246,13 @@ class Connection:
         for event in events:
             if type(event) is not Command:
                 return event, None
-            self.beginning = event
+            self.current_command = event
             begun = begin(event.task)
-            self.beginning = None
+            self.current_command = None
             if isinstance(begun, TaskOutcome):
                 self.complete(event, begun)
-            elif isinstance(begun, Later):
-                begun.then = partial(ended, event)
+            elif isinstance(begun, Completion):
+                begun.callback = partial(ended, event)
             else:
                 return event, begun
         return None, None
@@ -263,20 +263,20 @@ class Connection:
     def pause_writing(self, paused: bool) -> None:
         """While the peer does not take our answers, no further command starts."""
         if self._tasks is not None:
-            self._tasks.writing_paused = paused
+            self._tasks.is_writing_paused = paused
 
     def end(self, reason: str, *, expected: bool = False) -> None:
         """The connection is over; ``reason`` empty for an orderly end, ``expected`` when nobody did anything wrong."""
         if self.phase is not Phase.ENDED:
             self.phase = Phase.ENDED
-            self.lane = None
+            self.fast_path = None
             self._login.close()
             if self._tasks is not None:
                 self._tasks.close()
             self._events.append(ConnectionEnded(reason, expected))
 
     def _end_with(self, ended: ConnectionEnded) -> None:
-        self.end(ended.reason, expected=ended.expected)
+        self.end(ended.reason, expected=ended.is_expected)
 
     def drop(self, reason: str, event: AsyncEvent) -> None:
         """We end the connection, and say so first where it can be said (§11.9.1, events 2 and 3)."""
@@ -295,7 +295,7 @@ class Connection:
             self.end("logins end here", expected=True)
 
     def _send_async(self, event: AsyncEvent, parameter1: int = 0, parameter3: int = 0) -> None:
-        exp_cmd_sn, max_cmd_sn = self._numbers
+        exp_cmd_sn, max_cmd_sn = self._cmd_sn_window
         self._outgoing.send(
             AsyncMessagePdu(
                 stat_sn=self._outgoing.take_stat_sn(),
@@ -312,7 +312,9 @@ class Connection:
             return None
         if self.phase is not Phase.FULL_FEATURE:
             return self._login_deadline
-        silence = self._last_received + (self._limits.rival_silence if self._has_rival else self._limits.nop_interval)
+        silence = self._last_received + (
+            self._limits.probe_idle_time if self._is_probe_requested else self._limits.nop_interval
+        )
         if self._pinged_at is not None and self._last_received <= self._pinged_at:
             silence = self._pinged_at + self._ping_timeout
         return silence if self._logout_deadline is None else min(silence, self._logout_deadline)
@@ -330,15 +332,17 @@ class Connection:
         elif self._pinged_at is not None and self._last_received <= self._pinged_at:
             self.end(f"no answer to NOP-In within {self._ping_timeout:g} s")
         else:
-            self._ping_timeout = self._limits.rival_timeout if self._has_rival else self._limits.nop_timeout
-            self._has_rival = False
+            self._ping_timeout = self._limits.probe_timeout if self._is_probe_requested else self._limits.nop_timeout
+            self._is_probe_requested = False
             self._pinged_at = now
             self._ping_ttt = (self._ping_ttt + 1) % RESERVED_TAG
-            self._outgoing.send(NopInPdu(NO_LUN, RESERVED_TAG, self._ping_ttt, self._outgoing.stat_sn, *self._numbers))
+            self._outgoing.send(
+                NopInPdu(NO_LUN, RESERVED_TAG, self._ping_ttt, self._outgoing.stat_sn, *self._cmd_sn_window)
+            )
 
-    def ask_whether_there(self) -> None:
+    def request_probe(self) -> None:
         """The session keeps another one of its own host out, whose machine may have lost its power: ping it soon."""
-        self._has_rival = True
+        self._is_probe_requested = True
 
     # ------------------------------------------------------------------ results from the portal
 
@@ -351,76 +355,80 @@ class Connection:
         self._stream.max_data_segment_length = parameters.max_recv_data_segment_length
         self._stream.header_digest = self._outgoing.header_digest = parameters.header_digest
         self._stream.data_digest = self._outgoing.data_digest = parameters.data_digest
-        discovery, nexus, visible = self._login.discovery, self._login.nexus, self._login.visible
+        discovery, nexus, visible = self._login.is_discovery, self._login.nexus, self._login.is_target_visible
         self._login.close()
         self._text = TextPhase(self._target, self._local_address, parameters, discovery, self._limits, visible)
         if nexus is not None:
-            self._tasks = OutstandingCommands(nexus, parameters, self._outgoing, self._limits, self._room, self._lends)
-            self._stream.place = self._tasks.place_data_out  # not of our own: see _HANDLERS
+            self._tasks = OutstandingCommands(
+                nexus, parameters, self._outgoing, self._limits, self._buffer_usage, self._can_zero_copy
+            )
+            self._stream.find_buffer = self._tasks.find_data_out_buffer  # not of our own: see _HANDLERS
         self.phase = Phase.FULL_FEATURE
 
-    def open_lane(
+    def open_fast_path(
         self,
-        units: PlainUnits,
+        units: FastPathProvider,
         answers: memoryview,
-        ended: Ended,
+        ended: CommandCallback,
         answered: Callable[[], None],
         again: Callable[[Sequence[Command]], None],
     ) -> None:
-        """From now on :meth:`run_plain` has something to do, if the session is one that has commands.
+        """From now on :meth:`run_fast_path` has something to do, if the session is one that has commands.
 
-        ``ended``, ``answered`` and ``again`` hear of those that end later: see :class:`WriteRun`.
+        ``ended``, ``answered`` and ``retry_individually`` hear of those that end later: see :class:`PendingWrites`.
         """
         parameters, tasks = self._login.parameters, self._tasks
         if tasks is not None:
-            lane = Lane(
+            lane = FastPath(
                 units,
                 tasks.nexus,
                 self._outgoing,
                 tasks,
                 min(parameters.initiator_max_recv_data_segment_length, parameters.max_burst_length),
-                tasks.immediate_data_max,
+                tasks.max_immediate_bytes,
                 answers,
-                lambda headers, data: WriteRun(self, headers, data, ended, answered, again),
+                lambda headers, data: PendingWrites(self, headers, data, ended, answered, again),
             )
             digests = parameters.header_digest, parameters.data_digest
-            self.lane = DigestLane(lane, *digests) if any(digests) else lane
+            self.fast_path = DigestFastPath(lane, *digests) if any(digests) else lane
 
-    def refuse_login(self, status: int, reason: str) -> None:
+    def reject_login(self, status: int, reason: str) -> None:
         """The session cannot be; ``status`` is a LoginStatus."""
         if self.phase is Phase.ESTABLISHING:
-            self._end_with(self._login_phase.refuse(status, reason))
+            self._end_with(self._login_phase.reject(status, reason))
 
     def complete(self, command: Command, outcome: TaskOutcome) -> None:
         """The command has ended; an aborted one gets no SCSI Response (§4.2.3.3)."""
         assert self._tasks is not None
-        if command.task.aborted or self.phase is not _FULL_FEATURE:
+        if command.task.is_aborted or self.phase is not _FULL_FEATURE:
             self._tasks.drop(command)
         else:
             self._tasks.complete(command, outcome)
 
     @property
-    def idle(self) -> bool:
+    def is_idle(self) -> bool:
         """True if no command is outstanding."""
         return not self._tasks
 
-    def abort_not_running_at(self, luns: Collection[int]) -> None:
+    def abort_queued(self, luns: Collection[int]) -> None:
         """What a function of another nexus means for our commands that the SCSI side has not seen."""
         if self._tasks is not None:
-            self._tasks.abort_not_running(lambda command: command.lun in luns)
+            self._tasks.abort_queued(lambda command: command.lun in luns)
 
-    def task_management_done(self, itt: int, response: TaskFunctionResponse) -> None:
-        self._task_management.done(itt)
+    def complete_task_management(self, itt: int, response: TaskFunctionResponse) -> None:
+        self._task_management.complete(itt)
         if self._tasks is not None:
             self._tasks.drop_aborted()
         if self.phase in (Phase.FULL_FEATURE, Phase.LOGGING_OUT):  # a logout is answered after it
-            self._outgoing.send(TaskManagementResponsePdu(response, itt, self._outgoing.take_stat_sn(), *self._numbers))
-        if self._session_ended:
-            self.logout_done()
+            self._outgoing.send(
+                TaskManagementResponsePdu(response, itt, self._outgoing.take_stat_sn(), *self._cmd_sn_window)
+            )
+        if self._has_session_ended:
+            self.complete_logout()
 
-    def logout_done(self) -> None:
+    def complete_logout(self) -> None:
         """The session is over. What was asked of task management before is answered before, however long it takes."""
-        self._session_ended = True
+        self._has_session_ended = True
         if self.phase is Phase.LOGGING_OUT and not self._task_management:
             self._send_logout_response(LogoutResponse.SUCCESS, self._logout_itt)
             self.end("")
@@ -428,7 +436,7 @@ class Connection:
     # ------------------------------------------------------------------ PDUs
 
     @property
-    def _numbers(self) -> tuple[int, int]:
+    def _cmd_sn_window(self) -> tuple[int, int]:
         return self._window.exp_cmd_sn, self._window.max_cmd_sn
 
     def _receive_pdu(self, raw: RawPdu) -> None:
@@ -437,7 +445,7 @@ class Connection:
             and self.phase is _FULL_FEATURE
             and not raw.data_digest_failed
             and self._tasks is not None
-            and self._window.take(int.from_bytes(raw.bhs[24:28]))
+            and self._window.try_accept(int.from_bytes(raw.bhs[24:28]))
         ):  # the data path: what is below would come to the same
             try:
                 self._tasks.begin(raw)
@@ -450,8 +458,8 @@ class Connection:
         elif self.phase is not Phase.FULL_FEATURE:
             return
         elif raw.data_digest_failed:
-            self._damaged(raw)
-        elif raw.immediate or raw.opcode not in _NUMBERED:
+            self._on_data_digest_error(raw)
+        elif raw.immediate or raw.opcode not in _CMD_SN_OPCODES:
             self._deliver(raw)
         else:
             for ready in self._window.receive(int.from_bytes(raw.bhs[24:28]), raw):
@@ -471,7 +479,7 @@ class Connection:
         handler = _HANDLERS.get(raw.opcode)
         try:
             if handler is None:
-                reason = _REJECTED.get(raw.opcode, RejectReason.COMMAND_NOT_SUPPORTED)
+                reason = _REJECT_REASONS.get(raw.opcode, RejectReason.COMMAND_NOT_SUPPORTED)
                 raise RemoteProtocolError(f"opcode {raw.opcode:02X}h", reason)
             handler(self, raw)
         except RemoteProtocolError as error:
@@ -480,41 +488,43 @@ class Connection:
     def _reject(self, raw: RawPdu, error: RemoteProtocolError) -> None:
         self._events.append(PduRejected(raw.opcode, error.reason, str(error)))
         stat_sn = self._outgoing.take_stat_sn()
-        self._outgoing.send(RejectPdu(error.reason, RESERVED_TAG, stat_sn, *self._numbers, data=raw.bhs))
+        self._outgoing.send(RejectPdu(error.reason, RESERVED_TAG, stat_sn, *self._cmd_sn_window, data=raw.bhs))
 
-    def _damaged(self, raw: RawPdu) -> None:
+    def _on_data_digest_error(self, raw: RawPdu) -> None:
         """The data segment is not what was sent: Reject, and the command that owns the data fails (§7.8)."""
         self._reject(raw, RemoteProtocolError("data digest does not match", RejectReason.DATA_DIGEST_ERROR))
         if raw.opcode == Opcode.DATA_OUT and self._tasks is not None:
             self._tasks.receive_data_out(DataOutPdu.decode(raw.bhs, b"", raw.data), damaged=True)
 
-    def _normal_session(self) -> OutstandingCommands:
+    def _require_normal_session(self) -> OutstandingCommands:
         if self._tasks is None:
             raise RemoteProtocolError("not in a discovery session", RejectReason.COMMAND_NOT_SUPPORTED)
         return self._tasks
 
-    def _scsi_command(self, raw: RawPdu) -> None:
-        self._normal_session().begin(raw)
+    def _on_scsi_command(self, raw: RawPdu) -> None:
+        self._require_normal_session().begin(raw)
 
-    def _data_out(self, raw: RawPdu) -> None:
-        self._normal_session().receive_data_out(DataOutPdu.decode(raw.bhs, b"", raw.data))
+    def _on_data_out(self, raw: RawPdu) -> None:
+        self._require_normal_session().receive_data_out(DataOutPdu.decode(raw.bhs, b"", raw.data))
 
-    def _nop_out(self, raw: RawPdu) -> None:
+    def _on_nop_out(self, raw: RawPdu) -> None:
         pdu = NopOutPdu.decode(raw.bhs, b"", raw.data)
         if pdu.itt == RESERVED_TAG:  # it answers our ping, or only acknowledges
             return
         data = pdu.data[: self.parameters.initiator_max_recv_data_segment_length]
         stat_sn = self._outgoing.take_stat_sn()
-        self._outgoing.send(NopInPdu(NO_LUN, pdu.itt, RESERVED_TAG, stat_sn, *self._numbers, data=data))
+        self._outgoing.send(NopInPdu(NO_LUN, pdu.itt, RESERVED_TAG, stat_sn, *self._cmd_sn_window, data=data))
 
-    def _text_request(self, raw: RawPdu) -> None:
+    def _on_text_request(self, raw: RawPdu) -> None:
         pdu = TextRequestPdu.decode(raw.bhs, b"", raw.data)
         assert self._text is not None
         final, cont, ttt, data = self._text.receive(pdu)
         stat_sn = self._outgoing.take_stat_sn()
-        self._outgoing.send(TextResponsePdu(final, cont, pdu.lun, pdu.itt, ttt, stat_sn, *self._numbers, data=data))
+        self._outgoing.send(
+            TextResponsePdu(final, cont, pdu.lun, pdu.itt, ttt, stat_sn, *self._cmd_sn_window, data=data)
+        )
 
-    def _logout(self, raw: RawPdu) -> None:
+    def _on_logout(self, raw: RawPdu) -> None:
         pdu = LogoutRequestPdu.decode(raw.bhs, b"", b"")
         if pdu.reason > LogoutReason.RECOVERY:
             raise RemoteProtocolError(f"logout reason {pdu.reason}", RejectReason.INVALID_PDU_FIELD)
@@ -525,17 +535,17 @@ class Connection:
         else:
             self.phase, self._logout_itt = Phase.LOGGING_OUT, pdu.itt
             self._login_deadline = self._last_received + self._limits.login_timeout
-            self._events.append(LogoutReceived(asked_for=self._logout_deadline is not None))
+            self._events.append(LogoutReceived(is_requested=self._logout_deadline is not None))
 
     def _send_logout_response(self, response: int, itt: int) -> None:
-        self._outgoing.send(LogoutResponsePdu(response, itt, self._outgoing.take_stat_sn(), *self._numbers))
+        self._outgoing.send(LogoutResponsePdu(response, itt, self._outgoing.take_stat_sn(), *self._cmd_sn_window))
 
-    def _manage_tasks(self, raw: RawPdu) -> None:
+    def _on_task_management(self, raw: RawPdu) -> None:
         pdu = TaskManagementRequestPdu.decode(raw.bhs, b"", b"")
-        tasks = self._normal_session()
+        tasks = self._require_normal_session()
         result = self._task_management.receive(pdu, tasks, self._deliver)
         if isinstance(result, TaskFunctionResponse):
-            self.task_management_done(pdu.itt, result)
+            self.complete_task_management(pdu.itt, result)
         else:
             self._events.extend(tasks.next_commands())  # what came before it starts before it
             self._events.append(result)
@@ -543,10 +553,10 @@ class Connection:
 
 # Not an attribute: a connection that refers to itself would keep its buffers until the garbage collector comes by.
 _HANDLERS: dict[int, Callable[[Connection, RawPdu], None]] = {
-    Opcode.SCSI_COMMAND: Connection._scsi_command,
-    Opcode.DATA_OUT: Connection._data_out,
-    Opcode.NOP_OUT: Connection._nop_out,
-    Opcode.TASK_MANAGEMENT_REQUEST: Connection._manage_tasks,
-    Opcode.TEXT_REQUEST: Connection._text_request,
-    Opcode.LOGOUT_REQUEST: Connection._logout,
+    Opcode.SCSI_COMMAND: Connection._on_scsi_command,
+    Opcode.DATA_OUT: Connection._on_data_out,
+    Opcode.NOP_OUT: Connection._on_nop_out,
+    Opcode.TASK_MANAGEMENT_REQUEST: Connection._on_task_management,
+    Opcode.TEXT_REQUEST: Connection._on_text_request,
+    Opcode.LOGOUT_REQUEST: Connection._on_logout,
 }

@@ -8,10 +8,10 @@ from storage_model.errors import RemoteProtocolError
 from storage_model.nexus import ITNexus
 from storage_model.standards.iscsi_codes import LoginStatus
 from storage_model.standards.scsi_task import TaskFunction, TaskFunctionResponse
-from target.iscsi.access import EVERYBODY, AccessRule
-from target.scsi.lun_mask import LunMask
-from target.scsi.plain_unit import PlainUnit
-from target.scsi.task import Begun, ScsiTask
+from target.iscsi.access import ALLOW_ALL, AccessRule
+from target.scsi.unit.fast_path_unit import FastPathUnit
+from target.scsi.unit.lun_mask import LunMask
+from target.scsi.unit.task import ScsiTask, TaskResult
 
 if TYPE_CHECKING:
     from target.iscsi.outstanding_commands import Command
@@ -48,8 +48,8 @@ class Limits:
     login_timeout: float = 15.0
     nop_interval: float = 60.0  # silence after which we ping; tools in one thread do not answer while they sleep
     nop_timeout: float = 15.0  # and how long we wait for the answer
-    rival_silence: float = 2.0  # both, of a session that keeps out another one of its own host
-    rival_timeout: float = 5.0
+    probe_idle_time: float = 2.0  # both, of a session that keeps out another one of its own host
+    probe_timeout: float = 5.0
     logout_timeout: int = 10  # what an initiator has for the logout that we ask for
     connections: int = 2048  # sessions with commands; see SessionPlaces for how many of them a client may have
     # Logged in for discovery, of all addresses and of one: then the oldest make room. Initiators stay for milliseconds;
@@ -61,11 +61,11 @@ class Limits:
     queue_depth: int = 128  # CmdSN window
     first_burst_length: int = 262144  # times the CmdSN window, this bounds what may come unasked on one connection
     immediate_commands: int = 16
-    task_management: int = 16
-    data_out_per_command: int = 64 << 20
-    data_out: int = 64 << 20  # of one connection; the first command always fits
-    data_in: int = 16 << 20  # asked for by running commands or waiting to be sent, of one connection
-    data_of_all: int = 2 << 30  # both, of all connections; one command of each always fits
+    task_management_requests: int = 16
+    data_out_bytes_per_command: int = 64 << 20
+    data_out_bytes: int = 64 << 20  # of one connection; the first command always fits
+    data_in_bytes: int = 16 << 20  # asked for by running commands or waiting to be sent, of one connection
+    total_data_bytes: int = 2 << 30  # both, of all connections; one command of each always fits
     login_bytes: int = 64 << 10
     login_requests: int = 64
     login_keys: int = 64  # so that the longest answer, NotUnderstood to each, fits one Login Response
@@ -73,7 +73,7 @@ class Limits:
     text_requests: int = 64  # that one text may be cut into
 
 
-class ScsiPort(Protocol):
+class ScsiTarget(Protocol):
     """The SCSI target port (SAM-5 4.6); implemented by the device server.
 
     ``begin`` executes a command, whatever the CDB is. It answers the outcome when that is there without waiting, else a
@@ -81,20 +81,20 @@ class ScsiPort(Protocol):
     need a current Task (``asyncio.timeout``, ``TaskGroup``) before its first wait.
     """
 
-    def begin(self, task: ScsiTask) -> Begun: ...
+    def begin(self, task: ScsiTask) -> TaskResult: ...
 
-    def plain_unit(self, nexus: ITNexus, lun: int) -> PlainUnit | None:
-        """See :class:`target.iscsi.lane.PlainUnits`."""
+    def fast_path_unit(self, nexus: ITNexus, lun: int) -> FastPathUnit | None:
+        """See :class:`target.iscsi.fast_path.FastPathProvider`."""
         ...
 
-    def hold(self, tasks: Sequence[ScsiTask]) -> Callable[[], None]:
+    def register_stalled(self, tasks: Sequence[ScsiTask]) -> Callable[[], None]:
         """A disk holds up what is done at once for these tasks of one unit, and others go on.
 
         That ends with :meth:`begin`, or for what the transport carries out itself when it calls what is answered.
         """
         ...
 
-    async def manage(
+    async def manage_tasks(
         self, nexus: ITNexus, function: TaskFunction, lun: int, referenced_tag: int
     ) -> TaskFunctionResponse:
         """Does the function; returns only after the affected tasks have ended."""
@@ -104,11 +104,11 @@ class ScsiPort(Protocol):
         """``mask`` says which units the nexus may see; None: all."""
         ...
 
-    def access_changed(self, nexus: ITNexus, mask: LunMask | None) -> None:
+    def set_lun_mask(self, nexus: ITNexus, mask: LunMask | None) -> None:
         """Another ``mask`` holds for an established nexus."""
         ...
 
-    def luns_affected(self, nexus: ITNexus, function: TaskFunction, lun: int) -> Collection[int]:
+    def affected_luns(self, nexus: ITNexus, function: TaskFunction, lun: int) -> Collection[int]:
         """The units where ``manage`` would abort commands of every nexus: those of them that ``nexus`` sees."""
         ...
 
@@ -142,17 +142,17 @@ class LoginCompleted:
     isid: bytes
     tsih: int
     nexus: ITNexus | None
-    rule: AccessRule = EVERYBODY
+    rule: AccessRule = ALLOW_ALL
 
 
 @dataclass(frozen=True, slots=True)
 class LogoutReceived:
     """End the session's nexus, then ``Connection.logout_done()``.
 
-    ``asked_for``: by us, so that the initiator keeps its disks and logs in again by itself.
+    ``is_requested``: by us, so that the initiator keeps its disks and logs in again by itself.
     """
 
-    asked_for: bool = False
+    is_requested: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,7 +163,7 @@ class ConnectionEnded:
     """
 
     reason: str
-    expected: bool = False
+    is_expected: bool = False
 
 
 @dataclass(frozen=True, slots=True)

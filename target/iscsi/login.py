@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Any
 
 from storage_model.errors import RemoteProtocolError
-from storage_model.nexus import ITNexus, is_name_length
+from storage_model.nexus import ITNexus, is_valid_name_length
 from storage_model.standards.iscsi_chap import CHAP_KEYS
 from storage_model.standards.iscsi_pdu import LoginRequestPdu, LoginResponsePdu, LoginStatus, Stage
 from storage_model.standards.iscsi_text import (
@@ -22,11 +22,11 @@ from storage_model.standards.iscsi_text import (
     Kind,
     Use,
     format_text,
-    in_range,
     negotiate,
+    parse_in_range,
     parse_text,
 )
-from target.iscsi.access import EVERYBODY, AccessControl, AccessRule
+from target.iscsi.access import ALLOW_ALL, AccessControl, AccessRule
 from target.iscsi.chap import TargetChap
 from target.iscsi.events import Limits, LoginRedirected, TargetDescription
 from target.iscsi.session import SessionParameters
@@ -35,7 +35,7 @@ MAX_RECV_DATA_SEGMENT_LENGTH = 262144
 _NEXT_STAGES = (Stage.LOGIN_OPERATIONAL_NEGOTIATION, Stage.FULL_FEATURE_PHASE)
 
 # What we answer with; the outcome is made of this and the initiator's offer by the key's rule.
-OWN_VALUES = {
+TARGET_VALUES = {
     "AuthMethod": NONE,  # CHAP where the access rule has an account
     "HeaderDigest": "CRC32C,None",
     "DataDigest": "CRC32C,None",
@@ -65,7 +65,7 @@ def _is_yes(value: str) -> bool:
 
 
 # Which outcome becomes which session parameter.
-_OUTCOMES: dict[str, tuple[str, Callable[[str], Any]]] = {
+_PARAMETERS_BY_KEY: dict[str, tuple[str, Callable[[str], Any]]] = {
     "HeaderDigest": ("header_digest", _is_crc32c),
     "DataDigest": ("data_digest", _is_crc32c),
     "InitialR2T": ("initial_r2t", _is_yes),
@@ -100,10 +100,10 @@ class LoginNegotiation:
         self.isid = bytes(6)
         self.tsih = 0
         self.cid = 0
-        self.discovery = False
-        self.complete = False
+        self.is_discovery = False
+        self.is_complete = False
         self.parameters = SessionParameters()
-        self.rule = EVERYBODY
+        self.rule = ALLOW_ALL
         self._access = access or AccessControl()
         self._peer_host = peer_host
         self._chap: TargetChap | None = None  # from the choice of AuthMethod on
@@ -112,37 +112,37 @@ class LoginNegotiation:
         self._stage: Stage | None = None
         self._text = b""
         self._seen: dict[str, str] = {}
-        self._requests = 0
-        self._bytes = 0
-        self._named = False
-        self._declared_length = False
+        self._request_count = 0
+        self._received_bytes = 0
+        self._is_identified = False
+        self._has_declared_length = False
 
     def receive(self, request: LoginRequestPdu) -> LoginResponsePdu:
         """The response, without its sequence numbers and, when it completes the login, without the new TSIH."""
-        self._account(request)
+        self._check_limits(request)
         self._check_header(request)
         stage = Stage(request.csg)
         self._text += bytes(request.data)
         if request.cont:
             return LoginResponsePdu(csg=stage, isid=self.isid, tsih=self.tsih, itt=request.itt)
         pairs, self._text = parse_text(self._text), b""
-        answers = self._declarations(stage, pairs)
+        answers = self._build_declarations(stage, pairs)
         self._check_stage(stage)
         proof = {key: pairs.pop(key) for key in CHAP_KEYS if key in pairs}
         for key, value in pairs.items():
-            answer = self._answer(key, value)
+            answer = self._negotiate_key(key, value)
             if answer is not None:
                 answers.append((key, answer))
         if proof:
             answers += self._authenticate(proof)
-        transit = request.transit and self._may_leave()
+        transit = request.transit and self._can_transit()
         if transit:
             self._stage = Stage(request.nsg)
-            self.complete = self._stage is Stage.FULL_FEATURE_PHASE
+            self.is_complete = self._stage is Stage.FULL_FEATURE_PHASE
         if self._target.redirect:
             self._redirect(stage)
-        if self.complete:
-            self._settle()
+        if self.is_complete:
+            self._clamp_first_burst()
         return LoginResponsePdu(
             transit=transit,
             csg=stage,
@@ -156,13 +156,15 @@ class LoginNegotiation:
     @property
     def nexus(self) -> ITNexus | None:
         """The I_T nexus of the session that the login opens; None for a discovery session."""
-        return None if self.discovery else ITNexus(self.initiator_name, self.isid, self._target.tpgt)
+        return None if self.is_discovery else ITNexus(self.initiator_name, self.isid, self._target.tpgt)
 
     def _redirect(self, stage: Stage) -> None:
         """A redirection may come before authentication, but must be accepted only after it (§11.13.5): so that is when
         it comes, where authentication is required; else in the first response. Discovery is served here all the same.
         """
-        if not self.discovery and (self.rule.chap is None or self.complete or stage is not Stage.SECURITY_NEGOTIATION):
+        if not self.is_discovery and (
+            self.rule.chap is None or self.is_complete or stage is not Stage.SECURITY_NEGOTIATION
+        ):
             raise LoginRedirected(self._target.redirect)
 
     def close(self) -> None:
@@ -171,32 +173,32 @@ class LoginNegotiation:
             self._chap.close()
         self._text, self._seen = b"", {}
 
-    def renew_access(self, luns: Collection[int]) -> bool:
+    def recheck_access(self, luns: Collection[int]) -> bool:
         """Put the initiator under the rules of this moment; False when they take something away that it had.
 
         A login under way was begun under its rule, and ends with it.
         """
         if not self.initiator_name:
             return True
-        rule = self._rule_now()
-        if rule is None or (rule != self.rule and not self.complete) or rule.takes_from(self.rule, luns):
+        rule = self._find_rule()
+        if rule is None or (rule != self.rule and not self.is_complete) or rule.revokes_access(self.rule, luns):
             return False
         self.rule = replace(rule, chap=self.rule.chap)  # the account that it has proved itself with
         return True
 
-    def _rule_now(self) -> AccessRule | None:
+    def _find_rule(self) -> AccessRule | None:
         """What holds for this initiator; None: it may not log in."""
-        rule = self._access.rule_for(self.initiator_name, self._peer_host)
-        return self._access.discovery if self.discovery and rule is not None else rule
+        rule = self._access.find_rule(self.initiator_name, self._peer_host)
+        return self._access.discovery if self.is_discovery and rule is not None else rule
 
-    def visible(self) -> bool:
+    def is_target_visible(self) -> bool:
         """Whether the target exists for this initiator, by the rules of this moment."""
-        return self._access.rule_for(self.initiator_name, self._peer_host) is not None
+        return self._access.find_rule(self.initiator_name, self._peer_host) is not None
 
-    def _account(self, request: LoginRequestPdu) -> None:
-        self._requests += 1
-        self._bytes += len(request.data)
-        if self._requests > self._limits.login_requests or self._bytes > self._limits.login_bytes:
+    def _check_limits(self, request: LoginRequestPdu) -> None:
+        self._request_count += 1
+        self._received_bytes += len(request.data)
+        if self._request_count > self._limits.login_requests or self._received_bytes > self._limits.login_bytes:
             raise RemoteProtocolError("login is longer than we allow", LoginStatus.INITIATOR_ERROR)
 
     def _check_header(self, request: LoginRequestPdu) -> None:
@@ -215,19 +217,19 @@ class LoginNegotiation:
             if not forward or request.cont:
                 raise RemoteProtocolError("T bit with C bit or to an impossible stage", LoginStatus.INITIATOR_ERROR)
 
-    def _declarations(self, stage: Stage, pairs: dict[str, str]) -> list[tuple[str, str]]:
+    def _build_declarations(self, stage: Stage, pairs: dict[str, str]) -> list[tuple[str, str]]:
         """What we say without being asked: who we are, once, and our MaxRecvDataSegmentLength, in its stage."""
         declarations: list[tuple[str, str]] = []
-        if not self._named:
+        if not self._is_identified:
             self._identify(pairs)
-            self._named = True
-            if not self.discovery:
+            self._is_identified = True
+            if not self.is_discovery:
                 # The leading response names the portal group (§13.9).
                 declarations.append(("TargetPortalGroupTag", str(self._target.tpgt)))
                 if self._target.alias:
                     declarations.append(("TargetAlias", self._target.alias))
-        if stage is Stage.LOGIN_OPERATIONAL_NEGOTIATION and not self._declared_length:
-            self._declared_length = True
+        if stage is Stage.LOGIN_OPERATIONAL_NEGOTIATION and not self._has_declared_length:
+            self._has_declared_length = True
             self.parameters.max_recv_data_segment_length = MAX_RECV_DATA_SEGMENT_LENGTH
             declarations.append(("MaxRecvDataSegmentLength", str(MAX_RECV_DATA_SEGMENT_LENGTH)))
         return declarations
@@ -237,36 +239,36 @@ class LoginNegotiation:
         name = pairs.get("InitiatorName", "")
         if not name:
             raise RemoteProtocolError("no InitiatorName", LoginStatus.MISSING_PARAMETER)
-        if not is_name_length(name) or not name.isprintable():
+        if not is_valid_name_length(name) or not name.isprintable():
             raise RemoteProtocolError("InitiatorName is not an iSCSI name", LoginStatus.INITIATOR_ERROR)
         self.initiator_name = name
         session_type = pairs.get("SessionType", "Normal")
         if session_type not in ("Normal", "Discovery"):
             raise RemoteProtocolError("unknown SessionType", LoginStatus.SESSION_TYPE_NOT_SUPPORTED)
-        self.discovery = session_type == "Discovery"
+        self.is_discovery = session_type == "Discovery"
         target_name = pairs.get("TargetName")
-        if target_name is None and not self.discovery:
+        if target_name is None and not self.is_discovery:
             raise RemoteProtocolError("no TargetName", LoginStatus.MISSING_PARAMETER)
         if target_name is not None and target_name.lower() != self._target.iqn.lower():
             raise RemoteProtocolError(f"no target of the name {target_name!r}", LoginStatus.NOT_FOUND)
-        rule = self._rule_now()
+        rule = self._find_rule()
         if rule is None:
             raise RemoteProtocolError("no access rule for this initiator", LoginStatus.AUTHORIZATION_FAILURE)
         self.rule = rule
 
     @property
-    def _proved(self) -> bool:
+    def _is_authenticated(self) -> bool:
         """The initiator has done what its access rule asks for."""
-        return self.rule.chap is None or (self._chap is not None and self._chap.done)
+        return self.rule.chap is None or (self._chap is not None and self._chap.is_authenticated)
 
     def _check_stage(self, stage: Stage) -> None:
         """Past the security stage, or around it, only who needs no proof or has given it (§6.3.2)."""
-        if stage is not Stage.SECURITY_NEGOTIATION and not self._proved:
+        if stage is not Stage.SECURITY_NEGOTIATION and not self._is_authenticated:
             raise RemoteProtocolError("initiator leaves out authentication", LoginStatus.AUTHENTICATION_FAILURE)
 
-    def _may_leave(self) -> bool:
+    def _can_transit(self) -> bool:
         """The T bit is an offer: in the middle of CHAP it is not taken up, and without any AuthMethod it is the end."""
-        if self._proved:
+        if self._is_authenticated:
             return True
         if self._chap is None:
             raise RemoteProtocolError("initiator offers no authentication", LoginStatus.AUTHENTICATION_FAILURE)
@@ -277,13 +279,13 @@ class LoginNegotiation:
             raise RemoteProtocolError("CHAP keys, but CHAP was not agreed upon", LoginStatus.INITIATOR_ERROR)
         return self._chap.receive(proof)
 
-    def _auth_method(self, offered: str) -> str:
+    def _negotiate_auth_method(self, offered: str) -> str:
         """What the access rule asks for must be among the offers (§12.1)."""
-        if self.discovery and self.rule.chap is None and offered.split(",")[0] != NONE:
+        if self.is_discovery and self.rule.chap is None and offered.split(",")[0] != NONE:
             # It would rather prove itself, though nobody asks it to: then with the account of its normal sessions.
-            self.rule = self._access.rule_for(self.initiator_name, self._peer_host) or self.rule
+            self.rule = self._access.find_rule(self.initiator_name, self._peer_host) or self.rule
         account = self.rule.chap
-        answer = negotiate("AuthMethod", offered, OWN_VALUES["AuthMethod"] if account is None else "CHAP")
+        answer = negotiate("AuthMethod", offered, TARGET_VALUES["AuthMethod"] if account is None else "CHAP")
         if answer == REJECT:
             reason = "initiator insists on authentication" if account is None else "initiator does not offer CHAP"
             raise RemoteProtocolError(reason, LoginStatus.AUTHENTICATION_FAILURE)
@@ -291,7 +293,7 @@ class LoginNegotiation:
             self._chap = TargetChap(account, self.rule.mutual, self._access.challenges)
         return answer
 
-    def _answer(self, key: str, value: str) -> str | None:
+    def _negotiate_key(self, key: str, value: str) -> str | None:
         """Our answer to one key, or None where none is due. The outcome goes into ``parameters``."""
         if key in _NAMING_KEYS and self._seen.get(key) == value:
             return None
@@ -303,26 +305,26 @@ class LoginNegotiation:
         if key not in _LOGIN_KEYS or value in RESERVED_VALUES:
             raise RemoteProtocolError(f"{key} cannot be negotiated so in a login", LoginStatus.INITIATOR_ERROR)
         if key in _DECLARATIVE_KEYS:
-            self._declared(key, value)
+            self._apply_declaration(key, value)
             return None
         if key in _OBSOLETE_KEYS:
             return REJECT
         if key == "AuthMethod":
-            return self._auth_method(value)
-        own = str(self._limits.first_burst_length) if key == "FirstBurstLength" else OWN_VALUES[key]
+            return self._negotiate_auth_method(value)
+        own = str(self._limits.first_burst_length) if key == "FirstBurstLength" else TARGET_VALUES[key]
         answer = negotiate(key, value, own)
-        if answer != REJECT and key in _OUTCOMES:
-            name, convert = _OUTCOMES[key]
+        if answer != REJECT and key in _PARAMETERS_BY_KEY:
+            name, convert = _PARAMETERS_BY_KEY[key]
             setattr(self.parameters, name, convert(answer))
         return answer
 
-    def _declared(self, key: str, value: str) -> None:
+    def _apply_declaration(self, key: str, value: str) -> None:
         if key == "MaxRecvDataSegmentLength":
-            length = in_range(key, value)
+            length = parse_in_range(key, value)
             if length is None:
                 raise RemoteProtocolError("MaxRecvDataSegmentLength out of range", LoginStatus.INITIATOR_ERROR)
             self.parameters.initiator_max_recv_data_segment_length = length
 
-    def _settle(self) -> None:
+    def _clamp_first_burst(self) -> None:
         """FirstBurstLength must not exceed MaxBurstLength (§13.14); where the offers say so, the smaller rules."""
         self.parameters.first_burst_length = min(self.parameters.first_burst_length, self.parameters.max_burst_length)

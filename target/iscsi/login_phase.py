@@ -8,16 +8,16 @@ from storage_model.standards.iscsi_stream import RawPdu
 from storage_model.standards.iscsi_text import format_text
 from target.iscsi.events import ConnectionEnded, LoginCompleted, LoginRedirected
 from target.iscsi.login import LoginNegotiation
-from target.iscsi.outgoing import Outgoing
+from target.iscsi.outgoing import SendQueue
 
 
 class LoginPhase:
     """Carries one negotiation until the session exists or cannot be; the last response waits for its TSIH."""
 
-    def __init__(self, negotiation: LoginNegotiation, outgoing: Outgoing) -> None:
+    def __init__(self, negotiation: LoginNegotiation, outgoing: SendQueue) -> None:
         self._negotiation = negotiation
         self._outgoing = outgoing
-        self._first_request = True
+        self._is_first_request = True
         self._last_response: LoginResponsePdu | None = None
 
     def receive(self, raw: RawPdu) -> LoginCompleted | ConnectionEnded | None:
@@ -26,8 +26,8 @@ class LoginPhase:
             error = RemoteProtocolError("PDU other than Login during login", LoginStatus.INVALID_DURING_LOGIN)
             return self._fail(LoginResponsePdu(itt=raw.itt), error)
         request = LoginRequestPdu.decode(raw.bhs, raw.ahs, raw.data)
-        if self._first_request:
-            self._first_request = False
+        if self._is_first_request:
+            self._is_first_request = False
             # Login is immediate: the first command has the same number (§11.12.8).
             self._outgoing.window.exp_cmd_sn = request.cmd_sn
         login = self._negotiation
@@ -36,7 +36,7 @@ class LoginPhase:
         except RemoteProtocolError as error:
             refused = LoginResponsePdu(csg=request.csg, isid=request.isid, tsih=request.tsih, itt=request.itt)
             return self._fail(refused, error)
-        if not login.complete:
+        if not login.is_complete:
             self._send(response)
             return None
         self._last_response = response
@@ -48,7 +48,7 @@ class LoginPhase:
         self._send(self._last_response, tsih)
         self._last_response = None
 
-    def refuse(self, status: int, reason: str) -> ConnectionEnded:
+    def reject(self, status: int, reason: str) -> ConnectionEnded:
         """The session cannot be; ``status`` is a LoginStatus."""
         assert self._last_response is not None
         return self._fail(self._last_response, RemoteProtocolError(reason, status))
@@ -77,4 +77,4 @@ class LoginPhase:
         data = format_text({"TargetAddress": moved_to}) if moved_to else b""
         self._send(replace(response, transit=False, nsg=0, status=error.reason, data=data))
         reason = f"login {error}" if moved_to else f"login refused with status {error.reason:04X}h: {error}"
-        return ConnectionEnded(reason, expected=bool(moved_to))
+        return ConnectionEnded(reason, is_expected=bool(moved_to))

@@ -6,7 +6,7 @@ from target.iscsi.session import CommandWindow
 from target.runtime.sendable import Sendable
 
 
-class Outgoing:
+class SendQueue:
     """Collects the buffers of one batch. ``queued_bytes`` is about what :meth:`take` would hand out."""
 
     def __init__(self, window: CommandWindow[RawPdu]) -> None:
@@ -28,7 +28,7 @@ class Outgoing:
             self._buffers.append(buffer)
             self.queued_bytes += len(buffer)
 
-    def put(self, bhs: bytes, data: Sendable = b"") -> None:
+    def send_raw(self, bhs: bytes, data: Sendable = b"") -> None:
         """A PDU that has no AHS, as its BHS and its data segment: what most answers are."""
         if self.header_digest:
             bhs += crc32c(bhs)

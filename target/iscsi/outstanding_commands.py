@@ -38,24 +38,26 @@ from storage_model.standards.scsi_sense import AscAscq, SenseData, SenseKey, enc
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute
 from storage_model.standards.serial_number import serial_lt
 from target.iscsi.events import Limits
-from target.iscsi.outgoing import Outgoing
+from target.iscsi.outgoing import SendQueue
 from target.iscsi.session import SessionParameters
 from target.iscsi.write_transfer import WriteTransfer
-from target.runtime.sendable import Sendable, part_of
-from target.scsi.task import ScsiTask, TaskOutcome
+from target.runtime.sendable import Sendable, slice_sendable
+from target.scsi.unit.task import ScsiTask, TaskOutcome
 
 _EXTENDED_CDB: Final = 1  # AHSType (§11.2.2.1)
 _ATTRIBUTES: Final = (*TaskAttribute, *[TaskAttribute.SIMPLE] * (ATTRIBUTE + 1 - len(TaskAttribute)))
 """By the Attr field; those that do not exist are simple."""
 _SIMPLE: Final = TaskAttribute.SIMPLE
 _GOOD: Final = ScsiStatus.GOOD
-_BOTH_WAYS: Final = READ | WRITE
-_WRONG_WAY: Final = encode_sense(SenseData(SenseKey.ILLEGAL_REQUEST, AscAscq.INVALID_FIELD_IN_COMMAND_INFORMATION_UNIT))
-LENT_BYTES_MIN: Final = 64 << 10
+_BIDIRECTIONAL: Final = READ | WRITE
+_WRONG_DIRECTION_SENSE: Final = encode_sense(
+    SenseData(SenseKey.ILLEGAL_REQUEST, AscAscq.INVALID_FIELD_IN_COMMAND_INFORMATION_UNIT)
+)
+MIN_ZERO_COPY_BYTES: Final = 64 << 10
 """Data-In is sent from where it lies if it and its segments have so many bytes: copying less costs less."""
-_BATCH_BYTES: Final = 512 << 10
+_MAX_BATCH_BYTES: Final = 512 << 10
 """Data-In is written as soon as there is so much: the initiator has something to do while we read on."""
-lun_of: Final = lru_cache(256)(lun_from_bytes)  # a session uses a few fields over and over
+decode_lun: Final = lru_cache(256)(lun_from_bytes)  # a session uses a few fields over and over
 
 
 class Command:
@@ -65,14 +67,14 @@ class Command:
     """
 
     __slots__ = (
-        "ended",
         "expected_length",
         "flags",
+        "has_ended",
         "immediate",
+        "is_running",
         "itt",
         "lun_field",
         "reserved_bytes",
-        "running",
         "task",
         "transfer",
     )
@@ -80,25 +82,31 @@ class Command:
     def __init__(self, raw: RawPdu, nexus: ITNexus) -> None:
         byte0, flags, _, _, _, self.lun_field, self.itt, expected_length, _, _, cdb = SCSI_COMMAND_BHS.unpack(raw.bhs)
         if raw.ahs:
-            cdb = _whole_cdb(cdb, raw.ahs)
+            cdb = _assemble_cdb(cdb, raw.ahs)
         self.flags: int = flags
         self.expected_length: int = expected_length
         self.immediate = bool(byte0 & IMMEDIATE)
         # Of Data-In, while it runs. With W as well the length is that of the Data-Out (§11.3.4): no command has both.
-        self.reserved_bytes: int = expected_length if flags & _BOTH_WAYS == READ else 0
+        self.reserved_bytes: int = expected_length if flags & _BIDIRECTIONAL == READ else 0
         self.task = ScsiTask(
-            nexus, lun_of(self.lun_field), self.itt, cdb, raw.data, self.reserved_bytes, _ATTRIBUTES[flags & ATTRIBUTE]
+            nexus,
+            decode_lun(self.lun_field),
+            self.itt,
+            cdb,
+            raw.data,
+            self.reserved_bytes,
+            _ATTRIBUTES[flags & ATTRIBUTE],
         )
         self.transfer: WriteTransfer | None = None
-        self.running = False
-        self.ended = False
+        self.is_running = False
+        self.has_ended = False
 
     @property
     def lun(self) -> int:
         return self.task.lun
 
 
-def _whole_cdb(cdb: bytes, ahs: bytes) -> bytes:
+def _assemble_cdb(cdb: bytes, ahs: bytes) -> bytes:
     """The 16 bytes of the BHS, and those of an Extended CDB AHS after them (§11.2.2.3)."""
     while len(ahs) >= 4:
         length = int.from_bytes(ahs[:2])
@@ -108,20 +116,20 @@ def _whole_cdb(cdb: bytes, ahs: bytes) -> bytes:
     return cdb
 
 
-def residual(expected: int, transfer: int) -> tuple[int, int]:
+def compute_residual(expected: int, transfer: int) -> tuple[int, int]:
     """OVERFLOW, UNDERFLOW or 0, and the count: what the command would move against what is expected (§11.4.5)."""
     if transfer > expected:
         return OVERFLOW, min(transfer - expected, 0xFFFFFFFF)
     return (UNDERFLOW if transfer < expected else 0), expected - transfer
 
 
-class SharedRoom:
+class BufferUsage:
     """What the commands of all connections of a portal hold: bytes of Data-In and of Data-Out."""
 
-    __slots__ = ("in_use",)
+    __slots__ = ("used_bytes",)
 
     def __init__(self) -> None:
-        self.in_use = 0
+        self.used_bytes = 0
 
 
 class OutstandingCommands:
@@ -129,7 +137,7 @@ class OutstandingCommands:
 
     A command collects its Data-Out, then waits for room, then runs. Room: the Data-In that running commands may
     produce and what waits to be written stay under ``limits.data_in``, the Data-Out buffers under
-    ``limits.data_out``, both of all connections that share ``room`` under ``limits.data_of_all``; one command always
+    ``limits.data_out``, both of all connections that share ``buffer_usage`` under ``limits.total_data_bytes``; one command always
     may. So nobody has to be told when others give room back.
     """
 
@@ -137,20 +145,20 @@ class OutstandingCommands:
         self,
         nexus: ITNexus,
         parameters: SessionParameters,
-        outgoing: Outgoing,
+        outgoing: SendQueue,
         limits: Limits,
-        room: SharedRoom | None = None,
+        room: BufferUsage | None = None,
         lends: bool = False,
     ) -> None:
-        self.writing_paused = False
-        self._room = room or SharedRoom()
+        self.is_writing_paused = False
+        self._buffer_usage = room or BufferUsage()
         self.nexus = nexus
         self._parameters = parameters
         self._outgoing = outgoing
         self._limits = limits
         self._commands: dict[int, Command] = {}
-        self._in_runs: set[int] = set()  # the tags of those that are no Commands: see WriteRun
-        self._immediate = 0
+        self._batched_tags: set[int] = set()  # the tags of those that are no Commands: see WriteRun
+        self._immediate_count = 0
         self._ready: deque[Command] = deque()
         self._soliciting: dict[int, Command] = {}  # those that may still want an R2T, oldest first
         self._data_in_reserved = 0
@@ -158,27 +166,29 @@ class OutstandingCommands:
         self._last_ttt = 0
         # Data-In may be lent: until the initiator has it, the file may change. Whether a read that is not over comes
         # before or after a write that is not over either is open, unless the initiator has asked for an order.
-        self._lends = (
-            lends and not parameters.data_digest and parameters.initiator_max_recv_data_segment_length >= LENT_BYTES_MIN
+        self._can_zero_copy = (
+            lends
+            and not parameters.data_digest
+            and parameters.initiator_max_recv_data_segment_length >= MIN_ZERO_COPY_BYTES
         )
-        self._last_lent_stat_sn: int | None = None
+        self._last_zero_copy_stat_sn: int | None = None
         # Immediate data that is all a write needs, up to this much: no transfer has to be kept for it.
-        self.immediate_data_max = min(
-            parameters.first_burst_length, parameters.max_burst_length, limits.data_out_per_command
+        self.max_immediate_bytes = min(
+            parameters.first_burst_length, parameters.max_burst_length, limits.data_out_bytes_per_command
         )
         if not parameters.immediate_data:
-            self.immediate_data_max = 0
+            self.max_immediate_bytes = 0
 
     def __len__(self) -> int:
-        return len(self._commands) + len(self._in_runs)
+        return len(self._commands) + len(self._batched_tags)
 
     @property
-    def waiting(self) -> bool:
+    def has_backlog(self) -> bool:
         """True while a command waits for room, or all of them for the peer to take our answers."""
-        return self.writing_paused or bool(self._ready)
+        return self.is_writing_paused or bool(self._ready)
 
     def __contains__(self, itt: object) -> bool:
-        return itt in self._commands or itt in self._in_runs
+        return itt in self._commands or itt in self._batched_tags
 
     def begin(self, raw: RawPdu) -> None:
         """Takes in a SCSI Command that is next in order. Raises RemoteProtocolError (a RejectReason)."""
@@ -189,45 +199,45 @@ class OutstandingCommands:
         if itt == RESERVED_TAG or (length and not flags & WRITE):
             raise RemoteProtocolError("SCSI Command with a reserved ITT or stray data", RejectReason.INVALID_PDU_FIELD)
         if command.immediate:
-            if self._immediate >= self._limits.immediate_commands:
+            if self._immediate_count >= self._limits.immediate_commands:
                 raise RemoteProtocolError("too many immediate commands", RejectReason.IMMEDIATE_COMMAND_REJECT)
-            self._immediate += 1
+            self._immediate_count += 1
         else:
             self._outgoing.window.active += 1
         self._commands[itt] = command
-        if self._lends:
+        if self._can_zero_copy:
             if command.task.attribute is not _SIMPLE:
-                if self._lends_no_more(raw):
+                if self._disable_zero_copy(raw):
                     self.complete(command, TaskOutcome(ScsiStatus.BUSY))
                     return
-            elif command.reserved_bytes >= LENT_BYTES_MIN:
-                command.task.may_borrow = True
+            elif command.reserved_bytes >= MIN_ZERO_COPY_BYTES:
+                command.task.can_zero_copy = True
         if not flags & WRITE or (
-            flags & FINAL and length == command.expected_length and length <= self.immediate_data_max
+            flags & FINAL and length == command.expected_length and length <= self.max_immediate_bytes
         ):
             self._ready.append(command)
         else:
             self._begin_transfer(command)
 
-    def enter_run(self, tags: Sequence[int]) -> None:
+    def add_batch(self, tags: Sequence[int]) -> None:
         """Takes in writes that somebody carries out already, all of them together."""
-        self._in_runs.update(tags)
+        self._batched_tags.update(tags)
         self._outgoing.window.active += len(tags)
 
-    def take_apart(self, tags: Sequence[int], headers: bytes) -> list[Command]:
+    def split_batch(self, tags: Sequence[int], headers: bytes) -> list[Command]:
         """They are to be completed like all others, each by itself."""
-        self._in_runs.difference_update(tags)
+        self._batched_tags.difference_update(tags)
         commands = [
             Command(RawPdu(headers[at : at + BHS_LENGTH]), self.nexus) for at in range(0, len(headers), BHS_LENGTH)
         ]
         for command in commands:
-            command.running = True
+            command.is_running = True
             self._commands[command.itt] = command
         return commands
 
-    def answer_run(self, tags: Sequence[int], *, silently: bool) -> None:
+    def complete_batch(self, tags: Sequence[int], *, silently: bool) -> None:
         """They are written."""
-        self._in_runs.difference_update(tags)
+        self._batched_tags.difference_update(tags)
         outgoing, window = self._outgoing, self._outgoing.window
         window.active -= len(tags)
         if silently:
@@ -235,17 +245,17 @@ class OutstandingCommands:
         numbers = window.exp_cmd_sn, window.max_cmd_sn, 0, 0
         answers = [scsi_response_bhs(FINAL, 0, 0, tag, outgoing.take_stat_sn(), *numbers) for tag in tags]
         for answer in answers if outgoing.header_digest else (b"".join(answers),):
-            outgoing.put(answer)
+            outgoing.send_raw(answer)
 
-    def _lends_no_more(self, raw: RawPdu) -> bool:
+    def _disable_zero_copy(self, raw: RawPdu) -> bool:
         """From the first command on that asks for an order (SAM-5 8.6): whether that one has to come again.
 
         That is so when the initiator does not have yet what was lent before, as its ExpStatSN tells.
         """
-        self._lends = False
+        self._can_zero_copy = False
         for command in self._commands.values():
-            command.task.may_borrow = False
-        last, self._last_lent_stat_sn = self._last_lent_stat_sn, None
+            command.task.can_zero_copy = False
+        last, self._last_zero_copy_stat_sn = self._last_zero_copy_stat_sn, None
         return last is not None and not serial_lt(last, int.from_bytes(raw.bhs[28:32]))
 
     def _begin_transfer(self, command: Command) -> None:
@@ -255,69 +265,70 @@ class OutstandingCommands:
             self._parameters,
             immediate,
             bool(command.flags & FINAL),
-            self._limits.data_out_per_command,
+            self._limits.data_out_bytes_per_command,
         )
-        if transfer.done:
-            self._collected(command, transfer)
+        if transfer.is_done:
+            self._on_transfer_done(command, transfer)
             return
         if transfer.expected_length <= self._parameters.first_burst_length:
-            self._grant(transfer)
+            self._reserve_buffer(transfer)
         self._soliciting[command.itt] = command
-        self._solicit()
+        self._send_r2ts()
 
-    def _grant(self, transfer: WriteTransfer) -> None:
-        transfer.granted = True
+    def _reserve_buffer(self, transfer: WriteTransfer) -> None:
+        transfer.is_buffer_reserved = True
         self._data_out_reserved += transfer.expected_length
-        self._room.in_use += transfer.expected_length
+        self._buffer_usage.used_bytes += transfer.expected_length
 
     def close(self) -> None:
         """The connection is over: what its commands hold does not count any more, whenever they may end."""
-        self._room.in_use -= self._data_in_reserved + self._data_out_reserved
-        self._room = SharedRoom()
+        self._buffer_usage.used_bytes -= self._data_in_reserved + self._data_out_reserved
+        self._buffer_usage = BufferUsage()
 
-    def place_data_out(self, bhs: bytes, length: int) -> memoryview | None:
+    def find_data_out_buffer(self, bhs: bytes, length: int) -> memoryview | None:
         """Where the data segment of a Data-Out belongs, when it is what its command waits for; for any other: None."""
         if bhs[0] & 0x3F != Opcode.DATA_OUT:
             return None
         pdu = DataOutPdu.decode(bhs, b"", b"")
         command = self._commands.get(pdu.itt)
-        if command is None or command.transfer is None or command.running:
+        if command is None or command.transfer is None or command.is_running:
             return None
-        return command.transfer.place(pdu.ttt, pdu.data_sn, pdu.buffer_offset, length)
+        return command.transfer.find_buffer(pdu.ttt, pdu.data_sn, pdu.buffer_offset, length)
 
     def receive_data_out(self, pdu: DataOutPdu, damaged: bool = False) -> None:
         """Raises RemoteProtocolError (a RejectReason); Data-Out for a task that is no more is ignored."""
         command = self._commands.get(pdu.itt)
-        if command is None or command.ended:
+        if command is None or command.has_ended:
             return
         transfer = command.transfer
-        if transfer is None or command.running:
+        if transfer is None or command.is_running:
             raise RemoteProtocolError("Data-Out for a command that wants none", RejectReason.PROTOCOL_ERROR)
         transfer.receive(pdu, damaged)
-        if transfer.done:
+        if transfer.is_done:
             self._soliciting.pop(pdu.itt, None)
-            self._collected(command, transfer)
+            self._on_transfer_done(command, transfer)
         elif pdu.final:
-            self._solicit()
+            self._send_r2ts()
 
-    def _solicit(self) -> None:
+    def _send_r2ts(self) -> None:
         """Sends the R2Ts that may go out now, oldest command first."""
-        limit = self._limits.data_out
+        limit = self._limits.data_out_bytes
         for itt, command in self._soliciting.items():
             transfer = command.transfer
             assert transfer is not None
-            if not transfer.granted and transfer.wants_r2t:
+            if not transfer.is_buffer_reserved and transfer.needs_r2t:
                 length = transfer.expected_length
                 if self._data_out_reserved and (
-                    self._data_out_reserved + length > limit or self._room.in_use + length > self._limits.data_of_all
+                    self._data_out_reserved + length > limit
+                    or self._buffer_usage.used_bytes + length > self._limits.total_data_bytes
                 ):
                     return
-                self._grant(transfer)
-            while transfer.wants_r2t:
+                self._reserve_buffer(transfer)
+            while transfer.needs_r2t:
                 window = self._outgoing.window
                 self._last_ttt = (self._last_ttt + 1) % RESERVED_TAG
                 self._outgoing.send(
-                    transfer.solicit(
+                    transfer.next_r2t(
                         self._last_ttt,
                         itt,
                         command.lun_field,
@@ -327,7 +338,7 @@ class OutstandingCommands:
                     )
                 )
 
-    def _collected(self, command: Command, transfer: WriteTransfer) -> None:
+    def _on_transfer_done(self, command: Command, transfer: WriteTransfer) -> None:
         if transfer.failure is None:
             command.task.data_out = transfer.data
             self._ready.append(command)
@@ -338,22 +349,24 @@ class OutstandingCommands:
     def next_commands(self) -> list[Command]:
         """The commands to execute now; no more at a time than what is worth writing to the initiator meanwhile."""
         started: list[Command] = []
-        ready, limits, room, batch = self._ready, self._limits, self._room, 0
-        while ready and batch < _BATCH_BYTES and not self.writing_paused:
+        ready, limits, room, batch = self._ready, self._limits, self._buffer_usage, 0
+        while ready and batch < _MAX_BATCH_BYTES and not self.is_writing_paused:
             command = ready[0]
             length = command.reserved_bytes
             if length:
                 in_use = self._data_in_reserved + self._outgoing.queued_bytes
-                if in_use and (in_use + length > limits.data_in or room.in_use + length > limits.data_of_all):
+                if in_use and (
+                    in_use + length > limits.data_in_bytes or room.used_bytes + length > limits.total_data_bytes
+                ):
                     break
             ready.popleft()
-            if command.ended:
+            if command.has_ended:
                 continue
             if length:
                 self._data_in_reserved += length
-                room.in_use += length
+                room.used_bytes += length
                 batch += length
-            command.running = True
+            command.is_running = True
             started.append(command)
         return started
 
@@ -362,31 +375,31 @@ class OutstandingCommands:
         if not self._end(command):
             return
         outgoing, status = self._outgoing, outcome.status
-        data: Sendable = outcome.data_in if outcome.lent is None else outcome.lent
+        data: Sendable = outcome.data_in if outcome.file_range is None else outcome.file_range
         window, flags, expected = outgoing.window, command.flags, command.expected_length
         available = len(data)
         transfer = outcome.transfer_length_bytes
         if transfer < available or (status is not _GOOD and not flags & WRITE):
             transfer = available
-        residual_flag, count = (0, 0) if transfer == expected else residual(expected, transfer)
+        residual_flag, count = (0, 0) if transfer == expected else compute_residual(expected, transfer)
         data_pdus, sense = 0, outcome.sense
         if available and command.reserved_bytes:
             collapsed = status is _GOOD and not sense
             if available > expected:
-                data = part_of(data, 0, expected)
+                data = slice_sendable(data, 0, expected)
             data_pdus = self._send_data_in(command, data, collapsed, residual_flag, count)
-            if outcome.lent is not None:
-                self._last_lent_stat_sn = (outgoing.stat_sn - 1) & 0xFFFFFFFF  # the status goes with the data
+            if outcome.file_range is not None:
+                self._last_zero_copy_stat_sn = (outgoing.stat_sn - 1) & 0xFFFFFFFF  # the status goes with the data
             if collapsed:
                 return
         elif (available or not flags & WRITE) and transfer and expected and status is _GOOD:
             # R and W say otherwise than the CDB (§11.3.1): nothing was moved of what is expected, and the residual says
             # so. libiscsi's suite wants GOOD for such a read; for a write it would pass for one that was made.
-            residual_flag, count = residual(expected, 0)
+            residual_flag, count = compute_residual(expected, 0)
             if not available:
-                status, sense = ScsiStatus.CHECK_CONDITION, _WRONG_WAY
+                status, sense = ScsiStatus.CHECK_CONDITION, _WRONG_DIRECTION_SENSE
         segment = sense_segment(sense) if sense else b""
-        outgoing.put(
+        outgoing.send_raw(
             scsi_response_bhs(
                 FINAL | residual_flag, status, len(segment), command.itt, outgoing.take_stat_sn(),
                 window.exp_cmd_sn, window.max_cmd_sn, data_pdus, count,
@@ -416,7 +429,7 @@ class OutstandingCommands:
             bhs = data_in_bhs(
                 flags, end - offset, lun, itt, stat_sn, exp_cmd_sn, max_cmd_sn, data_sn, offset, count
             )  # fmt: skip
-            outgoing.put(bhs, data if end - offset == length else part_of(data, offset, end))
+            outgoing.send_raw(bhs, data if end - offset == length else slice_sendable(data, offset, end))
             offset = end
             data_sn += 1
         return data_sn
@@ -427,21 +440,21 @@ class OutstandingCommands:
         if self._commands.get(itt) is not command:
             return False
         del self._commands[itt]
-        command.ended = True
+        command.has_ended = True
         if command.immediate:
-            self._immediate -= 1
+            self._immediate_count -= 1
         else:
             self._outgoing.window.active -= 1
-        if command.running:
+        if command.is_running:
             self._data_in_reserved -= command.reserved_bytes
-            self._room.in_use -= command.reserved_bytes
+            self._buffer_usage.used_bytes -= command.reserved_bytes
         transfer = command.transfer
         if transfer is not None:
             self._soliciting.pop(itt, None)
-            if transfer.granted:
+            if transfer.is_buffer_reserved:
                 self._data_out_reserved -= transfer.expected_length
-                self._room.in_use -= transfer.expected_length
-                self._solicit()
+                self._buffer_usage.used_bytes -= transfer.expected_length
+                self._send_r2ts()
         return True
 
     def drop(self, command: Command) -> None:
@@ -450,14 +463,14 @@ class OutstandingCommands:
 
     def drop_aborted(self) -> None:
         """Task management is over: the ITTs of what it aborted may be used again as soon as its response is read."""
-        for command in [command for command in self._commands.values() if command.task.aborted]:
+        for command in [command for command in self._commands.values() if command.task.is_aborted]:
             self._end(command)
 
-    def abort_not_running(self, matches: Callable[[Command], bool]) -> int:
+    def abort_queued(self, matches: Callable[[Command], bool]) -> int:
         """Drops the commands that the SCSI side has not seen yet and that match; how many."""
-        doomed = [command for command in self._commands.values() if not command.running and matches(command)]
+        doomed = [command for command in self._commands.values() if not command.is_running and matches(command)]
         for command in doomed:
             self._end(command)
         if doomed:  # they must not pile up behind a command that waits for room
-            self._ready = deque(command for command in self._ready if not command.ended)
+            self._ready = deque(command for command in self._ready if not command.has_ended)
         return len(doomed)

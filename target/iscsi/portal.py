@@ -8,35 +8,35 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from storage_model.address import split_address
-from storage_model.connection_places import ConnectionPlaces, PlaceLimits
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
+from storage_model.options.address import split_address
 from storage_model.process.accepting import listen
-from storage_model.process.rationed_log import LINES_ABOUT_SESSIONS, LINES_ABOUT_STRANGERS, RationedLog
+from storage_model.process.connection_limits import ConnectionLimits, PortalLimits
+from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, SESSION_LOG_BURSTS, RateLimitedLog
 from target.iscsi.access import AccessControl
-from target.iscsi.events import Limits, ScsiPort, TargetDescription
-from target.iscsi.outstanding_commands import SharedRoom
+from target.iscsi.events import Limits, ScsiTarget, TargetDescription
+from target.iscsi.outstanding_commands import BufferUsage
 from target.iscsi.portal_groups import PortalGroup, target_addresses
-from target.iscsi.receiving import ReceiveBuffers
-from target.iscsi.serving import Serving, socket_address
+from target.iscsi.receive_buffers import ReceiveBuffers
 from target.iscsi.session import SessionKey, SessionTable
-from target.runtime.freed_memory import Trimming
+from target.iscsi.transport import PortalConnection, socket_address
+from target.runtime.memory_tuning import MallocTrimmer
 
 if TYPE_CHECKING:
-    from target.iscsi.traced_serving import Trace
+    from target.iscsi.tracing import Trace
 
 log = logging.getLogger("pairvol.iscsi")
 
-ANSWERS_BYTES = 1 << 20
-_ALONE_TIMES = 64
+RESPONSE_BUFFER_BYTES = 1 << 20
+_SOLE_SENDER_RECEIVES = 64
 """Who has received so often in a row is taken for the only one."""
 # FirstBurstLength by the connections that there are, times their CmdSN windows 4 GiB each time: the more, the less may
 # come unasked. Up to the first number a write of 256 KiB comes whole, without the round trip of an R2T.
-FIRST_BURSTS = ((128, 262144), (512, 65536), (4096, 8192))
+FIRST_BURST_BY_CONNECTIONS = ((128, 262144), (512, 65536), (4096, 8192))
 # Seconds for what still runs when the portal stops; a signal has to end the array within 2. The first is for initiators
 # that were asked to log out, the second for their commands, the third for what hangs even when its connection is cut.
-STOP_GRACEFULLY, STOP_AT_ONCE = (1.0, 0.4, 0.2), (0.0, 1.0, 0.5)
+GRACEFUL_STOP_SECONDS, IMMEDIATE_STOP_SECONDS = (1.0, 0.4, 0.2), (0.0, 1.0, 0.5)
 
 
 class IscsiPortal:
@@ -50,47 +50,47 @@ class IscsiPortal:
     def __init__(
         self,
         target: TargetDescription,
-        scsi_port: ScsiPort,
+        scsi_port: ScsiTarget,
         limits: Limits | None = None,
         access: AccessControl | None = None,
         trace: Sequence[str] = (),
     ) -> None:
-        self._trace = _trace(trace) if trace else None
+        self._trace = _open_trace(trace) if trace else None
         self.target = target
-        self.scsi_port = scsi_port
+        self.scsi_target = scsi_port
         self.limits = limits or Limits()
         self.access = access or AccessControl()
         self.receive_buffers = ReceiveBuffers()
-        self.answers = memoryview(bytearray(ANSWERS_BYTES))
+        self.response_buffer = memoryview(bytearray(RESPONSE_BUFFER_BYTES))
         """Where the answers of a run are made: one for all, since they leave at once."""
-        self.room = SharedRoom()
+        self.buffer_usage = BufferUsage()
         self.groups: dict[int, PortalGroup] = {}
-        self.sessions: SessionTable[Serving] = SessionTable()
+        self.sessions: SessionTable[PortalConnection] = SessionTable()
         self._servers: list[asyncio.Server] = []
-        self._serving: set[Serving] = set()
-        self.logged_in: set[Serving] = set()
+        self._connections: set[PortalConnection] = set()
+        self.logged_in: set[PortalConnection] = set()
         """Sessions, those for discovery included."""
-        self._log_of_strangers = RationedLog(log, *LINES_ABOUT_STRANGERS)
-        self._log_of_sessions = RationedLog(log, *LINES_ABOUT_SESSIONS)
-        self._places: ConnectionPlaces[Serving] = ConnectionPlaces(
-            _place_limits(self.limits), lambda serving: serving.silent, _make_room
+        self._unauthenticated_log = RateLimitedLog(log, *PRE_LOGIN_LOG_BURSTS)
+        self._session_log = RateLimitedLog(log, *SESSION_LOG_BURSTS)
+        self._connection_limits: ConnectionLimits[PortalConnection] = ConnectionLimits(
+            _to_connection_limits(self.limits), lambda serving: serving.is_unidentified, _evict
         )
         self._tasks: set[asyncio.Task[None]] = set()
-        self._latest: Serving | None = None  # that has received something, for so many times
-        self._times = 0
-        self._stopping = False
-        self._trimming = Trimming()
+        self._last_sender: PortalConnection | None = None  # that has received something, for so many times
+        self._consecutive_receives = 0
+        self._is_stopping = False
+        self._heap_trimmer = MallocTrimmer()
 
-    def is_alone(self, serving: Serving) -> bool:
+    def is_sole_sender(self, serving: PortalConnection) -> bool:
         """It has received something; True when nobody else has for a while."""
-        if serving is not self._latest:
-            self._latest, self._times = serving, 0
-        self._times += 1
-        return self._times > _ALONE_TIMES
+        if serving is not self._last_sender:
+            self._last_sender, self._consecutive_receives = serving, 0
+        self._consecutive_receives += 1
+        return self._consecutive_receives > _SOLE_SENDER_RECEIVES
 
-    def is_not_alone(self) -> None:
+    def reset_sole_sender(self) -> None:
         """It may be, but does not behave like it."""
-        self._times = 0
+        self._consecutive_receives = 0
 
     @property
     def addresses(self) -> list[str]:
@@ -104,7 +104,7 @@ class IscsiPortal:
         except ValueError:
             raise UserError(f"portal {address}: not host:port") from None
         try:
-            serving = Serving if self._trace is None else self._trace.serving
+            serving = PortalConnection if self._trace is None else self._trace.create_connection
             server = await listen(lambda: serving(self, tag), host, port)
         except OSError as error:
             # asyncio wraps the system's words in its own, with the address once more; the resolver's are below 0.
@@ -125,7 +125,7 @@ class IscsiPortal:
         group.redirect = address
         log.info("portal group %d: %s", tag, f"logins go to {address}" if address else "logins are served here")
         if address:
-            for serving in list(self._serving):
+            for serving in list(self._connections):
                 if serving.portal_group_tag == tag:
                     serving.request_logout(self.limits.logout_timeout)
 
@@ -133,14 +133,14 @@ class IscsiPortal:
         """Tell initiators these ``host:port`` instead of where the group listens; empty: the truth."""
         self.groups.setdefault(tag, PortalGroup(tag)).advertised = addresses
 
-    def description(self, tag: int, reached: str) -> TargetDescription:
+    def describe_target(self, tag: int, reached: str) -> TargetDescription:
         """The target as it is seen through a portal group, by who has reached the address."""
         portals = target_addresses(self.groups.values(), tag, reached)
         return replace(self.target, tpgt=tag, portals=portals, redirect=self.groups[tag].redirect)
 
-    def limits_of_next(self) -> Limits:
+    def new_connection_limits(self) -> Limits:
         """For a connection that comes now."""
-        first_burst = next(length for most, length in FIRST_BURSTS if len(self._serving) <= most)
+        first_burst = next(length for most, length in FIRST_BURST_BY_CONNECTIONS if len(self._connections) <= most)
         if first_burst >= self.limits.first_burst_length:
             return self.limits
         return replace(self.limits, first_burst_length=first_burst)
@@ -150,106 +150,108 @@ class IscsiPortal:
 
         ``gracefully``: initiators are asked to log out first, and have a second for it.
         """
-        self._stopping = True
+        self._is_stopping = True
         for server in self._servers:
             server.close()
-        for_logouts, for_commands, for_the_rest = STOP_GRACEFULLY if gracefully else STOP_AT_ONCE
+        for_logouts, for_commands, for_the_rest = GRACEFUL_STOP_SECONDS if gracefully else IMMEDIATE_STOP_SECONDS
         if gracefully:
-            for serving in list(self._serving):
+            for serving in list(self._connections):
                 serving.request_logout(round(for_logouts))
-            await self._wait_until_over(for_logouts)
-        for serving in list(self._serving):
+            await self._wait_closed(for_logouts)
+        for serving in list(self._connections):
             serving.drop("")
-        await self._wait_until_over(for_commands)
-        for serving in list(self._serving):
+        await self._wait_closed(for_commands)
+        for serving in list(self._connections):
             serving.abort()
-        await self._wait_until_over(for_the_rest)
+        await self._wait_closed(for_the_rest)
         self._servers.clear()
-        self._trimming.stop()
+        self._heap_trimmer.stop()
         if self._trace is not None:
             self._trace.close()
 
-    async def _wait_until_over(self, seconds: float) -> None:
-        waiting = {asyncio.ensure_future(serving.over.wait()) for serving in self._serving} | self._tasks
+    async def _wait_closed(self, seconds: float) -> None:
+        waiting = {asyncio.ensure_future(serving.closed.wait()) for serving in self._connections} | self._tasks
         if waiting:
             await asyncio.wait(waiting, timeout=seconds)
 
     # ------------------------------------------------------------------ used by Serving
 
-    def admit(self, serving: Serving) -> bool:
-        if self._stopping:
+    def admit(self, serving: PortalConnection) -> bool:
+        if self._is_stopping:
             return False
-        self._serving.add(serving)
-        self._places.admit(serving.host, serving)
+        self._connections.add(serving)
+        self._connection_limits.admit(serving.host, serving)
         return True
 
-    def log_in(self, serving: Serving, nexus: ITNexus | None, account: str) -> str:
+    def log_in(self, serving: PortalConnection, nexus: ITNexus | None, account: str) -> str:
         """Takes the session in and answers "", or says why there is no place for it. ``nexus`` None: for discovery."""
-        refusal = self._places.log_in(serving.host, serving, account, None if nexus is None else nexus.initiator_name)
+        refusal = self._connection_limits.admit_session(
+            serving.host, serving, account, None if nexus is None else nexus.initiator_name
+        )
         if not refusal:
             self.logged_in.add(serving)
         return refusal
 
-    def may_log(self, serving: Serving) -> bool:
+    def can_log(self, serving: PortalConnection) -> bool:
         """Whether a line about the connection goes into the log: they are rationed, those of strangers more so."""
-        rationed = self._log_of_sessions if serving in self.logged_in else self._log_of_strangers
-        return rationed.may_write(serving.host)
+        rationed = self._session_log if serving in self.logged_in else self._unauthenticated_log
+        return rationed.should_log(serving.host)
 
-    def renew_access(self, luns: Collection[int]) -> None:
+    def recheck_access(self, luns: Collection[int]) -> None:
         """The access rules were replaced: sessions that lose something by them are ended, the others hear what they
         have gained. ``luns`` are the units that were there before, and still are."""
-        for serving in list(self._serving):
-            serving.renew_access(luns)
+        for serving in list(self._connections):
+            serving.recheck_access(luns)
 
-    def keep(self, task: "asyncio.Task[None]") -> None:
+    def track_task(self, task: "asyncio.Task[None]") -> None:
         """Holds a reference while the task runs; asyncio itself has only a weak one."""
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    def forget(self, serving: Serving) -> None:
-        if serving is self._latest:
-            self._latest = None
-        self._serving.discard(serving)
+    def remove_connection(self, serving: PortalConnection) -> None:
+        if serving is self._last_sender:
+            self._last_sender = None
+        self._connections.discard(serving)
         if serving in self.logged_in:
             self.logged_in.discard(serving)
-            self._trimming.session_ended()
-        self._places.leave(serving.host, serving)
+            self._heap_trimmer.schedule_trim()
+        self._connection_limits.release(serving.host, serving)
 
-    def abort_elsewhere(self, requester: Serving, luns: Collection[int]) -> None:
-        for serving in self._serving - {requester}:
-            serving.abort_not_running_at(luns)
+    def abort_queued_on_others(self, requester: PortalConnection, luns: Collection[int]) -> None:
+        for serving in self._connections - {requester}:
+            serving.abort_queued(luns)
 
-    def abort_not_running_of(self, nexuses: Collection[ITNexus], lun: int) -> None:
+    def abort_queued(self, nexuses: Collection[ITNexus], lun: int) -> None:
         """A PREEMPT AND ABORT: what these nexuses have begun to send for the unit will not be executed later."""
-        for serving in list(self._serving):
+        for serving in list(self._connections):
             if serving.nexus in nexuses:
-                serving.abort_not_running_at((lun,))
+                serving.abort_queued((lun,))
 
-    def ask_whether_there(self, nexus: ITNexus) -> None:
+    def probe_nexus(self, nexus: ITNexus) -> None:
         """A host that has come back as another nexus is refused for the sake of this one."""
         serving = self.sessions.get(SessionKey(nexus.initiator_name, nexus.isid, nexus.target_port))
         if serving is not None:
-            serving.ask_whether_there()
+            serving.request_probe()
 
     def drop_all(self, reason: str) -> None:
-        for serving in list(self._serving):
+        for serving in list(self._connections):
             serving.end(reason)
 
 
-def _trace(words: Sequence[str]) -> "Trace":
-    from target.iscsi.traced_serving import Trace  # few want one
+def _open_trace(words: Sequence[str]) -> "Trace":
+    from target.iscsi.tracing import Trace  # few want one
 
     return Trace(words)
 
 
-def _place_limits(limits: Limits) -> PlaceLimits:
-    return PlaceLimits(
+def _to_connection_limits(limits: Limits) -> PortalLimits:
+    return PortalLimits(
         limits.connections,
         (limits.login_connections, limits.login_connections_per_address),
         (limits.discovery_sessions, limits.discovery_sessions_per_address),
     )
 
 
-def _make_room(serving: Serving, reason: str) -> None:
+def _evict(serving: PortalConnection, reason: str) -> None:
     serving.end(reason)
     serving.abort()

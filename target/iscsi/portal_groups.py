@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import lru_cache
 
-from storage_model.address import format_address, is_any_address, split_address
+from storage_model.options.address import format_address, is_wildcard_address, split_address
 
 
 @dataclass(slots=True)
@@ -31,17 +31,19 @@ def target_addresses(groups: Iterable[PortalGroup], reached_tag: int, reached: s
     found: dict[str, int] = {}
     for group in sorted(groups, key=lambda group: (group.tag != reached_tag, group.tag)):
         addresses = [reached] if group.tag == reached_tag else []
-        addresses += [known for address in group.addresses if (known := _resolved(address, reached)) is not None]
+        addresses += [
+            known for address in group.addresses if (known := _resolve_wildcard(address, reached)) is not None
+        ]
         for address in [group.redirect] if group.redirect else group.advertised or addresses:
             found.setdefault(address, group.tag)
     return tuple(found.items())
 
 
 @lru_cache(maxsize=1024)  # the same for every connection that reaches the same portal
-def _resolved(address: str, reached: str) -> str | None:
+def _resolve_wildcard(address: str, reached: str) -> str | None:
     """The address, with a host that can be dialled from where ``reached`` was; None when there is none."""
     host, port = split_address(address)
-    if not is_any_address(host):
+    if not is_wildcard_address(host):
         return address
     reached_host = split_address(reached).host
     same_family = (":" in host) == (":" in reached_host)

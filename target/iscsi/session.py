@@ -38,25 +38,25 @@ class CommandWindow(Generic[T]):
         self.exp_cmd_sn = first_cmd_sn
         self.active = 0
         self._size = size
-        self._waiting: dict[int, T | None] = {}
+        self._out_of_order: dict[int, T | None] = {}
 
     @property
     def max_cmd_sn(self) -> int:
         return (self.exp_cmd_sn + self._size - self.active - 1) & 0xFFFFFFFF
 
     @property
-    def in_order(self) -> bool:
+    def can_accept_next(self) -> bool:
         """True if nothing waits for a hole to be filled, and there is a place for one more."""
-        return not self._waiting and self.active < self._size
+        return not self._out_of_order and self.active < self._size
 
-    def take(self, cmd_sn: int) -> bool:
+    def try_accept(self, cmd_sn: int) -> bool:
         """True when that number is the next and nothing waits: it counts as received. Else :meth:`receive` decides."""
-        if cmd_sn != self.exp_cmd_sn or self._waiting or self.active >= self._size:
+        if cmd_sn != self.exp_cmd_sn or self._out_of_order or self.active >= self._size:
             return False
         self.exp_cmd_sn = (cmd_sn + 1) & 0xFFFFFFFF
         return True
 
-    def open(self, cmd_sn: int) -> bool:
+    def is_in_window(self, cmd_sn: int) -> bool:
         """True when a command of that number would be taken in."""
         return in_window(cmd_sn, self.exp_cmd_sn, self.max_cmd_sn)
 
@@ -65,23 +65,23 @@ class CommandWindow(Generic[T]):
 
         A number outside of the window, or one that came already, is ignored silently, as the standard demands.
         """
-        if self.take(cmd_sn):
+        if self.try_accept(cmd_sn):
             return [item]
-        if not self.open(cmd_sn) or cmd_sn in self._waiting:
+        if not self.is_in_window(cmd_sn) or cmd_sn in self._out_of_order:
             return []
-        self._waiting[cmd_sn] = item
+        self._out_of_order[cmd_sn] = item
         return self._deliver()
 
     def cancel(self, cmd_sn: int) -> list[T]:
         """The number counts as received, its item will not be delivered; the items that this lets through."""
-        if self.open(cmd_sn):
-            self._waiting[cmd_sn] = None
+        if self.is_in_window(cmd_sn):
+            self._out_of_order[cmd_sn] = None
         return self._deliver()
 
     def _deliver(self) -> list[T]:
         ready: list[T] = []
-        while self.exp_cmd_sn in self._waiting:
-            item = self._waiting.pop(self.exp_cmd_sn)
+        while self.exp_cmd_sn in self._out_of_order:
+            item = self._out_of_order.pop(self.exp_cmd_sn)
             self.exp_cmd_sn = serial_add(self.exp_cmd_sn, 1)
             if item is not None:
                 ready.append(item)

@@ -11,8 +11,8 @@ from target.iscsi.events import TaskManagementReceived
 from target.iscsi.outstanding_commands import OutstandingCommands
 from target.iscsi.session import CommandWindow
 
-ABORTS_ALL = (TaskFunction.TARGET_WARM_RESET, TaskFunction.TARGET_COLD_RESET)
-_ABORTS_LUN = (TaskFunction.ABORT_TASK_SET, TaskFunction.CLEAR_TASK_SET, TaskFunction.LOGICAL_UNIT_RESET)
+TARGET_RESETS = (TaskFunction.TARGET_WARM_RESET, TaskFunction.TARGET_COLD_RESET)
+_LUN_WIDE_FUNCTIONS = (TaskFunction.ABORT_TASK_SET, TaskFunction.CLEAR_TASK_SET, TaskFunction.LOGICAL_UNIT_RESET)
 _FUNCTIONS = frozenset(TaskFunction)
 
 
@@ -27,7 +27,7 @@ class TaskManagementRequests:
     def __len__(self) -> int:
         return len(self._itts)
 
-    def done(self, itt: int) -> None:
+    def complete(self, itt: int) -> None:
         self._itts.discard(itt)
 
     def receive(
@@ -47,22 +47,22 @@ class TaskManagementRequests:
         function, lun = TaskFunction(pdu.function), lun_from_bytes(pdu.lun)
         if function is TaskFunction.TASK_REASSIGN:
             return TaskFunctionResponse.REASSIGN_NOT_SUPPORTED
-        if function is TaskFunction.ABORT_TASK and self._abort_here(pdu, lun, tasks, deliver):
+        if function is TaskFunction.ABORT_TASK and self._abort_queued_task(pdu, lun, tasks, deliver):
             return TaskFunctionResponse.COMPLETE
-        if function in _ABORTS_LUN or function in ABORTS_ALL:
+        if function in _LUN_WIDE_FUNCTIONS or function in TARGET_RESETS:
             # Now, since what comes after this request in the same receive is not affected.
-            tasks.abort_not_running(lambda command: function in ABORTS_ALL or command.lun == lun)
+            tasks.abort_queued(lambda command: function in TARGET_RESETS or command.lun == lun)
         return TaskManagementReceived(pdu.itt, function, lun, pdu.referenced_task_tag)
 
-    def _abort_here(
+    def _abort_queued_task(
         self, pdu: TaskManagementRequestPdu, lun: int, tasks: OutstandingCommands, deliver: Callable[[RawPdu], None]
     ) -> bool:
         """ABORT TASK of a command that the SCSI side has not seen (§11.5.1, §11.6.1)."""
         itt = pdu.referenced_task_tag
-        if tasks.abort_not_running(lambda command: command.itt == itt and command.lun == lun):
+        if tasks.abort_queued(lambda command: command.itt == itt and command.lun == lun):
             return True
         # On its way, or waiting for a hole to be filled: its number counts as received, the command will not run.
-        if itt in tasks or not serial_lt(pdu.ref_cmd_sn, pdu.cmd_sn) or not self._window.open(pdu.ref_cmd_sn):
+        if itt in tasks or not serial_lt(pdu.ref_cmd_sn, pdu.cmd_sn) or not self._window.is_in_window(pdu.ref_cmd_sn):
             return False
         for ready in self._window.cancel(pdu.ref_cmd_sn):
             deliver(ready)

@@ -12,7 +12,7 @@ from storage_model.standards.iscsi_text import (
     RESERVED_VALUES,
     Use,
     format_text,
-    in_range,
+    parse_in_range,
     parse_text,
 )
 from target.iscsi.events import Limits, TargetDescription
@@ -38,14 +38,14 @@ class TextPhase:
         self._target = target
         self._local_address = local_address
         self._parameters = parameters
-        self._discovery = discovery
+        self._is_discovery = discovery
         self._limits = limits
-        self._visible = visible
+        self._is_target_visible = visible
         self._itt = RESERVED_TAG
         self._text = b""
-        self._pieces = 0
-        self._answer = b""
-        self._answering = False
+        self._request_count = 0
+        self._response = b""
+        self._is_responding = False
         self._seen: set[str] = set()  # keys of the whole negotiation
         self._declared_length: int | None = None
         self._last_ttt = 0
@@ -64,27 +64,27 @@ class TextPhase:
         elif request.ttt != self._last_ttt:
             raise RemoteProtocolError("Text Request with a wrong TTT", RejectReason.PROTOCOL_ERROR)
         if request.cont and request.final:
-            raise self._broken("Text Request with C and F: more follows, and it is the last (§11.10.2)")
-        if self._answering:
+            raise self._abort_negotiation("Text Request with C and F: more follows, and it is the last (§11.10.2)")
+        if self._is_responding:
             if request.data:
-                raise self._broken("Text Request with text before all of the answer was fetched (§6.2)")
+                raise self._abort_negotiation("Text Request with text before all of the answer was fetched (§6.2)")
         else:
             self._text += bytes(request.data)
-            self._pieces += 1  # an empty one counts, too
-            if len(self._text) > self._limits.text_bytes or self._pieces > self._limits.text_requests:
-                raise self._broken("text is longer than we allow")
+            self._request_count += 1  # an empty one counts, too
+            if len(self._text) > self._limits.text_bytes or self._request_count > self._limits.text_requests:
+                raise self._abort_negotiation("text is longer than we allow")
             if request.cont:
                 return False, False, self._next_ttt(), b""
-            self._answer = format_text(self._answers())
-            self._answering = True
-        return self._next_piece(request.final)
+            self._response = format_text(self._negotiate_keys())
+            self._is_responding = True
+        return self._next_segment(request.final)
 
     def _begin(self, itt: int) -> None:
         """A negotiation, or none with the reserved tag; the one before leaves nothing behind."""
-        self._itt, self._text, self._pieces, self._answer, self._answering = itt, b"", 0, b"", False
+        self._itt, self._text, self._request_count, self._response, self._is_responding = itt, b"", 0, b"", False
         self._seen, self._declared_length = set(), None
 
-    def _broken(self, reason: str) -> RemoteProtocolError:
+    def _abort_negotiation(self, reason: str) -> RemoteProtocolError:
         """The negotiation is over: a Reject resets it (§6.4)."""
         self._begin(RESERVED_TAG)
         return RemoteProtocolError(reason, RejectReason.PROTOCOL_ERROR)
@@ -93,33 +93,33 @@ class TextPhase:
         self._last_ttt = (self._last_ttt + 1) % RESERVED_TAG
         return self._last_ttt
 
-    def _next_piece(self, final: bool) -> tuple[bool, bool, int, bytes]:
+    def _next_segment(self, final: bool) -> tuple[bool, bool, int, bytes]:
         limit = self._parameters.initiator_max_recv_data_segment_length
-        piece, self._answer = self._answer[:limit], self._answer[limit:]
-        if self._answer:
+        piece, self._response = self._response[:limit], self._response[limit:]
+        if self._response:
             return False, True, self._next_ttt(), piece
         if not final:  # the initiator keeps the negotiation open (§6.4)
-            self._text, self._pieces, self._answering = b"", 0, False
+            self._text, self._request_count, self._is_responding = b"", 0, False
             return False, False, self._next_ttt(), piece
         if self._declared_length is not None:
             self._parameters.initiator_max_recv_data_segment_length = self._declared_length
         self._begin(RESERVED_TAG)
         return True, False, RESERVED_TAG, piece
 
-    def _answers(self) -> list[tuple[str, str]]:
+    def _negotiate_keys(self) -> list[tuple[str, str]]:
         try:
             pairs = parse_text(self._text)
         except RemoteProtocolError as error:
-            raise self._broken(str(error)) from None
+            raise self._abort_negotiation(str(error)) from None
         if not self._seen.isdisjoint(pairs) or len(self._seen) + len(pairs) > MAX_PAIRS:
-            raise self._broken("a key again, or too many keys, in one text negotiation (§6.4)")
+            raise self._abort_negotiation("a key again, or too many keys, in one text negotiation (§6.4)")
         self._seen.update(pairs)
         answers: list[tuple[str, str]] = []
         for key, value in pairs.items():
-            answers += self._answer_one(key, value)
+            answers += self._negotiate_key(key, value)
         return answers
 
-    def _answer_one(self, key: str, value: str) -> list[tuple[str, str]]:
+    def _negotiate_key(self, key: str, value: str) -> list[tuple[str, str]]:
         rule = KEYS.get(key)
         if rule is None:
             return [] if value in RESERVED_VALUES else [(key, NOT_UNDERSTOOD)]
@@ -128,7 +128,7 @@ class TextPhase:
         if key == "SendTargets":
             return self._send_targets(value)
         if key == "MaxRecvDataSegmentLength":
-            length = in_range(key, value)
+            length = parse_in_range(key, value)
             if length is None:
                 return [(key, REJECT)]
             self._declared_length = length
@@ -139,11 +139,11 @@ class TextPhase:
 
         A target that the initiator may not log in to does not exist for it.
         """
-        if (value == "All") != self._discovery and value in ("All", ""):
+        if (value == "All") != self._is_discovery and value in ("All", ""):
             return [("SendTargets", REJECT)]
         if value not in ("All", "") and value.lower() != self._target.iqn.lower():
             return []
-        if not self._visible():
+        if not self._is_target_visible():
             return []
         portals = self._target.portals or ((self._local_address, self._target.tpgt),)
         return [

@@ -16,7 +16,7 @@ from target.iscsi.session import SessionParameters
 UNEXPECTED_UNSOLICITED_DATA = (SenseKey.ABORTED_COMMAND, 0x0C0C)
 INCORRECT_AMOUNT_OF_DATA = (SenseKey.ABORTED_COMMAND, 0x0C0D)
 PROTOCOL_SERVICE_CRC_ERROR = (SenseKey.ABORTED_COMMAND, 0x4705)
-TOO_LONG = (SenseKey.ILLEGAL_REQUEST, AscAscq.INVALID_FIELD_IN_CDB)
+TRANSFER_TOO_LONG = (SenseKey.ILLEGAL_REQUEST, AscAscq.INVALID_FIELD_IN_CDB)
 
 
 @dataclass(slots=True)
@@ -46,15 +46,15 @@ class WriteTransfer:
         "_unsolicited",
         "expected_length",
         "failure",
-        "granted",
+        "is_buffer_reserved",
     )
 
     def __init__(
         self, expected_length: int, parameters: SessionParameters, immediate: Buffer, final: bool, max_length: int
     ) -> None:
         self.expected_length = expected_length
-        self.failure: tuple[int, int] | None = TOO_LONG if expected_length > max_length else None
-        self.granted = False
+        self.failure: tuple[int, int] | None = TRANSFER_TOO_LONG if expected_length > max_length else None
+        self.is_buffer_reserved = False
         self._parameters = parameters
         self._data: Buffer = immediate
         self._received = len(immediate)
@@ -73,14 +73,14 @@ class WriteTransfer:
         self._next_r2t_offset = len(immediate) if final else first_burst
 
     @property
-    def done(self) -> bool:
+    def is_done(self) -> bool:
         if self._unsolicited is not None or self._bursts:
             return False
         return self.failure is not None or self._received >= self.expected_length
 
     @property
     def data(self) -> Buffer:
-        assert self.done and self.failure is None
+        assert self.is_done and self.failure is None
         return self._data
 
     def receive(self, pdu: DataOutPdu, damaged: bool = False) -> None:
@@ -88,7 +88,7 @@ class WriteTransfer:
 
         Raises RemoteProtocolError (a RejectReason) when no sequence with that Target Transfer Tag is open.
         """
-        burst = self._open_burst(pdu.ttt)
+        burst = self._find_open_burst(pdu.ttt)
         if burst is None:
             # DataSequenceInOrder=Yes: R2Ts are answered in the order in which they went out (§13.19).
             raise RemoteProtocolError("Data-Out with a TTT that is not next", RejectReason.PROTOCOL_ERROR)
@@ -104,35 +104,35 @@ class WriteTransfer:
         if pdu.final:
             self._close(burst)
 
-    def _open_burst(self, ttt: int) -> _Burst | None:
+    def _find_open_burst(self, ttt: int) -> _Burst | None:
         burst = self._unsolicited if ttt == RESERVED_TAG else self._bursts[0] if self._bursts else None
         return burst if burst is not None and burst.ttt == ttt else None
 
-    def place(self, ttt: int, data_sn: int, offset: int, length: int) -> memoryview | None:
+    def find_buffer(self, ttt: int, data_sn: int, offset: int, length: int) -> memoryview | None:
         """Where the data of such a Data-Out belongs, so that it can be received there; None: it is not as it should be.
 
         :meth:`receive` has to be next.
         """
-        burst = self._open_burst(ttt)
+        burst = self._find_open_burst(ttt)
         if burst is None or self.failure is not None or data_sn != burst.data_sn:
             return None
         if offset != burst.position or offset + length > burst.end:
             return None
-        return memoryview(self._room(offset + length))[offset : offset + length]
+        return memoryview(self._ensure_buffer(offset + length))[offset : offset + length]
 
-    def _room(self, end: int) -> bytearray:
+    def _ensure_buffer(self, end: int) -> bytearray:
         buffer = self._data
         if not isinstance(buffer, bytearray) or len(buffer) < end:
             # Unsolicited data may come before there is room for the whole command: it gets room for its own burst.
             whole, first = self.expected_length, self._parameters.first_burst_length
-            buffer = bytearray(whole if self.granted else min(whole, first))
+            buffer = bytearray(whole if self.is_buffer_reserved else min(whole, first))
             buffer[: len(self._data)] = self._data
             self._data = buffer
         return buffer
 
     def _store(self, offset: int, data: Buffer) -> None:
         if not isinstance(data, memoryview) or data.obj is not self._data:  # else it was received where it belongs
-            self._room(offset + len(data))[offset : offset + len(data)] = data
+            self._ensure_buffer(offset + len(data))[offset : offset + len(data)] = data
         self._received += len(data)
 
     def _close(self, burst: _Burst) -> None:
@@ -152,7 +152,7 @@ class WriteTransfer:
             self.failure = sense
 
     @property
-    def wants_r2t(self) -> bool:
+    def needs_r2t(self) -> bool:
         return (
             self.failure is None
             and self._unsolicited is None
@@ -160,9 +160,9 @@ class WriteTransfer:
             and len(self._bursts) < self._parameters.max_outstanding_r2t
         )
 
-    def solicit(self, ttt: int, itt: int, lun: bytes, stat_sn: int, exp_cmd_sn: int, max_cmd_sn: int) -> R2TPdu:
-        """The next R2T; only when ``wants_r2t``. It carries StatSN without using it up (§11.8)."""
-        assert self.wants_r2t
+    def next_r2t(self, ttt: int, itt: int, lun: bytes, stat_sn: int, exp_cmd_sn: int, max_cmd_sn: int) -> R2TPdu:
+        """The next R2T; only when ``needs_r2t``. It carries StatSN without using it up (§11.8)."""
+        assert self.needs_r2t
         offset = self._next_r2t_offset
         length = min(self._parameters.max_burst_length, self.expected_length - offset)
         self._next_r2t_offset += length

@@ -1,4 +1,4 @@
-"""One TCP connection of the remote-copy link: bytes and timers around the ``Link`` machine. [IO]"""
+"""One TCP connection of the remote-copy link: bytes and timers around the ``LinkProtocol`` machine. [IO]"""
 
 import asyncio
 import itertools
@@ -10,36 +10,36 @@ from collections.abc import Callable, Iterable, Iterator
 from math import inf
 from typing import TYPE_CHECKING, cast
 
-from storage_model.protocol.copy_frames import HEADER_LENGTH, TAG_LENGTH, Frame, FrameType
+from storage_model.protocol.link_frames import HEADER_LENGTH, TAG_LENGTH, Frame, FrameType
 from storage_model.volume import Buffer
-from target.link.copy_link import LinkDown
-from target.link.link_protocol import SILENCE_LIMIT, Link, LinkEvent, LinkOpened, RequestsDone
-from target.link.tls import LinkTls, certificate_fault
-from target.link.unread_answers import UnreadAnswers
-from target.runtime.relieved_loop import RelievedLoop, nothing
+from target.link.backpressure import AnswerBacklog
+from target.link.interface import LinkDown
+from target.link.protocol import PEER_TIMEOUT_SECONDS, LinkEvent, LinkOpened, LinkProtocol, RequestsDone
+from target.link.tls import LinkTls, certificate_mismatch
+from target.runtime.loop_handoff import HandoffLoop, noop
 from target.runtime.socket_writing import send_now
 
 if TYPE_CHECKING:
     from target.link.transport import LinkTransport
 
-ANSWER_SECONDS = 12.0
+REQUEST_TIMEOUT_SECONDS = 12.0
 """A peer that answers pings but not a request that it has for so long counts as failed."""
 RECEIVE_BUFFER_BYTES = 256 << 10
-_HANDLERS_LIMIT = 1024
+_MAX_HANDLERS = 1024
 """Frames of the peer in the making; beyond that the connection is not read."""
-_HELD_BYTES_LIMIT = 64 << 20
+_MAX_HANDLER_BYTES = 64 << 20
 """The connection is not read while handlers hold more payload than this: one may hold MAX_PAYLOAD_LENGTH."""
-_RECEIVES_AT_A_TIME = 8
-_FRAMES_AT_A_TIME = 8
+_MAX_READS_PER_WAKEUP = 8
+_MAX_FRAMES_PER_SEND = 8
 """So many leave together at most: the other array works on them while this one goes on."""
-_LONG_BYTES = 64 << 10
+_LARGE_PAYLOAD_BYTES = 64 << 10
 """A payload that is worth a write of its own."""
 # An operation on an enumeration costs more than the rest of its line.
 _ANSWER, _PING = FrameType.ANSWER, FrameType.PING
-_WRITING = (FrameType.WRITE, FrameType.WRITES, FrameType.FORWARDED)
-_OF_ONE_VOLUME = (FrameType.FORWARD, FrameType.FORWARD_WRITES, FrameType.CONFIRM)
+_WRITE_FRAMES = (FrameType.WRITE, FrameType.WRITES, FrameType.FORWARDED)
+_HOST_COMMAND_FRAMES = (FrameType.FORWARD, FrameType.FORWARD_WRITES, FrameType.CONFIRM)
 """They wait for whatever a host's command would wait for at the other array: that is no sign of its health."""
-_TRANSPORT_BYTES = 64 << 10
+_TRANSPORT_CHUNK_BYTES = 64 << 10
 """The transport gets so much of what the socket does not take. It copies that, and waits for the socket."""
 
 
@@ -53,31 +53,38 @@ class LinkConnection(asyncio.BufferedProtocol):
         self._socket: TransportSocket | None = None  # None with TLS: then the transport is in between
         self._descriptor = -1
         self._unsent: list[Buffer] = []  # what follows when the transport has nothing left
-        self._unread = UnreadAnswers()
-        self._space: memoryview | None = None  # where the next receive belongs, when it is of a long payload
-        self._long = False  # the last receive was of a long payload: likely the next one, too, of which a header tells
-        self.hello = owner.own_hello()
-        self._link = Link(self.hello, time.monotonic(), owner.known_peer(), owner.key)
+        self._backlog = AnswerBacklog()
+        self._payload_buffer: memoryview | None = None  # where the next receive belongs, when it is of a long payload
+        self._expects_large = (
+            False  # the last receive was of a long payload: likely the next one, too, of which a header tells
+        )
+        self.hello = owner.make_hello()
+        self._link = LinkProtocol(self.hello, time.monotonic(), owner.get_peer_identity(), owner.key)
         self._tls = owner.tls
-        self._securing: asyncio.Task[None] | None = None
-        self._early = bytearray()  # decrypted in the turn of the loop that ended the handshake
-        self._handshaking = False
-        self._heard = False
+        self._tls_task: asyncio.Task[None] | None = None
+        self._early_data = bytearray()  # decrypted in the turn of the loop that ended the handshake
+        self._has_started_tls = False
+        self._has_received = False
         self._timer: asyncio.TimerHandle | None = None
-        self._due = 0.0
-        self._flushing = False
-        self._todo: Iterator[LinkEvent] = iter(())
-        self._writing: Frame | None = None
-        self._held: dict[int, int] = {}  # requests that a disk holds up, with the number that the owner gave them
-        self._count = 0
-        self._numbers = itertools.count()
-        self._waiting: dict[int, tuple[Callable[[Frame | LinkDown], None], float]] = {}
-        self._arriving = self._coming = (0, 0)  # there and here: of which request, and how much, at the last look
-        self._reason = "the other array hung up"
-        self.opened = False
-        self.behind = False
+        self._timer_deadline = 0.0
+        self._is_flush_pending = False
+        self._pending_events: Iterator[LinkEvent] = iter(())
+        self._current_write: Frame | None = None
+        self._stalled_requests: dict[
+            int, int
+        ] = {}  # requests that a disk holds up, with the number that the owner gave them
+        self._queued_frames = 0
+        self._request_ids = itertools.count()
+        self._in_flight: dict[int, tuple[Callable[[Frame | LinkDown], None], float]] = {}
+        self._request_progress = self._answer_progress = (
+            0,
+            0,
+        )  # there and here: of which request, and how much, at the last look
+        self._close_reason = "the other array hung up"
+        self.is_established = False
+        self.is_congested = False
         """True while more waits for the peer to read than the socket takes."""
-        self.ended: asyncio.Future[bool] = self._loop.create_future()
+        self.closed: asyncio.Future[bool] = self._loop.create_future()
         """Done when the connection is; True if the handshake had succeeded."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -87,297 +94,303 @@ class LinkConnection(asyncio.BufferedProtocol):
         self._owner.admit(self, str(address[0]) if address else "")
         if self._tls is not None:
             # Only now, so that a connection counts before it is encrypted; its time runs already, too.
-            self._securing = asyncio.create_task(self._secure(transport, self._tls))
+            self._tls_task = asyncio.create_task(self._start_tls(transport, self._tls))
         else:
             transport.set_write_buffer_limits(0)
             self._socket = cast(TransportSocket, transport.get_extra_info("socket"))
             self._descriptor = self._socket.fileno()
-        self._write()
+        self._flush()
 
-    async def _secure(self, transport: asyncio.Transport, tls: LinkTls) -> None:
-        self._handshaking = True  # from here on, bytes come through TLS
+    async def _start_tls(self, transport: asyncio.Transport, tls: LinkTls) -> None:
+        self._has_started_tls = True  # from here on, bytes come through TLS
         loop = asyncio.get_running_loop()
-        dials = self._owner.dials
+        dials = self._owner.is_dialer
         try:
             secured = await loop.start_tls(
                 transport,
                 self,
                 tls.context(dials=dials),
                 server_side=not dials,
-                ssl_handshake_timeout=SILENCE_LIMIT,
+                ssl_handshake_timeout=PEER_TIMEOUT_SECONDS,
                 ssl_shutdown_timeout=1.0,
             )
         except (OSError, ValueError) as error:
-            self._securing = None
-            self.hang_up(_tls_reason(error))
+            self._tls_task = None
+            self.disconnect(_describe_tls_error(error))
             return
-        self._securing = None
-        if secured is None or self.ended.done():
+        self._tls_task = None
+        if secured is None or self.closed.done():
             transport.abort()
             return
         self._transport = secured
         self._tls = None
         peer = secured.get_extra_info("ssl_object")
-        fault = certificate_fault(peer, self._owner.hello.peer_serial)
+        fault = certificate_mismatch(peer, self._owner.hello.peer_serial)
         if fault is not None:
-            self.refuse(fault)
+            self.reject(fault)
             return
-        self._link.binding = tls.binding(peer, dials=dials)
-        early, self._early = self._early, bytearray()
-        self._heard = self._heard or bool(early)
-        self._take(self._link.receive_data(early, time.monotonic()))
+        self._link.channel_binding = tls.channel_binding(peer, dials=dials)
+        early, self._early_data = self._early_data, bytearray()
+        self._has_received = self._has_received or bool(early)
+        self._process_events(self._link.receive_data(early, time.monotonic()))
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        return self._buffer() if self._space is None else self._space
+        return self._shared_buffer() if self._payload_buffer is None else self._payload_buffer
 
-    def _buffer(self) -> memoryview:
+    def _shared_buffer(self) -> memoryview:
         """Where a long payload is likely, give room for its header alone: the rest would be copied from here."""
         buffer = self._owner.receive_buffer
-        return buffer[: TAG_LENGTH + HEADER_LENGTH] if self._long else buffer
+        return buffer[: TAG_LENGTH + HEADER_LENGTH] if self._expects_large else buffer
 
     def buffer_updated(self, nbytes: int) -> None:
         if self._tls is not None:
-            self._early += self._owner.receive_buffer[:nbytes]
-            if not self._handshaking:
-                self.hang_up("data before TLS")
+            self._early_data += self._owner.receive_buffer[:nbytes]
+            if not self._has_started_tls:
+                self.disconnect("data before TLS")
             return
-        self._heard = True
-        if self._received(nbytes) != 1 and self._socket is not None:
-            self._receive_on()
+        self._has_received = True
+        if self._process_bytes(nbytes) != 1 and self._socket is not None:
+            self._drain_socket()
 
-    def _received(self, nbytes: int) -> int:
+    def _process_bytes(self, nbytes: int) -> int:
         """Into the space, if there is one, and what is more than that into the buffer. Answers how many events."""
         now = time.monotonic()
-        space = self._space
-        self._long = space is not None
+        space = self._payload_buffer
+        self._expects_large = space is not None
         if space is None:
             events = self._link.receive_data(self._owner.receive_buffer[:nbytes], now)
         else:
-            events = self._link.received_there(min(nbytes, len(space)), now)
+            events = self._link.payload_received(min(nbytes, len(space)), now)
             if nbytes > len(space):
                 events += self._link.receive_data(self._owner.receive_buffer[: nbytes - len(space)], now)
-        self._take(events)
-        self._space = self._link.receive_space()  # now, and not when somebody waits for what comes next
+        self._process_events(events)
+        self._payload_buffer = self._link.payload_buffer()  # now, and not when somebody waits for what comes next
         return len(events)
 
-    def _take(self, events: list[LinkEvent]) -> None:
-        self._flushing = True  # what is answered at once leaves together, right here
-        self._todo = iter(events)
-        self._handle_todo()
+    def _process_events(self, events: list[LinkEvent]) -> None:
+        self._is_flush_pending = True  # what is answered at once leaves together, right here
+        self._pending_events = iter(events)
+        self._handle_pending()
 
-    def _handle_todo(self) -> None:
-        self._handle(self._todo)
-        if isinstance(self._loop, RelievedLoop):
-            self._loop.rest = nothing
-        self._write()
+    def _handle_pending(self) -> None:
+        self._handle(self._pending_events)
+        if isinstance(self._loop, HandoffLoop):
+            self._loop.on_handoff = noop
+        self._flush()
 
-    def _take_rest(self) -> None:
+    def _resume_after_handoff(self) -> None:
         """A disk holds up a frame: the others go on."""
-        if self._writing is not None:  # if it lasts too long, somebody has to say so
-            self._held[self._writing.request] = self._owner.asked(self, self._writing)
-            self._writing = None
-        self._space = self._link.receive_space()
-        self._handle_todo()
+        if self._current_write is not None:  # if it lasts too long, somebody has to say so
+            self._stalled_requests[self._current_write.request] = self._owner.track_request(self, self._current_write)
+            self._current_write = None
+        self._payload_buffer = self._link.payload_buffer()
+        self._handle_pending()
 
-    def _receive_on(self) -> None:
+    def _drain_socket(self) -> None:
         """What has come meanwhile, without a way through the event loop. Not for ever: others are served as well.
 
         After a single frame there is nothing as a rule, and to learn that costs more than it saves.
         """
         transport, buffer = self._transport, self._owner.receive_buffer
         assert transport is not None
-        for _ in range(_RECEIVES_AT_A_TIME - 1):
+        for _ in range(_MAX_READS_PER_WAKEUP - 1):
             if transport.is_closing() or not transport.is_reading():
                 return
             # Behind a long payload the next header as well, but not what follows: that may be the next long payload.
-            places = (self._buffer(),) if self._space is None else (self._space, buffer[: TAG_LENGTH + HEADER_LENGTH])
+            places = (
+                (self._shared_buffer(),)
+                if self._payload_buffer is None
+                else (self._payload_buffer, buffer[: TAG_LENGTH + HEADER_LENGTH])
+            )
             try:
                 nbytes = os.readv(self._descriptor, places)
             except OSError:  # there is nothing, or the connection is over: then the transport will tell
                 return
             if not nbytes:
                 return
-            self._received(nbytes)
+            self._process_bytes(nbytes)
 
     def connection_lost(self, error: Exception | None) -> None:
         if error is not None:
-            self._reason = _tls_reason(error) if isinstance(error, ssl.SSLError) else str(error)
-        elif self._owner.tls is not None and not self._heard:
+            self._close_reason = _describe_tls_error(error) if isinstance(error, ssl.SSLError) else str(error)
+        elif self._owner.tls is not None and not self._has_received:
             # TLS 1.3 judges the dialling end's certificate last, and not every Python sends the alert about it.
-            self._reason = "TLS: the other array hung up; if it does not accept the certificate, its log says why"
-        if self._owner.dials and self._owner.tls is None and not self._heard:
-            self._reason += ", without a word: is remote_copy.peer what remote_copy.listen is there?"
-        self._end()
+            self._close_reason = "TLS: the other array hung up; if it does not accept the certificate, its log says why"
+        if self._owner.is_dialer and self._owner.tls is None and not self._has_received:
+            self._close_reason += ", without a word: is remote_copy.peer what remote_copy.listen is there?"
+        self._on_closed()
 
     def _handle(self, events: Iterable[LinkEvent]) -> None:
         for event in events:
-            if self.ended.done():
+            if self.closed.done():
                 return
             if isinstance(event, Frame):
-                self._receive(event)
+                self._dispatch_frame(event)
             elif isinstance(event, RequestsDone):
-                self._answered(event.requests, Frame(FrameType.ANSWER))
+                self._complete_requests(event.requests, Frame(FrameType.ANSWER))
             elif isinstance(event, LinkOpened):
-                self.opened = True
-                self._owner.adopt(self, event.hello)
+                self.is_established = True
+                self._owner.on_established(self, event.hello)
             else:
-                self.hang_up(event.reason)
+                self.disconnect(event.reason)
 
-    def _receive(self, frame: Frame) -> None:
+    def _dispatch_frame(self, frame: Frame) -> None:
         if frame.type is _ANSWER:
-            self._answered((frame.request,), frame)
+            self._complete_requests((frame.request,), frame)
             return
-        writes = frame.type in _WRITING
-        at_once = writes or frame.type in _OF_ONE_VOLUME
-        if at_once and isinstance(self._loop, RelievedLoop):
-            self._writing, self._loop.rest = frame if writes else None, self._take_rest
-        if writes and not self.behind:
+        writes = frame.type in _WRITE_FRAMES
+        at_once = writes or frame.type in _HOST_COMMAND_FRAMES
+        if at_once and isinstance(self._loop, HandoffLoop):
+            self._current_write, self._loop.on_handoff = frame if writes else None, self._resume_after_handoff
+        if writes and not self.is_congested:
             done = self._owner.write_now(frame)
-            if self._held:
-                self._owner.not_asked(self._held.pop(frame.request, 0))
+            if self._stalled_requests:
+                self._owner.untrack_request(self._stalled_requests.pop(frame.request, 0))
             if done:
-                self._link.done(frame.request)
-                self._queued()
+                self._link.acknowledge(frame.request)
+                self._schedule_flush()
                 return
         if frame.type is _PING:
-            self._still_arriving(frame)
+            self._on_progress_ping(frame)
             return
-        self._writing = None  # from here on the owner knows of it
+        self._current_write = None  # from here on the owner knows of it
         if frame.request:
-            frame.request = self._owner.asked(self, frame)
+            frame.request = self._owner.track_request(self, frame)
         owner = self._owner
-        owner.spawn(owner.received(frame), self, len(frame.payload), at_once=at_once)
-        crowded = len(owner.tasks) > _HANDLERS_LIMIT or owner.held_bytes > _HELD_BYTES_LIMIT
+        owner.spawn(owner.on_frame(frame), self, len(frame.payload), at_once=at_once)
+        crowded = len(owner.tasks) > _MAX_HANDLERS or owner.handler_bytes > _MAX_HANDLER_BYTES
         if crowded and self._transport is not None:
             self._transport.pause_reading()
 
-    def _answered(self, requests: tuple[int, ...], frame: Frame) -> None:
+    def _complete_requests(self, requests: tuple[int, ...], frame: Frame) -> None:
         for request in requests:
-            waiting = self._waiting.pop(request, None)
+            waiting = self._in_flight.pop(request, None)
             if waiting is not None:
                 waiting[0](frame)
 
-    def _still_arriving(self, ping: Frame) -> None:
+    def _on_progress_ping(self, ping: Frame) -> None:
         """Over a slow link, a request that is being transmitted is no silent peer; nor is what waits behind it."""
-        arriving, before = (ping.request, ping.length_bytes), self._arriving
-        self._arriving = arriving
-        if arriving != before and ping.request in self._waiting:
-            self._wait_anew(ping.request)
+        arriving, before = (ping.request, ping.length_bytes), self._request_progress
+        self._request_progress = arriving
+        if arriving != before and ping.request in self._in_flight:
+            self._restart_timeouts(ping.request)
 
-    def _wait_anew(self, first: int) -> None:
+    def _restart_timeouts(self, first: int) -> None:
         """The time for an answer begins now, for this request and all later ones."""
         now, later = time.monotonic(), False
-        for request, (heard, since) in self._waiting.items():
+        for request, (heard, since) in self._in_flight.items():
             later = later or request == first
             if later:
-                self._waiting[request] = heard, max(since, now)
+                self._in_flight[request] = heard, max(since, now)
 
-    def _check_answers(self, now: float) -> None:
-        coming, before = self._link.answer_coming(), self._coming
-        self._coming = coming
+    def _check_timeouts(self, now: float) -> None:
+        coming, before = self._link.answer_progress(), self._answer_progress
+        self._answer_progress = coming
         if coming[0] and coming[0] == before[0] and coming[1] > before[1]:
-            self._wait_anew(next(iter(self._waiting), 0))  # a long answer over a slow link keeps all others waiting
-        if now - min((since for _, since in self._waiting.values()), default=now) > ANSWER_SECONDS:
-            self.hang_up(f"a request was not answered for {ANSWER_SECONDS:g} s")
+            self._restart_timeouts(
+                next(iter(self._in_flight), 0)
+            )  # a long answer over a slow link keeps all others waiting
+        if now - min((since for _, since in self._in_flight.values()), default=now) > REQUEST_TIMEOUT_SECONDS:
+            self.disconnect(f"a request was not answered for {REQUEST_TIMEOUT_SECONDS:g} s")
 
-    def ask(self, frame: Frame, heard: Callable[[Frame | LinkDown], None], *, at_once: bool = False) -> None:
+    def send_request(self, frame: Frame, heard: Callable[[Frame | LinkDown], None], *, at_once: bool = False) -> None:
         """Send a request; ``heard`` is called with what comes of it."""
-        frame.request = next(self._numbers) % 0xFFFFFFFF + 1  # 0 is for what wants no answer
-        alone = not self._waiting
+        frame.request = next(self._request_ids) % 0xFFFFFFFF + 1  # 0 is for what wants no answer
+        alone = not self._in_flight
         self._link.send(frame)  # first: what cannot be sent is not waited for
-        self._waiting[frame.request] = heard, inf if frame.type in _OF_ONE_VOLUME else time.monotonic()
-        if at_once or alone or len(frame.payload) > _LONG_BYTES:
-            self._write()  # the other array works on it while this one does its own part
+        self._in_flight[frame.request] = heard, inf if frame.type in _HOST_COMMAND_FRAMES else time.monotonic()
+        if at_once or alone or len(frame.payload) > _LARGE_PAYLOAD_BYTES:
+            self._flush()  # the other array works on it while this one does its own part
         else:
-            self._queued()
+            self._schedule_flush()
 
-    def draw_number(self) -> int:
+    def next_request_id(self) -> int:
         """Take a number as a request would: one more than the number before, if no request was sent in between."""
-        return next(self._numbers)
+        return next(self._request_ids)
 
     def send(self, frame: Frame) -> None:
         self._link.send(frame)
-        self._queued()
+        self._schedule_flush()
 
-    def _queued(self) -> None:
+    def _schedule_flush(self) -> None:
         """One write for what this turn of the loop sends, but in its course where that is much."""
-        self._count += 1
-        if self._count >= _FRAMES_AT_A_TIME:
-            self._write()
-        elif not self._flushing:
-            self._flushing = True
-            self._loop.call_soon(self._write)
+        self._queued_frames += 1
+        if self._queued_frames >= _MAX_FRAMES_PER_SEND:
+            self._flush()
+        elif not self._is_flush_pending:
+            self._is_flush_pending = True
+            self._loop.call_soon(self._flush)
 
-    def _write(self) -> None:
-        self._flushing = False
-        self._count = 0
+    def _flush(self) -> None:
+        self._is_flush_pending = False
+        self._queued_frames = 0
         if self._transport is None or self._transport.is_closing():
             return
         data = [] if self._tls is not None else self._link.data_to_send(time.monotonic())
         if data:
             self._send(self._transport, data)
-        self._schedule()
+        self._schedule_timer()
 
-    def read_on(self) -> None:
+    def maybe_resume_reading(self) -> None:
         """A handler has ended: if there were too many, there may be few enough now."""
         transport, owner = self._transport, self._owner
         if self._tls is not None or transport is None or transport.is_reading() or transport.is_closing():
             return
-        if len(owner.tasks) < _HANDLERS_LIMIT // 2 and owner.held_bytes < _HELD_BYTES_LIMIT // 2:
+        if len(owner.tasks) < _MAX_HANDLERS // 2 and owner.handler_bytes < _MAX_HANDLER_BYTES // 2:
             transport.resume_reading()
 
     def _send(self, transport: asyncio.Transport, data: list[Buffer]) -> None:
         """Straight from where it is into the socket; a transport would copy all that the socket does not take."""
         if self._socket is None:
             transport.writelines(data)
-            self._unread.queued(sum(map(len, data)))
+            self._backlog.on_queued(sum(map(len, data)))
             return
         if self._unsent or transport.get_write_buffer_size():
             self._unsent += data
-            self._unread.queued(sum(map(len, data)))
+            self._backlog.on_queued(sum(map(len, data)))
             return
         rest = send_now(self._socket, self._descriptor, data)
         while rest and not transport.is_closing():
-            transport.write(b"".join(_cut_off(rest)))  # writelines of Python 3.12.0 to 3.12.8 pauses nobody
+            transport.write(b"".join(_pop_chunk(rest)))  # writelines of Python 3.12.0 to 3.12.8 pauses nobody
             if transport.get_write_buffer_size():
                 self._unsent = rest
                 return
             rest = send_now(self._socket, self._descriptor, rest)
 
     def pause_writing(self) -> None:
-        self.behind = True
+        self.is_congested = True
 
     def resume_writing(self) -> None:
-        self._loop.call_soon(self._go_on)  # not in here: an error now would end the transport twice
+        self._loop.call_soon(self._send_unsent)  # not in here: an error now would end the transport twice
 
-    def _go_on(self) -> None:
-        self.behind = False
+    def _send_unsent(self) -> None:
+        self.is_congested = False
         if self._unsent and self._transport is not None and not self._transport.is_closing():
             data, self._unsent = self._unsent, []
             self._send(self._transport, data)
-        self._unread.waiting(self._waiting_bytes() if self.behind else 0)
+        self._backlog.set_unsent_bytes(self._unsent_bytes() if self.is_congested else 0)
 
-    def _waiting_bytes(self) -> int:
+    def _unsent_bytes(self) -> int:
         assert self._transport is not None
         return sum(map(len, self._unsent)) + self._transport.get_write_buffer_size()
 
-    def hold(self, frame: Frame) -> None:
+    def add_to_backlog(self, frame: Frame) -> None:
         """An answer will have to wait until the peer reads; to too many, there is no end but this one's."""
-        self._unread.answer(frame)
-        if not self._unread.too_many or self.ended.done():
+        self._backlog.add(frame)
+        if not self._backlog.is_over_limit or self.closed.done():
             return
-        self._unread.waiting(self._waiting_bytes())
-        if self._unread.too_many and self._transport is not None:
+        self._backlog.set_unsent_bytes(self._unsent_bytes())
+        if self._backlog.is_over_limit and self._transport is not None:
             self._transport.abort()  # it would not read the reason either
-            self.hang_up("it asks, and does not read the answers")
+            self.disconnect("it asks, and does not read the answers")
 
-    def _schedule(self) -> None:
+    def _schedule_timer(self) -> None:
         deadline = self._link.next_deadline()
-        if deadline is None or (self._timer is not None and self._due <= deadline):
+        if deadline is None or (self._timer is not None and self._timer_deadline <= deadline):
             return
         if self._timer is not None:
             self._timer.cancel()  # opened now, the link pings long before the time for a HELLO is up
-        self._due = deadline
+        self._timer_deadline = deadline
         delay = max(0.0, deadline - time.monotonic())
         self._timer = self._loop.call_later(delay, self._on_timer)
 
@@ -385,47 +398,47 @@ class LinkConnection(asyncio.BufferedProtocol):
         self._timer = None
         now = time.monotonic()
         self._handle(self._link.handle_deadline(now))
-        self._owner.answer_late(self, now)
-        self._check_answers(now)
-        self._write()
+        self._owner.time_out_stalled(self, now)
+        self._check_timeouts(now)
+        self._flush()
 
-    def refuse(self, reason: str) -> None:
+    def reject(self, reason: str) -> None:
         """Hang up, and tell the other end why."""
-        self._link.refuse(reason)
-        self.hang_up(reason)
+        self._link.reject(reason)
+        self.disconnect(reason)
 
-    def hang_up(self, reason: str) -> None:
+    def disconnect(self, reason: str) -> None:
         """Send what is queued and close; the link is down from now on."""
-        self._reason = reason
+        self._close_reason = reason
         if self._transport is not None and not self._transport.is_closing():
             if self._tls is None:
                 unsent, self._unsent = self._unsent, []
                 self._transport.write(b"".join(unsent + self._link.data_to_send(time.monotonic())))
             self._transport.close()
             if self._transport.get_write_buffer_size():  # a peer that does not read could have it kept for ever
-                self._loop.call_later(SILENCE_LIMIT, self._transport.abort)
-        self._end()
+                self._loop.call_later(PEER_TIMEOUT_SECONDS, self._transport.abort)
+        self._on_closed()
 
-    def _end(self) -> None:
-        if self.ended.done():
+    def _on_closed(self) -> None:
+        if self.closed.done():
             return
-        self.ended.set_result(self.opened)
+        self.closed.set_result(self.is_established)
         self._owner.connections.pop(self, None)
-        if self._securing is not None:
-            self._securing.cancel()
+        if self._tls_task is not None:
+            self._tls_task.cancel()
         if self._timer is not None:
             self._timer.cancel()
-        waiting, self._waiting = self._waiting, {}
+        waiting, self._in_flight = self._in_flight, {}
         for heard, _ in waiting.values():  # not in here: whoever ends it is in the middle of something
-            self._loop.call_soon(heard, LinkDown(self._reason))
-        if not self.opened:
-            self._owner.refused(self._reason)
-        self._owner.forget(self, self._reason)
+            self._loop.call_soon(heard, LinkDown(self._close_reason))
+        if not self.is_established:
+            self._owner.on_handshake_failed(self._close_reason)
+        self._owner.on_closed(self, self._close_reason)
 
 
-def _cut_off(buffers: list[Buffer]) -> list[Buffer]:
-    """The first ``_TRANSPORT_BYTES`` of them, which they lose."""
-    left, taken = _TRANSPORT_BYTES, list[Buffer]()
+def _pop_chunk(buffers: list[Buffer]) -> list[Buffer]:
+    """The first ``_TRANSPORT_CHUNK_BYTES`` of them, which they lose."""
+    left, taken = _TRANSPORT_CHUNK_BYTES, list[Buffer]()
     while buffers and left:
         first = buffers.pop(0)
         if len(first) > left:
@@ -437,7 +450,7 @@ def _cut_off(buffers: list[Buffer]) -> list[Buffer]:
     return taken
 
 
-def _tls_reason(error: Exception) -> str:
+def _describe_tls_error(error: Exception) -> str:
     """A sentence out of what OpenSSL and asyncio say."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"TLS: the certificate at the other end is not accepted: {error.verify_message}"

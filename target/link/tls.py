@@ -10,15 +10,15 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
-_URI = "urn:pairvol:array:"
+_ARRAY_URI_PREFIX = "urn:pairvol:array:"
 
 
 @dataclass(frozen=True, slots=True)
 class LinkTls:
     """One context per role; ``certificate`` is the array's own, in DER."""
 
-    dialling: ssl.SSLContext
-    listening: ssl.SSLContext
+    client_context: ssl.SSLContext
+    server_context: ssl.SSLContext
     certificate: bytes
 
     @classmethod
@@ -43,19 +43,19 @@ class LinkTls:
 
     def context(self, *, dials: bool) -> ssl.SSLContext:
         """For one connection."""
-        return self.dialling if dials else self.listening
+        return self.client_context if dials else self.server_context
 
-    def binding(self, peer: ssl.SSLObject, *, dials: bool) -> bytes:
+    def channel_binding(self, peer: ssl.SSLObject, *, dials: bool) -> bytes:
         """Names the channel to both ends: who takes part in it, by certificate."""
         theirs = sha256(peer.getpeercert(binary_form=True) or b"").digest()
         mine = sha256(self.certificate).digest()
         return mine + theirs if dials else theirs + mine
 
 
-def certificate_fault(peer: ssl.SSLObject, serial: str) -> str | None:
+def certificate_mismatch(peer: ssl.SSLObject, serial: str) -> str | None:
     """Why the peer's certificate, which the authority has signed, does not speak for this array; None if it does."""
     certificate: Any = peer.getpeercert() or {}
     names = [value for kind, value in certificate.get("subjectAltName", ()) if kind == "URI"]
-    if _URI + serial in names:
+    if _ARRAY_URI_PREFIX + serial in names:
         return None
-    return f"the certificate at the other end is for {', '.join(map(str, names)) or 'no array'}, not for {_URI}{serial}"
+    return f"the certificate at the other end is for {', '.join(map(str, names)) or 'no array'}, not for {_ARRAY_URI_PREFIX}{serial}"

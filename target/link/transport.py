@@ -17,42 +17,42 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from storage_model.address import format_address, is_loopback
 from storage_model.errors import RemoteProtocolError, UserError
-from storage_model.process.accepting import ACCEPTED_AT_A_TIME, start_accepting
-from storage_model.process.unpaced_sockets import accept_unpaced, send_unpaced
-from storage_model.protocol.copy_frames import MAX_READ_LENGTH, Answer, Frame, FrameType
-from storage_model.protocol.hello_frames import KEY_FEATURE, STRETCHED_FEATURE, Hello, PairOffer, pairs_frame
-from storage_model.secret import Secret
-from storage_model.state_counts import StateCounts
+from storage_model.options.address import format_address, is_loopback
+from storage_model.options.secret import Secret
+from storage_model.pair.generation import Generation
+from storage_model.process.accepting import ACCEPT_BATCH_SIZE, start_accepting
+from storage_model.process.loopback_tcp import disable_loopback_pacing, disable_tcp_pacing
+from storage_model.protocol.hello_frames import KEY_FEATURE, STRETCHED_FEATURE, AdvertisedPair, Hello, pairs_frame
+from storage_model.protocol.link_frames import MAX_READ_LENGTH, Answer, Frame, FrameType
 from storage_model.volume import VolumeError
-from target.link.allowance import Allowance
+from target.link.backpressure import MAX_INFLIGHT_READS
 from target.link.connection import RECEIVE_BUFFER_BYTES, LinkConnection
-from target.link.copy_link import LinkDown
+from target.link.inflight_limit import InflightLimit
+from target.link.interface import LinkDown
 from target.link.tls import LinkTls
-from target.link.unread_answers import READS_AT_ONCE
 from target.runtime import eager
 
 log = logging.getLogger("pairvol.link")
 
-_REDIAL_SECONDS = (0.1, 0.2, 0.5, 1.0)
-_CONNECT_SECONDS = 3.0
-_CONNECTIONS_LIMIT = 16
+_RECONNECT_BACKOFF_SECONDS = (0.1, 0.2, 0.5, 1.0)
+_CONNECT_TIMEOUT_SECONDS = 3.0
+_MAX_UNAUTHENTICATED = 16
 """That have yet to log in, which the link machine gives them a few seconds for; one too many, and an old one goes."""
-_REFUSALS_AT_ONCE = 64
-_REFUSAL_SECONDS = 10.0
+_REJECT_LOG_BURST = 64
+_REJECT_LOG_INTERVAL_SECONDS = 10.0
 """What strangers can make the log grow by: so many lines, and then one in so many seconds."""
 
 
-LATE_SECONDS = 8.0
+DISK_STALL_SECONDS = 8.0
 """A medium that does not answer for so long breaks off its own pair, and not the link: soon enough for the other array,
 which waits a little longer."""
-HOSTS_WAIT_SECONDS = 5.0
+STRETCHED_DISK_STALL_SECONDS = 5.0
 """The same of a stretched pair, but for a flush: a disk that is merely slow may take so long for that."""
-_FORWARDED = 512, 32 << 20
+_FORWARD_INFLIGHT_LIMITS = 512, 32 << 20
 """Commands of hosts at a time that the other array does for this one, and bytes of their data. It reads nothing more
 when it has twice as much to do, nor the answers that it waits for itself."""
-_OF_THE_MEDIUM = frozenset(
+_DISK_IO_FRAMES = frozenset(
     (
         FrameType.WRITE,
         FrameType.WRITES,
@@ -64,22 +64,22 @@ _OF_THE_MEDIUM = frozenset(
 )
 
 
-class _Asked(NamedTuple):
+class _PeerRequest(NamedTuple):
     """A request of the other array: where it came from, its number there, and the pair, if it is for a medium."""
 
     connection: "LinkConnection"
     request: int
     pair: int | None
-    flushes: bool
-    since: float
+    is_flush: bool
+    received_at: float
 
 
 class LinkTransport:
-    """Implements ``copy_link.CopyLink`` over at most one live connection.
+    """Implements ``copy_link.ReplicationLink`` over at most one live connection.
 
     ``opened`` is called with the peer's HELLO, ``lost`` with the reason, ``received`` with each frame that is no
     answer, after ``write_now`` with each WRITE: True if it is DONE. ``late`` is told of whose pair a medium keeps the
-    other array waiting, sooner where it ``is_stretched``. ``known_peer`` answers which identity the peer must have,
+    other array waiting, sooner where it ``is_stretched``. ``get_peer_identity`` answers which identity the peer must have,
     ``state_counts`` and ``pairs`` what a HELLO shows of them. Without ``key`` and ``tls``, whoever reaches the port and
     knows the serial numbers can take the peer's place.
     """
@@ -95,84 +95,84 @@ class LinkTransport:
         write_now: Callable[[Frame], bool] = lambda frame: False,
         late: Callable[[int], None] = lambda pair: None,
         is_stretched: Callable[[int], bool] = lambda pair: False,
-        state_counts: Callable[[], StateCounts] = StateCounts,
-        pairs: Callable[[], tuple[PairOffer, ...]] = tuple,
+        state_counts: Callable[[], Generation] = Generation,
+        pairs: Callable[[], tuple[AdvertisedPair, ...]] = tuple,
         key: Secret | None = None,
         tls: LinkTls | None = None,
     ) -> None:
         self.hello = hello
         self.key = key
         self.tls = tls
-        self.opened = opened
-        self.lost = lost
-        self.received = received
+        self.on_connected = opened
+        self.on_disconnected = lost
+        self.on_frame = received
         self.write_now = write_now
-        self.late = late
+        self.on_disk_stall = late
         self.is_stretched = is_stretched
-        self.known_peer = known_peer
-        self._state_counts = state_counts
-        self._pairs = pairs
+        self.get_peer_identity = known_peer
+        self._get_generation = state_counts
+        self._get_pairs = pairs
         self._connection: LinkConnection | None = None
         self._server: asyncio.Server | None = None
         self._dialer: asyncio.Task[None] | None = None
-        self._loss: asyncio.Task[None] | None = None
-        self._refusal = ""
-        self.why_down = ""
+        self._disconnect_task: asyncio.Task[None] | None = None
+        self._last_rejection = ""
+        self.down_reason = ""
         """The latest that has ended a connection, or kept one from beginning."""
-        self._refusals_left = float(_REFUSALS_AT_ONCE)
-        self._refused_at = time.monotonic()
-        self._away = ""  # why there is to be no link
-        self._wanted = asyncio.Event()  # set while there is to be one
-        self._wanted.set()
-        self._asked: dict[int, _Asked] = {}  # by our number
-        self._numbers = itertools.count(1)
-        forwarded = Allowance(*_FORWARDED)
+        self._reject_log_tokens = float(_REJECT_LOG_BURST)
+        self._rejected_at = time.monotonic()
+        self._disabled_reason = ""  # why there is to be no link
+        self._enabled = asyncio.Event()  # set while there is to be one
+        self._enabled.set()
+        self._peer_requests: dict[int, _PeerRequest] = {}  # by our number
+        self._local_ids = itertools.count(1)
+        forwarded = InflightLimit(*_FORWARD_INFLIGHT_LIMITS)
         self._limits = {
-            FrameType.READ: Allowance(READS_AT_ONCE, READS_AT_ONCE * MAX_READ_LENGTH),
+            FrameType.READ: InflightLimit(MAX_INFLIGHT_READS, MAX_INFLIGHT_READS * MAX_READ_LENGTH),
             FrameType.FORWARD: forwarded,
             FrameType.FORWARD_WRITES: forwarded,
         }
-        self._in_line: set[asyncio.Task[None]] = set()  # no handlers: what they wait for has yet to be read
+        self._queued_requests: set[asyncio.Task[None]] = set()  # no handlers: what they wait for has yet to be read
         self.connections: dict[LinkConnection, str] = {}  # the oldest first, with the address at the other end
         self.tasks: dict[asyncio.Task[None], int] = {}
         """The handlers under way, each with the bytes of payload that it holds."""
-        self.held_bytes = 0
+        self.handler_bytes = 0
         """All handlers together hold so much payload, in bytes."""
         self.receive_buffer = memoryview(bytearray(RECEIVE_BUFFER_BYTES))
         """Every connection receives here: what is in it is dealt with before the next one receives."""
 
     @property
-    def up(self) -> bool:
+    def is_up(self) -> bool:
         """True between the peer's accepted HELLO and the link's failure."""
         return self._connection is not None
 
     @property
-    def dials(self) -> bool:
+    def is_dialer(self) -> bool:
         """True if it is for this array to connect."""
         return self.hello.serial < self.hello.peer_serial
 
     @property
-    def listens_at(self) -> tuple[str, int]:
+    def listen_address(self) -> tuple[str, int]:
         """Host and port, of the array that does not dial."""
         assert self._server is not None
         host, port = self._server.sockets[0].getsockname()[:2]
         return host, port
 
-    def offer_anew(self, changed: Iterable[str]) -> None:
+    def advertise_pairs(self, changed: Iterable[str]) -> None:
         """These pairs have come, gone or changed: the other array hears so, if the link is up."""
         if self._connection is not None:
-            self._connection.send(pairs_frame(self._pairs(), changed))
+            self._connection.send(pairs_frame(self._get_pairs(), changed))
 
     async def start(self, listen: tuple[str, int], peer: tuple[str, int]) -> None:
         """Listen at one address, or dial the other and go on dialling; raises UserError if the address is taken."""
-        host = peer[0] if self.dials else listen[0]
+        host = peer[0] if self.is_dialer else listen[0]
         if self.key is None and self.tls is None and host != "localhost" and not is_loopback(host):
             log.warning(
                 "the remote-copy link is open to everybody who can reach %s: give both arrays a key or certificates"
                 " (remote_copy.key_file, certificate_file)",
                 host,
             )
-        if self.dials:
+        if self.is_dialer:
             log.info("dialling array %s at %s:%d (the lower serial number dials)", self.hello.peer_serial, *peer)
             self._dialer = asyncio.create_task(self._dial(peer))
             return
@@ -182,23 +182,23 @@ class LinkTransport:
                 lambda: LinkConnection(self),
                 *listen,
                 reuse_address=True,
-                backlog=ACCEPTED_AT_A_TIME,
+                backlog=ACCEPT_BATCH_SIZE,
                 start_serving=False,
             )
-            accept_unpaced(self._server)
+            disable_loopback_pacing(self._server)
             await start_accepting(self._server)
         except OSError as error:
             raise UserError(f"remote_copy.listen {listen[0]}:{listen[1]}: {error.strerror}") from None
 
-    def stay_away(self, reason: str) -> None:
+    def set_offline(self, reason: str) -> None:
         """Hang up, and connect no more before this is called with an empty reason."""
-        self._away = reason
+        self._disabled_reason = reason
         if reason:
-            self._wanted.clear()
+            self._enabled.clear()
         else:
-            self._wanted.set()
+            self._enabled.set()
         for connection in list(self.connections) if reason else ():
-            connection.refuse(reason)
+            connection.reject(reason)
 
     async def stop(self) -> None:
         """Hang up and stop connecting."""
@@ -208,109 +208,117 @@ class LinkTransport:
         if self._server is not None:
             self._server.close()
         for connection in list(self.connections):
-            connection.hang_up("this array stops")
-        await asyncio.gather(*self.tasks, *self._in_line, return_exceptions=True)
+            connection.disconnect("this array stops")
+        await asyncio.gather(*self.tasks, *self._queued_requests, return_exceptions=True)
 
     def request(self, frame: Frame) -> Awaitable[Frame]:
-        """See ``CopyLink``."""
+        """See ``ReplicationLink``."""
         connection = self._connection
         if connection is None:
             refused: asyncio.Future[Frame] = asyncio.get_running_loop().create_future()
-            _tell(refused, _down())
+            _resolve_future(refused, _link_down_error())
             return refused
         limit = self._limits.get(frame.type)
-        return _answer(connection, frame) if limit is None else self._in_turn(limit, connection, frame)
+        return _request_future(connection, frame) if limit is None else self._request_limited(limit, connection, frame)
 
-    def ask(self, frame: Frame, heard: Callable[[Frame | LinkDown], None]) -> None:
-        """See ``CopyLink``."""
+    def send_request(self, frame: Frame, heard: Callable[[Frame | LinkDown], None]) -> None:
+        """See ``ReplicationLink``."""
         connection, limit = self._connection, self._limits.get(frame.type)
         if connection is None:
-            asyncio.get_running_loop().call_soon(heard, _down())
+            asyncio.get_running_loop().call_soon(heard, _link_down_error())
         elif limit is None:
-            connection.ask(frame, heard, at_once=True)
-        elif (size := limit.take_now(len(frame.payload))) is not None:
-            connection.ask(frame, partial(_ended, limit, size, heard), at_once=True)
+            connection.send_request(frame, heard, at_once=True)
+        elif (size := limit.try_acquire(len(frame.payload))) is not None:
+            connection.send_request(frame, partial(_release_and_notify, limit, size, heard), at_once=True)
         else:
-            turn = asyncio.create_task(self._run(self._ask_in_turn(limit, connection, frame, heard), connection))
-            self._in_line.add(turn)
-            turn.add_done_callback(self._in_line.discard)
+            turn = asyncio.create_task(
+                self._run_handler(self._send_request_limited(limit, connection, frame, heard), connection)
+            )
+            self._queued_requests.add(turn)
+            turn.add_done_callback(self._queued_requests.discard)
 
-    def after_turn(self, call: Callable[[], None]) -> None:
-        """See ``CopyLink``."""
+    def call_soon(self, call: Callable[[], None]) -> None:
+        """See ``ReplicationLink``."""
         asyncio.get_running_loop().call_soon(call)
 
-    async def _in_turn(self, limit: Allowance, connection: "LinkConnection", frame: Frame) -> Frame:
-        size = await limit.take(len(frame.payload) + frame.length_bytes)
+    async def _request_limited(self, limit: InflightLimit, connection: "LinkConnection", frame: Frame) -> Frame:
+        size = await limit.acquire(len(frame.payload) + frame.length_bytes)
         try:
             if self._connection is not connection:
                 raise LinkDown("the link to the other array went down")
-            return await _answer(connection, frame)
+            return await _request_future(connection, frame)
         finally:
-            limit.give_back(size)
+            limit.release(size)
 
-    async def _ask_in_turn(
-        self, limit: Allowance, connection: "LinkConnection", frame: Frame, heard: Callable[[Frame | LinkDown], None]
+    async def _send_request_limited(
+        self,
+        limit: InflightLimit,
+        connection: "LinkConnection",
+        frame: Frame,
+        heard: Callable[[Frame | LinkDown], None],
     ) -> None:
         try:
-            heard(await self._in_turn(limit, connection, frame))
+            heard(await self._request_limited(limit, connection, frame))
         except LinkDown as error:
             heard(error)
 
     def send(self, frame: Frame) -> None:
-        """See ``CopyLink``."""
+        """See ``ReplicationLink``."""
         connection = self._connection
         if frame.type is FrameType.ANSWER:
-            asked = self._asked.pop(frame.request, None)
+            asked = self._peer_requests.pop(frame.request, None)
             if asked is None or asked.connection is not connection:
                 return  # on another connection it would answer whichever request has that number there
             frame.request = asked.request
         if connection is not None:
-            if connection.behind:
-                connection.hold(frame)
+            if connection.is_congested:
+                connection.add_to_backlog(frame)
             connection.send(frame)
 
-    def asked(self, connection: "LinkConnection", frame: Frame) -> int:
+    def track_request(self, connection: "LinkConnection", frame: Frame) -> int:
         """The number by which :meth:`send` finds the connection that a request came from."""
-        ours = next(self._numbers)
-        pair = frame.pair if frame.type in _OF_THE_MEDIUM else None
-        self._asked[ours] = _Asked(connection, frame.request, pair, frame.type is FrameType.FLUSH, time.monotonic())
+        ours = next(self._local_ids)
+        pair = frame.pair if frame.type in _DISK_IO_FRAMES else None
+        self._peer_requests[ours] = _PeerRequest(
+            connection, frame.request, pair, frame.type is FrameType.FLUSH, time.monotonic()
+        )
         return ours
 
-    def not_asked(self, number: int) -> None:
+    def untrack_request(self, number: int) -> None:
         """What :meth:`asked` has given a number is answered without it."""
-        self._asked.pop(number, None)
+        self._peer_requests.pop(number, None)
 
-    def answer_late(self, connection: "LinkConnection", now: float) -> None:
+    def time_out_stalled(self, connection: "LinkConnection", now: float) -> None:
         """Say of what waits for a medium for too long that it does. Its own answer, if one comes, is not sent."""
-        for ours, asked in list(self._asked.items()):
-            waits = now - asked.since
-            if waits < HOSTS_WAIT_SECONDS:
+        for ours, asked in list(self._peer_requests.items()):
+            waits = now - asked.received_at
+            if waits < STRETCHED_DISK_STALL_SECONDS:
                 break
             if asked.connection is not connection or asked.pair is None:
                 continue
-            if waits >= LATE_SECONDS or (self.is_stretched(asked.pair) and not asked.flushes):
-                del self._asked[ours]
-                self.late(asked.pair)
-                connection.send(Frame(FrameType.ANSWER, request=asked.request, flags=Answer.LATE))
+            if waits >= DISK_STALL_SECONDS or (self.is_stretched(asked.pair) and not asked.is_flush):
+                del self._peer_requests[ours]
+                self.on_disk_stall(asked.pair)
+                connection.send(Frame(FrameType.ANSWER, request=asked.request, flags=Answer.DISK_STALLED))
 
     async def _dial(self, peer: tuple[str, int]) -> None:
         attempt = 0
         while True:
             try:
-                async with asyncio.timeout(_CONNECT_SECONDS):  # wait_for may swallow the cancellation by stop()
+                async with asyncio.timeout(_CONNECT_TIMEOUT_SECONDS):  # wait_for may swallow the cancellation by stop()
                     _, connection = await self._connect(peer)
-                if await asyncio.shield(connection.ended):  # not cancelled with the dialler: it has yet to end
+                if await asyncio.shield(connection.closed):  # not cancelled with the dialler: it has yet to end
                     attempt = 0
             except (OSError, TimeoutError) as error:
-                self.why_down = f"{format_address(peer)} cannot be reached: {str(error) or 'timeout'}"
+                self.down_reason = f"{format_address(peer)} cannot be reached: {str(error) or 'timeout'}"
                 if not attempt:
-                    log.warning("array %s at %s", self.hello.peer_serial, self.why_down)
+                    log.warning("array %s at %s", self.hello.peer_serial, self.down_reason)
             # Spread, so that many arrays do not come back in step after a failure of the network.
-            pause = _REDIAL_SECONDS[min(attempt, len(_REDIAL_SECONDS) - 1)]
+            pause = _RECONNECT_BACKOFF_SECONDS[min(attempt, len(_RECONNECT_BACKOFF_SECONDS) - 1)]
             await asyncio.sleep(pause * random.uniform(0.75, 1.25))  # noqa: S311 - it is no secret
-            if self._loss is not None:
-                await asyncio.wait([self._loss])
-            await self._wanted.wait()
+            if self._disconnect_task is not None:
+                await asyncio.wait([self._disconnect_task])
+            await self._enabled.wait()
             attempt += 1
 
     async def _connect(self, peer: tuple[str, int]) -> tuple[asyncio.Transport, "LinkConnection"]:
@@ -321,7 +329,7 @@ class LinkTransport:
         sock = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)  # or asyncio takes it for none of TCP's
         try:
             sock.setblocking(False)
-            send_unpaced(sock)
+            disable_tcp_pacing(sock)
             await loop.sock_connect(sock, peer)
             return await loop.create_connection(lambda: LinkConnection(self), sock=sock)
         except BaseException:
@@ -331,118 +339,122 @@ class LinkTransport:
     def admit(self, connection: "LinkConnection", address: str) -> None:
         """A connection has come in. Of too many strangers the oldest goes, of the address that has most of them."""
         self.connections[connection] = address
-        if self._away:
-            asyncio.get_running_loop().call_soon(connection.refuse, self._away)
-        waiting = {one: where for one, where in self.connections.items() if not one.opened}
-        if len(waiting) > _CONNECTIONS_LIMIT:
+        if self._disabled_reason:
+            asyncio.get_running_loop().call_soon(connection.reject, self._disabled_reason)
+        waiting = {one: where for one, where in self.connections.items() if not one.is_established}
+        if len(waiting) > _MAX_UNAUTHENTICATED:
             (crowded, _), *_ = Counter(waiting.values()).most_common(1)
-            next(one for one, where in waiting.items() if where == crowded).refuse("too many connections")
+            next(one for one, where in waiting.items() if where == crowded).reject("too many connections")
 
-    def own_hello(self) -> Hello:
+    def make_hello(self) -> Hello:
         """For one connection: with the counts and pairs of now, and a nonce of its own, if there is a key."""
-        hello = replace(self.hello, counts=self._state_counts(), pairs=self._pairs())
+        hello = replace(self.hello, generation=self._get_generation(), pairs=self._get_pairs())
         if any(pair.stretched for pair in hello.pairs):
             hello = replace(hello, required=(STRETCHED_FEATURE,))
         if self.key is None:
             return hello
         return replace(hello, nonce=os.urandom(32).hex(), required=(KEY_FEATURE, *hello.required))
 
-    def draw_number(self) -> int:
-        """See ``state_exchange.CountedLink``."""
-        return 0 if self._connection is None else self._connection.draw_number()
+    def next_request_id(self) -> int:
+        """See ``state_exchange.GenerationLink``."""
+        return 0 if self._connection is None else self._connection.next_request_id()
 
-    def adopt(self, connection: "LinkConnection", hello: Hello) -> None:
+    def on_established(self, connection: "LinkConnection", hello: Hello) -> None:
         """The handshake of a connection succeeded."""
         if self._connection is not None:
-            self._connection.hang_up("the other array connected anew")
-        if self._loss is not None and not self._loss.done():
+            self._connection.disconnect("the other array connected anew")
+        if self._disconnect_task is not None and not self._disconnect_task.done():
             # Told of the new link before they have dealt with the loss of the old one, pairs would take both for lost.
-            connection.refuse("the loss of the connection before is being dealt with, dial again")
+            connection.reject("the loss of the connection before is being dealt with, dial again")
             return
         self._connection = connection
-        self.why_down = self._refusal = ""
+        self.down_reason = self._last_rejection = ""
         log.info("link to array %s is up", hello.serial)
-        if changed := {*connection.hello.pairs} ^ {*self._pairs()}:  # during the handshake
-            self.offer_anew({offer.name for offer in changed})
-        self.opened(hello)
+        if changed := {*connection.hello.pairs} ^ {*self._get_pairs()}:  # during the handshake
+            self.advertise_pairs({offer.name for offer in changed})
+        self.on_connected(hello)
 
-    def forget(self, connection: "LinkConnection", reason: str) -> None:
+    def on_closed(self, connection: "LinkConnection", reason: str) -> None:
         """A connection ended."""
-        unanswered = [asked.pair for asked in self._asked.values() if asked.connection is connection]
-        self._asked = {ours: asked for ours, asked in self._asked.items() if asked.connection is not connection}
+        unanswered = [asked.pair for asked in self._peer_requests.values() if asked.connection is connection]
+        self._peer_requests = {
+            ours: asked for ours, asked in self._peer_requests.items() if asked.connection is not connection
+        }
         if self._connection is connection:
-            self._connection, self.why_down = None, reason
+            self._connection, self.down_reason = None, reason
             log.warning("link to array %s is down: %s", self.hello.peer_serial, reason)
-            self._loss = self._start(self.lost(reason), connection)
+            self._disconnect_task = self._start_handler(self.on_disconnected(reason), connection)
         for pair in unanswered:
             if pair is not None:
-                self.late(pair)  # it may wait for the medium still when there is a link again
+                self.on_disk_stall(pair)  # it may wait for the medium still when there is a link again
 
-    def refused(self, reason: str) -> None:
+    def on_handshake_failed(self, reason: str) -> None:
         """A connection ended before its handshake; dialled again and again, it is told once."""
         now = time.monotonic()
-        self._refusals_left += (now - self._refused_at) / _REFUSAL_SECONDS
-        self._refusals_left = min(self._refusals_left, _REFUSALS_AT_ONCE)
-        self._refused_at = now
-        told = reason != self._refusal and self._refusals_left >= 1
-        self._refusals_left -= told
+        self._reject_log_tokens += (now - self._rejected_at) / _REJECT_LOG_INTERVAL_SECONDS
+        self._reject_log_tokens = min(self._reject_log_tokens, _REJECT_LOG_BURST)
+        self._rejected_at = now
+        told = reason != self._last_rejection and self._reject_log_tokens >= 1
+        self._reject_log_tokens -= told
         level = logging.WARNING if told else logging.DEBUG
         log.log(level, "link to array %s refused: %s", self.hello.peer_serial, reason)
-        self.why_down = self._refusal = reason
+        self.down_reason = self._last_rejection = reason
 
     def spawn(self, coroutine: Awaitable[None], connection: "LinkConnection", held: int, *, at_once: bool) -> None:
         """Run the handler of a frame with ``held`` bytes of payload to its end; ``at_once``: it hardly ever waits, and
         then needs no task."""
-        run = self._run(coroutine, connection)
+        run = self._run_handler(coroutine, connection)
         if not at_once:
-            _ = self._keep(asyncio.create_task(run), held)
-        elif (task := eager.start(run, _nothing)) is not None:
-            _ = self._keep(task, held)
+            _ = self._track_handler(asyncio.create_task(run), held)
+        elif (task := eager.start(run, _ignore_result)) is not None:
+            _ = self._track_handler(task, held)
 
-    def _start(self, coroutine: Awaitable[None], connection: "LinkConnection") -> asyncio.Task[None]:
-        return self._keep(asyncio.create_task(self._run(coroutine, connection)))
+    def _start_handler(self, coroutine: Awaitable[None], connection: "LinkConnection") -> asyncio.Task[None]:
+        return self._track_handler(asyncio.create_task(self._run_handler(coroutine, connection)))
 
-    def _keep(self, task: asyncio.Task[None], held: int = 0) -> asyncio.Task[None]:
+    def _track_handler(self, task: asyncio.Task[None], held: int = 0) -> asyncio.Task[None]:
         self.tasks[task] = held
-        self.held_bytes += held
-        task.add_done_callback(self._ended)
+        self.handler_bytes += held
+        task.add_done_callback(self._on_handler_done)
         return task
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
-        self.held_bytes -= self.tasks.pop(task)
+    def _on_handler_done(self, task: asyncio.Task[None]) -> None:
+        self.handler_bytes -= self.tasks.pop(task)
         if self._connection is not None:
-            self._connection.read_on()
+            self._connection.maybe_resume_reading()
 
-    async def _run(self, coroutine: Awaitable[None], connection: "LinkConnection") -> None:
+    async def _run_handler(self, coroutine: Awaitable[None], connection: "LinkConnection") -> None:
         try:
             await coroutine
         except RemoteProtocolError as error:
-            connection.refuse(str(error))
+            connection.reject(str(error))
         # The peer waits for an answer that will not come: better a link that is down than a pair that hangs.
         except VolumeError as error:
             log.error("a frame of array %s could not be carried out: %s", self.hello.peer_serial, error)
-            connection.refuse("a medium of the other array failed, see its log")
+            connection.reject("a medium of the other array failed, see its log")
         except Exception:
             log.exception("a frame of array %s could not be handled", self.hello.peer_serial)
-            connection.refuse("internal error at the other array, see its log")
+            connection.reject("internal error at the other array, see its log")
 
 
-def _down() -> LinkDown:
+def _link_down_error() -> LinkDown:
     return LinkDown("the link to the other array is down")
 
 
-def _ended(limit: Allowance, size: int, heard: Callable[[Frame | LinkDown], None], reply: Frame | LinkDown) -> None:
-    limit.give_back(size)
+def _release_and_notify(
+    limit: InflightLimit, size: int, heard: Callable[[Frame | LinkDown], None], reply: Frame | LinkDown
+) -> None:
+    limit.release(size)
     heard(reply)
 
 
-def _answer(connection: "LinkConnection", frame: Frame) -> "asyncio.Future[Frame]":
+def _request_future(connection: "LinkConnection", frame: Frame) -> "asyncio.Future[Frame]":
     future: asyncio.Future[Frame] = asyncio.get_running_loop().create_future()
-    connection.ask(frame, partial(_tell, future))
+    connection.send_request(frame, partial(_resolve_future, future))
     return future
 
 
-def _tell(future: "asyncio.Future[Frame]", reply: Frame | LinkDown) -> None:
+def _resolve_future(future: "asyncio.Future[Frame]", reply: Frame | LinkDown) -> None:
     if future.done():  # cancelled
         return
     if isinstance(reply, Frame):
@@ -452,5 +464,5 @@ def _tell(future: "asyncio.Future[Frame]", reply: Frame | LinkDown) -> None:
         future.exception()  # retrieved: whoever waits may have failed for a reason of its own
 
 
-def _nothing(result: None) -> None:
+def _ignore_result(result: None) -> None:
     pass

@@ -2,74 +2,74 @@
 
 from collections.abc import Callable
 
-from storage_model.pair import PairEpoch, PairRefused
-from storage_model.pair_state import Refusal
-from target.link.background_tasks import BackgroundTasks, Within
-from target.pairs.forwarding import Forwarding
-from target.pairs.meeting import PairMeeting
+from storage_model.pair.record import PairEpoch, PairRefused
+from storage_model.pair.states import Refusal
+from target.pairs.forwarded_commands import CommandForwarder
+from target.pairs.handshake import Handshake
+from target.pairs.lu_sync import LuSync
 from target.pairs.reservations import PairReservations
-from target.pairs.reserve_holder import ReserveHolder
-from target.pairs.unit_exchange import UnitExchange
-from target.remote_copy.half import PairHalf
+from target.pairs.scsi2_reserve import ReserveHolder
 from target.remote_copy.p_vol import PrimaryVolume
+from target.remote_copy.replica import Replica
 from target.remote_copy.resync import Resync
 from target.remote_copy.s_vol import SecondaryVolume
+from target.runtime.background_tasks import BackgroundTasks, WaitWithTimeout
 
 
 class Pair:
     """``reservations`` None: hosts cannot register with the volume (tests and models without them)."""
 
-    def __init__(self, half: PairHalf, reservations: PairReservations | None, within: Within[int]) -> None:
-        self.half = half
+    def __init__(self, replica: Replica, reservations: PairReservations | None, within: WaitWithTimeout[int]) -> None:
+        self.replica = replica
         self.reservations = reservations
-        self.tasks = BackgroundTasks(half.identity.name)
-        self.p_vol = PrimaryVolume(half)
-        self.forwarding = Forwarding(half, self.p_vol)
-        self.s_vol = SecondaryVolume(half)
-        self.unit = UnitExchange(half, self.tasks, within)
-        self.resync = Resync(half, self.p_vol, self.tasks, lambda value: self.mirrors(value))
+        self.tasks = BackgroundTasks(replica.identity.name)
+        self.p_vol = PrimaryVolume(replica)
+        self.forwarding = CommandForwarder(replica, self.p_vol)
+        self.s_vol = SecondaryVolume(replica)
+        self.lu_sync = LuSync(replica, self.tasks, within)
+        self.resync = Resync(replica, self.p_vol, self.tasks, lambda value: self.on_copy_done(value))
         self.reserve_holder = (
-            None if reservations is None else ReserveHolder(half.identity.name, reservations, self.tasks, within)
+            None if reservations is None else ReserveHolder(replica.identity.name, reservations, self.tasks, within)
         )
-        self.meeting = PairMeeting(half, self.resync, reservations, self.unit)
-        self.unwanted: Callable[[], None] = lambda: None
+        self.handshake = Handshake(replica, self.resync, reservations, self.lu_sync)
+        self.release_if_withdrawn: Callable[[], None] = lambda: None
         """Called when the pair may have been given to a nexus that does not want it any more."""
-        self.mirrors: Callable[[PairEpoch], None] = lambda value: None
+        self.on_copy_done: Callable[[PairEpoch], None] = lambda value: None
         """Called when an epoch's copy has become PAIR."""
 
-    def entered(self, value: PairEpoch) -> None:
+    def on_epoch_applied(self, value: PairEpoch) -> None:
         """An epoch was entered: what follows of itself."""
-        self.resync.begin(value)
+        self.resync.start(value)
         if self.reservations is not None:
-            self.reservations.entered()
-        self.unit.entered()
-        self.unwanted()
+            self.reservations.on_epoch_applied()
+        self.lu_sync.on_epoch_applied()
+        self.release_if_withdrawn()
 
-    async def settle_reservations(self) -> None:
+    async def resolve_reservations(self) -> None:
         """Have decided what this array voted for: whoever stops to lead the pair has no vote out. Raises PairRefused.
 
         With ``half.changing`` held; may wait for the other array, if this one leads.
         """
         if self.reservations is not None:
-            await self.reservations.settle()
+            await self.reservations.resolve_in_doubt()
 
 
-def check_ready(half: PairHalf, *, good: bool) -> None:
+def check_pairable(replica: Replica, *, good: bool) -> None:
     """Raises PairRefused where this volume cannot become half of a pair. With ``good`` the pair begins with it."""
-    check_not_busy(half)
-    if good and half.has_lost:
+    check_not_busy(replica)
+    if good and replica.has_lost_writes:
         raise PairRefused(Refusal.LOST_WRITES)
 
 
-def check_not_busy(half: PairHalf) -> None:
+def check_not_busy(replica: Replica) -> None:
     """Raises PairRefused while the volume has something else to do than to be half of a pair."""
-    if half.busy():
+    if replica.is_busy():
         why = "is being sanitized or formatted, flushed after a crash, or changed by a reload"
-        raise PairRefused(Refusal.BUSY, f"the volume of pair {half.identity.name} {why}")
+        raise PairRefused(Refusal.BUSY, f"the volume of pair {replica.identity.name} {why}")
 
 
-def check_disk_answers(half: PairHalf) -> None:
+def check_disk_not_stalled(replica: Replica) -> None:
     """Raises PairRefused while writes that a hanging disk was given up with may yet land: over newer ones, unless this
     half is copied to afterwards."""
-    if half.medium.hangs:
-        raise PairRefused(Refusal.BUSY, f"the disk of pair {half.identity.name} does not answer")
+    if replica.watched_disk.is_stalled:
+        raise PairRefused(Refusal.BUSY, f"the disk of pair {replica.identity.name} does not answer")

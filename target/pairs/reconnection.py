@@ -3,13 +3,13 @@
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 
-from storage_model.agreement import news_of, open_ballots
-from storage_model.pair import PairRefused
-from storage_model.protocol.hello_frames import PairOffer
-from target.pairs.messages import PairTold
+from storage_model.pair.agreement import in_doubt_proposals, plan_catch_up
+from storage_model.pair.record import PairRefused
+from storage_model.protocol.hello_frames import AdvertisedPair
+from target.pairs.messages import PeerStatus
 from target.pairs.pair import Pair
 from target.pairs.votes import Votes
-from target.remote_copy.halves import HalfGroup
+from target.remote_copy.replica_group import ReplicaGroup
 
 log = logging.getLogger("pairvol.pair")
 
@@ -17,89 +17,94 @@ log = logging.getLogger("pairvol.pair")
 class Reconnection:
     """For the pairs of one group, by name; ``group`` is its name, "" for a pair alone."""
 
-    def __init__(self, group: str, pairs: Mapping[str, Pair], halves: HalfGroup, votes: Votes) -> None:
-        self._group = group
+    def __init__(self, group: str, pairs: Mapping[str, Pair], replicas: ReplicaGroup, votes: Votes) -> None:
+        self._group_name = group
         self._pairs = pairs
-        self._halves = halves
+        self._replicas = replicas
         self._votes = votes
-        self._heard: dict[str, PairTold] = {}
-        self.met: Callable[[], None] = lambda: None
+        self._peer_statuses: dict[str, PeerStatus] = {}
+        self.on_connected: Callable[[], None] = lambda: None
         """Called when the arrays have met, and nothing is in doubt any more that can be decided."""
 
-    def link_opened(self, offers: Mapping[str, PairOffer]) -> None:
+    def on_link_up(self, offers: Mapping[str, AdvertisedPair]) -> None:
         """``offers`` are all that the other array has. It must have the same pairs in the group."""
-        self._heard.clear()
-        there = {name: offer for name, offer in offers.items() if offer.group == self._group}
-        if not self._group:
+        self._peer_statuses.clear()
+        there = {name: offer for name, offer in offers.items() if offer.group == self._group_name}
+        if not self._group_name:
             there = {name: offer for name, offer in there.items() if name in self._pairs}
         if alike := there.keys() == self._pairs.keys():
             pass
-        elif self._group:
+        elif self._group_name:
             here, others = ", ".join(self._pairs), ", ".join(sorted(there)) or "nothing"
-            log.warning("group %s: %s here, %s at the other array: its pairs stay apart", self._group, here, others)
+            log.warning(
+                "group %s: %s here, %s at the other array: its pairs stay apart", self._group_name, here, others
+            )
         else:
             log.warning("pair %s: the other array has no such pair, or has it in a group", ", ".join(self._pairs))
         for name, pair in self._pairs.items():
-            pair.meeting.link_opened(offers[name] if alike else None)
+            pair.handshake.on_link_up(offers[name] if alike else None)
 
-    def tell(self) -> None:
+    def send_status(self) -> None:
         """What this array knows of all its pairs."""
         for pair in self._pairs.values():
-            pair.meeting.tell()
+            pair.handshake.send_status()
 
-    async def told(self, name: str, told: PairTold) -> None:
+    async def handle_status(self, name: str, told: PeerStatus) -> None:
         """PAIR_STATUS of one pair. The other array tells of all, one behind the other: compared when all are there."""
-        self._heard[name] = told
-        if len(self._heard) == len(self._pairs):
-            heard, self._heard = self._heard, {}
-            agreed = await self._compare(heard)
-            await self._resolve()
+        self._peer_statuses[name] = told
+        if len(self._peer_statuses) == len(self._pairs):
+            heard, self._peer_statuses = self._peer_statuses, {}
+            agreed = await self._reconcile(heard)
+            await self._resolve_in_doubt()
             for pair in self._pairs.values():
-                pair.unwanted()
+                pair.release_if_withdrawn()
                 if pair.reserve_holder is not None:
-                    pair.reserve_holder.frees()
+                    pair.reserve_holder.release_if_orphaned()
             # Else the other array has to adopt something, and tells again: also if its half has an earlier state.
             if agreed:
-                self.met()
+                self.on_connected()
 
-    async def _compare(self, told: Mapping[str, PairTold]) -> bool:
+    async def _reconcile(self, told: Mapping[str, PeerStatus]) -> bool:
         """Adopt as one what the other array has decided, and suspend alike. True if it has nothing to adopt itself."""
-        async with self._halves.changing(self._pairs):
-            agreed = {name: pair for name, pair in self._pairs.items() if pair.meeting.reconcilable(told[name])}
-            stays = {name: pair.meeting.stays_turned_back(told[name]) for name, pair in agreed.items()}
+        async with self._replicas.lock_and_quiesce(self._pairs):
+            agreed = {name: pair for name, pair in self._pairs.items() if pair.handshake.try_reconcile(told[name])}
+            stays = {name: pair.handshake.stays_rolled_back(told[name]) for name, pair in agreed.items()}
             for name, pair in agreed.items():
                 # First: what it adopts now may leave this half behind, with data of its own.
-                if told[name].decided.outdated == pair.half.identity.serial and pair.half.wrote_alone:
-                    await pair.half.save_ahead(pair.half.identity.serial)
-            news = news_of(self._halves.records(agreed), {name: told[name].decided for name in agreed})
-            await self._votes.enter(news.values, {name: each.marks for name, each in told.items()}, news.void)
+                if (
+                    told[name].committed.superseded == pair.replica.identity.serial
+                    and pair.replica.has_unmirrored_writes
+                ):
+                    await pair.replica.save_ahead(pair.replica.identity.serial)
+            news = plan_catch_up(self._replicas.records(agreed), {name: told[name].committed for name in agreed})
+            await self._votes.apply(news.epochs, {name: each.dirty_bitmap for name, each in told.items()}, news.aborted)
             for name, pair in agreed.items():
-                await pair.meeting.suspend_alike(told[name])
-            undoubted = [name for name, pair in agreed.items() if pair.meeting.ends_swap_doubt(told[name])]
-            await self._halves.save_no_swap_doubt(undoubted)
+                await pair.handshake.merge_faults(told[name])
+            undoubted = [name for name, pair in agreed.items() if pair.handshake.resolves_swap_doubt(told[name])]
+            await self._replicas.clear_swap_doubt(undoubted)
             for name, pair in agreed.items():
-                await pair.meeting.share_doubts(told[name], stays=stays[name])
-                await pair.meeting.adopt_reservations(told[name])
+                await pair.handshake.merge_rollback_flags(told[name], stays=stays[name])
+                await pair.handshake.adopt_reservations(told[name])
             for name, pair in agreed.items():
-                pair.meeting.met(told[name])
-            if any(pair.meeting.told_the_past for pair in self._pairs.values()):
-                self.tell()
+                pair.handshake.on_connected(told[name])
+            if any(pair.handshake.needs_resend for pair in self._pairs.values()):
+                self.send_status()
             # Before anybody else may change a pair: what is decided from here on both arrays know.
-            return all(each.decided == self._halves[name].record.decided for name, each in told.items())
+            return all(each.committed == self._replicas[name].record.committed for name, each in told.items())
 
-    async def _resolve(self) -> None:
+    async def _resolve_in_doubt(self) -> None:
         """Have decided what is still in doubt, as it was voted; only with the locks of pairs that this array leads."""
-        for ballot in open_ballots(self._halves.records(self._pairs)):
-            async with self._halves.changing(ballot):
-                halves = [self._halves[name] for name in ballot]
-                still = ballot in open_ballots(self._halves.records(ballot))
-                if still and all(half.connected and half.leads for half in halves):
-                    await self._settled(self._votes.ask_again(ballot), ballot)
+        for ballot in in_doubt_proposals(self._replicas.records(self._pairs)):
+            async with self._replicas.lock_and_quiesce(ballot):
+                replicas = [self._replicas[name] for name in ballot]
+                still = ballot in in_doubt_proposals(self._replicas.records(ballot))
+                if still and all(replica.is_connected and replica.is_leader for replica in replicas):
+                    await self._try_resolve(self._votes.retry_proposal(ballot), ballot)
         for name, pair in self._pairs.items():
-            async with self._halves.changing([name]):
-                await self._settled(pair.settle_reservations(), [name])
+            async with self._replicas.lock_and_quiesce([name]):
+                await self._try_resolve(pair.resolve_reservations(), [name])
 
-    async def _settled(self, settling: Awaitable[None], names: Iterable[str]) -> None:
+    async def _try_resolve(self, settling: Awaitable[None], names: Iterable[str]) -> None:
         try:
             await settling
         except PairRefused as error:

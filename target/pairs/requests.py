@@ -11,27 +11,32 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from storage_model.agreement import Values, open_ballots
-from storage_model.arbitration import insisted_epoch, is_armed
-from storage_model.asked_epochs import SWAPS, asked_epochs, common_leader
 from storage_model.errors import RemoteProtocolError
-from storage_model.pair import PairEpoch, PairRecord, PairRefused
-from storage_model.pair_record import MIRRORED, suspended
-from storage_model.pair_request import PairRequest, keeps_ownership, next_epoch
-from storage_model.pair_state import TRANSITIONS, PairRole, PairState, PairVerb, Refusal
-from storage_model.protocol.ballot_frames import decode_request, encode_request
-from storage_model.protocol.copy_frames import Answer, Frame, FrameType, ReadyFlag
-from target.link.background_tasks import DECISION_SECONDS, BackgroundTasks, Within
-from target.link.copy_link import LinkDown
-from target.pairs.messages import leaves_no_doubt, refusal_of, refused_frame
-from target.pairs.pair import Pair, check_disk_answers, check_not_busy, check_ready
+from storage_model.pair.agreement import EpochsByPair, in_doubt_proposals
+from storage_model.pair.record import MIRRORED_STATES, PairEpoch, PairRecord, PairRefused, suspend_record
+from storage_model.pair.request import (
+    SWAP_VERBS,
+    PairRequest,
+    common_leader,
+    keeps_ownership,
+    next_epoch,
+    proposed_epochs,
+)
+from storage_model.pair.states import TRANSITIONS, PairRole, PairState, PairVerb, Refusal
+from storage_model.pair.tiebreak import is_failover_ready, make_forced_epoch
+from storage_model.protocol.link_frames import Answer, Frame, FrameType, ReadyFlag
+from storage_model.protocol.proposal_frames import decode_request, encode_request
+from target.link.interface import LinkDown
+from target.pairs.messages import decode_refusal, encode_refusal, is_final_refusal
+from target.pairs.pair import Pair, check_disk_not_stalled, check_not_busy, check_pairable
 from target.pairs.votes import Votes
-from target.remote_copy.half import PairHalf
-from target.remote_copy.halves import HalfGroup
+from target.remote_copy.replica import Replica
+from target.remote_copy.replica_group import ReplicaGroup
+from target.runtime.background_tasks import COMMIT_TIMEOUT_SECONDS, BackgroundTasks, WaitWithTimeout
 
 log = logging.getLogger("pairvol.pair")
 
-FORWARD_SECONDS = 0.3
+FORWARD_MARGIN_SECONDS = 0.3
 """How much longer the array waits that only forwards, so that the serialising one gives up first."""
 
 
@@ -42,15 +47,15 @@ class _Change:
     ``written`` names the pairs whose S-VOL took writes of its own since the split.
     """
 
-    half: PairHalf
+    replica: Replica
     request: PairRequest
     names: Collection[str]
-    written: Collection[str] = ()
-    still_right: Callable[[], bool] | None = None
+    written_s_vols: Collection[str] = ()
+    precondition: Callable[[], bool] | None = None
 
     @property
-    def addressed(self) -> str:
-        return self.half.identity.name
+    def pair_name(self) -> str:
+        return self.replica.identity.name
 
 
 class Requests:
@@ -60,256 +65,263 @@ class Requests:
         self,
         name: str,
         pairs: Mapping[str, Pair],
-        halves: HalfGroup,
+        replicas: ReplicaGroup,
         votes: Votes,
-        within: Within[int],
+        within: WaitWithTimeout[int],
         tell: Callable[[], None],
     ) -> None:
         self._name = name
         self._pairs = pairs
-        self._halves = halves
+        self._replicas = replicas
         self._votes = votes
-        self._within = within
-        self._tell = tell
+        self._wait_for = within
+        self._send_status = tell
         self.tasks = BackgroundTasks(name)
 
     # -------------------------------------------------------------------------------------------------- asked here
 
     async def request(self, addressed: str, request: PairRequest, still_right: Callable[[], bool] | None = None) -> int:
         """Carry it out; the epoch of the addressed pair that it led to. Raises PairRefused, also when it takes too
-        long. Of what is led here ``still_right`` is asked last before the vote, when no host writes."""
-        half = self._halves[addressed]
+        long. Of what is led here ``precondition`` is asked last before the vote, when no host writes."""
+        replica = self._replicas[addressed]
         claim = None if request.verb is PairVerb.RELEASE else request.claim
-        if claim is not None and _keeps(half, request):
-            half.withdrawn.pop(claim, None)
-            return half.record.decided.epoch
-        change = replace(self._change(half, request), still_right=still_right)
+        if claim is not None and _is_owner_renewal(replica, request):
+            replica.withdrawn_claims.pop(claim, None)
+            return replica.record.committed.epoch
+        change = replace(self._make_change(replica, request), precondition=still_right)
         # What Figure 4 refuses by the own volumes' states needs nobody else's word.
-        if half.identity.stretched and request.claim is not None:
-            asked: Values = self._values(change)
+        if replica.identity.is_stretched and request.claim is not None:
+            asked: EpochsByPair = self._next_epochs(change)
         else:
-            asked = asked_epochs(self._name, self._records(change), addressed, request, _if_allowed)
+            asked = proposed_epochs(self._name, self._effective_records(change), addressed, request, _check_transition)
         if claim is not None:
-            half.withdrawn.pop(claim, None)
-        if self._goes_alone(change) or self._leader(asked) == half.identity.serial:
+            replica.withdrawn_claims.pop(claim, None)
+        if self._is_forced(change) or self._find_leader(asked) == replica.identity.serial:
             return await self._lead(change)
-        task = create_task(self._forwarded(change, list(asked)))
-        return await self._wait(task, DECISION_SECONDS + FORWARD_SECONDS, request)
+        task = create_task(self._forward(change, list(asked)))
+        return await self._wait(task, COMMIT_TIMEOUT_SECONDS + FORWARD_MARGIN_SECONDS, request)
 
-    def _change(self, half: PairHalf, request: PairRequest, written: Collection[str] = ()) -> _Change:
+    def _make_change(self, replica: Replica, request: PairRequest, written: Collection[str] = ()) -> _Change:
         """Where the group's one quorum volume changes its owner and its side, all the others go with it."""
-        quorum = [each for each in self._halves.values() if each.identity.quorum]
-        follow = request.claim is not None and request.verb in SWAPS and quorum == [half]
-        names = list(self._halves) if request.group or follow else [half.identity.name]
-        return _Change(half, request, names, written)
+        quorum = [each for each in self._replicas.values() if each.identity.is_quorum]
+        follow = request.claim is not None and request.verb in SWAP_VERBS and quorum == [replica]
+        names = list(self._replicas) if request.group or follow else [replica.identity.name]
+        return _Change(replica, request, names, written)
 
-    def _leader(self, names: Collection[str]) -> str:
-        identity = next(iter(self._halves.values())).identity
-        return common_leader(self._halves.records(names), (identity.serial, identity.peer_serial))
+    def _find_leader(self, names: Collection[str]) -> str:
+        identity = next(iter(self._replicas.values())).identity
+        return common_leader(self._replicas.records(names), (identity.serial, identity.peer_serial))
 
-    def _goes_alone(self, change: _Change) -> bool:
+    def _is_forced(self, change: _Change) -> bool:
         """True where an operator insists: on a takeover, or on the end of the pairs while none is connected."""
         if change.request.verb is PairVerb.TAKEOVER:
             return True
         ends = change.request.verb is PairVerb.DELETE and change.request.force
-        return ends and not any(self._halves[name].connected for name in change.names)
+        return ends and not any(self._replicas[name].is_connected for name in change.names)
 
-    def _records(self, change: _Change) -> dict[str, PairRecord]:
+    def _effective_records(self, change: _Change) -> dict[str, PairRecord]:
         """Where an operator says who goes on, a pair that waits for its arbiter's word counts as broken."""
-        records = self._halves.records(change.names)
-        if self._goes_alone(change) and self._halves.parted:
-            return {name: suspended(record, 0) if is_armed(record) else record for name, record in records.items()}
+        records = self._replicas.records(change.names)
+        if self._is_forced(change) and self._replicas.is_partitioned:
+            return {
+                name: suspend_record(record, 0) if is_failover_ready(record) else record
+                for name, record in records.items()
+            }
         return records
 
     async def _wait(self, task: Task[int], seconds: float, request: PairRequest) -> int:
-        self.tasks.keep(task)
+        self.tasks.add(task)
         try:
-            return await self._within(task, seconds)
+            return await self._wait_for(task, seconds)
         except (TimeoutError, PairRefused) as error:
             if not self._votes.is_irrevocable(task) and request.verb is not PairVerb.RELEASE:
                 task.cancel()  # nothing is voted for yet, so nothing may come of it any more
             if isinstance(error, PairRefused):
                 raise
-            raise PairRefused(Refusal.NO_VOTE, f"{DECISION_SECONDS:g} s passed") from None
+            raise PairRefused(Refusal.NO_VOTE, f"{COMMIT_TIMEOUT_SECONDS:g} s passed") from None
 
     # ------------------------------------------------------------------------------------------- the other one leads
 
-    async def _forwarded(self, change: _Change, names: Sequence[str]) -> int:
-        half, request, halves = change.half, change.request, [self._halves[name] for name in names]
+    async def _forward(self, change: _Change, names: Sequence[str]) -> int:
+        replica, request, replicas = change.replica, change.request, [self._replicas[name] for name in names]
         self._check_connected(names)
         # The S-VOLs' own writes stop first: which side has the good data must not change while the swap is decided.
-        async with self._halves.closed(names):
-            _check_wanted(half, request)
-            if request.verb in SWAPS:
-                await self._halves.save_swap_doubt(names)
+        async with self._replicas.quiesce(names):
+            _check_not_superseded(replica, request)
+            if request.verb in SWAP_VERBS:
+                await self._replicas.save_swap_doubt(names)
                 # Of this epoch it is said whether the S-VOL was written, and of no later one.
-                request = replace(request, expected_epoch=request.expected_epoch or half.record.decided.epoch)
-            if half.peer is None:
+                request = replace(request, expected_epoch=request.expected_epoch or replica.record.committed.epoch)
+            if replica.peer_pair is None:
                 raise PairRefused(Refusal.PEER_UNREACHABLE)
-            written = [each.identity.name for each in halves if each.role is PairRole.S_VOL and each.written]
-            frame = Frame(FrameType.REQUEST, half.peer.ldev, payload=encode_request(request, written))
-            asking = create_task(_answer_to(frame, halves, lambda: self._halves.save_no_swap_doubt(names)))
-            self.tasks.keep(asking)
+            written = [
+                each.identity.name for each in replicas if each.role is PairRole.S_VOL and each.has_unsynced_data
+            ]
+            frame = Frame(FrameType.REQUEST, replica.peer_pair.ldev, payload=encode_request(request, written))
+            asking = create_task(_send_request(frame, replicas, lambda: self._replicas.clear_swap_doubt(names)))
+            self.tasks.add(asking)
             reply = await shield(asking)
         if reply.flags != Answer.DONE:
-            raise refusal_of(reply)
+            raise decode_refusal(reply)
         return reply.epoch
 
     async def receive(self, addressed: str, frame: Frame) -> Frame:
         """Answer a REQUEST of the other array. Raises RemoteProtocolError."""
         request, written = decode_request(frame.payload)
-        half = self._halves[addressed]
-        if request.serial != half.identity.peer_serial or request.verb is PairVerb.TAKEOVER:
+        replica = self._replicas[addressed]
+        if request.serial != replica.identity.peer_serial or request.verb is PairVerb.TAKEOVER:
             raise RemoteProtocolError(f"a request of array {request.serial} to {request.verb.value}", 0)
-        change = self._change(half, request, written)
+        change = self._make_change(replica, request, written)
         try:
             return Frame(FrameType.ANSWER, epoch=await self._lead(change))
         except PairRefused as error:
-            return refused_frame(error, vote_is_free=all(self._halves[name].vote_is_free for name in change.names))
+            return encode_refusal(
+                error, vote_is_free=all(self._replicas[name].has_nothing_prepared for name in change.names)
+            )
 
     # -------------------------------------------------------------------------------------------------- led here
 
     async def _lead(self, change: _Change) -> int:
-        half, request = change.half, change.request
+        replica, request = change.replica, change.request
         try:
-            return await self._wait(create_task(self._led(change)), DECISION_SECONDS, request)
+            return await self._wait(create_task(self._lock_and_commit(change)), COMMIT_TIMEOUT_SECONDS, request)
         except PairRefused as error:
-            if half.in_doubt and _keeps(half, request):
-                return half.record.decided.epoch
-            log.info("%s of pair %s is refused: %s", request.verb.value, change.addressed, error)
+            if replica.is_in_doubt and _is_owner_renewal(replica, request):
+                return replica.record.committed.epoch
+            log.info("%s of pair %s is refused: %s", request.verb.value, change.pair_name, error)
             raise
 
-    async def _led(self, change: _Change) -> int:
-        half, request = change.half, change.request
-        if self._goes_alone(change):
-            self._halves.empty()
-            async with self._halves.changing(change.names):
-                return await self._decide_alone(change)
-        led = [name for name in change.names if self._halves[name].leads]
+    async def _lock_and_commit(self, change: _Change) -> int:
+        replica, request = change.replica, change.request
+        if self._is_forced(change):
+            self._replicas.wake_waiters()
+            async with self._replicas.lock_and_quiesce(change.names):
+                return await self._commit_forced(change)
+        led = [name for name in change.names if self._replicas[name].is_leader]
         # What is in doubt is settled first, for all that it was voted for.
-        led += [name for ballot in self._open_ballots(led) for name in ballot if name not in led]
-        async with self._halves.locked(led):
-            if not half.leads:
+        led += [name for ballot in self._in_doubt_proposals(led) for name in ballot if name not in led]
+        async with self._replicas.lock(led):
+            if not replica.is_leader:
                 raise PairRefused(Refusal.BUSY)  # the P-VOL moved while the request waited
-            _check_wanted(half, request)
-            if half.in_doubt and _keeps(half, request):
-                return half.record.decided.epoch
-            writes = any(self._halves[name].gate.inside for name in led)
-            if writes and not any(self._halves[name].in_doubt for name in led):
-                self._values(change)  # what is refused now need not wait for them
-            async with self._halves.closed(led):
-                return await self._decide(change, led)
+            _check_not_superseded(replica, request)
+            if replica.is_in_doubt and _is_owner_renewal(replica, request):
+                return replica.record.committed.epoch
+            writes = any(self._replicas[name].host_gate.in_flight for name in led)
+            if writes and not any(self._replicas[name].is_in_doubt for name in led):
+                self._next_epochs(change)  # what is refused now need not wait for them
+            async with self._replicas.quiesce(led):
+                return await self._commit(change, led)
 
-    async def _decide(self, change: _Change, led: Collection[str]) -> int:
-        await self._settle(led)
-        values = self._values(change)
-        if not all(name in led and self._halves[name].leads for name in values):
-            self._leader(values)
+    async def _commit(self, change: _Change, led: Collection[str]) -> int:
+        await self._resolve_in_doubt(led)
+        values = self._next_epochs(change)
+        if not all(name in led and self._replicas[name].is_leader for name in values):
+            self._find_leader(values)
             raise PairRefused(Refusal.BUSY)
         self._check_not_reserved(change, values)
-        if not all(self._halves[name].connected for name in values):
-            if change.half.stands_alone:
-                alone = {name: _with_word(self._halves[name], value) for name, value in values.items()}
-                with self._votes.irrevocable():
-                    await self._votes.enter(alone, {})
+        if not all(self._replicas[name].is_connected for name in values):
+            if change.replica.is_standalone:
+                alone = {name: _with_forced_flag(self._replicas[name], value) for name, value in values.items()}
+                with self._votes.make_irrevocable():
+                    await self._votes.apply(alone, {})
             else:
                 await self._keep_ownership(change, values)
-            return change.half.record.decided.epoch
-        await self._check_halves(values)
-        await self._votes.decide(values, lambda: self._check_now(change, values))
-        return values[change.addressed].epoch
+            return change.replica.record.committed.epoch
+        await self._check_new_pairs(values)
+        await self._votes.commit(values, lambda: self._check_before_vote(change, values))
+        return values[change.pair_name].epoch
 
-    def _values(self, change: _Change) -> dict[str, PairEpoch]:
+    def _next_epochs(self, change: _Change) -> dict[str, PairEpoch]:
         def value(name: str, record: PairRecord, asked: PairRequest) -> PairEpoch:
-            half = self._halves[name]
-            identity = half.identity
+            replica = self._replicas[name]
+            identity = replica.identity
             return next_epoch(
                 record,
-                replace(_with_fence(half, asked), s_vol_written=name in change.written),
+                replace(_with_fence_level(replica, asked), s_vol_written=name in change.written_s_vols),
                 other_serial=identity.peer_serial if asked.serial == identity.serial else identity.serial,
-                quorum=identity.quorum,
-                p_vol_written=half.written,
-                media=half.media,
-                stretched=identity.stretched,
-                alone=half.stands_alone,
+                quorum=identity.is_quorum,
+                p_vol_written=replica.has_unsynced_data,
+                media=replica.volume_ids,
+                stretched=identity.is_stretched,
+                alone=replica.is_standalone,
             )
 
-        return asked_epochs(self._name, self._records(change), change.addressed, change.request, value)
+        return proposed_epochs(self._name, self._effective_records(change), change.pair_name, change.request, value)
 
-    async def _settle(self, led: Collection[str]) -> None:
+    async def _resolve_in_doubt(self, led: Collection[str]) -> None:
         """No vote is out when the pairs move: neither for an epoch nor for an entry of their reservations.
 
         What an epoch led to may not have been carried out here, as a medium failed.
         """
-        for ballot in self._open_ballots(led):
-            if not all(name in led and self._halves[name].connected for name in ballot):
+        for ballot in self._in_doubt_proposals(led):
+            if not all(name in led and self._replicas[name].is_connected for name in ballot):
                 raise PairRefused(Refusal.IN_DOUBT)
-            await self._votes.ask_again(ballot)
+            await self._votes.retry_proposal(ballot)
         for name in led:
-            if self._halves[name].connected:
-                await self._pairs[name].settle_reservations()
+            if self._replicas[name].is_connected:
+                await self._pairs[name].resolve_reservations()
 
-    def _open_ballots(self, names: Collection[str]) -> list[dict[str, PairEpoch]]:
+    def _in_doubt_proposals(self, names: Collection[str]) -> list[dict[str, PairEpoch]]:
         """Those that some of these pairs are on."""
-        if not any(self._halves[name].in_doubt for name in names):
+        if not any(self._replicas[name].is_in_doubt for name in names):
             return []
-        ballots = open_ballots(self._halves.records(self._halves))
+        ballots = in_doubt_proposals(self._replicas.records(self._replicas))
         return [ballot for ballot in ballots if not ballot.keys().isdisjoint(names)]
 
-    async def _keep_ownership(self, change: _Change, values: Values) -> None:
+    async def _keep_ownership(self, change: _Change, values: EpochsByPair) -> None:
         """Without the link the present owner keeps it: nobody can have won without this array's vote, and nobody will,
         since the vote of the next epoch is the owner's from here on. It is decided when the link is back. Raises
         PairRefused for everybody else.
         """
-        decided, request = change.half.record.decided, change.request
-        if not decided.owned_by(request.serial, request.claim) or values[change.addressed].owner != decided.owner:
+        decided, request = change.replica.record.committed, change.request
+        if not decided.is_owned_by(request.serial, request.claim) or values[change.pair_name].owner != decided.owner:
             self._check_connected(values)
-        with self._votes.irrevocable():
-            await self._votes.vote(values)
+        with self._votes.make_irrevocable():
+            await self._votes.prepare(values)
 
-    async def _decide_alone(self, change: _Change) -> int:
+    async def _commit_forced(self, change: _Change) -> int:
         """The operator's word counts as the other array's vote, as long as that cannot be had."""
         verb = change.request.verb
-        if not self._goes_alone(change):
+        if not self._is_forced(change):
             raise PairRefused(Refusal.BUSY, "the other array is back")
         if verb is PairVerb.TAKEOVER:
             for name in change.names:
-                self._pairs[name].meeting.check_unreachable()
+                self._pairs[name].handshake.check_unreachable()
         values = {
-            name: insisted_epoch(self._halves[name].record, value, self._halves[name].number_alone)
-            for name, value in self._values(change).items()
+            name: make_forced_epoch(self._replicas[name].record, value, self._replicas[name].next_standalone_epoch)
+            for name, value in self._next_epochs(change).items()
         }
         self._check_not_reserved(change, values)
         for name in values if verb is PairVerb.DELETE else ():
-            check_disk_answers(self._halves[name])
+            check_disk_not_stalled(self._replicas[name])
         log.warning("pair %s: %s by force, without the other array", ", ".join(values), verb.name.lower())
-        with self._votes.irrevocable():
-            await self._votes.enter(values, {})
+        with self._votes.make_irrevocable():
+            await self._votes.apply(values, {})
             for name in values:
                 with suppress(PairRefused):  # it is taken over; who asks for the reservations has this tried again
-                    await self._pairs[name].settle_reservations()
+                    await self._pairs[name].resolve_reservations()
         if verb is PairVerb.DELETE:
-            self._tell()  # a split brain: the link may be up, but the halves are strangers
-        return values[change.addressed].epoch
+            self._send_status()  # a split brain: the link may be up, but the halves are strangers
+        return values[change.pair_name].epoch
 
     # ------------------------------------------------------------------------------- what keeps it from being made
 
-    def _check_now(self, change: _Change, values: Values) -> None:
+    def _check_before_vote(self, change: _Change, values: EpochsByPair) -> None:
         """The last moment: after the vote there is no way back."""
-        _check_wanted(change.half, change.request)
-        if change.still_right is not None and not change.still_right():
+        _check_not_superseded(change.replica, change.request)
+        if change.precondition is not None and not change.precondition():
             raise PairRefused(Refusal.BUSY, "its reason is gone")
-        if change.request.serial != change.half.identity.serial:
+        if change.request.serial != change.replica.identity.serial:
             self._check_connected(values)  # it may not count on what was asked for over a connection that is gone
         for name, value in values.items():
-            if value.state in MIRRORED:
-                check_not_busy(self._halves[name])
-            if value.role_of(change.half.identity.serial) is not PairRole.S_VOL:
-                check_disk_answers(self._halves[name])
+            if value.state in MIRRORED_STATES:
+                check_not_busy(self._replicas[name])
+            if value.role_at(change.replica.identity.serial) is not PairRole.S_VOL:
+                check_disk_not_stalled(self._replicas[name])
 
     def _check_connected(self, names: Iterable[str]) -> None:
         for name in names:
-            self._pairs[name].meeting.check_connected()
+            self._pairs[name].handshake.check_connected()
 
     def _check_not_reserved(self, change: _Change, names: Iterable[str]) -> None:
         """Raises PairRefused for a claim, or the end of the pair, while hosts are registered: a unit is reserved in one
@@ -320,93 +332,93 @@ class Requests:
         request = change.request
         claims = request.claim is not None and request.verb is not PairVerb.RELEASE
         unpairs = request.verb is PairVerb.DELETE and not request.force
-        for name in names if unpairs else [change.addressed] if claims else ():
+        for name in names if unpairs else [change.pair_name] if claims else ():
             reservations = self._pairs[name].reservations
-            if reservations is not None and reservations.in_use:
+            if reservations is not None and reservations.is_in_use:
                 raise PairRefused(Refusal.RESERVED)
 
-    async def _check_halves(self, values: Values) -> None:
+    async def _check_new_pairs(self, values: EpochsByPair) -> None:
         """Raises PairRefused where volumes that are to be paired cannot be."""
-        names = [name for name in values if self._halves[name].role is PairRole.SMPL]
-        checks = (self._check_both(self._pairs[name], values[name]) for name in names)
+        names = [name for name in values if self._replicas[name].role is PairRole.SMPL]
+        checks = (self._check_can_pair(self._pairs[name], values[name]) for name in names)
         for name, ended in zip(names, await gather(*checks, return_exceptions=True), strict=True):
             if isinstance(ended, PairRefused) and len(values) > 1:
                 raise PairRefused(ended.refusal, f"pair {name}, so none of group {self._name}")
             if ended is not None:
                 raise ended
 
-    async def _check_both(self, pair: Pair, value: PairEpoch) -> None:
-        half, peer = pair.half, pair.half.peer
-        if difference := pair.meeting.difference:
+    async def _check_can_pair(self, pair: Pair, value: PairEpoch) -> None:
+        replica, peer = pair.replica, pair.replica.peer_pair
+        if difference := pair.handshake.volume_mismatch:
             raise PairRefused(Refusal.VOLUMES_DIFFER, difference)
         if peer is None:
             raise PairRefused(Refusal.PEER_UNREACHABLE)
-        p_vol_here, both_good = value.p_serial == half.identity.serial, value.state is PairState.PAIR
-        check_ready(half, good=p_vol_here or both_good)
-        flags = ReadyFlag.GOOD if both_good or not p_vol_here else ReadyFlag.NONE
+        p_vol_here, both_good = value.p_serial == replica.identity.serial, value.state is PairState.PAIR
+        check_pairable(replica, good=p_vol_here or both_good)
+        flags = ReadyFlag.IS_SOURCE if both_good or not p_vol_here else ReadyFlag.NONE
         try:
-            reply = await half.link.request(Frame(FrameType.READY, peer.ldev, flags=flags))
+            reply = await replica.link.request(Frame(FrameType.READY, peer.ldev, flags=flags))
         except LinkDown:
             raise PairRefused(Refusal.PEER_UNREACHABLE) from None
         if reply.flags != Answer.DONE:
-            raise refusal_of(reply)
+            raise decode_refusal(reply)
 
 
-def _keeps(half: PairHalf, request: PairRequest) -> bool:
-    return keeps_ownership(half.record, request, half.coming or half.record.accepted)
+def _is_owner_renewal(replica: Replica, request: PairRequest) -> bool:
+    return keeps_ownership(replica.record, request, replica.pending_epoch or replica.record.prepared)
 
 
-def _check_wanted(half: PairHalf, request: PairRequest) -> None:
+def _check_not_superseded(replica: Replica, request: PairRequest) -> None:
     """Raises PairRefused: what a nexus asked for last counts, not a claim withdrawn since, nor a release that a new
     claim overtook."""
-    if request.claim is None or request.serial != half.identity.serial:
+    if request.claim is None or request.serial != replica.identity.serial:
         return
-    if (request.claim in half.withdrawn) is not (request.verb is PairVerb.RELEASE):
+    if (request.claim in replica.withdrawn_claims) is not (request.verb is PairVerb.RELEASE):
         raise PairRefused(Refusal.BUSY, "its nexus has asked for the contrary since")
 
 
-def _with_word(half: PairHalf, value: PairEpoch) -> PairEpoch:
+def _with_forced_flag(replica: Replica, value: PairEpoch) -> PairEpoch:
     """What follows a takeover is the operator's word, too, as long as the witness has not been told of it."""
-    decided = half.record.decided
-    untold = decided.forced and value.outdated and half.witnessed != decided.epoch
-    return replace(value, forced=True) if untold else value
+    decided = replica.record.committed
+    untold = decided.is_forced and value.superseded and replica.published_epoch != decided.epoch
+    return replace(value, is_forced=True) if untold else value
 
 
-def _with_fence(half: PairHalf, request: PairRequest) -> PairRequest:
+def _with_fence_level(replica: Replica, request: PairRequest) -> PairRequest:
     """A new pair has the fence level that is asked for, or the one that both arrays are configured with.
 
     Raises PairRefused where these are two: which array is asked must not make the difference.
     """
     if request.verb is not PairVerb.CREATE or request.fence is not None:
         return request
-    own, offer = half.identity.fence, half.peer
+    own, offer = replica.identity.fence, replica.peer_pair
     if offer is not None and offer.fence is not own:
         raise PairRefused(Refusal.FENCES_DIFFER, f"{own.name} here, {offer.fence.name} at the other array")
     return replace(request, fence=own)
 
 
-def _if_allowed(name: str, record: PairRecord, request: PairRequest) -> PairEpoch:
+def _check_transition(name: str, record: PairRecord, request: PairRequest) -> PairEpoch:
     """The transition table's word alone (Figure 4)."""
-    outcome = TRANSITIONS[(record.decided.role_of(request.serial), record.state), request.verb]
+    outcome = TRANSITIONS[(record.committed.role_at(request.serial), record.state), request.verb]
     if isinstance(outcome, Refusal):
         raise PairRefused(outcome)
-    return record.decided
+    return record.committed
 
 
-async def _answer_to(frame: Frame, halves: Sequence[PairHalf], no_doubt: Callable[[], Awaitable[None]]) -> Frame:
+async def _send_request(frame: Frame, replicas: Sequence[Replica], no_doubt: Callable[[], Awaitable[None]]) -> Frame:
     """The other array's answer to a request; raises PairRefused if the link goes down before.
 
     For a task of its own: what it says of a swap in doubt counts also when nobody waits for it any more.
     """
-    for half in halves:
-        half.asked += 1
+    for replica in replicas:
+        replica.pending_requests += 1
     try:
-        reply = await halves[0].link.request(frame)
+        reply = await replicas[0].link.request(frame)
     except LinkDown as error:
         raise PairRefused(Refusal.NO_VOTE, str(error)) from None
     finally:
-        for half in halves:
-            half.asked -= 1
-    if leaves_no_doubt(reply):
+        for replica in replicas:
+            replica.pending_requests -= 1
+    if is_final_refusal(reply):
         await no_doubt()
     return reply

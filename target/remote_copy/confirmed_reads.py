@@ -14,19 +14,19 @@ from functools import partial
 from typing import TypeVar
 
 from storage_model.errors import CheckCondition
-from storage_model.pair import PairRefused
-from storage_model.pair_state import PairRole, PairState, Refusal
-from storage_model.protocol.copy_frames import Answer, Frame, FrameType
-from storage_model.protocol.forward_frames import CONFIRM_LIMIT, decode_extents, encode_extents
+from storage_model.pair.record import PairRefused
+from storage_model.pair.states import PairRole, PairState, Refusal
+from storage_model.protocol.forward_frames import MAX_CONFIRM_EXTENTS, decode_extents, encode_extents
+from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.volume import Buffer, DirectVolume, MediumFailure, VolumeError
-from target.link.background_tasks import BackgroundTasks
-from target.link.copy_link import LinkDown
-from target.remote_copy.half import PairHalf
-from target.runtime.later import Later
+from target.link.interface import LinkDown
+from target.remote_copy.replica import Replica
+from target.runtime.background_tasks import BackgroundTasks
+from target.runtime.completion import Completion
 
-_ATTEMPTS = 4
+_MAX_CONFIRM_ATTEMPTS = 4
 """So often the pair may change while it is asked whether it has."""
-_AT_A_TIME = 32
+_MAX_CONFIRMS_IN_FLIGHT = 32
 """More questions wait, and become fewer: the other array must not be busy with them alone."""
 
 T = TypeVar("T")
@@ -37,169 +37,188 @@ class _Batch:
 
     def __init__(self) -> None:
         self.extents: list[tuple[int, int]] = []
-        self.heard: list[Callable[[Frame | LinkDown], None]] = []
+        self.callbacks: list[Callable[[Frame | LinkDown], None]] = []
 
 
 class ConfirmedReads:
-    """While :attr:`PairHalf.shares` holds. ``read`` is for those that it has not held for any more."""
+    """While :attr:`Replica.is_active_active` holds. ``read`` is for those that it has not held for any more."""
 
-    def __init__(self, half: PairHalf, read: Callable[[int, int], Awaitable[Buffer]]) -> None:
-        self._half = half
+    def __init__(self, replica: Replica, read: Callable[[int, int], Awaitable[Buffer]]) -> None:
+        self._replica = replica
         self._read = read
-        self._tasks = BackgroundTasks(half.identity.name)
-        self._due: deque[_Batch] = deque()  # nobody has asked for them yet
-        self._under_way = 0
+        self._tasks = BackgroundTasks(replica.identity.name)
+        self._unsent: deque[_Batch] = deque()  # nobody has asked for them yet
+        self._in_flight = 0
 
     async def read(self, source: Callable[[int, int], Awaitable[T]], offset_bytes: int, length_bytes: int) -> T | None:
         """What ``source`` finds there in the local half. None: the other array does not confirm it, and the pair has
         changed, is changing or is parted."""
-        half = self._half
-        epoch = half.record.decided.epoch
-        if half.role is PairRole.S_VOL:
+        replica = self._replica
+        epoch = replica.record.committed.epoch
+        if replica.role is PairRole.S_VOL:
             data = await source(offset_bytes, length_bytes)
         else:
-            held = await half.ranges.exclude(offset_bytes, offset_bytes + length_bytes)
+            held = await replica.range_lock.acquire_exclusive(offset_bytes, offset_bytes + length_bytes)
             try:
                 data = await source(offset_bytes, length_bytes)
             finally:
-                half.ranges.release(held)
-        if half.has_lost:
-            await half.fail(MediumFailure("it has lost writes"))
+                replica.range_lock.release(held)
+        if replica.has_lost_writes:
+            await replica.handle_disk_error(MediumFailure("it has lost writes"))
             return None
-        if half.together.parted or half.record.decided.epoch != epoch:
+        if replica.group.is_partitioned or replica.record.committed.epoch != epoch:
             return None  # what only this half has may be lost yet, and what it had may have been replaced
-        if self.leased(offset_bytes, length_bytes):
+        if self.is_covered_by_lease(offset_bytes, length_bytes):
             return data
-        if half.may_be_alone:  # though a write has begun there since
+        if replica.wins_by_default:  # though a write has begun there since
             return data
         future: Future[Frame | LinkDown] = Future()
-        self._ask_about(offset_bytes, length_bytes, partial(_tell, future))
+        self._queue_confirm(offset_bytes, length_bytes, partial(_resolve_future, future))
         reply = await future
         if isinstance(reply, LinkDown):
-            await half.part(str(reply) or "the link went down")
-        elif self._counts(reply, epoch):
+            await replica.handle_link_loss(str(reply) or "the link went down")
+        elif self._is_confirmed(reply, epoch):
             return data
         elif reply.flags not in (Answer.DONE, Answer.STALE_EPOCH):
-            await half.part("the other array has left the pair")
+            await replica.handle_link_loss("the other array has left the pair")
         return None
 
-    def read_soon(
+    def submit_read(
         self, direct: DirectVolume, offset_bytes: int, length_bytes: int, result: Callable[[Buffer], T]
-    ) -> Later[T] | None:
+    ) -> Completion[T] | None:
         """Nearly every read: the medium has it at hand, and no write is under way there. None: it is for :meth:`read`.
 
         What comes of the data is told when the other array confirms them; if it does not, they are read anew.
         """
-        half = self._half
-        p_vol, epoch = half.role is PairRole.P_VOL, half.record.decided.epoch
-        if half.together.parted or (p_vol and not half.ranges.is_free(offset_bytes, offset_bytes + length_bytes)):
+        replica = self._replica
+        p_vol, epoch = replica.role is PairRole.P_VOL, replica.record.committed.epoch
+        if replica.group.is_partitioned or (
+            p_vol and not replica.range_lock.is_free(offset_bytes, offset_bytes + length_bytes)
+        ):
             return None
         data = direct.read_now(offset_bytes, length_bytes)
-        if data is None or half.has_lost:
+        if data is None or replica.has_lost_writes:
             return None
-        later: Later[T] = Later()
+        later: Completion[T] = Completion()
 
         def heard(reply: Frame | LinkDown) -> None:
-            if isinstance(reply, Frame) and self._counts(reply, epoch):
-                later.end(result(data))
+            if isinstance(reply, Frame) and self._is_confirmed(reply, epoch):
+                later.complete(result(data))
             else:
-                self._tasks.keep(create_task(self._end(later, offset_bytes, length_bytes, result)))
+                self._tasks.add(create_task(self._retry_read(later, offset_bytes, length_bytes, result)))
 
-        self._ask_about(offset_bytes, length_bytes, heard)
+        self._queue_confirm(offset_bytes, length_bytes, heard)
         return later
 
-    async def _end(self, later: Later[T], offset_bytes: int, length_bytes: int, result: Callable[[Buffer], T]) -> None:
+    async def _retry_read(
+        self, later: Completion[T], offset_bytes: int, length_bytes: int, result: Callable[[Buffer], T]
+    ) -> None:
         try:
-            later.end(result(await self._read(offset_bytes, length_bytes)))
+            later.complete(result(await self._read(offset_bytes, length_bytes)))
         except (CheckCondition, VolumeError) as error:
-            later.end(error)
+            later.complete(error)
 
-    def _counts(self, reply: Frame, epoch: int) -> bool:
+    def _is_confirmed(self, reply: Frame, epoch: int) -> bool:
         """True if what was read in that epoch is what hosts may read."""
-        half = self._half
-        return reply.flags == Answer.DONE and half.record.decided.epoch == epoch and not half.together.parted
+        replica = self._replica
+        return (
+            reply.flags == Answer.DONE and replica.record.committed.epoch == epoch and not replica.group.is_partitioned
+        )
 
-    def leased(self, offset_bytes: int, length_bytes: int) -> bool:
+    def is_covered_by_lease(self, offset_bytes: int, length_bytes: int) -> bool:
         """True if what has just been read there may be told without the other array's word.
 
         The P-VOL is made first: so the S-VOL has nothing that it has not, but not the other way round.
         """
-        half, beats = self._half, self._half.beats
-        if not half.leases or beats is None or not (beats.leased or half.may_be_alone) or half.together.parted:
+        replica, beats = self._replica, self._replica.heartbeat
+        if (
+            not replica.can_read_by_lease
+            or beats is None
+            or not (beats.has_lease or replica.wins_by_default)
+            or replica.group.is_partitioned
+        ):
             return False
-        return not half.ranges.exclusive or half.ranges.is_free(offset_bytes, offset_bytes + length_bytes)
+        return not replica.range_lock.exclusive or replica.range_lock.is_free(offset_bytes, offset_bytes + length_bytes)
 
-    def _ask_about(self, offset_bytes: int, length_bytes: int, heard: Callable[[Frame | LinkDown], None]) -> None:
-        if not self._due or len(self._due[-1].extents) == CONFIRM_LIMIT:
-            self._due.append(_Batch())
-            self._half.link.after_turn(self._ask)
-        batch = self._due[-1]
+    def _queue_confirm(self, offset_bytes: int, length_bytes: int, heard: Callable[[Frame | LinkDown], None]) -> None:
+        if not self._unsent or len(self._unsent[-1].extents) == MAX_CONFIRM_EXTENTS:
+            self._unsent.append(_Batch())
+            self._replica.link.call_soon(self._send_queued)
+        batch = self._unsent[-1]
         batch.extents.append((offset_bytes, length_bytes))
-        batch.heard.append(heard)
+        batch.callbacks.append(heard)
 
-    def _ask(self) -> None:
-        while self._due and self._under_way < _AT_A_TIME:
-            self._under_way += 1
-            self._ask_for(self._due.popleft())
+    def _send_queued(self) -> None:
+        while self._unsent and self._in_flight < _MAX_CONFIRMS_IN_FLIGHT:
+            self._in_flight += 1
+            self._send_batch(self._unsent.popleft())
 
-    def _ask_for(self, batch: _Batch) -> None:
-        half = self._half
-        if half.peer is None:
-            half.link.after_turn(partial(self._heard, batch, LinkDown("the other array is out of reach")))
+    def _send_batch(self, batch: _Batch) -> None:
+        replica = self._replica
+        if replica.peer_pair is None:
+            replica.link.call_soon(partial(self._on_reply, batch, LinkDown("the other array is out of reach")))
             return
-        of_s_vol = half.role is PairRole.S_VOL
+        of_s_vol = replica.role is PairRole.S_VOL
         payload = encode_extents(batch.extents) if of_s_vol else b""
-        half.link.ask(half.frame(FrameType.CONFIRM, payload=payload), partial(self._heard, batch))
+        replica.link.send_request(
+            replica.make_frame(FrameType.CONFIRM, payload=payload), partial(self._on_reply, batch)
+        )
 
-    def _heard(self, batch: _Batch, reply: Frame | LinkDown) -> None:
-        self._under_way -= 1
-        for heard in batch.heard:
+    def _on_reply(self, batch: _Batch, reply: Frame | LinkDown) -> None:
+        self._in_flight -= 1
+        for heard in batch.callbacks:
             heard(reply)
-        self._ask()
+        self._send_queued()
 
 
-def _tell(future: "Future[Frame | LinkDown]", reply: Frame | LinkDown) -> None:
+def _resolve_future(future: "Future[Frame | LinkDown]", reply: Frame | LinkDown) -> None:
     if not future.done():  # who has asked may have given up
         future.set_result(reply)
 
 
-async def check_current(half: PairHalf) -> None:
+async def check_up_to_date(replica: Replica) -> None:
     """To tell a host who owns a stretched pair, or has reserved it, is a read as well: the other array may have gone on
     alone. On return this one knows all that hosts were told before the call. Raises PairRefused, InTransition."""
-    if not half.identity.stretched:
+    if not replica.identity.is_stretched:
         return
-    for _ in range(_ATTEMPTS):
-        await half.together.settled()
-        if _has_the_last_word(half):
+    for _ in range(_MAX_CONFIRM_ATTEMPTS):
+        await replica.group.wait_for_tiebreak()
+        if _is_authoritative(replica):
             return
-        if half.connected:
+        if replica.is_connected:
             with suppress(LinkDown):
-                reply = await half.link.request(half.frame(FrameType.CONFIRM))
-                if reply.flags in (Answer.DONE, Answer.REFUSED) and reply.offset_bytes <= half.table:
+                reply = await replica.link.request(replica.make_frame(FrameType.CONFIRM))
+                if reply.flags in (Answer.DONE, Answer.REFUSED) and reply.offset_bytes <= replica.reservation_seq:
                     return
-                async with half.changing:  # what the other array knows may be on its way to the disk here
+                async with replica.change_lock:  # what the other array knows may be on its way to the disk here
                     continue
-        await half.part("the other array is out of reach")
-    raise PairRefused(Refusal.BUSY if half.connected else Refusal.PEER_UNREACHABLE)
+        await replica.handle_link_loss("the other array is out of reach")
+    raise PairRefused(Refusal.BUSY if replica.is_connected else Refusal.PEER_UNREACHABLE)
 
 
-def _has_the_last_word(half: PairHalf) -> bool:
-    if half.role is not PairRole.P_VOL:
-        return half.role is PairRole.SMPL
-    return half.may_be_alone if half.armed else not (half.passed_over or half.turned_back or half.doubtful_role)
+def _is_authoritative(replica: Replica) -> bool:
+    if replica.role is not PairRole.P_VOL:
+        return replica.role is PairRole.SMPL
+    return (
+        replica.wins_by_default
+        if replica.is_failover_ready
+        else not (replica.is_fenced or replica.is_rolled_back or replica.is_role_in_doubt)
+    )
 
 
-async def confirm(half: PairHalf, frame: Frame) -> Frame:
+async def handle_confirm(replica: Replica, frame: Frame) -> Frame:
     """The answer to CONFIRM. Raises RemoteProtocolError."""
-    if frame.epoch > half.record.decided.epoch:
-        async with half.changing:  # what is being saved here the other array has saved: it would ask again at once
+    if frame.epoch > replica.record.committed.epoch:
+        async with (
+            replica.change_lock
+        ):  # what is being saved here the other array has saved: it would ask again at once
             pass
     for offset, length in decode_extents(frame.payload):
-        held = await half.ranges.exclude(offset, offset + length)
-        half.ranges.release(held)
+        held = await replica.range_lock.acquire_exclusive(offset, offset + length)
+        replica.range_lock.release(held)
     # Last: what has happened meanwhile counts.
-    if frame.epoch != half.record.decided.epoch:
+    if frame.epoch != replica.record.committed.epoch:
         return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
-    if half.state is PairState.PAIR and not half.together.parted:
+    if replica.state is PairState.PAIR and not replica.group.is_partitioned:
         return Frame(FrameType.ANSWER)
-    return Frame(FrameType.ANSWER, offset_bytes=half.table, flags=Answer.REFUSED)
+    return Frame(FrameType.ANSWER, offset_bytes=replica.reservation_seq, flags=Answer.REFUSED)

@@ -12,29 +12,29 @@ P-VOL's flush a mark must stay: its machine's crash could take from the P-VOL wh
 from asyncio import Event, TaskGroup, wait
 from collections.abc import Awaitable
 
-from storage_model.differential_bitmap import REGION_BYTES
-from storage_model.pair_state import PairState
-from storage_model.protocol.copy_frames import Answer, Frame, FrameType, WriteFlag
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.states import PairState
+from storage_model.protocol.link_frames import Answer, Frame, FrameType, WriteFlag
 from storage_model.volume import Buffer, DirectVolume, VolumeError
-from target.link.copy_link import LinkDown
-from target.remote_copy.copy_pace import CopyProgress, CopyWindow
-from target.remote_copy.half import PairHalf
+from target.link.interface import LinkDown
 from target.remote_copy.p_vol import PrimaryVolume
+from target.remote_copy.replica import Replica
+from target.remote_copy.throttle import CopyProgress, CopyWindow
 
 CHUNK_REGIONS = 16
 """Neighbouring regions that are copied together: 1 MiB. A host's write there waits for so much at most."""
 BUSY_CHUNK_REGIONS = 2
 """While hosts write, so few regions are copied together (128 KiB): their writes wait behind less of the copy."""
-RUN_REGIONS = 256
+MAX_SCAN_REGIONS = 256
 """Neighbouring regions that are looked at together, and travel in one frame where they are a hole: 16 MiB."""
 FLUSH_REGIONS = 1024
 """So much data (64 MiB) is copied before the medium that it is copied to is flushed, unless a flush is under way."""
-UNFLUSHED_REGIONS = 4096
+MAX_UNFLUSHED_REGIONS = 4096
 """So much data (256 MiB) may be copied beside a flush: one that follows ends long before the link gives up on it."""
 CHECKPOINT_SECONDS = 1.0
 """From one checkpoint to the next, if a flush does not take longer: what a crash of either array makes the next resync
 repeat. A copy of less than so long has none but its end."""
-WINDOW = 4
+MAX_CHUNKS_IN_FLIGHT = 4
 """Chunks under way at once; with their copies in the link's buffers, some 8 MiB."""
 CHUNK_SECONDS = 0.1
 """With a limit to the rate, a chunk is what it allows in this time: a link that is so slow holds up no write longer."""
@@ -43,121 +43,124 @@ CHUNK_SECONDS = 0.1
 class CopyTask:
     """One run through the marked regions."""
 
-    def __init__(self, half: PairHalf, primary: PrimaryVolume) -> None:
-        self._half = half
+    def __init__(self, replica: Replica, primary: PrimaryVolume) -> None:
+        self._replica = replica
         self._primary = primary
-        self._direct = half.volume if isinstance(half.volume, DirectVolume) else None
-        self._next = 0
-        self._inside = 0  # the gate, of this copy
+        self._direct = replica.volume if isinstance(replica.volume, DirectVolume) else None
+        self._next_region = 0
+        self._in_flight = 0  # the gate, of this copy
         self._unflushed = 0  # regions of data since the last flush began
-        self._due = Event()
-        self._room = Event()  # below UNFLUSHED_REGIONS, or nobody flushes any more
-        self._room.set()
-        self._over = False
-        self._window = CopyWindow(WINDOW, CHUNK_REGIONS)
-        self.progress = half.progress = CopyProgress(len(half.marks), half.pace.clock())
-        self._checkpoint_at = self.progress.started + CHECKPOINT_SECONDS
+        self._flush_due = Event()
+        self._below_flush_limit = Event()  # below UNFLUSHED_REGIONS, or nobody flushes any more
+        self._below_flush_limit.set()
+        self._is_done = False
+        self._window = CopyWindow(MAX_CHUNKS_IN_FLIGHT, CHUNK_REGIONS)
+        self.progress = replica.copy_progress = CopyProgress(len(replica.dirty), replica.throttle.clock())
+        self._checkpoint_at = self.progress.started_at + CHECKPOINT_SECONDS
 
     async def run(self) -> bool:
         """True when no region differs any more; False if the pair left COPY, in which case the marks stay."""
         async with TaskGroup() as group:
-            workers = [group.create_task(self._work()) for _ in range(WINDOW)]
-            flushes = group.create_task(self._flushes())
+            workers = [group.create_task(self._copy_loop()) for _ in range(MAX_CHUNKS_IN_FLIGHT)]
+            flushes = group.create_task(self._flush_loop())
             await wait(workers)
-            self._over = True
-            self._due.set()
+            self._is_done = True
+            self._flush_due.set()
             await flushes
-        return self._half.state is PairState.COPY and not len(self._half.marks)
+        return self._replica.state is PairState.COPY and not len(self._replica.dirty)
 
-    async def _work(self) -> None:
-        half = self._half
-        while half.state is PairState.COPY:
-            run = self._take()
+    async def _copy_loop(self) -> None:
+        replica = self._replica
+        while replica.state is PairState.COPY:
+            run = self._take_dirty_range()
             if not run:
                 return
-            for piece, hole in [(run, False)] if half.fetching else await self._pieces(run):
-                await self._each(piece, hole=hole)
+            for piece, hole in [(run, False)] if replica.is_fetching else await self._split_at_holes(run):
+                await self._copy_range(piece, hole=hole)
 
-    async def _flushes(self) -> None:
+    async def _flush_loop(self) -> None:
         """Beside the copying: one at a time, as often as the media allow it."""
-        half = self._half
+        replica = self._replica
         while True:
-            await self._due.wait()
-            self._due.clear()
-            if not self._over and half.state is PairState.COPY:
+            await self._flush_due.wait()
+            self._flush_due.clear()
+            if not self._is_done and replica.state is PairState.COPY:
                 self._unflushed = 0
                 await self._flush()
-            self._room.set()
-            if self._over or half.state is not PairState.COPY:
+            self._below_flush_limit.set()
+            if self._is_done or replica.state is not PairState.COPY:
                 return
 
     async def _flush(self) -> None:
-        half = self._half
-        await self._enter()
+        replica = self._replica
+        await self._enter_gate()
         try:
-            if half.state is not PairState.COPY:
+            if replica.state is not PairState.COPY:
                 return
-            now = half.pace.clock()
+            now = replica.throttle.clock()
             if now >= self._checkpoint_at:
                 self._checkpoint_at = now + CHECKPOINT_SECONDS
-                await self._primary.forget_equal()
-                await half.marks.save()
-            elif half.fetching:
-                await half.flush()
+                await self._primary.checkpoint()
+                await replica.dirty.save()
+            elif replica.is_fetching:
+                await replica.flush()
             else:
-                _check(await self._request(FrameType.FLUSH))
+                _check_reply(await self._request(FrameType.FLUSH))
         except (LinkDown, VolumeError) as error:
-            await half.suspend(f"copying: {error}")
+            await replica.suspend(f"copying: {error}")
         finally:
-            self._leave()
+            self._leave_gate()
 
-    async def _enter(self) -> None:
-        await self._half.gate.enter()
-        self._inside += 1
+    async def _enter_gate(self) -> None:
+        await self._replica.host_gate.enter()
+        self._in_flight += 1
 
-    def _leave(self) -> None:
-        self._inside -= 1
-        self._half.gate.leave()
+    def _leave_gate(self) -> None:
+        self._in_flight -= 1
+        self._replica.host_gate.leave()
 
-    def _copied_data(self, regions: int) -> None:
+    def _count_unflushed(self, regions: int) -> None:
         self._unflushed += regions
-        if self._unflushed >= UNFLUSHED_REGIONS:
-            self._room.clear()
-        if self._unflushed >= min(FLUSH_REGIONS, UNFLUSHED_REGIONS):
-            self._due.set()
+        if self._unflushed >= MAX_UNFLUSHED_REGIONS:
+            self._below_flush_limit.clear()
+        if self._unflushed >= min(FLUSH_REGIONS, MAX_UNFLUSHED_REGIONS):
+            self._flush_due.set()
 
-    def _take(self) -> range:
-        marks = self._half.marks
-        first = marks.next_lasting(self._next)
+    def _take_dirty_range(self) -> range:
+        marks = self._replica.dirty
+        first = marks.next_out_of_sync(self._next_region)
         if first is None:
             return range(0)
         end = first + 1
-        while end - first < RUN_REGIONS and end < marks.bitmap.region_count and marks.lasting(end):
+        while end - first < MAX_SCAN_REGIONS and end < marks.bitmap.region_count and marks.is_out_of_sync(end):
             end += 1
-        self._next = end
+        self._next_region = end
         return range(first, end)
 
-    def _chunk(self, run: range) -> range:
+    def _next_chunk(self, run: range) -> range:
         """What is copied next of it."""
-        half = self._half
-        step = min(BUSY_CHUNK_REGIONS if half.gate.inside > self._inside else CHUNK_REGIONS, self._window.chunk_regions)
-        rate = half.pace.bytes_per_second
+        replica = self._replica
+        step = min(
+            BUSY_CHUNK_REGIONS if replica.host_gate.in_flight > self._in_flight else CHUNK_REGIONS,
+            self._window.chunk_regions,
+        )
+        rate = replica.throttle.bytes_per_second
         return run[: max(1, min(step, int(rate * CHUNK_SECONDS) // REGION_BYTES)) if rate else step]
 
-    async def _pieces(self, run: range) -> list[tuple[range, bool]]:
+    async def _split_at_holes(self, run: range) -> list[tuple[range, bool]]:
         """The run in parts that are holes, or that have data. A hole may be written before it is its turn."""
-        half = self._half
+        replica = self._replica
         try:
-            start, length = self._bytes(run)
-            extents = await half.volume.block_status(start, length)
+            start, length = self._byte_range(run)
+            extents = await replica.volume.block_status(start, length)
         except VolumeError as error:
-            await half.suspend(f"copying: {error}")
+            await replica.suspend(f"copying: {error}")
             return []
         known = sum(extent.length_bytes for extent in extents)  # more extents than are told at once: data
-        mapped = set(half.marks.bitmap.regions(start + known, length - known))
+        mapped = set(replica.dirty.bitmap.regions(start + known, length - known))
         for extent in extents:
-            if extent.mapped:
-                mapped.update(half.marks.bitmap.regions(extent.offset_bytes, extent.length_bytes))
+            if extent.is_mapped:
+                mapped.update(replica.dirty.bitmap.regions(extent.offset_bytes, extent.length_bytes))
         pieces, begin = [], run.start
         for region in range(run.start + 1, run.stop + 1):
             if region == run.stop or (region in mapped) is not (begin in mapped):
@@ -165,96 +168,96 @@ class CopyTask:
                 begin = region
         return pieces
 
-    async def _each(self, run: range, *, hole: bool) -> None:
-        half = self._half
+    async def _copy_range(self, run: range, *, hole: bool) -> None:
+        replica = self._replica
         while run:
-            await self._window.enter()
+            await self._window.acquire()
             try:
-                chunk = run if hole else self._chunk(run)
+                chunk = run if hole else self._next_chunk(run)
                 run = run[len(chunk) :]
                 if not hole:  # outside the gate: whoever waits here is in no way
-                    await half.spend(len(chunk) * REGION_BYTES)
-                    if half.state is PairState.COPY:  # else there may be no flush any more that makes room
-                        await self._room.wait()
-                if not await self._one(chunk, hole=hole):
+                    await replica.wait_for_throttle(len(chunk) * REGION_BYTES)
+                    if replica.state is PairState.COPY:  # else there may be no flush any more that makes room
+                        await self._below_flush_limit.wait()
+                if not await self._copy_chunk(chunk, hole=hole):
                     return
             finally:
-                self._window.leave()
+                self._window.release()
 
-    async def _one(self, chunk: range, *, hole: bool) -> bool:
+    async def _copy_chunk(self, chunk: range, *, hole: bool) -> bool:
         """False if the pair has left COPY."""
-        half = self._half
-        await self._enter()
+        replica = self._replica
+        await self._enter_gate()
         try:
-            if half.state is not PairState.COPY:
+            if replica.state is not PairState.COPY:
                 return False
-            data, began = 0 if hole else len(chunk), half.pace.clock()
-            under_way = self._window.sent(data)
+            data, began = 0 if hole else len(chunk), replica.throttle.clock()
+            under_way = self._window.on_sent(data)
             try:
-                await self._copy(chunk, hole=hole)
+                await self._transfer(chunk, hole=hole)
             finally:
-                self._window.answered(data, under_way, half.pace.clock() - began)
-            if half.pace.clock() >= self._checkpoint_at:
-                self._due.set()
+                self._window.on_acked(data, under_way, replica.throttle.clock() - began)
+            if replica.throttle.clock() >= self._checkpoint_at:
+                self._flush_due.set()
         except (LinkDown, VolumeError) as error:
             # The others end by themselves: cancelled, one could leave the gate with its write still under way.
-            await half.suspend(f"copying: {error}")
+            await replica.suspend(f"copying: {error}")
         finally:
-            self._leave()
+            self._leave_gate()
         return True
 
-    async def _copy(self, chunk: range, *, hole: bool) -> None:
-        half = self._half
-        start, length = self._bytes(chunk)
-        if half.fetching:
+    async def _transfer(self, chunk: range, *, hole: bool) -> None:
+        replica = self._replica
+        start, length = self._byte_range(chunk)
+        if replica.is_fetching:
             await self._primary.fetch(start, length)
-            self.progress.speed.add(length, half.pace.clock())
-            self._copied_data(len(chunk))
+            self.progress.speed.add(length, replica.throttle.clock())
+            self._count_unflushed(len(chunk))
             return
-        held = await half.ranges.exclude(start, start + length)
+        held = await replica.range_lock.acquire_exclusive(start, start + length)
         try:
-            if hole and any(extent.mapped for extent in await half.volume.block_status(start, length)):
+            if hole and any(extent.is_mapped for extent in await replica.volume.block_status(start, length)):
                 hole = False  # written meanwhile
             if hole:
-                _check(await self._request(FrameType.WRITE, start, length, WriteFlag.ZEROS))
+                _check_reply(await self._request(FrameType.WRITE, start, length, WriteFlag.ZEROS))
                 self.progress.hole_regions += len(chunk)
             else:
                 left = chunk
                 while left:
-                    part = self._chunk(left)
-                    await self._send(*self._bytes(part))
+                    part = self._next_chunk(left)
+                    await self._send(*self._byte_range(part))
                     left = left[len(part) :]
-                self._copied_data(len(chunk))
+                self._count_unflushed(len(chunk))
             for region in chunk:
-                half.marks.copied(region)
-            self.progress.regions += len(chunk)
-            self.progress.speed.add(length, half.pace.clock())
+                replica.dirty.on_copied(region)
+            self.progress.copied_regions += len(chunk)
+            self.progress.speed.add(length, replica.throttle.clock())
         finally:
-            half.ranges.release(held)
+            replica.range_lock.release(held)
 
-    def _bytes(self, regions: range) -> tuple[int, int]:
+    def _byte_range(self, regions: range) -> tuple[int, int]:
         start = regions.start * REGION_BYTES
-        return start, min(regions.stop * REGION_BYTES, self._half.volume.size_bytes) - start
+        return start, min(regions.stop * REGION_BYTES, self._replica.volume.size_bytes) - start
 
     async def _send(self, start: int, length: int) -> None:
         data = self._direct.read_now(start, length) if self._direct is not None else None
         if data is None:
-            data = await self._half.volume.read(start, length)
-        await self._half.keep(start, data)
+            data = await self._replica.volume.read(start, length)
+        await self._replica.rewrite_if_lost(start, data)
         self.progress.sent_bytes += length
-        _check(await self._request(FrameType.WRITE, start, length, payload=data))
+        _check_reply(await self._request(FrameType.WRITE, start, length, payload=data))
 
     def _request(
         self, kind: FrameType, start: int = 0, length: int = 0, flags: int = 0, payload: Buffer = b""
     ) -> Awaitable[Frame]:
-        half = self._half
-        if half.peer is None:
+        replica = self._replica
+        if replica.peer_pair is None:
             raise LinkDown("the other array does not serve the pair any more")
-        return half.link.request(
-            Frame(kind, half.peer.ldev, 0, half.record.decided.epoch, start, length, flags, payload)
+        return replica.link.request(
+            Frame(kind, replica.peer_pair.ldev, 0, replica.record.committed.epoch, start, length, flags, payload)
         )
 
 
-def _check(reply: Frame) -> None:
+def _check_reply(reply: Frame) -> None:
     if reply.flags != Answer.DONE:
-        raise LinkDown(f"the other array answers with {reply.outcome}")
+        raise LinkDown(f"the other array answers with {reply.answer_name}")

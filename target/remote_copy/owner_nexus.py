@@ -18,11 +18,11 @@ _GOOD = ScsiStatus.GOOD
 class UnitNexuses(Protocol):
     """The I_T nexuses of the logical unit that belongs to the local half."""
 
-    def has(self, nexus: ITNexus) -> bool:
+    def is_active(self, nexus: ITNexus) -> bool:
         """True until its session is over and its last command has ended."""
         ...
 
-    def is_leaving(self, nexus: ITNexus) -> bool:
+    def is_draining(self, nexus: ITNexus) -> bool:
         """True from the end of its session until :meth:`has` is False."""
         ...
 
@@ -30,7 +30,7 @@ class UnitNexuses(Protocol):
         """Reserve the unit for ``nexus`` as its RESERVE would, unless somebody holds it."""
         ...
 
-    def ask(self, nexus: ITNexus) -> None:
+    def ping(self, nexus: ITNexus) -> None:
         """Whether its initiator is still there; without an answer its session ends."""
         ...
 
@@ -38,72 +38,72 @@ class UnitNexuses(Protocol):
 class _NoNexuses:
     """Before the unit is there: nobody takes anybody's place."""
 
-    def has(self, nexus: ITNexus) -> bool:
+    def is_active(self, nexus: ITNexus) -> bool:
         return True
 
-    def is_leaving(self, nexus: ITNexus) -> bool:
+    def is_draining(self, nexus: ITNexus) -> bool:
         return False
 
     def reserve_for(self, nexus: ITNexus) -> None:
         """Nobody writes yet."""
 
-    def ask(self, nexus: ITNexus) -> None:
+    def ping(self, nexus: ITNexus) -> None:
         """Nobody is logged in yet."""
 
 
 class OwnerNexus:
-    """``won`` is the nexus by which epochs name the owner, None while it is not at this array; ``present`` acts for it.
+    """``won`` is the nexus by which epochs name the owner, None while it is not at this array; ``current`` acts for it.
 
     There is one at a time: two machines may have the same name by mistake, and one that has rebooted may have left
     commands behind. So the next nexus of that name takes the place only when the one before is gone with all of them.
     """
 
     def __init__(self, pair: str) -> None:
-        self.won: ITNexus | None = None
-        self.present: ITNexus | None = None
+        self.recorded: ITNexus | None = None
+        self.current: ITNexus | None = None
         self.nexuses: UnitNexuses = _NoNexuses()
         """Set by the array, which makes the unit after the half."""
-        self._pair = pair
+        self._pair_name = pair
 
-    def decided(self, won: ITNexus | None) -> None:
+    def set_owner(self, won: ITNexus | None) -> None:
         """``won`` owns the volume from now on, or still does."""
-        if won != self.won:
-            self.won = self.present = won
+        if won != self.recorded:
+            self.recorded = self.current = won
 
-    def name_of(self, nexus: ITNexus) -> ITNexus | None:
+    def resolve(self, nexus: ITNexus) -> ITNexus | None:
         """By which nexus epochs name the host that asks as ``nexus``, and so may take the place of one that is gone.
 
         None: by this very one, but another one acts for the host now.
         """
-        if nexus == self.present or self._succeeds(nexus):
-            return self.won
-        return None if nexus == self.won else nexus
+        if nexus == self.current or self._try_inherit(nexus):
+            return self.recorded
+        return None if nexus == self.recorded else nexus
 
-    def status_of_write(self, nexus: ITNexus) -> ScsiStatus:
+    def write_status(self, nexus: ITNexus) -> ScsiStatus:
         """GOOD for the owner. Who takes the place by a write has the unit reserved, as the one before had it."""
-        present = self.present
+        present = self.current
         if nexus == present:
             return _GOOD
-        if self._succeeds(nexus):
+        if self._try_inherit(nexus):
             self.nexuses.reserve_for(nexus)
             return _GOOD
-        if present is not None and _of_one_host(present, nexus) and self.nexuses.is_leaving(present):
+        if present is not None and _is_same_host(present, nexus) and self.nexuses.is_draining(present):
             return ScsiStatus.BUSY  # again in a moment: a file system takes the conflict for the loss of its disk
         return ScsiStatus.RESERVATION_CONFLICT
 
-    def _succeeds(self, nexus: ITNexus) -> bool:
-        present = self.present
-        if present is None or not _of_one_host(present, nexus):
+    def _try_inherit(self, nexus: ITNexus) -> bool:
+        present = self.current
+        if present is None or not _is_same_host(present, nexus):
             return False
-        if self.nexuses.has(present):
-            self.nexuses.ask(present)
+        if self.nexuses.is_active(present):
+            self.nexuses.ping(present)
             return False
-        if not self.nexuses.has(nexus):
+        if not self.nexuses.is_active(nexus):
             return False  # what comes late of a session that is over takes nothing from the next one
-        log.info("pair %s: its owner is back, as %s", self._pair, nexus)
-        self.present = nexus
+        log.info("pair %s: its owner is back, as %s", self._pair_name, nexus)
+        self.current = nexus
         return True
 
 
-def _of_one_host(one: ITNexus, other: ITNexus) -> bool:
+def _is_same_host(one: ITNexus, other: ITNexus) -> bool:
     return one.initiator_name == other.initiator_name

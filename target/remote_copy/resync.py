@@ -6,15 +6,15 @@ from asyncio import create_task
 from collections.abc import Callable
 
 from storage_model.errors import RemoteProtocolError
-from storage_model.pair import PairEpoch
-from storage_model.pair_state import PairRole, PairState, Side
-from storage_model.protocol.copy_frames import Answer, Frame, FrameType
+from storage_model.pair.record import PairEpoch
+from storage_model.pair.states import PairRole, PairState, Side
+from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.volume import VolumeError
-from target.link.background_tasks import BackgroundTasks
-from target.link.copy_link import LinkDown
+from target.link.interface import LinkDown
 from target.remote_copy.copy_task import CopyTask
-from target.remote_copy.half import PairHalf
 from target.remote_copy.p_vol import PrimaryVolume
+from target.remote_copy.replica import Replica
+from target.runtime.background_tasks import BackgroundTasks
 
 log = logging.getLogger("pairvol.pair")
 
@@ -27,96 +27,96 @@ class Resync:
     """
 
     def __init__(
-        self, half: PairHalf, primary: PrimaryVolume, tasks: BackgroundTasks, mirroring: Callable[[PairEpoch], None]
+        self, replica: Replica, primary: PrimaryVolume, tasks: BackgroundTasks, mirroring: Callable[[PairEpoch], None]
     ) -> None:
-        self._half = half
+        self._replica = replica
         self._primary = primary
         self._tasks = tasks
-        self._mirroring = mirroring
+        self._on_copy_done = mirroring
 
-    def packed_marks(self) -> bytes:
+    def compress_bitmap(self) -> bytes:
         """The regions of this half that may differ, for the other array."""
-        return zlib.compress(self._half.marks.bitmap.to_bytes(), 1)
+        return zlib.compress(self._replica.dirty.bitmap.to_bytes(), 1)
 
     async def prepare(self, value: PairEpoch, peer_marks: bytes | None) -> None:
         """Durable on return: marks that ``value`` may need, before it is the record.
 
-        ``peer_marks`` are the other array's :meth:`packed_marks`, if it has told any. Raises RemoteProtocolError.
+        ``peer_marks`` are the other array's :meth:`compress_bitmap`, if it has told any. Raises RemoteProtocolError.
         """
-        half = self._half
-        role = value.role_of(half.identity.serial)
+        replica = self._replica
+        role = value.role_at(replica.identity.serial)
         source = PairRole.P_VOL if value.source is Side.P_VOL else PairRole.S_VOL
-        if value.state is PairState.COPY and (role is not source or (value.forced and half.has_lost)):
-            half.forget_lost()  # it is marked, and copied from the other half; or an operator insists on this one
-        if half.role is PairRole.SMPL and value.state in (PairState.COPY, PairState.PSUS, PairState.PSUE):
-            await half.marks.reset(marked=True)  # nothing is known of what these volumes have in common
+        if value.state is PairState.COPY and (role is not source or (value.is_forced and replica.has_lost_writes)):
+            replica.clear_lost_writes()  # it is marked, and copied from the other half; or an operator insists on this one
+        if replica.role is PairRole.SMPL and value.state in (PairState.COPY, PairState.PSUS, PairState.PSUE):
+            await replica.dirty.reset(marked=True)  # nothing is known of what these volumes have in common
         elif value.state is PairState.COPY:
             if peer_marks is not None:
-                await half.marks.merge(_unpacked(peer_marks, half))
-        elif value.state is PairState.PAIR and half.role is PairRole.SMPL:  # without a copy
-            await half.volume.flush()  # what is not marked is equal on the media, not in the page caches
-            await half.marks.reset(marked=False)
-        elif value.state is PairState.PSUS and role is PairRole.S_VOL and half.state is not PairState.PSUS:
+                await replica.dirty.merge(_decompress_bitmap(peer_marks, replica))
+        elif value.state is PairState.PAIR and replica.role is PairRole.SMPL:  # without a copy
+            await replica.volume.flush()  # what is not marked is equal on the media, not in the page caches
+            await replica.dirty.reset(marked=False)
+        elif value.state is PairState.PSUS and role is PairRole.S_VOL and replica.state is not PairState.PSUS:
             # The P-VOL remembers what is not copied yet: from now on the S-VOL's marks are its own writes.
-            await half.marks.reset(marked=False)
+            await replica.dirty.reset(marked=False)
 
-    def begin(self, value: PairEpoch) -> None:
+    def start(self, value: PairEpoch) -> None:
         """``value`` was entered: the P-VOL's array copies."""
-        half = self._half
-        if half.state is PairState.COPY and half.role is PairRole.P_VOL:
-            half.copying = create_task(self._copy(value))
-            self._tasks.keep(half.copying)
+        replica = self._replica
+        if replica.state is PairState.COPY and replica.role is PairRole.P_VOL:
+            replica.copy_task = create_task(self._copy(value))
+            self._tasks.add(replica.copy_task)
 
     def stop(self) -> None:
         """The epoch that the copy belongs to is over."""
-        if self._half.copying is not None:
-            self._half.copying.cancel()
-            self._half.copying = None
+        if self._replica.copy_task is not None:
+            self._replica.copy_task.cancel()
+            self._replica.copy_task = None
 
     async def _copy(self, value: PairEpoch) -> None:
-        half = self._half
-        differing = len(half.marks)
-        copy = CopyTask(half, self._primary)
+        replica = self._replica
+        differing = len(replica.dirty)
+        copy = CopyTask(replica, self._primary)
         # This half's marks are durable: the other one's, as they were when the copy began, must not count a second time
         # when it breaks off.
-        await self._tell(value.epoch, PairState.COPY)
+        await self._send_state(value.epoch, PairState.COPY)
         try:
             whole = await copy.run()
-            if whole and (differing or half.has_lost):
-                await self._primary.forget_equal()
+            if whole and (differing or replica.has_lost_writes):
+                await self._primary.checkpoint()
         finally:
-            said = copy.progress.line(half.pace.clock())
-            left = f"; {len(half.marks)} of {differing} are left" if len(half.marks) else ""
-            log.info("pair %s: %s%s", half.identity.name, said, left)
-        if half.state is PairState.PSUE:  # else the other array shows COPY until a host writes
-            await half.tell_suspended()
+            said = copy.progress.summary(replica.throttle.clock())
+            left = f"; {len(replica.dirty)} of {differing} are left" if len(replica.dirty) else ""
+            log.info("pair %s: %s%s", replica.identity.name, said, left)
+        if replica.state is PairState.PSUE:  # else the other array shows COPY until a host writes
+            await replica.send_suspended()
         if not whole:
             return
-        async with half.changing:
+        async with replica.change_lock:
             try:
-                if half.in_doubt or not await half.save_mirroring(value.epoch):
+                if replica.is_in_doubt or not await replica.save_copy_done(value.epoch):
                     return
             except VolumeError as error:
-                await half.suspend(f"PAIR cannot be saved: {error}")  # COPY would stay, with nobody copying
+                await replica.suspend(f"PAIR cannot be saved: {error}")  # COPY would stay, with nobody copying
                 return
-            await self._tell(value.epoch, PairState.PAIR)
-        self._mirroring(value)
+            await self._send_state(value.epoch, PairState.PAIR)
+        self._on_copy_done(value)
 
-    async def _tell(self, epoch: int, state: PairState) -> None:
-        half = self._half
-        if half.peer is None:
+    async def _send_state(self, epoch: int, state: PairState) -> None:
+        replica = self._replica
+        if replica.peer_pair is None:
             return
-        frame = Frame(FrameType.STATE, half.peer.ldev, epoch=epoch, length_bytes=state)
+        frame = Frame(FrameType.STATE, replica.peer_pair.ldev, epoch=epoch, length_bytes=state)
         try:
-            reply = await half.link.request(frame)
+            reply = await replica.link.request(frame)
         except LinkDown:
             return  # the loss of the link suspends the pair by itself
         if reply.flags != Answer.DONE:
-            await half.suspend(f"the other array does not follow into {state.name}: {reply.outcome}")
+            await replica.suspend(f"the other array does not follow into {state.name}: {reply.answer_name}")
 
 
-def _unpacked(marks: bytes, half: PairHalf) -> bytes:
-    size = len(half.marks.bitmap.to_bytes())
+def _decompress_bitmap(marks: bytes, replica: Replica) -> bytes:
+    size = len(replica.dirty.bitmap.to_bytes())
     try:
         unpacked = zlib.decompressobj().decompress(marks, size + 1)
     except zlib.error as error:

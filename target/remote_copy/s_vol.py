@@ -5,11 +5,11 @@ from asyncio import Lock
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
-from storage_model.differential_bitmap import REGION_BYTES
 from storage_model.errors import RemoteProtocolError
-from storage_model.pair_record import MIRRORED
-from storage_model.pair_state import PairRole, PairState
-from storage_model.protocol.copy_frames import (
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.record import MIRRORED_STATES
+from storage_model.pair.states import PairRole, PairState
+from storage_model.protocol.link_frames import (
     MAX_READ_LENGTH,
     Answer,
     Frame,
@@ -19,13 +19,13 @@ from storage_model.protocol.copy_frames import (
     decode_writes,
 )
 from storage_model.volume import Buffer, DirectVolume, InTransition, MediumFailure, SpaceExhausted, VolumeError
-from target.link.background_tasks import all_of
-from target.link.copy_link import LinkDown
+from target.link.interface import LinkDown
 from target.remote_copy.forwarded_writes import ForwardedWrites
-from target.remote_copy.half import PairHalf
-from target.remote_copy.host_access import write_refusal
-from target.remote_copy.unreadable_blocks import UnreadableBlocks
-from target.remote_copy.verify_task import CHUNK_REGIONS, digests
+from target.remote_copy.host_access import write_rejection
+from target.remote_copy.read_repair import ReadRepair
+from target.remote_copy.replica import Replica
+from target.remote_copy.verify_task import CHUNK_REGIONS, compute_digests
+from target.runtime.background_tasks import gather_all
 
 log = logging.getLogger("pairvol.pair")
 
@@ -33,75 +33,75 @@ log = logging.getLogger("pairvol.pair")
 _ZEROS, _FUA = int(WriteFlag.ZEROS), int(WriteFlag.FUA)
 _WRITES, _FORWARDED = FrameType.WRITES, FrameType.FORWARDED
 
-_PIECE_BYTES = 256 << 10
+_MAX_INLINE_WRITE_BYTES = 256 << 10
 """What a volume writes without a thread, which would cost as much as its part of a long write."""
 
 
 class SecondaryVolume:
     """Frames of the data path, at the half while it is the S-VOL."""
 
-    def __init__(self, half: PairHalf) -> None:
-        self._half = half
-        self._keeping = Lock()
-        self._kept_epoch = -1
-        self.hangs = False
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._source_flush_lock = Lock()
+        self._flushed_epoch = -1
+        self.is_stalled = False
         """True from when the other array was told that the medium keeps it waiting, until nothing does any more."""
-        self._direct = half.volume if isinstance(half.volume, DirectVolume) else None
-        self.forwarded = ForwardedWrites(half)
-        self.unreadable = UnreadableBlocks(half)
+        self._direct = replica.volume if isinstance(replica.volume, DirectVolume) else None
+        self.forwarded_writes = ForwardedWrites(replica)
+        self.read_repair = ReadRepair(replica)
 
-    def write_now(self, frame: Frame) -> bool:
+    def try_apply_write(self, frame: Frame) -> bool:
         """Carry out a WRITE that needs no waiting; False: it is for :meth:`receive`, though some may be written."""
-        half, direct = self._half, self._direct
+        replica, direct = self._replica, self._direct
         if (
             direct is None
             or frame.flags
-            or half.medium.hangs
-            or not half.replicating
-            or half.replicated.closed
-            or frame.epoch != half.record.decided.epoch
+            or replica.watched_disk.is_stalled
+            or not replica.is_mirror_target
+            or replica.peer_gate.close_count
+            or frame.epoch != replica.record.committed.epoch
         ):
             return False
-        half.replicated.enter_now()
+        replica.peer_gate.enter_nowait()
         try:
-            for write in self._writes(frame):
-                for piece in _pieces(*write):
+            for write in self._decode_writes(frame):
+                for piece in _split_write(*write):
                     if not direct.can_write_now(*piece):
                         return False
                     direct.write_now(*piece)
             if frame.type is _FORWARDED:
-                self.forwarded.made(frame)
+                self.forwarded_writes.complete_writes(frame)
         except (VolumeError, RemoteProtocolError):
             return False  # it is tried again, and met again
         finally:
-            self._leave()
+            self._leave_gate()
         return True
 
-    def keeps_waiting(self) -> None:
+    def on_write_stalled(self) -> None:
         """The other array was told that the medium keeps it waiting, or can be told nothing any more."""
-        half = self._half
-        if not half.replicated.inside:
-            half.tell()
-        elif not self.hangs:
-            self.hangs = True
-            log.info("pair %s: writes of the other array wait for the disk here", half.identity.name)
+        replica = self._replica
+        if not replica.peer_gate.in_flight:
+            replica.send_status()
+        elif not self.is_stalled:
+            self.is_stalled = True
+            log.info("pair %s: writes of the other array wait for the disk here", replica.identity.name)
 
-    def _leave(self) -> None:
-        half = self._half
-        half.replicated.leave()
-        if self.hangs and not half.replicated.inside:
-            self.hangs = False
-            log.info("pair %s: the disk has answered them", half.identity.name)
-            half.tell()  # so that the other array has what it lacks copied
+    def _leave_gate(self) -> None:
+        replica = self._replica
+        replica.peer_gate.leave()
+        if self.is_stalled and not replica.peer_gate.in_flight:
+            self.is_stalled = False
+            log.info("pair %s: the disk has answered them", replica.identity.name)
+            replica.send_status()  # so that the other array has what it lacks copied
 
-    def _writes(self, frame: Frame) -> Sequence[tuple[int, Buffer]]:
+    def _decode_writes(self, frame: Frame) -> Sequence[tuple[int, Buffer]]:
         """Offset and data of what WRITE or WRITES writes, which is inside the volume; raises MediumFailure."""
-        payload, size_bytes = frame.payload, self._half.volume.size_bytes
+        payload, size_bytes = frame.payload, self._replica.volume.size_bytes
         writes: Sequence[tuple[int, Buffer]]
         if frame.type is _WRITES:
             writes = decode_writes(frame)
         elif frame.type is _FORWARDED:
-            writes = self.forwarded.of(frame)
+            writes = self.forwarded_writes.lookup_writes(frame)
         elif len(payload) == frame.length_bytes:
             writes = ((frame.offset_bytes, payload),)
         else:
@@ -116,121 +116,123 @@ class SecondaryVolume:
 
         A frame of another epoch than the decided one is refused: its sender may have lost the P-VOL since.
         """
-        half = self._half
-        if frame.type is FrameType.FLUSH and half.role is PairRole.P_VOL:
+        replica = self._replica
+        if frame.type is FrameType.FLUSH and replica.role is PairRole.P_VOL:
             return await self._flush_p_vol(frame)
-        if frame.type is FrameType.READ and half.role is PairRole.P_VOL:
-            return await self.unreadable.answer(frame)
+        if frame.type is FrameType.READ and replica.role is PairRole.P_VOL:
+            return await self.read_repair.handle_read(frame)
         reply = await self._replicate(frame)
-        if frame.type is FrameType.STATE and frame.flags & StateFlag.BEHIND:
+        if frame.type is FrameType.STATE and frame.flags & StateFlag.STALE:
             # Outside of the gate, which a change of the pair closes: that has the lock, and waits for who is inside.
-            async with half.changing:  # an operator who takes over at this moment is told, too
-                if frame.epoch == half.record.decided.epoch and half.role is PairRole.S_VOL:
-                    await half.save_ahead(half.identity.peer_serial)
+            async with replica.change_lock:  # an operator who takes over at this moment is told, too
+                if frame.epoch == replica.record.committed.epoch and replica.role is PairRole.S_VOL:
+                    await replica.save_ahead(replica.identity.peer_serial)
         return reply
 
     async def _replicate(self, frame: Frame) -> Frame:
-        half = self._half
-        await half.replicated.enter()
+        replica = self._replica
+        await replica.peer_gate.enter()
         try:
-            if frame.epoch != half.record.decided.epoch or half.role is not PairRole.S_VOL:
+            if frame.epoch != replica.record.committed.epoch or replica.role is not PairRole.S_VOL:
                 return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
             if frame.type is not FrameType.STATE:
-                if half.state not in MIRRORED:
+                if replica.state not in MIRRORED_STATES:
                     return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
-                half.medium.check_answers()  # what was given up may land on what is written now
-            return await self._carry_out(frame)
+                replica.watched_disk.check_not_stalled()  # what was given up may land on what is written now
+            return await self._execute(frame)
         except VolumeError as error:
-            if half.has_lost:
-                await half.fail(error)
+            if replica.has_lost_writes:
+                await replica.handle_disk_error(error)
             full = isinstance(error, SpaceExhausted)
             return Frame(FrameType.ANSWER, flags=Answer.SPACE_EXHAUSTED if full else Answer.MEDIUM_FAILURE)
         except (RemoteProtocolError, ValueError):
             return Frame(FrameType.ANSWER, flags=Answer.MEDIUM_FAILURE)
         finally:
-            self._leave()
+            self._leave_gate()
 
     async def _flush_p_vol(self, frame: Frame) -> Frame:
         """A host flushes at the S-VOL. Waits for no change of the pair, which waits for that flush."""
-        half = self._half
+        replica = self._replica
         # Of a stretched pair it has all that hosts at either array have written, also when the mirror has just stopped.
-        has_all = half.state in MIRRORED or (half.identity.stretched and not (half.passed_over or half.fetching))
-        if half.gate.closed or frame.epoch != half.record.decided.epoch or not has_all:
+        has_all = replica.state in MIRRORED_STATES or (
+            replica.identity.is_stretched and not (replica.is_fenced or replica.is_fetching)
+        )
+        if replica.host_gate.close_count or frame.epoch != replica.record.committed.epoch or not has_all:
             return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
         try:
-            await half.flush()
+            await replica.flush()
         except VolumeError:
             return Frame(FrameType.ANSWER, flags=Answer.MEDIUM_FAILURE)
         return Frame(FrameType.ANSWER)
 
-    async def _carry_out(self, frame: Frame) -> Frame:
-        half = self._half
+    async def _execute(self, frame: Frame) -> Frame:
+        replica = self._replica
         if frame.type is FrameType.STATE:
-            followed = await self._take_over_state(PairState(frame.length_bytes), frame.epoch)
+            followed = await self._apply_state(PairState(frame.length_bytes), frame.epoch)
             return Frame(FrameType.ANSWER, flags=Answer.DONE if followed else Answer.STALE_EPOCH)
         if frame.type is FrameType.FLUSH:
-            await half.volume.flush()
+            await replica.volume.flush()
             return Frame(FrameType.ANSWER)
         if frame.type in (_WRITES, _FORWARDED) or (frame.type is FrameType.WRITE and not frame.flags & _ZEROS):
             fua = frame.flags & _FUA != 0
-            await all_of(self._write(offset, data, fua=fua) for offset, data in self._writes(frame))
+            await gather_all(self._write(offset, data, fua=fua) for offset, data in self._decode_writes(frame))
             if frame.type is _FORWARDED:
-                self.forwarded.made(frame)
+                self.forwarded_writes.complete_writes(frame)
             return Frame(FrameType.ANSWER)
-        if frame.offset_bytes + frame.length_bytes > half.volume.size_bytes:
+        if frame.offset_bytes + frame.length_bytes > replica.volume.size_bytes:
             raise MediumFailure(f"{frame.type.name} beyond the end of the volume")
         if frame.type is FrameType.DIGEST:
             if frame.length_bytes > CHUNK_REGIONS * REGION_BYTES:
                 raise MediumFailure(f"digests of {frame.length_bytes} bytes at once")
-            data = await half.volume.read(frame.offset_bytes, frame.length_bytes)
-            return Frame(FrameType.ANSWER, payload=digests(data))
+            data = await replica.volume.read(frame.offset_bytes, frame.length_bytes)
+            return Frame(FrameType.ANSWER, payload=compute_digests(data))
         if frame.type is FrameType.READ:
             if frame.length_bytes > MAX_READ_LENGTH:
                 raise MediumFailure(f"READ of {frame.length_bytes} bytes at once")
             if frame.flags & _ZEROS:  # to be copied; else for a host, and both halves have it
-                await self._keep_source(frame.epoch)
+                await self._flush_source_once(frame.epoch)
             if frame.flags & _ZEROS and not any(
-                extent.mapped for extent in await half.volume.block_status(frame.offset_bytes, frame.length_bytes)
+                extent.is_mapped for extent in await replica.volume.block_status(frame.offset_bytes, frame.length_bytes)
             ):
                 return Frame(FrameType.ANSWER)
-            data = await half.volume.read(frame.offset_bytes, frame.length_bytes)
-            await half.keep(frame.offset_bytes, data)
+            data = await replica.volume.read(frame.offset_bytes, frame.length_bytes)
+            await replica.rewrite_if_lost(frame.offset_bytes, data)
             return Frame(FrameType.ANSWER, payload=data)
-        await half.volume.unmap(frame.offset_bytes, frame.length_bytes)
+        await replica.volume.unmap(frame.offset_bytes, frame.length_bytes)
         if frame.flags & _FUA:
-            await half.volume.flush()
+            await replica.volume.flush()
         return Frame(FrameType.ANSWER)
 
-    async def _keep_source(self, epoch: int) -> None:
+    async def _flush_source_once(self, epoch: int) -> None:
         """The P-VOL fetches: what its hosts have read must be here still when this array has lost its page cache.
 
         What is mirrored meanwhile has FUA, so that one flush is enough for an epoch.
         """
-        async with self._keeping:
-            if self._kept_epoch != epoch:
-                await self._half.volume.flush()
-                self._kept_epoch = epoch
+        async with self._source_flush_lock:
+            if self._flushed_epoch != epoch:
+                await self._replica.volume.flush()
+                self._flushed_epoch = epoch
 
     async def _write(self, offset_bytes: int, data: Buffer, *, fua: bool) -> None:
-        if fua or len(data) <= _PIECE_BYTES:
-            await self._half.volume.write(offset_bytes, data, fua=fua)
+        if fua or len(data) <= _MAX_INLINE_WRITE_BYTES:
+            await self._replica.volume.write(offset_bytes, data, fua=fua)
             return
-        for start, piece in _pieces(offset_bytes, data):
-            await self._half.volume.write(start, piece)
+        for start, piece in _split_write(offset_bytes, data):
+            await self._replica.volume.write(start, piece)
 
-    async def _take_over_state(self, state: PairState, epoch: int) -> bool:
+    async def _apply_state(self, state: PairState, epoch: int) -> bool:
         """False when this half cannot follow: it has been suspended meanwhile, and the P-VOL has to know."""
-        half = self._half
+        replica = self._replica
         if state is PairState.PSUE:
-            await half.suspend("the other array says so")
+            await replica.suspend("the other array says so")
         elif state is PairState.COPY:
-            await half.marks.reset(marked=False)  # the P-VOL has them all, and clears them one by one
+            await replica.dirty.reset(marked=False)  # the P-VOL has them all, and clears them one by one
         elif state is PairState.PAIR:
-            if half.has_lost:  # and nothing had to be copied: else a flush has told it
-                await half.flush()
-            if not await half.save_mirroring(epoch):
+            if replica.has_lost_writes:  # and nothing had to be copied: else a flush has told it
+                await replica.flush()
+            if not await replica.save_copy_done(epoch):
                 return False
-            await half.marks.reset(marked=False)
+            await replica.dirty.reset(marked=False)
         return True
 
     async def flush(self) -> None:
@@ -239,35 +241,38 @@ class SecondaryVolume:
         What the host has written through its path to the P-VOL may be in that array's cache only. Where it cannot be
         flushed from here, such a host takes the other path (raises CheckCondition); one without it has written nothing.
         """
-        half = self._half
-        there = half.link.request(half.frame(FrameType.FLUSH)) if half.state in MIRRORED else None
+        replica = self._replica
+        there = replica.link.request(replica.make_frame(FrameType.FLUSH)) if replica.state in MIRRORED_STATES else None
         try:
-            await half.flush()
+            await replica.flush()
         except VolumeError:
-            if not half.identity.stretched:
+            if not replica.identity.is_stretched:
                 raise  # else this half does not count any more, and the P-VOL has all that the host has written
         if there is not None:
             with suppress(LinkDown):
                 if (await there).flags == Answer.DONE:
                     return
-        if half.identity.stretched:  # the host has written here, too
+        if replica.identity.is_stretched:  # the host has written here, too
             raise InTransition("the other array cannot flush now")
-        if half.other_paths():
-            raise write_refusal(half)
+        if replica.has_peer_paths():
+            raise write_rejection(replica)
 
     async def write(self, offset_bytes: int, length_bytes: int, data: Buffer | None, *, fua: bool) -> None:
         """A host's write to an S-VOL that a split opened for writing; remembered as the S-VOL's own."""
-        half = self._half
-        await half.marks.last(half.marks.bitmap.regions(offset_bytes, length_bytes))
+        replica = self._replica
+        await replica.dirty.mark_out_of_sync(replica.dirty.bitmap.regions(offset_bytes, length_bytes))
         if data is None:
-            await half.volume.unmap(offset_bytes, length_bytes)
+            await replica.volume.unmap(offset_bytes, length_bytes)
         else:
-            await half.volume.write(offset_bytes, data, fua=fua)
+            await replica.volume.write(offset_bytes, data, fua=fua)
 
 
-def _pieces(offset_bytes: int, data: Buffer) -> Iterable[tuple[int, Buffer]]:
+def _split_write(offset_bytes: int, data: Buffer) -> Iterable[tuple[int, Buffer]]:
     """Offset and data of what is written one after the other."""
-    if len(data) <= _PIECE_BYTES:
+    if len(data) <= _MAX_INLINE_WRITE_BYTES:
         return ((offset_bytes, data),)
     view = memoryview(data)
-    return ((offset_bytes + at, view[at : at + _PIECE_BYTES]) for at in range(0, len(view), _PIECE_BYTES))
+    return (
+        (offset_bytes + at, view[at : at + _MAX_INLINE_WRITE_BYTES])
+        for at in range(0, len(view), _MAX_INLINE_WRITE_BYTES)
+    )

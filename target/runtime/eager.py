@@ -10,7 +10,7 @@ from typing import Any, Generic, TypeVar
 T = TypeVar("T")
 
 
-class _Rest(Generic[T]):
+class _SuspendedCoroutine(Generic[T]):
     """What is left of a coroutine that has yielded ``waits_for``."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, T], waits_for: Any) -> None:
@@ -35,7 +35,7 @@ class _Rest(Generic[T]):
                 return result
 
 
-async def _finish(rest: _Rest[T], done: Callable[[T], None]) -> None:
+async def _finish(rest: _SuspendedCoroutine[T], done: Callable[[T], None]) -> None:
     done(await rest)
 
 
@@ -49,9 +49,9 @@ def start(coroutine: Coroutine[Any, Any, T], done: Callable[[T], None]) -> async
     except StopIteration as end:
         done(end.value)
         return None
-    return go_on(coroutine, waits_for, done)
+    return resume_in_task(coroutine, waits_for, done)
 
 
-def go_on(coroutine: Coroutine[Any, Any, T], waits_for: Any, done: Callable[[T], None]) -> asyncio.Task[None]:
+def resume_in_task(coroutine: Coroutine[Any, Any, T], waits_for: Any, done: Callable[[T], None]) -> asyncio.Task[None]:
     """The Task for the rest of a coroutine that has yielded ``waits_for`` to ``send(None)``."""
-    return asyncio.get_running_loop().create_task(_finish(_Rest(coroutine, waits_for), done))
+    return asyncio.get_running_loop().create_task(_finish(_SuspendedCoroutine(coroutine, waits_for), done))

@@ -9,7 +9,7 @@ from contextlib import closing
 from queue import Empty, SimpleQueue
 from typing import Any, Final
 
-from target.runtime.relieved_loop import RelievedLoop, Visit
+from target.runtime.loop_handoff import BlockingCall, HandoffLoop
 
 TESTED_VERSIONS: Final = ((3, 11), (3, 12), (3, 13), (3, 14), (3, 15))
 """Add a version of CPython when tests/unit/{runtime,iscsi,link} pass on it, and list it in pyproject.toml."""
@@ -51,7 +51,7 @@ def _find_missing_names(loop: asyncio.AbstractEventLoop) -> list[str]:
     return [name for owner, name in private_names if not hasattr(owner, name)]
 
 
-class _SelfCheckLoop(RelievedLoop):
+class _SelfCheckLoop(HandoffLoop):
     """A loop for one handoff: a task blocks, a second task with the same context runs, the first resumes.
 
     The calling thread takes the place of the thread that watches blocking calls, so nothing depends on timing.
@@ -60,7 +60,7 @@ class _SelfCheckLoop(RelievedLoop):
     def __init__(self) -> None:
         super().__init__()
         self._context = contextvars.Context()
-        self._visit: Visit = self, 0.0
+        self._visit: BlockingCall = self, 0.0
         self._second_task_ran = threading.Event()
         self._failures: SimpleQueue[str] = SimpleQueue()  # an empty string for each stage that has passed
 
@@ -70,7 +70,7 @@ class _SelfCheckLoop(RelievedLoop):
         try:
             if failure := self._failures.get(timeout=_SELF_CHECK_TIMEOUT_SECONDS):
                 return failure
-            self.relief.relieve(self._visit)
+            self.handoff.hand_off(self._visit)
             return self._failures.get(timeout=_SELF_CHECK_TIMEOUT_SECONDS)
         except Empty:
             return "timeout"
@@ -96,10 +96,10 @@ class _SelfCheckLoop(RelievedLoop):
     async def _block(self) -> None:
         task = asyncio.current_task()
         second = self.create_task(self._release(), context=self._context)
-        self.relief.at_disk.append(self._visit)
+        self.handoff.blocking_calls.append(self._visit)
         self._failures.put("")
         self._second_task_ran.wait()
-        self.relief.come_back(self._visit)
+        self.handoff.reacquire_loop(self._visit)
         if asyncio.current_task() is not task or second.result() is not second:
             self._fail("wrong current task")
 

@@ -5,12 +5,12 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
-from storage_model.address import is_loopback
+from storage_model.options.address import is_loopback
 
-_FILES = ("/etc/machine-id", "/var/lib/dbus/machine-id")
+_MACHINE_ID_FILES = ("/etc/machine-id", "/var/lib/dbus/machine-id")
 
 
-def boot_identity() -> str:
+def read_boot_id() -> str:
     """Another one after each start of the machine (random(4)); "" where that cannot be told."""
     with suppress(OSError, UnicodeDecodeError):
         return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
@@ -20,7 +20,7 @@ def boot_identity() -> str:
 @cache
 def machine_identity() -> str:
     """machine-id(5) and the host's name, as machines that were cloned often share one of them."""
-    for name in _FILES:
+    for name in _MACHINE_ID_FILES:
         with suppress(OSError, UnicodeDecodeError):
             if identity := Path(name).read_text(encoding="ascii").strip():
                 return f"{identity} {socket.gethostname()}"

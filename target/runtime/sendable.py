@@ -7,6 +7,6 @@ from storage_model.volume import Buffer, FileRange
 Sendable: TypeAlias = Buffer | FileRange
 
 
-def part_of(data: Sendable, start: int, end: int) -> Sendable:
+def slice_sendable(data: Sendable, start: int, end: int) -> Sendable:
     """The bytes from ``start`` to before ``end``, not copied."""
-    return data.part(start, end) if isinstance(data, FileRange) else memoryview(data)[start:end]
+    return data.subrange(start, end) if isinstance(data, FileRange) else memoryview(data)[start:end]

@@ -38,30 +38,30 @@ from storage_model.volume import (
     Buffer,
     MediumFailure,
     MirroredVolume,
-    NotBegun,
+    NotStarted,
     SpaceExhausted,
     VolumeError,
 )
-from target.runtime.later import Later
-from target.scsi.abnormal_end import check_condition, volume_sense
-from target.scsi.asymmetric_access import TargetPortGroups
-from target.scsi.command_context import CommandContext, invalid_field
-from target.scsi.command_row import SCSI_2_LUN, CommandRow
-from target.scsi.command_table import COMMAND_ROWS, ROWS_BY_OPCODE
-from target.scsi.faults import CallLater, Faults
-from target.scsi.known_units import KnownUnits
-from target.scsi.logical_unit import LogicalUnit, PairPort, UnitIdentity
-from target.scsi.lun_mask import LunMask, MaskedUnits
-from target.scsi.plain_unit import PlainUnit
-from target.scsi.primary_commands import check_ready
-from target.scsi.reservation_gate import excluded
-from target.scsi.task import Begun, CopyManagerTask, ScsiTask, TaskOutcome, TaskRun
-from target.scsi.task_manager import abort
-from target.scsi.unit_attention import RESET_CONDITIONS
+from target.runtime.completion import Completion
+from target.scsi.check_condition import build_check_condition, map_volume_error
+from target.scsi.commands.primary import check_ready
+from target.scsi.commands.table import COMMAND_ROWS, ROWS_BY_OPCODE
+from target.scsi.unit.alua import TargetPortGroups
+from target.scsi.unit.command_context import CommandContext, invalid_field
+from target.scsi.unit.command_row import SCSI_2_LUN, CommandRow
+from target.scsi.unit.fast_path_unit import FastPathUnit
+from target.scsi.unit.fault_injection import CallLater, FaultInjector
+from target.scsi.unit.logical_unit import LogicalUnit, PairCoordinator, UnitIdentity
+from target.scsi.unit.lun_identity import LunIdentities
+from target.scsi.unit.lun_mask import LunMask, MaskedUnits
+from target.scsi.unit.reservation_check import is_conflict
+from target.scsi.unit.task import CopyManagerTask, ScsiTask, TaskBatch, TaskOutcome, TaskResult
+from target.scsi.unit.task_set import abort
+from target.scsi.unit.unit_attention import RESET_CONDITIONS
 
 _CDB_LENGTH: Final = 16
 _CDB_WORDS: Final = Struct(">QQ")
-_FOR_ANY_UNIT = (
+_ALLOWED_WITH_STALE_LUN = (
     OperationCode.INQUIRY,
     OperationCode.REPORT_LUNS,
     OperationCode.PAIR_CONTROL_IN,
@@ -78,14 +78,14 @@ _GOOD, _SIMPLE, _TEST_UNIT_READY = ScsiStatus.GOOD, TaskAttribute.SIMPLE, Operat
 log = logging.getLogger("pairvol.scsi")
 
 
-class TransportPort(Protocol):
+class ScsiTransport(Protocol):
     """A transport that hands over commands, and may hold some back until it has their data."""
 
-    def abort_not_running_of(self, nexuses: Collection[ITNexus], lun: int) -> None:
+    def abort_queued(self, nexuses: Collection[ITNexus], lun: int) -> None:
         """Drop the commands of these nexuses for the unit that have not been handed over."""
         ...
 
-    def ask_whether_there(self, nexus: ITNexus) -> None:
+    def probe_nexus(self, nexus: ITNexus) -> None:
         """Its session, if it has one here, ends unless the initiator answers soon."""
         ...
 
@@ -105,23 +105,25 @@ class DeviceServer:
         port_groups: TargetPortGroups | None = None,
     ) -> None:
         self.logical_units = logical_units
-        self.transports: list[TransportPort] = []
+        self.transports: list[ScsiTransport] = []
         self.port_groups = port_groups or TargetPortGroups()
-        self.other_port_groups = TargetPortGroups(())
+        self.peer_port_groups = TargetPortGroups(())
         """The target port groups that the array with the other halves of pairs has told."""
         self.target_iqn = target_iqn
         self._masks: dict[ITNexus, LunMask] = {}  # of the nexuses that do not see, or may not write, everything
-        self._restricted = self.port_groups.restricted
+        self._inaccessible_groups = self.port_groups.inaccessible
         self._nexuses: set[ITNexus] = set()
-        self.known_units = KnownUnits()
+        self.lun_identities = LunIdentities()
         self.fault_timer: CallLater | None = None
-        self.report: Callable[[ITNexus], ArrayReport] = lambda nexus: ArrayReport(target_iqn, "", "", 0, 0, (), ())
+        self.build_report: Callable[[ITNexus], ArrayReport] = lambda nexus: ArrayReport(
+            target_iqn, "", "", 0, 0, (), ()
+        )
 
     @property
     def command_rows(self) -> Sequence[CommandRow]:
         return COMMAND_ROWS
 
-    def units_of(self, nexus: ITNexus) -> Mapping[int, LogicalUnit]:
+    def visible_units(self, nexus: ITNexus) -> Mapping[int, LogicalUnit]:
         """The units that the nexus may see, by LUN: the one place that says so."""
         if self._masks:
             mask = self._masks.get(nexus)
@@ -129,20 +131,20 @@ class DeviceServer:
                 return MaskedUnits(self.logical_units, mask.luns)
         return self.logical_units
 
-    def hidden_from(self, nexus: ITNexus) -> Iterable[LogicalUnit]:
+    def hidden_units(self, nexus: ITNexus) -> Iterable[LogicalUnit]:
         """The units that the nexus may not see."""
-        visible = self.units_of(nexus)
+        visible = self.visible_units(nexus)
         if visible is self.logical_units:
             return ()
         return [unit for lun, unit in self.logical_units.items() if lun not in visible]
 
-    def read_only(self, nexus: ITNexus) -> bool:
+    def is_read_only(self, nexus: ITNexus) -> bool:
         """True: every unit is write-protected for this nexus."""
         return nexus in self._masks and self._masks[nexus].read_only
 
-    def near(self, nexus: ITNexus) -> bool | None:
+    def is_local_host(self, nexus: ITNexus) -> bool | None:
         """Whether its host is at this array's site; None: nobody has said."""
-        return self._masks[nexus].near if nexus in self._masks else None
+        return self._masks[nexus].is_local_host if nexus in self._masks else None
 
     def port_designators(self, relative_target_port: int) -> tuple[pages.Designator, ...]:
         return pages.port_designators(self.target_iqn, relative_target_port)
@@ -152,7 +154,7 @@ class DeviceServer:
 
     def set_access_states(self, states: Mapping[int, AccessState], *, by: ITNexus | None = None) -> None:
         """SPC-4 5.15.2.6, 5.15.2.7: explicit when a nexus asks for it, which then needs no unit attention."""
-        if by is not None and by in self._masks and self._masks[by].restricts:
+        if by is not None and by in self._masks and self._masks[by].is_restrictive:
             # It may not change what those see and write whose units it must not even see.
             raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS)
         status = StatusCode.ALTERED_IMPLICITLY if by is None else StatusCode.ALTERED_BY_COMMAND
@@ -167,33 +169,33 @@ class DeviceServer:
     def abort_in_transports(self, nexuses: Collection[ITNexus], lun: int) -> None:
         """Abort the commands of some nexuses for a unit that still wait for their data, or for room."""
         for transport in self.transports:
-            transport.abort_not_running_of(nexuses, lun)
+            transport.abort_queued(nexuses, lun)
 
-    def conflict(self, lu: LogicalUnit, task: ScsiTask) -> TaskOutcome:
+    def report_conflict(self, lu: LogicalUnit, task: ScsiTask) -> TaskOutcome:
         """The command ends with RESERVATION CONFLICT; with BUSY where a former session of the same host is in its way.
 
         That one may be a session that the host had before it lost its power: nobody ends it but we. Raises
         CheckCondition where the reservation may be over: hosts try no other path after a conflict.
         """
         if lu.gateway is not None:
-            lu.gateway.check_in_touch()
-        nexus, holder = task.nexus, lu.reservation.reserved_by
-        if lu.shared is not None and lu.shared.frees_reserve():
+            lu.gateway.check_membership()
+        nexus, holder = task.nexus, lu.reservation.scsi2_holder
+        if lu.coordinator is not None and lu.coordinator.is_releasing_reserve():
             return TaskOutcome(ScsiStatus.BUSY)
         if holder is not None and holder != nexus and holder.initiator_name == nexus.initiator_name:
             if holder is lu.reservation.holder and not self.is_logged_in(holder):
                 return TaskOutcome(ScsiStatus.BUSY)  # its commands are about to end, and its reservation with them
-            self.ask_whether_there(holder)
-        lu.conflict_log.conflict(task.lun, nexus)
+            self.probe_nexus(holder)
+        lu.conflict_log.log_conflict(task.lun, nexus)
         return TaskOutcome(ScsiStatus.RESERVATION_CONFLICT)
 
     def is_logged_in(self, nexus: ITNexus) -> bool:
         return nexus in self._nexuses
 
-    def ask_whether_there(self, nexus: ITNexus) -> None:
+    def probe_nexus(self, nexus: ITNexus) -> None:
         """A session whose initiator does not answer ends soon, and with it what the nexus holds."""
         for transport in self.transports:
-            transport.ask_whether_there(nexus)
+            transport.probe_nexus(nexus)
 
     # --- commands
 
@@ -202,202 +204,204 @@ class DeviceServer:
         begun = self.begin(task)
         return begun if isinstance(begun, TaskOutcome) else await begun
 
-    def begin(self, task: ScsiTask) -> Begun:
+    def begin(self, task: ScsiTask) -> TaskResult:
         """The outcome, when nothing has to be waited for; else what has to be awaited for it.
 
         Most reads and writes end here, without a coroutine: those cost as much as all the checks. A command that does
         so has been in no task set, since nobody could have seen it there.
         """
-        lu = self.units_of(task.nexus).get(task.lun)
+        lu = self.visible_units(task.nexus).get(task.lun)
         if lu is None:
             return self._execute_without_unit(task)
         tasks = lu.tasks
-        if tasks.full and id(task) not in tasks.held:
+        if tasks.is_full and id(task) not in tasks.stalled:
             return TaskOutcome(ScsiStatus.TASK_SET_FULL)
         if tasks.ordered or task.attribute is not _SIMPLE:
-            return self._in_turn(lu, task)
+            return self._begin_ordered(lu, task)
         try:
             admitted = self._admit(lu, task)
-            outcome = admitted if isinstance(admitted, TaskOutcome) else self._handle(admitted)
+            outcome = admitted if isinstance(admitted, TaskOutcome) else self._dispatch(admitted)
         except CheckCondition as error:
-            outcome = check_condition(error, lu)
+            outcome = build_check_condition(error, lu)
         except VolumeError as error:
-            outcome = check_condition(volume_sense(error, task, lu), lu)
+            outcome = build_check_condition(map_volume_error(error, task, lu), lu)
         if isinstance(outcome, TaskOutcome):
-            if tasks.held:
-                tasks.let_go(task)
-            if lu.traffic is not None:
-                lu.traffic.end(task)
+            if tasks.stalled:
+                tasks.remove_stalled(task)
+            if lu.io_stats is not None:
+                lu.io_stats.end(task)
             return outcome
-        tasks.enter(task)
-        if isinstance(outcome, Later):
-            outcome.through = partial(self._ended, lu, task)
+        tasks.add(task)
+        if isinstance(outcome, Completion):
+            outcome.transform = partial(self._on_task_done, lu, task)
             return outcome
         return self._finish(lu, task, outcome)
 
-    def plain_unit(self, nexus: ITNexus, lun: int) -> PlainUnit | None:
+    def fast_path_unit(self, nexus: ITNexus, lun: int) -> FastPathUnit | None:
         """What :meth:`begin` and :meth:`_admit` look at for a READ or WRITE, once for a run of them.
 
         None: the unit has more to say to this nexus than data.
         """
-        lu = self.units_of(nexus).get(lun)
+        lu = self.visible_units(nexus).get(lun)
         if (
             lu is None
-            or lu.runs is None
-            or not lu.accessible
-            or lu.tasks.full
+            or lu.batch_volume is None
+            or not lu.is_accessible
+            or lu.tasks.is_full
             or lu.tasks.ordered
-            or (lu.mistaken_by and nexus in lu.mistaken_by)
+            or (lu.stale_nexuses and nexus in lu.stale_nexuses)
             or nexus in lu.unit_attentions.pending
-            or lu.reservation.held
-            or self._restricted
-            or lu.write_ranges.exclusive
-            or lu.write_ranges.reads_guarded is not None
+            or lu.reservation.is_reserved
+            or self._inaccessible_groups
+            or lu.range_lock.exclusive
+            or lu.range_lock.read_locking is not None
         ):
             return None
-        writable = not (lu.write_protected or lu.write_through or (self._masks and self.read_only(nexus)))
-        if lu.pair is not None and not lu.pair.refuses_nobody:
-            if not _lets_read(lu.pair, nexus):
+        writable = not (lu.is_write_protected or lu.is_write_through or (self._masks and self.is_read_only(nexus)))
+        if lu.pair is not None and not lu.pair.allows_all_access:
+            if not _allows_read(lu.pair, nexus):
                 return None
             writable = False  # a write may make its host the owner
-        mirror, readable = None, lu.mirrored is None or lu.mirrored.reads_alone
-        if lu.mirrored is not None and writable:
-            mirrors = lu.mirrored.mirrors
+        mirror, readable = None, lu.mirrored_volume is None or lu.mirrored_volume.can_read_locally
+        if lu.mirrored_volume is not None and writable:
+            mirrors = lu.mirrored_volume.is_mirroring
             writable = mirrors is not None
             if mirrors:
-                mirror = partial(self._mirror, lu, lu.mirrored)
-        return PlainUnit(lu.runs, lu.block_length, lu.block_count, readable, writable, mirror, lu.traffic)
+                mirror = partial(self._mirror_batch, lu, lu.mirrored_volume)
+        return FastPathUnit(lu.batch_volume, lu.block_length, lu.block_count, readable, writable, mirror, lu.io_stats)
 
-    def _mirror(
-        self, lu: LogicalUnit, volume: MirroredVolume, offset_bytes: int, data: Buffer, run: TaskRun, more: bool
+    def _mirror_batch(
+        self, lu: LogicalUnit, volume: MirroredVolume, offset_bytes: int, data: Buffer, run: TaskBatch, more: bool
     ) -> bool:
-        """See :attr:`PlainUnit.mirror`."""
-        beat = None if lu.pair is None else lu.pair.beat
-        soon = volume.write_soon(offset_bytes, data, None, len(run), more=more)
+        """See :attr:`FastPathUnit.mirror`."""
+        beat = None if lu.pair is None else lu.pair.peer_heartbeat
+        soon = volume.submit_write(offset_bytes, data, None, len(run), more=more)
         if soon is None:
             return False
-        assert isinstance(soon, Later)
-        if lu.traffic is not None:
-            lu.traffic.begin(run, len(run), len(data), writes=True)
-        self.enter_run(lu, run, soon, beat)
+        assert isinstance(soon, Completion)
+        if lu.io_stats is not None:
+            lu.io_stats.begin(run, len(run), len(data), writes=True)
+        self.add_batch(lu, run, soon, beat)
         return True
 
-    def enter_run(self, lu: LogicalUnit, run: TaskRun, soon: Later[None], beat: int | None = None) -> None:
+    def add_batch(self, lu: LogicalUnit, run: TaskBatch, soon: Completion[None], beat: int | None = None) -> None:
         """Its writes have been begun, and are the unit's tasks until ``soon`` ends. ``beat``: as in ``ScsiTask``."""
-        lu.tasks.enter_run(run)
-        soon.then = partial(self._mirrored, lu, run, beat)
+        lu.tasks.add_batch(run)
+        soon.callback = partial(self._on_batch_done, lu, run, beat)
 
-    def _mirrored(self, lu: LogicalUnit, run: TaskRun, beat: int | None, error: Exception | None) -> None:
-        if lu.traffic is not None:
-            lu.traffic.end(run)
-        if error is None and lu.tasks.leave_run(run):
-            run.written()
+    def _on_batch_done(self, lu: LogicalUnit, run: TaskBatch, beat: int | None, error: Exception | None) -> None:
+        if lu.io_stats is not None:
+            lu.io_stats.end(run)
+        if error is None and lu.tasks.remove_batch(run):
+            run.complete_all()
             return
-        tasks = lu.tasks.tasks_of(run)
-        again = isinstance(error, NotBegun) or (len(tasks) > 1 and isinstance(error, MediumFailure | SpaceExhausted))
+        tasks = lu.tasks.split_batch(run)
+        again = isinstance(error, NotStarted) or (len(tasks) > 1 and isinstance(error, MediumFailure | SpaceExhausted))
         if error is not None and not again:
-            run.ended([self._ended(lu, task, error) for task in tasks])
+            run.complete_each([self._on_task_done(lu, task, error) for task in tasks])
         elif error is not None:
             for task in tasks:
-                task.beat = beat
-            lu.tasks.hand_over_again(tasks)
-            run.again()
+                task.peer_heartbeat = beat
+            lu.tasks.mark_for_retry(tasks)
+            run.retry_individually()
         else:
             for task in tasks:
-                lu.tasks.leave(task)
-            run.ended([None] * len(tasks))
+                lu.tasks.remove(task)
+            run.complete_each([None] * len(tasks))
 
-    def hold(self, tasks: Sequence[ScsiTask]) -> Callable[[], None]:
-        """See ``ScsiPort``. Who wants to abort them finds them; who needs the unit's blocks for himself waits."""
+    def register_stalled(self, tasks: Sequence[ScsiTask]) -> Callable[[], None]:
+        """See ``ScsiTarget``. Who wants to abort them finds them; who needs the unit's blocks for himself waits."""
         lu = self.logical_units[tasks[0].lun]
-        held = lu.tasks.hold(tasks)
+        held = lu.tasks.add_stalled(tasks)
         if held:  # all others have entered both by themselves
-            written = lu.write_ranges.enter(0, lu.block_count)
-            lu.tasks.when_ended(held, partial(lu.write_ranges.release, written))
+            written = lu.range_lock.acquire_shared_nowait(0, lu.block_count)
+            lu.tasks.call_when_ended(held, partial(lu.range_lock.release, written))
 
         def let_go() -> None:
             for task in held:
-                lu.tasks.let_go(task)
+                lu.tasks.remove_stalled(task)
 
         return let_go
 
-    def _ended(self, lu: LogicalUnit, task: ScsiTask, result: TaskOutcome | Exception) -> TaskOutcome | Exception:
-        lu.leave(task)
+    def _on_task_done(
+        self, lu: LogicalUnit, task: ScsiTask, result: TaskOutcome | Exception
+    ) -> TaskOutcome | Exception:
+        lu.end_task(task)
         if isinstance(result, CheckCondition):
-            return check_condition(result, lu)
+            return build_check_condition(result, lu)
         if isinstance(result, VolumeError):
-            return check_condition(volume_sense(result, task, lu), lu)
+            return build_check_condition(map_volume_error(result, task, lu), lu)
         return result
 
     async def _finish(self, lu: LogicalUnit, task: ScsiTask, rest: Awaitable[TaskOutcome]) -> TaskOutcome:
         try:
             return await rest
         except CheckCondition as error:
-            return check_condition(error, lu)
+            return build_check_condition(error, lu)
         except VolumeError as error:
-            return check_condition(volume_sense(error, task, lu), lu)
+            return build_check_condition(map_volume_error(error, task, lu), lu)
         finally:
-            lu.leave(task)
+            lu.end_task(task)
 
-    def _in_turn(self, lu: LogicalUnit, task: ScsiTask) -> Coroutine[Any, Any, TaskOutcome]:
+    def _begin_ordered(self, lu: LogicalUnit, task: ScsiTask) -> Coroutine[Any, Any, TaskOutcome]:
         """A task that may have to wait for older ones. It enters the set now: others may have to wait for it."""
-        if lu.pair is not None and task.beat is None:
-            task.beat = lu.pair.beat
-        lu.tasks.enter(task)
-        return self._finish(lu, task, self._after_older_tasks(lu, task))
+        if lu.pair is not None and task.peer_heartbeat is None:
+            task.peer_heartbeat = lu.pair.peer_heartbeat
+        lu.tasks.add(task)
+        return self._finish(lu, task, self._execute_in_order(lu, task))
 
-    async def _after_older_tasks(self, lu: LogicalUnit, task: ScsiTask) -> TaskOutcome:
-        await self._wait_for_turn(lu, task)
+    async def _execute_in_order(self, lu: LogicalUnit, task: ScsiTask) -> TaskOutcome:
+        await self._wait_until_enabled(lu, task)
         admitted = self._admit(lu, task)
-        outcome = admitted if isinstance(admitted, TaskOutcome) else self._handle(admitted)
+        outcome = admitted if isinstance(admitted, TaskOutcome) else self._dispatch(admitted)
         return outcome if isinstance(outcome, TaskOutcome) else await outcome
 
-    def _handle(self, context: CommandContext, *, held_up: bool = False) -> Awaitable[TaskOutcome] | TaskOutcome:
-        row, pair, faults, traffic = context.row, context.lu.pair, context.lu.faults, context.lu.traffic
+    def _dispatch(self, context: CommandContext, *, held_up: bool = False) -> Awaitable[TaskOutcome] | TaskOutcome:
+        row, pair, faults, traffic = context.row, context.lu.pair, context.lu.faults, context.lu.io_stats
         if traffic is not None and row.touches_medium and (row.writes or context.task.data_in_length):
             task = context.task
             traffic.begin(task, 1, len(task.data_out) if row.writes else task.data_in_length, writes=row.writes)
         if faults is not None and row.touches_medium and not held_up:
-            return self._hold_up(context, faults)
-        if pair is not None and row.touches_medium and pair.forwards(writes=row.writes):
+            return self._inject_faults(context, faults)
+        if pair is not None and row.touches_medium and pair.must_forward(writes=row.writes):
             return self._forward(context, pair)
         return row.handler(context)
 
-    async def _hold_up(self, context: CommandContext, faults: Faults) -> TaskOutcome:
-        outcome = await faults.hold_up(context.task, writes=context.row.writes)
+    async def _inject_faults(self, context: CommandContext, faults: FaultInjector) -> TaskOutcome:
+        outcome = await faults.inject_delay_or_busy(context.task, writes=context.row.writes)
         if outcome is None:
-            begun = self._handle(context, held_up=True)
+            begun = self._dispatch(context, held_up=True)
             outcome = begun if isinstance(begun, TaskOutcome) else await begun
         return outcome
 
-    async def _forward(self, context: CommandContext, pair: PairPort) -> TaskOutcome:
+    async def _forward(self, context: CommandContext, pair: PairCoordinator) -> TaskOutcome:
         """The other array does it."""
         lu, task, writes = context.lu, context.task, context.row.writes
         command = ForwardedCommand(context.cdb, task.data_out, task.data_in_length)
-        while pair.forwards(writes=writes):
-            outcome = await pair.forward(command, writes=writes, beat=task.beat)
+        while pair.must_forward(writes=writes):
+            outcome = await pair.forward(command, writes=writes, beat=task.peer_heartbeat)
             if outcome is not None:
                 return TaskOutcome(outcome.status, outcome.data_in, outcome.sense, outcome.transfer_length_bytes)
-        return await self._after_older_tasks(lu, task)  # it belongs here now
+        return await self._execute_in_order(lu, task)  # it belongs here now
 
-    async def carry_out(self, lu: LogicalUnit, task: ScsiTask) -> TaskOutcome:
+    async def execute_forwarded(self, lu: LogicalUnit, task: ScsiTask) -> TaskOutcome:
         """A command that touches the medium, of a host at the other array, which has let it through."""
-        if lu.tasks.full:
+        if lu.tasks.is_full:
             return TaskOutcome(ScsiStatus.TASK_SET_FULL)
-        lu.tasks.enter(task)
-        return await self._finish(lu, task, self._carried_out(lu, task))
+        lu.tasks.add(task)
+        return await self._finish(lu, task, self._dispatch_forwarded(lu, task))
 
-    async def _carried_out(self, lu: LogicalUnit, task: ScsiTask) -> TaskOutcome:
+    async def _dispatch_forwarded(self, lu: LogicalUnit, task: ScsiTask) -> TaskOutcome:
         entry = ROWS_BY_OPCODE[task.cdb[0]]
         row = entry if isinstance(entry, CommandRow) else None if entry is None else entry.get(task.cdb[1] & 0x1F)
         if row is None or not row.touches_medium:
-            raise _unsupported(entry is not None)
+            raise _unsupported_command(entry is not None)
         _check_accessible(lu, row)
-        if row.writes and lu.write_protected:  # that array may have yet to hear of it
-            raise CheckCondition(SenseKey.DATA_PROTECT, lu.write_protection)
+        if row.writes and lu.is_write_protected:  # that array may have yet to hear of it
+            raise CheckCondition(SenseKey.DATA_PROTECT, lu.write_protect_code)
         outcome = row.handler(CommandContext(self, lu, task, task.cdb, row))
         outcome = outcome if isinstance(outcome, TaskOutcome) else await outcome
-        return TaskOutcome(ScsiStatus.BUSY) if task.aborted else outcome
+        return TaskOutcome(ScsiStatus.BUSY) if task.is_aborted else outcome
 
     def _admit(self, lu: LogicalUnit, task: ScsiTask) -> CommandContext | TaskOutcome:
         """The checks from 3 to 10: what the handler gets, or the status of a command that ends here."""
@@ -407,46 +411,46 @@ class DeviceServer:
         entry = ROWS_BY_OPCODE[cdb[0]]
         row = entry if isinstance(entry, CommandRow) else None if entry is None else entry.get(cdb[1] & 0x1F)
         # An empty dict, a unit not held: the data path passes these by at the cost of one test each.
-        if lu.mistaken_by and nexus in lu.mistaken_by and cdb[0] not in _FOR_ANY_UNIT:
-            lu.mistaken_by[nexus] = None
+        if lu.stale_nexuses and nexus in lu.stale_nexuses and cdb[0] not in _ALLOWED_WITH_STALE_LUN:
+            lu.stale_nexuses[nexus] = None
             return self._execute_without_unit(task)
         if cdb[0] == _TEST_UNIT_READY:
             (lu.omits_lun_in_cdb.discard if cdb[1] & SCSI_2_LUN else lu.omits_lun_in_cdb.add)(nexus)
         attention = None
-        if lu.unit_attentions.pending and (row is None or row.unit_attention):
-            attention = _unit_attention(lu, task)
+        if lu.unit_attentions.pending and (row is None or row.reports_unit_attention):
+            attention = _peek_unit_attention(lu, task)
             if attention in RESET_CONDITIONS:
-                raise self._reported(lu, task)
+                raise self._take_unit_attention(lu, task)
         if row is None:
-            raise _unsupported(entry is not None)
-        if lu.reservation.held and excluded(lu.reservation.excludes(nexus), row, cdb):
-            return self.conflict(lu, task)
+            raise _unsupported_command(entry is not None)
+        if lu.reservation.is_reserved and is_conflict(lu.reservation.exclusion_for(nexus), row, cdb):
+            return self.report_conflict(lu, task)
         if attention is not None and not (attention is _PARAMETERS_CHANGED and cdb[0] in _MODE_SENSE):
-            raise self._reported(lu, task)
-        if self._restricted:
-            self.port_groups.check(nexus.target_port, row, cdb)
+            raise self._take_unit_attention(lu, task)
+        if self._inaccessible_groups:
+            self.port_groups.check_command(nexus.target_port, row, cdb)
         first, second = _CDB_WORDS.unpack_from(cdb)
         if first & row.forbidden_words[0] or second & row.forbidden_words[1]:
-            pointers = row.refused_bit(cdb, 0 if nexus in lu.omits_lun_in_cdb else task.lun)
+            pointers = row.find_invalid_bit(cdb, 0 if nexus in lu.omits_lun_in_cdb else task.lun)
             if pointers is not None:
                 raise invalid_field(*pointers)
-        if not lu.accessible:
+        if not lu.is_accessible:
             _check_accessible(lu, row)
         if row.touches_medium:
             if row.writes:
-                if lu.write_protected:
-                    raise CheckCondition(SenseKey.DATA_PROTECT, lu.write_protection)
-                if self._masks and self.read_only(nexus):
+                if lu.is_write_protected:
+                    raise CheckCondition(SenseKey.DATA_PROTECT, lu.write_protect_code)
+                if self._masks and self.is_read_only(nexus):
                     raise CheckCondition(SenseKey.DATA_PROTECT, AscAscq.WRITE_PROTECTED)
             if (shared := lu.pair or lu.gateway) is not None:
-                refused = shared.refuse(nexus, writes=row.writes)
+                refused = shared.access_status(nexus, writes=row.writes)
                 if refused is not _GOOD:
                     return TaskOutcome(refused)
         return CommandContext(self, lu, task, cdb, row)
 
-    def _reported(self, lu: LogicalUnit, task: ScsiTask) -> CheckCondition:
+    def _take_unit_attention(self, lu: LogicalUnit, task: ScsiTask) -> CheckCondition:
         """Whoever uses a unit hears a unit attention first: so it is noted here who does."""
-        self.known_units.used(task.nexus, lu)
+        self.lun_identities.record_use(task.nexus, lu)
         condition = lu.unit_attentions.take(task.nexus)
         assert condition is not None
         return CheckCondition(SenseKey.UNIT_ATTENTION, condition)
@@ -458,82 +462,82 @@ class DeviceServer:
         if cdb[0] == OperationCode.INQUIRY and not cdb[1] & 0x1F and not cdb[2]:  # above: the LUN (SCSI-2)
             data = pages.standard_inquiry("PAIRVOL", "", "", present=False)[: cdb[3] << 8 | cdb[4]]
         elif cdb[0] == OperationCode.REPORT_LUNS and cdb[2] <= 0x02 and int.from_bytes(cdb[6:10], "big") >= 16:
-            luns = [] if cdb[2] == 0x01 else sorted(self.units_of(task.nexus))
+            luns = [] if cdb[2] == 0x01 else sorted(self.visible_units(task.nexus))
             data = pages.report_luns(luns)[: int.from_bytes(cdb[6:10], "big")]
         elif cdb[0] == OperationCode.REQUEST_SENSE:
             sense = SenseData(not_supported.sense_key, not_supported.asc_ascq)
             data = encode_sense(sense, descriptor_format=bool(cdb[1] & 0x01))[: cdb[4]]
         else:
-            return check_condition(not_supported, None)
+            return build_check_condition(not_supported, None)
         return TaskOutcome(data_in=data, transfer_length_bytes=len(data))
 
-    async def _wait_for_turn(self, lu: LogicalUnit, task: ScsiTask) -> None:
+    async def _wait_until_enabled(self, lu: LogicalUnit, task: ScsiTask) -> None:
         """SAM-5 8.7. ACA does not exist here (NORMACA 0), so that a task of that attribute is an error."""
         if task.attribute is TaskAttribute.ACA:
             raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.INVALID_MESSAGE_ERROR)
-        blockers = lu.tasks.blockers(task)
+        blockers = lu.tasks.find_blockers(task)
         if blockers:
             turn = Event()
-            lu.tasks.when_ended(blockers, turn.set)
-            lu.tasks.waiting_for_turn.append(task)
+            lu.tasks.call_when_ended(blockers, turn.set)
+            lu.tasks.dormant.append(task)
             try:
                 await turn.wait()
             finally:
-                lu.tasks.waiting_for_turn = [other for other in lu.tasks.waiting_for_turn if other is not task]
-        if task.aborted:
+                lu.tasks.dormant = [other for other in lu.tasks.dormant if other is not task]
+        if task.is_aborted:
             raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)  # not sent: it was aborted
 
     # --- task management
 
-    async def manage(
+    async def manage_tasks(
         self, nexus: ITNexus, function: TaskFunction, lun: int, referenced_tag: int
     ) -> TaskFunctionResponse:
         """Answers when the function has done its work: no aborted task writes after COMPLETE (SAM-5 7)."""
         if function in (TaskFunction.TARGET_WARM_RESET, TaskFunction.TARGET_COLD_RESET):
-            if function is TaskFunction.TARGET_COLD_RESET and self.units_of(nexus) is not self.logical_units:
+            if function is TaskFunction.TARGET_COLD_RESET and self.visible_units(nexus) is not self.logical_units:
                 # It would end the sessions of those whose units this nexus must not even see (RFC 7143 §11.5.1).
                 return TaskFunctionResponse.AUTHORIZATION_FAILED
-            units = list(self.units_of(nexus).values())
-            return await self._reset_everywhere(units, AscAscq.SCSI_BUS_RESET_OCCURRED)
+            units = list(self.visible_units(nexus).values())
+            return await self._reset_with_peers(units, AscAscq.SCSI_BUS_RESET_OCCURRED)
         if function is TaskFunction.TASK_REASSIGN:
             return TaskFunctionResponse.REASSIGN_NOT_SUPPORTED
         if function is TaskFunction.CLEAR_ACA:
             return TaskFunctionResponse.NOT_SUPPORTED
-        unit = self.units_of(nexus).get(lun)
-        if unit is None or nexus in unit.mistaken_by:
+        unit = self.visible_units(nexus).get(lun)
+        if unit is None or nexus in unit.stale_nexuses:
             return TaskFunctionResponse.LUN_DOES_NOT_EXIST
         if function is TaskFunction.LOGICAL_UNIT_RESET:
-            return await self._reset_everywhere([unit], AscAscq.BUS_DEVICE_RESET_FUNCTION_OCCURRED)
+            return await self._reset_with_peers([unit], AscAscq.BUS_DEVICE_RESET_FUNCTION_OCCURRED)
         if function is TaskFunction.ABORT_TASK:
             task = unit.tasks.find(nexus, referenced_tag)
             if task is None:
                 return TaskFunctionResponse.TASK_DOES_NOT_EXIST
             await _abort_and_wait(unit, [task])
         elif function is TaskFunction.ABORT_TASK_SET:
-            await _abort_and_wait(unit, unit.tasks.of_nexus(nexus))
+            await _abort_and_wait(unit, unit.tasks.find_by_nexus(nexus))
         elif function is TaskFunction.CLEAR_TASK_SET:
             for other in await _abort_and_wait(unit, unit.tasks.all()) - {nexus}:
                 # TAS is 0: the others' tasks end without a status, so that they are told this way (SAM-5 5.6).
                 unit.unit_attentions.establish(AscAscq.COMMANDS_CLEARED_BY_ANOTHER_INITIATOR, only=other)
         return TaskFunctionResponse.COMPLETE
 
-    def luns_affected(self, nexus: ITNexus, function: TaskFunction, lun: int) -> Collection[int]:
+    def affected_luns(self, nexus: ITNexus, function: TaskFunction, lun: int) -> Collection[int]:
         """The units where ``manage`` aborts the commands of every nexus: of those, the ones that ``nexus`` may see."""
-        visible = self.units_of(nexus)
+        visible = self.visible_units(nexus)
         if function is TaskFunction.TARGET_WARM_RESET:
             return set(visible)
         if function is TaskFunction.TARGET_COLD_RESET:
             return set(visible) if visible is self.logical_units else ()
         one_unit = function in (TaskFunction.CLEAR_TASK_SET, TaskFunction.LOGICAL_UNIT_RESET)
-        return {lun} if one_unit and lun in visible and nexus not in visible[lun].mistaken_by else ()
+        return {lun} if one_unit and lun in visible and nexus not in visible[lun].stale_nexuses else ()
 
-    async def _reset_everywhere(self, units: Sequence[LogicalUnit], condition: AscAscq) -> TaskFunctionResponse:
+    async def _reset_with_peers(self, units: Sequence[LogicalUnit], condition: AscAscq) -> TaskFunctionResponse:
         """The unit of a pair is one at two arrays."""
         elsewhere = []
         for lu in units:
             await self.reset(lu, condition)
-            if lu.shared is not None:  # before the next unit: a RESERVE from here on is a new one
-                elsewhere.append(create_task(lu.shared.change_unit(UnitChange(reset=condition))))
+            if lu.coordinator is not None:  # before the next unit: a RESERVE from here on is a new one
+                elsewhere.append(create_task(lu.coordinator.replicate_unit_change(UnitChange(reset=condition))))
         try:
             await gather(*elsewhere)
         except CheckCondition:
@@ -552,38 +556,38 @@ class DeviceServer:
         if mask is not None:
             self._masks[nexus] = mask
         self._nexuses.add(nexus)
-        self.known_units.established(nexus)
-        for lu in self.units_of(nexus).values():
-            self._introduce(lu, nexus)
+        self.lun_identities.on_nexus_established(nexus)
+        for lu in self.visible_units(nexus).values():
+            self._attach_nexus(lu, nexus)
 
-    def access_changed(self, nexus: ITNexus, mask: LunMask | None) -> None:
+    def set_lun_mask(self, nexus: ITNexus, mask: LunMask | None) -> None:
         """Another ``mask`` holds from now on: the nexus hears of it at the units that it saw before (SPC-4 6.35)."""
-        before = set(self.units_of(nexus))
+        before = set(self.visible_units(nexus))
         self._masks.pop(nexus, None)
         if mask is not None:
             self._masks[nexus] = mask
-        now = self.units_of(nexus)
+        now = self.visible_units(nexus)
         for lun in before.difference(now):
-            self._forget(self.logical_units[lun], nexus)
+            self._detach_nexus(self.logical_units[lun], nexus)
         for lun, lu in now.items():
             if lun not in before:
-                self._introduce(lu, nexus)
+                self._attach_nexus(lu, nexus)
             elif len(now) > len(before):
                 lu.unit_attentions.establish(AscAscq.REPORTED_LUNS_DATA_HAS_CHANGED, only=nexus)
 
-    def _introduce(self, lu: LogicalUnit, nexus: ITNexus) -> None:
+    def _attach_nexus(self, lu: LogicalUnit, nexus: ITNexus) -> None:
         lu.unit_attentions.add_nexus(nexus)
-        self._compare(lu, nexus)
+        self._check_lun_identity(lu, nexus)
 
-    def identity_changed(self, lu: LogicalUnit, identity: UnitIdentity) -> None:
+    def set_identity(self, lu: LogicalUnit, identity: UnitIdentity) -> None:
         """The unit is another disk from now on: whoever has used it does not know that yet."""
         lu.identity = identity
         for nexus in self._nexuses:
-            if lu.lun in self.units_of(nexus):
-                self._compare(lu, nexus)
+            if lu.lun in self.visible_units(nexus):
+                self._check_lun_identity(lu, nexus)
 
-    def _compare(self, lu: LogicalUnit, nexus: ITNexus) -> None:
-        if not self.known_units.compare(nexus, lu):
+    def _check_lun_identity(self, lu: LogicalUnit, nexus: ITNexus) -> None:
+        if not self.lun_identities.verify(nexus, lu):
             log.warning(
                 "LUN %d is another disk than %s knows: refused until it has looked anew (on Linux: delete the disk in"
                 " /sys/block, then iscsiadm -m session -R)",
@@ -591,9 +595,9 @@ class DeviceServer:
                 nexus,
             )
 
-    def _forget(self, lu: LogicalUnit, nexus: ITNexus) -> None:
+    def _detach_nexus(self, lu: LogicalUnit, nexus: ITNexus) -> None:
         lu.unit_attentions.remove_nexus(nexus)
-        lu.mistaken_by.pop(nexus, None)
+        lu.stale_nexuses.pop(nexus, None)
         lu.omits_lun_in_cdb.discard(nexus)
 
     async def nexus_lost(self, nexus: ITNexus, *, logged_out: bool = False) -> None:
@@ -604,19 +608,25 @@ class DeviceServer:
         self._nexuses.discard(nexus)  # first: a unit that comes meanwhile must not take it for one that is there
         units = list(self.logical_units.values())
         for lu in units:
-            await _abort_and_wait(lu, lu.tasks.of_nexus(nexus))
+            await _abort_and_wait(lu, lu.tasks.find_by_nexus(nexus))
             lu.reservation.drop(nexus)
-            lu.prevents_removal.discard(nexus)
-            lu.diagnostic_buffers.forget(nexus)
-            lu.copies.drop(nexus)
-            self._forget(lu, nexus)
-        await gather(*(lu.shared.reserve_freed() for lu in units if lu.shared and lu.shared.frees_reserve()))
+            lu.removal_preventers.discard(nexus)
+            lu.diagnostic_buffers.remove_nexus(nexus)
+            lu.copies.clear_finished(nexus)
+            self._detach_nexus(lu, nexus)
+        await gather(
+            *(
+                lu.coordinator.wait_reserve_released()
+                for lu in units
+                if lu.coordinator and lu.coordinator.is_releasing_reserve()
+            )
+        )
         self._masks.pop(nexus, None)
-        self.known_units.lost(nexus, logged_out=logged_out)
+        self.lun_identities.on_nexus_lost(nexus, logged_out=logged_out)
 
     # --- units that come and go
 
-    def inventory_changed(self, lun: int) -> None:
+    def on_inventory_changed(self, lun: int) -> None:
         """A unit was put into ``logical_units`` or taken out: who may see it hears so at every other one it sees.
 
         SPC-4 6.35: REPORTED LUNS DATA HAS CHANGED. At the new unit itself they hear of its power on.
@@ -626,16 +636,16 @@ class DeviceServer:
             mask = self._masks.get(nexus)
             if mask is not None and mask.luns is not None and lun not in mask.luns:
                 continue
-            for lu in self.units_of(nexus).values():
+            for lu in self.visible_units(nexus).values():
                 if lu is new:
-                    self._introduce(lu, nexus)
+                    self._attach_nexus(lu, nexus)
                 else:
                     lu.unit_attentions.establish(AscAscq.REPORTED_LUNS_DATA_HAS_CHANGED, only=nexus)
 
-    async def drained(self, lu: LogicalUnit) -> None:
+    async def drain(self, lu: LogicalUnit) -> None:
         """Returns when every command that the unit has now has ended."""
         ended = Event()
-        lu.tasks.when_ended(lu.tasks.all(), ended.set)
+        lu.tasks.call_when_ended(lu.tasks.all(), ended.set)
         await ended.wait()
 
     async def abort_all(self, lu: LogicalUnit) -> None:
@@ -648,31 +658,31 @@ async def _abort_and_wait(lu: LogicalUnit, tasks: list[ScsiTask]) -> set[ITNexus
     nexuses = abort(tasks)
     if tasks:
         ended = Event()
-        lu.tasks.when_ended(tasks, ended.set)
+        lu.tasks.call_when_ended(tasks, ended.set)
         await ended.wait()
     return nexuses
 
 
-def _unit_attention(lu: LogicalUnit, task: ScsiTask) -> AscAscq | None:
+def _peek_unit_attention(lu: LogicalUnit, task: ScsiTask) -> AscAscq | None:
     """The condition that the command has to report."""
     return None if isinstance(task, CopyManagerTask) else lu.unit_attentions.peek(task.nexus)
 
 
-def _lets_read(pair: PairPort, nexus: ITNexus) -> bool:
+def _allows_read(pair: PairCoordinator, nexus: ITNexus) -> bool:
     try:
-        return pair.refuse(nexus, writes=False) is _GOOD
+        return pair.access_status(nexus, writes=False) is _GOOD
     except (CheckCondition, VolumeError):
         return False
 
 
 def _check_accessible(lu: LogicalUnit, row: CommandRow) -> None:
     if lu.operation is not None:
-        lu.operation.check(row)
+        lu.operation.check_command(row)
     if row.touches_medium:
         check_ready(lu)
 
 
-def _unsupported(operation_code_known: bool) -> CheckCondition:
+def _unsupported_command(operation_code_known: bool) -> CheckCondition:
     """SPC-4 4.2.5.2: an unknown service action is a bad field of a known command."""
     if operation_code_known:
         return invalid_field(1, 4)

@@ -17,22 +17,22 @@ from types import TracebackType
 from typing import Any, TypeAlias
 
 from storage_model.errors import UserError
-from storage_model.medium_operation import MediumOperation
 from storage_model.nexus import ITNexus
-from storage_model.pair import PairRecord, decode_nexuses, encode_nexuses
-from storage_model.pair_reservation import ReservationEntry, ReservationProposal, ReservationRecord
-from storage_model.pair_state import PairState
-from storage_model.persistent_reservation import PersistentReservation
-from storage_model.state_counts import StateCounts
+from storage_model.pair.generation import Generation
+from storage_model.pair.record import PairRecord, decode_nexuses, encode_nexuses
+from storage_model.pair.states import PairState
+from storage_model.reservations.persistent import PersistentReservation
+from storage_model.reservations.replicated import ReservationProposal, ReservationRecord, ReservationUpdate
 from storage_model.volume import MediumFailure
-from target.configuration.pair_terms import KnownPair, PairTerms
+from target.configuration.pair_parameters import PairParameters, StoredPair
+from target.scsi.unit.sanitize_state import MediumOperation
 from target.volumes.worker_threads import WorkerThreads
 
 log = logging.getLogger("pairvol.array")
 
 _APPLICATION_ID = 0x70766F6C
 """In the header of the file (PRAGMA application_id), "pvol" in ASCII: of other databases the array changes nothing."""
-_UPGRADES: tuple[str, ...] = ()
+_MIGRATIONS: tuple[str, ...] = ()
 """What an older file lacks, tables that are new excepted: the first one makes schema 2 of schema 1, and so on. An array
 opens the state of the version before it, so that sites can be upgraded one at a time."""
 _SCHEMA = """
@@ -74,8 +74,11 @@ CREATE TABLE IF NOT EXISTS medium_at_rest (
 ) STRICT;
 """
 
-_ANEW = "create its pairs anew from the other array (pairctl delete --force, create)"
-_MEND = "nothing was changed. Put a copy of the state directory back; without one begin with an empty one, and " + _ANEW
+_RECREATE_HINT = "create its pairs anew from the other array (pairctl delete --force, create)"
+_RECOVERY_HINT = (
+    "nothing was changed. Put a copy of the state directory back; without one begin with an empty one, and "
+    + _RECREATE_HINT
+)
 
 _Statement: TypeAlias = tuple[str, tuple[object, ...]]
 
@@ -88,17 +91,17 @@ class MetadataStore:
 
     def __init__(self, path: Path | None, serial: str, *, given: bool = True) -> None:
         self._thread = WorkerThreads(1, "metadata")
-        self._transaction = Lock()
+        self._transaction_lock = Lock()
         """Held for each transaction: a reload reads and writes beside the thread, over the same connection."""
         self._path = path
-        self._terms: dict[str, PairTerms] = {}
-        self._disks: dict[str, str] = {}
+        self._pair_parameters: dict[str, PairParameters] = {}
+        self._wwids: dict[str, str] = {}
         try:
             if path is not None:
                 path.touch(mode=0o600)
             self._database = sqlite3.connect(":memory:" if path is None else path, check_same_thread=False)
         except (sqlite3.Error, OSError) as error:
-            raise self._unusable(error) from None
+            raise self._unusable_error(error) from None
         try:
             self._open(serial, path, given)
         except BaseException:
@@ -107,49 +110,49 @@ class MetadataStore:
 
     def _open(self, serial: str, path: Path | None, given: bool) -> None:
         try:
-            self._prepare(serial, path, given)
+            self._initialise(serial, path, given)
         except sqlite3.Error as error:
-            raise self._unusable(error) from None
+            raise self._unusable_error(error) from None
 
-    def _unusable(self, error: Exception) -> UserError:
+    def _unusable_error(self, error: Exception) -> UserError:
         """What SQLite holds for an error of operation (permissions, a full disk) says by itself what to do."""
         damaged = isinstance(error, sqlite3.DatabaseError) and not isinstance(error, sqlite3.OperationalError)
-        mend = f"; {_MEND}" if damaged else ""
+        mend = f"; {_RECOVERY_HINT}" if damaged else ""
         return UserError(f"{self._path}: cannot be used as the array's metadata: {error}{mend}")
 
-    def _unreadable(self, what: str, error: Exception) -> UserError:
+    def _unreadable_error(self, what: str, error: Exception) -> UserError:
         where = "" if self._path is None else f"{self._path}: "
-        return UserError(f"{where}{what} cannot be read: {error}; {_MEND}")
+        return UserError(f"{where}{what} cannot be read: {error}; {_RECOVERY_HINT}")
 
-    def _rows(self, query: str, *values: object) -> list[Any]:
+    def _fetch_all(self, query: str, *values: object) -> list[Any]:
         """Called at a start or a reload; raises UserError."""
         try:
-            with self._transaction:
+            with self._transaction_lock:
                 return self._database.execute(query, values).fetchall()
         except sqlite3.Error as error:
-            raise self._unusable(error) from None
+            raise self._unusable_error(error) from None
 
-    def _write_now(self, statement: str, *values: object) -> None:
+    def _write_blocking(self, statement: str, *values: object) -> None:
         """Durable on return. Called at a start or a reload; raises UserError."""
         try:
-            with self._transaction, self._database:
+            with self._transaction_lock, self._database:
                 self._database.execute(statement, values)
         except sqlite3.Error as error:
-            raise self._unusable(error) from None
+            raise self._unusable_error(error) from None
 
-    def _row(self, query: str, *values: object) -> Any:
-        return next(iter(self._rows(query, *values)), None)
+    def _fetch_one(self, query: str, *values: object) -> Any:
+        return next(iter(self._fetch_all(query, *values)), None)
 
-    def _prepare(self, serial: str, path: Path | None, given: bool) -> None:
+    def _initialise(self, serial: str, path: Path | None, given: bool) -> None:
         database = self._database
         # All pages, as a damaged one may be missed only when it is too late. Before anything is written.
         (found,) = database.execute("PRAGMA quick_check(1)").fetchone()
         if found != "ok":
             raise sqlite3.DatabaseError(" ".join(str(found).split()))
-        upgrades = "".join(_UPGRADES[self._found_version() - 1 :])
+        upgrades = "".join(_MIGRATIONS[self._read_schema_version() - 1 :])
         database.execute("PRAGMA journal_mode = WAL")
         database.execute("PRAGMA synchronous = FULL")
-        header = f"PRAGMA application_id = {_APPLICATION_ID}; PRAGMA user_version = {1 + len(_UPGRADES)};"
+        header = f"PRAGMA application_id = {_APPLICATION_ID}; PRAGMA user_version = {1 + len(_MIGRATIONS)};"
         # In one transaction: a crash leaves the old version, or the new one.
         database.executescript(f"BEGIN; {upgrades} {_SCHEMA} {header} COMMIT")
         # What a process before this one could not flush is read from the page cache all the same: it is written anew.
@@ -163,13 +166,13 @@ class MetadataStore:
                 raise UserError(f"{path}: belongs to array {known[0]}, not to array {serial}")
         self.serial: str = known[0]
         self.identity: str = known[1]
-        self._disks.update(database.execute("SELECT medium, disk FROM known_disk"))
+        self._wwids.update(database.execute("SELECT medium, disk FROM known_disk"))
 
-    def _found_version(self) -> int:
+    def _read_schema_version(self) -> int:
         """The schema of the file; of a new one, that of today. Raises UserError for what this version cannot read."""
         queries = "PRAGMA application_id", "PRAGMA user_version", "SELECT count(*) FROM sqlite_master"
         application, version, tables = (self._database.execute(query).fetchone()[0] for query in queries)
-        latest = 1 + len(_UPGRADES)
+        latest = 1 + len(_MIGRATIONS)
         if (application, version, tables) == (0, 0, 0):
             return latest
         if application == _APPLICATION_ID and 1 <= version <= latest:
@@ -178,73 +181,73 @@ class MetadataStore:
         writer = "a later version of pairvol" if ours else "another program, or pairvol before its first release"
         raise UserError(
             f"{self._path}: written by {writer} (schema {version}, not {latest}); nothing was changed. Start with an"
-            f" empty state directory, and {_ANEW}"
+            f" empty state directory, and {_RECREATE_HINT}"
         )
 
-    def load_peer(self, serial: str) -> str | None:
+    def load_peer_identity(self, serial: str) -> str | None:
         """The identity of the other array when it was last met. Called at a start or a reload."""
-        row = self._row("SELECT identity FROM peer WHERE serial = ?", serial)
+        row = self._fetch_one("SELECT identity FROM peer WHERE serial = ?", serial)
         return None if row is None else str(row[0])
 
-    async def save_peer(self, serial: str, identity: str) -> None:
+    async def save_peer_identity(self, serial: str, identity: str) -> None:
         """Durable on return; raises MediumFailure. It has told no state count yet."""
         statement = "INSERT OR REPLACE INTO peer (serial, identity) VALUES (?, ?)"
-        await self._run("the other array's identity", statement, (serial, identity))
+        await self._execute("the other array's identity", statement, (serial, identity))
 
-    def load_counts(self, peer_serial: str) -> StateCounts:
-        """See ``state_exchange.CountStore``."""
-        own = self._row("SELECT state_count FROM array")
-        peer = self._row("SELECT state_count FROM peer WHERE serial = ?", peer_serial)
-        return StateCounts(own[0], 0 if peer is None else peer[0])
+    def load_generation(self, peer_serial: str) -> Generation:
+        """See ``state_exchange.GenerationStore``."""
+        own = self._fetch_one("SELECT state_count FROM array")
+        peer = self._fetch_one("SELECT state_count FROM peer WHERE serial = ?", peer_serial)
+        return Generation(own[0], 0 if peer is None else peer[0])
 
-    async def save_counts(self, peer_serial: str, counts: StateCounts) -> None:
-        """See ``state_exchange.CountStore``."""
+    async def save_generation(self, peer_serial: str, counts: Generation) -> None:
+        """See ``state_exchange.GenerationStore``."""
         own: _Statement = ("UPDATE array SET state_count = ?", (counts.own,))
         peer: _Statement = ("UPDATE peer SET state_count = ? WHERE serial = ?", (counts.peer, peer_serial))
-        await self._run_all("the state counts", (own, peer))
+        await self._execute_all("the state counts", (own, peer))
 
-    def begin_running(self, boot: str) -> bool:
+    def record_startup(self, boot: str) -> bool:
         """Durable on return. True if the machine has lost its power since, or was reset, while an array ran here."""
-        before = self._row("SELECT boot FROM running")
-        self._write_now("DELETE FROM running")
-        self._write_now("INSERT INTO running VALUES (?)", boot)
+        before = self._fetch_one("SELECT boot FROM running")
+        self._write_blocking("DELETE FROM running")
+        self._write_blocking("INSERT INTO running VALUES (?)", boot)
         return before is not None and before[0] != boot
 
-    def ended_well(self) -> None:
+    def record_clean_shutdown(self) -> None:
         """All that was written is on the media."""
-        self._write_now("DELETE FROM running")
+        self._write_blocking("DELETE FROM running")
 
-    def load_witness_mark(self) -> int:
+    def load_witness_generation(self) -> int:
         """See ``registers.MarkStore``. Called at a start."""
-        row = self._row("SELECT max(mark) FROM witness_mark")
+        row = self._fetch_one("SELECT max(mark) FROM witness_mark")
         return row[0] or 0
 
-    async def save_witness_mark(self, mark: int) -> None:
+    async def save_witness_generation(self, mark: int) -> None:
         """See ``registers.MarkStore``."""
         works: tuple[_Statement, ...] = (
             ("DELETE FROM witness_mark", ()),
             ("INSERT INTO witness_mark VALUES (?)", (mark,)),
         )
-        await self._run_all("the mark at the witness", works)
+        await self._execute_all("the mark at the witness", works)
 
     def load_operations(self) -> dict[str, MediumOperation]:
         """By medium. Called while no operation is running."""
-        rows = self._rows("SELECT medium, record FROM operation")
+        rows = self._fetch_all("SELECT medium, record FROM operation")
         try:
             return {str(medium): MediumOperation.decode(record) for medium, record in rows}
         except ValueError as error:
-            raise self._unreadable("the metadata of an operation", error) from None
+            raise self._unreadable_error("the metadata of an operation", error) from None
 
     async def save_operation(self, medium: str, operation: MediumOperation | None) -> None:
         """Durable on return; None: nothing is to be done any more. Raises MediumFailure."""
         what = f"what is done to volume {medium}"
         if operation is None:
-            await self._run(what, "DELETE FROM operation WHERE medium = ?", (medium,))
+            await self._execute(what, "DELETE FROM operation WHERE medium = ?", (medium,))
         else:
             values = medium, operation.encode()
-            await self._run(what, "INSERT OR REPLACE INTO operation VALUES (?, ?)", values)
+            await self._execute(what, "INSERT OR REPLACE INTO operation VALUES (?, ?)", values)
 
-    def load_known_units(self) -> list[tuple[ITNexus, dict[int, str]]]:
+    def load_lun_identities(self) -> list[tuple[ITNexus, dict[int, str]]]:
         """Which disks were found by whom, the oldest first. Called at a start or a reload."""
         rows = self._database.execute("SELECT nexus, units FROM known_units ORDER BY rowid").fetchall()
         try:
@@ -255,7 +258,7 @@ class MetadataStore:
         except (ValueError, AttributeError, IndexError) as error:
             raise UserError(f"the metadata of the disks that hosts have found cannot be read: {error}") from None
 
-    async def save_known_units(self, known: Mapping[ITNexus, Mapping[int, str]]) -> None:
+    async def save_lun_identities(self, known: Mapping[ITNexus, Mapping[int, str]]) -> None:
         """Durable on return; empty: the nexus is forgotten. Raises MediumFailure."""
         work: list[_Statement] = []
         for nexus, units in known.items():
@@ -264,120 +267,124 @@ class MetadataStore:
                 work.append(("INSERT OR REPLACE INTO known_units VALUES (?, ?)", (key, json.dumps(units))))
             else:
                 work.append(("DELETE FROM known_units WHERE nexus = ?", (key,)))
-        await self._run_all("which disks hosts have found", work)
+        await self._execute_all("which disks hosts have found", work)
 
     def load_pair(self, name: str) -> PairRecord:
         """The record of a pair; of a new one, the empty record. Called at a start or a reload."""
-        row = self._row("SELECT record FROM pair WHERE name = ?", name)
-        return PairRecord() if row is None else self._decoded(name, row[0])
+        row = self._fetch_one("SELECT record FROM pair WHERE name = ?", name)
+        return PairRecord() if row is None else self._decode_record(name, row[0])
 
-    def _decoded(self, name: str, record: str) -> PairRecord:
+    def _decode_record(self, name: str, record: str) -> PairRecord:
         try:
             return PairRecord.decode(record)
         except ValueError as error:
-            raise self._unreadable(f"the metadata of pair {name}", error) from None
+            raise self._unreadable_error(f"the metadata of pair {name}", error) from None
 
-    def load_known_pairs(self) -> dict[str, KnownPair]:
+    def load_known_pairs(self) -> dict[str, StoredPair]:
         """All that this array has a half of, configured or not. Called at a start or a reload."""
         known = {}
-        for name, record, terms in self._rows("SELECT name, record, terms FROM pair WHERE terms IS NOT NULL"):
+        for name, record, terms in self._fetch_all("SELECT name, record, terms FROM pair WHERE terms IS NOT NULL"):
             try:
-                known[str(name)] = KnownPair(self._decoded(name, record).state, PairTerms.decode(terms))
+                known[str(name)] = StoredPair(self._decode_record(name, record).state, PairParameters.decode(terms))
             except ValueError as error:
-                raise self._unreadable(f"the metadata of pair {name}", error) from None
+                raise self._unreadable_error(f"the metadata of pair {name}", error) from None
         return known
 
-    def keep_terms(self, name: str, terms: PairTerms, turned_back: tuple[str, ...]) -> None:
+    def save_pair_parameters(self, name: str, terms: PairParameters, turned_back: tuple[str, ...]) -> None:
         """What the pair has, or will have been made with: in its record from now on. Called at a start or a reload."""
-        self._terms[name] = terms
-        values = replace(self.load_pair(name), turned_back=turned_back).encode(), terms.encode()
+        self._pair_parameters[name] = terms
+        values = replace(self.load_pair(name), rolled_back=turned_back).encode(), terms.encode()
         statement = "UPDATE pair SET (record, terms) = (?, ?) WHERE name = ? AND terms IS NOT NULL"
-        self._write_now(f"{statement} AND (record, terms) != (?, ?)", *values, name, *values)
+        self._write_blocking(f"{statement} AND (record, terms) != (?, ?)", *values, name, *values)
 
-    def disk_of(self, medium: str) -> str:
+    def wwid_for(self, medium: str) -> str:
         """The identity by which hosts know the volume with this medium while it has no pair.
 
         It is the medium's own, or the one that the volume had when its last pair was deleted.
         """
-        return self._disks.get(medium, medium)
+        return self._wwids.get(medium, medium)
 
     async def save_pairs(self, records: Mapping[str, PairRecord]) -> None:
         """All of them, or after a crash none: one transaction. Durable on return; raises MediumFailure: whoever needed
         the records to be durable must not go on."""
-        work = [statement for name, record in records.items() for statement in self._pair_work(name, record)]
-        await self._run_all(f"the record of pair {', '.join(records)}", work)
+        work = [statement for name, record in records.items() for statement in self._pair_statements(name, record)]
+        await self._execute_all(f"the record of pair {', '.join(records)}", work)
         for name, record in records.items():
-            self._disks |= self._disk_left(name, record)
+            self._wwids |= self._retained_wwids(name, record)
 
-    def _disk_left(self, name: str, record: PairRecord) -> dict[str, str]:
+    def _retained_wwids(self, name: str, record: PairRecord) -> dict[str, str]:
         """By medium, if the pair was deleted: what its volume is to hosts from now on."""
-        if record.state is not PairState.SMPL or not record.decided.disk or not (medium := self._terms[name].volume):
+        if (
+            record.state is not PairState.SMPL
+            or not record.committed.wwid
+            or not (medium := self._pair_parameters[name].volume)
+        ):
             return {}
-        return {medium: record.decided.disk_of(self.serial, self.disk_of(medium))}
+        return {medium: record.committed.wwid_at(self.serial, self.wwid_for(medium))}
 
     def load_pair_reservation(self, name: str) -> ReservationRecord:
         """The persistent reservation of a pair; of a new one, nothing. Called at a start or a reload."""
-        row = self._row("SELECT decided, accepted FROM pair_reservation WHERE name = ?", name)
+        row = self._fetch_one("SELECT decided, accepted FROM pair_reservation WHERE name = ?", name)
         if row is None:
             return ReservationRecord()
         try:
             vote = ReservationProposal.decode(row[1]) if row[1] else None
-            return ReservationRecord(ReservationEntry.decode(row[0]), vote)
+            return ReservationRecord(ReservationUpdate.decode(row[0]), vote)
         except ValueError as error:
-            raise self._unreadable(f"the persistent reservation of pair {name}", error) from None
+            raise self._unreadable_error(f"the persistent reservation of pair {name}", error) from None
 
     async def save_pair_reservation(self, name: str, record: ReservationRecord) -> None:
         """Durable on return; raises MediumFailure, and then nothing has changed."""
-        accepted = record.accepted.encode() if record.accepted is not None else None
-        row = (name, record.decided.encode(), accepted)
+        accepted = record.prepared.encode() if record.prepared is not None else None
+        row = (name, record.committed.encode(), accepted)
         what = f"the persistent reservation of pair {name}"
-        await self._run(what, "INSERT OR REPLACE INTO pair_reservation VALUES (?, ?, ?)", row)
+        await self._execute(what, "INSERT OR REPLACE INTO pair_reservation VALUES (?, ?, ?)", row)
 
     def load_files(self) -> dict[str, bool]:
         """The files of all volumes that there ever were; true: of one that was there last. See ``ServedFiles``."""
-        return {str(file): bool(served) for file, served in self._rows("SELECT file, served FROM volume_file")}
+        return {str(file): bool(served) for file, served in self._fetch_all("SELECT file, served FROM volume_file")}
 
     async def save_files(self, served: Mapping[str, bool]) -> None:
         """Durable on return; raises MediumFailure. Others stay as they are."""
         statement = "INSERT OR REPLACE INTO volume_file VALUES (?, ?)"
         if served:
-            await self._run_all("the files of the volumes", [(statement, row) for row in served.items()])
+            await self._execute_all("the files of the volumes", [(statement, row) for row in served.items()])
 
-    def load_media(self) -> dict[str, tuple[int, int]]:
-        """By pair: its file's size, and when it was written last. See ``MediaAtRest``."""
-        rows = self._rows("SELECT pair, size_bytes, written FROM medium_at_rest")
+    def load_file_stats(self) -> dict[str, tuple[int, int]]:
+        """By pair: its file's size, and when it was written last. See ``OfflineChangeDetector``."""
+        rows = self._fetch_all("SELECT pair, size_bytes, written FROM medium_at_rest")
         return {str(pair): (int(size), int(written)) for pair, size, written in rows}
 
-    async def save_media(self, media: Mapping[str, tuple[int, int] | None]) -> None:
+    async def save_file_stats(self, media: Mapping[str, tuple[int, int] | None]) -> None:
         """Durable on return; None: nothing is known. Raises MediumFailure."""
         work: list[_Statement] = [("DELETE FROM medium_at_rest WHERE pair = ?", (pair,)) for pair in media]
         work += [
             ("INSERT INTO medium_at_rest VALUES (?, ?, ?)", (pair, *known)) for pair, known in media.items() if known
         ]
         if work:
-            await self._run_all("how the files of pairs were left", work)
+            await self._execute_all("how the files of pairs were left", work)
 
     def load_reservation(self, medium: str) -> PersistentReservation:
         """What was reserved when the array ended, if APTPL was on; else nothing. Raises UserError."""
-        row = self._row("SELECT state FROM persistent_reservation WHERE medium = ?", medium)
+        row = self._fetch_one("SELECT state FROM persistent_reservation WHERE medium = ?", medium)
         try:
             return PersistentReservation() if row is None else PersistentReservation.decode(row[0])
         except ValueError as error:
-            raise self._unreadable(f"the persistent reservation of volume {medium}", error) from None
+            raise self._unreadable_error(f"the persistent reservation of volume {medium}", error) from None
 
     async def save_reservation(self, medium: str, reservation: PersistentReservation | None) -> None:
         """Durable on return; None: nothing is kept. Raises MediumFailure, and then nothing has changed."""
         what = f"the persistent reservation of volume {medium}"
         if reservation is None:
-            await self._run(what, "DELETE FROM persistent_reservation WHERE medium = ?", (medium,))
+            await self._execute(what, "DELETE FROM persistent_reservation WHERE medium = ?", (medium,))
             return
         row = (medium, reservation.encode())
-        await self._run(what, "INSERT OR REPLACE INTO persistent_reservation VALUES (?, ?)", row)
+        await self._execute(what, "INSERT OR REPLACE INTO persistent_reservation VALUES (?, ?)", row)
 
-    async def _run(self, what: str, statement: str, values: tuple[object, ...]) -> None:
-        await self._run_all(what, [(statement, values)])
+    async def _execute(self, what: str, statement: str, values: tuple[object, ...]) -> None:
+        await self._execute_all(what, [(statement, values)])
 
-    async def _run_all(self, what: str, work: Sequence[_Statement]) -> None:
+    async def _execute_all(self, what: str, work: Sequence[_Statement]) -> None:
         """In one transaction."""
         try:
             await self._thread.run(partial(self._commit, work))
@@ -385,16 +392,16 @@ class MetadataStore:
             raise MediumFailure(f"{what} cannot be written to the metadata: {error}") from error
 
     def _commit(self, work: Sequence[_Statement]) -> None:
-        with self._transaction, self._database:
+        with self._transaction_lock, self._database:
             for statement, values in work:
                 self._database.execute(statement, values)
 
-    def _pair_work(self, name: str, record: PairRecord) -> list[_Statement]:
-        terms = None if record.state is PairState.SMPL else self._terms[name].encode()
+    def _pair_statements(self, name: str, record: PairRecord) -> list[_Statement]:
+        terms = None if record.state is PairState.SMPL else self._pair_parameters[name].encode()
         work: list[_Statement] = [("INSERT OR REPLACE INTO pair VALUES (?, ?, ?)", (name, record.encode(), terms))]
         if record.state is PairState.SMPL:  # in one with it: the next pair of this name must not find them
             work.append(("DELETE FROM pair_reservation WHERE name = ?", (name,)))
-            known = self._disk_left(name, record).items()
+            known = self._retained_wwids(name, record).items()
             work += [("INSERT OR REPLACE INTO known_disk VALUES (?, ?)", row) for row in known]
         return work
 
@@ -412,17 +419,17 @@ class MetadataStore:
         self.close()
 
 
-class ReservationNotes:
+class VolumeReservationStore:
     """Implements ``ReservationStore`` for the medium with this identity, whatever its volume is called."""
 
     def __init__(self, store: MetadataStore, medium: str) -> None:
         self._store = store
-        self._medium = medium
+        self._volume_id = medium
 
     def load(self) -> PersistentReservation:
         """See :meth:`MetadataStore.load_reservation`."""
-        return self._store.load_reservation(self._medium)
+        return self._store.load_reservation(self._volume_id)
 
     async def save(self, reservation: PersistentReservation | None) -> None:
         """See :meth:`MetadataStore.save_reservation`."""
-        await self._store.save_reservation(self._medium, reservation)
+        await self._store.save_reservation(self._volume_id, reservation)

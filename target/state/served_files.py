@@ -30,53 +30,53 @@ class ServedFiles:
         try:
             size = path.stat().st_size
         except FileNotFoundError:
-            name = self._name(volume.file)
+            name = self._stored_path(volume.file)
             if name in self._served and not is_missing_device(path):
-                _miss(path, beside_metadata=not os.path.dirname(name))
+                _report_missing(path, beside_metadata=not os.path.dirname(name))
             return
         except OSError:  # who opens it says more
             return
         if size in (0, volume.size_bytes) or is_block_device(path):
             return
-        for other in self._misplaced(volumes):
-            if other != path and _size(other) == volume.size_bytes:
+        for other in self._mismatched_files(volumes):
+            if other != path and _file_size(other) == volume.size_bytes:
                 raise UserError(
                     f"volume file {path}: it has {size} bytes, not the {volume.size_bytes} of the volume, but {other}"
                     " has: were two exchanged, or one left out? With file=FILE each volume keeps its own"
                 )
 
-    def _misplaced(self, volumes: Iterable[VolumeConfig]) -> Iterator[Path]:
+    def _mismatched_files(self, volumes: Iterable[VolumeConfig]) -> Iterator[Path]:
         """Files without a volume, or with one of another size."""
-        sizes = {self._name(volume.file): volume.size_bytes for volume in volumes if volume.file is not None}
+        sizes = {self._stored_path(volume.file): volume.size_bytes for volume in volumes if volume.file is not None}
         for name in sorted(self._served.keys() | sizes.keys()):
             path = self._base / name
-            if name not in sizes or sizes[name] not in (None, _size(path)):
+            if name not in sizes or sizes[name] not in (None, _file_size(path)):
                 yield path
 
-    async def keep(self, volumes: Iterable[VolumeConfig]) -> None:
+    async def record(self, volumes: Iterable[VolumeConfig]) -> None:
         """These are served from now on. A file that no volume has any more is named, once."""
-        now = {self._name(volume.file) for volume in volumes if volume.file is not None}
+        now = {self._stored_path(volume.file) for volume in volumes if volume.file is not None}
         changes = {name: name in now for name in now | self._served.keys() if self._served.get(name) != (name in now)}
-        self._tell_left(sorted(changes.keys() - now))
+        self._warn_orphaned(sorted(changes.keys() - now))
         self._served |= changes
         try:
             await self._store.save_files(changes)
         except MediumFailure as error:
             log.warning("%s: should one be missing at the next start, a new one is made", error)
 
-    def _tell_left(self, names: Iterable[str]) -> None:
+    def _warn_orphaned(self, names: Iterable[str]) -> None:
         """A volume that has another name has another file, too, and nobody may have meant that."""
         for name in names:
             path = os.path.abspath(self._base / name)
             if os.path.exists(path):
                 log.warning("no volume has %s now: it stays as it is. Was one renamed? Give it file=%s", path, path)
 
-    def _name(self, file: str) -> str:
+    def _stored_path(self, file: str) -> str:
         base, path = os.path.abspath(self._base), os.path.abspath(self._base / file)
         return os.path.relpath(path, base) if Path(path).is_relative_to(base) else path
 
 
-def _miss(path: Path, *, beside_metadata: bool) -> None:
+def _report_missing(path: Path, *, beside_metadata: bool) -> None:
     """Raises ``UserError``, unless the metadata are there and the file is not: then somebody has removed it."""
     if not beside_metadata:
         raise UserError(
@@ -85,7 +85,7 @@ def _miss(path: Path, *, beside_metadata: bool) -> None:
     log.warning("volume file %s was removed: a new, empty one is made", path)
 
 
-def _size(path: Path) -> int | None:
+def _file_size(path: Path) -> int | None:
     try:
         return path.stat().st_size
     except OSError:

@@ -10,7 +10,7 @@ from typing import NoReturn
 
 from storage_model.errors import UserError
 
-_LOCK = "lock"
+_LOCK_FILE = "lock"
 """A file of its own, as NFS locks no directories."""
 
 
@@ -25,15 +25,15 @@ class StateDirectory:
             with suppress(FileExistsError):
                 path.mkdir(mode=0o700)
             _check_owners(path)
-            self._lock = os.open(path / _LOCK, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+            self._lock = os.open(path / _LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
         except OSError as error:
             reason = "not a directory" if isinstance(error, FileExistsError | NotADirectoryError) else error.strerror
-            _refuse(path, str(reason))
+            _raise_unusable(path, str(reason))
         try:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
             os.close(self._lock)
-            _refuse(path, "in use by another array: each needs one of its own")
+            _raise_unusable(path, "in use by another array: each needs one of its own")
 
     def close(self) -> None:
         os.close(self._lock)
@@ -44,16 +44,16 @@ def _check_owners(path: Path) -> None:
     _check_owner(path, path, os.lstat(path))  # of a symbolic link, too: who made it says where it leads
     status = os.stat(path)
     if not stat.S_ISDIR(status.st_mode):
-        _refuse(path, "not a directory")
+        _raise_unusable(path, "not a directory")
     _check_owner(path, path, status)
     if status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
-        _refuse(path, f"others can write it: chmod go-w {path}, or name a new directory in it")
+        _raise_unusable(path, f"others can write it: chmod go-w {path}, or name a new directory in it")
     with os.scandir(path) as entries:
         for entry in entries:
             status = entry.stat(follow_symlinks=False)
             _check_owner(path, Path(entry), status)
             if stat.S_ISREG(status.st_mode) and status.st_mode & stat.S_IWOTH:
-                _refuse(path, f"everybody can write {entry.name} in it: chmod o-w {entry.path}")
+                _raise_unusable(path, f"everybody can write {entry.name} in it: chmod o-w {entry.path}")
 
 
 def _check_owner(directory: Path, path: Path, status: os.stat_result) -> None:
@@ -61,15 +61,15 @@ def _check_owner(directory: Path, path: Path, status: os.stat_result) -> None:
     if status.st_uid not in (ours, 0):
         what = "it" if path == directory else f"{path.name} in it"
         mend = f"if you trust {what}: chown -h {ours} {path}"
-        _refuse(directory, f"{what} belongs to {_user(status.st_uid)}, not to {_user(ours)}; {mend}")
+        _raise_unusable(directory, f"{what} belongs to {_user_name(status.st_uid)}, not to {_user_name(ours)}; {mend}")
 
 
-def _user(number: int) -> str:
+def _user_name(number: int) -> str:
     try:
         return pwd.getpwuid(number).pw_name
     except KeyError:
         return f"user {number}"
 
 
-def _refuse(path: Path, reason: str) -> NoReturn:
+def _raise_unusable(path: Path, reason: str) -> NoReturn:
     raise UserError(f"state directory {path}: {reason}") from None

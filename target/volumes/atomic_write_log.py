@@ -15,13 +15,13 @@ from zlib import crc32
 
 from storage_model.errors import UserError
 from storage_model.volume import Buffer
-from target.volumes.directory_sync import sync_parent_directory
+from target.volumes.file_system import sync_parent_directory
 from target.volumes.flagged_io import write_durably
 
 _MAGIC = b"PVATOMIC"
 _HEADER = Struct(">8sQII")  # magic, offset and length of the data in the volume, checksum of both and of the data
-_PLACE = Struct(">QI")
-_CLEARED = bytes(_HEADER.size)
+_OFFSET_AND_LENGTH = Struct(">QI")
+_EMPTY_HEADER = bytes(_HEADER.size)
 
 
 def log_path(volume: Path) -> Path:
@@ -50,7 +50,7 @@ class AtomicWriteLog:
             self._descriptor = os.open(self._path, flags, 0o600)
             sync_parent_directory(self._path)
         try:
-            _write_durably(self._descriptor, 0, _record(offset_bytes, data))
+            _write_durably(self._descriptor, 0, _encode_record(offset_bytes, data))
             try:
                 _write_durably(volume, offset_bytes, data)
             except OSError:
@@ -63,7 +63,7 @@ class AtomicWriteLog:
     def _clear(self) -> None:
         """Durable too: a later write of the same blocks must not be undone by what is written here."""
         try:
-            _write_durably(self._descriptor, 0, _CLEARED)
+            _write_durably(self._descriptor, 0, _EMPTY_HEADER)
         except OSError:
             self._path.unlink()
             sync_parent_directory(self._path)
@@ -84,7 +84,7 @@ class AtomicWriteLog:
             self._descriptor = -1
 
 
-def finish_atomic_write(volume: int, path: Path, size_bytes: int, *, read_only: bool) -> None:
+def replay_atomic_write(volume: int, path: Path, size_bytes: int, *, read_only: bool) -> None:
     """Finish the write that a crash has interrupted, before anybody reads. ``volume`` is open and locked.
 
     Raises ``UserError`` with one line that names the volume.
@@ -95,7 +95,7 @@ def finish_atomic_write(volume: int, path: Path, size_bytes: int, *, read_only: 
             header = file.read(_HEADER.size)
             if any(byte not in (0, ours) for byte, ours in zip(header, _MAGIC, strict=False)):
                 return  # somebody else's; ours may have been cut short, or half cleared
-            found = _decode(header, file)
+            found = _decode_record(header, file)
         if found is not None and found[0] + len(found[1]) <= size_bytes:
             if read_only:
                 raise UserError(f"volume file {path}: {log.name} has a write to finish: serve it writable once")
@@ -109,18 +109,18 @@ def finish_atomic_write(volume: int, path: Path, size_bytes: int, *, read_only: 
         raise UserError(f"volume file {path}: cannot finish the write in {log.name}: {error.strerror}") from error
 
 
-def _record(offset_bytes: int, data: Buffer) -> bytes:
-    checksum = crc32(data, crc32(_PLACE.pack(offset_bytes, len(data))))
+def _encode_record(offset_bytes: int, data: Buffer) -> bytes:
+    checksum = crc32(data, crc32(_OFFSET_AND_LENGTH.pack(offset_bytes, len(data))))
     return b"".join((_HEADER.pack(_MAGIC, offset_bytes, len(data), checksum), data))
 
 
-def _decode(header: bytes, file: BinaryIO) -> tuple[int, bytes] | None:
+def _decode_record(header: bytes, file: BinaryIO) -> tuple[int, bytes] | None:
     """Offset and data; None when it was not written to its end: then the volume was not touched."""
     if len(header) < _HEADER.size:
         return None
     magic, offset_bytes, length, checksum = _HEADER.unpack(header)
     data = file.read(length)
-    expected = crc32(data, crc32(_PLACE.pack(offset_bytes, length)))
+    expected = crc32(data, crc32(_OFFSET_AND_LENGTH.pack(offset_bytes, length)))
     return (offset_bytes, data) if magic == _MAGIC and len(data) == length and checksum == expected else None
 
 

@@ -9,13 +9,15 @@ from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 
-from storage_model.differential_bitmap import PAGE_BYTES, DifferentialBitmap
 from storage_model.errors import UserError
+from storage_model.pair.dirty_bitmap import PAGE_BYTES, DirtyBitmap
 from storage_model.volume import MediumFailure
-from target.volumes.directory_sync import sync_parent_directory
+from target.volumes.file_system import sync_parent_directory
 from target.volumes.worker_threads import WorkerThreads
 
-_MEND = "nothing was changed. Without this file every region counts as different, and the next resync copies all"
+_RECOVERY_HINT = (
+    "nothing was changed. Without this file every region counts as different, and the next resync copies all"
+)
 
 
 class BitmapFile:
@@ -26,7 +28,7 @@ class BitmapFile:
         self._path = path
         self._file = -1
 
-    def load(self, bitmap: DifferentialBitmap, *, paired: bool, new_from: int | None = None) -> bool:
+    def load(self, bitmap: DirtyBitmap, *, paired: bool, new_from: int | None = None) -> bool:
         """Take over what was saved; False if there was nothing: then every region of a pair counts as different.
 
         That is on the medium before the file has its name: a start that ends here leaves none behind that says less.
@@ -40,20 +42,20 @@ class BitmapFile:
                 saved = saved.ljust(len(bitmap.to_bytes()), b"\0")
             if not saved:
                 if paired:
-                    bitmap.mark_all()
+                    bitmap.set_all_dirty()
                 self._create(bitmap.to_bytes())
             self._file = os.open(self._path, os.O_RDWR | os.O_CLOEXEC)
             bitmap.load(saved or bitmap.to_bytes())
             if new_from is not None:
-                bitmap.mark_from(new_from)
+                bitmap.set_dirty_from(new_from)
             # A mark that was being saved may be in the page cache only. If its flush has failed, the kernel takes it
             # for written, and has told only the process before this one. It is trusted from here.
             os.pwrite(self._file, bitmap.to_bytes(), 0)
             os.fdatasync(self._file)
         except OSError as error:
-            raise UserError(f"{self._path}: {error.strerror}; {_MEND}") from None
+            raise UserError(f"{self._path}: {error.strerror}; {_RECOVERY_HINT}") from None
         except ValueError as error:
-            raise UserError(f"{self._path}: damaged, {error}; {_MEND}") from None
+            raise UserError(f"{self._path}: damaged, {error}; {_RECOVERY_HINT}") from None
         return bool(saved)
 
     def _create(self, bits: bytes) -> None:

@@ -15,10 +15,10 @@ from target.runtime.machine_identity import machine_identity
 
 _BLKSSZGET = 0x1268
 """linux/fs.h: the bytes of a device's logical block."""
-_GLOBAL_NAMES = ("dm/uuid", "md/uuid", "wwid", "device/wwid")
+_GLOBAL_ID_FILES = ("dm/uuid", "md/uuid", "wwid", "device/wwid")
 """Files in sysfs with a name that no other device has, on any machine. LVM's is in dm/uuid."""
-_LOCAL_NAMES = (("loop/backing_file", "loop/offset"), ("dm/name",), ("serial",))
-_LASTING_LINK = re.compile(r"^S:((?:zvol|disk/by-id|drbd/by-res|rbd)/.+)$", re.MULTILINE)
+_LOCAL_ID_FILES = (("loop/backing_file", "loop/offset"), ("dm/name",), ("serial",))
+_PERSISTENT_LINK = re.compile(r"^S:((?:zvol|disk/by-id|drbd/by-res|rbd)/.+)$", re.MULTILINE)
 """In udev's notes: links that lead to the same device after a restart of the machine. Of a zvol nothing else does."""
 
 
@@ -49,33 +49,33 @@ def check_device(descriptor: int, path: Path, size_bytes: int | None, block_leng
     return size_bytes
 
 
-def device_identity(descriptor: int) -> str:
+def device_volume_id(descriptor: int) -> str:
     """32 hexadecimal digits, made of what names the device for as long as it exists."""
     number = os.fstat(descriptor).st_rdev
     node = f"{os.major(number)}:{os.minor(number)}"
-    return sha256(_lasting_name(Path("/sys/dev/block", node).resolve(), node).encode()).hexdigest()[:32]
+    return sha256(_persistent_name(Path("/sys/dev/block", node).resolve(), node).encode()).hexdigest()[:32]
 
 
-def _lasting_name(system: Path, node: str) -> str:
+def _persistent_name(system: Path, node: str) -> str:
     if (system / "partition").exists():
-        whole = _lasting_name(system.parent, _read(system.parent / "dev"))
-        return f"{whole} {_read(system / 'partition')} {_read(system / 'start')}"
-    for name in _GLOBAL_NAMES:
-        if value := _read(system / name):
+        whole = _persistent_name(system.parent, _read_sysfs(system.parent / "dev"))
+        return f"{whole} {_read_sysfs(system / 'partition')} {_read_sysfs(system / 'start')}"
+    for name in _GLOBAL_ID_FILES:
+        if value := _read_sysfs(system / name):
             return value
     return f"{machine_identity()} {next(_local_names(system, node))}"
 
 
 def _local_names(system: Path, node: str) -> Iterator[str]:
-    for names in _LOCAL_NAMES:
-        if values := [value for name in names if (value := _read(system / name))]:
+    for names in _LOCAL_ID_FILES:
+        if values := [value for name in names if (value := _read_sysfs(system / name))]:
             yield " ".join(values)
     with suppress(OSError):
-        yield from sorted(_LASTING_LINK.findall(Path("/run/udev/data", f"b{node}").read_text(errors="replace")))
+        yield from sorted(_PERSISTENT_LINK.findall(Path("/run/udev/data", f"b{node}").read_text(errors="replace")))
     yield system.name
 
 
-def _read(path: Path) -> str:
+def _read_sysfs(path: Path) -> str:
     try:
         return path.read_text(errors="replace").strip()
     except OSError:

@@ -14,18 +14,18 @@ from pathlib import Path
 from typing import Protocol
 
 from storage_model.errors import UserError
+from storage_model.options.secret import SecretSource
 from storage_model.process.secret_files import read_secret_file
-from storage_model.secret import SecretSource
 from storage_model.volume import AtomicVolume, Buffer, Extent, MediumFailure, Volume
 from target.volumes.block_cipher import KEY_BYTES, BlockCipher
-from target.volumes.directory_sync import sync_parent_directory
+from target.volumes.file_system import sync_parent_directory
 
-_DIRECT_BYTES = 64 << 10
+_MAX_INLINE_BYTES = 64 << 10
 """Larger pieces are encrypted in a thread."""
 _MAX_KEY_FILE_BYTES = 64 << 10
 
 
-class StoredVolume(Volume, AtomicVolume, Protocol):
+class EncryptableVolume(Volume, AtomicVolume, Protocol):
     """What can be encrypted: a volume in a file or in memory."""
 
 
@@ -44,8 +44,8 @@ class KeyFile:
             if volume.exists() and volume.stat().st_size and not path.exists():
                 raise UserError(f"volume file {volume}: its key {path} is missing, without which it cannot be read")
             if not path.exists():
-                _make(path)
-            key = read_secret_file(SecretSource(str(path), where="key file", joint=" "), _MAX_KEY_FILE_BYTES)
+                _create_key_file(path)
+            key = read_secret_file(SecretSource(str(path), key_label="key file", separator=" "), _MAX_KEY_FILE_BYTES)
         except OSError as error:
             raise UserError(f"key file {path}: {error.strerror}") from None
         if len(key) != KEY_BYTES:
@@ -58,12 +58,12 @@ class KeyFile:
     def replace(self) -> bytes:
         """Overwrite the key in place, durable on return; raises OSError, and then either key may be there."""
         key = os.urandom(KEY_BYTES)
-        _write(self._path, key)
+        _write_key(self._path, key)
         self.key = key
         return key
 
 
-class KeyInMemory:
+class MemoryKey:
     """For a volume in memory."""
 
     def __init__(self) -> None:
@@ -91,19 +91,19 @@ def _key_path(volume: Path) -> Path:
     return volume.with_name(volume.name + ".key")
 
 
-def _make(path: Path) -> None:
+def _create_key_file(path: Path) -> None:
     """A new key under a name of its own first: after a crash there is a whole key or none."""
     descriptor, name = tempfile.mkstemp(prefix=f"{path.name}.", dir=path.parent)  # only its owner can read it
     os.close(descriptor)
     try:
-        _write(Path(name), os.urandom(KEY_BYTES))
+        _write_key(Path(name), os.urandom(KEY_BYTES))
         os.link(name, path)  # not renamed: a key that another process has made since stays
     finally:
         os.unlink(name)
     sync_parent_directory(path)
 
 
-def _write(path: Path, key: bytes) -> None:
+def _write_key(path: Path, key: bytes) -> None:
     descriptor = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
     try:
         os.pwrite(descriptor, key, 0)
@@ -113,45 +113,45 @@ def _write(path: Path, key: bytes) -> None:
 
 
 class EncryptedVolume:
-    """Implements ``Volume``, ``AtomicVolume`` and ``KeyedVolume`` over ``stored``, which it does not own."""
+    """Implements ``Volume``, ``AtomicVolume`` and ``EncryptingVolume`` over ``stored``, which it does not own."""
 
-    def __init__(self, stored: StoredVolume, key: KeyFile | KeyInMemory) -> None:
-        self._stored = stored
+    def __init__(self, stored: EncryptableVolume, key: KeyFile | MemoryKey) -> None:
+        self._backing = stored
         self._key = key
         self._cipher = BlockCipher(key.key, stored.block_length)
 
     @property
     def size_bytes(self) -> int:
-        return self._stored.size_bytes
+        return self._backing.size_bytes
 
     @property
     def block_length(self) -> int:
-        return self._stored.block_length
+        return self._backing.block_length
 
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
-        data = await self._stored.read(offset_bytes, length_bytes)
-        return await _off_the_loop(self._decrypt, offset_bytes, data)
+        data = await self._backing.read(offset_bytes, length_bytes)
+        return await _run_cipher(self._decrypt, offset_bytes, data)
 
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
-        await self._stored.write(offset_bytes, await _off_the_loop(self._encrypt, offset_bytes, data), fua=fua)
+        await self._backing.write(offset_bytes, await _run_cipher(self._encrypt, offset_bytes, data), fua=fua)
 
     async def write_atomic(self, offset_bytes: int, data: Buffer) -> None:
-        await self._stored.write_atomic(offset_bytes, await _off_the_loop(self._encrypt, offset_bytes, data))
+        await self._backing.write_atomic(offset_bytes, await _run_cipher(self._encrypt, offset_bytes, data))
 
-    async def forget_atomic_writes(self) -> None:
-        await self._stored.forget_atomic_writes()
+    async def erase_atomic_journal(self) -> None:
+        await self._backing.erase_atomic_journal()
 
     async def flush(self) -> None:
-        await self._stored.flush()
+        await self._backing.flush()
 
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
-        await self._stored.unmap(offset_bytes, length_bytes)
+        await self._backing.unmap(offset_bytes, length_bytes)
 
     async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
-        return await self._stored.block_status(offset_bytes, length_bytes)
+        return await self._backing.block_status(offset_bytes, length_bytes)
 
     async def close(self) -> None:
-        await self._stored.close()
+        await self._backing.close()
 
     async def replace_key(self) -> None:
         try:
@@ -175,7 +175,7 @@ class EncryptedVolume:
         return plain
 
 
-async def _off_the_loop(work: Callable[[int, Buffer], Buffer], offset_bytes: int, data: Buffer) -> Buffer:
-    if len(data) <= _DIRECT_BYTES:
+async def _run_cipher(work: Callable[[int, Buffer], Buffer], offset_bytes: int, data: Buffer) -> Buffer:
+    if len(data) <= _MAX_INLINE_BYTES:
         return work(offset_bytes, data)
     return await asyncio.to_thread(work, offset_bytes, data)

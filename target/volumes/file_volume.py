@@ -32,30 +32,29 @@ from typing import Any, Final, TypeVar
 
 from storage_model.errors import UserError
 from storage_model.volume import Buffer, Extent, FileRange, MediumFailure, SpaceExhausted, VolumeError
-from target.runtime.relieved_loop import Relief, relief_of_loop
-from target.volumes.atomic_write_log import AtomicWriteLog, finish_atomic_write
+from target.runtime.loop_handoff import Handoff, current_handoff
+from target.volumes.atomic_write_log import AtomicWriteLog, replay_atomic_write
 from target.volumes.block_device import check_device, is_block_device, is_missing_device
 from target.volumes.file_extents import FileExtents
+from target.volumes.file_system import PageCache, is_on_memory_fs
 from target.volumes.flagged_io import read_cached, write_durably
-from target.volumes.memory_file_system import lies_in_memory
-from target.volumes.page_cache import PageCache
-from target.volumes.unflushed_writes import EXACT_LIMIT, UnflushedWrites
-from target.volumes.volume_identity import volume_identity
+from target.volumes.unflushed_writes import MAX_EXACT_RANGES, UnflushedWrites
+from target.volumes.volume_identity import ensure_volume_id
 from target.volumes.worker_threads import WorkerThreads
 from target.volumes.write_back_errors import WriteBackErrors
 
 log = logging.getLogger("pairvol.array")
 
-_THREADS = 4
-_DIRECT_BYTES: Final = 256 << 10
+_MAX_THREADS = 4
+_MAX_INLINE_BYTES: Final = 256 << 10
 """Reads and writes of up to so many bytes are made on the event loop.
 
 At 256 KiB that costs 25 to 50 % less CPU per command than a thread. One command alone takes half the time. At 1 MiB
 threads cost no more, and others on the loop would notice the copy.
 """
-_LENT_BYTES_MAX: Final = 1 << 20
+_MAX_ZERO_COPY_BYTES: Final = 1 << 20
 """The kernel sends reads of up to so many bytes from the page cache: the loop copies what the socket refuses."""
-_LONG_BYTES: Final = 32 << 10
+_MIN_CACHESTAT_BYTES: Final = 32 << 10
 """A read of so many bytes is worth the question whether it is cached.
 
 A cached one needs no memory that was filled with zeros before, and its data digest no copy. At 256 KiB that is 25 µs
@@ -63,10 +62,10 @@ instead of 33.
 """
 _STALL_SECONDS: Final = 0.02
 """A copy into the page cache that takes longer has waited for the disk: the kernel throttles who writes too fast."""
-_AFTER_STALL_SECONDS = 1.0
+_STALL_BACKOFF_SECONDS = 1.0
 _HUNG_SECONDS = 1.0
 """A write that a worker thread has been executing for longer counts as hung."""
-_WITHIN_PAGE: Final = 4095
+_PAGE_OFFSET_MASK: Final = 4095
 _ZERO_CHUNK_BYTES = 1 << 20
 
 _FALLOC_FL_KEEP_SIZE = 0x01
@@ -97,29 +96,29 @@ class FileVolume:
     ) -> None:
         self._descriptor = descriptor
         self.path = path
-        self.identity: Final = identity
+        self.volume_id: Final = identity
         """Which medium it is, 32 hexadecimal digits: lasting, and the same by whatever path it is opened."""
         self.read_only = read_only
-        self._thin = thin
+        self._is_thin = thin
         self._unmap_mode = _FALLOC_FL_KEEP_SIZE | (_FALLOC_FL_PUNCH_HOLE if thin else _FALLOC_FL_ZERO_RANGE)
         self._size_bytes = size_bytes
         self._block_length = block_length
-        self._workers = WorkerThreads(_THREADS, f"volume-{path.name}")
-        self._in_memory = lies_in_memory(descriptor)
+        self._workers = WorkerThreads(_MAX_THREADS, f"volume-{path.name}")
+        self._is_in_memory = is_on_memory_fs(descriptor)
         self._cache = PageCache(descriptor)
-        self._can_tell_cached = not self._in_memory  # by RWF_NOWAIT, as far as is known
-        self._write_in_threads_until = self._stalls_watched_until = 0.0  # of the monotonic clock
-        self._held = False  # on the event loop: others find it so when the disk hangs
-        self._let_go: asyncio.Event | None = None  # of who waits for that
+        self._supports_nowait = not self._is_in_memory  # by RWF_NOWAIT, as far as is known
+        self._write_in_threads_until = self._detect_stalls_until = 0.0  # of the monotonic clock
+        self._is_writing_inline = False  # on the event loop: others find it so when the disk hangs
+        self._inline_write_done: asyncio.Event | None = None  # of who waits for that
         self._changing_since: dict[int, float] = {}  # by worker thread, of the monotonic clock
         self._extents = FileExtents(descriptor, block_length)
         self._can_unmap = True
         self._atomic_log: AtomicWriteLog | None = None
         self._errors = WriteBackErrors(descriptor)
-        self._errors_known = 0
+        self._errors_seen = 0
         self.unflushed = UnflushedWrites()
         """Set anew by who opens a file again that had lost something."""
-        self.first_flush_due = False
+        self.needs_first_flush = False
         """True until a flush has told whether the disk keeps what a process before this one has written."""
 
     @classmethod
@@ -150,26 +149,26 @@ class FileVolume:
             if not thin and not read_only and not is_block_device(path):
                 _allocate(descriptor, path, size_bytes, new)
             # A log beside a file that is new is that of one which was there before: it does not belong into this one.
-            finish_atomic_write(descriptor, path, 0 if new else size_bytes, read_only=read_only)
-            identity = volume_identity(descriptor, path, new=new)
+            replay_atomic_write(descriptor, path, 0 if new else size_bytes, read_only=read_only)
+            identity = ensure_volume_id(descriptor, path, new=new)
         except BaseException:
             os.close(descriptor)
             raise
         volume = cls(descriptor, path, size_bytes, block_length, read_only, thin, identity)
         if not read_only and (not new or is_block_device(path)):
-            volume._inherit()
+            volume._track_inherited_writes()
         return volume
 
-    def _inherit(self) -> None:
+    def _track_inherited_writes(self) -> None:
         """Most often all is on the disk, and the kernel knows it: then nothing has to be flushed."""
-        if self._in_memory:
+        if self._is_in_memory:
             return
         errors = self._errors
-        errors.after(lambda: None)  # one that nobody was told of yet: its pages count as written
-        if errors.count or not errors.can_tell or not self._cache.is_clean(self._size_bytes):
-            self.unflushed.write(0, self._size_bytes)
-            self.first_flush_due = True
-            self._hear_errors()
+        errors.run_and_check(lambda: None)  # one that nobody was told of yet: its pages count as written
+        if errors.count or not errors.has_probe or not self._cache.is_clean(self._size_bytes):
+            self.unflushed.record_write(0, self._size_bytes)
+            self.needs_first_flush = True
+            self._handle_writeback_errors()
 
     @property
     def size_bytes(self) -> int:
@@ -180,29 +179,31 @@ class FileVolume:
         return self._block_length
 
     @property
-    def hangs(self) -> bool:
+    def is_stalled(self) -> bool:
         """True while the disk blocks a write, in a callback of the event loop or in a worker thread."""
         now = monotonic()
-        return self._held or any(now - since > _HUNG_SECONDS for since in self._changing_since.copy().values())
+        return self._is_writing_inline or any(
+            now - since > _HUNG_SECONDS for since in self._changing_since.copy().values()
+        )
 
     @cached_property
-    def _relief(self) -> Relief | None:
-        return relief_of_loop()
+    def _handoff(self) -> Handoff | None:
+        return current_handoff()
 
     @property
-    def has_lost(self) -> bool:
+    def has_lost_writes(self) -> bool:
         """``CachedVolume``: something was written and could not be written back."""
-        return bool(self.unflushed.lost)
+        return bool(self.unflushed.lost_ranges)
 
-    def forget_lost(self) -> None:
+    def clear_lost_writes(self) -> None:
         """``CachedVolume``: somebody else sees to it."""
-        self._errors.hear_all()
-        self._errors_known = self._errors.count
-        self.unflushed.forget_lost()
+        self._errors.drain()
+        self._errors_seen = self._errors.count
+        self.unflushed.clear_lost()
 
     def file_bytes(self) -> int:
         """What the file has now: more than the volume when somebody has made it larger."""
-        return _size_of(self._descriptor)
+        return _file_size(self._descriptor)
 
     async def grow(self, size_bytes: int) -> None:
         """To a larger size, the file with it if that is smaller. Raises UserError; then nothing has changed."""
@@ -212,9 +213,11 @@ class FileVolume:
 
     def read_now(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
         """``DirectVolume``: when the page cache has all of it."""
-        if length_bytes > _LENT_BYTES_MAX or not (self._can_tell_cached or self._in_memory):
+        if length_bytes > _MAX_ZERO_COPY_BYTES or not (self._supports_nowait or self._is_in_memory):
             return None
-        if self._in_memory or (length_bytes >= _LONG_BYTES and self._cache.has(offset_bytes, length_bytes)):
+        if self._is_in_memory or (
+            length_bytes >= _MIN_CACHESTAT_BYTES and self._cache.is_cached(offset_bytes, length_bytes)
+        ):
             try:
                 data = os.pread(self._descriptor, length_bytes, offset_bytes)
             except OSError:
@@ -228,38 +231,45 @@ class FileVolume:
             pass  # whatever it is: ``read`` meets it again
         return None
 
-    def read_run(self, offset_bytes: int, places: list[memoryview]) -> bool:
-        """``RunVolume``: when the page cache has all of it."""
+    def readv_now(self, offset_bytes: int, places: list[memoryview]) -> bool:
+        """``VectoredVolume``: when the page cache has all of it."""
         try:
-            done = (os.preadv if self._in_memory else read_cached)(self._descriptor, places, offset_bytes)
+            done = (os.preadv if self._is_in_memory else read_cached)(self._descriptor, places, offset_bytes)
         except OSError:
             return False
         return done == (len(places[0]) if len(places) == 1 else sum(map(len, places)))
 
-    def write_run(self, offset_bytes: int, parts: list[memoryview]) -> bool:
-        """``RunVolume``: whole pages, while the disk makes nobody wait."""
+    def writev_now(self, offset_bytes: int, parts: list[memoryview]) -> bool:
+        """``VectoredVolume``: whole pages, while the disk makes nobody wait."""
         length = len(parts[0]) if len(parts) == 1 else sum(map(len, parts))
-        if (offset_bytes | length) & _WITHIN_PAGE or self._held or self._relief is None:
+        if (offset_bytes | length) & _PAGE_OFFSET_MASK or self._is_writing_inline or self._handoff is None:
             return False
         if self._write_in_threads_until and monotonic() < self._write_in_threads_until:
             return False
         try:
-            return self._on_loop(os.pwritev, parts, offset_bytes, length) == length
+            return self._write_inline(os.pwritev, parts, offset_bytes, length) == length
         except OSError:
             return False
 
-    def lend_now(self, offset_bytes: int, length_bytes: int) -> FileRange | None:
+    def file_range_now(self, offset_bytes: int, length_bytes: int) -> FileRange | None:
         """``DirectVolume``: as ``read_now``, but with nothing copied."""
-        if length_bytes > _LENT_BYTES_MAX or not (self._in_memory or self._cache.has(offset_bytes, length_bytes)):
+        if length_bytes > _MAX_ZERO_COPY_BYTES or not (
+            self._is_in_memory or self._cache.is_cached(offset_bytes, length_bytes)
+        ):
             return None
         return FileRange(self._descriptor, offset_bytes, length_bytes)
 
     def can_write_now(self, offset_bytes: int, data: Buffer) -> bool:
         """``DirectVolume``: whole pages, while the disk makes nobody wait."""
         length = len(data)
-        if length > _DIRECT_BYTES or (offset_bytes | length) & _WITHIN_PAGE or self._in_memory or self._held:
+        if (
+            length > _MAX_INLINE_BYTES
+            or (offset_bytes | length) & _PAGE_OFFSET_MASK
+            or self._is_in_memory
+            or self._is_writing_inline
+        ):
             return False
-        if self._relief is None:
+        if self._handoff is None:
             return False
         return not self._write_in_threads_until or monotonic() >= self._write_in_threads_until
 
@@ -267,61 +277,63 @@ class FileVolume:
         """To the page cache: on the event loop until the kernel makes that wait, then in threads until it does not."""
         length = len(data)
         try:
-            done = self._on_loop(os.pwrite, data, offset_bytes, length)
+            done = self._write_inline(os.pwrite, data, offset_bytes, length)
             if done < length:
                 self._write_all(memoryview(data)[done:], offset_bytes + done)
         except OSError as error:
-            raise _volume_error(error, self.path, writes=True, offset_bytes=offset_bytes) from error
+            raise _to_volume_error(error, self.path, writes=True, offset_bytes=offset_bytes) from error
 
-    def _on_loop(self, write: Callable[[int, Any, int], int], data: Any, offset_bytes: int, length_bytes: int) -> int:
+    def _write_inline(
+        self, write: Callable[[int, Any, int], int], data: Any, offset_bytes: int, length_bytes: int
+    ) -> int:
         """``write`` to the file in a callback of the event loop, with which others go on if the disk hangs."""
         recent = self.unflushed.recent
         recent.append((offset_bytes, length_bytes))
-        if len(recent) > EXACT_LIMIT:
-            self.unflushed.condense()
-        relief = self._relief
+        if len(recent) > MAX_EXACT_RANGES:
+            self.unflushed.compact()
+        relief = self._handoff
         assert relief is not None, "only a loop with the handoff writes in its callbacks"
-        at_disk, losses = relief.at_disk, self.unflushed.losses
-        self._held, started = True, monotonic()
-        sleeps = _sleeps_of_this_thread() if started < self._stalls_watched_until else None
+        at_disk, losses = relief.blocking_calls, self.unflushed.loss_count
+        self._is_writing_inline, started = True, monotonic()
+        sleeps = _voluntary_switches() if started < self._detect_stalls_until else None
         visit = self, started
         at_disk.append(visit)
-        if relief.unwatched:
-            relief.watch()
+        if relief.is_monitor_idle:
+            relief.wake_monitor()
         try:
             return write(self._descriptor, data, offset_bytes)
         finally:
             ended = monotonic()
             if ended - started > _STALL_SECONDS:
-                self._stalled(ended, sleeps)
+                self._record_stall(ended, sleeps)
             try:
                 at_disk.remove(visit)
             except ValueError:
-                relief.come_back(visit)
-                if self._let_go is not None:
-                    self._let_go.set()
-                if self.unflushed.losses == losses:  # a flush may have begun and ended before this was written
-                    self.unflushed.write(offset_bytes, length_bytes)
-            self._held = False
+                relief.reacquire_loop(visit)
+                if self._inline_write_done is not None:
+                    self._inline_write_done.set()
+                if self.unflushed.loss_count == losses:  # a flush may have begun and ended before this was written
+                    self.unflushed.record_write(offset_bytes, length_bytes)
+            self._is_writing_inline = False
 
-    def _copy_in(self, offset_bytes: int, data: Buffer) -> None:
+    def _write_buffered(self, offset_bytes: int, data: Buffer) -> None:
         """In a thread."""
         started = monotonic()
-        sleeps = _sleeps_of_this_thread() if started < self._stalls_watched_until else None
+        sleeps = _voluntary_switches() if started < self._detect_stalls_until else None
         self._write_all(data, offset_bytes)
         ended = monotonic()
         if ended - started > _STALL_SECONDS:
-            self._stalled(ended, sleeps)
+            self._record_stall(ended, sleeps)
 
-    def _stalled(self, ended: float, sleeps: int | None) -> None:
+    def _record_stall(self, ended: float, sleeps: int | None) -> None:
         """It may only have lost the processor to others, which a thread would not help: the next one is watched."""
-        self._stalls_watched_until = ended + _AFTER_STALL_SECONDS
-        if sleeps is not None and _sleeps_of_this_thread() > sleeps:
-            self._write_in_threads_until = ended + _AFTER_STALL_SECONDS
+        self._detect_stalls_until = ended + _STALL_BACKOFF_SECONDS
+        if sleeps is not None and _voluntary_switches() > sleeps:
+            self._write_in_threads_until = ended + _STALL_BACKOFF_SECONDS
 
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
-        if length_bytes <= _DIRECT_BYTES:
-            if self._can_tell_cached:
+        if length_bytes <= _MAX_INLINE_BYTES:
+            if self._supports_nowait:
                 buffer = bytearray(length_bytes)
                 try:
                     done = read_cached(self._descriptor, (buffer,), offset_bytes)
@@ -330,31 +342,31 @@ class FileVolume:
                 except OSError as error:  # EAGAIN: nothing of it is cached. Whatever else: the thread finds it again.
                     done = 0
                     if error.errno == errno.EOPNOTSUPP:  # it cannot tell: then it is not asked for every read
-                        self._can_tell_cached = False
+                        self._supports_nowait = False
                 rest = partial(self._read_all, memoryview(buffer)[done:], offset_bytes + done)
-                await self._in_thread(rest, writes=False)
+                await self._run_in_thread(rest, writes=False)
                 return buffer
-            if self._in_memory and self._descriptor >= 0:
+            if self._is_in_memory and self._descriptor >= 0:
                 return self._read_bytes(offset_bytes, length_bytes)
-        return await self._in_thread(partial(self._read_bytes, offset_bytes, length_bytes), writes=False)
+        return await self._run_in_thread(partial(self._read_bytes, offset_bytes, length_bytes), writes=False)
 
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
         length = len(data)
-        if length <= _DIRECT_BYTES:
-            if self._in_memory:
+        if length <= _MAX_INLINE_BYTES:
+            if self._is_in_memory:
                 self._write_all(data, offset_bytes)
                 return
-            if not fua and not (offset_bytes | length) & _WITHIN_PAGE:
+            if not fua and not (offset_bytes | length) & _PAGE_OFFSET_MASK:
                 if self.can_write_now(offset_bytes, data):
                     self.write_now(offset_bytes, data)
                 else:
-                    await self._change(offset_bytes, length, partial(self._copy_in, offset_bytes, data))
+                    await self._modify(offset_bytes, length, partial(self._write_buffered, offset_bytes, data))
                 return
         if fua:
             work = partial(self._write_all, data, offset_bytes, durably=True)
-            await self._change_durably(offset_bytes, length, partial(self._errors.after, work, MediumFailure))
+            await self._modify_durably(offset_bytes, length, partial(self._errors.run_and_check, work, MediumFailure))
         else:
-            await self._change(offset_bytes, length, partial(self._write_all, data, offset_bytes))
+            await self._modify(offset_bytes, length, partial(self._write_all, data, offset_bytes))
 
     async def write_atomic(self, offset_bytes: int, data: Buffer) -> None:
         """Written twice, durable each time (see ``atomic_write_log``)."""
@@ -363,44 +375,44 @@ class FileVolume:
         journal, length = self._atomic_log, len(data)
         work = partial(journal.write, self._descriptor, offset_bytes, data)
         # What it raises may be about the log, and no loss of the volume: of that the kernel is asked afterwards.
-        await self._change_durably(offset_bytes, length, partial(self._errors.after, work), journal.executor)
+        await self._modify_durably(offset_bytes, length, partial(self._errors.run_and_check, work), journal.executor)
 
-    async def forget_atomic_writes(self) -> None:
+    async def erase_atomic_journal(self) -> None:
         journal = self._atomic_log
         if journal is not None:
-            await self._in_thread(journal.erase, writes=True, executor=journal.executor)
+            await self._run_in_thread(journal.erase, writes=True, executor=journal.executor)
 
     async def flush(self) -> None:
-        if self._in_memory:  # nothing to do, and no need of a thread for that
+        if self._is_in_memory:  # nothing to do, and no need of a thread for that
             return
         if not self.read_only:
             number = self.unflushed.begin_flush()
-            work = partial(self._errors.after, partial(os.fdatasync, self._descriptor), OSError)
+            work = partial(self._errors.run_and_check, partial(os.fdatasync, self._descriptor), OSError)
             try:
-                await self._in_thread(work, writes=True)
+                await self._run_in_thread(work, writes=True)
             finally:
-                self._hear_errors()
+                self._handle_writeback_errors()
             self.unflushed.end_flush(number)
-            self.first_flush_due = False
-            self._check_lost()
+            self.needs_first_flush = False
+            self._raise_if_writes_lost()
 
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         def punch() -> None:
-            with self._extents.changing():
-                self._punch(offset_bytes, length_bytes)
+            with self._extents.punching_hole():
+                self._punch_hole(offset_bytes, length_bytes)
 
-        await self._change(offset_bytes, length_bytes, punch)
+        await self._modify(offset_bytes, length_bytes, punch)
 
     async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
-        return await self._in_thread(lambda: self._extents.of(offset_bytes, length_bytes), writes=False)
+        return await self._run_in_thread(lambda: self._extents.query(offset_bytes, length_bytes), writes=False)
 
     async def close(self) -> None:
         """Flush and close; a second time does nothing. Waits for what is under way."""
         if self._descriptor < 0:
             return
-        if self._held:
-            self._let_go = self._let_go or asyncio.Event()
-            await self._let_go.wait()
+        if self._is_writing_inline:
+            self._inline_write_done = self._inline_write_done or asyncio.Event()
+            await self._inline_write_done.wait()
         try:
             await self.flush()
         finally:
@@ -412,37 +424,37 @@ class FileVolume:
             self._errors.close()
             os.close(descriptor)
 
-    async def _change(self, offset_bytes: int, length_bytes: int, work: Callable[[], None]) -> None:
+    async def _modify(self, offset_bytes: int, length_bytes: int, work: Callable[[], None]) -> None:
         """In a thread, so that a flush may begin before it and end after it: then it was not flushed."""
         unflushed = self.unflushed
-        unflushed.write(offset_bytes, length_bytes)
-        losses = unflushed.losses
-        await self._in_thread(partial(self._run_change, work), writes=True)
-        if unflushed.losses == losses:  # else it may be among what was lost, and stays there
-            unflushed.write(offset_bytes, length_bytes)
+        unflushed.record_write(offset_bytes, length_bytes)
+        losses = unflushed.loss_count
+        await self._run_in_thread(partial(self._run_change, work), writes=True)
+        if unflushed.loss_count == losses:  # else it may be among what was lost, and stays there
+            unflushed.record_write(offset_bytes, length_bytes)
 
-    async def _change_durably(
+    async def _modify_durably(
         self, offset_bytes: int, length_bytes: int, work: Callable[[], None], executor: ThreadPoolExecutor | None = None
     ) -> None:
         """Make a change that is durable on return. Like a flush, it fails as well while anything else is lost."""
         unflushed = self.unflushed
-        unflushed.write(offset_bytes, length_bytes)
-        losses = unflushed.losses
+        unflushed.record_write(offset_bytes, length_bytes)
+        losses = unflushed.loss_count
         try:
-            await self._in_thread(work, writes=True, executor=executor)
+            await self._run_in_thread(work, writes=True, executor=executor)
         finally:
-            self._hear_errors()
-        if unflushed.losses == losses:
-            unflushed.durable(offset_bytes, length_bytes)
-        self._check_lost()
+            self._handle_writeback_errors()
+        if unflushed.loss_count == losses:
+            unflushed.record_durable_write(offset_bytes, length_bytes)
+        self._raise_if_writes_lost()
 
-    def _hear_errors(self) -> None:
-        if self._errors_known != self._errors.count:
-            self._errors_known = self._errors.count
-            known, inherited = self.has_lost, self.first_flush_due
-            self.unflushed.lose(self._size_bytes)
-            self.first_flush_due = False
-            lost = self.unflushed.lost
+    def _handle_writeback_errors(self) -> None:
+        if self._errors_seen != self._errors.count:
+            self._errors_seen = self._errors.count
+            known, inherited = self.has_lost_writes, self.needs_first_flush
+            self.unflushed.mark_all_lost(self._size_bytes)
+            self.needs_first_flush = False
+            lost = self.unflushed.lost_ranges
             if known or not lost:
                 return
             if inherited:
@@ -461,12 +473,12 @@ class FileVolume:
                 len(lost),
             )
 
-    def _check_lost(self) -> None:
-        lost = self.unflushed.lost
+    def _raise_if_writes_lost(self) -> None:
+        lost = self.unflushed.lost_ranges
         if lost:
             raise MediumFailure(f"{self.path}: the disk has lost what was written", offset_bytes=lost[0][0])
 
-    async def _in_thread(
+    async def _run_in_thread(
         self, work: Callable[[], _T], *, writes: bool, executor: ThreadPoolExecutor | None = None
     ) -> _T:
         if self._descriptor < 0:
@@ -476,12 +488,12 @@ class FileVolume:
                 return await self._workers.run(work)
             return await asyncio.get_running_loop().run_in_executor(executor, work)
         except OSError as error:
-            raise _volume_error(error, self.path, writes=writes) from error
+            raise _to_volume_error(error, self.path, writes=writes) from error
 
     # --- in threads
 
     def _run_change(self, work: Callable[[], None]) -> None:
-        """Call ``work``, and record its start for :attr:`hangs`."""
+        """Call ``work``, and record its start for :attr:`is_stalled`."""
         thread = threading.get_ident()
         self._changing_since[thread] = monotonic()
         try:
@@ -491,7 +503,7 @@ class FileVolume:
 
     def _grow_file(self, size_bytes: int) -> None:
         before = self.file_bytes()
-        if before >= size_bytes and (self._thin or self.read_only):
+        if before >= size_bytes and (self._is_thin or self.read_only):
             return
         if self.read_only:
             raise UserError(
@@ -504,7 +516,7 @@ class FileVolume:
         try:
             if before < size_bytes:
                 os.ftruncate(self._descriptor, size_bytes)
-            if not self._thin and not is_block_device(self.path):
+            if not self._is_thin and not is_block_device(self.path):
                 _allocate(self._descriptor, self.path, size_bytes, False)
         except OSError as error:
             raise UserError(f"volume file {self.path}: cannot make it {size_bytes} bytes: {error.strerror}") from error
@@ -543,9 +555,9 @@ class FileVolume:
             while done < len(data):
                 done += write(self._descriptor, memoryview(data)[done:] if done else data, offset_bytes + done)
         except OSError as error:
-            raise _volume_error(error, self.path, writes=True, offset_bytes=offset_bytes + done) from error
+            raise _to_volume_error(error, self.path, writes=True, offset_bytes=offset_bytes + done) from error
 
-    def _punch(self, offset_bytes: int, length_bytes: int) -> None:
+    def _punch_hole(self, offset_bytes: int, length_bytes: int) -> None:
         if self._can_unmap:
             if _LIBC.fallocate(self._descriptor, self._unmap_mode, offset_bytes, length_bytes) == 0:
                 return
@@ -558,17 +570,17 @@ class FileVolume:
             self._write_all(zeros[: length_bytes - done], offset_bytes + done)
 
 
-def _sleeps_of_this_thread() -> int:
+def _voluntary_switches() -> int:
     return resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw
 
 
-def _volume_error(error: OSError, path: Path, *, writes: bool, offset_bytes: int | None = None) -> VolumeError:
+def _to_volume_error(error: OSError, path: Path, *, writes: bool, offset_bytes: int | None = None) -> VolumeError:
     if writes and error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
         return SpaceExhausted(f"{path}: {error.strerror}")
     return MediumFailure(f"{path}: {error.strerror}", offset_bytes=offset_bytes)
 
 
-def _size_of(descriptor: int) -> int:
+def _file_size(descriptor: int) -> int:
     """The length of a file or a block device, whose length fstat(2) does not tell.
 
     Nothing else uses the descriptor's position.
@@ -590,7 +602,11 @@ def _open_descriptor(path: Path, create: bool, read_only: bool) -> int:
     except IsADirectoryError as error:
         raise UserError(f"volume file {path}: not a regular file") from error
     except PermissionError as error:
-        refused = "no permission to read it" if read_only else "no permission to write it; a write-protected volume can serve it"
+        refused = (
+            "no permission to read it"
+            if read_only
+            else "no permission to write it; a write-protected volume can serve it"
+        )
         raise UserError(f"volume file {path}: {refused}") from error
     except OSError as error:
         if error.errno == errno.EBUSY:

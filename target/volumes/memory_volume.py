@@ -17,7 +17,7 @@ class _Chunk:
         self.mapped = 0
 
 
-def _bits(first: int, count: int) -> int:
+def _bit_mask(first: int, count: int) -> int:
     return ((1 << count) - 1) << first
 
 
@@ -54,7 +54,7 @@ class MemoryVolume:
             chunk = self._chunks.get(index)
             return bytes(length_bytes) if chunk is None else bytes(memoryview(chunk.data)[start:end])
         result = bytearray(length_bytes)
-        for index, start, done, count in _pieces(offset_bytes, length_bytes):
+        for index, start, done, count in _split_into_chunks(offset_bytes, length_bytes):
             chunk = self._chunks.get(index)
             if chunk is not None:
                 result[done : done + count] = memoryview(chunk.data)[start : start + count]
@@ -68,21 +68,21 @@ class MemoryVolume:
             if chunk is None:
                 chunk = self._chunks[index] = _Chunk()
             chunk.data[start:end] = data
-            chunk.mapped |= _bits(start // self._block_length, len(data) // self._block_length)
+            chunk.mapped |= _bit_mask(start // self._block_length, len(data) // self._block_length)
             return
         source = memoryview(data)
-        for index, start, done, count in _pieces(offset_bytes, len(source)):
+        for index, start, done, count in _split_into_chunks(offset_bytes, len(source)):
             chunk = self._chunks.get(index)
             if chunk is None:
                 chunk = self._chunks[index] = _Chunk()
             chunk.data[start : start + count] = source[done : done + count]
-            chunk.mapped |= _bits(start // self._block_length, count // self._block_length)
+            chunk.mapped |= _bit_mask(start // self._block_length, count // self._block_length)
 
     async def write_atomic(self, offset_bytes: int, data: Buffer) -> None:
         """Write in one piece: nobody else runs meanwhile, and nothing could be found after the process."""
         await self.write(offset_bytes, data)
 
-    async def forget_atomic_writes(self) -> None:
+    async def erase_atomic_journal(self) -> None:
         return
 
     async def flush(self) -> None:
@@ -98,7 +98,7 @@ class MemoryVolume:
                 continue
             start = max(offset_bytes - index * CHUNK_BYTES, 0)
             stop = min(offset_bytes + length_bytes - index * CHUNK_BYTES, CHUNK_BYTES)
-            chunk.mapped &= ~_bits(start // self._block_length, (stop - start) // self._block_length)
+            chunk.mapped &= ~_bit_mask(start // self._block_length, (stop - start) // self._block_length)
             if chunk.mapped:
                 chunk.data[start:stop] = bytes(stop - start)
             else:
@@ -111,7 +111,7 @@ class MemoryVolume:
             base = index * CHUNK_BYTES
             if base + CHUNK_BYTES <= offset_bytes or base >= end:
                 continue
-            for start, stop in self._mapped_runs(self._chunks[index].mapped):
+            for start, stop in self._mapped_ranges(self._chunks[index].mapped):
                 low, high = max(base + start, offset_bytes), min(base + stop, end)
                 if low >= high:
                     continue
@@ -119,9 +119,9 @@ class MemoryVolume:
                     runs[-1] = (runs[-1][0], high)
                 else:
                     runs.append((low, high))
-        return _extents(offset_bytes, end, runs)
+        return _build_extents(offset_bytes, end, runs)
 
-    def _mapped_runs(self, mapped: int) -> list[tuple[int, int]]:
+    def _mapped_ranges(self, mapped: int) -> list[tuple[int, int]]:
         """Runs of set bits, as byte ranges inside a chunk."""
         runs = []
         position = 0
@@ -139,7 +139,7 @@ class MemoryVolume:
         self._chunks.clear()
 
 
-def _pieces(offset_bytes: int, length_bytes: int) -> list[tuple[int, int, int, int]]:
+def _split_into_chunks(offset_bytes: int, length_bytes: int) -> list[tuple[int, int, int, int]]:
     """(chunk index, start in the chunk, start in the transfer, length) for each chunk of a range."""
     pieces = []
     done = 0
@@ -151,14 +151,14 @@ def _pieces(offset_bytes: int, length_bytes: int) -> list[tuple[int, int, int, i
     return pieces
 
 
-def _extents(offset_bytes: int, end: int, mapped_runs: list[tuple[int, int]]) -> list[Extent]:
+def _build_extents(offset_bytes: int, end: int, mapped_runs: list[tuple[int, int]]) -> list[Extent]:
     extents = []
     position = offset_bytes
     for start, stop in mapped_runs:
         if position < start:
-            extents.append(Extent(position, start - position, mapped=False))
-        extents.append(Extent(start, stop - start, mapped=True))
+            extents.append(Extent(position, start - position, is_mapped=False))
+        extents.append(Extent(start, stop - start, is_mapped=True))
         position = stop
     if position < end:
-        extents.append(Extent(position, end - position, mapped=False))
+        extents.append(Extent(position, end - position, is_mapped=False))
     return extents

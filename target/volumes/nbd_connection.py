@@ -8,9 +8,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from target.volumes.network_volume import Done, ServerLost, volume_error
+from target.volumes.network_volume import DoneCallback, ServerLost, error_from_errno
 
-CONNECT_SECONDS = 10.0
+CONNECT_TIMEOUT_SECONDS = 10.0
 _KEEPALIVE = {socket.TCP_KEEPIDLE: 10, socket.TCP_KEEPINTVL: 5, socket.TCP_KEEPCNT: 120}
 """A machine that was restarted says so at the first probe. A silent one is waited for long: it may still write."""
 
@@ -22,69 +22,69 @@ class NbdConnection:
         self.nbd = nbd
         self.uri = uri
         self.handle = nbd.NBD()
-        self.lost: Callable[[], None] = lambda: None
+        self.on_disconnect: Callable[[], None] = lambda: None
         self._loop = asyncio.get_running_loop()
         self._socket: socket.socket | None = None  # our own descriptor: libnbd closes its one without a word
-        self._sending = False
+        self._is_sending = False
 
     @property
-    def up(self) -> bool:
+    def is_connected(self) -> bool:
         return self._socket is not None
 
     async def connect(self) -> None:
         """Raises ServerLost."""
-        await asyncio.to_thread(self._shake_hands)
+        await asyncio.to_thread(self._handshake)
         self._socket = socket.socket(fileno=os.dup(self.handle.aio_get_fd()))
         if self._socket.family in (socket.AF_INET, socket.AF_INET6):
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             for option, value in _KEEPALIVE.items():
                 self._socket.setsockopt(socket.IPPROTO_TCP, option, value)
-        self._loop.add_reader(self._socket, self._go_on, self.handle.aio_notify_read)
+        self._loop.add_reader(self._socket, self._on_socket_ready, self.handle.aio_notify_read)
 
-    def _shake_hands(self) -> None:
+    def _handshake(self) -> None:
         handle = self.handle
         try:
             handle.add_meta_context(self.nbd.CONTEXT_BASE_ALLOCATION)
             handle.set_uri_allow_local_file(True)  # keys for TLS: the URI is the operator's own
             handle.aio_connect_uri(self.uri)
-            while handle.aio_is_connecting() and handle.poll(int(CONNECT_SECONDS * 1000)):
+            while handle.aio_is_connecting() and handle.poll(int(CONNECT_TIMEOUT_SECONDS * 1000)):
                 pass
         except self.nbd.Error as error:
             raise ServerLost(f"{self.uri}: {error.string.partition(': ')[2]}") from None
         if not handle.aio_is_ready():
             raise ServerLost(f"{self.uri}: the server does not answer; some take one client at a time")
 
-    def begin(self, command: str, *arguments: object, done: Done) -> None:
+    def submit(self, command: str, *arguments: object, done: DoneCallback) -> None:
         """Send one of libnbd's ``aio_`` commands. Raises VolumeError."""
 
         def ended(error: Any) -> int:
-            done(volume_error(self.uri, error.value) if error.value else None)
+            done(error_from_errno(self.uri, error.value) if error.value else None)
             return 1  # retire it
 
-        if not self.up:
-            raise volume_error(self.uri, errno.ENOTCONN)
+        if not self.is_connected:
+            raise error_from_errno(self.uri, errno.ENOTCONN)
         try:
             getattr(self.handle, command)(*arguments, ended)
         except self.nbd.Error as error:
-            raise volume_error(self.uri, error.errnum or errno.EIO) from None
+            raise error_from_errno(self.uri, error.errnum or errno.EIO) from None
         finally:
-            self._watch()
+            self._update_polling()
 
-    def _go_on(self, notify: Callable[[], None]) -> None:
+    def _on_socket_ready(self, notify: Callable[[], None]) -> None:
         with suppress(self.nbd.Error):  # it has ended all commands then
             notify()
-        self._watch()
+        self._update_polling()
 
-    def _watch(self) -> None:
+    def _update_polling(self) -> None:
         assert self._socket is not None
         direction = self.handle.aio_get_direction()
         if not direction:
             self.close()
-            self.lost()
-        elif bool(direction & self.nbd.AIO_DIRECTION_WRITE) is not self._sending:
-            self._sending = not self._sending
-            if self._sending:
-                self._loop.add_writer(self._socket, self._go_on, self.handle.aio_notify_write)
+            self.on_disconnect()
+        elif bool(direction & self.nbd.AIO_DIRECTION_WRITE) is not self._is_sending:
+            self._is_sending = not self._is_sending
+            if self._is_sending:
+                self._loop.add_writer(self._socket, self._on_socket_ready, self.handle.aio_notify_write)
             else:
                 self._loop.remove_writer(self._socket)
 

@@ -15,21 +15,21 @@ from typing import NamedTuple
 from storage_model.errors import UserError
 from storage_model.volume import Buffer, Extent, InTransition, MediumFailure, VolumeError
 from target.volumes.nbd_connection import NbdConnection
-from target.volumes.network_volume import PATIENCE_SECONDS, Done, NetworkVolume, extents
-from target.volumes.system_modules import system_module
+from target.volumes.network_volume import REQUEST_TIMEOUT_SECONDS, DoneCallback, NetworkVolume, build_extents
+from target.volumes.system_modules import import_system_module
 
 log = logging.getLogger("pairvol.array")
 
-UNFLUSHED_BYTES = 32 << 20
+MAX_UNFLUSHED_BYTES = 32 << 20
 """With so much kept, the next write waits for a flush."""
-_ENTRY_BYTES = 256
-_REQUEST_BYTES = 32 << 20
+_ENTRY_OVERHEAD_BYTES = 256
+_MAX_REQUEST_BYTES = 32 << 20
 """What every server takes that names no limit (NBD protocol, "Size constraints")."""
-_STATUS_BYTES = 1 << 30
-_AGAIN_SECONDS = 0.5
+_MAX_STATUS_BYTES = 1 << 30
+_RECONNECT_DELAY_SECONDS = 0.5
 
 
-class _Change(NamedTuple):
+class _Write(NamedTuple):
     """A write; without ``data`` one of zeros."""
 
     offset_bytes: int
@@ -42,21 +42,21 @@ class NbdVolume(NetworkVolume):
 
     def __init__(self, connection: NbdConnection, identity: str, block_length: int) -> None:
         super().__init__(connection.uri, identity, connection.handle.get_size(), block_length)
-        self._adopt(connection)
-        self._unflushed: deque[_Change] = deque()
+        self._use_connection(connection)
+        self._unflushed: deque[_Write] = deque()
         self._unflushed_bytes = 0
-        self._flushed = 0  # how many changes are
-        self._flushing = asyncio.Lock()
-        self._keeper = asyncio.create_task(self._keep_connected())
+        self._flushed_count = 0  # how many changes are
+        self._flush_lock = asyncio.Lock()
+        self._reconnect_task = asyncio.create_task(self._keep_connected())
         self.open_gate()
 
     @classmethod
     async def open(cls, uri: str, block_length: int, serial: str, *, read_only: bool) -> "NbdVolume":
         """NBD has no name for a disk: the identity comes of ``uri`` and the array's ``serial``. Raises UserError."""
-        connection = NbdConnection(system_module("nbd", uri, "python3-libnbd"), uri)
+        connection = NbdConnection(import_system_module("nbd", uri, "python3-libnbd"), uri)
         try:
             await connection.connect()
-            _check(connection, block_length, block_length)
+            _check_export(connection, block_length, block_length)
             if connection.handle.is_read_only() and not read_only:
                 raise MediumFailure(f"{uri} is read-only: make the volume write-protected")
         except VolumeError as error:
@@ -64,38 +64,38 @@ class NbdVolume(NetworkVolume):
             raise UserError(str(error)) from None
         return cls(connection, hashlib.sha256(f"{serial} {uri}".encode()).hexdigest()[:32], block_length)
 
-    def _adopt(self, connection: NbdConnection) -> None:
+    def _use_connection(self, connection: NbdConnection) -> None:
         handle, nbd = connection.handle, connection.nbd
-        self._connection, connection.lost = connection, self.lose
-        self.stored_bytes = handle.get_size() - handle.get_size() % self.block_length
-        self._step = min(handle.get_block_size(nbd.SIZE_MAXIMUM) or _REQUEST_BYTES, _REQUEST_BYTES)
-        self._flushes, self._zeroes = handle.can_flush(), handle.can_zero()
-        self._tells_holes = handle.can_meta_context(nbd.CONTEXT_BASE_ALLOCATION)
+        self._connection, connection.on_disconnect = connection, self.request_reconnect
+        self.backing_bytes = handle.get_size() - handle.get_size() % self.block_length
+        self._max_request_bytes = min(handle.get_block_size(nbd.SIZE_MAXIMUM) or _MAX_REQUEST_BYTES, _MAX_REQUEST_BYTES)
+        self._can_flush, self._can_zero = handle.can_flush(), handle.can_zero()
+        self._has_block_status = handle.can_meta_context(nbd.CONTEXT_BASE_ALLOCATION)
 
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
         data = memoryview(bytearray(length_bytes))
-        for at, length in self._pieces(length_bytes):
-            await self._request(partial(self._begin, "aio_pread", (data[at : at + length], offset_bytes + at)))
+        for at, length in self._split_request(length_bytes):
+            await self._request(partial(self._submit, "aio_pread", (data[at : at + length], offset_bytes + at)))
         return data
 
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
         data = bytes(data)
-        for at, length in self._pieces(len(data)):
-            await self._change(_Change(offset_bytes + at, length, data[at : at + length]))
+        for at, length in self._split_request(len(data)):
+            await self._write_and_retain(_Write(offset_bytes + at, length, data[at : at + length]))
         if fua:  # not NBD's own FUA: older writes of the same blocks must not be made again either
             await self.flush()
 
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         """By writing zeros, which makes holes where it can: a server may take a trim, and do nothing."""
-        for at, length in self._pieces(length_bytes):
-            await self._change(_Change(offset_bytes + at, length))
+        for at, length in self._split_request(length_bytes):
+            await self._write_and_retain(_Write(offset_bytes + at, length))
 
     async def flush(self) -> None:
         """One at a time: of two, the one that succeeds may owe it to the other, which was told of the error."""
-        wanted, until = self._flushed + len(self._unflushed), self._deadline()
-        async with self._flushing:
-            if self._flushed < wanted:
-                await self._request(self._begin_flush, until)
+        wanted, until = self._flushed_count + len(self._unflushed), self._deadline()
+        async with self._flush_lock:
+            if self._flushed_count < wanted:
+                await self._request(self._submit_flush, until)
 
     async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
         """One request; what the server does not tell in it counts as mapped."""
@@ -104,97 +104,102 @@ class NbdVolume(NetworkVolume):
         def found(context: str, offset: int, told: list[int], error: object) -> None:
             entries[:] = told
 
-        if self._tells_holes:
-            arguments = min(length_bytes, _STATUS_BYTES), offset_bytes, found
-            await self._request(partial(self._begin, "aio_block_status", arguments))
+        if self._has_block_status:
+            arguments = min(length_bytes, _MAX_STATUS_BYTES), offset_bytes, found
+            await self._request(partial(self._submit, "aio_block_status", arguments))
         mapped, at, nbd = [], offset_bytes, self._connection.nbd
         for length, flags in zip(entries[::2], entries[1::2], strict=True):
             if not flags & nbd.STATE_ZERO:  # a hole that does not say so has a backing file's data
                 mapped.append((at, length))
             at += length
-        return extents(offset_bytes, end, [*mapped, (at, max(0, end - at))], self.block_length)
+        return build_extents(offset_bytes, end, [*mapped, (at, max(0, end - at))], self.block_length)
 
     async def close(self) -> None:
-        self.patience = PATIENCE_SECONDS
+        self.timeout_seconds = REQUEST_TIMEOUT_SECONDS
         try:
             await self.flush()
         except InTransition as error:
             raise MediumFailure(f"{error}: {len(self._unflushed)} writes may be lost that nobody has flushed") from None
         finally:
             self.close_gate(MediumFailure)
-            self._keeper.cancel()
-            await asyncio.wait([self._keeper])
+            self._reconnect_task.cancel()
+            await asyncio.wait([self._reconnect_task])
             self._connection.close()
 
-    def _pieces(self, length_bytes: int) -> list[tuple[int, int]]:
-        return [(at, min(self._step, length_bytes - at)) for at in range(0, length_bytes, self._step)]
+    def _split_request(self, length_bytes: int) -> list[tuple[int, int]]:
+        return [
+            (at, min(self._max_request_bytes, length_bytes - at))
+            for at in range(0, length_bytes, self._max_request_bytes)
+        ]
 
-    def _begin(self, command: str, arguments: tuple[object, ...], done: Done) -> None:
-        self._connection.begin(command, *arguments, done=done)
+    def _submit(self, command: str, arguments: tuple[object, ...], done: DoneCallback) -> None:
+        self._connection.submit(command, *arguments, done=done)
 
     # ------------------------------------------------------------------------------------------ what is not flushed
 
-    async def _change(self, change: _Change) -> None:
-        def keep(done: Done, error: VolumeError | None) -> None:  # as the answer comes: the server's end may follow it
+    async def _write_and_retain(self, change: _Write) -> None:
+        def keep(
+            done: DoneCallback, error: VolumeError | None
+        ) -> None:  # as the answer comes: the server's end may follow it
             if error is None:
                 self._unflushed.append(change)
-                self._unflushed_bytes += _ENTRY_BYTES + len(change.data)
+                self._unflushed_bytes += _ENTRY_OVERHEAD_BYTES + len(change.data)
             done(error)
 
-        if self._unflushed_bytes >= UNFLUSHED_BYTES:
+        if self._unflushed_bytes >= MAX_UNFLUSHED_BYTES:
             await self.flush()
-        await self._request(lambda done: self._begin_change(change, partial(keep, done)))
+        await self._request(lambda done: self._submit_write(change, partial(keep, done)))
 
-    def _begin_change(self, change: _Change, done: Done) -> None:
-        if change.data or not self._zeroes:
-            self._begin("aio_pwrite", (change.data or bytes(change.length_bytes), change.offset_bytes), done)
+    def _submit_write(self, change: _Write, done: DoneCallback) -> None:
+        if change.data or not self._can_zero:
+            self._submit("aio_pwrite", (change.data or bytes(change.length_bytes), change.offset_bytes), done)
         else:
-            self._begin("aio_zero", (change.length_bytes, change.offset_bytes), done)
+            self._submit("aio_zero", (change.length_bytes, change.offset_bytes), done)
 
-    def _begin_flush(self, done: Done) -> None:
-        covered = self._flushed + len(self._unflushed)
+    def _submit_flush(self, done: DoneCallback) -> None:
+        covered = self._flushed_count + len(self._unflushed)
 
         def forget(error: VolumeError | None) -> None:
             if error is not None:
-                self.lose()  # a disk tells only once what it could not keep: all is written again
-            while error is None and self._flushed < covered:
-                self._flushed += 1
-                self._unflushed_bytes -= _ENTRY_BYTES + len(self._unflushed.popleft().data)
+                self.request_reconnect()  # a disk tells only once what it could not keep: all is written again
+            while error is None and self._flushed_count < covered:
+                self._flushed_count += 1
+                self._unflushed_bytes -= _ENTRY_OVERHEAD_BYTES + len(self._unflushed.popleft().data)
             done(error)
 
-        if self._flushes:
-            self._begin("aio_flush", (), forget)
+        if self._can_flush:
+            self._submit("aio_flush", (), forget)
         else:
             forget(None)
 
     async def _keep_connected(self) -> None:
         told = ""
-        while await self.lost.wait():
+        while await self.disconnected.wait():
             await self.idle.wait()
             self._connection.close()
             try:
-                await self._connect_anew()
+                await self._reconnect()
             except VolumeError as error:
                 if told != (told := str(error)):
                     log.warning("%s; hosts wait, and it is tried again", error)
-                self.lose()
-                await asyncio.sleep(_AGAIN_SECONDS)
-            if not self.lost.is_set():
+                self.request_reconnect()
+                await asyncio.sleep(_RECONNECT_DELAY_SECONDS)
+            if not self.disconnected.is_set():
                 told = ""
                 log.warning("%s: connected anew, and %d writes were made again", self.name, len(self._unflushed))
                 self.open_gate()
 
-    async def _connect_anew(self) -> None:
+    async def _reconnect(self) -> None:
         self._connection = connection = NbdConnection(self._connection.nbd, self.name)
         await connection.connect()
-        _check(connection, self.size_bytes, self.block_length)
-        self._adopt(connection)
-        self.lost.clear()
+        _check_export(connection, self.size_bytes, self.block_length)
+        self._use_connection(connection)
+        self.disconnected.clear()
         for change in self._unflushed:
-            await self._ask(partial(self._begin_change, change))
+            await self._request_ungated(partial(self._submit_write, change))
 
 
-def _check(connection: NbdConnection, size_bytes: int, block_length: int) -> None:
+def _check_export(connection: NbdConnection, size_bytes: int, block_length: int) -> None:
     """Raises MediumFailure for an export that cannot have such a volume."""
     size, block = connection.handle.get_size(), connection.handle.get_block_size(connection.nbd.SIZE_MINIMUM)
     if size < size_bytes:

@@ -6,19 +6,19 @@ from typing import Any
 
 from storage_model.errors import UserError
 
-_OF_THE_DISTRIBUTION = [
+_SYSTEM_PACKAGE_DIRS = [
     "/usr/lib/python3/dist-packages",
     "/usr/lib64/python{}.{}/site-packages".format(*sys.version_info),
 ]
 
-CALLING_BACK: set[object] = set()
+NATIVE_CALLBACK_SOURCES: set[object] = set()
 """What has threads of such a library that may call Python. One that does so while the interpreter ends aborts it."""
 
 
-def system_module(name: str, where: str, packages: str) -> Any:
+def import_system_module(name: str, where: str, packages: str) -> Any:
     """Import it. Raises UserError, which begins with ``where``, and names the ``packages`` to install."""
     before = list(sys.path)
-    sys.path += _OF_THE_DISTRIBUTION
+    sys.path += _SYSTEM_PACKAGE_DIRS
     try:
         return importlib.import_module(name)
     except ImportError as error:

@@ -10,38 +10,38 @@ from typing import Final, TypeAlias
 Range: TypeAlias = tuple[int, int]
 """Offset and length in bytes."""
 
-EXACT_LIMIT: Final = 2048
+MAX_EXACT_RANGES: Final = 2048
 """Ranges that are known as they were written. What is more between two flushes is known by granules only."""
-GRANULE_LIMIT: Final = 4096
+MAX_GRANULES: Final = 4096
 GRANULE_SHIFT: Final = 20
-"""A granule has 1 MiB, or so much more that :data:`GRANULE_LIMIT` of them are enough."""
-LOST_LIMIT: Final = 16384
+"""A granule has 1 MiB, or so much more that :data:`MAX_GRANULES` of them are enough."""
+MAX_LOST_RANGES: Final = 16384
 """Ranges that are remembered as lost; where writing anew would leave more of them, it does not count."""
 
 
-class _Written:
+class _WriteSet:
     """What was written from one flush to the next."""
 
-    __slots__ = ("anew", "exact", "granules", "shift")
+    __slots__ = ("exact", "granules", "rewritten", "shift")
 
     def __init__(self) -> None:
         self.exact: list[Range] = []
         self.granules: set[int] = set()
         self.shift = GRANULE_SHIFT
-        self.anew: list[Range] = []  # exactly too, for what is lost; of a long run of writes it is one range
+        self.rewritten: list[Range] = []  # exactly too, for what is lost; of a long run of writes it is one range
 
-    def condense(self, *, heals: bool) -> None:
+    def compact(self, *, heals: bool) -> None:
         """The list is long: maybe of the same blocks again and again, else they cannot all be known exactly."""
         exact = self.exact
-        if len({offset for offset, _ in exact}) <= EXACT_LIMIT // 4:
+        if len({offset for offset, _ in exact}) <= MAX_EXACT_RANGES // 4:
             distinct = set(exact)
-            if len(distinct) <= EXACT_LIMIT // 2:
+            if len(distinct) <= MAX_EXACT_RANGES // 2:
                 self.exact = list(distinct)
                 return
         if heals:
-            self.anew = merged([*self.anew, *exact])[:LOST_LIMIT]
+            self.rewritten = merge_ranges([*self.rewritten, *exact])[:MAX_LOST_RANGES]
         longest = max({length for _, length in exact})
-        while longest >> self.shift > GRANULE_LIMIT:
+        while longest >> self.shift > MAX_GRANULES:
             self._coarsen()
         shift, granules = self.shift, self.granules
         granules.update([offset >> shift for offset, _ in exact])
@@ -50,7 +50,7 @@ class _Written:
             for offset, length in exact:
                 granules.update(range(offset >> shift, (offset + length - 1) >> shift))
         self.exact = []
-        while len(self.granules) > GRANULE_LIMIT:
+        while len(self.granules) > MAX_GRANULES:
             self._coarsen()
 
     def _coarsen(self) -> None:
@@ -66,76 +66,76 @@ class UnflushedWrites:
     """Used on the event loop. Flushes may overlap: each has a number."""
 
     def __init__(self) -> None:
-        self._written = _Written()
+        self._written = _WriteSet()
         self.recent = self._written.exact
         """To be added to, where a call of :meth:`write` costs too much."""
-        self._flushing: dict[int, _Written] = {}
-        self._flushes = 0
-        self._lost: list[Range] = []
-        self.losses = 0
+        self._flushing: dict[int, _WriteSet] = {}
+        self._flush_count = 0
+        self._lost_ranges: list[Range] = []
+        self.loss_count = 0
         """How many times something was lost."""
 
     @property
-    def lost(self) -> list[Range]:
+    def lost_ranges(self) -> list[Range]:
         """In order, and apart from each other."""
-        return self._lost
+        return self._lost_ranges
 
-    def write(self, offset_bytes: int, length_bytes: int) -> None:
+    def record_write(self, offset_bytes: int, length_bytes: int) -> None:
         """Before the medium's cache has it; once more after that, if a flush may have begun and ended meanwhile."""
         recent = self.recent
         recent.append((offset_bytes, length_bytes))
-        if len(recent) > EXACT_LIMIT:
-            self.condense()
+        if len(recent) > MAX_EXACT_RANGES:
+            self.compact()
 
-    def condense(self) -> None:
-        """To be called when :attr:`recent` is longer than :data:`EXACT_LIMIT`."""
-        self._written.condense(heals=bool(self._lost))
+    def compact(self) -> None:
+        """To be called when :attr:`recent` is longer than :data:`MAX_EXACT_RANGES`."""
+        self._written.compact(heals=bool(self._lost_ranges))
         self.recent = self._written.exact
 
     def begin_flush(self) -> int:
         """Its number."""
-        self._flushes += 1
+        self._flush_count += 1
         if self._written.exact or self._written.granules:
-            self._flushing[self._flushes] = self._written
-            self._begin_anew()
-        return self._flushes
+            self._flushing[self._flush_count] = self._written
+            self._start_write_set()
+        return self._flush_count
 
     def end_flush(self, number: int) -> None:
         """It has succeeded: everything written before it began is on the medium."""
         for earlier in [flush for flush in self._flushing if flush <= number]:
             written = self._flushing.pop(earlier)
-            if self._lost:
-                self._heal([*written.anew, *written.exact])
+            if self._lost_ranges:
+                self._clear_rewritten([*written.rewritten, *written.exact])
 
-    def durable(self, offset_bytes: int, length_bytes: int) -> None:
+    def record_durable_write(self, offset_bytes: int, length_bytes: int) -> None:
         """One write is on the medium, of which nothing was lost since it began."""
-        if self._lost:
-            self._heal([(offset_bytes, length_bytes)])
+        if self._lost_ranges:
+            self._clear_rewritten([(offset_bytes, length_bytes)])
 
-    def _heal(self, anew: list[Range]) -> None:
-        left = without(self._lost, merged(anew))
-        if len(left) <= max(LOST_LIMIT, len(self._lost)):
-            self._lost = left
+    def _clear_rewritten(self, anew: list[Range]) -> None:
+        left = subtract_ranges(self._lost_ranges, merge_ranges(anew))
+        if len(left) <= max(MAX_LOST_RANGES, len(self._lost_ranges)):
+            self._lost_ranges = left
 
-    def lose(self, size_bytes: int) -> None:
+    def mark_all_lost(self, size_bytes: int) -> None:
         """A write-back has failed, in a volume of so many bytes: nobody says of what."""
         unflushed = (written.ranges() for written in (self._written, *self._flushing.values()))
-        everything = merged([*self._lost, *(each for ranges in unflushed for each in ranges)])
-        self._lost = [(offset, min(length, size_bytes - offset)) for offset, length in everything]
+        everything = merge_ranges([*self._lost_ranges, *(each for ranges in unflushed for each in ranges)])
+        self._lost_ranges = [(offset, min(length, size_bytes - offset)) for offset, length in everything]
         self._flushing = {}
-        self._begin_anew()
-        self.losses += 1
+        self._start_write_set()
+        self.loss_count += 1
 
-    def _begin_anew(self) -> None:
-        self._written = _Written()
+    def _start_write_set(self) -> None:
+        self._written = _WriteSet()
         self.recent = self._written.exact
 
-    def forget_lost(self) -> None:
+    def clear_lost(self) -> None:
         """Somebody else remembers it from now on."""
-        self._lost = []
+        self._lost_ranges = []
 
 
-def merged(ranges: Iterable[Range]) -> list[Range]:
+def merge_ranges(ranges: Iterable[Range]) -> list[Range]:
     """In order, with none that overlap or adjoin."""
     result: list[Range] = []
     for offset, length in sorted(ranges):
@@ -147,8 +147,8 @@ def merged(ranges: Iterable[Range]) -> list[Range]:
     return result
 
 
-def without(ranges: list[Range], taken: list[Range]) -> list[Range]:
-    """What is left of ``ranges``; both are as from :func:`merged`."""
+def subtract_ranges(ranges: list[Range], taken: list[Range]) -> list[Range]:
+    """What is left of ``ranges``; both are as from :func:`merge_ranges`."""
     result: list[Range] = []
     at = 0
     for offset, length in ranges:

@@ -17,53 +17,53 @@ from pathlib import Path
 
 from storage_model.errors import UserError
 from target.runtime.machine_identity import machine_identity
-from target.volumes.block_device import device_identity, is_block_device
-from target.volumes.directory_sync import sync_parent_directory
+from target.volumes.block_device import device_volume_id, is_block_device
+from target.volumes.file_system import sync_parent_directory
 
-ATTRIBUTE = "user.pairvol.identity"
-_IDENTITY = re.compile(rb"[0-9a-f]{32}")
+VOLUME_ID_XATTR = "user.pairvol.identity"
+_VOLUME_ID_PATTERN = re.compile(rb"[0-9a-f]{32}")
 
 
-def identity_file(volume: Path) -> Path:
+def sidecar_path(volume: Path) -> Path:
     """Where the identity lies when the file system keeps no attributes: the same by whatever link it is opened."""
     volume = volume.resolve()
     return volume.with_name(volume.name + ".identity")
 
 
-def draw_identity() -> str:
+def generate_volume_id() -> str:
     """A new one, 32 hexadecimal digits."""
     return secrets.token_hex(16)
 
 
-def volume_identity(descriptor: int, path: Path, *, new: bool) -> str:
+def ensure_volume_id(descriptor: int, path: Path, *, new: bool) -> str:
     """The lasting identity of the open volume file ``path``, 32 hexadecimal digits; drawn if it has none.
 
     ``new``: the file has just been made, so that an identity which is found belongs to one that was there before.
     Raises ``UserError``.
     """
     if is_block_device(path):
-        return device_identity(descriptor)
-    known = None if new else kept_identity(path, descriptor)
+        return device_volume_id(descriptor)
+    known = None if new else read_volume_id(path, descriptor)
     if known is not None:
         return known
-    drawn = draw_identity()
+    drawn = generate_volume_id()
     try:
-        os.setxattr(descriptor, ATTRIBUTE, drawn.encode(), 0 if new else os.XATTR_CREATE)
+        os.setxattr(descriptor, VOLUME_ID_XATTR, drawn.encode(), 0 if new else os.XATTR_CREATE)
         if not new:  # the first flush of a new file takes the attribute along; one with data may have none to come
             os.fsync(descriptor)
         return drawn
     except FileExistsError:  # several arrays may serve a write-protected file, and another one was faster
-        return _read_attribute(descriptor, path) or drawn
+        return _read_xattr(descriptor, path) or drawn
     except OSError:  # no attributes here, or none that we may write
-        return _keep_beside(path, drawn, new=new)
+        return _write_sidecar(path, drawn, new=new)
 
 
-def kept_identity(path: Path, descriptor: int | None = None) -> str | None:
+def read_volume_id(path: Path, descriptor: int | None = None) -> str | None:
     """What was drawn for the file, which need not be open; None: nothing is kept. Raises ``UserError``."""
-    return _read_attribute(path if descriptor is None else descriptor, path) or _read_file(identity_file(path), path)
+    return _read_xattr(path if descriptor is None else descriptor, path) or _read_sidecar(sidecar_path(path), path)
 
 
-def check_distinct(files: Iterable[tuple[Path, str]]) -> None:
+def check_unique_volume_ids(files: Iterable[tuple[Path, str]]) -> None:
     """Raises ``UserError`` for two files with one identity: hosts would take them for two paths to one disk."""
     found: dict[str, Path] = {}
     for path, identity in files:
@@ -73,24 +73,24 @@ def check_distinct(files: Iterable[tuple[Path, str]]) -> None:
                 raise UserError(f"volume files {other} and {path} are one disk, which an array serves once")
             raise UserError(
                 f"volume files {other} and {path} have one identity, as one is a copy of the other;"
-                f" if {path} is the copy: {_forget(path)}"
+                f" if {path} is the copy: {_reset_id_command(path)}"
             )
 
 
-def _forget(path: Path) -> str:
+def _reset_id_command(path: Path) -> str:
     """The command after which a new identity is drawn for the file."""
-    beside = identity_file(path)
-    return f"rm {beside}" if beside.exists() else f"setfattr -x {ATTRIBUTE} {path}"
+    beside = sidecar_path(path)
+    return f"rm {beside}" if beside.exists() else f"setfattr -x {VOLUME_ID_XATTR} {path}"
 
 
-def _read_attribute(file: int | Path, path: Path) -> str | None:
+def _read_xattr(file: int | Path, path: Path) -> str | None:
     try:
-        return _checked(os.getxattr(file, ATTRIBUTE), path)
+        return _parse_volume_id(os.getxattr(file, VOLUME_ID_XATTR), path)
     except OSError:
         return None
 
 
-def _read_file(beside: Path, path: Path) -> str | None:
+def _read_sidecar(beside: Path, path: Path) -> str | None:
     try:
         descriptor = os.open(beside, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
     except FileNotFoundError:
@@ -98,22 +98,24 @@ def _read_file(beside: Path, path: Path) -> str | None:
     except OSError as error:
         raise UserError(f"volume file {path}: its identity {beside}: {error.strerror}") from None
     try:
-        return _checked(os.read(descriptor, 64).rstrip(b"\n"), path)
+        return _parse_volume_id(os.read(descriptor, 64).rstrip(b"\n"), path)
     except OSError as error:
         raise UserError(f"volume file {path}: its identity {beside}: {error.strerror}") from None
     finally:
         os.close(descriptor)
 
 
-def _checked(identity: bytes, path: Path) -> str:
-    if not _IDENTITY.fullmatch(identity):
-        raise UserError(f"volume file {path}: its identity cannot be read; to have a new one drawn: {_forget(path)}")
+def _parse_volume_id(identity: bytes, path: Path) -> str:
+    if not _VOLUME_ID_PATTERN.fullmatch(identity):
+        raise UserError(
+            f"volume file {path}: its identity cannot be read; to have a new one drawn: {_reset_id_command(path)}"
+        )
     return identity.decode()
 
 
-def _keep_beside(path: Path, drawn: str, *, new: bool) -> str:
+def _write_sidecar(path: Path, drawn: str, *, new: bool) -> str:
     """Under a name of its own first: after a crash there is a whole identity or none."""
-    beside = identity_file(path)
+    beside = sidecar_path(path)
     try:
         descriptor, name = tempfile.mkstemp(prefix=f"{beside.name}.", dir=beside.parent)
         try:
@@ -132,7 +134,7 @@ def _keep_beside(path: Path, drawn: str, *, new: bool) -> str:
         sync_parent_directory(beside)
         return drawn
     except FileExistsError:
-        return _read_file(beside, path) or drawn
+        return _read_sidecar(beside, path) or drawn
     except OSError as error:
         if error.errno in (errno.EROFS, errno.EACCES, errno.EPERM):  # an image on a medium that nobody can write
             return sha256(f"{machine_identity()} {path.resolve()}".encode()).hexdigest()[:32]

@@ -29,29 +29,29 @@ class WorkerThreads:
         self._name = name
         self._queue: SimpleQueue[_Work | None] = SimpleQueue()
         self._threads: list[threading.Thread] = []
-        self._unfinished = 0
-        self._closed = False
+        self._in_flight = 0
+        self._is_closed = False
 
     def __len__(self) -> int:
         return len(self._threads)
 
     def run(self, work: Callable[[], _T]) -> "asyncio.Future[_T]":
         """``work`` in a thread. After :meth:`shut_down` it raises OSError."""
-        if self._closed:
+        if self._is_closed:
             raise OSError(errno.EBADF, os.strerror(errno.EBADF))
         loop = asyncio.get_running_loop()
         future: asyncio.Future[_T] = loop.create_future()
-        self._unfinished += 1
-        if self._unfinished > len(self._threads) < self._limit:
+        self._in_flight += 1
+        if self._in_flight > len(self._threads) < self._limit:
             name = f"{self._name}-{len(self._threads)}"
-            thread = threading.Thread(target=_serve, args=(self._queue,), name=name, daemon=True)
+            thread = threading.Thread(target=_run_worker, args=(self._queue,), name=name, daemon=True)
             thread.start()
             self._threads.append(thread)
-        self._queue.put((work, future, self._finished))
+        self._queue.put((work, future, self._on_finished))
         return future
 
-    def _finished(self, future: "asyncio.Future[Any]", result: Any, error: BaseException | None) -> None:
-        self._unfinished -= 1
+    def _on_finished(self, future: "asyncio.Future[Any]", result: Any, error: BaseException | None) -> None:
+        self._in_flight -= 1
         if future.done():  # cancelled: nobody waits for it any more
             return
         if error is None:
@@ -61,14 +61,14 @@ class WorkerThreads:
 
     def shut_down(self) -> None:
         """Waits, without an event loop, until all the work that was handed over is done."""
-        self._closed = True
+        self._is_closed = True
         for _ in self._threads:
             self._queue.put(None)
         for thread in self._threads:
             thread.join()
 
 
-def _serve(queue: "SimpleQueue[_Work | None]") -> None:
+def _run_worker(queue: "SimpleQueue[_Work | None]") -> None:
     while (item := queue.get()) is not None:
         work, future, finished = item
         result, error = None, None

@@ -14,18 +14,18 @@ from prometheus_client.metrics_core import (
 )
 from prometheus_client.registry import Collector
 
-from storage_model.pair_state import PairState
-from target.scsi.logical_unit import LogicalUnit
-from target.scsi.traffic import BOUNDS_SECONDS
+from storage_model.pair.states import PairState
+from target.scsi.unit.io_statistics import LATENCY_BUCKETS_SECONDS
+from target.scsi.unit.logical_unit import LogicalUnit
 
-_TRAFFIC = (
+_IO_COUNTERS = (
     ("pairvol_reads", "reads", "Commands of hosts that read the volume."),
     ("pairvol_read_bytes", "read_bytes", "Bytes that hosts have read."),
     ("pairvol_writes", "writes", "Commands of hosts that write the volume."),
     ("pairvol_written_bytes", "written_bytes", "Bytes that hosts have written."),
 )
-_BUCKETS = *map(str, BOUNDS_SECONDS), "+Inf"
-_OF_PAIRS: tuple[tuple[str, str, Callable[[Mapping[str, Any]], float]], ...] = (
+_BUCKETS = *map(str, LATENCY_BUCKETS_SECONDS), "+Inf"
+_PAIR_GAUGES: tuple[tuple[str, str, Callable[[Mapping[str, Any]], float]], ...] = (
     ("p_vol", "Whether the P-VOL is here.", lambda pair: pair["role"] == "P-VOL"),
     ("differing_bytes", "What has yet to be copied.", lambda pair: pair["differing_bytes"]),
     ("copied_ratio", "How much of both halves is equal.", lambda pair: pair["copy_percent"] / 100),
@@ -33,11 +33,11 @@ _OF_PAIRS: tuple[tuple[str, str, Callable[[Mapping[str, Any]], float]], ...] = (
     ("witness", "Whether a witness would say which array goes on.", lambda pair: pair["arbiter"] == "witness"),
     ("alone", "Whether this half went on alone.", lambda pair: pair["peer_outdated"] or pair["peer_behind"]),
 )
-_TROUBLES = "in_doubt", "outdated", "behind", "split_brain", "turned_back", "lost_writes"
+_PROBLEM_KINDS = "in_doubt", "outdated", "behind", "split_brain", "turned_back", "lost_writes"
 """Of this half of a pair; see ``initiator_shim/README.md``."""
 
 
-def metrics(status: Mapping[str, Any], units: Mapping[int, LogicalUnit]) -> bytes:
+def render_metrics(status: Mapping[str, Any], units: Mapping[int, LogicalUnit]) -> bytes:
     """What ``/metrics`` answers, in the text format."""
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_Collector(status, units))
@@ -55,8 +55,8 @@ class _Collector(Collector):
             "pairvol_array", "The array.", {key: array[key] for key in ("name", "serial", "version")}
         )
         yield GaugeMetricFamily("pairvol_start_time_seconds", "When the array has started.", array["since"])
-        yield from self._of_volumes(array["units"])
-        yield from self._of_commands(array["units"])
+        yield from self._collect_volumes(array["units"])
+        yield from self._collect_commands(array["units"])
         sessions = GaugeMetricFamily("pairvol_sessions", "Hosts' logins.", labels=["portal_group"])
         groups = [str(session["portal_group"]) for session in array["sessions"]]
         for group in sorted(set(groups)) or ["1"]:
@@ -66,13 +66,13 @@ class _Collector(Collector):
             up = GaugeMetricFamily("pairvol_link_up", "Whether the other array can be reached.", labels=["peer"])
             up.add_metric([link["peer"]], link["up"])
             yield up
-            yield from self._of_pairs(self._status["pairs"])
+            yield from self._collect_pairs(self._status["pairs"])
 
-    def _of_volumes(self, units: list[dict[str, Any]]) -> Iterator[Metric]:
+    def _collect_volumes(self, units: list[dict[str, Any]]) -> Iterator[Metric]:
         labels = ["lun", "volume"]
         size = GaugeMetricFamily("pairvol_volume_size_bytes", "Size of the volume.", labels=labels)
         reserved = GaugeMetricFamily("pairvol_volume_reserved", "Whether hosts have reserved it.", labels=labels)
-        traffic = [(key, CounterMetricFamily(name, text, labels=labels)) for name, key, text in _TRAFFIC]
+        traffic = [(key, CounterMetricFamily(name, text, labels=labels)) for name, key, text in _IO_COUNTERS]
         for unit in units:
             values = [str(unit["lun"]), unit["volume"]]
             size.add_metric(values, unit["size_bytes"])
@@ -81,7 +81,7 @@ class _Collector(Collector):
                 family.add_metric(values, unit[key])
         yield from (size, reserved, *(family for _, family in traffic))
 
-    def _of_commands(self, units: list[dict[str, Any]]) -> Iterator[Metric]:
+    def _collect_commands(self, units: list[dict[str, Any]]) -> Iterator[Metric]:
         durations = HistogramMetricFamily(
             "pairvol_command_duration_seconds",
             "From when a command has all its data until its answer is made.",
@@ -91,26 +91,26 @@ class _Collector(Collector):
             "pairvol_pair_claims", "RESERVEs that shims arbitrated.", labels=["pair", "outcome"]
         )
         for unit in units:
-            traffic = self._units[unit["lun"]].traffic
+            traffic = self._units[unit["lun"]].io_stats
             assert traffic is not None, "it has been reported"
             for direction, flow in (("read", traffic.reads), ("write", traffic.writes)):
                 buckets = list(zip(_BUCKETS, accumulate(flow.buckets), strict=True))
-                durations.add_metric([str(unit["lun"]), unit["volume"], direction], buckets, flow.seconds)
+                durations.add_metric([str(unit["lun"]), unit["volume"], direction], buckets, flow.total_seconds)
             if unit["pair"]:
                 claims.add_metric([unit["pair"], "won"], traffic.claims_won)
                 claims.add_metric([unit["pair"], "withdrawn"], traffic.claims_withdrawn)
         yield from (durations, claims)
 
-    def _of_pairs(self, pairs: list[dict[str, Any]]) -> Iterator[Metric]:
+    def _collect_pairs(self, pairs: list[dict[str, Any]]) -> Iterator[Metric]:
         state = GaugeMetricFamily("pairvol_pair_state", "1 for the state it is in.", labels=["pair", "state"])
         trouble = GaugeMetricFamily("pairvol_pair_trouble", "What is wrong with this half.", labels=["pair", "kind"])
         for pair in pairs:
             for each in PairState:
                 state.add_metric([pair["pair"], each.name], pair["state"] == each.name)
-            for kind in _TROUBLES:
+            for kind in _PROBLEM_KINDS:
                 trouble.add_metric([pair["pair"], kind], bool(pair[kind]))
         yield from (state, trouble)
-        for name, text, value in _OF_PAIRS:
+        for name, text, value in _PAIR_GAUGES:
             family = GaugeMetricFamily(f"pairvol_pair_{name}", text, labels=["pair"])
             for pair in pairs:
                 family.add_metric([pair["pair"]], value(pair))

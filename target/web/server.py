@@ -10,16 +10,16 @@ from typing import Any
 import aiohttp
 from aiohttp import web
 
-from storage_model.address import Address
 from storage_model.errors import UserError
-from storage_model.secret import Secret
+from storage_model.options.address import Address
+from storage_model.options.secret import Secret
 from target.array import Array
-from target.web.metrics import metrics
-from target.web.status import begin_timeline, end_timeline, status
+from target.web.metrics import render_metrics
+from target.web.status import build_status, start_event_log, stop_event_log
 
 log = logging.getLogger("pairvol.web")
 
-_OTHER_SECONDS = 1.0
+_PEER_TIMEOUT_SECONDS = 1.0
 """For the other array's status: without it the page shows what this one knows."""
 _HEADERS = {
     "Cache-Control": "no-store",
@@ -37,17 +37,21 @@ class WebServer:
     def __init__(self, array: Array, token: Secret | None = None, other: str = "") -> None:
         self._array = array
         self._token = token
-        self._other = other.rstrip("/")
-        self._timeline = begin_timeline()
+        self._peer_url = other.rstrip("/")
+        self._event_log = start_event_log()
         self._client: aiohttp.ClientSession | None = None
         self._runner: web.AppRunner | None = None
 
     async def start(self, address: Address) -> str:
         """The URL of the page. Raises UserError."""
-        status(self._array, self._timeline)  # the array counts from when it is first asked
-        app = web.Application(middlewares=[self._admit])
+        build_status(self._array, self._event_log)  # the array counts from when it is first asked
+        app = web.Application(middlewares=[self._authenticate])
         app.add_routes(
-            [web.get("/", self._page), web.get("/status.json", self._status), web.get("/metrics", self._metrics)]
+            [
+                web.get("/", self._get_page),
+                web.get("/status.json", self._get_status),
+                web.get("/metrics", self._get_metrics),
+            ]
         )
         self._runner = web.AppRunner(app, access_log=None, handle_signals=False)
         await self._runner.setup()
@@ -57,25 +61,25 @@ class WebServer:
             await self.stop()
             raise UserError(f"web UI at {address} (http.listen, --http): cannot listen: {error.strerror}") from None
         host, port = self._runner.addresses[0][:2]
-        self._client = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(_OTHER_SECONDS))
+        self._client = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(_PEER_TIMEOUT_SECONDS))
         return f"http://{Address(host, port)}/"
 
     async def stop(self) -> None:
-        end_timeline(self._timeline)
+        stop_event_log(self._event_log)
         if self._runner is not None:
             await self._runner.cleanup()
         if self._client is not None:
             await self._client.close()
 
     @web.middleware
-    async def _admit(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        if not self._knows_token(request.headers.get("Authorization", "")):
+    async def _authenticate(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        if not self._is_authorized(request.headers.get("Authorization", "")):
             return web.Response(status=401, headers={"WWW-Authenticate": 'Basic realm="pairvol", charset="UTF-8"'})
         response = await handler(request)
         response.headers.update(_HEADERS)
         return response
 
-    def _knows_token(self, authorization: str) -> bool:
+    def _is_authorized(self, authorization: str) -> bool:
         """As a bearer token, or as the password of any user, for which browsers ask."""
         if self._token is None:
             return True
@@ -87,29 +91,30 @@ class WebServer:
                 return False
         return hmac.compare_digest(given.encode(), self._token.value)
 
-    async def _page(self, request: web.Request) -> web.Response:
+    async def _get_page(self, request: web.Request) -> web.Response:
         return web.Response(text=files("target.web").joinpath("page.html").read_text("utf-8"), content_type="text/html")
 
-    async def _metrics(self, request: web.Request) -> web.Response:
+    async def _get_metrics(self, request: web.Request) -> web.Response:
         return web.Response(
-            body=metrics(status(self._array, self._timeline), self._array.units), content_type="text/plain"
+            body=render_metrics(build_status(self._array, self._event_log), self._array.units),
+            content_type="text/plain",
         )
 
-    async def _status(self, request: web.Request) -> web.Response:
+    async def _get_status(self, request: web.Request) -> web.Response:
         """With that of the other array, unless it asks itself."""
-        told = status(self._array, self._timeline)
+        told = build_status(self._array, self._event_log)
         if "alone" not in request.query:
-            told["other"] = await self._ask_other()
+            told["other"] = await self._fetch_peer_status()
         return web.json_response(told)
 
-    async def _ask_other(self) -> Any:
-        if not self._other or self._client is None:
+    async def _fetch_peer_status(self) -> Any:
+        if not self._peer_url or self._client is None:
             return None
         token = "" if self._token is None else self._token.value.decode()
         headers = {"Authorization": f"Bearer {token}"} if token else {}
         try:
-            async with self._client.get(f"{self._other}/status.json?alone", headers=headers) as response:
+            async with self._client.get(f"{self._peer_url}/status.json?alone", headers=headers) as response:
                 return await response.json() if response.status == 200 else None
         except (aiohttp.ClientError, TimeoutError, ValueError) as error:
-            log.debug("%s: %s", self._other, error)
+            log.debug("%s: %s", self._peer_url, error)
             return None

@@ -9,49 +9,49 @@ from storage_model.nexus import ITNexus
 from storage_model.protocol.pair_json import pair_as_json
 from target.array import Array
 
-EVENTS = 200
-_OPERATOR = ITNexus("", bytes(6))
+MAX_EVENTS = 200
+_UNRESTRICTED_NEXUS = ITNexus("", bytes(6))
 """No access rule is about it: it sees everything."""
 
 
-class Timeline(logging.Handler):
+class EventLog(logging.Handler):
     """The latest lines of the log about pairs, the link and the array, for whoever looks at them later."""
 
     def __init__(self) -> None:
         super().__init__(logging.INFO)
-        self.events: deque[dict[str, object]] = deque(maxlen=EVENTS)
+        self.events: deque[dict[str, object]] = deque(maxlen=MAX_EVENTS)
 
     def emit(self, record: logging.LogRecord) -> None:
         event = {"time": record.created, "level": record.levelname.lower(), "text": record.getMessage()}
         self.events.append(event)
 
 
-_TOLD = "pairvol.array", "pairvol.link", "pairvol.pair"
+_CAPTURED_LOGGERS = "pairvol.array", "pairvol.link", "pairvol.pair"
 
 
-def begin_timeline() -> Timeline:
+def start_event_log() -> EventLog:
     """From now on."""
-    timeline = Timeline()
-    for name in _TOLD:
+    timeline = EventLog()
+    for name in _CAPTURED_LOGGERS:
         logging.getLogger(name).addHandler(timeline)
     return timeline
 
 
-def end_timeline(timeline: Timeline) -> None:
-    for name in _TOLD:
+def stop_event_log(timeline: EventLog) -> None:
+    for name in _CAPTURED_LOGGERS:
         logging.getLogger(name).removeHandler(timeline)
 
 
-def status(array: Array, timeline: Timeline) -> dict[str, Any]:
+def build_status(array: Array, timeline: EventLog) -> dict[str, Any]:
     """``link`` is null without another array. The keys of a pair are those of ``pairctl --json``."""
     pairs = [
         {"lun": lun, **pair_as_json(unit.pair.status())}
         for lun, unit in sorted(array.units.items())
         if unit.pair is not None
     ]
-    link = None if array.other is None else {"peer": array.other.link.hello.peer_serial, "up": array.other.link.up}
+    link = None if array.peer is None else {"peer": array.peer.link.hello.peer_serial, "up": array.peer.link.is_up}
     return {
-        "array": array.report(_OPERATOR).as_json(),
+        "array": array.report(_UNRESTRICTED_NEXUS).as_json(),
         "link": link,
         "pairs": pairs,
         "events": list(timeline.events),

@@ -16,9 +16,9 @@ from contextlib import ExitStack, closing
 from http import HTTPStatus
 from pathlib import Path
 
-from storage_model.address import Address, split_address
 from storage_model.errors import UserError
-from storage_model.process.standard_streams import announce
+from storage_model.options.address import Address, split_address
+from storage_model.process.standard_streams import print_checked
 from target.witness.transactions import Code, Document, RequestError, execute
 
 MAX_CONNECTIONS = 64
@@ -186,7 +186,7 @@ async def _serve_until_signal(witness: EmbeddedWitness) -> None:
         asyncio.get_running_loop().add_signal_handler(number, stopping.set)
     await witness.start()
     try:
-        announce(witness.url, "ready")
+        print_checked(witness.url, "ready")
         await stopping.wait()
     finally:
         await witness.stop()

@@ -13,15 +13,15 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from storage_model.address import format_address
-from storage_model.secret import Secret
+from storage_model.options.address import format_address
+from storage_model.options.secret import Secret
 from target.witness.endpoint import Endpoint
-from target.witness.registers import Guarded, StoreUnreachable
+from target.witness.registers import GuardedResult, StoreUnreachable
 
-ANSWER_SECONDS = 1.0
-_ANSWER_BYTES = 64 << 10
+REQUEST_TIMEOUT_SECONDS = 1.0
+_MAX_RESPONSE_BYTES = 64 << 10
 """No answer to what is asked here is nearly as long."""
-_NO_ETCD = "it does not answer as etcd 3.4 and later do"
+_NOT_ETCD_MESSAGE = "it does not answer as etcd 3.4 and later do"
 _Document = dict[str, Any]
 
 
@@ -43,47 +43,49 @@ class Etcd:
 
     async def read(self, key: str) -> str | None:
         """See ``KeyValueStore``; linearizable, which is etcd's default."""
-        return _value(await self.ask("kv/range", _range(key)["request_range"]))
+        return _parse_value(await self.request("kv/range", _range_op(key)["request_range"]))
 
-    async def replace(self, key: str, old: str | None, new: str) -> str | None:
+    async def compare_and_swap(self, key: str, old: str | None, new: str) -> str | None:
         """See ``KeyValueStore``."""
-        compare = _is_missing(key) if old is None else _has(key, old)
-        (*_, found) = await self._transact(compare, [_put(key, new)], [_range(key)])
-        return _value(found)
+        compare = _compare_missing(key) if old is None else _compare_value(key, old)
+        (*_, found) = await self._transact(compare, [_put_op(key, new)], [_range_op(key)])
+        return _parse_value(found)
 
-    async def create(self, key: str, value: str, guard: str, expected: str) -> Guarded:
+    async def create_guarded(self, key: str, value: str, guard: str, expected: str) -> GuardedResult:
         """See ``KeyValueStore``."""
-        unless_there = {"request_txn": {"compare": [_is_missing(key)], "success": [_put(key, value)]}}
-        *_, guarding, found = await self._transact(_has(guard, expected), [unless_there], [_range(guard), _range(key)])
-        return Guarded(_value(guarding), _value(found))
+        unless_there = {"request_txn": {"compare": [_compare_missing(key)], "success": [_put_op(key, value)]}}
+        *_, guarding, found = await self._transact(
+            _compare_value(guard, expected), [unless_there], [_range_op(guard), _range_op(key)]
+        )
+        return GuardedResult(_parse_value(guarding), _parse_value(found))
 
     async def _transact(
         self, compare: _Document, changes: Sequence[_Document], reads: Sequence[_Document]
     ) -> list[_Document]:
         """What the reads find, whether the comparison held or not."""
         request = {"compare": [compare], "success": [*changes, *reads], "failure": reads}
-        answer = await self.ask("kv/txn", request)
+        answer = await self.request("kv/txn", request)
         try:
             return [each["response_range"] for each in answer["responses"][-len(reads) :]]
         except (KeyError, TypeError):
-            raise StoreUnreachable(_NO_ETCD) from None
+            raise StoreUnreachable(_NOT_ETCD_MESSAGE) from None
 
-    async def ask(self, path: str, request: _Document) -> _Document:
+    async def request(self, path: str, request: _Document) -> _Document:
         """One request of the JSON gateway, such as ``kv/range``; raises StoreUnreachable."""
         try:
-            async with asyncio.timeout(ANSWER_SECONDS):
+            async with asyncio.timeout(REQUEST_TIMEOUT_SECONDS):
                 if self._password is not None and not self._token:
                     login = {"name": self._user, "password": self._password.value.decode()}
-                    self._token = str((await self._first_answer("auth/authenticate", login))["token"])
-                return await self._first_answer(path, request)
+                    self._token = str((await self._first_response("auth/authenticate", login))["token"])
+                return await self._first_response(path, request)
         except TimeoutError:
             self._token = ""
-            raise StoreUnreachable(f"no answer within {ANSWER_SECONDS:g} s") from None
+            raise StoreUnreachable(f"no answer within {REQUEST_TIMEOUT_SECONDS:g} s") from None
         except (OSError, ValueError, KeyError, EOFError) as error:
             self._token = ""  # it may have expired: the next request logs in again
             raise StoreUnreachable(str(error) or type(error).__name__) from None
 
-    async def _first_answer(self, path: str, request: _Document) -> _Document:
+    async def _first_response(self, path: str, request: _Document) -> _Document:
         body = json.dumps(request).encode()
         asked = {asyncio.create_task(self._post(endpoint, path, body)) for endpoint in self._endpoints}
         why: BaseException | None = None
@@ -105,7 +107,7 @@ class Etcd:
     async def _post(self, endpoint: Endpoint, path: str, body: bytes) -> _Document:
         where = format_address((endpoint.host, endpoint.port))
         try:
-            return _document(await self._exchange(endpoint, where, path, body))
+            return _parse_response(await self._exchange(endpoint, where, path, body))
         except ssl.SSLCertVerificationError as error:
             why = f"its certificate is refused: {error.verify_message} (ca_file in [witness])"
         except (ssl.SSLError, ConnectionResetError):
@@ -116,20 +118,20 @@ class Etcd:
 
     async def _exchange(self, endpoint: Endpoint, where: str, path: str, body: bytes) -> bytes:
         tls = self._tls if endpoint.tls else None
-        reader, writer = await asyncio.open_connection(endpoint.host, endpoint.port, ssl=tls, limit=_ANSWER_BYTES)
+        reader, writer = await asyncio.open_connection(endpoint.host, endpoint.port, ssl=tls, limit=_MAX_RESPONSE_BYTES)
         try:
             token = f"Authorization: {self._token}\r\n" if self._token else ""
             head = f"POST /v3/{path} HTTP/1.0\r\nHost: {where}\r\n{token}Content-Length: {len(body)}\r\n\r\n"
             writer.write(head.encode() + body)
-            answer = await reader.read(_ANSWER_BYTES)
-            while len(answer) < _ANSWER_BYTES and (more := await reader.read(_ANSWER_BYTES)):
+            answer = await reader.read(_MAX_RESPONSE_BYTES)
+            while len(answer) < _MAX_RESPONSE_BYTES and (more := await reader.read(_MAX_RESPONSE_BYTES)):
                 answer += more
         finally:
             writer.close()
         return answer
 
 
-def _document(answer: bytes) -> _Document:
+def _parse_response(answer: bytes) -> _Document:
     """Raises OSError, with what etcd says of an error."""
     head, _, text = answer.partition(b"\r\n\r\n")
     status = head.partition(b"\r\n")[0][:80].decode(errors="replace")
@@ -139,33 +141,33 @@ def _document(answer: bytes) -> _Document:
             return document
         if isinstance(document, dict) and (why := document.get("error") or document.get("message")):
             raise OSError(str(why)[:300])
-    raise OSError(f"{_NO_ETCD}, but with {status!r}" if answer else "it hung up")
+    raise OSError(f"{_NOT_ETCD_MESSAGE}, but with {status!r}" if answer else "it hung up")
 
 
-def _coded(text: str) -> str:
+def _to_base64(text: str) -> str:
     return base64.b64encode(text.encode()).decode()
 
 
-def _range(key: str) -> _Document:
-    return {"request_range": {"key": _coded(key)}}
+def _range_op(key: str) -> _Document:
+    return {"request_range": {"key": _to_base64(key)}}
 
 
-def _put(key: str, value: str) -> _Document:
-    return {"request_put": {"key": _coded(key), "value": _coded(value)}}
+def _put_op(key: str, value: str) -> _Document:
+    return {"request_put": {"key": _to_base64(key), "value": _to_base64(value)}}
 
 
-def _has(key: str, value: str) -> _Document:
+def _compare_value(key: str, value: str) -> _Document:
     """False of a missing key, too."""
-    return {"key": _coded(key), "target": "VALUE", "result": "EQUAL", "value": _coded(value)}
+    return {"key": _to_base64(key), "target": "VALUE", "result": "EQUAL", "value": _to_base64(value)}
 
 
-def _is_missing(key: str) -> _Document:
-    return {"key": _coded(key), "target": "VERSION", "result": "EQUAL", "version": "0"}
+def _compare_missing(key: str) -> _Document:
+    return {"key": _to_base64(key), "target": "VERSION", "result": "EQUAL", "version": "0"}
 
 
-def _value(found: Mapping[str, Any]) -> str | None:
+def _parse_value(found: Mapping[str, Any]) -> str | None:
     try:
         keys = found.get("kvs") or []
         return base64.b64decode(keys[0]["value"]).decode() if keys else None
     except (KeyError, TypeError, ValueError, AttributeError):
-        raise StoreUnreachable(_NO_ETCD) from None
+        raise StoreUnreachable(_NOT_ETCD_MESSAGE) from None

@@ -17,19 +17,19 @@ from storage_model.volume import VolumeError
 
 log = logging.getLogger("pairvol.witness")
 
-LOOK_SECONDS = 1.0
-LOOKS_PER_MARK = 10
-MISSES = 2
+POLL_INTERVAL_SECONDS = 1.0
+POLLS_PER_GENERATION = 10
+MAX_FAILED_POLLS = 2
 """After so many looks in vain the witness counts as lost."""
-_DOUBTED = "the witness %s; it does not count until all stretched pairs are connected"
-_ANOTHER = "the other array has another witness: both must name the same endpoints"
+_UNTRUSTED_MESSAGE = "the witness %s; it does not count until all stretched pairs are connected"
+_MISMATCH_MESSAGE = "the other array has another witness: both must name the same endpoints"
 
 
 class StoreUnreachable(Exception):
     """What was asked for may yet be done."""
 
 
-class Guarded(NamedTuple):
+class GuardedResult(NamedTuple):
     """What two keys have after a request."""
 
     guard: str | None
@@ -43,11 +43,11 @@ class KeyValueStore(Protocol):
         """What it has now: of a cluster, not what one member remembers."""
         ...
 
-    async def replace(self, key: str, old: str | None, new: str) -> str | None:
+    async def compare_and_swap(self, key: str, old: str | None, new: str) -> str | None:
         """Put ``new`` if the key has ``old`` (None: if there is none); returns what it has afterwards."""
         ...
 
-    async def create(self, key: str, value: str, guard: str, expected: str) -> Guarded:
+    async def create_guarded(self, key: str, value: str, guard: str, expected: str) -> GuardedResult:
         """Put ``value`` unless the key is there, if ``guard`` has ``expected``."""
         ...
 
@@ -56,38 +56,38 @@ class NoWitness:
     """Nobody has named one, or one that is of use."""
 
     def __init__(self, why: str = "the configuration has no [witness]") -> None:
-        self._why = why
+        self._reason = why
 
     async def read(self, key: str) -> str | None:
         """Never."""
-        raise StoreUnreachable(self._why)
+        raise StoreUnreachable(self._reason)
 
-    async def replace(self, key: str, old: str | None, new: str) -> str | None:
+    async def compare_and_swap(self, key: str, old: str | None, new: str) -> str | None:
         """Never."""
         return await self.read(key)
 
-    async def create(self, key: str, value: str, guard: str, expected: str) -> Guarded:
+    async def create_guarded(self, key: str, value: str, guard: str, expected: str) -> GuardedResult:
         """Never."""
-        return Guarded(None, await self.read(key))
+        return GuardedResult(None, await self.read(key))
 
 
-class MarkStore(Protocol):
+class WitnessGenerationStore(Protocol):
     """Where the array keeps its mark."""
 
-    def load_witness_mark(self) -> int: ...
+    def load_witness_generation(self) -> int: ...
 
-    async def save_witness_mark(self, mark: int) -> None:
+    async def save_witness_generation(self, mark: int) -> None:
         """Durable on return; raises VolumeError."""
         ...
 
 
-class Memory(Enum):
+class WitnessTrust(Enum):
     """What the mark says of the witness."""
 
     UNKNOWN = "not reached yet"
-    GOOD = "has all that this array has written"
-    FORGOT = "has forgotten: it was restored from a backup, or is another one"
-    AHEAD = "knows more of this array than it does itself: this array was turned back"
+    TRUSTED = "has all that this array has written"
+    WITNESS_ROLLED_BACK = "has forgotten: it was restored from a backup, or is another one"
+    ARRAY_ROLLED_BACK = "knows more of this array than it does itself: this array was turned back"
 
 
 class WitnessRegisters:
@@ -100,147 +100,157 @@ class WitnessRegisters:
     def __init__(
         self,
         store: KeyValueStore,
-        marks: MarkStore,
+        marks: WitnessGenerationStore,
         serials: tuple[str, str],
         draw: Callable[[], str],
         sleep: Callable[[float], Awaitable[None]],
         together: Callable[[], Awaitable[bool]],
     ) -> None:
         self._store = store
-        self._marks = marks
-        self._place = "pairvol/" + "-".join(sorted(serials))
-        self._mark_key, self._other_key = (f"{self._place}/mark/{serial}" for serial in serials)
-        self._draw = draw
+        self._generation_store = marks
+        self._key_prefix = "pairvol/" + "-".join(sorted(serials))
+        self._generation_key, self._peer_key = (f"{self._key_prefix}/mark/{serial}" for serial in serials)
+        self._random_name = draw
         self._sleep = sleep
-        self._together = together
-        self._mark = marks.load_witness_mark()
+        self._confirm_mirroring = together
+        self._max_generation = marks.load_witness_generation()
         """The highest that may be at the witness; the last one may not have arrived."""
-        self._least = max(1, self._mark - 1)
+        self._min_generation = max(1, self._max_generation - 1)
         """What is there, unless the witness has forgotten."""
-        self._seen = ""
-        self._misses = 0
-        self._fault = ""  # with the last of them
-        self._memory = Memory.UNKNOWN
-        self._other_mark = 0
+        self._last_read = ""
+        self._failed_polls = 0
+        self._last_error = ""  # with the last of them
+        self._trust = WitnessTrust.UNKNOWN
+        self._peer_generation = 0
         """What the other array has at its witness, by its own word; 0: it reaches none."""
-        self._one = True
+        self._is_same_witness = True
         """False where it is not known that both arrays ask one witness, and both reach theirs."""
-        self._told_apart = self._told_doubt = self._enrolling = False
-        self.here = False
-        self.there = False
+        self._has_logged_mismatch = self._has_logged_distrust = self._is_enrolling = False
+        self.is_usable = False
+        self.is_usable_by_peer = False
 
     @property
-    def mark(self) -> int:
+    def generation(self) -> int:
         """What this array has at the witness, for :meth:`hear` there; 0: it does not count."""
-        return int(self._seen) if self._memory is Memory.GOOD else 0
+        return int(self._last_read) if self._trust is WitnessTrust.TRUSTED else 0
 
     @property
-    def trouble(self) -> str:
+    def unusable_reason(self) -> str:
         """Why it does not count, for an operator; "" where it does, or has yet to be asked."""
-        if self._misses >= MISSES:
-            return f"the witness cannot be used: {self._fault}"
-        if self._memory in (Memory.FORGOT, Memory.AHEAD):
-            return _DOUBTED % str(self._memory.value)
-        return _ANOTHER if self._told_apart else ""
+        if self._failed_polls >= MAX_FAILED_POLLS:
+            return f"the witness cannot be used: {self._last_error}"
+        if self._trust in (WitnessTrust.WITNESS_ROLLED_BACK, WitnessTrust.ARRAY_ROLLED_BACK):
+            return _UNTRUSTED_MESSAGE % str(self._trust.value)
+        return _MISMATCH_MESSAGE if self._has_logged_mismatch else ""
 
-    def hear(self, mark: int, *, there: bool) -> None:
+    def on_peer_heartbeat(self, mark: int, *, there: bool) -> None:
         """The other array tells :attr:`mark` and :attr:`here`."""
-        if mark and not self._other_mark:
-            self._one = False  # until the next look nobody is named; it may well be the same witness
-        self._other_mark, self.there = mark, there
+        if mark and not self._peer_generation:
+            self._is_same_witness = False  # until the next look nobody is named; it may well be the same witness
+        self._peer_generation, self.is_usable_by_peer = mark, there
 
     def new_register(self) -> str:
-        """See ``WitnessInSight``."""
-        return self._draw()
+        """See ``WitnessHealth``."""
+        return self._random_name()
 
     async def read(self, register: str) -> str | None:
-        """See ``operators_word.WitnessOfTakeovers``."""
+        """See ``operators_word.TakeoverRegisters``."""
         try:
-            return await self._store.read(self._key(register)) or "" if await self._remembers() else None
+            return await self._store.read(self._key(register)) or "" if await self._check_trusted() else None
         except StoreUnreachable:
             return None
 
-    async def named(self, register: str, value: str) -> str | None:
-        """See ``arbitration.Witness`` and ``operators_word.WitnessOfTakeovers``."""
-        if not await self._remembers():
+    async def set_if_absent(self, register: str, value: str) -> str | None:
+        """See ``arbitration.Witness`` and ``operators_word.TakeoverRegisters``."""
+        if not await self._check_trusted():
             return None
-        expected = str(self._least)  # while it is asked the mark may be counted on
+        expected = str(self._min_generation)  # while it is asked the mark may be counted on
         try:
-            found = await self._store.create(self._key(register), value, self._mark_key, expected)
+            found = await self._store.create_guarded(self._key(register), value, self._generation_key, expected)
         except StoreUnreachable as error:
             log.debug("witness: %s", error)
             return None
         if found.guard == expected:
             return found.value
-        self._judge(found.guard)  # a mark of this array may have arrived late
+        self._update_trust(found.guard)  # a mark of this array may have arrived late
         return None
 
     def _key(self, register: str) -> str:
-        return f"{self._place}/register/{register}"
+        return f"{self._key_prefix}/register/{register}"
 
-    async def _remembers(self) -> bool:
-        if self._memory is not Memory.GOOD:
-            await self._look(count=False)
-        return self._memory is Memory.GOOD and self._one
+    async def _check_trusted(self) -> bool:
+        if self._trust is not WitnessTrust.TRUSTED:
+            await self._poll(count=False)
+        return self._trust is WitnessTrust.TRUSTED and self._is_same_witness
 
-    async def watch(self) -> None:
+    async def poll_forever(self) -> None:
         """For as long as the array runs."""
         looks = 0
         while True:
-            await self._look(count=looks % LOOKS_PER_MARK == 0 or self._misses > 0)  # one that is full can be read
+            await self._poll(
+                count=looks % POLLS_PER_GENERATION == 0 or self._failed_polls > 0
+            )  # one that is full can be read
             looks += 1
-            await self._sleep(LOOK_SECONDS)
+            await self._sleep(POLL_INTERVAL_SECONDS)
 
-    async def _look(self, *, count: bool) -> None:
+    async def _poll(self, *, count: bool) -> None:
         try:
-            self._judge(await self._store.read(self._mark_key))
-            anew = self._memory is not Memory.GOOD and await self._together()
-            if anew or (count and self._memory is Memory.GOOD):
-                await self._count_on(anew=anew)
-            await self._compare()
+            self._update_trust(await self._store.read(self._generation_key))
+            anew = self._trust is not WitnessTrust.TRUSTED and await self._confirm_mirroring()
+            if anew or (count and self._trust is WitnessTrust.TRUSTED):
+                await self._advance_generation(anew=anew)
+            await self._check_same_witness()
         except (StoreUnreachable, VolumeError) as error:
-            self._misses, self._fault = self._misses + 1, str(error)
-            if self._misses == MISSES:
-                log.warning("%s; meanwhile hosts may have to wait for an array that is lost", self.trouble)
-            if self._misses >= MISSES:
-                self._memory = Memory.UNKNOWN
+            self._failed_polls, self._last_error = self._failed_polls + 1, str(error)
+            if self._failed_polls == MAX_FAILED_POLLS:
+                log.warning("%s; meanwhile hosts may have to wait for an array that is lost", self.unusable_reason)
+            if self._failed_polls >= MAX_FAILED_POLLS:
+                self._trust = WitnessTrust.UNKNOWN
         else:
-            self._misses = 0 if count or anew else self._misses
-        self.here = self._memory is Memory.GOOD and self._one
+            self._failed_polls = 0 if count or anew else self._failed_polls
+        self.is_usable = self._trust is WitnessTrust.TRUSTED and self._is_same_witness
 
-    async def _compare(self) -> None:
-        told = self._other_mark
-        found = await self._store.read(self._other_key) if told else None
-        self._one = not told or _number(found) >= told
-        if not self._one and not self._told_apart:
-            log.error(_ANOTHER)
-        self._told_apart = not self._one
+    async def _check_same_witness(self) -> None:
+        told = self._peer_generation
+        found = await self._store.read(self._peer_key) if told else None
+        self._is_same_witness = not told or _parse_generation(found) >= told
+        if not self._is_same_witness and not self._has_logged_mismatch:
+            log.error(_MISMATCH_MESSAGE)
+        self._has_logged_mismatch = not self._is_same_witness
 
-    async def _count_on(self, *, anew: bool) -> None:
-        """``anew``: whatever it has; both arrays are connected, and what they agree on from here on it will know."""
-        found = _number(self._seen)
-        mark = max(self._mark + (anew and not self._enrolling), found + 1)  # the same again, if it has not arrived
-        await self._marks.save_witness_mark(mark)  # first: it may arrive, and this array stop before it hears so
-        self._mark, self._enrolling = mark, anew
-        self._judge(await self._store.replace(self._mark_key, self._seen or None, str(mark)))
-        if anew and self._memory is Memory.GOOD:
+    async def _advance_generation(self, *, anew: bool) -> None:
+        """``rewritten``: whatever it has; both arrays are connected, and what they agree on from here on it will know."""
+        found = _parse_generation(self._last_read)
+        mark = max(
+            self._max_generation + (anew and not self._is_enrolling), found + 1
+        )  # the same again, if it has not arrived
+        await self._generation_store.save_witness_generation(
+            mark
+        )  # first: it may arrive, and this array stop before it hears so
+        self._max_generation, self._is_enrolling = mark, anew
+        self._update_trust(await self._store.compare_and_swap(self._generation_key, self._last_read or None, str(mark)))
+        if anew and self._trust is WitnessTrust.TRUSTED:
             log.info("witness: enrolled")
 
-    def _judge(self, found: str | None) -> None:
-        self._seen = found or ""
-        number = _number(found)
-        if number > self._mark:
-            self._memory = Memory.AHEAD
-        elif not number and self._least == 1:
-            self._memory = Memory.UNKNOWN
+    def _update_trust(self, found: str | None) -> None:
+        self._last_read = found or ""
+        number = _parse_generation(found)
+        if number > self._max_generation:
+            self._trust = WitnessTrust.ARRAY_ROLLED_BACK
+        elif not number and self._min_generation == 1:
+            self._trust = WitnessTrust.UNKNOWN
         else:
-            self._memory = Memory.GOOD if number >= self._least else Memory.FORGOT
-        if self._memory is Memory.GOOD:
-            self._least, self._told_doubt, self._enrolling = max(self._least, number), False, False
-        elif self._memory is not Memory.UNKNOWN and not self._told_doubt:
-            self._told_doubt = True
-            log.warning(_DOUBTED, self._memory.value)
+            self._trust = WitnessTrust.TRUSTED if number >= self._min_generation else WitnessTrust.WITNESS_ROLLED_BACK
+        if self._trust is WitnessTrust.TRUSTED:
+            self._min_generation, self._has_logged_distrust, self._is_enrolling = (
+                max(self._min_generation, number),
+                False,
+                False,
+            )
+        elif self._trust is not WitnessTrust.UNKNOWN and not self._has_logged_distrust:
+            self._has_logged_distrust = True
+            log.warning(_UNTRUSTED_MESSAGE, self._trust.value)
 
 
-def _number(found: str | None) -> int:
+def _parse_generation(found: str | None) -> int:
     return int(found) if found is not None and found.isdecimal() else 0

@@ -9,8 +9,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute, TaskFunction
+from tests.fuzz.cdbs import Command
 from tests.fuzz.units_of_every_kind import LUNS, NEXUSES, EveryKind
-from tests.fuzzing.cdbs import Command
 
 SEEDS = st.integers(0, (1 << 32) - 1)
 NEXUS_INDEX = st.integers(0, len(NEXUSES) - 1)
@@ -73,7 +73,7 @@ def test_commands_side_by_side_with_task_management(seed: int) -> None:
                 await asyncio.sleep(0)
             if chance.random() < 0.1:
                 function = chance.choice([each for each in TaskFunction if each is not TaskFunction.TASK_REASSIGN])
-                running.append(asyncio.create_task(every.server.manage(nexus, function, lun, every.tag)))
+                running.append(asyncio.create_task(every.server.manage_tasks(nexus, function, lun, every.tag)))
             if chance.random() < 0.03:
                 running.append(asyncio.create_task(every.server.nexus_lost(NEXUSES[0])))
         async with asyncio.timeout(20):

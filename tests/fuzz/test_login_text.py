@@ -6,7 +6,7 @@ from dataclasses import replace
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from storage_model.secret import Secret
+from storage_model.options.secret import Secret
 from storage_model.standards.iscsi_pdu import (
     RESERVED_TAG,
     LoginRequestPdu,
@@ -21,8 +21,8 @@ from target.iscsi.access import AccessControl, AccessRule
 from target.iscsi.chap import ChapAccount
 from target.iscsi.connection import Phase
 from target.iscsi.events import Limits
-from tests.fuzzing.login_texts import login_request, text_request
-from tests.iscsi_driver import ISID, NAMES, Driver
+from tests.fuzz.login_texts import login_request, text_request
+from tests.support.iscsi_driver import ISID, NAMES, Driver
 
 SEEDS = st.integers(0, (1 << 32) - 1)
 SECRET = b"correct horse battery"
@@ -96,7 +96,7 @@ def test_text_requests(seed: int, discovery: bool, segment_length: str) -> None:
         text = driver.connection._text
         assert text is not None
         assert len(text._text) <= LIMITS.text_bytes
-        assert len(text._answer) <= 2 * LIMITS.text_bytes
+        assert len(text._response) <= 2 * LIMITS.text_bytes
         if isinstance(answer, TextResponsePdu):
             # What it takes may be changed by this very text, for what comes after.
             assert len(answer.data) <= max(

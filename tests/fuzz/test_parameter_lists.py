@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
+from tests.fuzz.cdbs import Command
+from tests.fuzz.parameter_lists import PARAMETER_LISTS, Landmarks, ParameterList
 from tests.fuzz.units_of_every_kind import INITIATORS, LUNS, NEXUSES, EveryKind
-from tests.fuzzing.cdbs import Command
-from tests.fuzzing.parameter_lists import PARAMETER_LISTS, Landmarks, ParameterList
 
 # Of the service actions that are drawn for safety's sake only those that may exist.
 _CASES = [

@@ -22,12 +22,14 @@ from target.iscsi.events import (
     TaskManagementReceived,
 )
 from target.iscsi.outstanding_commands import Command
-from target.scsi.task import TaskOutcome
+from target.scsi.unit.task import TaskOutcome
+from tests.fuzz.pdu_streams import StreamState, stream_bytes
 from tests.fuzz.units_of_every_kind import LUNS, NEXUSES, EveryKind
-from tests.fuzzing.pdu_streams import StreamState, stream_bytes
-from tests.iscsi_driver import TARGET, Driver
+from tests.support.iscsi_driver import TARGET, Driver
 
-LIMITS = Limits(queue_depth=16, data_in=1 << 20, data_out=1 << 20, immediate_commands=4, task_management=4)
+LIMITS = Limits(
+    queue_depth=16, data_in_bytes=1 << 20, data_out_bytes=1 << 20, immediate_commands=4, task_management_requests=4
+)
 TERMS = st.fixed_dictionaries(
     {
         "HeaderDigest": st.sampled_from(("None", "CRC32C")),
@@ -79,15 +81,17 @@ class Wire:
                     await self.finish(event)
             case TaskManagementReceived():
                 for held in self.held:
-                    held.task.aborted = True
+                    held.task.is_aborted = True
                 for held in self.held:
                     self.connection.complete(held, await self._outcome(held))
                 self.held.clear()
                 function = TaskFunction(event.function)
-                response = await self.every.server.manage(NEXUSES[0], function, event.lun, event.referenced_task_tag)
-                self.connection.task_management_done(event.itt, response)
+                response = await self.every.server.manage_tasks(
+                    NEXUSES[0], function, event.lun, event.referenced_task_tag
+                )
+                self.connection.complete_task_management(event.itt, response)
             case LogoutReceived():
-                self.connection.logout_done()
+                self.connection.complete_logout()
 
     async def _outcome(self, event: Command) -> TaskOutcome:
         async with asyncio.timeout(10):
@@ -119,16 +123,16 @@ class Wire:
         most = LIMITS.queue_depth + LIMITS.immediate_commands
         assert len(tasks) <= most
         assert len(tasks._ready) <= most and len(tasks._soliciting) <= most
-        assert len(connection._window._waiting) <= LIMITS.queue_depth
+        assert len(connection._window._out_of_order) <= LIMITS.queue_depth
         assert 0 <= connection._window.active <= LIMITS.queue_depth
-        assert len(connection._task_management) <= LIMITS.task_management
+        assert len(connection._task_management) <= LIMITS.task_management_requests
         assert connection._outgoing.queued_bytes == 0
         assert tasks._data_in_reserved >= 0 and tasks._data_out_reserved >= 0
         collected = sum(
             len(command.transfer._data) for command in tasks._commands.values() if command.transfer is not None
         )
         # One command may always have all that it needs; every other one its first burst.
-        assert collected <= LIMITS.data_out_per_command + LIMITS.data_out + most * 65536
+        assert collected <= LIMITS.data_out_bytes_per_command + LIMITS.data_out_bytes + most * 65536
 
 
 @settings(max_examples=160)

@@ -11,14 +11,14 @@ from collections.abc import Callable
 import pytest
 
 from storage_model.nexus import ITNexus
-from storage_model.persistent_reservation import PersistentReservation
+from storage_model.reservations.persistent import PersistentReservation
 from storage_model.standards.scsi_persistent_reservation import BasicParameters
 from storage_model.standards.scsi_sanitize import Overwrite
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute, TaskFunction
 from storage_model.volume import Buffer
 from target.scsi.device_server import DeviceServer
-from target.scsi.logical_unit import LogicalUnit, UnitIdentity
-from target.scsi.task import ScsiTask
+from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
+from target.scsi.unit.task import ScsiTask
 from target.volumes.memory_volume import MemoryVolume
 from tests.conformance.scsi.copy_bench import CopyBench, segment
 from tests.conformance.scsi.persistent_reserve import (
@@ -189,7 +189,7 @@ class Crowd(CopyBench):
     async def manage(self) -> None:
         tag = self.chance.randint(1, self.tag + 1)
         nexus, function, lun = (self.chance.choice(of) for of in (NEXUSES, FUNCTIONS, (0, 1)))
-        await self.server.manage(nexus, function, lun, tag)  # type: ignore[arg-type]
+        await self.server.manage_tasks(nexus, function, lun, tag)  # type: ignore[arg-type]
 
     async def lose_a_nexus(self) -> None:
         nexus = self.chance.choice(NEXUSES)
@@ -198,10 +198,10 @@ class Crowd(CopyBench):
 
     def assert_at_rest(self) -> None:
         for lun, unit in enumerate(self.units):
-            assert not unit.tasks and not unit.tasks.ordered and not unit.tasks.waiting_for_turn, lun
+            assert not unit.tasks and not unit.tasks.ordered and not unit.tasks.dormant, lun
             assert not unit.tasks._watchers, lun
-            assert not unit.write_ranges.exclusive and not unit.write_ranges._shared, lun
-            assert not unit.reservation_journal.lock.locked(), lun
+            assert not unit.range_lock.exclusive and not unit.range_lock._shared, lun
+            assert not unit.aptpl.lock.locked(), lun
 
 
 async def one_crowd(seed: int) -> None:
@@ -221,7 +221,7 @@ async def one_crowd(seed: int) -> None:
         if chance.random() < 0.5:
             await asyncio.sleep(0)
     _, stuck = await asyncio.wait(running, timeout=10)
-    left = [(task.cdb.hex(), task.attribute.name, task.aborted) for unit in crowd.units for task in unit.tasks.all()]
+    left = [(task.cdb.hex(), task.attribute.name, task.is_aborted) for unit in crowd.units for task in unit.tasks.all()]
     for task in stuck:
         task.cancel()
     assert not stuck, (seed, left)

@@ -5,13 +5,13 @@ import asyncio
 from storage_model.nexus import ITNexus
 from storage_model.standards.scsi_sense import SenseKey, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute
-from target.scsi.asymmetric_access import TargetPortGroups
 from target.scsi.device_server import DeviceServer
-from target.scsi.logical_unit import LogicalUnit, UnitIdentity
-from target.scsi.task import ScsiTask, TaskOutcome
+from target.scsi.unit.alua import TargetPortGroups
+from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
+from target.scsi.unit.task import ScsiTask, TaskOutcome
 from target.volumes.memory_volume import MemoryVolume
-from tests.fuzzing.cdbs import CdbGrammar, Command, ask_for_all, ask_for_one, described, listed
-from tests.fuzzing.parameter_lists import Landmarks
+from tests.fuzz.cdbs import CdbGrammar, Command, ask_for_all, ask_for_one, described, listed
+from tests.fuzz.parameter_lists import Landmarks
 
 INITIATORS = tuple(f"iqn.2026-11.org.example:fuzz-{index}" for index in range(3))
 NEXUSES = tuple(
@@ -104,7 +104,7 @@ class EveryKind:
         """No task, no range of blocks and no exception is left in any unit."""
         for lun, unit in self.units.items():
             assert len(unit.tasks) == 0 and not unit.tasks.ordered, lun
-            assert not unit.write_ranges._shared and not unit.write_ranges.exclusive, lun
+            assert not unit.range_lock._shared and not unit.range_lock.exclusive, lun
             assert len(unit.unit_attentions.pending) <= len(NEXUSES), lun
             assert all(len(queue) <= 32 for queue in unit.unit_attentions.pending.values()), lun
             assert unit.block_count * unit.block_length == SIZE_BYTES, lun

@@ -14,9 +14,9 @@ from collections import Counter
 from types import FrameType
 
 from tests.simulation.campaign import SEEDS, results
+from tests.simulation.mutants import VARIANTS, variant
 from tests.simulation.stretched import run_stretched
-from tests.simulation.stretched_variants import STRETCHED_VARIANTS
-from tests.simulation.variants import VARIANTS, variant
+from tests.simulation.stretched_mutants import STRETCHED_VARIANTS
 from tests.simulation.world import run_seed
 
 _FAILED, _USAGE, _INTERRUPTED = 1, 2, 130

@@ -9,10 +9,10 @@ from typing import Any, NoReturn
 
 import initiator_shim.portal
 import target.array
-import target.runtime.freed_memory
-from storage_model.address import Address
-from storage_model.differential_bitmap import REGION_BYTES
-from storage_model.pair_state import FenceLevel
+import target.runtime.memory_tuning
+from storage_model.options.address import Address
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.states import FenceLevel
 from storage_model.volume import VolumeError
 from target.array import Array
 from target.configuration.config import ArrayConfig
@@ -20,9 +20,9 @@ from target.configuration.pairs import PairConfig
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.volumes import VolumeConfig
 from target.configuration.witness import WitnessConfig
-from target.pairs.pair_control import PairControl
+from target.pairs.control import PairControl
 from target.remote_copy import copy_task, dirty_regions
-from target.state.medium_operations import MediumOperations
+from target.state.sanitize_store import SanitizeStore
 from target.state.served_files import ServedFiles
 from target.witness.endpoint import Endpoint
 from tests.simulation.disks import Disk, Place, SimulatedBitmapFile, SimulatedMetadata, SimulatedVolume, as_path
@@ -39,10 +39,10 @@ _FIRST_LDEV = {"array-a": 10, "array-b": 20}
 
 
 _LIMITS: tuple[tuple[tuple[Any, str, float], ...], ...] = (
-    ((dirty_regions, "PASSING_LIMIT", 2),),
-    ((copy_task, "CHECKPOINT_SECONDS", 0.0), (copy_task, "FLUSH_REGIONS", 1), (copy_task, "UNFLUSHED_REGIONS", 1)),
+    ((dirty_regions, "MAX_INTENT_REGIONS", 2),),
+    ((copy_task, "CHECKPOINT_SECONDS", 0.0), (copy_task, "FLUSH_REGIONS", 1), (copy_task, "MAX_UNFLUSHED_REGIONS", 1)),
     ((copy_task, "CHUNK_REGIONS", 1), (copy_task, "BUSY_CHUNK_REGIONS", 1)),
-    ((copy_task, "RUN_REGIONS", 2),),
+    ((copy_task, "MAX_SCAN_REGIONS", 2),),
 )
 """Volumes of a few regions never reach these limits of the data path: so they may be small as well."""
 
@@ -56,9 +56,9 @@ def substituted(random: Random, etcd: SimulatedEtcd | None = None) -> Iterator[N
     """Inside, arrays get simulated parts in place of those that they take from their surroundings without asking."""
     parts: list[tuple[Any, str, Any]] = [
         (target.array, "BitmapFile", SimulatedBitmapFile),
-        (target.array, "identity_of", lambda medium: ""),  # the hosts here never look which disk they have
-        (initiator_shim.portal, "KernelPassage", _no_passage),
-        (target.runtime.freed_memory.Trimming, "session_ended", lambda self: None),
+        (target.array, "get_volume_id", lambda medium: ""),  # the hosts here never look which disk they have
+        (initiator_shim.portal, "SplicePipe", _no_passage),
+        (target.runtime.memory_tuning.MallocTrimmer, "schedule_trim", lambda self: None),
     ]
     if etcd is not None:
         parts.append((target.array, "load_witness", lambda config, other: etcd.seen_by(config.endpoints[0].host)))
@@ -81,8 +81,8 @@ class _Composed(Array):
         store: Any = SimulatedMetadata(self._disk)
         self._state_dir = as_path(Place(self._disk))
         self._store = store
-        self._operations = MediumOperations(store, self._config.background_rate)
-        self._files = ServedFiles(store, self._state_dir)
+        self._sanitize_store = SanitizeStore(store, self._config.background_rate)
+        self._served_files = ServedFiles(store, self._state_dir)
 
     async def _open_volume(self, config: VolumeConfig, array: ArrayConfig) -> Any:
         assert config.size_bytes is not None
@@ -90,7 +90,7 @@ class _Composed(Array):
 
     @property
     def controls(self) -> dict[str, PairControl]:
-        return {} if self.other is None else self.other.controls
+        return {} if self.peer is None else self.peer.controls
 
 
 class SimulatedArray:
@@ -187,8 +187,8 @@ class SimulatedArray:
                     "group" if name in self._group else name,
                     name,
                     fences[name],
-                    stretched=self._stretched,
-                    leased=self._leased,
+                    is_stretched=self._stretched,
+                    uses_read_lease=self._leased,
                 )
                 for name in self._pairs
             ),

@@ -7,7 +7,7 @@ array can give that back.
 import asyncio
 from dataclasses import dataclass
 
-from storage_model.pair_state import PairState
+from storage_model.pair.states import PairState
 from tests.simulation.arrays import SimulatedArray
 from tests.simulation.copies import Copies
 from tests.simulation.disks import Image
@@ -54,7 +54,7 @@ class Backups:
         records = array.disk.records
         if all(
             pair in records
-            and records[pair].decided == self._ledger.truth(pair)
+            and records[pair].committed == self._ledger.truth(pair)
             and self._s_vol_since(array, pair, None)
             for pair in self._pairs
         ):

@@ -4,9 +4,9 @@ import multiprocessing
 import signal
 from collections.abc import Iterator
 
+from tests.simulation.mutants import variant
 from tests.simulation.run import Result
 from tests.simulation.stretched import run_stretched
-from tests.simulation.variants import variant
 from tests.simulation.world import run_seed
 
 SEEDS = 1 << 32

@@ -16,7 +16,7 @@ _LOGIN_SECONDS = 4.0
 
 @dataclass
 class Client:
-    """One initiator port, and where it logs in. A command port (``command_port.CommandPort``).
+    """One initiator port, and where it logs in. A command port (``command_port.CommandExecutor``).
 
     ``counts``: it counts its ISID up with each login, as open-iscsi does, and is another nexus each time.
     """

@@ -2,8 +2,8 @@
 
 from collections.abc import Mapping
 
-from storage_model.differential_bitmap import REGION_BYTES, DifferentialBitmap
-from storage_model.pair_state import PairState
+from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
+from storage_model.pair.states import PairState
 from tests.simulation.arrays import SimulatedArray
 from tests.simulation.journal import Journal
 
@@ -26,9 +26,9 @@ class Copies:
         """At any moment of a pair that both arrays see in the same epoch."""
         for pair in self._pairs:
             one, other = (array.disk.records.get(pair) for array in self._arrays)
-            if one is None or other is None or one.decided != other.decided or one.state is PairState.SMPL:
+            if one is None or other is None or one.committed != other.committed or one.state is PairState.SMPL:
                 continue
-            if one.decided.epoch <= self._unheard.get(pair, -1):
+            if one.committed.epoch <= self._unheard.get(pair, -1):
                 continue
             volumes = [array.disk.volumes.get(pair) for array in self._arrays]
             marks = [self._marks(array, pair) for array in self._arrays]
@@ -38,7 +38,7 @@ class Copies:
             for region in self._differing(volumes[0].live, volumes[1].live):
                 if not any(marked is not None and region in marked for marked in marks):
                     self._journal.violated(
-                        f"{pair}: region {region} differs in epoch {one.decided.epoch}, {one.state.name} and"
+                        f"{pair}: region {region} differs in epoch {one.committed.epoch}, {one.state.name} and"
                         f" {other.state.name}, and neither array has marked it"
                     )
 
@@ -58,13 +58,13 @@ class Copies:
         return [region for region in regions if one[at[region]] != other[at[region]]]
 
     @staticmethod
-    def _marks(array: SimulatedArray, pair: str) -> DifferentialBitmap | None:
+    def _marks(array: SimulatedArray, pair: str) -> DirtyBitmap | None:
         control = array.controls.get(pair)
         if control is not None:
-            return control.half.marks.bitmap
+            return control.replica.dirty.bitmap
         saved = array.disk.bitmaps.get(f"{pair}.bitmap")
         if saved is None:
             return None
-        bitmap = DifferentialBitmap(len(array.disk.volumes[pair].live))
+        bitmap = DirtyBitmap(len(array.disk.volumes[pair].live))
         bitmap.load(bytes(saved))
         return bitmap

@@ -14,16 +14,16 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from storage_model.differential_bitmap import PAGE_BYTES, REGION_BYTES, DifferentialBitmap
-from storage_model.medium_operation import MediumOperation
 from storage_model.nexus import ITNexus
-from storage_model.pair import PairRecord
-from storage_model.pair_reservation import ReservationRecord
-from storage_model.pair_state import PairState
-from storage_model.persistent_reservation import PersistentReservation
-from storage_model.state_counts import StateCounts
+from storage_model.pair.dirty_bitmap import PAGE_BYTES, REGION_BYTES, DirtyBitmap
+from storage_model.pair.generation import Generation
+from storage_model.pair.record import PairRecord
+from storage_model.pair.states import PairState
+from storage_model.reservations.persistent import PersistentReservation
+from storage_model.reservations.replicated import ReservationRecord
 from storage_model.volume import Extent, MediumFailure, SpaceExhausted, VolumeError
-from target.configuration.pair_terms import KnownPair, PairTerms
+from target.configuration.pair_parameters import PairParameters, StoredPair
+from target.scsi.unit.sanitize_state import MediumOperation
 from target.volumes.unflushed_writes import UnflushedWrites
 from tests.simulation.event_loop import PROCESS
 from tests.simulation.journal import Journal
@@ -60,7 +60,7 @@ class Image:
     records: Mapping[str, PairRecord]
     reservations: Mapping[str, ReservationRecord]
     peers: Mapping[str, str]
-    counts: StateCounts
+    counts: Generation
 
 
 class Disk:
@@ -75,7 +75,7 @@ class Disk:
         self.records: dict[str, PairRecord] = {}
         self.reservations: dict[str, ReservationRecord] = {}
         self.peers: dict[str, str] = {}
-        self.counts = StateCounts()
+        self.counts = Generation()
         self.witness_mark = 0
         self.running: int | None = None
         """At which boot of its machine an array ran last, unless that has ended well."""
@@ -189,19 +189,19 @@ class SimulatedVolume:
         self._writes = UnflushedWrites()
 
     @property
-    def has_lost(self) -> bool:
+    def has_lost_writes(self) -> bool:
         """True while something is lost, as ``FileVolume`` counts it."""
-        return bool(self._writes.lost)
+        return bool(self._writes.lost_ranges)
 
-    def forget_lost(self) -> None:
+    def clear_lost_writes(self) -> None:
         """Forget what is lost, as ``FileVolume`` does."""
-        self._writes.forget_lost()
+        self._writes.clear_lost()
 
     def write_anew(self) -> None:
         """Make all of it durable, like a host that reads everything, writes it again, and flushes."""
         self._durable[:] = self.live
         self._unflushed.clear()
-        self._writes.forget_lost()
+        self._writes.clear_lost()
 
     @property
     def durable(self) -> bytes:
@@ -237,7 +237,7 @@ class SimulatedVolume:
         self._count += 1
         self._unflushed.append((self._count, offset_bytes, bytes(data)))
 
-    def read_run(self, offset_bytes: int, places: list[memoryview]) -> bool:
+    def readv_now(self, offset_bytes: int, places: list[memoryview]) -> bool:
         if self._disk.failing or self._disk.stalled:
             return False
         for place in places:
@@ -245,7 +245,7 @@ class SimulatedVolume:
             offset_bytes += len(place)
         return True
 
-    def write_run(self, offset_bytes: int, parts: list[memoryview]) -> bool:
+    def writev_now(self, offset_bytes: int, parts: list[memoryview]) -> bool:
         data = b"".join(parts)
         if not self.can_write_now(offset_bytes, data):
             return False
@@ -255,7 +255,7 @@ class SimulatedVolume:
     def read_now(self, offset_bytes: int, length_bytes: int) -> None:
         """Reads always wait."""
 
-    def lend_now(self, offset_bytes: int, length_bytes: int) -> None:
+    def file_range_now(self, offset_bytes: int, length_bytes: int) -> None:
         """There is no file."""
 
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
@@ -282,7 +282,7 @@ class SimulatedVolume:
         if max(len(data), whole_bytes) < REGION_BYTES:  # what is copied comes in whole regions
             self._disk.landed(self._name, number_of(data))
         self.live[offset : offset + len(data)] = data
-        self._writes.write(offset, len(data))
+        self._writes.record_write(offset, len(data))
         if any(data):
             for region in range(offset // REGION_BYTES, (offset + len(data) - 1) // REGION_BYTES + 1):
                 self._mapped[region] = True
@@ -302,7 +302,7 @@ class SimulatedVolume:
             _, offset, data = self._unflushed.popleft()
             self._durable[offset : offset + len(data)] = data
         self._writes.end_flush(number)
-        if self.has_lost:
+        if self.has_lost_writes:
             raise MediumFailure("simulated: lost before")
 
     def _lose(self) -> None:
@@ -310,7 +310,7 @@ class SimulatedVolume:
         self._flush_in_part()
         if self._disk.random.random() < 0.5:
             self._evict()
-        self._writes.lose(self.size_bytes)
+        self._writes.mark_all_lost(self.size_bytes)
         self._disk.lost(self._name)
 
     def _flush_in_part(self) -> None:
@@ -382,7 +382,7 @@ class SimulatedBitmapFile:
         self._name = "/".join(place.parts)
         self._writer = _Writer(place.disk, 0.001)
 
-    def load(self, bitmap: DifferentialBitmap, *, paired: bool, new_from: int | None = None) -> bool:
+    def load(self, bitmap: DirtyBitmap, *, paired: bool, new_from: int | None = None) -> bool:
         saved = self._disk.bitmaps.get(self._name)
         if saved is None:
             assert not paired, "no bitmap is ever lost here"
@@ -424,10 +424,10 @@ class SimulatedMetadata:
     async def save_peer(self, serial: str, identity: str) -> None:
         await self._commit(lambda: self._disk.peers.__setitem__(serial, identity))
 
-    def load_counts(self, peer_serial: str) -> StateCounts:
+    def load_generation(self, peer_serial: str) -> Generation:
         return self._disk.counts
 
-    async def save_counts(self, peer_serial: str, counts: StateCounts) -> None:
+    async def save_generation(self, peer_serial: str, counts: Generation) -> None:
         await self._commit(lambda: setattr(self._disk, "counts", counts))
 
     def begin_running(self, boot: str) -> bool:
@@ -439,16 +439,16 @@ class SimulatedMetadata:
     def ended_well(self) -> None:
         self._disk.running = None
 
-    def load_witness_mark(self) -> int:
+    def load_witness_generation(self) -> int:
         return self._disk.witness_mark
 
-    async def save_witness_mark(self, mark: int) -> None:
+    async def save_witness_generation(self, mark: int) -> None:
         await self._commit(lambda: setattr(self._disk, "witness_mark", mark))
 
-    def load_known_pairs(self) -> dict[str, KnownPair]:
+    def load_known_pairs(self) -> dict[str, StoredPair]:
         return {}
 
-    def keep_terms(self, name: str, terms: PairTerms, turned_back: tuple[str, ...]) -> None:
+    def keep_terms(self, name: str, terms: PairParameters, turned_back: tuple[str, ...]) -> None:
         """Nobody edits a configuration here."""
 
     def disk_of(self, medium: str) -> str:

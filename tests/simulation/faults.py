@@ -6,8 +6,8 @@ from collections.abc import Callable
 from contextvars import Context
 from random import Random
 
-from storage_model.pair import PairEpoch
-from storage_model.pair_state import PairState, Side
+from storage_model.pair.record import PairEpoch
+from storage_model.pair.states import PairState, Side
 from tests.simulation.arrays import SimulatedArray
 from tests.simulation.backups import Backups
 from tests.simulation.event_loop import Process, VirtualLoop

@@ -8,8 +8,8 @@ step begins when that is acknowledged as well. So the log has as many steps as t
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from storage_model.pair import PairEpoch, PairRecord
-from storage_model.pair_state import PairState
+from storage_model.pair.record import PairEpoch, PairRecord
+from storage_model.pair.states import PairState
 from tests.simulation.journal import Journal
 from tests.simulation.ledger import Ledger
 
@@ -74,20 +74,20 @@ class Groups:
 
     def _check_ballots(self, serial: str, changed: Mapping[str, PairRecord]) -> None:
         """Votes and decisions of a group come with those of all its pairs that they are about."""
-        votes = {pair: r.accepted for pair, r in changed.items() if r.accepted is not None and r.accepted.group}
+        votes = {pair: r.prepared for pair, r in changed.items() if r.prepared is not None and r.prepared.group}
         if votes and (next(iter(votes)), next(iter(votes.values())).epoch) not in self._ballots:
             for pair, value in votes.items():
                 self._ballots[pair, value.epoch] = votes
         for pair, record in changed.items():
-            ballot = self._ballots.get((pair, record.decided.epoch), {})
-            if ballot.get(pair) != record.decided:
+            ballot = self._ballots.get((pair, record.committed.epoch), {})
+            if ballot.get(pair) != record.committed:
                 continue  # decided alone, or by an operator's force in its place
             for other, value in ballot.items():
-                epoch = self._ledger.record(other, serial).decided.epoch
-                if epoch < value.epoch and not self._ledger.truth(other).outdated:
+                epoch = self._ledger.record(other, serial).committed.epoch
+                if epoch < value.epoch and not self._ledger.truth(other).superseded:
                     self._journal.violated(
                         f"array {serial} has epoch {value.epoch - 1} of {other}, but of {pair}, which was decided with"
-                        f" the next one, epoch {record.decided.epoch}"
+                        f" the next one, epoch {record.committed.epoch}"
                     )
 
     def _check_suspension(
@@ -99,13 +99,16 @@ class Groups:
             for pair, record in changed.items()
             if record.state is PairState.PSUE
             and before[pair].state in (PairState.COPY, PairState.PAIR)
-            and record.decided == before[pair].decided
+            and record.committed == before[pair].committed
             and self._mirrors(pair, serial)
         }
         left = {
             pair
             for pair in self._pairs
-            if faulty and pair not in faulty and before[pair].decided.p_serial == serial and self._mirrors(pair, serial)
+            if faulty
+            and pair not in faulty
+            and before[pair].committed.p_serial == serial
+            and self._mirrors(pair, serial)
         }
         if left:
             self._journal.violated(
@@ -114,14 +117,14 @@ class Groups:
         if LOG not in self._pairs or not {LOG, DATA} & changed.keys():
             return
         log, data = (changed.get(pair, before[pair]) for pair in (LOG, DATA))
-        if {log.decided.p_serial, data.decided.p_serial} != {serial}:
-            moved = [r for r in changed.values() if r.state not in _SUSPENDED or r.decided.p_serial == serial]
+        if {log.committed.p_serial, data.committed.p_serial} != {serial}:
+            moved = [r for r in changed.values() if r.state not in _SUSPENDED or r.committed.p_serial == serial]
             if moved or (self._suspended is not None and self._suspended[0] == serial):
                 self._mirrors_again()
             return
         as_one = {LOG, DATA} <= changed.keys() and all(before[pair].state is PairState.PAIR for pair in (LOG, DATA))
         if as_one and log.state is data.state and log.state in _SUSPENDED:
-            self._suspended = serial, (before[LOG].decided.epoch, before[DATA].decided.epoch)
+            self._suspended = serial, (before[LOG].committed.epoch, before[DATA].committed.epoch)
         elif not (log.state in _SUSPENDED and data.state in _SUSPENDED and log.state is data.state):
             self._mirrors_again()
 
@@ -134,8 +137,8 @@ class Groups:
     def mirroring(self, serial: str) -> Epochs | None:
         """In which epochs both pairs are in PAIR, with their P-VOLs at an array."""
         log, data = (self._ledger.record(pair, serial) for pair in (LOG, DATA))
-        whole = all(each.state is PairState.PAIR and each.decided.p_serial == serial for each in (log, data))
-        return (log.decided.epoch, data.decided.epoch) if whole else None
+        whole = all(each.state is PairState.PAIR and each.committed.p_serial == serial for each in (log, data))
+        return (log.committed.epoch, data.committed.epoch) if whole else None
 
     def done(self, writer: int, step: int, serial: str, logged: Epochs | None) -> None:
         """Acknowledged on log and data; ``logged`` is what :meth:`mirroring` said when it was on the log."""

@@ -6,13 +6,13 @@ from dataclasses import dataclass
 from random import Random
 
 from initiator_shim.control_session import ControlSession
-from initiator_shim.initiator.command_port import execute_past_unit_attention
+from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.portal import ShimPortal
-from storage_model.address import Address
-from storage_model.differential_bitmap import REGION_BYTES
 from storage_model.errors import PairvolError
+from storage_model.options.address import Address
+from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from tests.simulation.arrays import IQN, LUNS, PORTAL, REGIONS, SERIALS
 from tests.simulation.clients import FLUSH, RELEASE, RESERVE, Client, read_cdb, write_cdb
@@ -338,7 +338,7 @@ class Host:
         await self._quorum.session()
         begin = self._journal.clock()
         self._owner = False
-        outcome = await execute_past_unit_attention(self._quorum, LUNS["quorum0"], RESERVE, b"", 0, 8.0)
+        outcome = await execute_with_ua_retry(self._quorum, LUNS["quorum0"], RESERVE, b"", 0, 8.0)
         words = "GOOD" if outcome.status == ScsiStatus.GOOD else f"status {outcome.status:02X}h"
         self._journal.note(self.name, "reserves:", words)
         self._journal.outcomes[f"RESERVE {words}"] += 1

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from math import inf
 
 from storage_model.nexus import ITNexus
-from storage_model.pair import PairEpoch, PairRecord
-from storage_model.pair_state import PairState, Side
+from storage_model.pair.record import PairEpoch, PairRecord
+from storage_model.pair.states import PairState, Side
 from tests.simulation.journal import Journal
 
 
@@ -62,7 +62,7 @@ class Ledger:
         """True once the P-VOL has durably everything: its halves have been equal since the latest epoch began."""
         value = self.truth(pair)
         record = self._records.get((pair, value.p_serial), PairRecord())
-        return record.decided == value and record.equal
+        return record.committed == value and record.was_in_sync
 
     def forced(self, pair: str, serial: str, *, incomplete: bool = False) -> None:
         """An operator takes a pair over by force: from here on the word counts as the other array's vote.
@@ -86,7 +86,7 @@ class Ledger:
         Both are while the arrays are apart: each was told by an operator that the other one does not count.
         """
         apart = any(span.end >= begin for span in self._apart[pair])
-        return apart or any(value.outdated == serial for value in self._during(pair, begin, self._journal.clock()))
+        return apart or any(value.superseded == serial for value in self._during(pair, begin, self._journal.clock()))
 
     def turned_back(self, serial: str, records: Mapping[str, PairRecord]) -> None:
         """An array has an earlier state again; what it has voted for counts all the same."""
@@ -96,33 +96,33 @@ class Ledger:
     def saved(self, serial: str, pair: str, record: PairRecord) -> None:
         """An array's record is durable."""
         before = self._records[pair, serial]
-        accepted = f", vote {record.accepted.epoch}" if record.accepted is not None else ""
-        self._journal.note(serial, pair, _words(record.decided), "now", record.state.name + accepted)
-        if record.decided.epoch < before.decided.epoch:
-            self._journal.violated(f"{pair}: array {serial} goes back to epoch {record.decided.epoch}")
+        accepted = f", vote {record.prepared.epoch}" if record.prepared is not None else ""
+        self._journal.note(serial, pair, _words(record.committed), "now", record.state.name + accepted)
+        if record.committed.epoch < before.committed.epoch:
+            self._journal.violated(f"{pair}: array {serial} goes back to epoch {record.committed.epoch}")
         self._records[pair, serial] = record
-        if record.decided.epoch > before.decided.epoch:
-            if self._is_forced(serial, pair, record.decided):
-                self._force(serial, pair, before, record.decided)
-            elif self._is_deletion(serial, pair, record.decided):
-                self._go_alone(serial, pair, record.decided)
+        if record.committed.epoch > before.committed.epoch:
+            if self._is_forced(serial, pair, record.committed):
+                self._force(serial, pair, before, record.committed)
+            elif self._is_deletion(serial, pair, record.committed):
+                self._go_alone(serial, pair, record.committed)
         self._join(pair)
         self._votes_of(serial, pair, record)
-        if record.decided.epoch > self.truth(pair).epoch:
+        if record.committed.epoch > self.truth(pair).epoch:
             self._journal.violated(
-                f"{pair}: array {serial} holds epoch {record.decided.epoch} for decided, without the other one's vote"
+                f"{pair}: array {serial} holds epoch {record.committed.epoch} for decided, without the other one's vote"
             )
 
     def _is_forced(self, serial: str, pair: str, value: PairEpoch) -> bool:
-        alone = (pair, serial) in self._words and value.p_serial == serial and value.outdated not in ("", serial)
+        alone = (pair, serial) in self._words and value.p_serial == serial and value.superseded not in ("", serial)
         return alone and self._values.get((pair, value.epoch)) != value
 
     def _force(self, serial: str, pair: str, before: PairRecord, value: PairEpoch) -> None:
         """An outdated half that has not heard of it may be taken over as well: there is nobody who could forbid it."""
         incomplete = self._words.pop((pair, serial))
-        own_side = Side.P_VOL if before.decided.p_serial == serial else Side.S_VOL
-        whole = before.equal or before.decided.source is own_side
-        if (before.decided.outdated == serial or not whole) and not incomplete:
+        own_side = Side.P_VOL if before.committed.p_serial == serial else Side.S_VOL
+        whole = before.was_in_sync or before.committed.source is own_side
+        if (before.committed.superseded == serial or not whole) and not incomplete:
             what = "which is outdated" if whole else "whose half was never complete"
             self._journal.violated(f"{pair}: epoch {value.epoch} promotes array {serial}, {what}")
         self._go_alone(serial, pair, value)
@@ -141,7 +141,7 @@ class Ledger:
         self._by_force.setdefault((pair, value.epoch), []).append(value)
         other = next(each for each in self._serials if each != serial)
         self._alone[pair, serial] = value
-        theirs = self._records[pair, other].decided
+        theirs = self._records[pair, other].committed
         if theirs == self._alone.get((pair, other)) and not self.apart(pair):
             self._apart[pair].append(Span())
             self._journal.note(pair, "SPLIT BRAIN", _words(theirs), "and", _words(value))
@@ -155,17 +155,17 @@ class Ledger:
     def _join(self, pair: str) -> None:
         """One of them has heard of the other's epoch, and follows."""
         one, other = (self._records[pair, serial] for serial in self._serials)
-        if not self.apart(pair) or one.decided != other.decided:
+        if not self.apart(pair) or one.committed != other.committed:
             return
         self._apart[pair][-1].end = self._journal.clock()
-        self._journal.note(pair, "no longer apart:", _words(one.decided))
+        self._journal.note(pair, "no longer apart:", _words(one.committed))
         for serial in self._serials:
             self._votes_of(serial, pair, self._records[pair, serial])
 
     def _votes_of(self, serial: str, pair: str, record: PairRecord) -> None:
         if self.apart(pair):
             return  # nobody counts them
-        for value in (record.decided, record.accepted):
+        for value in (record.committed, record.prepared):
             if value is not None:
                 self._vote(serial, pair, value)
         self._count(pair, record)
@@ -173,11 +173,11 @@ class Ledger:
     def _vote(self, serial: str, pair: str, value: PairEpoch) -> None:
         """Only the leader proposes, and never two values: so nobody can vote for another one, but one left behind."""
         alone = self._by_force.get((pair, value.epoch), ())
-        if value in alone or (alone and value != self._records[pair, serial].decided):
+        if value in alone or (alone and value != self._records[pair, serial].committed):
             return
         known = self._values.setdefault((pair, value.epoch), value)
         if known != value and known.group and self._by_force and known.epoch > self.truth(pair).epoch:
-            # A vote of a group, of which another pair was taken over by force, is void (``storage_model.agreement``).
+            # A vote of a group, of which another pair was taken over by force, is void (``storage_model.pair.agreement``).
             self._votes -= {(pair, each, known.epoch) for each in self._serials}
             known = self._values[pair, value.epoch] = value
         self._votes.add((pair, serial, value.epoch))
@@ -185,11 +185,11 @@ class Ledger:
             self._journal.violated(f"{pair}: epoch {value.epoch} has two values: {_words(known)} and {_words(value)}")
 
     def _count(self, pair: str, record: PairRecord) -> None:
-        for value in (record.decided, record.accepted):
+        for value in (record.committed, record.prepared):
             if value is None or value.epoch <= self.truth(pair).epoch:
                 continue
             if all((pair, serial, value.epoch) in self._votes for serial in self._serials):
-                outdated = self.truth(pair).outdated
+                outdated = self.truth(pair).superseded
                 if outdated and value.p_serial == outdated and value.state is not PairState.COPY:
                     self._journal.violated(f"{pair}: epoch {value.epoch} promotes array {outdated}, which is outdated")
                 self._decide(pair, value)
@@ -242,5 +242,5 @@ def _owned_by_host(value: PairEpoch, serial: str, nexus: ITNexus) -> bool:
 def _words(value: PairEpoch) -> str:
     owner = f" owner {value.owner.nexus.initiator_name}" if value.owner is not None else ""
     good = f" good {value.source.name}"
-    left = f" outdated {value.outdated}" if value.outdated else " forced" if value.forced else ""
+    left = f" outdated {value.superseded}" if value.superseded else " forced" if value.is_forced else ""
     return f"epoch {value.epoch} P {value.p_serial or '-'} {value.state.name}{good}{owner}{left}"

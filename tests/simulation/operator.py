@@ -7,10 +7,10 @@ from functools import partial
 from random import Random
 
 from initiator_shim.initiator.session_errors import SessionError
-from initiator_shim.pair_client import PairRefused, pair_control, report_pair_status
-from initiator_shim.pairctl.orders import find_pairs, take_over
+from initiator_shim.pair_client import PairRefused, report_pair_status, send_pair_control
+from initiator_shim.pairctl.operations import find_pairs, take_over
 from initiator_shim.pairctl.takeover import TakeoverResult
-from storage_model.pair_state import PairRole, PairState, Refusal
+from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from tests.simulation.arrays import LUNS, PORTAL, SERIALS
@@ -21,7 +21,7 @@ from tests.simulation.registers import Registers
 
 _SECONDS = 5.0
 _GOOD = {PairRole.P_VOL: PairOption.GOOD_P_VOL, PairRole.S_VOL: PairOption.GOOD_S_VOL}
-_AFTER_FORCE = StatusFlag.OUTDATED | StatusFlag.PEER_OUTDATED | StatusFlag.SPLIT_BRAIN
+_AFTER_FORCE = StatusFlag.SUPERSEDED | StatusFlag.PEER_SUPERSEDED | StatusFlag.SPLIT_BRAIN
 _RESULTS = {int(result): result.name for result in TakeoverResult}
 _GIVES_THE_P_VOL_UP = 0.03  # in a repair, though it may be complete: the S-VOL's data is wanted
 _AT_THE_P_VOL = 0.1  # there it only opens what the fence level holds back
@@ -133,7 +133,7 @@ class Operator:
         words = f"{command.service_action.name} {command.options!r}"
         self._journal.note("operator", "asks", array, pair, words)
         self._journal.outcomes[f"operator {command.service_action.name}"] += 1
-        await pair_control(self._clients[array], LUNS[pair], command, b"", _SECONDS)
+        await send_pair_control(self._clients[array], LUNS[pair], command, b"", _SECONDS)
 
     async def _create(self, array: str, pair: str, command: PairControlOut) -> None:
         """Refused for lost writes, which may be at both arrays: another look finds them written anew."""
@@ -205,7 +205,7 @@ class Operator:
         if self._habits.split_brain > 0 and status.flags & _AFTER_FORCE:
             await self._choose(array, pair, verb, status)
             return
-        if status.flags & (StatusFlag.LOST | StatusFlag.PEER_LOST):
+        if status.flags & (StatusFlag.DISK_FAILED | StatusFlag.PEER_DISK_FAILED):
             await self._mend(array, pair, verb, status)
             return
         try:

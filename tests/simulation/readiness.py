@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from initiator_shim.initiator.command_port import execute_past_unit_attention
+from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.task import ScsiOutcome
 from storage_model.standards.scsi_sense import SenseKey, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
@@ -25,8 +25,8 @@ class Readiness:
         control = self._arrays[serial].controls.get(pair)
         if control is None:
             return None
-        half = control.half
-        return half.record, half.record.accepted, half.connected
+        replica = control.replica
+        return replica.record, replica.record.prepared, replica.is_connected
 
     async def check(self, client: Client, pair: str, serial: str, before: object, outcome: ScsiOutcome) -> None:
         """After a READ that ended with ``outcome``; ``before`` is how the half stood when it was sent.
@@ -36,7 +36,7 @@ class Readiness:
         refused = outcome.status == ScsiStatus.CHECK_CONDITION
         if not refused or decode_sense(outcome.sense).sense_key != SenseKey.NOT_READY:
             return
-        answer = await execute_past_unit_attention(client, LUNS[pair], TEST_UNIT_READY, b"", 0, _SECONDS)
+        answer = await execute_with_ua_retry(client, LUNS[pair], TEST_UNIT_READY, b"", 0, _SECONDS)
         if answer.status != ScsiStatus.GOOD:
             self._journal.outcomes["not ready"] += 1
         elif before is not None and self.standing(pair, serial) == before:

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum
 
-from storage_model.pair import PairEpoch
-from storage_model.pair_state import PairState, Side
+from storage_model.pair.record import PairEpoch
+from storage_model.pair.states import PairState, Side
 from tests.simulation.journal import Journal
 
 NAMED_SECONDS = 30.0
@@ -344,21 +344,21 @@ class Registers:
         self._image_behind.discard(pair)
         p_vol, s_vol = self._roles(before if before.state is not PairState.SMPL else value)
         old = dict(self._side)
-        if value.outdated:  # what an operator has said before was not about this
+        if value.superseded:  # what an operator has said before was not about this
             self._named = [word for word in self._named if word[1] != pair]
         if value.state is PairState.SMPL:
             if pair not in self._parted:  # else each half keeps what it has
                 self._side[pair, s_vol] = _Register(anything=True)
                 if pair in self._kept:  # nor had the P-VOL fetched everything
                     self._side[pair, p_vol] = _Register(anything=True)
-        elif before.state is PairState.SMPL and not value.outdated:
+        elif before.state is PairState.SMPL and not value.superseded:
             # Created; outdated, it is a takeover by an array that has not heard of the deletion.
             self._parted.discard(pair)
             self._side[pair, s_vol] = self._side[pair, p_vol]
-        elif value.outdated and not before.outdated:
+        elif value.superseded and not before.superseded:
             if self._side[pair, p_vol] is self._side[pair, s_vol]:
                 self._side[pair, s_vol] = self._image[pair].copy()
-            if pair in self._kept and value.outdated == p_vol:  # it had not fetched everything, and never will
+            if pair in self._kept and value.superseded == p_vol:  # it had not fetched everything, and never will
                 self._side[pair, p_vol] = _Register(anything=True)
         elif value.state is PairState.COPY and self._side[pair, p_vol] is not self._side[pair, s_vol]:
             good = self._good(pair, before, value)
@@ -410,10 +410,10 @@ class Registers:
         chosen = new_p_vol if value.source is Side.P_VOL else new_s_vol
         named = self._named_now(pair)
         allowed = {p_vol} | named
-        if pair in self._parted or (before.outdated and self._strict):
-            only_one = pair not in self._parted and (pair, before.outdated) not in self._alone
+        if pair in self._parted or (before.superseded and self._strict):
+            only_one = pair not in self._parted and (pair, before.superseded) not in self._alone
             allowed = named | ({before.p_serial} if only_one else set())
-        elif before.outdated:
+        elif before.superseded:
             allowed = {p_vol} | named
         elif new_p_vol != p_vol:
             written = {serial for serial in (p_vol, s_vol) if self._acknowledged[pair, serial]}
@@ -423,6 +423,6 @@ class Registers:
         elif chosen not in allowed:
             self._journal.violated(f"{pair}: epoch {value.epoch} discards writes that were acknowledged at {p_vol}")
         register = self._side[pair, chosen]
-        if not before.outdated and not self._acknowledged[pair, p_vol] and not self._acknowledged[pair, s_vol]:
+        if not before.superseded and not self._acknowledged[pair, p_vol] and not self._acknowledged[pair, s_vol]:
             register.unite(self._side[pair, p_vol if chosen == s_vol else s_vol])
         return register

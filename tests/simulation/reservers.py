@@ -5,11 +5,11 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
 
-from initiator_shim.initiator.command_port import execute_past_unit_attention
+from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.task import ScsiOutcome
-from storage_model.persistent_reservation import ReservationType
-from storage_model.reservation_order import ReservationOrder
+from storage_model.reservations.persistent import ReservationType
+from storage_model.reservations.request import PrOutRequest
 from storage_model.standards.scsi_cdb import PersistentReserveIn, PersistentReserveOut
 from storage_model.standards.scsi_persistent_reservation import BasicParameters
 from storage_model.standards.scsi_sense import SenseKey, decode_sense
@@ -116,7 +116,7 @@ class Reserver:
         """PERSISTENT RESERVE OUT, checked. Raises SessionError."""
         await self._client.session()
         data = BasicParameters(key, action_key).encode()
-        order = ReservationOrder(self._client.nexus, 0, action, kind, data, (1,))
+        order = PrOutRequest(self._client.nexus, 0, action, kind, data, (1,))
         begun = self._tables.begin_order(self._fencing.pair, self._serial, order)
         answer = Answer.NONE
         try:
@@ -134,7 +134,7 @@ class Reserver:
 
     async def _execute(self, cdb: bytes, data: bytes, length: int) -> ScsiOutcome:
         lun = LUNS[self._fencing.pair]
-        return await execute_past_unit_attention(self._client, lun, cdb, data, length, _SECONDS)
+        return await execute_with_ua_retry(self._client, lun, cdb, data, length, _SECONDS)
 
     async def _read(self, action: PersistentReserveIn) -> bytes | None:
         cdb = reserve_in_cdb(action, _REPORT_BYTES)

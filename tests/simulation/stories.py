@@ -16,7 +16,7 @@ class WakesBesideAnEmptyWitness(StretchedWorld):
         for way in ways:
             self.network.block(*way)
         await asyncio.sleep(8.0)
-        assert a.controls[PAIR].half.stands_alone
+        assert a.controls[PAIR].replica.is_standalone
         self.etcd.data.clear()
         b.process.lag += 8.0
         b.process.resume()
@@ -24,7 +24,7 @@ class WakesBesideAnEmptyWitness(StretchedWorld):
         b.kill(power=False)
         b.start(self.loop)
         await asyncio.sleep(8.0)
-        assert not b.controls[PAIR].half.stands_alone
+        assert not b.controls[PAIR].replica.is_standalone
         for way in ways:
             self.network.unblock(*way)
 

@@ -7,14 +7,15 @@ from math import inf
 from random import Random
 
 from initiator_shim.initiator.session_errors import SessionError
-from storage_model.arbitration import names_p_vol
-from storage_model.pair import PairRefused
-from storage_model.pair_request import PairRequest
-from storage_model.pair_state import FenceLevel, PairVerb
+from storage_model.pair.record import PairRefused
+from storage_model.pair.request import PairRequest
+from storage_model.pair.states import FenceLevel, PairVerb
+from storage_model.pair.tiebreak import is_p_vol_arbiter
 from storage_model.standards.scsi_cdb import OperationCode
 from storage_model.standards.scsi_task import ScsiStatus
-from target.pairs.arbitration import HELD_SECONDS
-from target.remote_copy.half import PairHalf
+from target.failover.tiebreak import MAX_IO_HOLD_SECONDS
+from target.remote_copy.replica import Replica
+from tests.chaos.stretched.history import EMPTY, Kind, Operation, around, first_impossible
 from tests.simulation.arrays import LUNS, PORTAL, SERIALS, SimulatedArray, substituted
 from tests.simulation.clients import Client, read_cdb, write_cdb
 from tests.simulation.disks import BLOCK, Disk, number_of, numbered
@@ -22,7 +23,6 @@ from tests.simulation.event_loop import Process
 from tests.simulation.faults import Faults
 from tests.simulation.run import Result, Run, surroundings
 from tests.simulation.witness import WITNESS, SimulatedEtcd
-from tests.stretched_drill.history import EMPTY, Kind, Operation, around, first_impossible
 
 PAIR = "data0"
 BLOCKS = 6
@@ -69,7 +69,7 @@ class StretchedHost:
         random = self._world.random
         lba, chance = random.randrange(BLOCKS), random.random()
         if chance < 0.03:
-            await client.execute(LUNS[PAIR], _FLUSH, b"", 0, HELD_SECONDS + 5)
+            await client.execute(LUNS[PAIR], _FLUSH, b"", 0, MAX_IO_HOLD_SECONDS + 5)
         elif chance < 0.45:
             await self.read(client, lba)
         elif chance < 0.8:
@@ -82,7 +82,7 @@ class StretchedHost:
 
     async def read(self, client: Client, lba: int) -> None:
         began = self._world.loop.time()
-        outcome = await client.execute(LUNS[PAIR], read_cdb(lba, 1), b"", BLOCK, HELD_SECONDS + 5)
+        outcome = await client.execute(LUNS[PAIR], read_cdb(lba, 1), b"", BLOCK, MAX_IO_HOLD_SECONDS + 5)
         if outcome.status == ScsiStatus.GOOD:
             value = self._seen[lba] = number_of(bytes(outcome.data_in))
             self._note(lba, Operation(self.name, Kind.READ, value, 0, began, self._world.loop.time()))
@@ -92,7 +92,7 @@ class StretchedHost:
     ) -> None:
         began, ended = self._world.loop.time(), inf
         try:
-            outcome = await client.execute(LUNS[PAIR], cdb, data, 0, HELD_SECONDS + 5)
+            outcome = await client.execute(LUNS[PAIR], cdb, data, 0, MAX_IO_HOLD_SECONDS + 5)
             if outcome.status == ScsiStatus.GOOD:
                 ended, self._seen[lba] = self._world.loop.time(), value
             elif outcome.status == ScsiStatus.CHECK_CONDITION and outcome.sense[2] & 0xF == _MISCOMPARE:
@@ -282,28 +282,34 @@ class StretchedWorld(Run):
             await asyncio.sleep(0.1)
             array = self.arrays[0]
             control = array.controls.get(PAIR)
-            if control is not None and control.half.connected and array.process is not None:
+            if control is not None and control.replica.is_connected and array.process is not None:
                 with suppress(PairRefused):
                     await array.process.start(control.request(PairRequest(PairVerb.CREATE, control.serial)))
                     return
 
     async def until_whole(self, otherwise: str) -> None:
         end = self.loop.time() + _HEALING_SECONDS
-        while not (self.whole and all(not names_p_vol(half.record.decided.arbiter) for half in self._halves())):
+        while not (
+            self.whole and all(not is_p_vol_arbiter(replica.record.committed.arbiter) for replica in self._replicas())
+        ):
             await asyncio.sleep(0.25)
             if self.loop.time() > end:
-                halves = [(array.name, c.half) for array in self.arrays for c in array.controls.values()]
-                states = [(name, half.role.label, half.state.name, half.connected) for name, half in halves]
+                replicas = [(array.name, c.replica) for array in self.arrays for c in array.controls.values()]
+                states = [
+                    (name, replica.role.label, replica.state.name, replica.is_connected) for name, replica in replicas
+                ]
                 self.journal.violated(f"{otherwise}: {states}")
 
     @property
     def whole(self) -> bool:
         """Both mirror, and have an arbiter."""
-        halves = self._halves()
-        return len(halves) == 2 and all(half.armed and half.connected and not half.in_doubt for half in halves)
+        replicas = self._replicas()
+        return len(replicas) == 2 and all(
+            replica.is_failover_ready and replica.is_connected and not replica.is_in_doubt for replica in replicas
+        )
 
-    def _halves(self) -> list[PairHalf]:
-        return [control.half for array in self.arrays for control in array.controls.values()]
+    def _replicas(self) -> list[Replica]:
+        return [control.replica for array in self.arrays for control in array.controls.values()]
 
     def silence(self, since: float) -> float:
         """The longest time from then on in which no host was answered."""

@@ -11,11 +11,11 @@ from enum import Enum
 
 from storage_model.errors import CheckCondition
 from storage_model.nexus import ITNexus
-from storage_model.pair import PairEpoch
-from storage_model.pair_reservation import ReservationEntry, ReservationRecord, first_port
-from storage_model.pair_state import PairState
-from storage_model.persistent_reservation import Change, PersistentReservation
-from storage_model.reservation_order import ReservationOrder
+from storage_model.pair.record import PairEpoch
+from storage_model.pair.states import PairState
+from storage_model.reservations.persistent import PersistentReservation, ReservationChange
+from storage_model.reservations.replicated import ReservationRecord, ReservationUpdate, target_port_offset
+from storage_model.reservations.request import PrOutRequest
 from storage_model.standards.scsi_cdb import PersistentReserveOut
 from tests.simulation.journal import Journal
 
@@ -34,15 +34,15 @@ class _Moment:
     """From ``since`` on, this is the table."""
 
     since: float
-    entry: ReservationEntry
+    entry: ReservationUpdate
 
 
 @dataclass
 class _Doubt:
     """A vote of one array: there hosts are kept out by either table until it knows that the vote is decided."""
 
-    before: ReservationEntry
-    entry: ReservationEntry
+    before: ReservationUpdate
+    entry: ReservationUpdate
     since: float
     until: float = float("inf")
 
@@ -54,17 +54,17 @@ class Order:
 
     pair: str
     serial: str
-    order: ReservationOrder
+    order: PrOutRequest
     begin: float
-    made: list[ReservationEntry] = field(default_factory=list)
-    sole: ReservationEntry | None = None
+    made: list[ReservationUpdate] = field(default_factory=list)
+    sole: ReservationUpdate | None = None
     victims: frozenset[ITNexus] = frozenset()
     """The nexuses that PREEMPT AND ABORT preempts, by the entry that it made."""
 
-    def change(self, state: PersistentReservation) -> Change | None:
+    def change(self, state: PersistentReservation) -> ReservationChange | None:
         """What it makes of a table; None if nothing, as it conflicts or is wrong."""
         try:
-            return self.order.decision(lambda name: ())[0](state)
+            return self.order.parse_action(lambda name: ())[0](state)
         except CheckCondition:
             return None
 
@@ -83,7 +83,7 @@ class _Fence:
 class Tables:
     """Knows the tables of the pairs ``pairs``; nexuses are named by the ports of the pair's table.
 
-    ``writes_alone``: does an array have the P-VOL of a pair, whose writes the S-VOL does not get?
+    ``accepts_unmirrored_writes``: does an array have the P-VOL of a pair, whose writes the S-VOL does not get?
     """
 
     def __init__(
@@ -97,8 +97,8 @@ class Tables:
         self._writes_alone = writes_alone
         self._serials = serials
         self._records = {(pair, serial): ReservationRecord() for pair in pairs for serial in serials}
-        self._history = {pair: [_Moment(0.0, ReservationEntry())] for pair in pairs}
-        self._entries: dict[tuple[str, tuple[int, int]], ReservationEntry] = {}
+        self._history = {pair: [_Moment(0.0, ReservationUpdate())] for pair in pairs}
+        self._entries: dict[tuple[str, tuple[int, int]], ReservationUpdate] = {}
         self._doubts: dict[str, list[_Doubt]] = {pair: [] for pair in pairs}
         self._orders: dict[str, list[Order]] = {pair: [] for pair in pairs}
         self._fences: dict[str, list[_Fence]] = {pair: [] for pair in pairs}
@@ -116,7 +116,7 @@ class Tables:
 
     def nexus(self, serial: str, nexus: ITNexus) -> ITNexus:
         """Translate a nexus of one array to the one that the pair's table has for it."""
-        return replace(nexus, target_port=first_port(serial, self._other(serial)) + nexus.target_port)
+        return replace(nexus, target_port=target_port_offset(serial, self._other(serial)) + nexus.target_port)
 
     def _other(self, serial: str) -> str:
         return next(other for other in self._serials if other != serial)
@@ -127,56 +127,56 @@ class Tables:
         """An array's record of a table is durable."""
         before = self._records[pair, serial]
         self._records[pair, serial] = record
-        entry, vote = record.decided, record.accepted
+        entry, vote = record.committed, record.prepared
         if vote is not None:
-            self._journal.note(serial, pair, "votes for", *vote.entry.order, vote.entry.state)
-        if entry != before.decided:
-            self._journal.note(serial, pair, "has reservations", *entry.order, entry.state)
+            self._journal.note(serial, pair, "votes for", *vote.update.version, vote.update.state)
+        if entry != before.committed:
+            self._journal.note(serial, pair, "has reservations", *entry.version, entry.state)
         self._doubt(pair, before, record)
-        if entry.order < before.decided.order and self._alone[pair] != serial:
-            self._journal.violated(f"{pair}: array {serial} goes back to reservations {entry.order}")
-        known = self._entries.setdefault((pair, entry.order), entry)
+        if entry.version < before.committed.version and self._alone[pair] != serial:
+            self._journal.violated(f"{pair}: array {serial} goes back to reservations {entry.version}")
+        known = self._entries.setdefault((pair, entry.version), entry)
         if known != entry:
             self._journal.violated(
-                f"{pair}: two tables are entry {entry.order}: at array {serial} {entry.state}, before {known.state}"
+                f"{pair}: two tables are entry {entry.version}: at array {serial} {entry.state}, before {known.state}"
             )
-        if entry.order > self._latest(pair).order:
+        if entry.version > self._latest(pair).version:
             if self._alone[pair] != serial or self._voted(pair, serial, entry):
-                self._decide(pair, serial, before.decided, entry)
+                self._decide(pair, serial, before.committed, entry)
         elif self._cut_off[pair] == serial and entry == self._latest(pair):
             self._cut_off[pair] = ""
             self._met[pair, serial] = self._journal.clock()
 
     def _doubt(self, pair: str, before: ReservationRecord, record: ReservationRecord) -> None:
         now = self._journal.clock()
-        if before.accepted is not None and record.accepted != before.accepted:
+        if before.prepared is not None and record.prepared != before.prepared:
             for doubt in self._doubts[pair]:
-                if doubt.entry == before.accepted.entry:
+                if doubt.entry == before.prepared.update:
                     doubt.until = min(doubt.until, now)
-        if record.accepted is not None and record.accepted != before.accepted:
-            self._doubts[pair].append(_Doubt(record.decided, record.accepted.entry, now))
+        if record.prepared is not None and record.prepared != before.prepared:
+            self._doubts[pair].append(_Doubt(record.committed, record.prepared.update, now))
 
-    def _latest(self, pair: str) -> ReservationEntry:
+    def _latest(self, pair: str) -> ReservationUpdate:
         return self._history[pair][-1].entry
 
-    def _voted(self, pair: str, serial: str, entry: ReservationEntry) -> bool:
+    def _voted(self, pair: str, serial: str, entry: ReservationUpdate) -> bool:
         """The other array has it as well: what an array that was left behind decides by itself does not count."""
         other = self._records[pair, self._other(serial)]
-        return entry in (other.decided, other.accepted and other.accepted.entry)
+        return entry in (other.committed, other.prepared and other.prepared.update)
 
-    def _decide(self, pair: str, serial: str, last: ReservationEntry, entry: ReservationEntry) -> None:
+    def _decide(self, pair: str, serial: str, last: ReservationUpdate, entry: ReservationUpdate) -> None:
         """The second of the two has it. It is one order's work, done to the table before it."""
         if not self._voted(pair, serial, entry) and self._alone[pair] != self._other(serial):
             self._cut_off[pair] = self._other(serial)
             if not self._writes_alone(pair, serial):
                 self._journal.violated(
-                    f"{pair}: array {serial} holds reservations {entry.order} for decided, without the other one's vote"
+                    f"{pair}: array {serial} holds reservations {entry.version} for decided, without the other one's vote"
                 )
         before = last.state
         made = [(order, order.change(before)) for order in self._orders[pair]]
         reasons = [(order, change) for order, change in made if change and change.state == entry.state]
         if not reasons:
-            self._journal.violated(f"{pair}: reservations {entry.order}, {entry.state}: no host's order makes these")
+            self._journal.violated(f"{pair}: reservations {entry.version}, {entry.state}: no host's order makes these")
         for order, change in reasons:
             order.made.append(entry)
             order.victims = change.preempted
@@ -189,13 +189,13 @@ class Tables:
         """See ``Ledger.decided``: without a pair there is no table."""
         if pair not in self._history:
             return
-        if before.outdated and not value.outdated:
-            self._met[pair, before.outdated] = self._journal.clock()
-        self._alone[pair] = value.outdated
-        if value.state is PairState.SMPL and self._latest(pair) != ReservationEntry():
+        if before.superseded and not value.superseded:
+            self._met[pair, before.superseded] = self._journal.clock()
+        self._alone[pair] = value.superseded
+        if value.state is PairState.SMPL and self._latest(pair) != ReservationUpdate():
             if self._latest(pair).state.registrations:
                 self._journal.violated(f"{pair}: epoch {value.epoch} deletes the pair while hosts are registered")
-            self._history[pair].append(_Moment(self._journal.clock(), ReservationEntry()))
+            self._history[pair].append(_Moment(self._journal.clock(), ReservationUpdate()))
 
     def forgotten(self, serial: str, pair: str) -> None:
         """An array's record of the pair is SMPL, durably."""
@@ -216,8 +216,8 @@ class Tables:
     def _may_be_past(self, pair: str, serial: str, begin: float) -> bool:
         return serial in (self._alone[pair], self._cut_off[pair]) or self._met[pair, serial] >= begin
 
-    def begin_order(self, pair: str, serial: str, order: ReservationOrder) -> Order:
-        placed = replace(order, first_port=first_port(serial, self._other(serial)))
+    def begin_order(self, pair: str, serial: str, order: PrOutRequest) -> Order:
+        placed = replace(order, port_offset=target_port_offset(serial, self._other(serial)))
         begun = Order(pair, serial, placed, self._journal.clock())
         self._orders[pair].append(begun)
         return begun
@@ -232,7 +232,7 @@ class Tables:
             if order in self._orders[order.pair]:
                 self._orders[order.pair].remove(order)
             if order.sole is not None:
-                self._journal.violated(f"{words} ended with {answer.value}, but has made {order.sole.order}")
+                self._journal.violated(f"{words} ended with {answer.value}, but has made {order.sole.version}")
         changes = [(state, order.change(state)) for state in self._during(order.pair, order.begin)]
         if answer is Answer.CONFLICT and all(change is not None for _, change in changes):
             self._journal.violated(f"{words} conflicts with none of the tables meanwhile")
@@ -250,11 +250,15 @@ class Tables:
         for serial in self._serials:
             if self._may_be_past(order.pair, serial, order.begin):
                 continue
-            at = self._records[order.pair, serial].decided.order
-            if order.sole is not None and at < order.sole.order and self._latest(order.pair).order >= order.sole.order:
+            at = self._records[order.pair, serial].committed.version
+            if (
+                order.sole is not None
+                and at < order.sole.version
+                and self._latest(order.pair).version >= order.sole.version
+            ):
                 self._journal.violated(f"{words} was answered GOOD, but array {serial} has reservations {at}")
 
-    def _fence(self, order: Order, entry: ReservationEntry) -> None:
+    def _fence(self, order: Order, entry: ReservationUpdate) -> None:
         history = self._history[order.pair]
         first = next(index for index, moment in enumerate(history) if moment.entry is entry)
         alone = self._writes_alone(order.pair, order.serial) and not self.connected(order.pair, order.serial)
@@ -278,7 +282,7 @@ class Tables:
             return
         self.checked += 1
         states = self._during(pair, begin)
-        told = [None if (kind := state.reservation_type) is None else (state.held_key, int(kind)) for state in states]
+        told = [None if (kind := state.reservation_type) is None else (state.holder_key, int(kind)) for state in states]
         if held not in told:
             self._journal.violated(f"{pair}: READ RESERVATION gives {held}, the tables meanwhile: {told}")
 
@@ -322,12 +326,12 @@ class Tables:
         """When all is healed and quiet."""
         for pair in self._history:
             one, other = (self._records[pair, serial] for serial in self._serials)
-            if one != other or one.accepted is not None or one.decided != self._latest(pair):
+            if one != other or one.prepared is not None or one.committed != self._latest(pair):
                 self._journal.violated(f"{pair}: when all is healed the tables are {one} and {other}")
 
 
 def _keeps_out(state: PersistentReservation, nexus: ITNexus, *, writes: bool) -> bool:
     kind = state.reservation_type
-    if kind is None or state.takes_in(nexus):
+    if kind is None or state.grants_access(nexus):
         return False
-    return writes or kind.exclusive_access
+    return writes or kind.is_exclusive_access

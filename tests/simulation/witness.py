@@ -6,7 +6,7 @@ from contextvars import Context
 from random import Random
 from typing import TypeVar
 
-from target.witness.registers import Guarded, StoreUnreachable
+from target.witness.registers import GuardedResult, StoreUnreachable
 from tests.simulation.journal import Journal
 from tests.simulation.network import Network
 
@@ -83,7 +83,7 @@ class SimulatedStore:
     async def read(self, key: str) -> str | None:
         return await self._etcd.ask(self._machine, lambda data: data.get(key))
 
-    async def replace(self, key: str, old: str | None, new: str) -> str | None:
+    async def compare_and_swap(self, key: str, old: str | None, new: str) -> str | None:
         def do(data: _Data) -> str | None:
             if data.get(key) == old:
                 data[key] = new
@@ -91,11 +91,11 @@ class SimulatedStore:
 
         return await self._etcd.ask(self._machine, do)
 
-    async def create(self, key: str, value: str, guard: str, expected: str) -> Guarded:
-        def do(data: _Data) -> Guarded:
+    async def create_guarded(self, key: str, value: str, guard: str, expected: str) -> GuardedResult:
+        def do(data: _Data) -> GuardedResult:
             if data.get(guard) == expected:
                 data.setdefault(key, value)
                 asyncio.get_running_loop().call_soon(self._etcd.named)
-            return Guarded(data.get(guard), data.get(key))
+            return GuardedResult(data.get(guard), data.get(key))
 
         return await self._etcd.ask(self._machine, do)

@@ -7,9 +7,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
 
-from storage_model.pair import PairRecord
-from storage_model.pair_record import MIRRORED
-from storage_model.pair_state import FenceLevel, PairRole, PairState, Side
+from storage_model.pair.record import MIRRORED_STATES, PairRecord
+from storage_model.pair.states import FenceLevel, PairRole, PairState, Side
 from tests.simulation.arrays import SERIALS, SimulatedArray, substituted
 from tests.simulation.backups import Backups
 from tests.simulation.copies import Copies
@@ -219,9 +218,9 @@ class World(Run):
                 self.ledger.saved(serial, pair, record)
                 if record.state is PairState.SMPL:
                     self.tables.forgotten(serial, pair)
-                was = before[pair].decided, before[pair].state
-                now = record.decided, record.state
-                if record.state is PairState.PAIR and record.decided.p_serial == serial and now != was:
+                was = before[pair].committed, before[pair].state
+                now = record.committed, record.state
+                if record.state is PairState.PAIR and record.committed.p_serial == serial and now != was:
                     self.registers.mirroring(pair, serial)
             self.groups.saved(serial, before, records)
 
@@ -254,29 +253,31 @@ class World(Run):
         """What makes reads there promise the latest data; None if they do not, or nobody knows."""
         array = next(array for array in self.arrays if array.serial == serial)
         control = array.controls.get(pair)
-        if control is None or control.half.role is PairRole.S_VOL:
+        if control is None or control.replica.role is PairRole.S_VOL:
             return None
         truth = self.ledger.truth(pair)
-        if control.half.role is PairRole.P_VOL:
+        if control.replica.role is PairRole.P_VOL:
             # Until it hears that the other half's data is good, it serves its own, in the place of which that will be.
-            unheard = control.half.record.decided.epoch < truth.epoch and truth.source is Side.S_VOL
-            return None if unheard and truth.p_serial == serial else control.half.role
-        epoch = control.half.record.decided.epoch
+            unheard = control.replica.record.committed.epoch < truth.epoch and truth.source is Side.S_VOL
+            return None if unheard and truth.p_serial == serial else control.replica.role
+        epoch = control.replica.record.committed.epoch
         return epoch if epoch == truth.epoch else None  # it may be half of a pair already
 
     def _writes_alone(self, pair: str, serial: str) -> bool:
         """By what is durable there: the P-VOL's array without the mirror."""
         record = self.ledger.record(pair, serial)
-        return record.decided.p_serial == serial and record.state not in MIRRORED
+        return record.committed.p_serial == serial and record.state not in MIRRORED_STATES
 
     def _connected(self, pair: str, serial: str) -> bool:
         control = next(array for array in self.arrays if array.serial == serial).controls.get(pair)
-        return control is not None and control.half.connected
+        return control is not None and control.replica.is_connected
 
     def _mirrors(self, pair: str, serial: str) -> bool:
         """The P-VOL of a pair in COPY or PAIR: what is acknowledged is at both arrays."""
         control = next(array for array in self.arrays if array.serial == serial).controls.get(pair)
-        return control is not None and control.half.role is PairRole.P_VOL and control.half.state in MIRRORED
+        return (
+            control is not None and control.replica.role is PairRole.P_VOL and control.replica.state in MIRRORED_STATES
+        )
 
     # ------------------------------------------------------------------------------------------------------- a run
 
@@ -348,7 +349,7 @@ class World(Run):
             await asyncio.sleep(1.0)
             quiet = quiet + 1 if self._mirroring() else 0
             if self.loop.time() > end:
-                states = {name: {p: c.half.state.name for p, c in a.controls.items()} for name, a in self._named()}
+                states = {name: {p: c.replica.state.name for p, c in a.controls.items()} for name, a in self._named()}
                 self.journal.violated(f"nothing is broken any more, but the pairs do not mirror: {states}")
                 return
 
@@ -362,7 +363,9 @@ class World(Run):
             idle
             and len(controls) == 2 * len(self.features.pairs)
             and all(
-                control.half.state is PairState.PAIR and not control.half.in_doubt and control.half.connected
+                control.replica.state is PairState.PAIR
+                and not control.replica.is_in_doubt
+                and control.replica.is_connected
                 for control in controls
             )
         )

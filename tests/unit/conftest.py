@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from target.runtime.relieved_loop import relief_of_loop
+from target.runtime.loop_handoff import current_handoff
 from target.volumes import file_volume
 
 
@@ -16,7 +16,7 @@ def writes_on_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     No thread ever takes that loop over, so the order of events does not depend on the load of the machine.
     """
     unwatched = SimpleNamespace(at_disk=[], unwatched=False)
-    monkeypatch.setattr(file_volume, "relief_of_loop", lambda: relief_of_loop() or unwatched)
+    monkeypatch.setattr(file_volume, "current_handoff", lambda: current_handoff() or unwatched)
 
 
 @pytest.fixture
@@ -25,5 +25,5 @@ def cached_disk(monkeypatch: pytest.MonkeyPatch) -> None:
 
     tmpfs takes other paths through the volume, and not every file system supports RWF_NOWAIT.
     """
-    monkeypatch.setattr(file_volume, "lies_in_memory", lambda descriptor: False)
+    monkeypatch.setattr(file_volume, "is_on_memory_fs", lambda descriptor: False)
     monkeypatch.setattr(file_volume, "read_cached", os.preadv)

@@ -4,8 +4,8 @@ from textwrap import dedent
 
 import pytest
 
-from tests import architecture_rules as rules
-from tests.architecture_rules import Kind, Rule, SourceFile
+from tests.support import architecture_rules as rules
+from tests.support.architecture_rules import Kind, Rule, SourceFile
 
 PURE, COROUTINE, IO = '"""A subject."""\n', '"""A subject. [C]"""\n', '"""A subject. [IO]"""\n'
 
@@ -38,9 +38,9 @@ def test_the_kind_is_the_end_of_the_first_line(text: str, kind: Kind) -> None:
         ("target/scsi/deep.py", "def f():\n    import initiator_shim.relay.relay"),
         ("target/array.py", "if TYPE_CHECKING:\n    import initiator_shim"),
         ("target/array.py", "from tests import eventually"),
-        ("initiator_shim/relay/relay.py", "from target.scsi.task import Status"),
-        ("storage_model/pair.py", "from target.scsi import task"),
-        ("storage_model/pair.py", "import initiator_shim.relay.relay as relay"),
+        ("initiator_shim/relay/relay.py", "from target.scsi.unit.task import Status"),
+        ("storage_model/pair/record.py", "from target.scsi import task"),
+        ("storage_model/pair/record.py", "import initiator_shim.relay.relay as relay"),
         ("target/testing.py", "from tests import eventually"),
     ],
 )
@@ -66,9 +66,9 @@ def test_sides_that_may_meet(path: str, statement: str) -> None:
 
 def test_relative_imports_are_resolved() -> None:
     nested = SourceFile("target/scsi/a.py", "from ..iscsi import portal\nfrom . import task\n")
-    assert [imported.candidates[-1] for imported in nested.imports] == ["target.iscsi.portal", "target.scsi.task"]
+    assert [imported.candidates[-1] for imported in nested.imports] == ["target.iscsi.portal", "target.scsi.unit.task"]
     package = SourceFile("target/scsi/__init__.py", "from . import task\nfrom .. import array\n")
-    assert [imported.candidates[-1] for imported in package.imports] == ["target.scsi.task", "target.array"]
+    assert [imported.candidates[-1] for imported in package.imports] == ["target.scsi.unit.task", "target.array"]
 
 
 @pytest.mark.parametrize("statement", ["import aiomqtt", "from pyscsi.pyscsi import scsi", "import yaml"])
@@ -217,14 +217,14 @@ def test_asyncio_for_waiting() -> None:
 )
 @pytest.mark.parametrize("head", [PURE, COROUTINE])
 def test_io_by_way_of_our_own_file(head: str, statement: str) -> None:
-    kinds = {"target.iscsi.portal": Kind.IO, "target.scsi.task": Kind.PURE}
+    kinds = {"target.iscsi.portal": Kind.IO, "target.scsi.unit.task": Kind.PURE}
     source = SourceFile("target/a.py", head + statement)
     (violation,) = rules.only_io_imports_io(source, kinds)
     assert "declare a Protocol here" in violation.message
 
 
 def test_io_files_and_annotations_may_import_io() -> None:
-    kinds = {"target.iscsi.portal": Kind.IO, "target.scsi.task": Kind.PURE}
+    kinds = {"target.iscsi.portal": Kind.IO, "target.scsi.unit.task": Kind.PURE}
     statement = "from target.iscsi import portal\n"
     assert not list(rules.only_io_imports_io(SourceFile("target/a.py", IO + statement), kinds))
     for_types = PURE + "if TYPE_CHECKING:\n    " + statement

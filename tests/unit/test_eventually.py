@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.eventually import eventually
+from tests.support.eventually import eventually
 
 
 async def test_returns_the_first_truthy_value() -> None:

@@ -7,18 +7,18 @@ import pytest
 
 from initiator_shim.pairctl.arguments import ALIASES
 from initiator_shim.pairctl.display import PairUnit, as_json
-from storage_model.pair_state import FenceLevel, PairRole, PairState, Refusal
-from storage_model.protocol.copy_frames import FrameType
+from storage_model.pair.states import FenceLevel, PairRole, PairState, Refusal
+from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
-from target.link.beats import BEAT_SECONDS
-from target.link.link_protocol import STRETCHED_SILENCE_LIMIT
-from target.pairs import arbitration
-from target.remote_copy import watched_medium
-from target.remote_copy.host_access import TABLE
-from tests.architecture_rules import PACKAGES
-from tests.exploration.invariants import CHECKED
-from tests.pages import ROOT, Page, page, pages
+from target.failover import tiebreak
+from target.link.heartbeat import HEARTBEAT_INTERVAL_SECONDS
+from target.link.protocol import STRETCHED_PEER_TIMEOUT_SECONDS
+from target.remote_copy import disk_watchdog
+from target.remote_copy.host_access import ACCESS_TABLE
+from tests.model_check.invariants import CHECKED
+from tests.support.architecture_rules import PACKAGES
+from tests.support.pages import ROOT, Page, page, pages
 
 PAIRS, CODECS, HOST_SIDE = "target/pairs/README.md", "storage_model/README.md", "initiator_shim/README.md"
 _IN_CODE = re.compile(r"`([^`]+)`")
@@ -71,15 +71,18 @@ def test_the_map_names_files_that_are_there(room: str) -> None:
 
 
 def test_what_hosts_may_do_with_a_half() -> None:
-    rows = [(half.value, access.reads.value, access.writes.value) for half, access in TABLE.items()]
+    rows = [(replica.value, access.reads.value, access.writes.value) for replica, access in ACCESS_TABLE.items()]
     assert page(PAIRS).table("half", "reads", "writes") == rows
 
 
 def test_times_of_stretched_pairs() -> None:
     rows = [seconds for _, seconds in page(PAIRS).table("what", "seconds")]
-    witness = arbitration.PATIENCE_SECONDS, arbitration.PATIENCE_SECONDS + arbitration.HEAD_START_SECONDS
-    disk = watched_medium.PATIENCE_BEATS * BEAT_SECONDS, watched_medium.FLUSH_PATIENCE_BEATS * BEAT_SECONDS
-    times = STRETCHED_SILENCE_LIMIT, *witness, *disk, arbitration.HELD_SECONDS
+    witness = tiebreak.LINK_FLAP_SECONDS, tiebreak.LINK_FLAP_SECONDS + tiebreak.P_VOL_HEAD_START_SECONDS
+    disk = (
+        disk_watchdog.IO_TIMEOUT_TICKS * HEARTBEAT_INTERVAL_SECONDS,
+        disk_watchdog.FLUSH_TIMEOUT_TICKS * HEARTBEAT_INTERVAL_SECONDS,
+    )
+    times = STRETCHED_PEER_TIMEOUT_SECONDS, *witness, *disk, tiebreak.MAX_IO_HOLD_SECONDS
     assert rows[: len(times)] == [f"{seconds:g}" for seconds in times]
 
 

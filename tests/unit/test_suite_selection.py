@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
+from scripts.failover_drill.processes import ROOT
+
 SAMPLE = """
 import signal, subprocess, sys
 import pytest

@@ -7,9 +7,9 @@ import pytest
 from storage_model.standards.iscsi_pdu import LoginStatus
 from target.iscsi.access import AccessControl, AccessRule
 from target.iscsi.events import LoginCompleted
-from target.scsi.lun_mask import LunMask
-from tests.chap_login import ONE_WAY, ChapLogin, counting_bytes
-from tests.iscsi_driver import INITIATOR, IQN, NAMES, Driver
+from target.scsi.unit.lun_mask import LunMask
+from tests.support.chap_login import ONE_WAY, ChapLogin, counting_bytes
+from tests.support.iscsi_driver import INITIATOR, IQN, NAMES, Driver
 
 DISCOVERY = {"InitiatorName": INITIATOR, "SessionType": "Discovery"}
 LOOPBACK, ELSEWHERE = (ip_network("127.0.0.0/8"),), (ip_network("192.0.2.0/24"),)

@@ -14,7 +14,7 @@ from storage_model.standards.iscsi_pdu import (
 )
 from target.iscsi.connection import Phase
 from target.iscsi.events import ConnectionEnded
-from tests.iscsi_driver import Driver, good
+from tests.support.iscsi_driver import Driver, good
 
 SECONDS = 3
 
@@ -62,7 +62,7 @@ def test_a_logout_in_time_is_an_orderly_end() -> None:
     driver = logged_in()
     asked(driver)
     driver.send(LogoutRequestPdu(itt=8, cid=7, cmd_sn=driver.cmd_sn))
-    driver.connection.logout_done()
+    driver.connection.complete_logout()
     (response,) = driver.received()
     assert isinstance(response, LogoutResponsePdu) and response.response == 0
     assert driver.end_reason == ""
@@ -116,4 +116,4 @@ def test_during_login_there_is_nobody_to_tell() -> None:
     driver.connection.request_logout(SECONDS, 0.0)
     assert driver.received() == [] and driver.connection.phase is Phase.ENDED
     (ended,) = [event for event in driver.connection.next_events() if isinstance(event, ConnectionEnded)]
-    assert ended.expected
+    assert ended.is_expected

@@ -4,7 +4,7 @@ import pytest
 
 from storage_model.standards.iscsi_pdu import LoginStatus
 from target.iscsi.connection import Phase
-from tests.chap_login import (
+from tests.support.chap_login import (
     MUTUAL,
     ONE_WAY,
     OWN_CHALLENGE,

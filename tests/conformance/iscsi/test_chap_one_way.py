@@ -7,8 +7,8 @@ import pytest
 
 from storage_model.standards.iscsi_pdu import LoginStatus
 from target.iscsi.connection import Phase
-from tests.chap_login import OPERATIONAL, SECURITY, USER, ChapLogin, answer_to, control
-from tests.iscsi_driver import NAMES, Driver
+from tests.support.chap_login import OPERATIONAL, SECURITY, USER, ChapLogin, answer_to, control
+from tests.support.iscsi_driver import NAMES, Driver
 
 
 @pytest.mark.parametrize(("algorithm", "length"), [("5", 16), ("6", 20), ("7", 32), ("8", 32)])

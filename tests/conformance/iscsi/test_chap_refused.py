@@ -4,8 +4,8 @@ import pytest
 
 from storage_model.standards.iscsi_pdu import LoginStatus
 from target.iscsi.events import ConnectionEnded
-from tests.chap_login import MUTUAL, SECRET, USER, ChapLogin, answer_to, control
-from tests.iscsi_driver import NAMES
+from tests.support.chap_login import MUTUAL, SECRET, USER, ChapLogin, answer_to, control
+from tests.support.iscsi_driver import NAMES
 
 DIGEST = "0x" + "00" * 16
 

@@ -2,7 +2,7 @@
 
 from storage_model.standards.iscsi_pdu import NopOutPdu, RejectPdu, RejectReason
 from target.iscsi.events import Limits
-from tests.iscsi_driver import Driver, good
+from tests.support.iscsi_driver import Driver, good
 
 
 def logged_in(limits: Limits | None = None) -> Driver:

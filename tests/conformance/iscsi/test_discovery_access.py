@@ -5,12 +5,12 @@ How they prove themselves for a discovery session is a setting of its own, none 
 
 import pytest
 
-from storage_model.secret import Secret
+from storage_model.options.secret import Secret
 from storage_model.standards.iscsi_pdu import LoginStatus, TextRequestPdu, TextResponsePdu
 from storage_model.standards.iscsi_text import format_text, parse_pairs
 from target.iscsi.access import AccessControl, AccessRule
 from target.iscsi.chap import ChapAccount
-from tests.chap_login import (
+from tests.support.chap_login import (
     MUTUAL,
     ONE_WAY,
     OWN_CHALLENGE,
@@ -22,7 +22,7 @@ from tests.chap_login import (
     counting_bytes,
     response,
 )
-from tests.iscsi_driver import INITIATOR, IQN, Driver
+from tests.support.iscsi_driver import INITIATOR, IQN, Driver
 
 DISCOVERY = {"InitiatorName": INITIATOR, "SessionType": "Discovery"}
 

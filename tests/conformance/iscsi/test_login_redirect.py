@@ -8,9 +8,9 @@ from storage_model.standards.iscsi_pdu import LoginResponsePdu, LoginStatus, Sta
 from storage_model.standards.iscsi_text import format_text, parse_text
 from target.iscsi.connection import Phase
 from target.iscsi.events import ConnectionEnded
-from tests.chap_login import MUTUAL, OWN_CHALLENGE, SECURITY, TARGET_USER, ChapLogin, answer_to, control
-from tests.chap_login import USER as CHAP_USER
-from tests.iscsi_driver import INITIATOR, NAMES, TARGET, Driver
+from tests.support.chap_login import MUTUAL, OWN_CHALLENGE, SECURITY, TARGET_USER, ChapLogin, answer_to, control
+from tests.support.chap_login import USER as CHAP_USER
+from tests.support.iscsi_driver import INITIATOR, NAMES, TARGET, Driver
 
 ELSEWHERE = "[2001:db8::7]:3260"
 MOVED = replace(TARGET, redirect=ELSEWHERE)
@@ -23,7 +23,7 @@ def assert_moved(response: object, driver: Driver) -> None:
     assert parse_text(response.data) == {"TargetAddress": ELSEWHERE}
     assert driver.connection.phase is Phase.ENDED
     (ended,) = [event for event in driver.events if isinstance(event, ConnectionEnded)]
-    assert ended.expected and ELSEWHERE in ended.reason
+    assert ended.is_expected and ELSEWHERE in ended.reason
 
 
 @pytest.mark.parametrize("stage", [Stage.SECURITY_NEGOTIATION, Stage.LOGIN_OPERATIONAL_NEGOTIATION])

@@ -12,7 +12,7 @@ from storage_model.standards.iscsi_pdu import (
 )
 from target.iscsi.connection import Phase
 from target.iscsi.events import LogoutReceived
-from tests.iscsi_driver import Driver
+from tests.support.iscsi_driver import Driver
 
 OWN_CID = 7  # the driver's
 
@@ -35,7 +35,7 @@ def test_the_session_ends(reason: int, cid: int) -> None:
     driver = logged_in()
     assert driver.send(LogoutRequestPdu(reason=reason, itt=8, cid=cid, cmd_sn=100)) == []
     assert isinstance(driver.events[-1], LogoutReceived)
-    driver.connection.logout_done()
+    driver.connection.complete_logout()
     (response,) = driver.received()
     assert isinstance(response, LogoutResponsePdu)
     assert (response.response, response.itt) == (LogoutResponse.SUCCESS, 8)
@@ -71,6 +71,6 @@ def test_in_a_discovery_session() -> None:
     driver.connection.accept_login(1)
     driver.received()
     driver.send(LogoutRequestPdu(itt=8, cmd_sn=100))
-    driver.connection.logout_done()
+    driver.connection.complete_logout()
     (response,) = driver.received()
     assert isinstance(response, LogoutResponsePdu) and response.response == 0

@@ -10,7 +10,7 @@ from storage_model.standards.iscsi_pdu import (
     SnackRequestPdu,
 )
 from storage_model.standards.iscsi_stream import EncodablePdu, RawPdu
-from tests.iscsi_driver import Driver
+from tests.support.iscsi_driver import Driver
 
 
 def logged_in() -> Driver:

@@ -5,8 +5,8 @@ import pytest
 from storage_model.standards.iscsi_pdu import DataInPdu, ScsiResponsePdu, sense_from_segment
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
-from target.scsi.task import TaskOutcome
-from tests.iscsi_driver import Driver
+from target.scsi.unit.task import TaskOutcome
+from tests.support.iscsi_driver import Driver
 
 CASES = [(512, 512, False, False, 0), (1024, 512, False, True, 512), (512, 1024, True, False, 512)]
 

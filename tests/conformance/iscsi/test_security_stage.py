@@ -4,8 +4,8 @@ import pytest
 
 from storage_model.standards.iscsi_pdu import LoginStatus, Stage
 from target.iscsi.connection import Phase
-from tests.chap_login import ONE_WAY, OPERATIONAL, SECURITY, USER, ChapLogin, answer_to, control
-from tests.iscsi_driver import INITIATOR, NAMES, Driver
+from tests.support.chap_login import ONE_WAY, OPERATIONAL, SECURITY, USER, ChapLogin, answer_to, control
+from tests.support.iscsi_driver import INITIATOR, NAMES, Driver
 
 DISCOVERY = {"InitiatorName": INITIATOR, "SessionType": "Discovery"}
 BOTH_KINDS = pytest.mark.parametrize("names", [NAMES, DISCOVERY], ids=["normal", "discovery"])

@@ -6,7 +6,7 @@ import pytest
 
 from storage_model.standards.iscsi_pdu import TextRequestPdu, TextResponsePdu
 from storage_model.standards.iscsi_text import format_text, parse_pairs
-from tests.iscsi_driver import INITIATOR, IQN, TARGET, Driver
+from tests.support.iscsi_driver import INITIATOR, IQN, TARGET, Driver
 
 PORTALS = (("127.0.0.1:3260", 1), ("[::1]:3260", 1), ("127.0.0.1:3270", 2))
 TWO_GROUPS = replace(TARGET, portals=PORTALS)

@@ -16,7 +16,7 @@ from storage_model.standards.iscsi_pdu import (
 from storage_model.standards.scsi_task import TaskFunction, TaskFunctionResponse
 from target.iscsi.events import Limits, TaskManagementReceived
 from target.iscsi.outstanding_commands import Command
-from tests.iscsi_driver import Driver
+from tests.support.iscsi_driver import Driver
 
 ABORT_TASK = TaskFunction.ABORT_TASK
 
@@ -42,8 +42,8 @@ def test_a_running_task_is_aborted_by_the_scsi_side_and_the_response_waits_for_i
     driver.send(driver.read(1, 4))
     assert manage(driver, ABORT_TASK, referenced_task_tag=1, ref_cmd_sn=100) == []
     assert driver.events[-1] == TaskManagementReceived(50, ABORT_TASK, 0, 1)
-    driver.tasks[0].aborted = True
-    driver.connection.task_management_done(50, TaskFunctionResponse.COMPLETE)
+    driver.tasks[0].is_aborted = True
+    driver.connection.complete_task_management(50, TaskFunctionResponse.COMPLETE)
     assert response_of(driver.received()) == TaskFunctionResponse.COMPLETE
     assert driver.complete(driver.commands[0], aborted=True) == []
     driver.send(driver.read(1, 4))  # its tag is free again
@@ -93,7 +93,7 @@ def test_functions_that_we_do_not_have(function: int, response: int) -> None:
 
 
 def test_too_much_of_it() -> None:
-    driver = logged_in(Limits(task_management=1))
+    driver = logged_in(Limits(task_management_requests=1))
     assert manage(driver, 5) == []
     for itt, reason in ((50, RejectReason.TASK_IN_PROGRESS), (51, RejectReason.IMMEDIATE_COMMAND_REJECT)):
         (reject,) = manage(driver, 5, itt)

@@ -10,7 +10,7 @@ from storage_model.standards.iscsi_pdu import (
 )
 from storage_model.standards.scsi_task import TaskFunction, TaskFunctionResponse
 from target.iscsi.events import LogoutReceived, TaskManagementReceived
-from tests.iscsi_driver import Driver
+from tests.support.iscsi_driver import Driver
 
 
 @pytest.mark.parametrize("session_ends_first", [False, True])
@@ -22,11 +22,11 @@ def test_the_response_comes_before_that_of_the_logout(session_ends_first: bool) 
     assert driver.send(reset, LogoutRequestPdu(reason=0, itt=51, cid=7, cmd_sn=100)) == []
     assert [type(event) for event in driver.events[-2:]] == [TaskManagementReceived, LogoutReceived]
     if session_ends_first:
-        driver.connection.logout_done()
+        driver.connection.complete_logout()
         assert driver.received() == []
-    driver.connection.task_management_done(50, TaskFunctionResponse.COMPLETE)
+    driver.connection.complete_task_management(50, TaskFunctionResponse.COMPLETE)
     if not session_ends_first:
-        driver.connection.logout_done()
+        driver.connection.complete_logout()
     managed, logged_out = driver.received()
     assert isinstance(managed, TaskManagementResponsePdu) and (managed.itt, managed.response) == (50, 0)
     assert isinstance(logged_out, LogoutResponsePdu) and logged_out.itt == 51

@@ -14,7 +14,7 @@ from storage_model.standards.iscsi_pdu import (
     TextResponsePdu,
 )
 from storage_model.standards.iscsi_text import format_text, parse_pairs, parse_text
-from tests.iscsi_driver import INITIATOR, IQN, NAMES, Driver, good
+from tests.support.iscsi_driver import INITIATOR, IQN, NAMES, Driver, good
 
 DISCOVERY = {"InitiatorName": INITIATOR, "SessionType": "Discovery"}
 

@@ -10,8 +10,8 @@ from storage_model.standards.scsi_sense import SenseData, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from storage_model.volume import Buffer
 from target.scsi.device_server import DeviceServer
-from target.scsi.logical_unit import LogicalUnit, UnitIdentity
-from target.scsi.task import ScsiTask, TaskOutcome
+from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
+from target.scsi.unit.task import ScsiTask, TaskOutcome
 from target.volumes.memory_volume import MemoryVolume
 
 BLOCK = 512

@@ -3,15 +3,22 @@
 from dataclasses import replace
 
 from storage_model.nexus import ITNexus
-from storage_model.standards.scsi_copy import OWN_UNIT, CopyRequest, Cscd, ListIdUsage, Segment, encode_copy_request
+from storage_model.standards.scsi_copy import (
+    THIS_UNIT_CSCD_ID,
+    CopyRequest,
+    Cscd,
+    ListIdUsage,
+    Segment,
+    encode_copy_request,
+)
 from storage_model.standards.scsi_pages import DesignatorType
 from storage_model.standards.scsi_sense import SegmentError, SenseData, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer
 from target.scsi.device_server import DeviceServer
-from target.scsi.logical_unit import LogicalUnit, UnitIdentity
-from target.scsi.lun_mask import LunMask
-from target.scsi.task import ScsiTask, TaskOutcome
+from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
+from target.scsi.unit.lun_mask import LunMask
+from target.scsi.unit.task import ScsiTask, TaskOutcome
 from target.volumes.memory_volume import MemoryVolume
 from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B
 
@@ -87,4 +94,4 @@ def segment(source: int, destination: int, blocks: int, source_lba: int = 0, des
     return Segment(source, destination, blocks, source_lba, destination_lba)
 
 
-__all__ = ["OWN_UNIT", "PATTERN", "SIZE", "CopyBench", "segment", "sense"]
+__all__ = ["PATTERN", "SIZE", "THIS_UNIT_CSCD_ID", "CopyBench", "segment", "sense"]

@@ -6,7 +6,7 @@ from storage_model.nexus import ITNexus
 from storage_model.standards.scsi_persistent_reservation import BasicParameters, MoveParameters, TransportId
 from storage_model.standards.scsi_sense import SenseData, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
-from target.scsi.task import ScsiTask
+from target.scsi.unit.task import ScsiTask
 from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B, Bench
 
 REGISTER, RESERVE, RELEASE, CLEAR, PREEMPT, PREEMPT_AND_ABORT, REGISTER_AND_IGNORE, REGISTER_AND_MOVE = range(8)

@@ -2,14 +2,14 @@
 
 import asyncio
 
-from storage_model.medium_operation import MediumOperation
 from storage_model.nexus import ITNexus
 from storage_model.standards.scsi_sanitize import Overwrite
 from storage_model.volume import MediumFailure, Volume
-from target.scsi.task import TaskOutcome
+from target.scsi.unit.sanitize_state import MediumOperation
+from target.scsi.unit.task import TaskOutcome
 from target.volumes.memory_volume import MemoryVolume
 from tests.conformance.scsi.bench import BLOCK, NEXUS_A, Bench, make_bench
-from tests.eventually import eventually
+from tests.support.eventually import eventually
 
 STEPS = 4
 SIZE = STEPS << 20
@@ -57,7 +57,7 @@ class SanitizeBench:
         self.bench: Bench = make_bench(volume or MemoryVolume(SIZE, BLOCK), **options)  # type: ignore[arg-type]
         self.lu = self.bench.lu
         self.notes, self.steps = Notes(), Steps()
-        self.lu.operation_notes, self.lu.pace = self.notes, self.steps
+        self.lu.operation_store, self.lu.throttle = self.notes, self.steps
 
     async def fill(self) -> "SanitizeBench":
         await self.bench.volume.write(0, b"k" * SIZE)
@@ -80,7 +80,7 @@ class SanitizeBench:
 
     async def failed(self) -> None:
         def has_failed() -> bool:
-            return self.lu.operation is not None and self.lu.operation.failed
+            return self.lu.operation is not None and self.lu.operation.has_failed
 
         await eventually(has_failed, within=5, what="the operation's failure")
 

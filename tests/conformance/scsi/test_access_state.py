@@ -3,7 +3,7 @@
 import pytest
 
 from storage_model.standards.scsi_target_port_groups import AccessState
-from target.scsi.command_table import COMMAND_ROWS
+from target.scsi.commands.table import COMMAND_ROWS
 from tests.conformance.scsi.target_ports import PORT_2_A, report, set_states, with_two_ports
 
 # SPC-4 5.15.2.4.5; and the two that only tell what there is, which the standard leaves to us.

@@ -1,7 +1,7 @@
 """READ CAPACITY 10 and 16 (SBC-3 5.15, 5.16)."""
 
 from target.scsi.device_server import DeviceServer
-from target.scsi.logical_unit import LogicalUnit, UnitIdentity
+from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.volumes.memory_volume import MemoryVolume
 
 READ_CAPACITY_16 = "9e 10 0000000000000000 000000ff"

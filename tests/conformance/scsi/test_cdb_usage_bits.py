@@ -14,7 +14,7 @@ import pytest
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.conformance.scsi.bench import Bench, make_bench
-from tests.supported_commands import SUPPORTED
+from tests.support.supported_commands import SUPPORTED
 
 COMMANDS: list[tuple[int, int | None]] = [
     (code, action) for code in sorted(SUPPORTED) for action in (*sorted(SUPPORTED[code]),) or (None,)

@@ -3,7 +3,7 @@
 import pytest
 
 from storage_model.nexus import ITNexus
-from target.scsi.diagnostic_buffers import ECHO_BUFFERS
+from target.scsi.unit.diagnostic_buffers import MAX_ECHO_BUFFERS
 from tests.conformance.scsi.test_write_buffer_data import read_buffer, write_buffer
 
 CAPACITY = 4096
@@ -48,7 +48,7 @@ async def test_each_nexus_has_its_own(bench):
 async def test_overwritten_by_too_many_others(bench):
     """SPC-4 6.18.7: ECHO BUFFER OVERWRITTEN, as EBOS promises. The buffers of all nexuses have a bound."""
     await bench.good(write_buffer(0x0A, 1), b"a")
-    for number in range(ECHO_BUFFERS):
+    for number in range(MAX_ECHO_BUFFERS):
         bench.lu.diagnostic_buffers.write_echo(ITNexus(f"iqn.2026-11.org.example:{number}", bytes(6)), b"o")
     sense = await bench.refused(read_buffer(0x0A, 1))
     assert (sense.sense_key, sense.asc_ascq) == (0xB, 0x3F0F)

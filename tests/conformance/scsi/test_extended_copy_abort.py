@@ -6,7 +6,7 @@ import pytest
 
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute, TaskFunction, TaskFunctionResponse
-from target.scsi.logical_unit import LogicalUnit, UnitIdentity
+from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.volumes.memory_volume import MemoryVolume
 from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B, SlowVolume
 from tests.conformance.scsi.copy_bench import SIZE, CopyBench, segment, segment_error
@@ -44,7 +44,7 @@ async def finish(volume, running, managing):
 )
 async def test_aborted_at_the_unit_of_the_command(slow, function):
     bench, volume, task, running = slow
-    managing = asyncio.create_task(bench.server.manage(NEXUS_A, function, 0, task.tag))
+    managing = asyncio.create_task(bench.server.manage_tasks(NEXUS_A, function, 0, task.tag))
     response, _ = await finish(volume, running, managing)
     assert response is TaskFunctionResponse.COMPLETE
     assert (await bench.content(1))[1 << 20 :] == bytes(SIZE - (1 << 20))
@@ -66,7 +66,7 @@ async def test_aborted_while_it_reads():
     task = bench.task(bench.request(segment(0, 1, 8)))
     running = asyncio.create_task(bench.server.execute(task))
     await reading.wait()
-    aborting = asyncio.create_task(bench.server.manage(NEXUS_A, TaskFunction.ABORT_TASK, 0, task.tag))
+    aborting = asyncio.create_task(bench.server.manage_tasks(NEXUS_A, TaskFunction.ABORT_TASK, 0, task.tag))
     await asyncio.sleep(0)
     let_go.set()
     assert await aborting is TaskFunctionResponse.COMPLETE
@@ -85,7 +85,7 @@ async def test_lost_nexus(slow):
 async def test_reset_of_the_destination(slow):
     """The copy hears that its command there was aborted, and ends."""
     bench, volume, _, running = slow
-    managing = asyncio.create_task(bench.server.manage(NEXUS_B, TaskFunction.LOGICAL_UNIT_RESET, 1, 0))
+    managing = asyncio.create_task(bench.server.manage_tasks(NEXUS_B, TaskFunction.LOGICAL_UNIT_RESET, 1, 0))
     _, outcome = await finish(volume, running, managing)
     told = decode_sense(outcome.sense)
     assert str(told) == "Ah 0Dh/01h"
@@ -120,10 +120,10 @@ async def test_a_unit_that_is_taken_away_and_another_in_its_place(slow, gone):
     bench, volume, _, running = slow
     server = bench.server
     del server.logical_units[gone]
-    server.inventory_changed(gone)
+    server.on_inventory_changed(gone)
     other = LogicalUnit(gone, MemoryVolume(SIZE), UnitIdentity("another"))
     server.logical_units[gone] = other
-    server.inventory_changed(gone)
+    server.on_inventory_changed(gone)
     volume.let_go.set()
     outcome = await running
     assert str(decode_sense(outcome.sense)) == "Ah 0Dh/02h"

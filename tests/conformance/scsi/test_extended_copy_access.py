@@ -4,7 +4,7 @@ import pytest
 
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
-from target.scsi.lun_mask import LunMask
+from target.scsi.unit.lun_mask import LunMask
 from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B
 from tests.conformance.scsi.copy_bench import PATTERN, SIZE, CopyBench, segment, segment_error
 
@@ -87,7 +87,7 @@ async def test_a_reservation_that_comes_in_between_ends_it():
 
 async def test_write_protected_destination():
     bench = await CopyBench().fill()
-    bench.units[1].write_protected = True
+    bench.units[1].is_write_protected = True
     error = await refusal(bench, TO_1)
     assert str(decode_sense(error.sense)) == "7h 27h/02h"
     await bench.good(FROM_1)
@@ -102,7 +102,7 @@ async def test_a_nexus_that_may_only_read():
 
 async def test_stopped_unit():
     bench = await CopyBench().fill()
-    bench.units[1].started = False
+    bench.units[1].is_started = False
     assert str(decode_sense((await refusal(bench, TO_1)).sense)) == "2h 04h/02h"
     assert str(decode_sense((await refusal(bench, FROM_1)).sense)) == "2h 04h/02h"
 

@@ -6,7 +6,7 @@ import pytest
 
 from storage_model.standards.scsi_copy import CopyRequest, encode_copy_request
 from storage_model.standards.scsi_pages import Designator, DesignatorType
-from tests.conformance.scsi.copy_bench import OWN_UNIT, PATTERN, SIZE, CopyBench, segment
+from tests.conformance.scsi.copy_bench import THIS_UNIT_CSCD_ID, PATTERN, SIZE, CopyBench, segment
 
 
 async def test_blocks_of_one_unit_to_another():
@@ -66,7 +66,7 @@ async def test_overlapping_blocks_of_one_unit(source_lba, destination_lba):
 async def test_the_unit_that_processes_the_command():
     """CSCD descriptor ID FFFFh (SPC-4 table 150)."""
     bench = await CopyBench().fill()
-    await bench.good(segment(OWN_UNIT, 1, blocks=2))
+    await bench.good(segment(THIS_UNIT_CSCD_ID, 1, blocks=2))
     assert (await bench.content(1))[:1024] == PATTERN[:1024]
 
 

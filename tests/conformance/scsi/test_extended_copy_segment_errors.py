@@ -73,7 +73,7 @@ class FullAfter(MemoryVolume):
 async def test_of_the_destination(descriptor_format):
     """THIRD-PARTY DEVICE FAILURE with the destination's status and sense data, and the blocks not written."""
     bench = await CopyBench(FullAfter(2)).fill()
-    bench.units[0].descriptor_sense = descriptor_format
+    bench.units[0].uses_descriptor_sense = descriptor_format
     told = await bench.refused(segment(0, 1, LAST))
     assert str(told) == "Ah 0Dh/01h"
     assert told.information == LAST - 2 * 2048

@@ -5,7 +5,7 @@ import pytest
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
-from target.scsi.command_table import COMMAND_ROWS
+from target.scsi.commands.table import COMMAND_ROWS
 from target.volumes.memory_volume import MemoryVolume
 from tests.conformance.scsi.bench import NEXUS_B
 from tests.conformance.scsi.sanitize_bench import READ_ONE, REQUEST_SENSE, SIZE, STEPS, WRITE_ONE, SanitizeBench
@@ -35,7 +35,7 @@ async def test_the_default_pattern_is_zeros(unit, cdb, data):
 
 async def test_a_thin_unit_is_unmapped(unit):
     await unit.bench.good("04")
-    assert not any(extent.mapped for extent in await unit.bench.volume.block_status(0, SIZE))
+    assert not any(extent.is_mapped for extent in await unit.bench.volume.block_status(0, SIZE))
 
 
 @pytest.mark.parametrize("long", [False, True])
@@ -50,8 +50,8 @@ async def test_immed_and_progress(unit):
     assert not (await unit.bench.run("04 10", parameters(IP | IMMED, b"x"))).status
     await unit.at_step()
     unit.steps.let_on(1)
-    while not unit.lu.operation.condition().progress:
-        await unit.lu.operation.progressed()
+    while not unit.lu.operation.build_sense().progress:
+        await unit.lu.operation.wait_for_progress()
     told = decode_sense(await unit.bench.good(REQUEST_SENSE))
     assert (str(told), told.progress) == ("2h 04h/04h", 65536 // STEPS)
     unit.steps.let_on(STEPS)

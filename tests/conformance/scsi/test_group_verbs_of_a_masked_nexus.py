@@ -5,15 +5,15 @@ from typing import cast
 import pytest
 
 from storage_model.nexus import ITNexus
-from storage_model.pair_state import FenceLevel, PairRole, PairState
+from storage_model.pair.states import FenceLevel, PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut, encode_claim
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from storage_model.standards.scsi_sense import AscAscq, SenseKey, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from target.scsi.device_server import DeviceServer
-from target.scsi.logical_unit import LogicalUnit, PairPort, UnitIdentity
-from target.scsi.lun_mask import LunMask
-from target.scsi.task import ScsiTask, TaskOutcome
+from target.scsi.unit.logical_unit import LogicalUnit, PairCoordinator, UnitIdentity
+from target.scsi.unit.lun_mask import LunMask
+from target.scsi.unit.task import ScsiTask, TaskOutcome
 from target.volumes.memory_volume import MemoryVolume
 from tests.conformance.scsi.bench import BLOCK
 
@@ -67,7 +67,9 @@ class Pair:
 @pytest.fixture
 def server():
     units = {
-        lun: LogicalUnit(lun, MemoryVolume(1 << 20, BLOCK), UnitIdentity(f"30095-{lun}"), cast(PairPort, Pair(group)))
+        lun: LogicalUnit(
+            lun, MemoryVolume(1 << 20, BLOCK), UnitIdentity(f"30095-{lun}"), cast(PairCoordinator, Pair(group))
+        )
         for lun, group in GROUPS.items()
     }
     return DeviceServer(units)

@@ -9,12 +9,12 @@ from storage_model.standards.iscsi_codes import lun_from_bytes
 from storage_model.standards.scsi_sense import AscAscq, SenseKey, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction, TaskFunctionResponse
 from target.scsi.device_server import DeviceServer
-from target.scsi.logical_unit import LogicalUnit, UnitIdentity
-from target.scsi.lun_mask import LunMask
-from target.scsi.task import ScsiTask, TaskOutcome
+from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
+from target.scsi.unit.lun_mask import LunMask
+from target.scsi.unit.task import ScsiTask, TaskOutcome
 from target.volumes.memory_volume import MemoryVolume
 from tests.conformance.scsi.bench import BLOCK, SlowVolume
-from tests.eventually import eventually
+from tests.support.eventually import eventually
 
 MASKED = ITNexus("iqn.2026-11.org.example:masked", b"\x80\0\0\0\0\x01")
 OTHER = ITNexus("iqn.2026-11.org.example:other", b"\x80\0\0\0\0\x02")
@@ -124,7 +124,7 @@ async def test_the_mask_ends_with_the_nexus(server: DeviceServer) -> None:
 def test_without_masks_there_is_nothing_to_look_up(server: DeviceServer) -> None:
     bare = DeviceServer({HIDDEN: unit(HIDDEN)})
     bare.nexus_established(OTHER)
-    assert not bare._masks and bare.units_of(OTHER) is bare.logical_units
+    assert not bare._masks and bare.visible_units(OTHER) is bare.logical_units
 
 
 # ---------------------------------------------------------------------------------------------- read-only for one nexus
@@ -177,28 +177,29 @@ async def test_read_only_nexus_may_not_control_pairs(read_only_server: DeviceSer
 )
 async def test_task_management_of_a_masked_unit(server: DeviceServer, function: TaskFunction) -> None:
     """RFC 7143 §11.6.1: LUN does not exist."""
-    assert await server.manage(MASKED, function, HIDDEN, 1) is TaskFunctionResponse.LUN_DOES_NOT_EXIST
-    assert server.luns_affected(MASKED, function, HIDDEN) == ()
+    assert await server.manage_tasks(MASKED, function, HIDDEN, 1) is TaskFunctionResponse.LUN_DOES_NOT_EXIST
+    assert server.affected_luns(MASKED, function, HIDDEN) == ()
 
 
 async def test_target_warm_reset_reaches_only_the_units_that_are_seen(server: DeviceServer) -> None:
     """RFC 7143 §11.5.1: subject to access controls for the requesting initiator."""
-    assert await server.manage(MASKED, TaskFunction.TARGET_WARM_RESET, 0, 0) is TaskFunctionResponse.COMPLETE
+    assert await server.manage_tasks(MASKED, TaskFunction.TARGET_WARM_RESET, 0, 0) is TaskFunctionResponse.COMPLETE
     units = server.logical_units
     assert units[SEEN].unit_attentions.peek(OTHER) == AscAscq.SCSI_BUS_RESET_OCCURRED
     assert units[HIDDEN].unit_attentions.peek(OTHER) is None
-    assert server.luns_affected(MASKED, TaskFunction.TARGET_WARM_RESET, 0) == {SEEN}
+    assert server.affected_luns(MASKED, TaskFunction.TARGET_WARM_RESET, 0) == {SEEN}
 
 
 async def test_target_cold_reset_is_not_for_a_masked_nexus(server: DeviceServer) -> None:
     """It would end the sessions of those who use the units that it cannot see."""
     assert (
-        await server.manage(MASKED, TaskFunction.TARGET_COLD_RESET, 0, 0) is TaskFunctionResponse.AUTHORIZATION_FAILED
+        await server.manage_tasks(MASKED, TaskFunction.TARGET_COLD_RESET, 0, 0)
+        is TaskFunctionResponse.AUTHORIZATION_FAILED
     )
     assert server.logical_units[SEEN].unit_attentions.peek(OTHER) is None
-    assert server.luns_affected(MASKED, TaskFunction.TARGET_COLD_RESET, 0) == ()
-    assert await server.manage(OTHER, TaskFunction.TARGET_COLD_RESET, 0, 0) is TaskFunctionResponse.COMPLETE
-    assert server.luns_affected(OTHER, TaskFunction.TARGET_COLD_RESET, 0) == {HIDDEN, SEEN}
+    assert server.affected_luns(MASKED, TaskFunction.TARGET_COLD_RESET, 0) == ()
+    assert await server.manage_tasks(OTHER, TaskFunction.TARGET_COLD_RESET, 0, 0) is TaskFunctionResponse.COMPLETE
+    assert server.affected_luns(OTHER, TaskFunction.TARGET_COLD_RESET, 0) == {HIDDEN, SEEN}
 
 
 async def test_a_reset_does_not_touch_a_command_on_a_masked_unit(slow_volume: SlowVolume) -> None:
@@ -208,8 +209,8 @@ async def test_a_reset_does_not_touch_a_command_on_a_masked_unit(slow_volume: Sl
     writing = asyncio.create_task(server.execute(task))
     await slow_volume.waiting.wait()
     async with asyncio.timeout(5):  # it does not wait for that command either
-        await server.manage(MASKED, TaskFunction.TARGET_WARM_RESET, 0, 0)
-    assert not task.aborted
+        await server.manage_tasks(MASKED, TaskFunction.TARGET_WARM_RESET, 0, 0)
+    assert not task.is_aborted
     slow_volume.let_go.set()
     await eventually(writing.done, within=5, what="the write's end")
-    assert writing.result().status is ScsiStatus.GOOD and not task.aborted
+    assert writing.result().status is ScsiStatus.GOOD and not task.is_aborted

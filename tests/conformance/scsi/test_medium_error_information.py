@@ -8,7 +8,7 @@ from storage_model.standards.scsi_sense import DESCRIPTOR_CURRENT, FIXED_CURRENT
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
 from target.scsi.device_server import DeviceServer
-from target.scsi.logical_unit import LogicalUnit, UnitIdentity
+from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.volumes.file_volume import FileVolume
 from target.volumes.memory_volume import MemoryVolume
 
@@ -42,7 +42,7 @@ async def test_an_address_of_more_than_four_bytes(bench, monkeypatch, descriptor
     lba = (1 << 32) + 5
     volume = MemoryVolume(8 << 40)
     bench.server = DeviceServer({0: LogicalUnit(0, volume, UnitIdentity("large"))})
-    bench.server.logical_units[0].descriptor_sense = descriptor_format
+    bench.server.logical_units[0].uses_descriptor_sense = descriptor_format
     monkeypatch.setattr(volume, "read", failing_at(lba * 512))
     outcome = await bench.run(b"\x88\0" + lba.to_bytes(8, "big") + b"\0\0\0\x01\0\0")
     assert outcome.sense[0] & 0x7F == (DESCRIPTOR_CURRENT if descriptor_format else FIXED_CURRENT)

@@ -83,7 +83,7 @@ async def test_what_is_not_changeable_is_refused_and_nothing_changes(bench):
     page[8] ^= 0xFF
     sense = await bench.refused(*select(bytes(page)))
     assert (sense.asc_ascq, sense.field_pointer, sense.in_parameter_list) == (0x2600, 12, True)
-    assert not bench.lu.descriptor_sense
+    assert not bench.lu.uses_descriptor_sense
 
 
 @pytest.mark.parametrize(
@@ -116,7 +116,7 @@ async def test_every_cut_of_a_good_list_is_answered(bench):
 async def test_a_reset_restores_the_defaults(bench):
     await control(bench, 2, 0x04)
     bench.lu.reset(0x2903)
-    assert not bench.lu.descriptor_sense
+    assert not bench.lu.uses_descriptor_sense
 
 
 async def test_hardware_write_protection(write_protected_bench):

@@ -20,7 +20,7 @@ async def test_a_change_beside_a_subpage(bench):
     control = bytearray((await bench.good("1a 08 0a 00 ff"))[4:])
     control[2] |= 0x04
     await bench.good(*select(EXTENSION + bytes(control)))
-    assert bench.lu.descriptor_sense
+    assert bench.lu.uses_descriptor_sense
 
 
 async def test_what_cannot_be_changed(bench):

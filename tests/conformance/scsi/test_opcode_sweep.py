@@ -5,7 +5,7 @@ import pytest
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.conformance.scsi.bench import Bench, make_bench
-from tests.supported_commands import ANSWERED_WITHOUT_A_UNIT, SUPPORTED
+from tests.support.supported_commands import ANSWERED_WITHOUT_A_UNIT, SUPPORTED
 
 STATUSES = (ScsiStatus.GOOD, ScsiStatus.CHECK_CONDITION, ScsiStatus.RESERVATION_CONFLICT)
 

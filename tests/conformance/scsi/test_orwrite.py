@@ -7,9 +7,9 @@ import pytest
 from storage_model.standards.scsi_cdb import OperationCode as Code
 from storage_model.standards.scsi_cdb import encode_block_cdb
 from storage_model.standards.scsi_task import ScsiStatus
-from target.scsi.block_commands import CHUNK_BYTES
+from target.scsi.commands.block import CHUNK_BYTES
 from target.scsi.device_server import DeviceServer
-from target.scsi.logical_unit import LogicalUnit, UnitIdentity
+from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.volumes.memory_volume import MemoryVolume
 from tests.conformance.scsi.bench import record_writes
 
@@ -81,7 +81,7 @@ async def test_nothing_is_written_once_it_is_aborted(bench, monkeypatch):
     original = bench.volume.read
 
     async def read(offset_bytes, length_bytes):
-        task.aborted = True
+        task.is_aborted = True
         return await original(offset_bytes, length_bytes)
 
     monkeypatch.setattr(bench.volume, "read", read)

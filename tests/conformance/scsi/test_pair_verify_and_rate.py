@@ -2,8 +2,8 @@
 
 import pytest
 
-from storage_model.pair import PairRefused
-from storage_model.pair_state import PairRole, Refusal
+from storage_model.pair.record import PairRefused
+from storage_model.pair.states import PairRole, Refusal
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.conformance.scsi.bench import make_bench
 

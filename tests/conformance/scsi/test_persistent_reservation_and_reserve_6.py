@@ -70,12 +70,12 @@ async def test_after_the_registrations_are_gone(pr):
 
 async def test_reserve_waits_for_a_register_that_is_being_made_durable(pr):
     """Neither gets in between the other's check and its effect."""
-    async with pr.bench.lu.reservation_journal.lock:
+    async with pr.bench.lu.aptpl.lock:
         waiting = asyncio.create_task(pr.bench.run("16", nexus=NEXUS_B))
         await asyncio.sleep(0)
         assert not waiting.done()
         state = pr.bench.lu.reservation.persistent.register(NEXUS_A, 0, KEY_A)
         assert state is not None
-        await pr.bench.lu.reservation_journal.change(state.state)
+        await pr.bench.lu.aptpl.apply(state.state)
     assert (await waiting).status is CONFLICT
     assert await write_status(pr.bench, NEXUS_B) is GOOD

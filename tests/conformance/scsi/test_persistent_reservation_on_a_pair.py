@@ -5,9 +5,9 @@ from dataclasses import replace
 import pytest
 
 from storage_model.errors import CheckCondition
-from storage_model.pair import PairRefused
-from storage_model.pair_state import PairRole, Refusal
-from storage_model.persistent_reservation import PersistentReservation, Registration, ReservationType
+from storage_model.pair.record import PairRefused
+from storage_model.pair.states import PairRole, Refusal
+from storage_model.reservations.persistent import PersistentReservation, Registration, ReservationType
 from storage_model.standards.scsi_persistent_reservation import BasicParameters
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import InTransition, MediumFailure
@@ -106,13 +106,13 @@ async def test_while_a_change_is_in_doubt_only_who_is_let_in_by_both_tables_is(p
     for nexus in (NEXUS_A, NEXUS_B):
         registered = PersistentReservation({nexus: Registration(KEY_A)})
         states.append(replace(registered, reservation_type=ReservationType.WRITE_EXCLUSIVE, holder=nexus))
-    paired.lu.reservation.put_into_force(*states)
+    paired.lu.reservation.apply(*states)
     for nexus in (NEXUS_A, NEXUS_B):
         assert (await paired.run("2a 00 00000000 00 0001", bytes(512), nexus)).status == 0x18
         assert (await paired.run("28 00 00000000 00 0001", b"", nexus)).status == 0
         assert (await paired.run("16", b"", nexus)).status == 0x18
         assert (await paired.run("17", b"", nexus)).status == 0x18
-    paired.lu.reservation.put_into_force(states[0])
+    paired.lu.reservation.apply(states[0])
     assert (await paired.run("2a 00 00000000 00 0001", bytes(512), NEXUS_A)).status == 0
 
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from storage_model.persistent_reservation import PersistentReservation
+from storage_model.reservations.persistent import PersistentReservation
 from storage_model.standards.scsi_sense import SenseData
 from storage_model.volume import MediumFailure
 from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B, make_bench
@@ -95,9 +95,9 @@ async def test_durable_before_good_and_before_it_counts(pr, store):
     store.let_go.clear()
     answer = asyncio.create_task(pr.out(RESERVE, NEXUS_A, kind=WE))
     await asyncio.sleep(0)
-    assert not answer.done() and not pr.bench.lu.reservation.held
+    assert not answer.done() and not pr.bench.lu.reservation.is_reserved
     store.let_go.set()
-    assert await answer is GOOD and pr.bench.lu.reservation.held
+    assert await answer is GOOD and pr.bench.lu.reservation.is_reserved
 
 
 async def test_what_cannot_be_kept_is_not_done(pr, store):
@@ -105,7 +105,7 @@ async def test_what_cannot_be_kept_is_not_done(pr, store):
     store.fails = True
     sense = await pr.out(RESERVE, NEXUS_A, kind=WE)
     assert (sense.sense_key, sense.asc_ascq) == (4, 0x4400)
-    assert await pr.reservation() is None and not pr.bench.lu.reservation.held
+    assert await pr.reservation() is None and not pr.bench.lu.reservation.is_reserved
     sense = await pr.out(REGISTER, NEXUS_B, KEY_B, aptpl=True)
     assert sense.sense_key == 4 and await pr.keys() == [KEY_A] and await pr.generation() == 1
     store.fails = False

@@ -21,7 +21,7 @@ from tests.conformance.scsi.persistent_reserve import (
     WE_RO,
     Reservations,
 )
-from tests.eventually import eventually
+from tests.support.eventually import eventually
 
 WRITE, READ = "2a 00 00000000 00 0001", "28 00 00000000 00 0001"
 
@@ -58,11 +58,11 @@ async def test_answers_after_the_writes_of_the_preempted_have_ended(pr, slow_vol
     await pr.reserve(WE_RO)
     victim, running = await begin_write(pr, slow_volume)
     answer = asyncio.create_task(pr.out(PREEMPT_AND_ABORT, NEXUS_B, KEY_A, kind=WE_RO))
-    await eventually(lambda: victim.aborted, what="the abort")
+    await eventually(lambda: victim.is_aborted, what="the abort")
     assert not answer.done()
     slow_volume.let_go.set()
     assert await answer is GOOD
-    assert running.done() or not pr.bench.lu.tasks.of_nexus(NEXUS_A)
+    assert running.done() or not pr.bench.lu.tasks.find_by_nexus(NEXUS_A)
     await running
 
 
@@ -75,7 +75,7 @@ async def test_no_late_write(pr, slow_volume):
     second = start(pr, compare)
     await asyncio.sleep(0)
     answer = asyncio.create_task(pr.out(PREEMPT_AND_ABORT, NEXUS_B, KEY_A, kind=WE_RO))
-    await eventually(lambda: compare.aborted, what="the abort")
+    await eventually(lambda: compare.is_aborted, what="the abort")
     slow_volume.let_go.set()
     assert await answer is GOOD
     before = await pr.bench.good(READ, nexus=NEXUS_B)
@@ -88,7 +88,7 @@ async def test_the_others_go_on(pr, slow_volume):
     await pr.reserve(WE_RO)
     task, running = await begin_write(pr, slow_volume, NEXUS_C)
     assert await pr.out(PREEMPT_AND_ABORT, NEXUS_B, KEY_A, kind=WE_RO) is GOOD
-    assert not task.aborted
+    assert not task.is_aborted
     slow_volume.let_go.set()
     assert (await running).status is GOOD
 
@@ -100,7 +100,7 @@ async def test_preempt_alone_aborts_nothing(pr, slow_volume):
     task, running = await begin_write(pr, slow_volume)
     assert await pr.out(PREEMPT, NEXUS_B, KEY_A, kind=WE_RO) is GOOD
     slow_volume.let_go.set()
-    assert not task.aborted and (await running).status is GOOD
+    assert not task.is_aborted and (await running).status is GOOD
 
 
 async def test_a_command_that_has_begun_does_not_conflict_later(pr, slow_volume):
@@ -168,7 +168,7 @@ async def test_two_that_preempt_each_other(pr, slow_volume):
 async def test_an_aborted_one_that_waits_for_another_does_nothing(pr):
     """Also when it is one that the preempted may send: REGISTER AND IGNORE EXISTING KEY."""
     await pr.register(NEXUS_A, NEXUS_B)
-    async with pr.bench.lu.reservation_journal.lock:
+    async with pr.bench.lu.aptpl.lock:
         preempting = asyncio.create_task(pr.out(PREEMPT_AND_ABORT, NEXUS_B, KEY_A))
         await asyncio.sleep(0)
         late = asyncio.create_task(pr.out(REGISTER_AND_IGNORE, NEXUS_A, KEY_C))
@@ -184,7 +184,7 @@ async def test_ones_own_other_commands(pr, slow_volume):
     await pr.reserve(WE_AR)
     task, running = await begin_write(pr, slow_volume, NEXUS_B)
     answer = asyncio.create_task(pr.out(PREEMPT_AND_ABORT, NEXUS_B, 0, kind=WE_AR))
-    await eventually(lambda: task.aborted, what="the abort")
+    await eventually(lambda: task.is_aborted, what="the abort")
     slow_volume.let_go.set()
     assert await answer is GOOD
     await running
@@ -197,11 +197,11 @@ async def test_prevention_of_medium_removal_ends_with_it():
     for nexus in (NEXUS_A, NEXUS_B, NEXUS_C):
         await pr.bench.good("1e 00 00 00 01 00", nexus=nexus)
     assert await pr.out(PREEMPT, NEXUS_B, KEY_A) is GOOD
-    assert pr.bench.lu.prevents_removal == {NEXUS_A, NEXUS_B, NEXUS_C}
+    assert pr.bench.lu.removal_preventers == {NEXUS_A, NEXUS_B, NEXUS_C}
     pr.bench.lu.unit_attentions.take(NEXUS_A)
     await pr.register(NEXUS_A)
     assert await pr.out(PREEMPT_AND_ABORT, NEXUS_B, KEY_A) is GOOD
-    assert pr.bench.lu.prevents_removal == {NEXUS_B, NEXUS_C}
+    assert pr.bench.lu.removal_preventers == {NEXUS_B, NEXUS_C}
 
 
 async def test_commands_that_no_transport_has_handed_over(pr):
@@ -209,7 +209,7 @@ async def test_commands_that_no_transport_has_handed_over(pr):
     asked = []
 
     class Transport:
-        def abort_not_running_of(self, nexuses, lun):
+        def abort_queued(self, nexuses, lun):
             asked.append((set(nexuses), lun))
 
     pr.bench.server.transports.append(Transport())

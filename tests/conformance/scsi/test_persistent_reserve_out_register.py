@@ -117,7 +117,7 @@ async def test_another_registrant_unregisters(pr, kind):
 
 async def test_more_than_a_unit_can_hold(pr, monkeypatch):
     """SPC-4 5.13.7: INSUFFICIENT REGISTRATION RESOURCES, and nothing has changed."""
-    monkeypatch.setattr("storage_model.persistent_reservation.MAXIMUM_REGISTRATIONS", 1)
+    monkeypatch.setattr("storage_model.reservations.persistent.MAXIMUM_REGISTRATIONS", 1)
     await pr.register(NEXUS_A)
     sense = await pr.out(REGISTER, NEXUS_B, KEY_B)
     assert (sense.sense_key, sense.asc_ascq) == (5, 0x5504)

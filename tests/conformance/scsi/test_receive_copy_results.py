@@ -8,7 +8,7 @@ import pytest
 from storage_model.standards.scsi_copy import MAXIMUM_CONCURRENT_COPIES, ListIdUsage
 from storage_model.standards.scsi_sense import AscAscq, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
-from target.scsi.copy_operations import REMEMBERED_COPIES
+from target.scsi.unit.copy_operations import MAX_RETAINED_COPIES
 from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B
 from tests.conformance.scsi.copy_bench import CopyBench, segment, segment_error, sense
 from tests.conformance.scsi.test_extended_copy_abort import SlowDestination
@@ -131,10 +131,10 @@ async def test_more_copies_at_a_time_than_told_are_sent_away():
 async def test_only_so_many_are_remembered():
     bench = await CopyBench().fill()
     nexuses = [NEXUS_A, NEXUS_B]
-    for number in range(REMEMBERED_COPIES + 10):
+    for number in range(MAX_RETAINED_COPIES + 10):
         request = bench.request(segment(0, 1, 1), list_id=number % 256)
         assert not (await bench.copy(request, nexuses[number // 256])).status
-    assert len(bench.units[0].copies._identified) == REMEMBERED_COPIES
+    assert len(bench.units[0].copies._by_list_id) == MAX_RETAINED_COPIES
     assert await unknown(bench, STATUS, list_id=0), "the oldest is forgotten"
     assert not (await ask(bench, STATUS, 5, NEXUS_B)).status
 
@@ -142,7 +142,7 @@ async def test_only_so_many_are_remembered():
 async def test_descriptor_format_of_the_details():
     """The sense data have the format that the control mode page asked for when the copy ended (D_SENSE)."""
     bench = await CopyBench().fill()
-    bench.units[0].descriptor_sense = True
+    bench.units[0].uses_descriptor_sense = True
     await bench.copy(bench.request(segment(0, 9, 4)))
     raw = (await good(bench, FAILURE))[60:]
     assert raw[0] == 0x72 and segment_error(decode_sense(raw)).number == 0

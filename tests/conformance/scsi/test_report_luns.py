@@ -1,7 +1,7 @@
 """SPC-4 6.35."""
 
 from storage_model.standards.scsi_task import ScsiStatus
-from target.scsi.logical_unit import LogicalUnit, UnitIdentity
+from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.volumes.memory_volume import MemoryVolume
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from target.scsi.command_table import COMMAND_ROWS
+from target.scsi.commands.table import COMMAND_ROWS
 
 ROWS = [row for row in COMMAND_ROWS if row.name != "CRYPTOGRAPHIC_ERASE"]
 """A unit that is not encrypted has these; for one that is, see test_sanitize_cryptographic_erase.py."""

@@ -34,7 +34,7 @@ def pair():
 def paired(pair):
     """Groups 1 and 2; 3 and 4 at the other array."""
     bench = with_two_ports(make_bench(pair=pair))
-    bench.server.other_port_groups.replace({3: OPTIMIZED, 4: UNAVAILABLE})
+    bench.server.peer_port_groups.replace({3: OPTIMIZED, 4: UNAVAILABLE})
     return bench
 
 
@@ -69,7 +69,7 @@ async def test_without_a_pair_only_the_own_groups(paired, pair):
 
 async def test_groups_of_the_other_array_with_a_number_that_is_used_here_are_left_out(paired, pair):
     """A host that keeps one state for both would take the S-VOL's for the P-VOL's."""
-    paired.server.other_port_groups.replace({2: OPTIMIZED, 3: OPTIMIZED})
+    paired.server.peer_port_groups.replace({2: OPTIMIZED, 3: OPTIMIZED})
     pair.states = (NON_OPTIMIZED, OPTIMIZED)
     assert await states(paired) == {1: NON_OPTIMIZED, 2: NON_OPTIMIZED, 3: OPTIMIZED}
 

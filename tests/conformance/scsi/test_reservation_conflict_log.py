@@ -5,7 +5,7 @@ import logging
 import pytest
 
 from storage_model.nexus import ITNexus
-from target.scsi.reservation_gate import TOLD_LIMIT
+from target.scsi.unit.reservation_check import MAX_LOGGED_NEXUSES
 from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B
 from tests.conformance.scsi.persistent_reserve import (
     CONFLICT,
@@ -70,10 +70,10 @@ async def test_a_stranger_is_no_news(pr, warnings):
 async def test_a_flood_of_isids(pr, warnings):
     await pr.register(NEXUS_A)
     await pr.reserve(WE_RO)
-    for number in range(TOLD_LIMIT + 50):
+    for number in range(MAX_LOGGED_NEXUSES + 50):
         nexus = ITNexus(NEXUS_A.initiator_name, (0x900000000000 + number).to_bytes(6, "big"))
         assert await write_status(pr.bench, nexus) is CONFLICT
-    assert len(warnings()) == TOLD_LIMIT
+    assert len(warnings()) == MAX_LOGGED_NEXUSES
 
 
 async def test_every_change_is_told(pr, caplog):

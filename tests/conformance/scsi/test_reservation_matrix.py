@@ -11,7 +11,7 @@ import pytest
 from storage_model.nexus import ITNexus
 from storage_model.standards.scsi_persistent_reservation import BasicParameters, MoveParameters, TransportId
 from storage_model.standards.scsi_task import ScsiStatus
-from target.scsi.command_table import COMMAND_ROWS
+from target.scsi.commands.table import COMMAND_ROWS
 from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B, Bench, make_bench
 
 # Columns, A allowed, C conflict:
@@ -244,7 +244,7 @@ async def persistent_reserve_out(
 async def make_state(state: State) -> Bench:
     bench = make_bench(removable=True)
     for nexus in NEXUSES.values():
-        if nexus not in bench.lu.unit_attentions.known:
+        if nexus not in bench.lu.unit_attentions.nexuses:
             bench.server.nexus_established(nexus)
             bench.lu.unit_attentions.take(nexus)
     if state == RESERVED_BY_RESERVE:

@@ -36,7 +36,7 @@ async def test_third_party_and_extents_are_refused(bench, code, byte_1):
 )
 async def test_a_reset_by_anybody_clears_it(bench, function):
     await bench.good("16")
-    await bench.server.manage(bench.nexus_b, function, 0, 0)
+    await bench.server.manage_tasks(bench.nexus_b, function, 0, 0)
     assert bench.lu.reservation.holder is None
 
 
@@ -45,7 +45,7 @@ async def test_a_reset_by_anybody_clears_it(bench, function):
 )
 async def test_task_management_short_of_a_reset_does_not(bench, function):
     await bench.good("16")
-    await bench.server.manage(bench.nexus_b, function, 0, 0)
+    await bench.server.manage_tasks(bench.nexus_b, function, 0, 0)
     assert bench.lu.reservation.holder == bench.nexus_a
 
 

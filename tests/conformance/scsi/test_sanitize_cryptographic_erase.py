@@ -4,7 +4,7 @@ import pytest
 
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.volume import MediumFailure
-from target.volumes.encrypted_volume import EncryptedVolume, KeyInMemory
+from target.volumes.encrypted_volume import EncryptedVolume, MemoryKey
 from target.volumes.memory_volume import MemoryVolume
 from tests.conformance.scsi.bench import BLOCK
 from tests.conformance.scsi.sanitize_bench import READ_ONE, SIZE, SanitizeBench
@@ -14,7 +14,7 @@ ERASE = "48 03"
 
 @pytest.fixture
 def unit():
-    return SanitizeBench(EncryptedVolume(MemoryVolume(SIZE, BLOCK), KeyInMemory()))
+    return SanitizeBench(EncryptedVolume(MemoryVolume(SIZE, BLOCK), MemoryKey()))
 
 
 async def test_what_was_written_cannot_be_read_again(unit):
@@ -53,6 +53,6 @@ async def test_an_encrypted_unit_lists_it(unit):
 
 
 async def test_write_protected():
-    encrypted = EncryptedVolume(MemoryVolume(SIZE, BLOCK), KeyInMemory())
+    encrypted = EncryptedVolume(MemoryVolume(SIZE, BLOCK), MemoryKey())
     unit = SanitizeBench(encrypted, write_protected=True)
     assert str(decode_sense((await unit.bench.run(ERASE)).sense)) == "7h 27h/00h"

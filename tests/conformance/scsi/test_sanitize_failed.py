@@ -41,7 +41,7 @@ async def test_the_command_and_those_after_it(error):
         assert str(await unit.bench.refused(cdb, bytes(512))) == FAILED
     assert str(decode_sense(await unit.bench.good(REQUEST_SENSE))) == FAILED
     await unit.bench.good("12 00 00 00 60")
-    assert unit.notes.kept is not None and unit.notes.kept.failed
+    assert unit.notes.kept is not None and unit.notes.kept.has_failed
 
 
 async def test_the_restricted_mode_is_left_by_a_success_only():
@@ -104,7 +104,7 @@ async def test_exit_leaves_a_new_operation_alone():
     await asyncio.sleep(0)
     permits.release()
     assert (await leaving).status is ScsiStatus.GOOD
-    assert not unit.lu.accessible
+    assert not unit.lu.is_accessible
     for _ in range(STEPS):
         permits.release()
     assert (await again).status is ScsiStatus.GOOD

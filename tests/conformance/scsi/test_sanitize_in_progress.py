@@ -5,11 +5,11 @@ import pytest
 from storage_model.standards.scsi_sanitize import Overwrite
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
-from target.scsi.command_table import COMMAND_ROWS
+from target.scsi.commands.table import COMMAND_ROWS
 from tests.conformance.scsi.bench import NEXUS_B
 from tests.conformance.scsi.copy_bench import CopyBench, segment, segment_error
 from tests.conformance.scsi.sanitize_bench import READ_ONE, REQUEST_SENSE, STEPS, SanitizeBench, Steps
-from tests.eventually import eventually
+from tests.support.eventually import eventually
 
 IN_PROGRESS = "2h 04h/1Bh"
 ALLOWED = {
@@ -57,8 +57,8 @@ async def test_request_sense_and_check_conditions_tell_the_progress(unit):
         refused = await unit.bench.refused(READ_ONE)
         assert (str(refused), refused.progress) == (IN_PROGRESS, (done - 1) * 65536 // 8)
         unit.steps.let_on(1)
-        while unit.lu.operation.condition().progress == told.progress:
-            await unit.lu.operation.progressed()
+        while unit.lu.operation.build_sense().progress == told.progress:
+            await unit.lu.operation.wait_for_progress()
         await unit.at_step()
 
 
@@ -69,7 +69,7 @@ async def test_a_second_one_is_refused(unit):
 async def test_a_copy_from_there_or_to_there_is_refused():
     """The copy manager's READ is a READ, its WRITE a WRITE."""
     bench = CopyBench()
-    bench.units[1].pace = steps = Steps()
+    bench.units[1].throttle = steps = Steps()
     await bench.run("48 81 0000000000 0005", Overwrite(b"x").encode(), lun=1)
     await eventually(lambda: steps.waiting)
     told = await bench.refused(segment(1, 0, 1))

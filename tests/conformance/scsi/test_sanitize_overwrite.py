@@ -109,7 +109,7 @@ async def test_unknown_service_actions(unit, action):
 
 
 async def test_write_protected(unit):
-    unit.lu.write_protected = True
+    unit.lu.is_write_protected = True
     outcome = await unit.overwrite()
     assert str(decode_sense(outcome.sense)) == "7h 27h/02h"
     assert await unit.content() == b"k" * SIZE

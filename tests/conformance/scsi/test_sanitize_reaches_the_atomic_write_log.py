@@ -11,7 +11,7 @@ async def test_the_log_is_erased_before_the_blocks(monkeypatch):
     async def forget():
         heard.append("log")
 
-    monkeypatch.setattr(unit.bench.volume, "forget_atomic_writes", forget)
+    monkeypatch.setattr(unit.bench.volume, "erase_atomic_journal", forget)
     unit.steps.let_on(STEPS)
     assert not (await unit.overwrite(Overwrite(b"\0"), immed=False)).status
     assert heard == ["log"]

@@ -3,7 +3,7 @@
 import pytest
 
 from storage_model.standards.scsi_target_port_groups import AccessState, set_target_port_groups
-from target.scsi.lun_mask import LunMask
+from target.scsi.unit.lun_mask import LunMask
 from tests.conformance.scsi.target_ports import PORT_2_A, PORT_2_B, report, set_cdb, set_states, with_two_ports
 
 SETTABLE = [state for state in AccessState if state <= AccessState.UNAVAILABLE]

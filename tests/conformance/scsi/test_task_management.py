@@ -20,9 +20,9 @@ async def test_answers_after_the_aborted_write_has_ended(slow_bench, slow_volume
     task = slow_bench.task(WRITE, b"w" * 512)
     running = start(slow_bench, task)
     await slow_volume.waiting.wait()
-    answer = asyncio.create_task(slow_bench.server.manage(slow_bench.nexus_a, function, 0, task.tag))
+    answer = asyncio.create_task(slow_bench.server.manage_tasks(slow_bench.nexus_a, function, 0, task.tag))
     await asyncio.sleep(0)
-    assert task.aborted and not answer.done()
+    assert task.is_aborted and not answer.done()
     slow_volume.let_go.set()
     assert await answer is TaskFunctionResponse.COMPLETE
     assert running.done() or len(slow_bench.lu.tasks) == 0
@@ -36,7 +36,9 @@ async def test_a_write_that_still_waits_its_turn_never_writes(slow_bench, slow_v
     ordered.attribute = TaskAttribute.ORDERED
     second = start(slow_bench, ordered)
     await asyncio.sleep(0)
-    answer = asyncio.create_task(slow_bench.server.manage(slow_bench.nexus_a, TaskFunction.ABORT_TASK, 0, ordered.tag))
+    answer = asyncio.create_task(
+        slow_bench.server.manage_tasks(slow_bench.nexus_a, TaskFunction.ABORT_TASK, 0, ordered.tag)
+    )
     await asyncio.sleep(0)
     slow_volume.let_go.set()
     assert await answer is TaskFunctionResponse.COMPLETE
@@ -68,8 +70,8 @@ async def test_abort_task_set_leaves_the_other_nexus_alone(slow_bench, slow_volu
     await slow_volume.waiting.wait()
     await asyncio.sleep(0)
     slow_volume.let_go.set()
-    await slow_bench.server.manage(slow_bench.nexus_a, TaskFunction.ABORT_TASK_SET, 0, 0)
-    assert mine.aborted and not theirs.aborted
+    await slow_bench.server.manage_tasks(slow_bench.nexus_a, TaskFunction.ABORT_TASK_SET, 0, 0)
+    assert mine.is_aborted and not theirs.is_aborted
     await asyncio.gather(*running)
 
 
@@ -79,9 +81,9 @@ async def test_clear_task_set_tells_the_others(slow_bench, slow_volume):
     running = start(slow_bench, theirs)
     await slow_volume.waiting.wait()
     slow_volume.let_go.set()
-    await slow_bench.server.manage(slow_bench.nexus_a, TaskFunction.CLEAR_TASK_SET, 0, 0)
+    await slow_bench.server.manage_tasks(slow_bench.nexus_a, TaskFunction.CLEAR_TASK_SET, 0, 0)
     await running
-    assert theirs.aborted
+    assert theirs.is_aborted
     assert (await slow_bench.refused("00", nexus=slow_bench.nexus_b)).asc_ascq == 0x2F00
     await slow_bench.good("00")
 
@@ -110,7 +112,7 @@ async def test_the_reservation_falls_after_the_last_write_under_it(slow_bench, s
     ],
 )
 async def test_what_cannot_be_done_is_said(bench, function, lun, response):
-    assert await bench.server.manage(bench.nexus_a, function, lun, 99) is response
+    assert await bench.server.manage_tasks(bench.nexus_a, function, lun, 99) is response
 
 
 async def test_a_full_task_set_says_so(bench):

@@ -23,7 +23,7 @@ async def test_inquiry_report_luns_neither_report_nor_clear(bench):
 
 
 async def test_unit_reset_is_heard_by_every_nexus(bench):
-    await bench.server.manage(bench.nexus_a, TaskFunction.LOGICAL_UNIT_RESET, 0, 0)
+    await bench.server.manage_tasks(bench.nexus_a, TaskFunction.LOGICAL_UNIT_RESET, 0, 0)
     for nexus in (bench.nexus_a, bench.nexus_b):
         assert (await bench.refused(TEST_UNIT_READY, nexus=nexus)).asc_ascq == 0x2903
         await bench.good(TEST_UNIT_READY, nexus=nexus)
@@ -53,5 +53,5 @@ async def test_unknown_operation_code_is_told_after_the_unit_attention(bench):
 async def test_a_lost_nexus_leaves_nothing_behind(bench):
     bench.server.nexus_established(NEW)
     await bench.server.nexus_lost(NEW)
-    assert NEW not in bench.lu.unit_attentions.known
+    assert NEW not in bench.lu.unit_attentions.nexuses
     assert NEW not in bench.lu.unit_attentions.pending

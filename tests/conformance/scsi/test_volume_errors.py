@@ -30,8 +30,8 @@ async def test_each(bench, monkeypatch, error, cdb, expected):
     sense = await bench.refused(cdb, b"x" * 512)
     assert (sense.sense_key, sense.asc_ascq) == expected
     assert len(bench.lu.tasks) == 0
-    held = bench.lu.write_ranges.enter(0, 1)  # the range was given back
-    bench.lu.write_ranges.release(held)
+    held = bench.lu.range_lock.acquire_shared_nowait(0, 1)  # the range was given back
+    bench.lu.range_lock.release(held)
 
 
 class _Pair:

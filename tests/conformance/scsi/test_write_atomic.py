@@ -7,7 +7,7 @@ from storage_model.standards.scsi_cdb import encode_block_cdb
 from storage_model.standards.scsi_pages import BLOCK_LIMITS
 from storage_model.standards.scsi_task import ScsiStatus
 from target.scsi.device_server import DeviceServer
-from target.scsi.logical_unit import LogicalUnit, UnitIdentity
+from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.volumes.memory_volume import MemoryVolume
 
 READ = encode_block_cdb(Code.READ_16, 8, 4)

@@ -6,7 +6,7 @@ from storage_model.standards.scsi_cdb import OperationCode as Code
 from storage_model.standards.scsi_cdb import encode_block_cdb
 from storage_model.standards.scsi_pages import BLOCK_LIMITS
 from target.scsi.device_server import DeviceServer
-from target.scsi.logical_unit import LogicalUnit, UnitIdentity
+from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.volumes.memory_volume import MemoryVolume
 
 BOTH = pytest.mark.parametrize("code", [Code.WRITE_SAME_10, Code.WRITE_SAME_16], ids=lambda code: code.name)
@@ -37,5 +37,5 @@ async def test_maximum_write_same_length_holds(full_bench, code):
     volume = MemoryVolume(blocks * 512)
     full_bench.server = DeviceServer({0: LogicalUnit(0, volume, UnitIdentity("large"), thin=False)})
     assert (await full_bench.refused(encode_block_cdb(code, 1, 0), bytes(512))).asc_ascq == 0x2400
-    assert not (await volume.block_status(0, 512))[0].mapped
+    assert not (await volume.block_status(0, 512))[0].is_mapped
     await full_bench.good(encode_block_cdb(code, blocks - 1, 0), b"e" * 512)

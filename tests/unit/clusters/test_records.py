@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.clusters.records import Acknowledged, active, missing, parse, silence, twice
+from tests.system.clusters.records import Acknowledged, active, missing, parse, silence, twice
 
 
 def written(*records: tuple[int, float, int]) -> list[Acknowledged]:

@@ -7,23 +7,24 @@ from pathlib import Path
 
 import pytest
 
+from scripts.failover_drill.processes import ROOT
 from storage_model.errors import UserError
+from storage_model.options.secret import Secret, SecretSource
 from storage_model.process.secret_files import read_secret
-from storage_model.secret import Secret, SecretSource
-from target.__main__ import configuration
+from target.__main__ import load_configuration
 from target.configuration.access import (
-    NO_PROOF,
+    NO_AUTH,
     AccessConfig,
     AccountConfig,
     check_luns,
     parse_access,
-    parse_access_words,
+    parse_access_option,
 )
-from target.configuration.access_rules import load_access_rules
 from target.configuration.config import parse_config
+from target.configuration.credentials import load_access_rules
 from target.iscsi.access import AccessRule
 from target.iscsi.chap import ChapAccount
-from target.scsi.lun_mask import LunMask
+from target.scsi.unit.lun_mask import LunMask
 
 HOST = AccountConfig("host", SecretSource(file="/etc/pairvol/secrets/host"))
 ARRAY = AccountConfig("array", SecretSource(variable="ARRAY_SECRET"))
@@ -64,7 +65,7 @@ def test_tables() -> None:
 
 
 def test_the_example() -> None:
-    file = Path(__file__).resolve().parents[3] / "scripts" / "examples" / "access.toml"
+    file = ROOT / "scripts" / "examples" / "access.toml"
     hosts, shims, backup = parse_config(file.read_text(encoding="utf-8"), str(file)).access
     assert hosts.chap is not None and hosts.chap.secret.file == str(file.parent / "secrets" / "host")
     assert hosts.mutual is not None and shims.chap is not None and shims.mutual is None
@@ -72,19 +73,19 @@ def test_the_example() -> None:
 
 
 def test_words() -> None:
-    assert parse_access_words(WORDS) == FULL
-    assert parse_access_words("initiator=*") == AccessConfig()
+    assert parse_access_option(WORDS) == FULL
+    assert parse_access_option("initiator=*") == AccessConfig()
 
 
 def test_words_on_the_command_line_take_the_place_of_the_file_s(tmp_path: Path) -> None:
     file = tmp_path / "array.toml"
     file.write_text(TABLES)
-    config, _ = configuration(["--config", str(file), "--access", "initiator=*:a", "--access", "lun=1"])
+    config, _ = load_configuration(["--config", str(file), "--access", "initiator=*:a", "--access", "lun=1"])
     assert [(rule.initiator, rule.luns) for rule in config.access] == [("*:a", None), ("*", (1,))]
 
 
 def test_no_rule_is_no_restriction() -> None:
-    config, _ = configuration(["--volume", "1MiB"])
+    config, _ = load_configuration(["--volume", "1MiB"])
     assert config.access == () and load_access_rules(config.access) == ((), AccessRule())
 
 
@@ -100,7 +101,7 @@ def test_no_rule_is_no_restriction() -> None:
 )
 def test_networks(text: str, network: str) -> None:
     """An IPv4 network in IPv6's clothes is IPv4, as the peers that it is meant for."""
-    assert parse_access_words(f"address={text}").addresses == (ip_network(network),)
+    assert parse_access_option(f"address={text}").addresses == (ip_network(network),)
 
 
 @pytest.mark.parametrize(
@@ -159,14 +160,14 @@ def test_what_is_wrong_in_a_table(line: str, message: str) -> None:
 def test_what_is_wrong_in_words(words: str, message: str) -> None:
     """The value of a word that is not known may be a secret: it is not repeated."""
     with pytest.raises(UserError) as raised:
-        parse_access_words(words, 1)
+        parse_access_option(words, 1)
     assert str(raised.value).startswith("--access (number 2): ") and message in str(raised.value)
     assert "hush" not in str(raised.value)
 
 
 def test_a_lun_that_no_volume_has() -> None:
     with pytest.raises(UserError, match=r"^--access \(number 1\): LUN 4 is none of the volumes'$"):
-        check_luns([parse_access_words("lun=0,lun=4")], {0, 1})
+        check_luns([parse_access_option("lun=0,lun=4")], {0, 1})
 
 
 def test_too_many_rules() -> None:
@@ -186,7 +187,7 @@ def secret_file(tmp_path: Path) -> Path:
 
 
 def source(path: Path) -> SecretSource:
-    return SecretSource(file=str(path), where="a.toml: key")
+    return SecretSource(file=str(path), key_label="a.toml: key")
 
 
 def test_secret_from_a_file(secret_file: Path) -> None:
@@ -197,7 +198,7 @@ def test_secret_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOST_SECRET", "correct horse battery")
     assert read_secret(SecretSource(variable="HOST_SECRET")) == Secret(b"correct horse battery")
     with pytest.raises(UserError, match=r"^a: the environment has no variable HOST_SECRETS$"):
-        read_secret(SecretSource(variable="HOST_SECRETS", where="a"))
+        read_secret(SecretSource(variable="HOST_SECRETS", key_label="a"))
 
 
 @pytest.mark.parametrize("mode", [0o644, 0o640, 0o604, 0o622])
@@ -243,10 +244,10 @@ mutual_secret_env = "ARRAY_SECRET"
 
 def test_discovery() -> None:
     """Without the section nobody is asked for anything."""
-    assert parse_config(TABLES, "/etc/pairvol/site.toml").discovery == NO_PROOF == AccessConfig()
+    assert parse_config(TABLES, "/etc/pairvol/site.toml").discovery == NO_AUTH == AccessConfig()
     assert parse_config(TABLES + DISCOVERY, "/etc/pairvol/site.toml").discovery == AccessConfig(chap=HOST, mutual=ARRAY)
     words = WORDS.partition("read-only,")[2]
-    assert configuration(["--volume", "1MiB", "--discovery", words])[0].discovery == AccessConfig(
+    assert load_configuration(["--volume", "1MiB", "--discovery", words])[0].discovery == AccessConfig(
         chap=HOST, mutual=ARRAY
     )
 
@@ -276,7 +277,7 @@ def test_wrong_discovery(old: str, new: str, message: str) -> None:
 )
 def test_wrong_discovery_words(words: str, message: str) -> None:
     with pytest.raises(UserError, match="^" + re.escape(message)):
-        configuration(["--volume", "1MiB", "--discovery", words])
+        load_configuration(["--volume", "1MiB", "--discovery", words])
 
 
 def test_a_secret_of_discovery_serves_one_direction_only(secret_file: Path, monkeypatch: pytest.MonkeyPatch) -> None:

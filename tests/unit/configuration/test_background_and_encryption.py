@@ -3,9 +3,9 @@
 import pytest
 
 from storage_model.errors import UserError
-from target.__main__ import configuration
+from target.__main__ import load_configuration
 from target.configuration.config import parse_config
-from target.configuration.volumes import parse_volume_words
+from target.configuration.volumes import parse_volume_option
 
 FILE = """
 [array]
@@ -34,23 +34,23 @@ def test_the_file() -> None:
 
 
 def test_the_command_line() -> None:
-    config, _ = configuration(["--volume", "64MiB,encrypted", "--volume", "64MiB", "--background-rate", "1MiB"])
+    config, _ = load_configuration(["--volume", "64MiB,encrypted", "--volume", "64MiB", "--background-rate", "1MiB"])
     assert config.background_rate == 1 << 20
     assert [volume.encrypted for volume in config.volumes] == [True, False]
-    assert configuration(["--volume", "64MiB"])[0].background_rate == 128 << 20
+    assert load_configuration(["--volume", "64MiB"])[0].background_rate == 128 << 20
 
 
 @pytest.mark.parametrize("rate", ["0", "fast", "-1MiB"])
 def test_a_rate_that_is_none(rate: str) -> None:
     with pytest.raises(UserError, match="--background-rate"):
-        configuration(["--volume", "64MiB", f"--background-rate={rate}"])
+        load_configuration(["--volume", "64MiB", f"--background-rate={rate}"])
 
 
 @pytest.mark.parametrize("rate", ["1B", "1048575"])
 def test_a_rate_at_which_nothing_ends(rate: str) -> None:
     """Whoever waits for a step waits for 1 MiB of it."""
     with pytest.raises(UserError) as caught:
-        configuration(["--volume", "64MiB", "--background-rate", rate])
+        load_configuration(["--volume", "64MiB", "--background-rate", rate])
     assert str(caught.value) == f"--background-rate: {rate} a second is too slow (at least 1MiB)"
     with pytest.raises(UserError, match=r"a\.toml: array\.background_rate: .* is too slow \(at least 1MiB\)"):
         parse_config(FILE.replace("32MiB", rate), "a.toml")
@@ -58,7 +58,7 @@ def test_a_rate_at_which_nothing_ends(rate: str) -> None:
 
 def test_encryption_has_no_value() -> None:
     with pytest.raises(UserError, match="encrypted=yes"):
-        parse_volume_words("64MiB,encrypted=yes", 0)
+        parse_volume_option("64MiB,encrypted=yes", 0)
 
 
 def test_a_paired_volume_is_not_encrypted() -> None:

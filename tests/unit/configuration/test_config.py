@@ -1,21 +1,20 @@
 """Configuration files: good ones are read, each wrong one is told in one line with file, key and value."""
 
-from pathlib import Path
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from storage_model.address import Address
-from storage_model.broker import Broker
+from scripts.failover_drill.processes import ROOT
 from storage_model.errors import UserError
-from storage_model.pair_state import FenceLevel
-from storage_model.sizes import parse_size
-from target.configuration.addresses import parse_address
-from target.configuration.config import ArrayConfig, check_iqn, parse_config, serial_from
+from storage_model.options.address import Address
+from storage_model.options.broker import Broker
+from storage_model.options.sizes import parse_size
+from storage_model.pair.states import FenceLevel
+from target.configuration.config import ArrayConfig, check_iqn, parse_config, serial_from_iqn
 from target.configuration.pairs import PairConfig
 from target.configuration.remote_copy import RemoteCopyConfig
-from target.configuration.volumes import VolumeConfig, parse_volume_words
+from target.configuration.table import parse_address
+from target.configuration.volumes import VolumeConfig, parse_volume_option
 
 GOOD = """
 [array]
@@ -106,7 +105,7 @@ def test_least_file() -> None:
 
 @pytest.mark.parametrize("site", ["a", "b"])
 def test_sample_files_are_good_and_fit_each_other(site: str) -> None:
-    examples = Path(__file__).resolve().parents[3] / "scripts" / "examples"
+    examples = ROOT / "scripts" / "examples"
     mine, other = (
         parse_config((examples / f"site-{name}.toml").read_text(encoding="utf-8"), name)
         for name in (site, "b" if site == "a" else "a")
@@ -281,7 +280,7 @@ def test_wrong_addresses(text: str) -> None:
     ],
 )
 def test_volume_words(words: str, volume: VolumeConfig) -> None:
-    assert parse_volume_words(words, 3) == volume
+    assert parse_volume_option(words, 3) == volume
 
 
 @pytest.mark.parametrize(
@@ -291,7 +290,7 @@ def test_volume_words(words: str, volume: VolumeConfig) -> None:
 )  # fmt: skip
 def test_wrong_volume_words(words: str) -> None:
     with pytest.raises(UserError) as error:
-        parse_volume_words(words, 0)
+        parse_volume_option(words, 0)
     assert str(error.value).startswith(f"--volume {words}: ")
 
 
@@ -315,7 +314,7 @@ def test_wrong_volume_words(words: str) -> None:
 )  # fmt: skip
 def test_what_wrong_volume_words_are_told(words: str, line: str) -> None:
     with pytest.raises(UserError) as error:
-        parse_volume_words(words, 0)
+        parse_volume_option(words, 0)
     assert str(error.value) == f"--volume {words}: {line}"
 
 
@@ -362,9 +361,9 @@ def test_wrong_iscsi_names(name: str) -> None:
 
 
 def test_serial_of_an_array_that_was_given_none() -> None:
-    serial = serial_from("iqn.2026-11.org.pairvol:array")
-    assert serial == serial_from("iqn.2026-11.org.pairvol:array") and len(serial) == 5
-    assert serial != serial_from("iqn.2026-11.org.pairvol:other")
+    serial = serial_from_iqn("iqn.2026-11.org.pairvol:array")
+    assert serial == serial_from_iqn("iqn.2026-11.org.pairvol:array") and len(serial) == 5
+    assert serial != serial_from_iqn("iqn.2026-11.org.pairvol:other")
 
 
 def test_rate_of_copies_of_the_array_and_of_a_pair() -> None:
@@ -387,7 +386,7 @@ def test_reads_of_a_stretched_pair() -> None:
     stretched = GOOD.replace('volume = "data-70"\n\n[events]', 'volume = "data-70"\n{}\n\n[events]')
     witness = '[witness]\nendpoints = ["http://127.0.0.1:2379"]\n'
     (_, pair) = parse_config(stretched.format('stretched = true\nreads = "lease"') + witness, "f").pairs
-    assert pair.stretched and pair.leased
+    assert pair.is_stretched and pair.uses_read_lease
     for words, error in (('reads = "lease"', "for stretched pairs"), ('stretched = true\nreads = "x"', "or lease")):
         with pytest.raises(UserError, match=error):
             parse_config(stretched.format(words) + witness, "f")

@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 
 from storage_model.errors import UserError
-from target.configuration.link_security import load_link_security
+from target.configuration.credentials import load_link_security
 from target.configuration.remote_copy import RemoteCopyConfig, parse_remote_copy
-from tests.link_certificates import Authority
+from tests.support.link_certificates import Authority
 
 BASE = {"listen": "127.0.0.1:3262", "peer": "127.0.0.1:3272", "peer_serial": "30096"}
 TLS_FILES = {"certificate_file": "a.pem", "private_key_file": "a.key", "ca_file": "/etc/ca.pem"}

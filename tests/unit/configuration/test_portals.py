@@ -4,12 +4,13 @@ from pathlib import Path
 
 import pytest
 
-from storage_model.address import Address
+from scripts.failover_drill.processes import ROOT
 from storage_model.errors import UserError
+from storage_model.options.address import Address
 from storage_model.standards.scsi_target_port_groups import AccessState
-from target.__main__ import configuration
+from target.__main__ import load_configuration
 from target.configuration.config import parse_config
-from target.configuration.portals import PortalGroupConfig, every_group
+from target.configuration.portals import PortalGroupConfig, all_portal_groups
 
 HEAD = '[array]\nportals = ["127.0.0.1:3260"]\n[[volumes]]\nname = "v"\nsize = "1MiB"\n'
 GOOD = (
@@ -31,7 +32,7 @@ advertise = "203.0.113.5:3260"
 
 def groups_of(text: str) -> tuple[PortalGroupConfig, ...]:
     config = parse_config(text, "f.toml")
-    return every_group(config.portals, config.portal_groups)
+    return all_portal_groups(config.portals, config.portal_groups)
 
 
 def test_good_groups() -> None:
@@ -103,8 +104,8 @@ def test_too_many_groups() -> None:
 
 def words(*portals: str) -> dict[int, tuple[tuple[str, int], ...]]:
     arguments = [word for portal in portals for word in ("--portal", portal)]
-    config, _ = configuration(["--volume", "1MiB", *arguments])
-    return {group.tag: group.portals for group in every_group(config.portals, config.portal_groups)}
+    config, _ = load_configuration(["--volume", "1MiB", *arguments])
+    return {group.tag: group.portals for group in all_portal_groups(config.portals, config.portal_groups)}
 
 
 def test_portals_on_the_command_line() -> None:
@@ -125,15 +126,15 @@ def test_wrong_tags_on_the_command_line(tag: str) -> None:
 def test_the_command_line_replaces_the_portals_of_the_groups_it_names(tmp_path: Path) -> None:
     file = tmp_path / "a.toml"
     file.write_text(GOOD)
-    config, _ = configuration(["--config", str(file), "--portal", "127.0.0.1:9,7"])
-    one, seven = every_group(config.portals, config.portal_groups)
+    config, _ = load_configuration(["--config", str(file), "--portal", "127.0.0.1:9,7"])
+    one, seven = all_portal_groups(config.portals, config.portal_groups)
     assert one.portals == (("127.0.0.1", 3260),)
     assert (seven.portals, seven.access_state) == ((("127.0.0.1", 9),), AccessState.STANDBY)
 
 
 def advertised(*words: str) -> dict[int, tuple[str, ...]]:
-    config, _ = configuration(["--volume", "1MiB", *words])
-    return {group.tag: group.advertise for group in every_group(config.portals, config.portal_groups)}
+    config, _ = load_configuration(["--volume", "1MiB", *words])
+    return {group.tag: group.advertise for group in all_portal_groups(config.portals, config.portal_groups)}
 
 
 def test_advertised_addresses_on_the_command_line() -> None:
@@ -161,7 +162,7 @@ def test_wrong_advertised_addresses_on_the_command_line(word: str, message: str)
 
 
 def test_the_sample_file_is_good() -> None:
-    sample = Path(__file__).resolve().parents[3] / "scripts" / "examples" / "two-ports.toml"
+    sample = ROOT / "scripts" / "examples" / "two-ports.toml"
     config = parse_config(sample.read_text(encoding="utf-8"), "two-ports.toml")
-    states = {group.tag: group.access_state for group in every_group(config.portals, config.portal_groups)}
+    states = {group.tag: group.access_state for group in all_portal_groups(config.portals, config.portal_groups)}
     assert states == {1: AccessState.ACTIVE_OPTIMIZED, 2: AccessState.ACTIVE_NON_OPTIMIZED}

@@ -4,15 +4,21 @@ from dataclasses import replace
 
 import pytest
 
-from storage_model.address import Address
-from storage_model.broker import Broker
 from storage_model.errors import UserError
-from storage_model.pair_state import FenceLevel
+from storage_model.options.address import Address
+from storage_model.options.broker import Broker
+from storage_model.pair.states import FenceLevel
 from storage_model.standards.scsi_target_port_groups import AccessState
 from target.configuration.config import ArrayConfig
 from target.configuration.pairs import PairConfig
 from target.configuration.portals import PortalGroupConfig
-from target.configuration.reload import changed_copy_rates, checked_growth, pair_changes, state_changes, volume_changes
+from target.configuration.reload import (
+    access_state_changes,
+    changed_copy_rates,
+    check_new_size,
+    pair_changes,
+    volume_changes,
+)
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.volumes import VolumeConfig
 
@@ -31,19 +37,21 @@ OLD = ArrayConfig(
 
 def test_nothing_has_changed() -> None:
     changes = volume_changes(OLD, OLD)
-    assert (changes.kept, changes.added, changes.removed) == ((A, B), (), ())
+    assert (changes.retained, changes.added, changes.removed) == ((A, B), (), ())
 
 
 def test_volumes_come_and_go_and_grow() -> None:
     grown = replace(B, size_bytes=B.size_bytes)
     changes = volume_changes(OLD, replace(OLD, volumes=(grown, C)))
-    assert (changes.kept, changes.added, changes.removed) == ((grown,), (C,), (A,))
-    assert volume_changes(OLD, replace(OLD, volumes=(replace(A, size_bytes=1 << 21), B))).kept[0].size_bytes == 1 << 21
+    assert (changes.retained, changes.added, changes.removed) == ((grown,), (C,), (A,))
+    assert (
+        volume_changes(OLD, replace(OLD, volumes=(replace(A, size_bytes=1 << 21), B))).retained[0].size_bytes == 1 << 21
+    )
 
 
 def test_copy_rates_may_change() -> None:
     new = replace(OLD, copy_rate=1 << 20, pairs=(replace(OLD.pairs[0], copy_rate=2 << 20),))
-    assert volume_changes(OLD, new).kept == (A, B)
+    assert volume_changes(OLD, new).retained == (A, B)
     assert changed_copy_rates(OLD, new) == {"p": 2 << 20}
     assert changed_copy_rates(new, OLD) == {"p": None}
     assert changed_copy_rates(new, new) == {}
@@ -103,9 +111,9 @@ def test_what_cannot_change(changed: dict[str, object], what: str) -> None:
 def test_states_that_the_file_has_changed() -> None:
     """A state that a host has set stays, when the file says what it said before."""
     standby = (replace(OLD.portal_groups[0], access_state=AccessState.STANDBY),)
-    assert state_changes(OLD, OLD) == {}
-    assert state_changes(OLD, replace(OLD, portal_groups=standby)) == {2: AccessState.STANDBY}
-    assert state_changes(replace(OLD, portal_groups=standby), OLD) == {2: AccessState.ACTIVE_OPTIMIZED}
+    assert access_state_changes(OLD, OLD) == {}
+    assert access_state_changes(OLD, replace(OLD, portal_groups=standby)) == {2: AccessState.STANDBY}
+    assert access_state_changes(replace(OLD, portal_groups=standby), OLD) == {2: AccessState.ACTIVE_OPTIMIZED}
 
 
 MIB = 1 << 20
@@ -123,7 +131,7 @@ SIZELESS = replace(A, size_bytes=None)
     ],
 )
 def test_growth(config: VolumeConfig, file_bytes: int, size: int) -> None:
-    assert checked_growth(config, MIB, file_bytes, "f.toml") == size
+    assert check_new_size(config, MIB, file_bytes, "f.toml") == size
 
 
 @pytest.mark.parametrize(
@@ -137,5 +145,5 @@ def test_growth(config: VolumeConfig, file_bytes: int, size: int) -> None:
 )
 def test_what_is_no_growth(config: VolumeConfig, file_bytes: int, what: str) -> None:
     with pytest.raises(UserError) as caught:
-        checked_growth(config, MIB, file_bytes, "f.toml")
+        check_new_size(config, MIB, file_bytes, "f.toml")
     assert str(caught.value) == f"f.toml: {what}"

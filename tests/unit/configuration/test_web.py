@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from storage_model.address import Address
 from storage_model.errors import UserError
-from storage_model.secret import SecretSource
-from target.__main__ import configuration, main
+from storage_model.options.address import Address
+from storage_model.options.secret import SecretSource
+from target.__main__ import load_configuration, main
 from target.configuration.config import parse_config
 from target.configuration.reload import volume_changes
 from target.configuration.web import WebConfig
@@ -30,7 +30,7 @@ def test_each_option_overrides_only_its_own_key(tmp_path: Path) -> None:
         ("--http-token-file", "mine", WebConfig(address, SecretSource("mine"), other)),
         ("--http-other", "https://c", WebConfig(address, token, "https://c")),
     ):
-        assert configuration(["--config", str(path), option, value])[0].web == expected
+        assert load_configuration(["--config", str(path), option, value])[0].web == expected
 
 
 @pytest.mark.parametrize(

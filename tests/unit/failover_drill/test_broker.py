@@ -7,7 +7,7 @@ import aiomqtt
 import pytest
 
 from scripts.failover_drill.broker import BrokerKind, start_broker
-from target.link.link_proxy import Cut, LinkProxy
+from target.link.proxy import CutMode, LinkProxy
 
 DEADLINE = 30.0
 
@@ -30,7 +30,7 @@ async def test_a_broker_keeps_presence_and_delivers_a_last_will(
             await listener.subscribe("host-10/presence", qos=1)
             messages = aiter(listener.messages)
             assert (await anext(messages)).payload == b"alive"
-            cable.cut(Cut.RESET)
+            cable.cut(CutMode.RESET)
             assert (await anext(messages)).payload == b"gone"
             with pytest.raises(aiomqtt.MqttError):
                 await anext(aiter(dying.messages))

@@ -16,7 +16,7 @@ from scripts.failover_drill.scenario import (
     initiator_name,
 )
 from storage_model.nexus import ITNexus
-from storage_model.pair_state import FenceLevel, PairRole, PairState
+from storage_model.pair.states import FenceLevel, PairRole, PairState
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 
 ISID = bytes.fromhex("800000000001")

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from scripts.failover_drill.processes import ChildProcess, ProcessFailed, end_all
-from tests.eventually import eventually
+from tests.support.eventually import eventually
 
 READY = "print('first', flush=True); print('ready', flush=True); import time; time.sleep(600)"
 STUBBORN = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); " + READY

@@ -2,10 +2,10 @@
 
 import itertools
 import tomllib
-from pathlib import Path
 
 import pytest
 
+from scripts.failover_drill.processes import ROOT
 from scripts.failover_drill.scenario import (
     DATA_PAIRS,
     EXPECTATIONS,
@@ -19,11 +19,11 @@ from scripts.failover_drill.scenario import (
     shown_state,
     site_of_initiator,
 )
-from storage_model.pair_state import PairRole, PairState
+from storage_model.pair.states import PairRole, PairState
 from target.configuration.config import ArrayConfig, parse_config
-from target.configuration.portals import every_group
+from target.configuration.portals import all_portal_groups
 
-EXAMPLES = Path(__file__).resolve().parents[3] / "scripts" / "examples"
+EXAMPLES = ROOT / "scripts" / "examples"
 
 
 def test_every_failure_has_an_expectation_for_either_owner() -> None:
@@ -108,7 +108,7 @@ def test_the_example_configurations_are_each_other_s_peers() -> None:
     assert [(pair.name, pair.group, pair.fence) for pair in a.pairs] == [
         (pair.name, pair.group, pair.fence) for pair in b.pairs
     ]
-    groups = [*every_group(a.portals, a.portal_groups), *every_group(b.portals, b.portal_groups)]
+    groups = [*all_portal_groups(a.portals, a.portal_groups), *all_portal_groups(b.portals, b.portal_groups)]
     assert len({group.tag for group in groups}) == len(groups), "hosts with paths to both tell them apart by the tag"
     addresses = [*(each for group in groups for each in group.portals), a.remote_copy.listen, b.remote_copy.listen]
     assert len(set(addresses)) == len(addresses)

@@ -5,11 +5,11 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from initiator_shim.arbitration import Decision, arbitrate, describe
+from initiator_shim.arbitration import Decision, arbitrate, describe_decision
 from initiator_shim.initiator.session_errors import CommandTimeout, SessionError, SessionLost
 from initiator_shim.initiator.task import ScsiOutcome
 from storage_model.nexus import ITNexus
-from storage_model.pair_state import FenceLevel, PairRole, PairState, Refusal
+from storage_model.pair.states import FenceLevel, PairRole, PairState, Refusal
 from storage_model.protocol.pair_cdb import PAIR_CONTROL_IN, PairControlOut, PairOut, decode_claim
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from storage_model.standards.scsi_sense import SenseData, encode_sense
@@ -109,7 +109,7 @@ async def decide(
 async def test_the_role_chooses_the_verb_and_normal_end_is_good(role: PairRole, verb: str) -> None:
     array = ScriptedArray([status(role)])
     decision = await decide(array)
-    assert decision.won and decision.arbitrated and decision.epoch == 7
+    assert decision.has_won and decision.is_arbitrated and decision.epoch == 7
     assert array.log == [("REPORT", 0), (verb, 6)]
 
 
@@ -120,7 +120,7 @@ async def test_abnormal_end_is_a_conflict_after_the_reservation_was_given_back(
 ) -> None:
     array = ScriptedArray([status(role)], verbs=[refused(refusal)])
     decision = await decide(array)
-    assert not decision.won and decision.given_back
+    assert not decision.has_won and decision.is_withdrawn
     assert refusal.text in decision.reason
     assert [name for name, _ in array.log] == ["REPORT", array.log[1][0], "WITHDRAW"]
 
@@ -128,33 +128,33 @@ async def test_abnormal_end_is_a_conflict_after_the_reservation_was_given_back(
 @pytest.mark.parametrize("code", [ScsiStatus.BUSY, ScsiStatus.RESERVATION_CONFLICT, ScsiStatus.TASK_SET_FULL])
 async def test_any_other_status_is_a_conflict(code: ScsiStatus) -> None:
     decision = await decide(ScriptedArray([status()], verbs=[ScsiOutcome(code)]))
-    assert not decision.won
+    assert not decision.has_won
 
 
 async def test_other_volumes_are_not_arbitrated() -> None:
     array = ScriptedArray([status(flags=StatusFlag.CONFIGURED)])
     decision = await decide(array)
-    assert decision.won and not decision.arbitrated
+    assert decision.has_won and not decision.is_arbitrated
     assert array.log == [("REPORT", 0)]
 
 
 async def test_an_array_without_pairs_is_not_arbitrated() -> None:
     array = ScriptedArray([check_condition(SenseData(0x5, 0x2000))])
     decision = await decide(array)
-    assert decision.won and not decision.arbitrated
+    assert decision.has_won and not decision.is_arbitrated
 
 
 async def test_a_quorum_volume_without_a_pair_is_a_conflict() -> None:
     array = ScriptedArray([status(PairRole.SMPL, PairState.SMPL)])
     decision = await decide(array)
-    assert not decision.won
+    assert not decision.has_won
     assert array.log == [("REPORT", 0), ("WITHDRAW", 0)]
 
 
 async def test_the_owner_gets_good_again() -> None:
     array = ScriptedArray([status(state=PairState.PAIR, owner=HOST)])
     decision = await decide(array)
-    assert decision.won and decision.epoch == 6
+    assert decision.has_won and decision.epoch == 6
     assert array.log == [("REPORT", 0), ("RESYNC", 6)]
 
 
@@ -163,7 +163,7 @@ async def test_the_owner_of_an_armed_pair_is_told_no_more_than_is_known(linked: 
     """In PSUS without the other array its GOOD rests on a vote alone: that epoch is not won yet."""
     flags = StatusFlag.QUORUM | StatusFlag.CONFIGURED | linked
     decision = await decide(ScriptedArray([status(owner=HOST, flags=flags)]))
-    assert decision.won and decision.epoch == 6
+    assert decision.has_won and decision.epoch == 6
     assert "already the owner; the next epoch is decided for it as well, or voted for" in decision.reason
 
 
@@ -177,7 +177,7 @@ async def test_a_moved_epoch_is_tried_again_by_its_owner(owner: ITNexus) -> None
     moved = status(PairRole.P_VOL, PairState.COPY, epoch=7, owner=owner, owner_serial="30095")
     array = ScriptedArray([status(PairRole.S_VOL), moved], verbs=[refused(Refusal.EPOCH_MOVED), None])
     decision = await decide(array)
-    assert decision.won and decision.epoch == 7
+    assert decision.has_won and decision.epoch == 7
     assert array.log == [("REPORT", 0), ("SWAP_RESYNC", 6), ("REPORT", 0), ("RESYNC", 7)]
 
 
@@ -186,14 +186,14 @@ async def test_a_moved_epoch_of_anybody_else_is_a_conflict(owner: ITNexus | None
     moved = status(PairRole.P_VOL, PairState.COPY, epoch=7, owner=owner)
     array = ScriptedArray([status(), moved], verbs=[refused(Refusal.EPOCH_MOVED)])
     decision = await decide(array)
-    assert not decision.won and decision.epoch == 7
+    assert not decision.has_won and decision.epoch == 7
     assert array.log == [("REPORT", 0), ("RESYNC", 6), ("REPORT", 0), ("WITHDRAW", 0)]
 
 
 async def test_an_epoch_that_moves_again_is_a_conflict() -> None:
     moved = status(epoch=7, owner=HOST)
     array = ScriptedArray([status(), moved], verbs=[refused(Refusal.EPOCH_MOVED)])
-    assert not (await decide(array)).won
+    assert not (await decide(array)).has_won
     assert len(array.log) == 5
 
 
@@ -201,12 +201,12 @@ async def test_unit_attentions_of_the_control_session_are_not_an_answer() -> Non
     """The reset that a cluster sends before its RESERVE raises one for every nexus (¶58)."""
     attention = check_condition(UNIT_ATTENTION)
     array = ScriptedArray([attention, status()], verbs=[attention, attention, None])
-    assert (await decide(array)).won
+    assert (await decide(array)).has_won
 
 
 async def test_endless_unit_attentions_are_a_conflict() -> None:
     array = ScriptedArray([status()], verbs=[check_condition(UNIT_ATTENTION)])
-    assert not (await decide(array)).won
+    assert not (await decide(array)).has_won
 
 
 @pytest.mark.parametrize("error", [SessionLost("gone"), CommandTimeout("late")])
@@ -214,18 +214,18 @@ async def test_endless_unit_attentions_are_a_conflict() -> None:
 async def test_no_answer_is_a_conflict(error: SessionError, where: str) -> None:
     array = ScriptedArray([error] if where == "reports" else [status()], verbs=[error])
     decision = await decide(array)
-    assert not decision.won and decision.given_back
+    assert not decision.has_won and decision.is_withdrawn
     assert array.log[-1] == ("WITHDRAW", 0)
 
 
 async def test_garbage_for_a_status_is_a_conflict() -> None:
-    assert not (await decide(ScriptedArray([ScsiOutcome(ScsiStatus.GOOD, data_in=b"\0\0\0\1x")]))).won
+    assert not (await decide(ScriptedArray([ScsiOutcome(ScsiStatus.GOOD, data_in=b"\0\0\0\1x")]))).has_won
 
 
 async def test_no_command_is_sent_after_the_deadline_but_the_withdrawal() -> None:
     array = ScriptedArray([status()])
     decision = await decide(array, Countdown(seconds=1.5, step=1.0))
-    assert not decision.won and "deadline" in decision.reason
+    assert not decision.has_won and "deadline" in decision.reason
     assert array.log == [("REPORT", 0), ("WITHDRAW", 0)]
 
 
@@ -239,7 +239,7 @@ async def test_each_command_has_only_the_time_that_is_left() -> None:
 async def test_a_withdrawal_that_fails_is_told(answer: Answer) -> None:
     array = ScriptedArray([status()], verbs=[refused(Refusal.MIRRORING)], withdrawals=[answer])
     decision = await decide(array)
-    assert not decision.won and not decision.given_back
+    assert not decision.has_won and not decision.is_withdrawn
 
 
 @pytest.mark.parametrize("gone_before", ["REPORT", "RESYNC"])
@@ -251,22 +251,22 @@ async def test_a_reserve_that_nobody_waits_for_is_withdrawn(gone_before: str) ->
 
     array = ScriptedArray([status()], before=before)
     decision = await decide(array, is_wanted=lambda: wanted[0])
-    assert not decision.won
+    assert not decision.has_won
     names = [name for name, _ in array.log]
     assert names == (["REPORT", "WITHDRAW"] if gone_before == "REPORT" else ["REPORT", "RESYNC", "WITHDRAW"])
 
 
 async def test_decisions_in_words() -> None:
     won = await decide(ScriptedArray([status()]))
-    assert describe(won, HOST, LUN) == (
+    assert describe_decision(won, HOST, LUN) == (
         f"RESERVE of LUN 3 by {HOST.initiator_port_name}: won epoch 7, the resync of the P-VOL was decided"
     )
     taken = status(state=PairState.PAIR, owner=OTHER)
     lost = await decide(ScriptedArray([taken], verbs=[refused(Refusal.MIRRORING)]))
-    assert describe(lost, HOST, LUN) == (
+    assert describe_decision(lost, HOST, LUN) == (
         f"RESERVE of LUN 3 by {HOST.initiator_port_name}: refused in epoch 6, because the pair is mirroring (PAIR); "
         f"{OTHER.initiator_port_name} at array 30096 was the owner; if that host is gone, pairctl split quorum0 lets"
         " another one win"
     )
     passed = await decide(ScriptedArray([status(flags=StatusFlag.NONE)]))
-    assert "passed on" in describe(passed, HOST, LUN)
+    assert "passed on" in describe_decision(passed, HOST, LUN)

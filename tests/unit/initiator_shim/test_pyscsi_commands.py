@@ -15,7 +15,7 @@ from initiator_shim.pyscsi_commands import (
     Reserve10,
 )
 from storage_model.nexus import ITNexus
-from storage_model.pair_state import FenceLevel, PairRole, PairState
+from storage_model.pair.states import FenceLevel, PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut, encode_claim
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 

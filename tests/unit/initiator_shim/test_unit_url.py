@@ -3,8 +3,8 @@
 import pytest
 
 from initiator_shim.config import UnitUrl, parse_unit_url
-from storage_model.address import Address
 from storage_model.errors import UserError
+from storage_model.options.address import Address
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.unit.plain_session import Disk
+from tests.support.fast_path_session import Disk
 
 
 @pytest.fixture(autouse=True)

@@ -3,10 +3,10 @@
 import pytest
 
 from storage_model.errors import RemoteProtocolError
-from storage_model.secret import Secret
+from storage_model.options.secret import Secret
 from storage_model.standards.iscsi_codes import LoginStatus
-from target.iscsi.chap import RECENT_CHALLENGES, Challenges, ChapAccount, TargetChap
-from tests.chap_login import counting_bytes
+from target.iscsi.chap import MAX_RECENT_CHALLENGES, Challenges, ChapAccount, TargetChap
+from tests.support.chap_login import counting_bytes
 
 
 def test_a_draw_that_was_there_is_drawn_again() -> None:
@@ -31,24 +31,24 @@ def test_a_random_source_that_gives_too_little_is_one_as_well() -> None:
 def test_an_open_challenge_is_remembered_whatever_comes_after_it() -> None:
     challenges = Challenges(counting_bytes())
     first = challenges.issue(16)
-    others = [challenges.issue(16) for _ in range(RECENT_CHALLENGES + 10)]
-    assert challenges.issued(first)
-    challenges.close(first)
-    assert not challenges.issued(first) and challenges.issued(others[-1])
+    others = [challenges.issue(16) for _ in range(MAX_RECENT_CHALLENGES + 10)]
+    assert challenges.was_issued(first)
+    challenges.release(first)
+    assert not challenges.was_issued(first) and challenges.was_issued(others[-1])
 
 
 def test_memory_is_bounded() -> None:
     challenges = Challenges(counting_bytes())
-    for _ in range(3 * RECENT_CHALLENGES):
-        challenges.close(challenges.issue(16))
-    assert (len(challenges._open), len(challenges._recent)) == (0, RECENT_CHALLENGES)
+    for _ in range(3 * MAX_RECENT_CHALLENGES):
+        challenges.release(challenges.issue(16))
+    assert (len(challenges._outstanding), len(challenges._recent)) == (0, MAX_RECENT_CHALLENGES)
 
 
 def test_a_login_gives_its_challenge_back() -> None:
     challenges = Challenges(counting_bytes())
     chap = TargetChap(ChapAccount("joe", Secret(b"correct horse")), None, challenges)
     chap.receive({"CHAP_A": "5"})
-    assert len(challenges._open) == 1
+    assert len(challenges._outstanding) == 1
     chap.close()
     chap.close()
-    assert not challenges._open
+    assert not challenges._outstanding

@@ -23,9 +23,9 @@ from storage_model.standards.iscsi_text import format_text, parse_pairs
 from storage_model.standards.scsi_task import ScsiStatus
 from target.iscsi.connection import Phase
 from target.iscsi.events import Limits, LogoutReceived
-from target.iscsi.outstanding_commands import SharedRoom
-from target.scsi.task import ScsiTask, TaskOutcome
-from tests.iscsi_driver import INITIATOR, IQN, Driver, good
+from target.iscsi.outstanding_commands import BufferUsage
+from target.scsi.unit.task import ScsiTask, TaskOutcome
+from tests.support.iscsi_driver import INITIATOR, IQN, Driver, good
 
 
 def logged_in(limits: Limits | None = None, **pairs: str) -> Driver:
@@ -156,9 +156,9 @@ def test_keepalive() -> None:
 
 def test_initiator_that_keeps_its_own_host_out_is_asked_whether_it_is_there() -> None:
     """Its machine may have lost its power, and be back as another nexus: until the next ping would be too long."""
-    driver = logged_in(Limits(nop_interval=60, rival_silence=2, rival_timeout=5))
+    driver = logged_in(Limits(nop_interval=60, probe_idle_time=2, probe_timeout=5))
     connection = driver.connection
-    connection.ask_whether_there()
+    connection.request_probe()
     assert connection.next_deadline() == 2
     connection.handle_deadline(2)
     (ping,) = driver.received()
@@ -167,7 +167,7 @@ def test_initiator_that_keeps_its_own_host_out_is_asked_whether_it_is_there() ->
     driver.now = 6
     assert driver.send(NopOutPdu(immediate=True, ttt=ping.ttt, cmd_sn=100)) == []
     assert connection.next_deadline() == 66, "it is there"
-    connection.ask_whether_there()
+    connection.request_probe()
     connection.handle_deadline(8)
     connection.handle_deadline(13)
     assert connection.phase is Phase.ENDED
@@ -234,7 +234,7 @@ def test_logout_waits_for_the_portal() -> None:
     assert driver.send(LogoutRequestPdu(reason=0, itt=8, cid=7, cmd_sn=100)) == []
     assert isinstance(driver.events[-1], LogoutReceived)
     assert driver.send(driver.read(9, 10)) == []  # nothing runs any more
-    driver.connection.logout_done()
+    driver.connection.complete_logout()
     (response,) = driver.received()
     assert isinstance(response, LogoutResponsePdu) and (response.response, response.itt) == (0, 8)
     assert driver.end_reason == ""
@@ -249,7 +249,7 @@ def test_logout_that_cannot_be(reason: int, cid: int, response: int) -> None:
 
 
 def test_paused_writing_and_the_data_in_limit_hold_commands_back() -> None:
-    driver = logged_in(Limits(data_in=1000))
+    driver = logged_in(Limits(data_in_bytes=1000))
     driver.connection.pause_writing(True)
     assert driver.send(driver.read(1, 600), driver.read(2, 600), driver.read(3, 600)) == []
     driver.connection.pause_writing(False)
@@ -260,7 +260,7 @@ def test_paused_writing_and_the_data_in_limit_hold_commands_back() -> None:
 
 
 def test_the_room_of_all_connections_holds_back_all_but_one_command_of_each() -> None:
-    room, limits = SharedRoom(), Limits(data_of_all=1000)
+    room, limits = BufferUsage(), Limits(total_data_bytes=1000)
     greedy, other = Driver(limits=limits, room=room), Driver(limits=limits, room=room)
     greedy.login()
     other.login(InitialR2T="Yes", ImmediateData="No")
@@ -269,17 +269,17 @@ def test_the_room_of_all_connections_holds_back_all_but_one_command_of_each() ->
     assert [task.tag for task in other.tasks] == [1]  # over the limit, but the first one; the second waits
     (r2t,) = other.send(other.write(3, 100))
     assert isinstance(r2t, R2TPdu)  # the first of its kind
-    assert room.in_use == 1200
+    assert room.used_bytes == 1200
     greedy.connection.end("")
-    assert room.in_use == 500
+    assert room.used_bytes == 500
     other._handle(other.connection.next_events())
     assert [task.tag for task in other.tasks] == [1, 2]
     greedy.connection.complete(greedy.commands[0], good(greedy.tasks[0]))
-    assert room.in_use == 700  # what ends late was given back already
+    assert room.used_bytes == 700  # what ends late was given back already
 
 
 def test_r2ts_wait_for_memory() -> None:
-    driver = Driver(limits=Limits(data_out=5000))
+    driver = Driver(limits=Limits(data_out_bytes=5000))
     driver.login(InitialR2T="Yes", ImmediateData="No", FirstBurstLength="512")
     answers = driver.send(driver.write(1, 4000), driver.write(2, 4000))
     assert [pdu.itt for pdu in answers if isinstance(pdu, R2TPdu)] == [1]

@@ -8,7 +8,7 @@ from storage_model.standards.iscsi_pdu import LoginRequestPdu, LoginResponsePdu,
 from storage_model.standards.iscsi_text import format_text, parse_text
 from target.iscsi.connection import Phase
 from target.iscsi.events import ConnectionEnded, Limits, LoginCompleted
-from tests.iscsi_driver import INITIATOR, IQN, ISID, NAMES, Driver
+from tests.support.iscsi_driver import INITIATOR, IQN, ISID, NAMES, Driver
 
 SECURITY, OPERATIONAL = Stage.SECURITY_NEGOTIATION, Stage.LOGIN_OPERATIONAL_NEGOTIATION
 
@@ -157,7 +157,7 @@ def test_login_has_a_deadline() -> None:
 def test_portal_refuses() -> None:
     driver = Driver()
     driver.send(driver.login_request(tsih=77))
-    driver.connection.refuse_login(LoginStatus.SESSION_DOES_NOT_EXIST, "no such session")
+    driver.connection.reject_login(LoginStatus.SESSION_DOES_NOT_EXIST, "no such session")
     (response,) = driver.received()
     assert isinstance(response, LoginResponsePdu) and response.status == LoginStatus.SESSION_DOES_NOT_EXIST
     driver.connection.accept_login(1)  # too late: nothing happens

@@ -10,7 +10,7 @@ import pytest
 
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
-from storage_model.process.unpaced_sockets import UNPACED_CONGESTION_CONTROL
+from storage_model.process.loopback_tcp import LOOPBACK_CONGESTION_CONTROL
 from storage_model.standards.iscsi_pdu import (
     DataInPdu,
     LoginStatus,
@@ -29,11 +29,11 @@ from storage_model.standards.iscsi_text import format_text, parse_pairs
 from storage_model.standards.scsi_task import TaskFunction, TaskFunctionResponse
 from target.iscsi.events import Limits
 from target.iscsi.portal import IscsiPortal
-from target.iscsi.serving import Serving
-from target.scsi.lun_mask import LunMask
-from target.scsi.task import ScsiTask, TaskOutcome
-from tests.iscsi_driver import INITIATOR, IQN, NAMES, TARGET, good
-from tests.unit.portal_client import PortalClient, read_command
+from target.iscsi.transport import PortalConnection
+from target.scsi.unit.lun_mask import LunMask
+from target.scsi.unit.task import ScsiTask, TaskOutcome
+from tests.support.iscsi_driver import INITIATOR, IQN, NAMES, TARGET, good
+from tests.support.portal_client import PortalClient, read_command
 
 WAIT, FAIL = b"\xc0", b"\xc1"  # CDBs of the fake SCSI side
 SESSIONS_MAX = 8
@@ -44,10 +44,10 @@ class FakeScsiPort:
         self.log: list[str] = []
         self.waiting: dict[int, tuple[ScsiTask, asyncio.Future[None]]] = {}
 
-    def plain_unit(self, nexus: ITNexus, lun: int) -> None:
+    def fast_path_unit(self, nexus: ITNexus, lun: int) -> None:
         """No command is plain."""
 
-    def hold(self, tasks: Sequence[ScsiTask]) -> Callable[[], None]:
+    def register_stalled(self, tasks: Sequence[ScsiTask]) -> Callable[[], None]:
         raise AssertionError("there is no disk that could hang")
 
     async def begin(self, task: ScsiTask) -> TaskOutcome:
@@ -59,7 +59,7 @@ class FakeScsiPort:
             await future
         return good(task)
 
-    async def manage(
+    async def manage_tasks(
         self, nexus: ITNexus, function: TaskFunction, lun: int, referenced_tag: int
     ) -> TaskFunctionResponse:
         self.log.append(function.name)
@@ -68,19 +68,19 @@ class FakeScsiPort:
 
     async def _abort(self) -> None:
         for task, future in self.waiting.values():
-            task.aborted = True
+            task.is_aborted = True
             if not future.done():
                 future.set_result(None)
         await asyncio.sleep(0)
         self.waiting.clear()
 
-    def luns_affected(self, nexus: ITNexus, function: TaskFunction, lun: int) -> Collection[int]:
+    def affected_luns(self, nexus: ITNexus, function: TaskFunction, lun: int) -> Collection[int]:
         return {lun}
 
     def nexus_established(self, nexus: ITNexus, mask: LunMask | None = None) -> None:
         self.log.append(f"established {nexus.isid[-1]}")
 
-    def access_changed(self, nexus: ITNexus, mask: LunMask | None) -> None:
+    def set_lun_mask(self, nexus: ITNexus, mask: LunMask | None) -> None:
         raise AssertionError("no access rules here")
 
     async def nexus_lost(self, nexus: ITNexus, *, logged_out: bool = False) -> None:
@@ -162,10 +162,10 @@ async def test_login_that_names_a_session(connect: Connect) -> None:
 async def test_lost_connection_is_a_lost_nexus(connect: Connect, scsi: FakeScsiPort, portal: IscsiPortal) -> None:
     client = await connect()
     await client.login()
-    (serving,) = portal._serving
+    (serving,) = portal._connections
     client.writer.close()
     async with asyncio.timeout(5):
-        await serving.over.wait()
+        await serving.closed.wait()
     assert scsi.log == ["established 1", "lost 1"] and len(portal.sessions) == 0
 
 
@@ -195,12 +195,12 @@ async def test_nothing_is_received_after_a_cold_reset(
     async def nothing_to_abort() -> None:
         pass
 
-    def receive_into(_: Serving, buffer: memoryview) -> int:
+    def receive_into(_: PortalConnection, buffer: memoryview) -> int:
         buffer[: len(at_once)] = at_once
         return len(at_once)
 
     monkeypatch.setattr(scsi, "_abort", nothing_to_abort)
-    monkeypatch.setattr(Serving, "_receive_into", receive_into)
+    monkeypatch.setattr(PortalConnection, "_receive_into", receive_into)
     client.send(TaskManagementRequestPdu(function=7, itt=1, cmd_sn=1))
     assert isinstance(await client.receive(), TaskManagementResponsePdu)
     assert await client.closed()
@@ -272,7 +272,7 @@ async def test_a_client_may_have_as_many_sessions_as_it_leaves_free(
 
 
 async def test_slow_reader_holds_commands_back_not_memory(connect: Connect, portal: IscsiPortal) -> None:
-    portal.limits = replace(portal.limits, data_in=1 << 20)
+    portal.limits = replace(portal.limits, data_in_bytes=1 << 20)
     client = await connect()
     await client.login()
     count = 120
@@ -310,10 +310,10 @@ async def test_only_a_portal_that_stays_inside_this_machine_sends_without_the_sy
     _, _, port = (await portal.start(f"{host}:0")).rpartition(":")
     client = await PortalClient.connect(f"127.0.0.1:{port}")
     await client.logged_in()
-    (serving,) = portal._serving
+    (serving,) = portal._connections
     chosen = serving._transport.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16)
     with socket.socket() as new:
         systems = new.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16)
-    assert chosen.rstrip(b"\0") == (UNPACED_CONGESTION_CONTROL if host == "127.0.0.1" else systems.rstrip(b"\0"))
+    assert chosen.rstrip(b"\0") == (LOOPBACK_CONGESTION_CONTROL if host == "127.0.0.1" else systems.rstrip(b"\0"))
     client.writer.close()
     await portal.stop()

@@ -74,11 +74,11 @@ def test_the_tsih_of_a_session_that_is_over_is_free_again() -> None:
 
 def test_the_next_number_is_taken_only_when_nothing_waits_and_the_window_is_open() -> None:
     window: CommandWindow[str] = CommandWindow(0xFFFFFFFF, 2)
-    assert not window.take(0) and window.take(0xFFFFFFFF) and window.exp_cmd_sn == 0
+    assert not window.try_accept(0) and window.try_accept(0xFFFFFFFF) and window.exp_cmd_sn == 0
     window.receive(1, "waits")
-    assert not window.take(0)
+    assert not window.try_accept(0)
     assert window.receive(0, "next") == ["next", "waits"]
     window.active = 2
-    assert not window.take(2)
+    assert not window.try_accept(2)
     window.active = 1
-    assert window.take(2)
+    assert window.try_accept(2)

@@ -10,7 +10,7 @@ from target.iscsi.session import SessionParameters
 from target.iscsi.write_transfer import (
     INCORRECT_AMOUNT_OF_DATA,
     PROTOCOL_SERVICE_CRC_ERROR,
-    TOO_LONG,
+    TRANSFER_TOO_LONG,
     UNEXPECTED_UNSOLICITED_DATA,
     WriteTransfer,
 )
@@ -30,7 +30,7 @@ def parameters(**changes: object) -> SessionParameters:
 
 
 def solicit(transfer: WriteTransfer, ttt: int = 1) -> R2TPdu:
-    return transfer.solicit(ttt, 5, bytes(8), 0, 0, 0)
+    return transfer.next_r2t(ttt, 5, bytes(8), 0, 0, 0)
 
 
 def pieces(start: int, end: int, size: int, ttt: int, source: bytes) -> list[DataOutPdu]:
@@ -72,13 +72,13 @@ def test_every_combination_collects_all_bytes(
     final = initial_r2t or immediate == unasked
     transfer = WriteTransfer(length, agreed, memoryview(source)[:immediate], final, LIMIT)
     if not final:
-        assert not transfer.wants_r2t
+        assert not transfer.needs_r2t
         for pdu in pieces(immediate, unasked, segment, RESERVED_TAG, source):
             transfer.receive(pdu)
     ttt = 0
-    while not transfer.done:
+    while not transfer.is_done:
         asked = []
-        while transfer.wants_r2t:
+        while transfer.needs_r2t:
             ttt += 1
             asked.append(solicit(transfer, ttt))
         assert 1 <= len(asked) <= outstanding
@@ -98,7 +98,7 @@ def test_r2t_numbers_count_up() -> None:
         (1, 2000, 2000),
         (2, 4000, 1000),
     ]
-    assert not transfer.wants_r2t
+    assert not transfer.needs_r2t
 
 
 @pytest.mark.parametrize(
@@ -113,11 +113,11 @@ def test_data_nobody_asked_for(
     changes: dict[str, object], immediate: int, final: bool, failure: tuple[int, int]
 ) -> None:
     transfer = WriteTransfer(3000, parameters(**changes), bytes(immediate), final, LIMIT)
-    assert transfer.failure == failure and not transfer.wants_r2t
-    assert transfer.done is final
+    assert transfer.failure == failure and not transfer.needs_r2t
+    assert transfer.is_done is final
     if not final:  # the status waits for the Final bit that is owed
         transfer.receive(DataOutPdu(data=bytes(10)))
-        assert transfer.done
+        assert transfer.is_done
 
 
 @pytest.mark.parametrize(
@@ -134,16 +134,16 @@ def test_wrong_data_out_fails_the_command_at_its_final_bit(change: dict[str, obj
     solicit(transfer)
     values: dict[str, object] = {"ttt": 1, "data": bytes(2000), **change}
     transfer.receive(DataOutPdu(**values))  # type: ignore[arg-type]
-    assert transfer.done and transfer.failure == failure and not transfer.wants_r2t
+    assert transfer.is_done and transfer.failure == failure and not transfer.needs_r2t
 
 
 def test_damaged_data_waits_for_the_final_bit() -> None:
     transfer = WriteTransfer(2000, parameters(initial_r2t=True), b"", True, LIMIT)
     solicit(transfer)
     transfer.receive(DataOutPdu(ttt=1, final=False, data=bytes(1000)), damaged=True)
-    assert not transfer.done
+    assert not transfer.is_done
     transfer.receive(DataOutPdu(ttt=1, data_sn=1, buffer_offset=1000, data=bytes(1000)))
-    assert transfer.done and transfer.failure == PROTOCOL_SERVICE_CRC_ERROR
+    assert transfer.is_done and transfer.failure == PROTOCOL_SERVICE_CRC_ERROR
 
 
 def test_unknown_and_out_of_turn_transfer_tags() -> None:
@@ -167,7 +167,7 @@ def test_short_first_burst() -> None:
 
 def test_longer_than_we_ever_keep() -> None:
     transfer = WriteTransfer(LIMIT + 1, parameters(), b"", True, LIMIT)
-    assert transfer.done and transfer.failure == TOO_LONG
+    assert transfer.is_done and transfer.failure == TRANSFER_TOO_LONG
 
 
 def test_immediate_data_alone_is_not_copied() -> None:
@@ -178,9 +178,9 @@ def test_immediate_data_alone_is_not_copied() -> None:
 
 def test_data_that_was_received_in_its_place_is_not_copied() -> None:
     transfer = WriteTransfer(3000, parameters(initial_r2t=True), b"", True, LIMIT)
-    transfer.granted = True
+    transfer.is_buffer_reserved = True
     r2t = solicit(transfer)
-    place = transfer.place(r2t.ttt, 0, 0, 2000)
+    place = transfer.find_buffer(r2t.ttt, 0, 0, 2000)
     assert place is not None and len(place) == 2000
     place[:] = b"a" * 2000
     transfer.receive(DataOutPdu(final=True, itt=1, ttt=r2t.ttt, data=place.toreadonly()))
@@ -197,7 +197,7 @@ def test_data_that_was_received_in_its_place_is_not_copied() -> None:
 )
 def test_data_that_is_not_expected_has_no_place(ttt: int, data_sn: int, offset: int, length: int) -> None:
     transfer = WriteTransfer(3000, parameters(initial_r2t=True), b"", True, LIMIT)
-    transfer.granted = True
+    transfer.is_buffer_reserved = True
     solicit(transfer)
-    assert transfer.place(1, 0, 0, 2000) is not None
-    assert transfer.place(ttt, data_sn, offset, length) is None
+    assert transfer.find_buffer(1, 0, 0, 2000) is not None
+    assert transfer.find_buffer(ttt, data_sn, offset, length) is None

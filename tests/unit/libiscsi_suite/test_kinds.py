@@ -3,7 +3,7 @@
 import pytest
 
 from scripts.libiscsi_suite.kinds import KEEP_FREED_MEMORY, KINDS, LUN_RESET, Kind, Run, runs_of
-from target.configuration.volumes import parse_volume_words
+from target.configuration.volumes import parse_volume_option
 
 
 def test_names_and_files_are_used_once() -> None:
@@ -14,7 +14,7 @@ def test_names_and_files_are_used_once() -> None:
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.name)
 def test_kinds_are_what_they_are_called(kind: Kind) -> None:
     words = kind.words if kind.file is None else f"{kind.words},file=f"
-    config = parse_volume_words(f"64MiB,{words}" if kind.prefilled_bytes else words, 0)
+    config = parse_volume_option(f"64MiB,{words}" if kind.prefilled_bytes else words, 0)
     assert config.thin == (not kind.name.startswith("full"))
     assert config.block_length == (4096 if kind.name.endswith("4096") else 512)
     assert config.write_protected == (kind.name == "read-only") == bool(kind.prefilled_bytes)

@@ -11,20 +11,20 @@ from typing import Any
 
 import pytest
 
-from storage_model.protocol.copy_frames import HEADER_LENGTH, Frame, FrameStream, FrameType
 from storage_model.protocol.hello_frames import MAX_HELLO_LENGTH, Hello
+from storage_model.protocol.link_frames import HEADER_LENGTH, Frame, FrameStream, FrameType
 from storage_model.volume import Buffer
 from target.link import connection, transport
 from target.link.connection import LinkConnection
-from target.link.copy_link import LinkDown
-from target.link.link_protocol import Link
+from target.link.interface import LinkDown
+from target.link.protocol import LinkProtocol
 from target.link.tls import LinkTls
 from target.link.transport import LinkTransport
-from target.runtime.relieved_loop import RelievedLoop
+from target.runtime.loop_handoff import HandoffLoop
 from target.runtime.socket_writing import send_now
-from tests.eventually import eventually
-from tests.link_certificates import Authority
-from tests.unit.runtime.test_relieved_loop import Disk, run, visit
+from tests.support.eventually import eventually
+from tests.support.link_certificates import Authority
+from tests.unit.runtime.test_loop_handoff import Disk, run, visit
 
 ENDS = "30095", "30096"
 MEBIBYTE = 1 << 20
@@ -74,7 +74,7 @@ async def two_ends(tls: tuple[LinkTls, LinkTls] | None = None) -> AsyncIterator[
     assert b.transport._server is not None
     try:
         await a.transport.start(("127.0.0.1", 0), b.transport._server.sockets[0].getsockname()[:2])
-        await eventually(lambda: a.transport.up and b.transport.up, what="both ends up")
+        await eventually(lambda: a.transport.is_up and b.transport.is_up, what="both ends up")
         yield a, b
     finally:
         b.let.set()
@@ -131,7 +131,7 @@ async def test_burst_leaves_in_a_few_system_calls(monkeypatch: pytest.MonkeyPatc
 
 async def test_long_payload_leaves_at_once_though_others_are_under_way(monkeypatch: pytest.MonkeyPatch) -> None:
     """The other array writes it while this one reads the next."""
-    monkeypatch.setattr(connection, "_LONG_BYTES", 100)
+    monkeypatch.setattr(connection, "_LARGE_PAYLOAD_BYTES", 100)
     async with two_ends() as (a, _):
         writes = Writes(monkeypatch)
         answers = [a.transport.request(write_frame(bytes(length))) for length in (101, 101, 100)]
@@ -191,7 +191,7 @@ async def test_what_waits_for_the_socket_still_leaves_when_this_end_hangs_up() -
         b.stream.pause_reading()
         answer = a.transport.request(write_frame(bytes(8 * MEBIBYTE)))
         assert a.connection._unsent
-        a.connection.hang_up("the test does")
+        a.connection.disconnect("the test does")
         b.stream.resume_reading()
         await eventually(lambda: b.handled == [bytes(8 * MEBIBYTE)], what="the request")
         with pytest.raises(Exception, match="the test does"):
@@ -201,7 +201,7 @@ async def test_what_waits_for_the_socket_still_leaves_when_this_end_hangs_up() -
 @pytest.mark.parametrize("length", [100, 100_000])
 async def test_with_too_many_handlers_nothing_is_read(length: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Neither by the event loop nor in the same turn of it."""
-    monkeypatch.setattr(connection, "_HANDLERS_LIMIT", 4)
+    monkeypatch.setattr(connection, "_MAX_HANDLERS", 4)
     async with two_ends() as (a, b):
         b.let.clear()
         b.transport.receive_buffer = memoryview(bytearray(1024))
@@ -220,13 +220,13 @@ async def test_with_too_many_handlers_nothing_is_read(length: int, monkeypatch: 
 
 async def test_answers_are_read_however_many_requests_wait_for_their_turn(monkeypatch: pytest.MonkeyPatch) -> None:
     """They are no handlers: it is the answers that they wait for."""
-    monkeypatch.setattr(connection, "_HANDLERS_LIMIT", 4)
-    monkeypatch.setattr(transport, "_FORWARDED", (2, MEBIBYTE))
+    monkeypatch.setattr(connection, "_MAX_HANDLERS", 4)
+    monkeypatch.setattr(transport, "_FORWARD_INFLIGHT_LIMITS", (2, MEBIBYTE))
     heard: list[Frame | LinkDown] = []
     async with two_ends() as (a, b):
         b.let.clear()
         for _ in range(20):
-            a.transport.ask(Frame(FrameType.FORWARD_WRITES, payload=b"data"), heard.append)
+            a.transport.send_request(Frame(FrameType.FORWARD_WRITES, payload=b"data"), heard.append)
         b.transport.send(Frame(FrameType.PORT_GROUPS))
         await eventually(lambda: len(b.handled) == 2 and a.handled, what="a frame of the other end")
         b.let.set()
@@ -239,17 +239,17 @@ async def test_with_too_many_bytes_in_handlers_nothing_is_read(
     with_tls: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """And it is read again as soon as enough of them have ended, not when a timer of the link looks."""
-    monkeypatch.setattr(connection, "_HELD_BYTES_LIMIT", 3 * MEBIBYTE)
+    monkeypatch.setattr(connection, "_MAX_HANDLER_BYTES", 3 * MEBIBYTE)
     async with two_ends(certificates(tmp_path) if with_tls else None) as (a, b):
         b.let.clear()
         answers = [a.transport.request(write_frame(bytes(MEBIBYTE))) for _ in range(20)]
         await eventually(lambda: not b.stream.is_reading(), what="a pause")
-        assert len(b.handled) == 4 and b.transport.held_bytes == 4 * MEBIBYTE
+        assert len(b.handled) == 4 and b.transport.handler_bytes == 4 * MEBIBYTE
         monkeypatch.setattr(LinkConnection, "_on_timer", lambda connection: None)
         b.let.set()
         assert [len(answer.payload) for answer in await asyncio.gather(*answers)] == [MEBIBYTE] * 20
         await eventually(b.stream.is_reading, what="the end of the last handler")
-        assert not b.transport.held_bytes
+        assert not b.transport.handler_bytes
 
 
 @pytest.mark.parametrize("with_tls", [False, True])
@@ -259,14 +259,14 @@ async def test_long_payload_is_not_received_by_way_of_the_buffer(
     """But for what came together with its header."""
     async with two_ends(certificates(tmp_path) if with_tls else None) as (a, b):
         copied = 0
-        received = Link.receive_data
+        received = LinkProtocol.receive_data
 
-        def count(link: Link, data: Buffer, now: float) -> object:
+        def count(link: LinkProtocol, data: Buffer, now: float) -> object:
             nonlocal copied
             copied += len(data)
             return received(link, data, now)
 
-        monkeypatch.setattr(Link, "receive_data", count)
+        monkeypatch.setattr(LinkProtocol, "receive_data", count)
         b.transport.receive_buffer = memoryview(bytearray(10_000))
         answer = await a.transport.request(write_frame(bytes(MEBIBYTE)))
         assert answer.payload == bytes(MEBIBYTE)
@@ -286,17 +286,17 @@ async def test_who_hangs_up_without_a_word_may_be_no_array(caplog: pytest.LogCap
 
 
 def test_stranger_gets_no_memory_for_what_it_announces() -> None:
-    link = Link(Hello(ENDS[0], ENDS[1], ()), 0)
+    link = LinkProtocol(Hello(ENDS[0], ENDS[1], ()), 0)
     frame = Frame(FrameType.HELLO, payload=bytes(MAX_HELLO_LENGTH))
-    assert link.receive_data(bytes(frame.encode()[0]), 0) == [] and link.receive_space() is None
-    peer = Link(Hello(ENDS[0], ENDS[1], ()), 0)
-    hello = b"".join(map(bytes, Hello(ENDS[1], ENDS[0], ()).frame().encode()))
+    assert link.receive_data(bytes(frame.encode()[0]), 0) == [] and link.payload_buffer() is None
+    peer = LinkProtocol(Hello(ENDS[0], ENDS[1], ()), 0)
+    hello = b"".join(map(bytes, Hello(ENDS[1], ENDS[0], ()).to_frame().encode()))
     assert len(peer.receive_data(hello, 0)) == 1
     peer.receive_data(bytes(write_frame(bytes(MEBIBYTE)).encode()[0]), 0)
-    space = peer.receive_space()
+    space = peer.payload_buffer()
     assert space is not None and len(space) == MEBIBYTE
     space[:] = bytes(MEBIBYTE)
-    assert len(peer.received_there(MEBIBYTE, 0)) == 1
+    assert len(peer.payload_received(MEBIBYTE, 0)) == 1
 
 
 def writelines_of_312(self: Any, buffers: Iterable[Buffer]) -> None:
@@ -342,7 +342,7 @@ async def test_hanging_up_sends_what_was_held_back_once(monkeypatch: pytest.Monk
         reader = b.stream.get_extra_info("socket")._sock.dup()
         with reader:
             received = take(reader)  # before the sender's loop has seen that there is room
-            a.connection.hang_up("the test does")
+            a.connection.disconnect("the test does")
             async with asyncio.timeout(20):
                 while (piece := take(reader)) or len(received) < count * 200_000:
                     received += piece
@@ -367,14 +367,14 @@ class Waiting:
         self.now, self.connection = 1000.0, connection
         monkeypatch.setattr(time, "monotonic", lambda: self.now)
         for _ in range(3):
-            connection.ask(Frame(FrameType.WRITE, payload=b"x"), lambda answer: None)
-        self.requests = list(connection._waiting)
+            connection.send_request(Frame(FrameType.WRITE, payload=b"x"), lambda answer: None)
+        self.requests = list(connection._in_flight)
 
     def told(self, request: int, length_bytes: int) -> None:
-        self.connection._receive(Frame(FrameType.PING, request=request, length_bytes=length_bytes))
+        self.connection._dispatch_frame(Frame(FrameType.PING, request=request, length_bytes=length_bytes))
 
     def waits_for(self) -> list[float]:
-        return [self.now - since for _, since in self.connection._waiting.values()]
+        return [self.now - since for _, since in self.connection._in_flight.values()]
 
 
 async def test_a_request_that_is_being_transmitted_is_no_silent_peer(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -394,7 +394,7 @@ async def test_a_request_that_is_being_transmitted_is_no_silent_peer(monkeypatch
 
 
 def test_a_ping_tells_what_is_being_received() -> None:
-    one, other = (Link(Hello(serial, ENDS[serial == ENDS[0]], ()), 0.0) for serial in ENDS)
+    one, other = (LinkProtocol(Hello(serial, ENDS[serial == ENDS[0]], ()), 0.0) for serial in ENDS)
     one.receive_data(b"".join(map(bytes, other.data_to_send(0.0))), 0.0)
     other.receive_data(b"".join(map(bytes, one.data_to_send(0.0))), 0.0)
     one.send(Frame(FrameType.WRITE, request=7, payload=bytes(MEBIBYTE)))
@@ -413,7 +413,7 @@ def test_a_ping_tells_what_is_being_received() -> None:
 @pytest.mark.parametrize("kind", [FrameType.FORWARD, FrameType.FORWARD_WRITES])
 @pytest.mark.parametrize("behind", [0, 3])
 def test_a_forwarded_write_at_a_disk_that_hangs_holds_up_no_other_frame(kind: FrameType, behind: int) -> None:
-    async def main(loop: RelievedLoop) -> None:
+    async def main(loop: HandoffLoop) -> None:
         disk, data, written = Disk(), b"x" * MEBIBYTE, list[bytes]()
         async with two_ends() as (a, b):
             answer = b.received
@@ -424,7 +424,7 @@ def test_a_forwarded_write_at_a_disk_that_hangs_holds_up_no_other_frame(kind: Fr
                     written.append(bytes(frame.payload))
                 await answer(frame)
 
-            b.transport.received = received
+            b.transport.on_frame = received
             held = asyncio.ensure_future(a.transport.request(Frame(kind, payload=data)))
             others = [a.transport.request(Frame(FrameType.READY)) for _ in range(behind)]  # in one receive with its end
             async with asyncio.timeout(5):

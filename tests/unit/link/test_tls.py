@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from storage_model.protocol.copy_frames import Frame, FrameStream, FrameType
+from storage_model.options.secret import Secret
 from storage_model.protocol.hello_frames import Hello
-from storage_model.secret import Secret
-from target.link import connection, link_protocol, transport
+from storage_model.protocol.link_frames import Frame, FrameStream, FrameType
+from target.link import connection, protocol, transport
 from target.link.tls import LinkTls
 from target.link.transport import LinkTransport
-from tests.eventually import eventually
-from tests.link_certificates import Authority
+from tests.support.eventually import eventually
+from tests.support.link_certificates import Authority
 
 KEY = Secret(b"correct horse battery staple")
 OTHER_KEY = Secret(b"wrong horse battery staple")
@@ -57,7 +57,7 @@ async def connected(a: End, b: End) -> AsyncIterator[None]:
 
 
 async def both_up(a: End, b: End) -> None:
-    await eventually(lambda: a.transport.up and b.transport.up, what="both ends up")
+    await eventually(lambda: a.transport.is_up and b.transport.is_up, what="both ends up")
 
 
 @pytest.fixture
@@ -145,12 +145,12 @@ async def test_wrong_proof_is_refused_with_the_reason_in_both_logs(
     async with connected(a, b):
         await eventually(lambda: told(ENDS[1], told_by_a), what="the reason in the log of the array that dials")
         await eventually(lambda: told(ENDS[0], told_by_b), what="the reason in the log of the array that listens")
-        assert not a.transport.up and not b.transport.up and a.losses == b.losses == 0
+        assert not a.transport.is_up and not b.transport.is_up and a.losses == b.losses == 0
 
 
 async def test_old_versions_of_tls_are_refused(authority: Authority) -> None:
     b = End(ENDS[1], None, tls_of(authority, ENDS[1]))
-    old = tls_of(authority, ENDS[0]).dialling
+    old = tls_of(authority, ENDS[0]).client_context
     old.minimum_version = ssl.TLSVersion.TLSv1_2
     old.maximum_version = ssl.TLSVersion.TLSv1_2
     await b.transport.start(("127.0.0.1", 0), ("127.0.0.1", 1))
@@ -169,19 +169,19 @@ async def test_flood_of_strangers_neither_ends_the_link_nor_keeps_the_peer_out(
     with_tls: bool, authority: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Silent ones and loud ones, more than there is room for, before the peer comes and while it is there."""
-    for module in (link_protocol, connection):
+    for module in (protocol, connection):
         monkeypatch.setattr(module, "SILENCE_LIMIT", 60.0)  # nobody goes for lack of words
     a, b = (End(serial, KEY, tls_of(authority, serial) if with_tls else None) for serial in ENDS)
     await b.transport.start(("127.0.0.1", 0), ("127.0.0.1", 1))
     strangers = []
     try:
         for _ in range(2):
-            for number in range(4 * transport._CONNECTIONS_LIMIT):
+            for number in range(4 * transport._MAX_UNAUTHENTICATED):
                 _, writer = await asyncio.open_connection("127.0.0.1", b.port)
                 strangers.append(writer)
                 if number % 2:
                     writer.write(b"\xff" * 65536)
-            await eventually(lambda: len(b.transport.connections) <= transport._CONNECTIONS_LIMIT + 1, what="room")
+            await eventually(lambda: len(b.transport.connections) <= transport._MAX_UNAUTHENTICATED + 1, what="room")
             if a.transport._dialer is None:
                 await a.transport.start(("127.0.0.1", 0), ("127.0.0.1", b.port))
             await both_up(a, b)
@@ -201,7 +201,7 @@ async def test_stranger_who_says_the_right_hello_does_not_take_the_links_place()
         await both_up(a, b)
         reader, writer = await asyncio.open_connection("127.0.0.1", b.port)
         hello = Hello(*ENDS, (), nonce="c3" * 32, required=("key",))
-        for frame in (hello.frame(), Frame(FrameType.AUTHENTICATE, payload=bytes(32))):
+        for frame in (hello.to_frame(), Frame(FrameType.AUTHENTICATE, payload=bytes(32))):
             writer.writelines(frame.encode())
         received = b""
         while data := await reader.read(4096):
@@ -209,7 +209,7 @@ async def test_stranger_who_says_the_right_hello_does_not_take_the_links_place()
         writer.close()
         kinds = [frame.type for frame in FrameStream().receive_data(received)]
         assert kinds == [FrameType.HELLO, FrameType.REFUSED]
-        assert a.transport.up and b.transport.up and a.losses == b.losses == 0
+        assert a.transport.is_up and b.transport.is_up and a.losses == b.losses == 0
 
 
 async def test_peer_that_comes_back_replaces_its_half_open_connection() -> None:
@@ -233,8 +233,8 @@ async def test_strangers_cannot_fill_the_log(caplog: pytest.LogCaptureFixture) -
     b = End(ENDS[1], KEY)
     with caplog.at_level(logging.WARNING, LOG):
         for number in range(1000):
-            b.transport.refused(f"another reason {number}")
-    assert len(caplog.records) == transport._REFUSALS_AT_ONCE
+            b.transport.on_handshake_failed(f"another reason {number}")
+    assert len(caplog.records) == transport._REJECT_LOG_BURST
 
 
 @pytest.mark.parametrize(

@@ -7,23 +7,23 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from storage_model.protocol.copy_frames import Answer, Frame, FrameStream, FrameType
-from storage_model.protocol.hello_frames import Hello, PairOffer
+from storage_model.protocol.hello_frames import AdvertisedPair, Hello
+from storage_model.protocol.link_frames import Answer, Frame, FrameStream, FrameType
 from storage_model.volume import MediumFailure
-from target.link import link_protocol
-from target.link.copy_link import LinkDown
-from target.link.link_protocol import (
-    PING_INTERVAL,
-    SILENCE_LIMIT,
-    Link,
+from target.link import protocol
+from target.link.interface import LinkDown
+from target.link.protocol import (
+    PEER_TIMEOUT_SECONDS,
+    PING_INTERVAL_SECONDS,
     LinkFailed,
     LinkOpened,
+    LinkProtocol,
     RequestsDone,
 )
-from target.link.transport import HOSTS_WAIT_SECONDS, LATE_SECONDS, LinkTransport
-from tests.eventually import eventually
+from target.link.transport import DISK_STALL_SECONDS, STRETCHED_DISK_STALL_SECONDS, LinkTransport
+from tests.support.eventually import eventually
 
-OFFER = PairOffer("quorum0", 10, 1 << 20, 512, True)
+OFFER = AdvertisedPair("quorum0", 10, 1 << 20, 512, True)
 HELLO_A = Hello("30095", "30096", (OFFER,))
 HELLO_B = Hello("30096", "30095", ())
 
@@ -32,16 +32,16 @@ def wire(frame: Frame) -> bytes:
     return b"".join(bytes(part) for part in frame.encode())
 
 
-def sent(end: Link, now: float = 0.0) -> bytes:
+def sent(end: LinkProtocol, now: float = 0.0) -> bytes:
     return b"".join(bytes(part) for part in end.data_to_send(now))
 
 
-def frames(end: Link, now: float = 0.0) -> list[Frame]:
+def frames(end: LinkProtocol, now: float = 0.0) -> list[Frame]:
     return FrameStream().receive_data(sent(end, now))
 
 
-def opened(now: float = 0.0) -> tuple[Link, Link]:
-    a, b = Link(HELLO_A, now), Link(HELLO_B, now)
+def opened(now: float = 0.0) -> tuple[LinkProtocol, LinkProtocol]:
+    a, b = LinkProtocol(HELLO_A, now), LinkProtocol(HELLO_B, now)
     a.receive_data(sent(b, now), now)
     b.receive_data(sent(a, now), now)
     return a, b
@@ -51,7 +51,7 @@ def opened(now: float = 0.0) -> tuple[Link, Link]:
 
 
 def test_handshake_opens_both_ends() -> None:
-    a, b = Link(HELLO_A, 0), Link(HELLO_B, 0)
+    a, b = LinkProtocol(HELLO_A, 0), LinkProtocol(HELLO_B, 0)
     assert b.receive_data(sent(a), 0) == [LinkOpened(HELLO_A)]
     assert a.receive_data(sent(b), 0) == [LinkOpened(HELLO_B)]
     a.send(Frame(FrameType.FLUSH, request=7))
@@ -59,8 +59,8 @@ def test_handshake_opens_both_ends() -> None:
 
 
 def test_frames_that_come_with_the_hello_are_not_lost() -> None:
-    data = wire(HELLO_B.frame()) + wire(Frame(FrameType.PAIR_STATUS, 10))
-    assert Link(HELLO_A, 0).receive_data(data, 0) == [
+    data = wire(HELLO_B.to_frame()) + wire(Frame(FrameType.PAIR_STATUS, 10))
+    assert LinkProtocol(HELLO_A, 0).receive_data(data, 0) == [
         LinkOpened(HELLO_B),
         Frame(FrameType.PAIR_STATUS, 10),
     ]
@@ -76,14 +76,14 @@ def test_frames_that_come_with_the_hello_are_not_lost() -> None:
     ],
 )
 def test_whoever_is_refused_is_told_why_and_both_ends_know(hello: Hello, reason: str) -> None:
-    a = Link(HELLO_A, 0)
+    a = LinkProtocol(HELLO_A, 0)
     sent(a)
-    assert a.receive_data(wire(hello.frame()), 0) == [LinkFailed(reason)]
+    assert a.receive_data(wire(hello.to_frame()), 0) == [LinkFailed(reason)]
     (refused,) = frames(a)
     assert (refused.type, bytes(refused.payload).decode()) == (FrameType.REFUSED, reason)
-    peer = Link(hello, 0)
+    peer = LinkProtocol(hello, 0)
     assert peer.receive_data(wire(refused), 0) == [LinkFailed(f"the other array refuses the link: {reason}")]
-    assert a.receive_data(wire(hello.frame()), 0) == peer.receive_data(wire(refused), 0) == []
+    assert a.receive_data(wire(hello.to_frame()), 0) == peer.receive_data(wire(refused), 0) == []
     assert a.next_deadline() is peer.next_deadline() is None
 
 
@@ -91,7 +91,7 @@ def test_whoever_is_refused_is_told_why_and_both_ends_know(hello: Hello, reason:
 def test_array_that_lost_its_memory_is_another_array(known: str | None, accepted: bool) -> None:
     """Its votes are gone with it: with its voice, an epoch could be decided twice (I1)."""
     hello = Hello("30096", "30095", (), identity="mine")
-    (event,) = Link(HELLO_A, 0, known).receive_data(wire(hello.frame()), 0)
+    (event,) = LinkProtocol(HELLO_A, 0, known).receive_data(wire(hello.to_frame()), 0)
     assert isinstance(event, LinkOpened if accepted else LinkFailed)
 
 
@@ -102,17 +102,17 @@ def test_array_that_lost_its_memory_is_another_array(known: str | None, accepted
         (wire(Frame(FrameType.ANSWER, request=1)), "ANSWER before HELLO"),
         (wire(Frame(FrameType.HELLO, payload=b"x")), "payload is not JSON"),
         (b"GET / HTTP/1.1\r\nHost: 127.0.0.1:3262\r\n\r\n", "not a remote-copy frame"),
-        (wire(HELLO_B.frame()) * 2, "a second HELLO"),
+        (wire(HELLO_B.to_frame()) * 2, "a second HELLO"),
     ],
 )
 def test_whatever_is_no_handshake_is_refused(data: bytes, reason: str) -> None:
-    (event,) = Link(HELLO_A, 0).receive_data(data, 0)
+    (event,) = LinkProtocol(HELLO_A, 0).receive_data(data, 0)
     assert isinstance(event, LinkFailed) and event.reason.startswith(reason)
 
 
 def test_a_peers_words_are_one_printable_line_of_bounded_length() -> None:
     refused = Frame(FrameType.REFUSED, payload=b"\x1b[2J\n" + b"x" * 10_000 + b"\xff")
-    (event,) = Link(HELLO_A, 0).receive_data(wire(refused), 0)
+    (event,) = LinkProtocol(HELLO_A, 0).receive_data(wire(refused), 0)
     assert isinstance(event, LinkFailed)
     assert event.reason.isprintable() and len(event.reason) < 400
 
@@ -130,9 +130,9 @@ def test_requests_that_are_done_are_told_together_and_in_their_place() -> None:
     a, b = opened()
     sent(a), sent(b)
     for request in (1, 2, 0xFFFFFFFF):
-        a.done(request)
+        a.acknowledge(request)
     a.send(Frame(FrameType.FLUSH, request=7))
-    a.done(4)
+    a.acknowledge(4)
     assert b.receive_data(sent(a), 0) == [
         RequestsDone((1, 2, 0xFFFFFFFF)),
         Frame(FrameType.FLUSH, request=7),
@@ -158,16 +158,16 @@ def test_silence_ends_the_link_and_pings_prevent_it() -> None:
             ping = sent(link, now)
             assert ping == wire(Frame(FrameType.PING))
             assert other.receive_data(ping, now) == []
-    assert now == 20 * PING_INTERVAL
-    assert a.handle_deadline(now + SILENCE_LIMIT - 0.01) == []
-    (event,) = a.handle_deadline(now + SILENCE_LIMIT)
+    assert now == 20 * PING_INTERVAL_SECONDS
+    assert a.handle_deadline(now + PEER_TIMEOUT_SECONDS - 0.01) == []
+    (event,) = a.handle_deadline(now + PEER_TIMEOUT_SECONDS)
     assert isinstance(event, LinkFailed) and "nothing heard" in event.reason
     assert a.next_deadline() is None and a.handle_deadline(now + 10) == []
 
 
 def test_deadlines_are_never_in_the_past_once_handled() -> None:
     """Else the timer would be called at once, again and again."""
-    for link in (Link(HELLO_A, 0), opened()[0]):
+    for link in (LinkProtocol(HELLO_A, 0), opened()[0]):
         now = 0.0
         while (deadline := link.next_deadline()) is not None:
             assert deadline > now or now == 0.0
@@ -177,11 +177,11 @@ def test_deadlines_are_never_in_the_past_once_handled() -> None:
 
 
 def test_no_hello_in_time_whatever_else_is_said() -> None:
-    link = Link(HELLO_A, 0)
-    hello = wire(HELLO_B.frame())
+    link = LinkProtocol(HELLO_A, 0)
+    hello = wire(HELLO_B.to_frame())
     for index in range(3):
         assert link.receive_data(hello[index : index + 1], float(index)) == []
-    (event,) = link.handle_deadline(SILENCE_LIMIT)
+    (event,) = link.handle_deadline(PEER_TIMEOUT_SECONDS)
     assert isinstance(event, LinkFailed) and "no HELLO" in event.reason
 
 
@@ -244,7 +244,7 @@ async def two_ends() -> AsyncIterator[tuple[End, End, int]]:
 def break_connection(end: End) -> None:
     assert end.transport._connection is not None
     end.down.clear()
-    end.transport._connection.hang_up("the test breaks it")
+    end.transport._connection.disconnect("the test breaks it")
 
 
 async def test_answers_find_their_requests() -> None:
@@ -263,7 +263,7 @@ async def test_what_is_unanswered_when_the_link_breaks_is_not_known_to_be_done()
         break_connection(a)
         with pytest.raises(LinkDown):
             await answer
-        assert not a.transport.up
+        assert not a.transport.is_up
         with pytest.raises(LinkDown):
             await a.transport.request(Frame(FrameType.WRITE))
         await asyncio.gather(a.up.wait(), b.up.wait())
@@ -289,38 +289,38 @@ async def test_answer_of_an_old_connection_is_none_on_the_new_one() -> None:
 @pytest.mark.parametrize(
     ("kind", "stretched", "seconds"),
     [
-        (FrameType.WRITE, False, LATE_SECONDS),
-        (FrameType.WRITE, True, HOSTS_WAIT_SECONDS),
-        (FrameType.FLUSH, True, LATE_SECONDS),
+        (FrameType.WRITE, False, DISK_STALL_SECONDS),
+        (FrameType.WRITE, True, STRETCHED_DISK_STALL_SECONDS),
+        (FrameType.FLUSH, True, DISK_STALL_SECONDS),
     ],
 )
 async def test_who_waits_for_a_medium_hears_so(kind: FrameType, stretched: bool, seconds: float) -> None:
     late: list[int] = []
     async with two_ends() as (a, b, _):
-        b.transport.is_stretched, b.transport.late = lambda pair: stretched, late.append
+        b.transport.is_stretched, b.transport.on_disk_stall = lambda pair: stretched, late.append
         b.let.clear()
         before = time.monotonic()
         answer = a.transport.request(Frame(kind, pair=7))
         await b.handling.get()
         connection = b.transport._connection
         assert connection is not None
-        b.transport.answer_late(connection, before + seconds - 0.1)
+        b.transport.time_out_stalled(connection, before + seconds - 0.1)
         assert not late
-        b.transport.answer_late(connection, time.monotonic() + seconds)
-        assert (await answer).flags == Answer.LATE and late == [7]
+        b.transport.time_out_stalled(connection, time.monotonic() + seconds)
+        assert (await answer).flags == Answer.DISK_STALLED and late == [7]
 
 
 @pytest.mark.parametrize("dials", [True, False])
 async def test_an_array_stays_away_until_it_wants_a_link_again(dials: bool, caplog: pytest.LogCaptureFixture) -> None:
     async with two_ends() as (a, b, _):
         end = a if dials else b
-        end.transport.stay_away("its disks do not answer")
+        end.transport.set_offline("its disks do not answer")
         await asyncio.gather(a.down.wait(), b.down.wait())
         caplog.clear()
         if not dials:
             await eventually(lambda: "its disks do not answer" in caplog.text, what="the other one dials in vain")
         assert not (a.up.is_set() or b.up.is_set())
-        end.transport.stay_away("")
+        end.transport.set_offline("")
         await asyncio.gather(a.up.wait(), b.up.wait())
 
 
@@ -351,7 +351,7 @@ async def test_new_link_waits_until_the_loss_of_the_old_one_is_dealt_with() -> N
         b.let_loss.clear()
         b.up.clear()
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
-        writer.write(wire(HELLO_A.frame()))
+        writer.write(wire(HELLO_A.to_frame()))
         received = b""
         while data := await reader.read(4096):
             received += data
@@ -373,7 +373,7 @@ async def test_stop_ends_what_waits_for_an_answer() -> None:
             await a.transport.stop()
             with pytest.raises(LinkDown):
                 await answer
-        assert not a.transport.up
+        assert not a.transport.is_up
 
 
 async def test_stranger_is_refused_and_the_link_stays() -> None:
@@ -385,12 +385,12 @@ async def test_stranger_is_refused_and_the_link_stays() -> None:
             received += data
         writer.close()
         assert FrameStream().receive_data(received)[-1].type is FrameType.REFUSED
-        assert a.transport.up and b.transport.up and b.events == ["opened"]
+        assert a.transport.is_up and b.transport.is_up and b.events == ["opened"]
 
 
 async def test_idle_link_stays_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(link_protocol, "PING_INTERVAL", 0.05)
-    monkeypatch.setattr(link_protocol, "SILENCE_LIMIT", 0.5)
+    monkeypatch.setattr(protocol, "PING_INTERVAL_SECONDS", 0.05)
+    monkeypatch.setattr(protocol, "PEER_TIMEOUT_SECONDS", 0.5)
     async with two_ends() as (a, b, _):
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(a.down.wait(), 1.2)
@@ -398,7 +398,7 @@ async def test_idle_link_stays_up(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_peer_that_falls_silent_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(link_protocol, "SILENCE_LIMIT", 0.1)  # shorter than the interval between pings
+    monkeypatch.setattr(protocol, "PEER_TIMEOUT_SECONDS", 0.1)  # shorter than the interval between pings
     async with two_ends() as (a, b, _):
         await asyncio.gather(a.down.wait(), b.down.wait())
 
@@ -407,5 +407,5 @@ def test_the_lower_serial_number_dials() -> None:
     async def nothing(_: object) -> None:
         return
 
-    assert LinkTransport(HELLO_A, lambda hello: None, nothing, nothing).dials
-    assert not LinkTransport(HELLO_B, lambda hello: None, nothing, nothing).dials
+    assert LinkTransport(HELLO_A, lambda hello: None, nothing, nothing).is_dialer
+    assert not LinkTransport(HELLO_B, lambda hello: None, nothing, nothing).is_dialer

@@ -9,12 +9,12 @@ from collections.abc import AsyncIterator
 import pytest
 
 from storage_model.nexus import ITNexus
-from storage_model.pair import PairRecord
-from storage_model.pair_state import PairState, PairVerb, Refusal
-from storage_model.protocol.copy_frames import FrameType
+from storage_model.pair.record import PairRecord
+from storage_model.pair.states import PairState, PairVerb, Refusal
+from storage_model.protocol.link_frames import FrameType
 from storage_model.volume import MediumFailure
-from target.remote_copy.half import WITHDRAWN_LIMIT
-from tests.unit.pair_in_memory import Pair, Site, answers_proposal, is_type, refusal
+from target.remote_copy.replica import MAX_WITHDRAWN_CLAIMS
+from tests.support.pair_in_memory import Pair, Site, answers_proposal, is_type, refusal
 
 
 @pytest.fixture
@@ -58,7 +58,7 @@ async def owner_without_the_link(pair: Pair) -> None:
 
 async def test_release_without_the_link_is_made_up_for_after_a_crash(pair: Pair) -> None:
     await owner_without_the_link(pair)
-    await pair.a.control.released(pair.a.nexus())
+    await pair.a.control.on_release(pair.a.nexus())
     await restart(pair.a)
     assert pair.a.owner == pair.a.nexus()
     await pair.connect()
@@ -75,7 +75,7 @@ async def test_owner_that_was_told_good_since_keeps_it_after_a_crash(pair: Pair,
         pair.wire.cut()
         await pair.quiet()
         assert await refusal(pair.a.claim()) is None  # voted for, in its own favour
-    await pair.a.control.released(pair.a.nexus())
+    await pair.a.control.on_release(pair.a.nexus())
     assert await refusal(pair.a.claim()) is None
     await restart(pair.a)
     await pair.connect()
@@ -84,7 +84,7 @@ async def test_owner_that_was_told_good_since_keeps_it_after_a_crash(pair: Pair,
 
 async def test_claim_is_not_told_good_before_a_restart_would_know_it(pair: Pair) -> None:
     await owner_without_the_link(pair)
-    await pair.a.control.released(pair.a.nexus())
+    await pair.a.control.on_release(pair.a.nexus())
     pair.a.disk.running.clear()
     claiming = asyncio.create_task(refusal(pair.a.claim()))
     await pair.quiet()
@@ -97,7 +97,7 @@ async def test_claim_is_not_told_good_before_a_restart_would_know_it(pair: Pair)
 async def test_claim_counts_that_comes_while_a_withdrawal_is_being_saved(pair: Pair) -> None:
     await owner_without_the_link(pair)
     pair.a.disk.running.clear()
-    releasing = asyncio.create_task(pair.a.control.released(pair.a.nexus()))
+    releasing = asyncio.create_task(pair.a.control.on_release(pair.a.nexus()))
     await pair.quiet()
     claiming = asyncio.create_task(refusal(pair.a.claim()))
     await pair.quiet()
@@ -139,10 +139,10 @@ async def test_withdrawal_is_durable_though_a_save_that_was_given_up_went_throug
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A request that takes too long is cancelled, and what it saves is not."""
-    half, nexus = pair.b.half, pair.b.nexus()
+    replica, nexus = pair.b.replica, pair.b.nexus()
     await pair.b.control.withdraw(nexus)
-    del half.withdrawn[nexus]  # it claims anew
-    saving = asyncio.create_task(pair.b.control.group.halves.save_swap_doubt(["quorum0"]))
+    del replica.withdrawn_claims[nexus]  # it claims anew
+    saving = asyncio.create_task(pair.b.control.group.replicas.save_swap_doubt(["quorum0"]))
     put = pair.b.disk.put
 
     def put_and_given_up(record: PairRecord) -> None:
@@ -167,8 +167,8 @@ async def test_withdrawal_that_could_not_be_saved_is_saved_when_it_comes_again(p
 
 
 async def test_oldest_withdrawal_is_forgotten_first(pair: Pair) -> None:
-    nexuses = [ITNexus(f"iqn.2026-11.org.pairvol:{number}", bytes(6)) for number in range(WITHDRAWN_LIMIT + 1)]
+    nexuses = [ITNexus(f"iqn.2026-11.org.pairvol:{number}", bytes(6)) for number in range(MAX_WITHDRAWN_CLAIMS + 1)]
     for nexus in nexuses:
         await pair.a.control.withdraw(nexus)
     await restart(pair.a)
-    assert pair.a.half.record.withdrawn == tuple(pair.a.half.withdrawn) == tuple(nexuses[1:])
+    assert pair.a.replica.record.withdrawn == tuple(pair.a.replica.withdrawn_claims) == tuple(nexuses[1:])

@@ -4,18 +4,18 @@ import asyncio
 
 import pytest
 
-from storage_model.pair import Owner, PairEpoch, PairRecord, PairRefused
-from storage_model.pair_request import PairRequest, forced_epoch
-from storage_model.pair_state import FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
-from storage_model.protocol.copy_frames import FrameType
+from storage_model.pair.record import Owner, PairEpoch, PairRecord, PairRefused
+from storage_model.pair.request import PairRequest, make_takeover_epoch
+from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
+from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut, encode_claim
 from storage_model.protocol.pair_status import StatusFlag
 from storage_model.standards.scsi_task import ScsiStatus
-from tests.unit.pair_in_memory import Pair, Site, is_type, refusal
-from tests.unit.reserving_hosts import Answer, Host
+from tests.support.pair_in_memory import Pair, Site, is_type, refusal
+from tests.support.reserving_hosts import Answer, Host
 
 RESERVE_6 = bytes((0x16, 0, 0, 0, 0, 0))
-AFTER = StatusFlag.OUTDATED | StatusFlag.PEER_OUTDATED | StatusFlag.SPLIT_BRAIN
+AFTER = StatusFlag.SUPERSEDED | StatusFlag.PEER_SUPERSEDED | StatusFlag.SPLIT_BRAIN
 
 
 def flags(site: Site) -> StatusFlag:
@@ -37,10 +37,10 @@ async def test_the_s_vol_becomes_a_p_vol_that_takes_writes() -> None:
     pair = await cut_pair(FenceLevel.DATA)
     b = pair.b
     await b.do(PairVerb.TAKEOVER)
-    assert (b.half.role, b.half.state) == (PairRole.P_VOL, PairState.PSUE)
+    assert (b.replica.role, b.replica.state) == (PairRole.P_VOL, PairState.PSUE)
     assert await b.read(0) == "both"
     assert await b.write(1, "b's")
-    assert flags(b) == StatusFlag.PEER_OUTDATED
+    assert flags(b) == StatusFlag.PEER_SUPERSEDED
     await pair.stop()
 
 
@@ -59,8 +59,8 @@ async def test_the_loser_is_outdated_when_the_link_returns_and_refuses_promotion
     await b.do(PairVerb.TAKEOVER)
     assert await b.write(1, "b's")
     await pair.connect()
-    assert (a.half.role, a.half.state) == (PairRole.S_VOL, PairState.PSUE)
-    assert (flags(a), flags(b)) == (StatusFlag.OUTDATED, StatusFlag.PEER_OUTDATED), "A wrote nothing"
+    assert (a.replica.role, a.replica.state) == (PairRole.S_VOL, PairState.PSUE)
+    assert (flags(a), flags(b)) == (StatusFlag.SUPERSEDED, StatusFlag.PEER_SUPERSEDED), "A wrote nothing"
     for site, verb in ((a, PairVerb.SWAP_RESYNC), (b, PairVerb.RESYNC), (a, PairVerb.RESYNC)):
         assert await refusal(site.do(verb)) is Refusal.SUSPENDED_BY_ERROR
     pair.wire.cut()
@@ -68,7 +68,7 @@ async def test_the_loser_is_outdated_when_the_link_returns_and_refuses_promotion
     assert await refusal(a.do(PairVerb.TAKEOVER)) is Refusal.OUTDATED
     await a.crash()
     await a.start()
-    assert flags(a) & StatusFlag.OUTDATED, "it is durable"
+    assert flags(a) & StatusFlag.SUPERSEDED, "it is durable"
     assert await refusal(a.do(PairVerb.TAKEOVER)) is Refusal.OUTDATED
     await pair.stop()
 
@@ -80,8 +80,8 @@ async def test_writes_of_both_are_a_split_brain_until_a_good_side_is_named(good:
     await b.do(PairVerb.TAKEOVER)
     assert await a.write(100, "a's") and await b.write(200, "b's")
     await pair.connect()
-    assert flags(a) == StatusFlag.OUTDATED | StatusFlag.SPLIT_BRAIN
-    assert flags(b) == StatusFlag.PEER_OUTDATED | StatusFlag.SPLIT_BRAIN
+    assert flags(a) == StatusFlag.SUPERSEDED | StatusFlag.SPLIT_BRAIN
+    assert flags(b) == StatusFlag.PEER_SUPERSEDED | StatusFlag.SPLIT_BRAIN
     assert (await a.medium(100), await a.medium(200)) == ("a's", ""), "nothing is merged"
     await b.do(PairVerb.RECOVER, good_side=good)
     await pair.until(PairState.PAIR)
@@ -89,8 +89,8 @@ async def test_writes_of_both_are_a_split_brain_until_a_good_side_is_named(good:
     for site in (a, b):
         assert (await site.medium(100), await site.medium(200)) == expected
         assert not flags(site)
-    assert b.half.role is PairRole.P_VOL
-    assert b.half.record.decided.fence is FenceLevel.NEVER
+    assert b.replica.role is PairRole.P_VOL
+    assert b.replica.record.committed.fence is FenceLevel.NEVER
     await pair.stop()
 
 
@@ -100,7 +100,7 @@ async def test_the_resync_brings_the_fence_level_back() -> None:
     await pair.connect()
     await pair.b.do(PairVerb.RECOVER, good_side=Side.P_VOL)
     await pair.until(PairState.PAIR)
-    assert pair.b.half.record.decided.fence is FenceLevel.DATA
+    assert pair.b.replica.record.committed.fence is FenceLevel.DATA
     await pair.stop()
 
 
@@ -108,9 +108,9 @@ async def test_a_p_vol_that_its_fence_level_holds_back_takes_writes_again() -> N
     pair = await cut_pair(FenceLevel.DATA)
     a = pair.a
     await a.do(PairVerb.TAKEOVER)
-    assert a.half.role is PairRole.P_VOL and await a.write(1, "a's")
+    assert a.replica.role is PairRole.P_VOL and await a.write(1, "a's")
     await pair.connect()
-    assert flags(pair.b) == StatusFlag.OUTDATED
+    assert flags(pair.b) == StatusFlag.SUPERSEDED
     await pair.stop()
 
 
@@ -125,8 +125,8 @@ async def test_both_by_force_are_never_joined(deleted_at: str) -> None:
     await pair.wire.connect()
     await pair.quiet()
     for site in (a, b):
-        assert flags(site) & StatusFlag.SPLIT_BRAIN and not site.half.connected
-        assert site.half.role is PairRole.P_VOL
+        assert flags(site) & StatusFlag.SPLIT_BRAIN and not site.replica.is_connected
+        assert site.replica.role is PairRole.P_VOL
         assert await refusal(site.do(PairVerb.RECOVER, good_side=Side.P_VOL)) is Refusal.PEER_UNREACHABLE
         assert await refusal(site.do(PairVerb.RECOVER, good_side=Side.S_VOL)) is Refusal.PEER_UNREACHABLE
     await (a if deleted_at == "wrong" else b).do(PairVerb.DELETE, force=True)  # told to the other one
@@ -159,14 +159,14 @@ async def test_both_by_force_are_never_joined_whichever_epoch_is_the_later_one(a
     await pair.a.do(PairVerb.TAKEOVER)  # above the epoch that it had voted for
     for _ in range(3 if ahead == "b" else 1):
         await pair.b.do(PairVerb.TAKEOVER)
-    numbers = [site.half.record.decided.epoch for site in (pair.a, pair.b)]
+    numbers = [site.replica.record.committed.epoch for site in (pair.a, pair.b)]
     assert (numbers[0] > numbers[1]) is (ahead == "a") and numbers[0] != numbers[1]
     assert await pair.a.write(100, "a's") and await pair.b.write(200, "b's")
     for _ in range(2):
         await pair.connect()
         for site in (pair.a, pair.b):
-            assert flags(site) == StatusFlag.PEER_OUTDATED | StatusFlag.SPLIT_BRAIN and not site.half.connected
-            assert site.half.role is PairRole.P_VOL and await site.write(300, "its hosts are served")
+            assert flags(site) == StatusFlag.PEER_SUPERSEDED | StatusFlag.SPLIT_BRAIN and not site.replica.is_connected
+            assert site.replica.role is PairRole.P_VOL and await site.write(300, "its hosts are served")
         pair.wire.cut()
         await pair.quiet()
     await pair.connect()
@@ -193,7 +193,7 @@ async def test_a_takeover_that_is_not_yet_durable_when_the_link_is_back_keeps_th
     taking_over = asyncio.create_task(a.do(PairVerb.TAKEOVER))
     await pair.quiet()  # it waits for the disk
     await pair.connect()
-    assert b.half.connected and not a.half.connected
+    assert b.replica.is_connected and not a.replica.is_connected
     recovering = None
     a.disk.running.set()
     if proposed:
@@ -203,7 +203,11 @@ async def test_a_takeover_that_is_not_yet_durable_when_the_link_is_back_keeps_th
     if recovering is not None:
         assert await recovering in (Refusal.NO_VOTE, Refusal.PEER_UNREACHABLE)
     for site in (a, b):
-        assert site.half.role is PairRole.P_VOL and flags(site) & StatusFlag.SPLIT_BRAIN and not site.half.connected
+        assert (
+            site.replica.role is PairRole.P_VOL
+            and flags(site) & StatusFlag.SPLIT_BRAIN
+            and not site.replica.is_connected
+        )
     await pair.wire.stop()  # and no check of I1: by force at both arrays, an epoch has two values
 
 
@@ -218,7 +222,11 @@ async def test_a_half_left_behind_that_an_operator_insists_on_does_not_demote_th
     assert await a.write(100, "a's") and await b.write(200, "b's")
     await pair.connect()
     for site in (a, b):
-        assert site.half.role is PairRole.P_VOL and flags(site) & StatusFlag.SPLIT_BRAIN and not site.half.connected
+        assert (
+            site.replica.role is PairRole.P_VOL
+            and flags(site) & StatusFlag.SPLIT_BRAIN
+            and not site.replica.is_connected
+        )
     assert (await a.medium(200), await b.medium(100)) == ("", "")
     await pair.stop()
 
@@ -256,11 +264,11 @@ async def test_a_vote_that_may_be_decided_at_the_other_array_does_not_meet_the_f
     pair.wire.cut_at(is_type(FrameType.PROPOSE), delivered=False)
     assert await refusal(a.do(PairVerb.RESYNC)) is Refusal.NO_VOTE
     await pair.quiet()
-    assert a.half.in_doubt
+    assert a.replica.is_in_doubt
     await b.do(PairVerb.TAKEOVER)
     await pair.connect()
-    assert not a.half.in_doubt and a.half.role is PairRole.S_VOL
-    assert a.half.record.decided == b.half.record.decided
+    assert not a.replica.is_in_doubt and a.replica.role is PairRole.S_VOL
+    assert a.replica.record.committed == b.replica.record.committed
     await pair.stop()
 
 
@@ -287,22 +295,22 @@ def test_a_half_that_was_never_complete_needs_more_than_force() -> None:
     broken_off = PairRecord(decided, PairState.PSUE)
     request = PairRequest(PairVerb.TAKEOVER, "b")
     with pytest.raises(PairRefused) as error:
-        forced_epoch(broken_off, request, other_serial="a")
+        make_takeover_epoch(broken_off, request, other_serial="a")
     assert error.value.refusal is Refusal.OUTDATED
     insisted = PairRequest(PairVerb.TAKEOVER, "b", force=True)
-    assert forced_epoch(broken_off, insisted, other_serial="a").p_serial == "b"
-    assert forced_epoch(broken_off, PairRequest(PairVerb.TAKEOVER, "a"), other_serial="b").outdated == "b"
+    assert make_takeover_epoch(broken_off, insisted, other_serial="a").p_serial == "b"
+    assert make_takeover_epoch(broken_off, PairRequest(PairVerb.TAKEOVER, "a"), other_serial="b").superseded == "b"
 
 
 def test_the_number_is_above_what_was_voted_for() -> None:
     decided, voted = PairEpoch(5, "a", PairState.PSUS), PairEpoch(6, "b", PairState.COPY)
-    record = PairRecord(decided, PairState.PSUE, voted, equal=True)
-    assert forced_epoch(record, PairRequest(PairVerb.TAKEOVER, "a"), other_serial="b").epoch == 7
+    record = PairRecord(decided, PairState.PSUE, voted, was_in_sync=True)
+    assert make_takeover_epoch(record, PairRequest(PairVerb.TAKEOVER, "a"), other_serial="b").epoch == 7
 
 
 def test_an_epoch_with_an_outdated_half_can_be_read_back() -> None:
     pair = Pair()
-    value = PairEpoch(9, "b", PairState.PSUE, owner=Owner("b", pair.b.nexus()), outdated="a")
+    value = PairEpoch(9, "b", PairState.PSUE, owner=Owner("b", pair.b.nexus()), superseded="a")
     assert PairEpoch.decode(value.encode()) == value
     plain = PairEpoch(9, "b", PairState.PSUE)
     assert "outdated" not in plain.encode(), "as arrays wrote it before there was a forced takeover"

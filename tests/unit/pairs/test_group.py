@@ -6,13 +6,13 @@ from dataclasses import replace
 
 import pytest
 
-from storage_model.pair import PairRefused
-from storage_model.pair_state import FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
-from storage_model.protocol.ballot_frames import Proposal
-from storage_model.protocol.copy_frames import Answer, Frame, FrameType
+from storage_model.pair.record import PairRefused
+from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
+from storage_model.protocol.link_frames import Answer, Frame, FrameType
+from storage_model.protocol.proposal_frames import Proposal
 from storage_model.volume import MediumFailure
-from tests.unit.group_in_memory import Group, GroupSite, answers_group_proposal
-from tests.unit.pair_in_memory import Condition, Site, is_type, refusal
+from tests.support.group_in_memory import Group, GroupSite, answers_group_proposal
+from tests.support.pair_in_memory import Condition, Site, is_type, refusal
 
 PAIRS = ("data", "index", "log")
 
@@ -69,7 +69,7 @@ async def test_takeover_of_a_group_swaps_all_its_pairs(group: Group, suspended: 
 
 async def test_refused_by_one_pair_is_refused_for_all(group: Group) -> None:
     await group.mirror()
-    await group.a.members["log"].half.suspend("a fault")
+    await group.a.members["log"].replica.suspend("a fault")
     assert group.a.states == {(PairRole.P_VOL, PairState.PSUE)}
     await group.a.members["data"].do(PairVerb.RECOVER, good_side=Side.P_VOL)
     await group.quiet()
@@ -149,7 +149,7 @@ async def test_group_in_doubt_is_decided_as_voted(group: Group, lost: str, crash
     group.wire.cut_at(trap, delivered=False)
     assert await refusal(group.b.do(PairVerb.SWAP_RESYNC)) is Refusal.NO_VOTE
     await group.quiet()
-    assert all(member.half.in_doubt for member in group.a.members.values())
+    assert all(member.replica.is_in_doubt for member in group.a.members.values())
     assert await refusal(group.a.members["data"].do(PairVerb.RESYNC)) is Refusal.IN_DOUBT
     if crashed is not None:
         site = {"a": group.a, "b": group.b}[crashed]
@@ -171,18 +171,18 @@ async def test_proposal_for_one_pair_that_comes_late_does_not_resolve_its_groups
     group.wire.cut_at(answers_group_proposal(group), delivered=False)
     assert await refusal(group.b.do(PairVerb.SWAP_RESYNC)) is Refusal.NO_VOTE
     await group.quiet()
-    before = {name: member.half.record for name, member in group.a.members.items()}
+    before = {name: member.replica.record for name, member in group.a.members.items()}
     there = group.b.members["data"]
-    decided = there.half.record.decided
-    assert all(record.accepted is not None and record.decided.epoch < decided.epoch for record in before.values())
-    marks = {"data": there.control.pair.resync.packed_marks()}
-    group.a.members["data"].half.peer = there.offer
-    following = replace(decided, epoch=decided.epoch + 1) if asks == "the next epoch" else before["data"].decided
+    decided = there.replica.record.committed
+    assert all(record.prepared is not None and record.committed.epoch < decided.epoch for record in before.values())
+    marks = {"data": there.control.pair.resync.compress_bitmap()}
+    group.a.members["data"].replica.peer_pair = there.offer
+    following = replace(decided, epoch=decided.epoch + 1) if asks == "the next epoch" else before["data"].committed
     late = Proposal({"data": following}, {"data": decided}, marks).encode()
-    reply = await group.a.members["data"].control.group.votes.give_vote(Frame(FrameType.PROPOSE, payload=late))
+    reply = await group.a.members["data"].control.group.votes.handle_proposal(Frame(FrameType.PROPOSE, payload=late))
     assert reply.flags == (Answer.REFUSED if asks == "the next epoch" else Answer.DONE)
-    assert {name: member.half.record for name, member in group.a.members.items()} == before
-    group.a.members["data"].half.peer = None
+    assert {name: member.replica.record for name, member in group.a.members.items()} == before
+    group.a.members["data"].replica.peer_pair = None
     await group.connect()
     group.check_one_side()
     group.check_p_vols(group.b)
@@ -190,7 +190,7 @@ async def test_proposal_for_one_pair_that_comes_late_does_not_resolve_its_groups
 
 async def until_p_vol(site: Site) -> None:
     for _ in range(200):
-        if site.half.role is PairRole.P_VOL:
+        if site.replica.role is PairRole.P_VOL:
             return
         await asyncio.sleep(0)
     pytest.fail("it did not become the P-VOL")
@@ -224,7 +224,7 @@ async def test_crash_at_any_moment_of_a_takeover(group: Group, crashed: str, tur
     site = {"a": group.a, "b": group.b}[crashed]
     end = await group.crash_amid(site, PairVerb.SWAP_RESYNC, turns)
     for each in (group.a, group.b):
-        assert len({member.disk.record.decided.epoch for member in each.members.values()}) == 1, "I9"
+        assert len({member.disk.record.committed.epoch for member in each.members.values()}) == 1, "I9"
         each.impatient.clear()
     await site.start()
     await group.connect()
@@ -268,7 +268,7 @@ async def test_transaction_that_fails_changes_no_pair(group: Group, failing: str
 async def test_a_request_that_nobody_waits_for_any_more_changes_nothing(group: Group) -> None:
     await group.suspend()
     before = group.a.epochs
-    async with group.a.members["log"].half.changing:
+    async with group.a.members["log"].replica.change_lock:
         asking = asyncio.create_task(refusal(group.a.do(PairVerb.RESYNC)))
         await group.quiet()
         group.a.impatient.set()
@@ -315,7 +315,7 @@ async def test_force_at_the_voter_voids_a_vote_that_nobody_heard_of(group: Group
     assert not group.a.in_doubt and not group.b.in_doubt
     assert group.a.epochs == group.b.epochs
     for pair, member in group.b.members.items():
-        assert (member.half.role is PairRole.P_VOL) is (pair in pairs)
+        assert (member.replica.role is PairRole.P_VOL) is (pair in pairs)
 
 
 @pytest.mark.parametrize("wrong", ["a", "b"])
@@ -332,7 +332,9 @@ async def test_pairs_taken_over_at_both_arrays_stay_apart_whichever_epoch_is_the
     await group.connect()
     for site in (group.a, group.b):
         assert site.states == {(PairRole.P_VOL, PairState.PSUE)}
-        assert all(member.half.split_brain and not member.half.connected for member in site.members.values())
+        assert all(
+            member.replica.saw_split_brain and not member.replica.is_connected for member in site.members.values()
+        )
     await (group.a if wrong == "a" else group.b).do(PairVerb.DELETE, force=True)
     await group.until(PairState.SMPL)
     await group.a.do(PairVerb.CREATE)
@@ -350,7 +352,7 @@ async def test_a_fault_of_one_pair_suspends_all_before_its_write_is_acknowledged
     if fault == "s_vol":
         await break_medium(group.b, "data")
     elif fault == "s_side":
-        await group.b.members["data"].half.suspend("a fault there")
+        await group.b.members["data"].replica.suspend("a fault there")
     else:
         await break_medium(group.a, "data")
     try:
@@ -423,7 +425,7 @@ async def test_claim_loses_where_one_pair_cannot_be_taken_over(with_quorum: Grou
     group = with_quorum
     await group.mirror()
     await group.a.members["quorum"].do(PairVerb.SPLIT)
-    await group.a.members["log"].half.suspend("a fault")
+    await group.a.members["log"].replica.suspend("a fault")
     before = group.b.epochs
     assert await refusal(group.b.members["quorum"].claim()) is Refusal.SUSPENDED_BY_ERROR
     assert group.b.epochs == before
@@ -468,6 +470,6 @@ async def test_a_group_that_is_another_at_the_other_array_stays_apart(group: Gro
     group.wire.up = True
     group.a.link_opened(offers)
     await group.quiet()
-    assert not any(member.half.connected for member in group.a.members.values())
+    assert not any(member.replica.is_connected for member in group.a.members.values())
     assert await refusal(group.a.do(PairVerb.RECOVER, good_side=Side.P_VOL)) is Refusal.NOT_CONFIGURED
     group.wire.up = False

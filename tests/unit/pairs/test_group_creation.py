@@ -6,14 +6,14 @@ from dataclasses import replace
 
 import pytest
 
-from storage_model.pair import PairRefused
-from storage_model.pair_state import FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
-from storage_model.protocol.copy_frames import FrameType
+from storage_model.pair.record import PairRefused
+from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
+from storage_model.protocol.link_frames import FrameType
 from storage_model.volume import MediumFailure
-from tests.unit.group_in_memory import Group, answers_group_proposal
-from tests.unit.pair_in_memory import is_type, refusal
+from tests.support.group_in_memory import Group, answers_group_proposal
+from tests.support.pair_in_memory import is_type, refusal
+from tests.support.reserving_hosts import GOOD, host
 from tests.unit.pairs.test_group import runs_out
-from tests.unit.reserving_hosts import GOOD, host
 
 PAIRS = {"data": False, "log": False, "quorum": True}
 SMPL = {(PairRole.SMPL, PairState.SMPL)}
@@ -68,21 +68,21 @@ async def test_created_and_deleted_in_one_transaction_each(group: Group, at: str
     await group.until(PairState.SMPL)
     assert group.a.epochs == group.b.epochs == dict.fromkeys(PAIRS, 2)
     for each in (group.a, group.b):
-        transactions = [[r for r in records.values() if r.state is r.decided.state] for records in each.transactions]
-        decided = [records for records in transactions if records and not any(r.accepted for r in records)]
+        transactions = [[r for r in records.values() if r.state is r.committed.state] for records in each.transactions]
+        decided = [records for records in transactions if records and not any(r.prepared for r in records)]
         assert [len(records) for records in decided] == [len(PAIRS)] * 2
-        assert not any(len(member.half.marks) for member in each.members.values())
+        assert not any(len(member.replica.dirty) for member in each.members.values())
 
 
 async def test_each_pair_has_its_own_fence_level_unless_one_is_asked_for(group: Group) -> None:
     for site in (group.a, group.b):
         log = site.members["log"]
-        log.identity = log.half.identity = replace(log.identity, fence=FenceLevel.STATUS)
+        log.identity = log.replica.identity = replace(log.identity, fence=FenceLevel.STATUS)
     group.wire.cut()
     await group.connect()
 
     def fences() -> list[FenceLevel]:
-        return [member.half.record.decided.fence for member in group.b.members.values()]
+        return [member.replica.record.committed.fence for member in group.b.members.values()]
 
     await group.b.do(PairVerb.CREATE, no_copy=True)
     assert fences() == [FenceLevel.NEVER, FenceLevel.STATUS, FenceLevel.NEVER]
@@ -106,9 +106,9 @@ async def test_one_volume_that_cannot_be_paired_keeps_all_from_it(
         return outcome
 
     for array in (site, other):
-        array.members["log"].half.busy = lambda: True  # it is being formatted
+        array.members["log"].replica.is_busy = lambda: True  # it is being formatted
         assert await refused() is Refusal.BUSY
-        array.members["log"].half.busy = lambda: False
+        array.members["log"].replica.is_busy = lambda: False
     group.wire.cut()
     await group.quiet()
     assert await refused() is Refusal.PEER_UNREACHABLE
@@ -143,7 +143,7 @@ async def test_one_pair_that_is_in_use_keeps_all_from_being_deleted(group: Group
     await group.b.do(PairVerb.DELETE, force=True)
     await group.until(PairState.SMPL)
     for site in (group.a, group.b):
-        assert not site.members["log"].reservations.in_use and not site.members["log"].disk.reservations.in_use
+        assert not site.members["log"].reservations.is_in_use and not site.members["log"].disk.reservations.is_in_use
 
 
 async def test_p_vols_at_both_arrays_are_deleted_one_by_one(group: Group) -> None:
@@ -167,7 +167,7 @@ async def test_in_doubt_it_is_decided_as_voted(group: Group, verb: PairVerb, los
     group.wire.cut_at(trap, delivered=False)
     assert await refusal(group.b.do(verb)) is Refusal.NO_VOTE
     await group.quiet()
-    assert all(member.half.in_doubt for member in group.a.members.values())
+    assert all(member.replica.is_in_doubt for member in group.a.members.values())
     if crashed is not None:
         site = {"a": group.a, "b": group.b}[crashed]
         await site.crash()
@@ -186,7 +186,7 @@ async def test_crash_at_any_moment(group: Group, verb: PairVerb, crashed: str, t
     site = {"a": group.a, "b": group.b}[crashed]
     end = await group.crash_amid(site, verb, turns)
     for each in (group.a, group.b):
-        assert len({member.disk.record.decided for member in each.members.values()}) == 1, "I9"
+        assert len({member.disk.record.committed for member in each.members.values()}) == 1, "I9"
         each.impatient.clear()
     await site.start()
     await group.connect()
@@ -250,7 +250,7 @@ async def test_split_brain_is_undone_by_deleting_one_side() -> None:
     for site in (group.a, group.b):
         await site.do(PairVerb.TAKEOVER)
     await group.connect()
-    assert all(member.half.split_brain for site in (group.a, group.b) for member in site.members.values())
+    assert all(member.replica.saw_split_brain for site in (group.a, group.b) for member in site.members.values())
     await group.b.do(PairVerb.DELETE, force=True)
     await group.quiet()
     assert group.a.states == group.b.states == SMPL

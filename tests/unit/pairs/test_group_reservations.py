@@ -6,12 +6,12 @@ from dataclasses import dataclass
 
 import pytest
 
-from storage_model.pair_state import FenceLevel, PairRole, PairState, PairVerb, Refusal
-from storage_model.protocol.copy_frames import FrameType
+from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb, Refusal
+from storage_model.protocol.link_frames import FrameType
 from storage_model.volume import MediumFailure
-from tests.unit.group_in_memory import Group
-from tests.unit.pair_in_memory import Site, is_type, refusal
-from tests.unit.reserving_hosts import (
+from tests.support.group_in_memory import Group
+from tests.support.pair_in_memory import Site, is_type, refusal
+from tests.support.reserving_hosts import (
     CLEAR,
     GOOD,
     IN_DOUBT,
@@ -125,7 +125,7 @@ async def test_what_is_in_doubt_is_settled_when_the_link_is_back(group: Group, d
     await data.holds(data.at_a)
     group.wire.cut_at(is_type(FrameType.RESERVATION), delivered=delivered)
     assert await data.at_b.preempt(data.at_a) == NO_VOTE
-    assert data.a.reservations.record.accepted is not None
+    assert data.a.reservations.record.prepared is not None
     await group.connect()
     assert equal_tables(data).generation == 3
     assert data.at_b.let_in and not data.at_a.let_in
@@ -145,7 +145,7 @@ async def test_after_a_takeover_by_force_the_tables_there_count(group: Group, da
     quorum = taker.members["quorum"]
     await taker.do(PairVerb.TAKEOVER, "quorum", claim=quorum.nexus())
     assert quorum.owner == quorum.nexus()
-    assert data.a.lu.reservation.doubtful is None or at == "b"
+    assert data.a.lu.reservation.in_doubt is None or at == "b"
     assert await mine.keys() == ((3, [0xA]) if at == "a" else (2, [0xA, 0xB]))
     assert await host(mine.site, "x", 0xE).register() is GOOD  # alone
     await group.connect()

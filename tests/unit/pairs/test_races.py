@@ -13,10 +13,10 @@ from collections.abc import Awaitable, Callable, Coroutine
 import pytest
 
 from storage_model.errors import CheckCondition
-from storage_model.pair import PairRefused
-from storage_model.pair_state import FenceLevel, PairRole, PairState, PairVerb
+from storage_model.pair.record import PairRefused
+from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb
 from storage_model.volume import VolumeError
-from tests.unit.pair_in_memory import Pair, Site
+from tests.support.pair_in_memory import Pair, Site
 
 STEPS = 30
 LBAS = (0, 1, 200, 900)
@@ -91,9 +91,9 @@ class Race:
             return
         if control is not site.control:
             return  # crashed meanwhile: the session is gone, and the host hears nothing
-        self.told.append(f"{me} GOOD, epoch {site.half.record.decided.epoch}")
-        decided = site.half.record.decided
-        assert decided.owned_by(site.serial, site.nexus(host)), f"I2: GOOD, but {decided}: {self.told}"
+        self.told.append(f"{me} GOOD, epoch {site.replica.record.committed.epoch}")
+        decided = site.replica.record.committed
+        assert decided.is_owned_by(site.serial, site.nexus(host)), f"I2: GOOD, but {decided}: {self.told}"
         for other, doubts in self.believers.items():
             assert other == me or doubts, f"I3: {me} and {other} both believe: {self.told}"
         self.believers = {me: self.split_in_doubt}
@@ -104,7 +104,7 @@ class Race:
             return
         self.told.append(f"{site.name} {host} releases")
         self.believers.pop((site.name, host), None)
-        self.spawn(site.control.released(site.nexus(host)), f"{site.name} {host}")
+        self.spawn(site.control.on_release(site.nexus(host)), f"{site.name} {host}")
 
     async def write(self) -> None:
         site, lba = self.site(), self.random.choice(LBAS)
@@ -177,7 +177,7 @@ class Race:
 
     async def recover(self) -> None:
         await self.pair.connect()
-        if self.pair.p_vol.half.state is PairState.PSUE:
+        if self.pair.p_vol.replica.state is PairState.PSUE:
             self.told.append("recover")
             with contextlib.suppress(PairRefused, AssertionError):
                 await asyncio.wait_for(self.pair.recover(), 5)
@@ -197,9 +197,9 @@ class Race:
         for site in (pair.a, pair.b):
             site.impatient.clear()
         await pair.quiet()
-        a, b = pair.a.half, pair.b.half
-        assert a.record.decided == b.record.decided, self.told
-        assert not a.in_doubt and not b.in_doubt, self.told
+        a, b = pair.a.replica, pair.b.replica
+        assert a.record.committed == b.record.committed, self.told
+        assert not a.is_in_doubt and not b.is_in_doubt, self.told
         if a.state is PairState.PSUE or b.state is PairState.PSUE:
             await pair.recover()
         if a.state is PairState.PSUS:

@@ -6,16 +6,16 @@ from dataclasses import dataclass
 
 import pytest
 
-from storage_model.pair_reservation import SECOND_ARRAY
-from storage_model.pair_state import FenceLevel, PairState, PairVerb, Refusal
-from storage_model.protocol.copy_frames import Answer as LinkAnswer
-from storage_model.protocol.copy_frames import Frame, FrameType
-from storage_model.reservation_order import ReservationOrder
+from storage_model.pair.states import FenceLevel, PairState, PairVerb, Refusal
+from storage_model.protocol.link_frames import Answer as LinkAnswer
+from storage_model.protocol.link_frames import Frame, FrameType
+from storage_model.reservations.replicated import SECOND_ARRAY_PORT_OFFSET
+from storage_model.reservations.request import PrOutRequest
 from storage_model.standards.scsi_cdb import PersistentReserveOut
 from storage_model.standards.scsi_persistent_reservation import BasicParameters, MoveParameters, TransportId
 from storage_model.volume import MediumFailure
-from tests.unit.pair_in_memory import Pair, is_type, refusal
-from tests.unit.reserving_hosts import (
+from tests.support.pair_in_memory import Pair, is_type, refusal
+from tests.support.reserving_hosts import (
     CLEAR,
     CONFLICT,
     EXCLUSIVE_ACCESS,
@@ -101,7 +101,10 @@ async def test_equal_nexuses_of_the_two_arrays_are_different_ones(at: Setting) -
     assert await paths[1].out(RELEASE, kind=EXCLUSIVE_ACCESS) is CONFLICT
     assert [nexus.target_port for nexus in equal_tables(at.pair).registrations] == [1]
     assert await paths[1].register() is GOOD
-    assert sorted(nexus.target_port for nexus in equal_tables(at.pair).registrations) == [1, SECOND_ARRAY + 1]
+    assert sorted(nexus.target_port for nexus in equal_tables(at.pair).registrations) == [
+        1,
+        SECOND_ARRAY_PORT_OFFSET + 1,
+    ]
     # Each array's own ports are those of its VPD pages, the other one's are above them.
     for path in paths:
         assert path.nexus in path.site.lu.reservation.persistent.registrations
@@ -112,7 +115,7 @@ async def test_all_target_ports_are_those_of_the_array_that_was_asked(at: Settin
         site.server.port_groups.replace(dict.fromkeys((1, 2), site.server.port_groups.state(1)))
     assert await at.b.out(REGISTER, 0xB, key=0, all_ports=True) is GOOD
     ports = sorted(nexus.target_port for nexus in equal_tables(at.pair).registrations)
-    assert ports == [SECOND_ARRAY + 1, SECOND_ARRAY + 2]
+    assert ports == [SECOND_ARRAY_PORT_OFFSET + 1, SECOND_ARRAY_PORT_OFFSET + 2]
 
 
 async def test_others_are_registered_and_given_the_reservation_by_name(at: Setting) -> None:
@@ -320,7 +323,7 @@ async def test_cut_at_every_frame(at: Setting, winner: str, kind: FrameType, del
         assert first.let_in and not second.let_in
     else:
         assert answer in (NO_VOTE, UNREACHABLE)
-    if at.pair.a.reservations.record.accepted is not None:
+    if at.pair.a.reservations.record.prepared is not None:
         assert not at.a.let_in  # neither the old holder there, nor the new one
         # The P-VOL's array decides alone; who lost its registration by that hears of it.
         reader = host(at.pair.a, "reader", 0xE)
@@ -453,7 +456,7 @@ async def test_without_a_pair_there_is_no_table(at: Setting) -> None:
     await at.pair.quiet()
     for each in (at.a, at.b):
         assert await each.hears() == [0x2A03]
-        assert each.site.disk.reservations.decided.number == 0
+        assert each.site.disk.reservations.committed.number == 0
         assert await each.register() == (5, 0x8001)
     await at.pair.a.do(PairVerb.CREATE)
     await at.pair.until(PairState.PAIR)
@@ -556,7 +559,7 @@ async def test_an_owner_and_registrations_exclude_each_other(quorum: Setting) ->
     await quorum.pair.until(PairState.PAIR)
     for each in (quorum.a, quorum.b):
         assert await each.register() is CONFLICT
-    await quorum.pair.a.control.released(quorum.pair.a.nexus())
+    await quorum.pair.a.control.on_release(quorum.pair.a.nexus())
     await quorum.pair.until(PairState.PSUS)
     assert await quorum.b.register() is GOOD
     for site in (quorum.pair.a, quorum.pair.b):
@@ -579,7 +582,7 @@ async def test_a_claim_and_a_registration_at_once(quorum: Setting, claims: str, 
     await quorum.pair.quiet()
     assert sorted(ends) == [False, True]
     assert bool(equal_tables(quorum.pair).registrations) is ends[1]
-    assert (quorum.pair.a.half.record.decided.owner is not None) is ends[0]
+    assert (quorum.pair.a.replica.record.committed.owner is not None) is ends[0]
 
 
 async def test_reserve_at_one_array_keeps_registrations_from_both(at: Setting) -> None:
@@ -637,7 +640,7 @@ async def test_orders_beyond_the_limit_wait_at_their_own_array(at: Setting) -> N
 
 
 async def test_an_order_in_the_name_of_this_arrays_own_nexus_cuts_the_link(at: Setting) -> None:
-    order = ReservationOrder(at.a.nexus, 1, PersistentReserveOut.REGISTER, 0, bytes(24), (1,), first_port=0)
+    order = PrOutRequest(at.a.nexus, 1, PersistentReserveOut.REGISTER, 0, bytes(24), (1,), port_offset=0)
     at.pair.wire.carry(at.pair.b, Frame(FrameType.RESERVE_OUT, at.pair.a.ldev, payload=order.encode().encode()))
     await at.pair.quiet()
     (error,) = at.pair.wire.errors

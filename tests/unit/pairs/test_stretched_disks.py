@@ -7,14 +7,14 @@ from functools import partial
 
 import pytest
 
-from storage_model.pair_state import PairRole, PairState, PairVerb, Refusal
+from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer, MediumFailure, SpaceExhausted
-from target.remote_copy.watched_medium import PATIENCE_BEATS
-from tests.eventually import eventually
-from tests.unit.pair_in_memory import BLOCK, HeldVolume, Site, block, refusal
+from target.remote_copy.disk_watchdog import IO_TIMEOUT_TICKS
+from tests.support.eventually import eventually
+from tests.support.pair_in_memory import BLOCK, HeldVolume, Site, block, refusal
+from tests.support.stretched_in_memory import Registers, Stretched, execute, read, stretched_pair, try_on, write
 from tests.unit.remote_copy.test_paired_volume import DirectHeldVolume
-from tests.unit.stretched_in_memory import Registers, Stretched, execute, read, stretched_pair, try_on, write
 
 _FLUSH = "35000000000000000000"
 _READ_1 = "28000000000100000100"
@@ -22,8 +22,8 @@ _READ_1 = "28000000000100000100"
 
 def waits_in_vain(site: Site) -> None:
     """As long as an array waits for a disk."""
-    for _ in range(PATIENCE_BEATS + 1):
-        site.half.medium.beat()
+    for _ in range(IO_TIMEOUT_TICKS + 1):
+        site.replica.watched_disk.tick()
 
 
 async def hanging(pair: Stretched, site: Site) -> None:
@@ -44,7 +44,7 @@ async def test_the_disk_of_the_p_vol_hangs(host: str) -> None:
         await hanging(pair, pair.a)
         outcome = await late
         assert outcome.status is ScsiStatus.CHECK_CONDITION and outcome.sense[12:14] == b"\x04\x0a"
-        await eventually(lambda: pair.b.half.role is PairRole.P_VOL, what="the other disk in its place")
+        await eventually(lambda: pair.b.replica.role is PairRole.P_VOL, what="the other disk in its place")
         for where in (pair.a, pair.b):
             await try_on(pair, where, 1, f"new at {where.name}")
         assert await read(pair.a, 1) == "new at b"
@@ -64,13 +64,13 @@ async def test_the_disk_of_the_s_vol_hangs() -> None:
         await hanging(pair, pair.b)
         outcome = await reading
         assert outcome.status is ScsiStatus.GOOD or outcome.sense[12:14] == b"\x04\x0a"
-        await eventually(lambda: pair.a.half.state is PairState.PSUE, what="A alone")
+        await eventually(lambda: pair.a.replica.state is PairState.PSUE, what="A alone")
         for site in (pair.a, pair.b):
             await try_on(pair, site, 1, f"new at {site.name}")
             assert await read(site, 1) == f"new at {site.name}"
         disk.hold_reads.set()
         await pair.armed()
-        assert pair.a.half.role is PairRole.P_VOL and await pair.b.medium(1) == "new at b"
+        assert pair.a.replica.role is PairRole.P_VOL and await pair.b.medium(1) == "new at b"
 
 
 async def test_both_disks_hang() -> None:
@@ -136,7 +136,7 @@ async def test_a_write_on_the_event_loop_holds_up_no_other_command() -> None:
     disk = pair.a.disk.volume
     assert isinstance(disk, DirectHeldVolume)
     disk.taken.clear()
-    soon = pair.a.volume.write_soon(BLOCK, block("new"), "done")
+    soon = pair.a.volume.submit_write(BLOCK, block("new"), "done")
     assert soon is not None and not disk.taken
     assert await soon == "done" and disk.taken
     await pair.stop()
@@ -173,7 +173,7 @@ async def test_a_block_that_cannot_be_read(bad: str, caplog: pytest.LogCaptureFi
         page = await execute(site, "28000000000800000800")
         assert bytes(page.data_in)[BLOCK : BLOCK + 4] == b"data"
         assert await site.medium(9) == "data", "written anew"
-        assert pair.a.half.state is pair.b.half.state is PairState.PAIR
+        assert pair.a.replica.state is pair.b.replica.state is PairState.PAIR
 
 
 async def test_a_block_that_neither_can_read() -> None:
@@ -203,8 +203,8 @@ async def test_a_disk_that_cannot_flush(site_of: Callable[[Stretched], Site]) ->
 async def test_a_p_vol_that_has_stopped_the_mirror_flushes_for_an_s_vol_that_does_not_know_yet() -> None:
     """Each new try of a disk that cannot flush ends so: its array's hosts would be told to try again for ever."""
     async with stretched_pair() as pair:
-        await pair.a.control.group.halves.stop(pair.a.half, "the other disk cannot flush")
-        assert (pair.a.half.state, pair.b.half.state) == (PairState.PSUE, PairState.PAIR)
+        await pair.a.control.group.replicas.stop_mirroring(pair.a.replica, "the other disk cannot flush")
+        assert (pair.a.replica.state, pair.b.replica.state) == (PairState.PSUE, PairState.PAIR)
         assert await _flushed(pair.b)
 
 
@@ -213,7 +213,7 @@ async def test_a_disk_that_is_full_is_tried_ever_more_rarely_until_it_has_room(b
     tries: dict[int, float] = {}
 
     async def full(offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
-        tries.setdefault(site.half.record.decided.epoch, asyncio.get_running_loop().time())
+        tries.setdefault(site.replica.record.committed.epoch, asyncio.get_running_loop().time())
         raise SpaceExhausted("ENOSPC")
 
     async with stretched_pair() as pair:
@@ -223,7 +223,9 @@ async def test_a_disk_that_is_full_is_tried_ever_more_rarely_until_it_has_room(b
         await eventually(lambda: len(tries) >= 7, what="copies in vain")
         *_, before, last = tries.values()
         assert last - before > 0.08, "eight seconds of the arrays"
-        await eventually(lambda: pair.a.half.state is pair.b.half.state is PairState.PSUE, what="one state at both")
+        await eventually(
+            lambda: pair.a.replica.state is pair.b.replica.state is PairState.PSUE, what="one state at both"
+        )
         del site.disk.volume.write
         await pair.armed()
         assert await pair.a.medium(1) == await pair.b.medium(1) == "new"
@@ -232,9 +234,9 @@ async def test_a_disk_that_is_full_is_tried_ever_more_rarely_until_it_has_room(b
 async def test_the_end_of_an_earlier_recovery_does_not_make_a_failing_disk_the_good_one() -> None:
     """Seed 814101: it was copied from, and lost what only it had by then."""
     async with stretched_pair() as pair:
-        pair.a.control.group._recover()
-        await pair.a.half.fail(MediumFailure("EIO"))
-        await eventually(lambda: pair.b.half.role is PairRole.P_VOL, what="the other disk in its place")
+        pair.a.control.group._start_auto_resync()
+        await pair.a.replica.handle_disk_error(MediumFailure("EIO"))
+        await eventually(lambda: pair.b.replica.role is PairRole.P_VOL, what="the other disk in its place")
 
 
 async def _flushed(site: Site) -> bool:

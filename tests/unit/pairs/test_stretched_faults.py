@@ -4,13 +4,13 @@ import asyncio
 from dataclasses import replace
 from functools import partial
 
-from storage_model.pair_state import PairRole, PairState, PairVerb
-from storage_model.protocol.copy_frames import Frame, FrameType
+from storage_model.pair.states import PairRole, PairState, PairVerb
+from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.standards.scsi_task import ScsiStatus
-from tests.eventually import eventually
-from tests.unit.pair_in_memory import Condition, Site, answers_proposal, block, refusal
-from tests.unit.reserving_hosts import GOOD, UNREACHABLE, host
-from tests.unit.stretched_in_memory import Registers, Stretched, execute, read, stretched_pair, try_on, write
+from tests.support.eventually import eventually
+from tests.support.pair_in_memory import Condition, Site, answers_proposal, block, refusal
+from tests.support.reserving_hosts import GOOD, UNREACHABLE, host
+from tests.support.stretched_in_memory import Registers, Stretched, execute, read, stretched_pair, try_on, write
 
 _SWAP_5 = "89000000000000000005000000010000"
 
@@ -98,9 +98,9 @@ async def test_marks_outlast_another_arbiter() -> None:
     async with stretched_pair() as pair:
         await pair.b.disk.volume.write(512, block("rotten"))
         pair.a.control.verify()
-        await eventually(lambda: len(pair.a.half.marks), what="what differs")
+        await eventually(lambda: len(pair.a.replica.dirty), what="what differs")
         await pair.lose_witness()
-        assert len(pair.a.half.marks) == 1
+        assert len(pair.a.replica.dirty) == 1
 
 
 async def test_the_loser_compares_with_nothing_old() -> None:
@@ -120,7 +120,7 @@ async def test_the_loser_compares_with_nothing_old() -> None:
 async def test_an_array_that_stops_acknowledges_nothing_alone() -> None:
     async with stretched_pair() as pair:
         pair.registers.reach(pair.b)
-        await pair.a.control.group.leave()
+        await pair.a.control.group.hand_over()
         pair.wire.cut_at(_is_write, delivered=False)
         writing = asyncio.create_task(write(pair.b, 1, "b"))
         await pair.quiet()
@@ -135,7 +135,7 @@ async def test_an_array_that_stops_acknowledges_nothing_alone() -> None:
 
 async def test_an_array_that_stops_names_the_other_one() -> None:
     async with stretched_pair() as pair:
-        await pair.a.control.group.leave()
+        await pair.a.control.group.hand_over()
         assert list(pair.registers.names.values()) == [pair.b.serial]
         await pair.a.crash()
         assert await write(pair.b, 1, "b")
@@ -146,7 +146,7 @@ async def test_a_link_that_is_up_is_no_help_where_the_halves_do_not_meet() -> No
         pair.wire.cut()
         pair.b.offers = dict  # type: ignore[method-assign]  # it has come back without the pair
         await pair.wire.connect()
-        await eventually(lambda: pair.a.half.state is PairState.PSUE, what="A goes on")
+        await eventually(lambda: pair.a.replica.state is PairState.PSUE, what="A goes on")
         assert await write(pair.a, 1, "a")
 
 
@@ -154,7 +154,7 @@ async def test_what_is_promised_for_other_pairs_holds_up_none_that_does_not_meet
     """Reads rely on leases, for which both arrays exchange beats as long as the link is up."""
     pair = Stretched(Registers())
     for site in (pair.a, pair.b):
-        site.identity = replace(site.identity, leased=True)
+        site.identity = replace(site.identity, uses_leases=True)
     await pair.start()
     await pair.mirror()
     pair.wire.cut()
@@ -162,9 +162,9 @@ async def test_what_is_promised_for_other_pairs_holds_up_none_that_does_not_meet
     await pair.wire.connect()
 
     def goes_on() -> bool:
-        assert pair.a.half.beats is not None and pair.a.half.beats.heard
-        pair.a.half.beats.next()
-        return pair.a.half.state is PairState.PSUE
+        assert pair.a.replica.heartbeat is not None and pair.a.replica.heartbeat.last_received
+        pair.a.replica.heartbeat.next_sequence()
+        return pair.a.replica.state is PairState.PSUE
 
     await eventually(goes_on, within=5, what="A goes on")
     assert await write(pair.a, 1, "a")
@@ -176,7 +176,7 @@ async def test_a_deletion_in_doubt_stays_one() -> None:
     async with stretched_pair() as pair:
         pair.wire.cut_at(_next_answer(pair), delivered=False)
         assert await refusal(pair.a.do(PairVerb.DELETE))
-        await eventually(lambda: pair.a.half.role is PairRole.SMPL, what="the deletion")
+        await eventually(lambda: pair.a.replica.role is PairRole.SMPL, what="the deletion")
         assert await write(pair.b, 1, "b") and await write(pair.a, 1, "a")
         await pair.connect()
         assert (await read(pair.a, 1), await read(pair.b, 1)) == ("a", "b")
@@ -189,7 +189,7 @@ async def test_the_disk_of_the_p_vol_fails() -> None:
         pair.a.disk.volume.broken = True
         await try_on(pair, pair.a, 1, "a")
         await try_on(pair, pair.b, 2, "b")
-        assert pair.b.half.role is PairRole.P_VOL
+        assert pair.b.replica.role is PairRole.P_VOL
         assert (await read(pair.a, 2), await read(pair.b, 1)) == ("b", "a")
 
 
@@ -210,7 +210,7 @@ async def test_the_disk_of_the_p_vol_has_one_bad_block() -> None:
         hosts = [((pair.a, pair.b)[first % 2], range(first, 1500, 20)) for first in range(2, 22)]
         others = [asyncio.create_task(goes_on(*host)) for host in hosts]
         await try_on(pair, pair.a, 1, "a")
-        assert pair.b.half.role is PairRole.P_VOL
+        assert pair.b.replica.role is PairRole.P_VOL
         moved.set()
         await asyncio.gather(*others)
         assert [lba for lba in acknowledged if await read(pair.b, lba) != str(lba)] == []
@@ -218,25 +218,25 @@ async def test_the_disk_of_the_p_vol_has_one_bad_block() -> None:
 
 async def test_the_disk_of_the_p_vol_fails_while_the_pair_cannot_be_changed() -> None:
     async with stretched_pair() as pair:
-        pair.a.half.busy = lambda: True
+        pair.a.replica.is_busy = lambda: True
         pair.a.disk.volume.broken = True
         before = len(pair.a.disk.records)
         writing = asyncio.create_task(try_on(pair, pair.a, 1, "a"))
-        await eventually(lambda: pair.a.half.state is PairState.PSUE, what="the fault")
+        await eventually(lambda: pair.a.replica.state is PairState.PSUE, what="the fault")
         writing.cancel()
         await pair.quiet()
-        pair.a.half.busy = lambda: False
-        await eventually(lambda: pair.b.half.role is PairRole.P_VOL, what="the P-VOL at the disk that is good")
-        copies = [record.decided for record in pair.a.disk.records[before:] if record.state is PairState.COPY]
+        pair.a.replica.is_busy = lambda: False
+        await eventually(lambda: pair.b.replica.role is PairRole.P_VOL, what="the P-VOL at the disk that is good")
+        copies = [record.committed for record in pair.a.disk.records[before:] if record.state is PairState.COPY]
         assert {value.p_serial for value in copies} <= {pair.b.serial}, "nothing is copied from a disk that fails"
 
 
 async def test_a_half_that_is_not_good_leaves_the_name_to_the_other_one() -> None:
     async with stretched_pair() as pair:
         pair.wire.cut()
-        await pair.b.half.save_lost([pair.b.serial])
+        await pair.b.replica.save_lost_writes([pair.b.serial])
         pair.registers.reach(pair.b)
-        await eventually(lambda: pair.b.half.state is PairState.PSUE, what="B steps back")
+        await eventually(lambda: pair.b.replica.state is PairState.PSUE, what="B steps back")
         pair.registers.reach(pair.a, pair.b)
         assert await write(pair.a, 1, "a")
 
@@ -247,8 +247,8 @@ async def test_the_array_that_was_passed_over_registers_nobody() -> None:
         here, there = host(pair.a, "a", 0xA), host(pair.b, "b", 0xB)
         pair.registers.reach(pair.b)
         pair.wire.cut()
-        await eventually(lambda: pair.b.half.stands_alone, what="B goes on")
+        await eventually(lambda: pair.b.replica.is_standalone, what="B goes on")
         pair.registers.reach(pair.a, pair.b)
-        await eventually(lambda: pair.a.half.passed_over, what="A steps back")
+        await eventually(lambda: pair.a.replica.is_fenced, what="A steps back")
         assert await here.register() == UNREACHABLE
         assert await there.register() is GOOD and await there.reserve() is GOOD

@@ -6,14 +6,14 @@ from dataclasses import replace
 
 import pytest
 
-from storage_model.pair_state import PairState, PairVerb
-from target.link.beats import Beats
-from target.remote_copy.watched_medium import PATIENCE_BEATS
+from storage_model.pair.states import PairState, PairVerb
+from target.link.heartbeat import Heartbeat
+from target.remote_copy.disk_watchdog import IO_TIMEOUT_TICKS
 from target.volumes.memory_volume import MemoryVolume
-from tests.eventually import eventually
-from tests.unit.group_in_memory import Group, GroupSite
-from tests.unit.pair_in_memory import Site
-from tests.unit.stretched_in_memory import Registers, read, sleep, try_on
+from tests.support.eventually import eventually
+from tests.support.group_in_memory import Group, GroupSite
+from tests.support.pair_in_memory import Site
+from tests.support.stretched_in_memory import Registers, read, sleep, try_on
 
 
 class StretchedSite(GroupSite):
@@ -23,15 +23,15 @@ class StretchedSite(GroupSite):
 
     async def start(self) -> None:
         for member in self.members.values():
-            member.identity = replace(member.identity, stretched=True)
+            member.identity = replace(member.identity, is_stretched=True)
         await super().start()
 
     def prepare(self) -> None:
         """As an array does it: who would be asked is known before the halves start."""
-        beats = Beats(asyncio.get_running_loop().time)
-        beats.heard = beats.next()
-        self.group.recover_by_itself(sleep)
-        self.group.stretch(self.registers.seen_by(self.members["log"]), beats, sleep)
+        beats = Heartbeat(asyncio.get_running_loop().time)
+        beats.last_received = beats.next_sequence()
+        self.group.enable_auto_resync(sleep)
+        self.group.enable_failover(self.registers.seen_by(self.members["log"]), beats, sleep)
 
 
 class StretchedGroup(Group):
@@ -45,7 +45,8 @@ class StretchedGroup(Group):
 
     async def armed(self) -> None:
         await eventually(
-            lambda: all(member.half.armed and member.half.connected for member in self.members), what="an arbiter"
+            lambda: all(member.replica.is_failover_ready and member.replica.is_connected for member in self.members),
+            what="an arbiter",
         )
 
     async def write(self, text: str) -> None:
@@ -76,9 +77,9 @@ async def group() -> AsyncIterator[StretchedGroup]:
 
 def waits_in_vain(site: GroupSite) -> None:
     """As long as an array waits for a disk."""
-    for _ in range(PATIENCE_BEATS + 1):
+    for _ in range(IO_TIMEOUT_TICKS + 1):
         for member in site.members.values():
-            member.half.medium.beat()
+            member.replica.watched_disk.tick()
 
 
 async def test_the_disk_of_one_p_vol_fails(group: StretchedGroup) -> None:
@@ -153,7 +154,7 @@ async def test_write_is_not_acknowledged_alone_before_the_whole_group_is_suspend
     """
     log = group.a.members["log"]
     # The P-VOLs' array learns of the failure, but none of its requests to suspend an S-VOL arrives.
-    with group.wire.slow_from(group.a, lambda: group.a.group.halves.parted):
+    with group.wire.slow_from(group.a, lambda: group.a.group.replicas.is_partitioned):
         with group.wire.slow_from(group.b):
             hung = await hang_s_vol_of_log(group)
             writing = asyncio.create_task(try_on(group, log, 10, "new"))
@@ -162,10 +163,10 @@ async def test_write_is_not_acknowledged_alone_before_the_whole_group_is_suspend
         reading = asyncio.create_task(read(log, 10))
         await group.quiet()
         assert await log.medium(10) == "new"
-        assert [member.half.state for member in group.b.members.values()] == [*[PairState.PAIR] * 2, PairState.PSUE]
+        assert [member.replica.state for member in group.b.members.values()] == [*[PairState.PAIR] * 2, PairState.PSUE]
         assert not writing.done() and not (reading.done() and reading.result() == "new")
     await writing
-    assert {member.half.state for member in group.members} == {PairState.PSUE}
+    assert {member.replica.state for member in group.members} == {PairState.PSUE}
     await asyncio.gather(hung, reading)
     group.b.members["log"].disk.volume.hold_reads.set()
 
@@ -181,7 +182,7 @@ async def test_one_that_is_being_copied_does_not_take_the_others_past_their_arbi
     group.wire.cut()
     writes = [asyncio.create_task(try_on(group, member, 1, "new")) for member in (data, log)]
     await group.quiet()
-    assert log.half.armed and not any(each.done() for each in writes)
+    assert log.replica.is_failover_ready and not any(each.done() for each in writes)
     StretchedSite.registers.reach(log)
     await asyncio.gather(*writes)
     group.b.members["data"].disk.volume.hold.set()
@@ -189,7 +190,7 @@ async def test_one_that_is_being_copied_does_not_take_the_others_past_their_arbi
 
 async def test_who_stops_does_not_name_an_array_that_lacks_a_part_of_the_group(group: StretchedGroup) -> None:
     await group.a.members["data"].do(PairVerb.SPLIT)
-    await group.a.group.leave()
+    await group.a.group.hand_over()
     await group.a.crash()
     await group.a.start()
     await try_on(group, group.a.members["log"], 1, "new")

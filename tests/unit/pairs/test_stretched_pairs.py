@@ -7,10 +7,10 @@ import pytest
 import pytest_asyncio
 
 from storage_model.errors import CheckCondition
-from storage_model.pair_state import PairRole, PairState, PairVerb
+from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.standards.scsi_task import ScsiStatus
-from tests.unit.pair_in_memory import block
-from tests.unit.stretched_in_memory import Stretched, execute, read, stretched_pair, write
+from tests.support.pair_in_memory import block
+from tests.support.stretched_in_memory import Stretched, execute, read, stretched_pair, write
 
 
 @pytest_asyncio.fixture
@@ -41,7 +41,7 @@ async def test_a_lost_link_stops_one_array_and_comes_back_by_itself(pair: Stretc
     held = [asyncio.create_task(write(site, 1, site.name)) for site in (pair.a, pair.b)]
     assert await asyncio.gather(*held) == [True, False]
     assert (await read(pair.a, 1), await read(pair.b, 1)) == ("a", None)
-    assert pair.b.half.state is PairState.PSUE
+    assert pair.b.replica.state is PairState.PSUE
     await pair.connect()
     await pair.armed()
     assert [await read(site, 1) for site in (pair.a, pair.b)] == ["a", "a"]
@@ -53,7 +53,7 @@ async def test_the_array_that_is_left_goes_on(pair: Stretched) -> None:
     await pair.a.crash()
     assert await write(pair.b, 2, "after")
     assert [await read(pair.b, lba) for lba in (1, 2)] == ["before", "after"]
-    assert pair.b.half.role is PairRole.P_VOL
+    assert pair.b.replica.role is PairRole.P_VOL
     await pair.start_one(pair.a)
     await pair.connect()
     await pair.armed()
@@ -65,7 +65,7 @@ async def test_without_the_witness_the_p_vol_goes_on(pair: Stretched) -> None:
     pair.wire.cut()
     assert await write(pair.a, 1, "a")
     pair.registers.reach(pair.a, pair.b)
-    assert pair.b.half.armed  # and waits: it has agreed never to go on
+    assert pair.b.replica.is_failover_ready  # and waits: it has agreed never to go on
     await pair.connect()
     await pair.armed()
     assert await read(pair.b, 1) == "a"
@@ -79,13 +79,13 @@ async def test_an_operator_decides_where_nobody_else_can(pair: Stretched) -> Non
     assert not held.done()
     await pair.b.do(PairVerb.TAKEOVER)
     assert await held
-    assert pair.b.half.role is PairRole.P_VOL
+    assert pair.b.replica.role is PairRole.P_VOL
 
 
 async def test_a_split_by_hand_ends_what_the_witness_decides(pair: Stretched) -> None:
     await pair.a.do(PairVerb.SPLIT)
     await pair.until(PairState.PSUS)
-    assert not pair.a.half.armed
+    assert not pair.a.replica.is_failover_ready
     pair.wire.cut()
     await pair.quiet()
     with pytest.raises(CheckCondition):

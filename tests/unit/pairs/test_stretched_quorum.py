@@ -6,10 +6,10 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
-from storage_model.pair_state import PairRole, PairState, Refusal
-from tests.eventually import eventually
-from tests.unit.pair_in_memory import Pair, Site, refusal
-from tests.unit.stretched_in_memory import Stretched, read, stretched_pair, try_on, write
+from storage_model.pair.states import PairRole, PairState, Refusal
+from tests.support.eventually import eventually
+from tests.support.pair_in_memory import Pair, Site, refusal
+from tests.support.stretched_in_memory import Stretched, read, stretched_pair, try_on, write
 
 
 @pytest_asyncio.fixture
@@ -20,7 +20,7 @@ async def pair() -> AsyncIterator[Stretched]:
 
 def owners(pair: Stretched) -> list[tuple[object, object]]:
     """By both arrays."""
-    return [(site.half.record.decided.owner, site.half.state) for site in (pair.a, pair.b)]
+    return [(site.replica.record.committed.owner, site.replica.state) for site in (pair.a, pair.b)]
 
 
 async def wins(site: Site) -> bool:
@@ -31,7 +31,7 @@ async def test_one_of_two_that_ask_at_once(pair: Stretched) -> None:
     won = await asyncio.gather(wins(pair.a), wins(pair.b))
     assert sorted(won) == [False, True]
     winner, loser = (pair.a, pair.b) if won[0] else (pair.b, pair.a)
-    assert winner.half.role is PairRole.P_VOL and winner.half.state is PairState.PAIR
+    assert winner.replica.role is PairRole.P_VOL and winner.replica.state is PairState.PAIR
     assert await write(winner, 1, "owner") and not await write(loser, 1, "other")
     assert await read(loser, 1) == "owner"
 
@@ -40,16 +40,16 @@ async def test_the_next_one_after_a_release(pair: Stretched) -> None:
     assert await wins(pair.a)
     assert await wins(pair.a)  # it repeats its RESERVE
     assert await refusal(pair.b.claim()) is Refusal.OWNED
-    await pair.a.control.released(pair.a.nexus())
+    await pair.a.control.on_release(pair.a.nexus())
     assert await wins(pair.b)
     assert owners(pair)[0] == owners(pair)[1]
-    assert pair.b.half.role is PairRole.P_VOL and pair.a.half.state is PairState.PAIR
+    assert pair.b.replica.role is PairRole.P_VOL and pair.a.replica.state is PairState.PAIR
 
 
 async def test_the_site_that_is_left_can_win(pair: Stretched) -> None:
     assert await wins(pair.a) and await write(pair.a, 1, "a")
     await pair.a.crash()
-    await eventually(lambda: pair.b.half.role is PairRole.P_VOL, what="B goes on")
+    await eventually(lambda: pair.b.replica.role is PairRole.P_VOL, what="B goes on")
     assert await wins(pair.b) and await write(pair.b, 1, "b")
     await pair.start_one(pair.a)
     await pair.connect()
@@ -63,7 +63,7 @@ async def test_the_owner_keeps_it_where_its_array_goes_on(pair: Stretched) -> No
     pair.wire.cut()
     assert await write(pair.a, 1, "a")
     assert await wins(pair.a) and not await wins(pair.b)
-    await pair.a.control.released(pair.a.nexus())
+    await pair.a.control.on_release(pair.a.nexus())
     assert await wins(pair.a)
 
 
@@ -73,7 +73,7 @@ async def test_the_owners_disk_fails(pair: Stretched, lost: str) -> None:
     assert await wins(pair.a) and await write(pair.a, 1, "before")
     pair.a.disk.volume.broken = True
     await try_on(pair, pair.a, 1, "after")
-    assert pair.b.half.role is PairRole.P_VOL
+    assert pair.b.replica.role is PairRole.P_VOL
     assert await wins(pair.a) and not await wins(pair.b)
     assert not await write(pair.b, 1, "other") and await read(pair.b, 1) == "after"
     if lost == "array":
@@ -88,9 +88,9 @@ async def test_a_p_vol_that_may_have_moved_is_not_read_before_there_is_an_arbite
     async with stretched_pair(mirror=False, quorum=True) as pair:
         pair.registers.reach()
         await Pair.mirror(pair)
-        with pair.wire.slow_from(pair.b, once=lambda: pair.a.half.doubtful_role):
+        with pair.wire.slow_from(pair.b, once=lambda: pair.a.replica.is_role_in_doubt):
             claim = asyncio.create_task(refusal(pair.b.claim()))
-            await eventually(lambda: pair.b.half.role is PairRole.P_VOL, what="the P-VOL at array B")
+            await eventually(lambda: pair.b.replica.role is PairRole.P_VOL, what="the P-VOL at array B")
             reading = asyncio.create_task(read(pair.a, 0))
             await pair.quiet()
             pair.wire.cut()

@@ -7,12 +7,12 @@ from dataclasses import dataclass
 import pytest
 import pytest_asyncio
 
-from storage_model.pair_state import PairRole, PairVerb, Refusal
-from storage_model.protocol.copy_frames import FrameType
+from storage_model.pair.states import PairRole, PairVerb, Refusal
+from storage_model.protocol.link_frames import FrameType
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
-from tests.eventually import eventually
-from tests.unit.pair_in_memory import Site, is_type, refusal
-from tests.unit.reserving_hosts import (
+from tests.support.eventually import eventually
+from tests.support.pair_in_memory import Site, is_type, refusal
+from tests.support.reserving_hosts import (
     CONFLICT,
     GOOD,
     READ,
@@ -25,7 +25,7 @@ from tests.unit.reserving_hosts import (
     equal_tables,
     host,
 )
-from tests.unit.stretched_in_memory import Stretched, stretched_pair
+from tests.support.stretched_in_memory import Stretched, stretched_pair
 
 RESERVE, RELEASE = bytes.fromhex("160000000000"), bytes.fromhex("170000000000")
 RESERVE_10, RELEASE_10 = bytes.fromhex("56000000000000000000"), bytes.fromhex("57000000000000000000")
@@ -124,7 +124,7 @@ async def test_it_ends_with_the_session(at: Setting, mine: int, other: int) -> N
 async def test_a_reset_at_either_array_ends_it(at: Setting, mine: int, other: int, function: TaskFunction) -> None:
     for number in (mine, other):
         assert await ask(at.hosts[mine], RESERVE) is GOOD
-        await at.hosts[number].site.server.manage(at.hosts[number].nexus, function, 0, 0)
+        await at.hosts[number].site.server.manage_tasks(at.hosts[number].nexus, function, 0, 0)
         assert await at.holder() is None
 
 
@@ -132,12 +132,12 @@ async def test_a_reset_at_either_array_ends_it(at: Setting, mine: int, other: in
 async def test_an_end_that_comes_late_leaves_a_later_reserve(at: Setting, mine: int, other: int) -> None:
     """A host that hears of a reset reserves the unit anew, while the other array ends the old one."""
     assert await ask(at.hosts[mine], RESERVE) is GOOD
-    before = at.pair.a.reservations.record.reserving
+    before = at.pair.a.reservations.record.scsi2_reserve_update
     assert before is not None
     assert await ask(at.hosts[mine], RESERVE) is GOOD
     for site in (at.pair.a, at.pair.b):
         assert site.control.pair.reserve_holder is not None
-        await site.control.pair.reserve_holder.end(before)
+        await site.control.pair.reserve_holder.release(before)
     assert await at.holder() == mine
 
 
@@ -153,7 +153,7 @@ async def test_it_and_registrations_exclude_one_another(at: Setting, mine: int, 
         assert await ask(each, RESERVE) is CONFLICT and await ask(each, RELEASE) is CONFLICT
     assert await at.hosts[other].reserve() is GOOD
     assert await ask(at.hosts[other], RESERVE) is GOOD, "without effect (SPC-4 5.13.3)"
-    assert at.pair.a.lu.reservation.reserved_by is None
+    assert at.pair.a.lu.reservation.scsi2_holder is None
 
 
 @EITHER
@@ -245,6 +245,6 @@ async def test_a_pair_that_is_held_is_deleted_by_force_alone(at: Setting) -> Non
     assert await ask(at.hosts[B], RESERVE) is GOOD
     assert await refusal(at.pair.a.do(PairVerb.DELETE)) is Refusal.RESERVED
     assert await refusal(at.pair.a.do(PairVerb.DELETE, force=True)) is None
-    assert at.pair.a.half.role is PairRole.SMPL
+    assert at.pair.a.replica.role is PairRole.SMPL
     assert 0x2A03 in await at.hosts[B].hears()
     assert await ask(at.hosts[A], WRITE) is GOOD

@@ -8,10 +8,10 @@ import pytest
 import pytest_asyncio
 
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
-from target.scsi.task import TaskOutcome
-from tests.unit.pair_in_memory import Site
-from tests.unit.reserving_hosts import GOOD, READ, WRITE, Host, check_entries, host
-from tests.unit.stretched_in_memory import Stretched, stretched_pair
+from target.scsi.unit.task import TaskOutcome
+from tests.support.pair_in_memory import Site
+from tests.support.reserving_hosts import GOOD, READ, WRITE, Host, check_entries, host
+from tests.support.stretched_in_memory import Stretched, stretched_pair
 
 RESERVE, RELEASE = bytes.fromhex("160000000000"), bytes.fromhex("170000000000")
 LOST = TaskOutcome(ScsiStatus.TASK_ABORTED)
@@ -62,13 +62,13 @@ class Hosts:
 
     async def reset(self, number: int) -> None:
         me = self._there[number]
-        await me.site.server.manage(me.nexus, TaskFunction.LOGICAL_UNIT_RESET, 0, 0)
+        await me.site.server.manage_tasks(me.nexus, TaskFunction.LOGICAL_UNIT_RESET, 0, 0)
 
     def beat(self) -> None:
         """The arrays have heard each other a moment ago."""
-        here, there = self.pair.a.half.beats, self.pair.b.half.beats
+        here, there = self.pair.a.replica.heartbeat, self.pair.b.replica.heartbeat
         assert here is not None and there is not None
-        here.heard, there.heard = there.next(), here.next()
+        here.last_received, there.last_received = there.next_sequence(), here.next_sequence()
 
     async def restart(self, number: int) -> None:
         """Its array."""

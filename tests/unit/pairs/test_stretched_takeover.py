@@ -4,11 +4,11 @@ from collections.abc import AsyncIterator
 
 import pytest_asyncio
 
-from storage_model.pair_state import PairRole, PairState, PairVerb
-from target.pairs.recovery import FIRST_PAUSE_SECONDS
-from tests.eventually import eventually
-from tests.unit.pair_in_memory import Site
-from tests.unit.stretched_in_memory import Stretched, read, sleep, stretched_pair, write
+from storage_model.pair.states import PairRole, PairState, PairVerb
+from target.pairs.auto_resync import MIN_BACKOFF_SECONDS
+from tests.support.eventually import eventually
+from tests.support.pair_in_memory import Site
+from tests.support.stretched_in_memory import Stretched, read, sleep, stretched_pair, write
 
 
 @pytest_asyncio.fixture
@@ -73,19 +73,19 @@ async def test_the_last_word_counts(pair: Stretched) -> None:
     for site, other in ((pair.b, pair.a), (pair.a, pair.b)):
         await site.do(PairVerb.TAKEOVER, force=True)
         await stops(other)
-        assert site.half.role is PairRole.P_VOL and await write(site, 1, site.name)
+        assert site.replica.role is PairRole.P_VOL and await write(site, 1, site.name)
 
 
 async def test_nothing_is_copied_over_a_half_that_has_not_heard_of_it_yet(pair: Stretched) -> None:
     """That it has no data of its own is true only of the moment in which it said so."""
     await pair.lose_witness()
     pair.wire.cut()
-    await eventually(lambda: pair.a.half.state is PairState.PSUE, what="array A goes on")
+    await eventually(lambda: pair.a.replica.state is PairState.PSUE, what="array A goes on")
     await pair.b.do(PairVerb.TAKEOVER, force=True)
     with pair.wire.slow_from(pair.b):
         await pair.wire.connect()
         assert await write(pair.a, 1, "a")
-        await sleep(10 * FIRST_PAUSE_SECONDS)
-        assert pair.b.half.connected and not pair.b.half.in_doubt
-    await eventually(lambda: pair.b.half.split_brain_stands, what="a split brain")
+        await sleep(10 * MIN_BACKOFF_SECONDS)
+        assert pair.b.replica.is_connected and not pair.b.replica.is_in_doubt
+    await eventually(lambda: pair.b.replica.is_split_brain, what="a split brain")
     assert await pair.a.medium(1) == "a"

@@ -9,13 +9,13 @@ from collections.abc import AsyncIterator
 import pytest
 
 from storage_model.errors import CheckCondition
-from storage_model.pair_request import PairRequest
-from storage_model.pair_state import FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
-from storage_model.protocol.copy_frames import Frame, FrameType
+from storage_model.pair.request import PairRequest
+from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
+from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.volume import InTransition, NotReady, ReplicationRefused
-from target.link.copy_link import LinkDown
-from target.remote_copy.copy_pace import CopyPace
-from tests.unit.pair_in_memory import Pair, is_type, refusal
+from target.link.interface import LinkDown
+from target.remote_copy.throttle import Throttle
+from tests.support.pair_in_memory import Pair, is_type, refusal
 
 
 @pytest.fixture
@@ -53,7 +53,7 @@ async def test_link_lost_anywhere_in_a_resync_loses_no_acknowledged_write(
             pass
     await pair.quiet()
     await pair.connect()
-    if pair.p_vol.half.state is PairState.PSUE:
+    if pair.p_vol.replica.state is PairState.PSUE:
         await pair.recover()
     await pair.quiet()
     p_vol = pair.p_vol
@@ -62,7 +62,7 @@ async def test_link_lost_anywhere_in_a_resync_loses_no_acknowledged_write(
         assert await p_vol.read(lba) == f"suspended {lba}"
     if "latest" in locals():
         assert await p_vol.read(201) == latest
-    if p_vol.half.state is PairState.PAIR:
+    if p_vol.replica.state is PairState.PAIR:
         for lba in (1, 2, 200, 201, 400):
             assert await pair.a.medium(lba) == await pair.b.medium(lba)
 
@@ -84,9 +84,9 @@ async def test_unfinished_copy_is_neither_read_nor_written_nor_forgotten(pair: P
     await pair.b.claim()
     await pair.quiet()
     await pair.connect()
-    assert pair.b.half.role is PairRole.P_VOL and pair.b.half.state is PairState.PSUE
+    assert pair.b.replica.role is PairRole.P_VOL and pair.b.replica.state is PairState.PSUE
     if released:
-        await pair.b.control.released(pair.b.nexus())
+        await pair.b.control.on_release(pair.b.nexus())
         await pair.quiet()
         assert pair.b.owner is None and pair.a.owner is None
     with pytest.raises(NotReady):
@@ -150,13 +150,13 @@ async def test_write_that_waits_inside_the_gate_counts(pair: Pair) -> None:
     await pair.a.do(PairVerb.SPLIT, s_vol_writable=True)
     await pair.until(PairState.PSUS)
     assert await pair.b.write(5, "at B")
-    held = pair.a.half.ranges.exclude_now(0, 1 << 20)
+    held = pair.a.replica.range_lock.try_acquire_exclusive(0, 1 << 20)
     assert held is not None
     writing = asyncio.create_task(pair.a.write(6, "at A"))
     await pair.quiet()
     claiming = asyncio.create_task(refusal(pair.b.claim()))
     await pair.quiet()
-    pair.a.half.ranges.release(held)
+    pair.a.replica.range_lock.release(held)
     assert await writing
     assert await claiming is Refusal.BOTH_WRITTEN
     assert await pair.a.read(6) == "at A"
@@ -209,7 +209,7 @@ async def test_write_frozen_by_a_change_that_fails_goes_on(pair: Pair) -> None:
     assert await splitting is Refusal.NO_VOTE
     assert await frozen
     await pair.connect()
-    assert (pair.a.half.state, pair.b.half.state) == (PairState.PSUS, PairState.PSUS)
+    assert (pair.a.replica.state, pair.b.replica.state) == (PairState.PSUS, PairState.PSUS)
     assert await refusal(pair.b.claim()) is None
     await pair.quiet()
     assert await pair.b.read(0) == "waited"
@@ -241,7 +241,7 @@ async def test_write_of_a_lost_connection_does_not_land_in_a_later_epoch(pair: P
     await pair.connect()
     swapping = asyncio.create_task(refusal(pair.b.do(PairVerb.SWAP_RECOVER, good_side=Side.S_VOL)))
     await pair.quiet()
-    assert not swapping.done() and pair.b.half.role is PairRole.S_VOL
+    assert not swapping.done() and pair.b.replica.role is PairRole.S_VOL
     pair.b.disk.volume.hold.set()
     assert await swapping is None
     await pair.quiet()
@@ -276,21 +276,21 @@ async def test_flush_does_not_meet_a_split_half_way() -> None:
     pair.a.disk.running.clear()
     pair.b.disk.running.set()
     await pair.quiet()
-    assert (pair.a.half.state, pair.b.half.state) == (PairState.PAIR, PairState.PSUS)  # B has the later epoch
+    assert (pair.a.replica.state, pair.b.replica.state) == (PairState.PAIR, PairState.PSUS)  # B has the later epoch
     flushing = asyncio.create_task(pair.a.volume.flush())
     await pair.quiet()
     pair.a.disk.running.set()
     assert await splitting is None
     await flushing
-    assert pair.a.half.state is PairState.PSUS
+    assert pair.a.replica.state is PairState.PSUS
     await pair.stop()
 
 
 async def test_write_that_the_s_vol_refuses_is_not_taken_for_mirrored(pair: Pair) -> None:
     await pair.mirror()
-    await pair.b.half.suspend("for a reason of its own")
+    await pair.b.replica.suspend("for a reason of its own")
     assert await pair.a.write(0, "alone")
-    assert pair.a.half.state is PairState.PSUE
+    assert pair.a.replica.state is PairState.PSUE
     assert await pair.b.medium(0) == ""
     await pair.recover()
     assert await pair.b.medium(0) == "alone"
@@ -338,7 +338,7 @@ async def test_write_that_the_fence_level_stops_is_to_be_retried_while_the_link_
     pair, now = Pair(fence), [100.0]
     await pair.start()
     await pair.mirror()
-    pair.a.half.pace, pair.a.half.patience = CopyPace(clock=lambda: now[0]), 20.0
+    pair.a.replica.throttle, pair.a.replica.grace_seconds = Throttle(clock=lambda: now[0]), 20.0
     pair.wire.cut_at(is_type(FrameType.WRITE), delivered=False)
     for now[0] in (100.0, 119.9):
         with pytest.raises(InTransition):
@@ -352,7 +352,7 @@ async def test_write_that_the_fence_level_stops_is_to_be_retried_while_the_link_
 
 async def test_write_that_does_not_fit_its_frame_is_refused_by_the_s_vol(pair: Pair) -> None:
     await pair.mirror()
-    epoch = pair.a.half.record.decided.epoch
+    epoch = pair.a.replica.record.committed.epoch
     frame = Frame(FrameType.WRITE, 20, 0, epoch, 0, 512, payload=b"x" * 1024)
     reply = await pair.a.end.request(frame)
     assert reply.flags != 0
@@ -380,10 +380,10 @@ async def test_forced_delete_without_the_link_is_learned_at_reconnection(pair: P
     await pair.quiet()
     assert await refusal(pair.b.do(PairVerb.DELETE)) is Refusal.PEER_UNREACHABLE
     assert await refusal(pair.b.do(PairVerb.DELETE, force=True)) is None
-    assert pair.b.half.role is PairRole.SMPL
+    assert pair.b.replica.role is PairRole.SMPL
     await pair.connect()
-    assert pair.a.half.role is PairRole.SMPL
-    assert pair.a.half.record.decided == pair.b.half.record.decided
+    assert pair.a.replica.role is PairRole.SMPL
+    assert pair.a.replica.record.committed == pair.b.replica.record.committed
 
 
 async def test_release_in_mid_copy_arms_the_pair_when_it_is_equal(pair: Pair) -> None:
@@ -393,14 +393,14 @@ async def test_release_in_mid_copy_arms_the_pair_when_it_is_equal(pair: Pair) ->
         await pair.a.write(lba, "by A")
     pair.b.disk.volume.hold.clear()
     await pair.b.claim()
-    releasing = asyncio.create_task(pair.b.control.released(pair.b.nexus()))
+    releasing = asyncio.create_task(pair.b.control.on_release(pair.b.nexus()))
     await pair.quiet()
-    epoch = pair.b.half.record.decided.epoch
+    epoch = pair.b.replica.record.committed.epoch
     pair.b.disk.volume.hold.set()
     await releasing
     await pair.until(PairState.PSUS)
-    values = {record.decided.epoch: record.decided for record in pair.a.disk.records}
-    assert (values[epoch + 1].state, values[epoch + 1].arm) == (PairState.COPY, True)
+    values = {record.committed.epoch: record.committed for record in pair.a.disk.records}
+    assert (values[epoch + 1].state, values[epoch + 1].should_arm) == (PairState.COPY, True)
     assert pair.a.owner is None
     for lba in lbas:
         assert await pair.b.medium(lba) == "by A"
@@ -420,7 +420,7 @@ async def test_split_decided_across_a_break_leaves_the_s_vol_without_marks_of_it
     assert await splitting is Refusal.NO_VOTE
     await pair.connect()
     await pair.until(PairState.PSUS)
-    assert len(pair.b.half.marks) == 0
+    assert len(pair.b.replica.dirty) == 0
     assert await refusal(pair.b.claim()) is None
     await pair.quiet()
     assert await pair.b.read(300) == "changed"
@@ -436,9 +436,9 @@ async def test_decision_made_while_the_link_goes_down_ends_in_psue(pair: Pair) -
     pair.b.disk.running.set()
     assert await claiming is Refusal.NO_VOTE
     await pair.quiet()
-    assert pair.b.half.state is PairState.PSUE
+    assert pair.b.replica.state is PairState.PSUE
     await pair.connect()
-    assert (pair.a.half.state, pair.b.half.state) == (PairState.PSUE, PairState.PSUE)
+    assert (pair.a.replica.state, pair.b.replica.state) == (PairState.PSUE, PairState.PSUE)
     await pair.recover()
 
 
@@ -456,4 +456,4 @@ async def test_deletion_by_force_that_takes_too_long_is_not_called_back(pair: Pa
     assert await deleting is Refusal.NO_VOTE
     site.disk.running.set()
     await pair.quiet()
-    assert site.half.state is PairState.SMPL and site.disk.record == site.half.record
+    assert site.replica.state is PairState.SMPL and site.disk.record == site.replica.record

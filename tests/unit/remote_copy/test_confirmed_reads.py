@@ -7,21 +7,21 @@ from dataclasses import replace
 
 import pytest
 
-from storage_model.pair_state import PairState
-from storage_model.protocol.copy_frames import FrameType
-from target.link.beats import PROMISE_SECONDS
-from target.runtime.later import Later
-from tests.eventually import eventually
-from tests.unit.pair_in_memory import BLOCK, Site, block
+from storage_model.pair.states import PairState
+from storage_model.protocol.link_frames import FrameType
+from target.link.heartbeat import LEASE_GRANT_SECONDS
+from target.runtime.completion import Completion
+from tests.support.eventually import eventually
+from tests.support.pair_in_memory import BLOCK, Site, block
+from tests.support.stretched_in_memory import Registers, Stretched, execute
 from tests.unit.remote_copy.test_forwarded_writes import PlainVolume
-from tests.unit.stretched_in_memory import Registers, Stretched, execute
 
 
 async def _started(*, leased: bool) -> Stretched:
     pair = Stretched(Registers())
     for site in (pair.a, pair.b):
         site.disk.volume = PlainVolume()
-        site.identity = replace(site.identity, leased=leased)
+        site.identity = replace(site.identity, uses_leases=leased)
     await pair.start()
     await pair.mirror()
     assert (await execute(pair.a, "2a000000000100000100", block("old"))).status == 0
@@ -55,18 +55,18 @@ def asked(pair: Stretched) -> list[int]:
     return seen
 
 
-def soon(site: Site, lba: int) -> "Later[str] | None":
-    later = site.volume.read_soon(lba * BLOCK, BLOCK, lambda data: bytes(data).rstrip(b"\0").decode())
-    assert later is None or isinstance(later, Later)
+def soon(site: Site, lba: int) -> "Completion[str] | None":
+    later = site.volume.submit_read(lba * BLOCK, BLOCK, lambda data: bytes(data).rstrip(b"\0").decode())
+    assert later is None or isinstance(later, Completion)
     return later
 
 
-async def text(later: "Later[str] | None") -> str:
+async def text(later: "Completion[str] | None") -> str:
     assert later is not None
     return await later
 
 
-async def texts(*reads: "Later[str] | None") -> list[str]:
+async def texts(*reads: "Completion[str] | None") -> list[str]:
     return await asyncio.wait_for(asyncio.gather(*map(text, reads)), 10)
 
 
@@ -78,12 +78,12 @@ async def test_those_of_one_turn_are_one_question(pair: Stretched, name: str) ->
 
 
 async def test_none_goes_beside_a_write_at_the_p_vol(pair: Stretched) -> None:
-    held = await pair.a.half.ranges.exclude(BLOCK, 2 * BLOCK)
+    held = await pair.a.replica.range_lock.acquire_exclusive(BLOCK, 2 * BLOCK)
     assert soon(pair.a, 1) is None and soon(pair.a, 2) is not None
     reading = asyncio.create_task(text(soon(pair.b, 1)))
     await pair.quiet()
     assert not reading.done()
-    pair.a.half.ranges.release(held)
+    pair.a.replica.range_lock.release(held)
     assert await reading == "old"
 
 
@@ -95,20 +95,22 @@ async def test_one_that_is_not_confirmed_is_read_anew(pair: Stretched, name: str
     pair.wire.cut_at(lambda frame: frame.type is FrameType.CONFIRM, delivered=False)
     reading = asyncio.create_task(text(soon(site, 1)))
     assert await asyncio.wait_for(reading, 10) == "old"
-    assert site.half.state is PairState.PSUE
+    assert site.replica.state is PairState.PSUE
 
 
 async def test_a_lease_needs_no_question(leased: Stretched) -> None:
     questions = asked(leased)
     for site in (leased.a, leased.b):
-        assert site.half.beats is not None and site.volume.read_now(BLOCK, BLOCK) is None, "nobody has promised yet"
-        site.half.beats.answered(site.half.beats.next())
+        assert site.replica.heartbeat is not None and site.volume.read_now(BLOCK, BLOCK) is None, (
+            "nobody has promised yet"
+        )
+        site.replica.heartbeat.on_ack(site.replica.heartbeat.next_sequence())
         assert site.volume.read_now(BLOCK, BLOCK) == block("old")
     assert not questions
-    held = await leased.a.half.ranges.exclude(BLOCK, 2 * BLOCK)
+    held = await leased.a.replica.range_lock.acquire_exclusive(BLOCK, 2 * BLOCK)
     assert leased.a.volume.read_now(BLOCK, BLOCK) is None, "the S-VOL may not have it yet"
     assert leased.b.volume.read_now(BLOCK, BLOCK) == block("old"), "the S-VOL gets nothing that the P-VOL has not"
-    leased.a.half.ranges.release(held)
+    leased.a.replica.range_lock.release(held)
 
 
 class Clock:
@@ -121,11 +123,11 @@ class Clock:
 
 
 async def test_nobody_goes_on_while_he_promises_not_to(leased: Stretched, monkeypatch: pytest.MonkeyPatch) -> None:
-    beats, clock = leased.a.half.beats, Clock()
+    beats, clock = leased.a.replica.heartbeat, Clock()
     monkeypatch.setattr(beats, "_clock", clock)
     leased.registers.reach(leased.a)
     leased.wire.cut()
     await eventually(lambda: clock.asked > 100, what="the moment at which it would ask the witness")
     assert not leased.registers.names
-    clock.now += PROMISE_SECONDS
-    await eventually(lambda: leased.a.half.state is PairState.PSUE, what="A goes on")
+    clock.now += LEASE_GRANT_SECONDS
+    await eventually(lambda: leased.a.replica.state is PairState.PSUE, what="A goes on")

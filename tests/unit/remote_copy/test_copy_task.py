@@ -5,12 +5,12 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from storage_model.differential_bitmap import REGION_BYTES
-from storage_model.pair_state import PairState, PairVerb
-from storage_model.protocol.copy_frames import FrameType, WriteFlag
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.states import PairState, PairVerb
+from storage_model.protocol.link_frames import FrameType, WriteFlag
 from storage_model.volume import NotReady
-from target.remote_copy import copy_pace, copy_task, p_vol, s_vol
-from tests.unit.pair_in_memory import BLOCK, REGIONS, Pair, Site, is_type
+from target.remote_copy import copy_task, p_vol, s_vol, throttle
+from tests.support.pair_in_memory import BLOCK, REGIONS, Pair, Site, is_type
 
 PER_REGION = REGION_BYTES // BLOCK
 
@@ -42,7 +42,7 @@ def stop_after(chunks: int, site: Site) -> asyncio.Event:
         if next(turns, None) is None:
             await going_on.wait()
 
-    site.half.spend = spend  # type: ignore[method-assign]
+    site.replica.wait_for_throttle = spend  # type: ignore[method-assign]
     return going_on
 
 
@@ -61,14 +61,14 @@ async def test_a_resync_costs_what_changed(pair: Pair, direction: PairVerb, regi
     await pair.until(PairState.PAIR)
     assert data_sent(pair) == len(regions) * REGION_BYTES
     assert await equal(pair)
-    progress = pair.p_vol.half.progress
+    progress = pair.p_vol.replica.copy_progress
     assert progress is not None
-    assert progress.regions == len(regions)
+    assert progress.copied_regions == len(regions)
     assert progress.sent_bytes + progress.fetched_bytes == len(regions) * REGION_BYTES
 
 
 async def test_neighbours_travel_together_and_holes_as_holes(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(copy_pace, "FIRST_REGIONS", 64)
+    monkeypatch.setattr(throttle, "INITIAL_WINDOW_REGIONS", 64)
     await write_regions(pair.a, 2, 3, 4, 9)
     await pair.a.do(PairVerb.CREATE)
     await pair.until(PairState.PAIR)
@@ -77,7 +77,7 @@ async def test_neighbours_travel_together_and_holes_as_holes(pair: Pair, monkeyp
     assert list(runs) == [(0, 2), (2, 3), (5, 4), (9, 1), (10, 2)]
     assert [run for run, frame in runs.items() if frame.flags & WriteFlag.ZEROS] == [(0, 2), (5, 4), (10, 2)]
     assert [run for run, frame in runs.items() if len(frame.payload)] == [(2, 3), (9, 1)]
-    assert pair.a.half.progress is not None and pair.a.half.progress.hole_regions == 8
+    assert pair.a.replica.copy_progress is not None and pair.a.replica.copy_progress.hole_regions == 8
     assert await equal(pair)
 
 
@@ -107,7 +107,7 @@ async def test_run_that_is_read_from_the_peer_comes_in_frames_of_bounded_length(
     async def spend(count: int) -> None:
         await turn.wait()
 
-    pair.b.half.spend = spend  # type: ignore[method-assign]
+    pair.b.replica.wait_for_throttle = spend  # type: ignore[method-assign]
     for module in (p_vol, s_vol):
         monkeypatch.setattr(module, "MAX_READ_LENGTH", 2 * REGION_BYTES)
     await pair.arm()
@@ -125,17 +125,17 @@ async def test_run_that_is_read_from_the_peer_comes_in_frames_of_bounded_length(
 
 async def test_hole_that_is_written_before_its_turn_is_not_sent_as_a_hole(pair: Pair) -> None:
     """The copy has looked at the volume; a host writes; the copy must not punch the S-VOL's new data away."""
-    pair.a.half.pace.bytes_per_second = 1
+    pair.a.replica.throttle.bytes_per_second = 1
     turn = asyncio.Event()
 
     async def spend(count: int) -> None:
         await turn.wait()
 
-    pair.a.half.spend = spend  # type: ignore[method-assign]
+    pair.a.replica.wait_for_throttle = spend  # type: ignore[method-assign]
     await write_regions(pair.a, 0)
     await pair.a.do(PairVerb.CREATE)
     await pair.quiet()
-    assert pair.a.half.state is PairState.COPY
+    assert pair.a.replica.state is PairState.COPY
     await write_regions(pair.a, 5)
     turn.set()
     await pair.until(PairState.PAIR)
@@ -156,11 +156,11 @@ async def test_a_crash_in_mid_resync_repeats_only_what_was_left(
     pair.wire.cut()
     never.set()
     await pair.quiet()
-    assert pair.a.half.state is PairState.PSUE
-    left = len(pair.a.half.marks)
+    assert pair.a.replica.state is PairState.PSUE
+    left = len(pair.a.replica.dirty)
     assert 2 <= left < len(changed)
-    assert len(pair.b.half.marks) == 0
-    left = len(pair.a.half.marks.bitmap)
+    assert len(pair.b.replica.dirty) == 0
+    left = len(pair.a.replica.dirty.bitmap)
     assert left < len(changed)
     site = pair.a if victim == "a" else pair.b
     await site.crash()
@@ -180,7 +180,7 @@ async def test_host_writes_do_not_wait_for_the_limit(pair: Pair) -> None:
     await pair.quiet()
     await asyncio.wait_for(write_regions(pair.a, 0, 5, 11), 5)
     await asyncio.wait_for(pair.a.do(PairVerb.SPLIT), 5)
-    assert pair.a.half.state is PairState.PSUS
+    assert pair.a.replica.state is PairState.PSUS
 
 
 async def test_copy_that_the_limit_holds_back_can_be_read_where_it_has_not_been(pair: Pair) -> None:
@@ -212,7 +212,7 @@ async def test_last_flush_that_a_change_overtakes_suspends_no_epoch(pair: Pair, 
     await pair.arm()
     await write_regions(pair.a, 3)
     primary = pair.b.control.pair.p_vol
-    forget_equal, begun = primary.forget_equal, asyncio.Event()
+    forget_equal, begun = primary.checkpoint, asyncio.Event()
 
     async def forget_late() -> None:
         begun.set()
@@ -220,11 +220,11 @@ async def test_last_flush_that_a_change_overtakes_suspends_no_epoch(pair: Pair, 
             await asyncio.sleep(0)
         await forget_equal()
 
-    primary.forget_equal = forget_late  # type: ignore[method-assign]
+    primary.checkpoint = forget_late  # type: ignore[method-assign]
     await pair.b.claim()
     await begun.wait()
     pair.wire.carried.clear()
-    await pair.b.control.released(pair.b.nexus())
+    await pair.b.control.on_release(pair.b.nexus())
     await pair.until(PairState.PSUS)
     assert PairState.PSUE not in [record.state for site in (pair.a, pair.b) for record in site.disk.records]
 
@@ -242,19 +242,19 @@ async def test_the_copied_medium_is_flushed_all_along_and_marks_go_with_a_checkp
     await pair.a.do(PairVerb.RESYNC)
     await pair.quiet()
     assert len([frame for frame in pair.wire.carried if frame.type is FrameType.FLUSH]) >= 1
-    assert len(pair.a.half.marks) == len(changed) - 4
-    assert len(pair.a.half.marks.bitmap) == len(changed)
+    assert len(pair.a.replica.dirty) == len(changed) - 4
+    assert len(pair.a.replica.dirty.bitmap) == len(changed)
     never.set()
     await pair.until(PairState.PAIR)
-    assert len(pair.a.half.marks.bitmap) == 0 and await equal(pair)
+    assert len(pair.a.replica.dirty.bitmap) == 0 and await equal(pair)
 
 
 @pytest.mark.parametrize("ends", ["flushed", "cut"])
 async def test_copy_does_not_run_away_from_a_flush(pair: Pair, ends: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """What is copied beside it is limited, so that the next one does not take longer than the link waits for it."""
-    monkeypatch.setattr(copy_task, "UNFLUSHED_REGIONS", 1)
+    monkeypatch.setattr(copy_task, "MAX_UNFLUSHED_REGIONS", 1)
     monkeypatch.setattr(copy_task, "CHUNK_REGIONS", 1)
-    monkeypatch.setattr(copy_task, "WINDOW", 1)
+    monkeypatch.setattr(copy_task, "MAX_CHUNKS_IN_FLIGHT", 1)
     flushed = asyncio.Event()
     flush = pair.b.disk.volume.flush
 
@@ -267,16 +267,16 @@ async def test_copy_does_not_run_away_from_a_flush(pair: Pair, ends: str, monkey
     monkeypatch.setattr(pair.b.disk.volume, "flush", slow_flush)
     await pair.a.do(PairVerb.RESYNC)
     await pair.quiet()
-    assert REGIONS - 2 <= len(pair.a.half.marks) < REGIONS
+    assert REGIONS - 2 <= len(pair.a.replica.dirty) < REGIONS
     if ends == "cut":
         pair.wire.cut()
     flushed.set()
     await pair.until(PairState.PAIR if ends == "flushed" else PairState.PSUE)
-    assert pair.a.half.copying is not None and pair.a.half.copying.done()
+    assert pair.a.replica.copy_task is not None and pair.a.replica.copy_task.done()
 
 
 async def test_chunks_are_small_while_a_host_writes(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(copy_pace, "FIRST_REGIONS", 64)
+    monkeypatch.setattr(throttle, "INITIAL_WINDOW_REGIONS", 64)
     monkeypatch.setattr(copy_task, "CHUNK_REGIONS", 3)
     monkeypatch.setattr(copy_task, "BUSY_CHUNK_REGIONS", 1)
     await pair.arm()
@@ -286,11 +286,11 @@ async def test_chunks_are_small_while_a_host_writes(pair: Pair, monkeypatch: pyt
     async def spend(count: int) -> None:
         chunks.append(count // REGION_BYTES)
         if len(chunks) == 1:
-            pair.a.half.gate.enter_now()  # as a host's write does
+            pair.a.replica.host_gate.enter_nowait()  # as a host's write does
         if len(chunks) == 4:
-            pair.a.half.gate.leave()
+            pair.a.replica.host_gate.leave()
 
-    pair.a.half.spend = spend  # type: ignore[method-assign]
+    pair.a.replica.wait_for_throttle = spend  # type: ignore[method-assign]
     await pair.a.do(PairVerb.RESYNC)
     await pair.until(PairState.PAIR)
     assert chunks == [3, 1, 1, 1, 3, 3]

@@ -6,19 +6,19 @@ from collections.abc import AsyncIterator
 import pytest
 
 from storage_model.errors import RemoteProtocolError
-from storage_model.pair_state import PairState
-from storage_model.protocol.copy_frames import Answer, Frame, FrameType
+from storage_model.pair.states import PairState
 from storage_model.protocol.forward_frames import ForwardedWrite, decode_forwarded_writes, encode_forwarded_writes
+from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute
-from storage_model.volume import InTransition, MediumFailure, NotBegun, SpaceExhausted
-from target.remote_copy.write_burst import BURST_WRITES
-from target.runtime.later import Later
-from target.scsi.task import ScsiTask
-from tests.eventually import eventually
-from tests.plain_write import carry_out
-from tests.unit.pair_in_memory import BLOCK, Site, block
+from storage_model.volume import InTransition, MediumFailure, NotStarted, SpaceExhausted
+from target.remote_copy.write_batch import MAX_BATCH_WRITES
+from target.runtime.completion import Completion
+from target.scsi.unit.task import ScsiTask
+from tests.support.eventually import eventually
+from tests.support.pair_in_memory import BLOCK, Site, block
+from tests.support.plain_write import carry_out
+from tests.support.stretched_in_memory import Registers, Stretched, execute
 from tests.unit.remote_copy.test_paired_volume import DirectHeldVolume
-from tests.unit.stretched_in_memory import Registers, Stretched, execute
 
 
 class PlainVolume(DirectHeldVolume):
@@ -33,10 +33,10 @@ class PlainVolume(DirectHeldVolume):
             raise self.fault
         super().write_now(offset_bytes, data)
 
-    def read_run(self, offset_bytes: int, places: list[memoryview]) -> bool:
+    def readv_now(self, offset_bytes: int, places: list[memoryview]) -> bool:
         return False
 
-    def write_run(self, offset_bytes: int, parts: list[memoryview]) -> bool:
+    def writev_now(self, offset_bytes: int, parts: list[memoryview]) -> bool:
         return False
 
 
@@ -65,21 +65,21 @@ def frames(pair: Stretched) -> list[Frame]:
     return seen
 
 
-def write(pair: Stretched, lba: int, text: str, *, more: bool = False) -> "Later[int]":
-    soon = pair.b.volume.write_soon(lba * BLOCK, block(text), lba, more=more)
-    assert isinstance(soon, Later)
+def write(pair: Stretched, lba: int, text: str, *, more: bool = False) -> "Completion[int]":
+    soon = pair.b.volume.submit_write(lba * BLOCK, block(text), lba, more=more)
+    assert isinstance(soon, Completion)
     return soon
 
 
-async def outcomes(*writes: "Later[int]") -> list[int | BaseException]:
+async def outcomes(*writes: "Completion[int]") -> list[int | BaseException]:
     return await asyncio.gather(*map(_awaited, writes), return_exceptions=True)
 
 
-async def _awaited(soon: "Later[int]") -> int:
+async def _awaited(soon: "Completion[int]") -> int:
     return await asyncio.wait_for(_wait(soon), 10)
 
 
-async def _wait(soon: "Later[int]") -> int:
+async def _wait(soon: "Completion[int]") -> int:
     return await soon
 
 
@@ -100,21 +100,25 @@ async def test_their_data_cross_the_link_once(pair: Stretched, frames: list[Fram
     sizes = {frame.type: len(frame.payload) for frame in frames if frame.payload}
     assert sizes == {FrameType.FORWARD_WRITES: 4 * (BLOCK + 16), FrameType.FORWARDED: 4 * 4}
     await pair.quiet()
-    assert not pair.a.half.gate.inside and not pair.a.half.ranges.exclusive and not len(pair.a.half.marks)
+    assert (
+        not pair.a.replica.host_gate.in_flight
+        and not pair.a.replica.range_lock.exclusive
+        and not len(pair.a.replica.dirty)
+    )
 
 
 async def test_both_have_it_when_its_host_is_told(pair: Stretched) -> None:
     seen: list[set[str]] = []
     soon = write(pair, 1, "new")
-    soon.then = lambda result: seen.append(texts(pair, 1))
+    soon.callback = lambda result: seen.append(texts(pair, 1))
     await eventually(lambda: seen, what="the answer")
     assert seen == [{"new"}]
 
 
 async def test_a_full_burst_leaves_at_once(pair: Stretched, frames: list[Frame]) -> None:
-    written = [write(pair, 2 * number, "many", more=True) for number in range(BURST_WRITES + 1)]
+    written = [write(pair, 2 * number, "many", more=True) for number in range(MAX_BATCH_WRITES + 1)]
     await outcomes(*written)
-    assert [frame.length_bytes for frame in frames if frame.type is FrameType.FORWARD_WRITES] == [BURST_WRITES, 1]
+    assert [frame.length_bytes for frame in frames if frame.type is FrameType.FORWARD_WRITES] == [MAX_BATCH_WRITES, 1]
 
 
 async def test_writes_of_one_block_are_made_as_they_came(pair: Stretched) -> None:
@@ -124,17 +128,17 @@ async def test_writes_of_one_block_are_made_as_they_came(pair: Stretched) -> Non
 
 
 async def test_a_write_waits_for_those_of_the_other_arrays_hosts(pair: Stretched) -> None:
-    held = await pair.a.half.ranges.exclude(BLOCK, 2 * BLOCK)
+    held = await pair.a.replica.range_lock.acquire_exclusive(BLOCK, 2 * BLOCK)
     written = [write(pair, lba, "b", more=True) for lba in (1, 5)]
     await pair.quiet()
     assert texts(pair, 5) == {"b"} and texts(pair, 1) == {""}
-    pair.a.half.ranges.release(held)
+    pair.a.replica.range_lock.release(held)
     assert await outcomes(*written) == [1, 5]
     assert texts(pair, 1) == {"b"}
 
 
 async def test_a_disk_that_hangs_leaves_room_on_the_link_for_other_pairs(pair: Stretched, frames: list[Frame]) -> None:
-    held = await pair.a.half.ranges.exclude(0, 200 * BLOCK)
+    held = await pair.a.replica.range_lock.acquire_exclusive(0, 200 * BLOCK)
     written = []
     for lba in range(1, 101):
         written.append(write(pair, lba, f"{lba}"))
@@ -142,21 +146,23 @@ async def test_a_disk_that_hangs_leaves_room_on_the_link_for_other_pairs(pair: S
         await asyncio.sleep(0)
     await pair.quiet()
     assert sum(frame.type is FrameType.FORWARD_WRITES for frame in frames) == 64
-    pair.a.half.ranges.release(held)
+    pair.a.replica.range_lock.release(held)
     assert await outcomes(*written) == [*range(1, 101)]
     assert all(texts(pair, lba) == {f"{lba}"} for lba in range(1, 101))
 
 
 async def test_an_array_that_keeps_to_no_limit_is_refused_until_there_is_room(pair: Stretched) -> None:
-    half, answers = pair.b.half, list[object]()
-    assert half.beats is not None
-    held = await pair.a.half.ranges.exclude(0, 2 * BLOCK)
+    replica, answers = pair.b.replica, list[object]()
+    assert replica.heartbeat is not None
+    held = await pair.a.replica.range_lock.acquire_exclusive(0, 2 * BLOCK)
     payload = encode_forwarded_writes([ForwardedWrite(1, BLOCK, block("many"))])
     for _ in range(130):
-        frame = half.frame(FrameType.FORWARD_WRITES, half.beats.heard, 1, payload=payload)
-        half.link.ask(frame, lambda reply: answers.append(reply.flags if isinstance(reply, Frame) else reply))
+        frame = replica.make_frame(FrameType.FORWARD_WRITES, replica.heartbeat.last_received, 1, payload=payload)
+        replica.link.send_request(
+            frame, lambda reply: answers.append(reply.flags if isinstance(reply, Frame) else reply)
+        )
     await eventually(lambda: answers == [Answer.REFUSED] * 2, what="the refusals")
-    pair.a.half.ranges.release(held)
+    pair.a.replica.range_lock.release(held)
     await eventually(lambda: answers[2:] == [Answer.DONE] * 128, what="the other answers")
     assert await outcomes(write(pair, 1, "later")) == [1]
 
@@ -188,18 +194,18 @@ async def test_cut_at_every_frame(pair: Stretched, kind: FrameType, delivered: b
 
 async def test_none_of_them_goes_where_more_is_to_be_done(pair: Stretched) -> None:
     """A command that needs the unit for itself: each write is carried out by itself, in its turn."""
-    held = await pair.a.lu.write_ranges.exclude(0, 1)
-    assert [type(outcome) for outcome in await outcomes(write(pair, 1, "new"))] == [NotBegun]
-    pair.a.lu.write_ranges.release(held)
+    held = await pair.a.lu.range_lock.acquire_exclusive(0, 1)
+    assert [type(outcome) for outcome in await outcomes(write(pair, 1, "new"))] == [NotStarted]
+    pair.a.lu.range_lock.release(held)
     assert texts(pair, 1) == {""}
 
 
 async def test_an_array_that_refuses_them_is_seldom_tried(pair: Stretched) -> None:
-    held = await pair.a.lu.write_ranges.exclude(0, 1)
-    assert [type(outcome) for outcome in await outcomes(write(pair, 1, "new"))] == [NotBegun]
-    pair.a.lu.write_ranges.release(held)
+    held = await pair.a.lu.range_lock.acquire_exclusive(0, 1)
+    assert [type(outcome) for outcome in await outcomes(write(pair, 1, "new"))] == [NotStarted]
+    pair.a.lu.range_lock.release(held)
     tried = 0
-    while pair.b.volume.write_soon(BLOCK, block("new"), 1) is None:
+    while pair.b.volume.submit_write(BLOCK, block("new"), 1) is None:
         tried += 1
     assert tried == 64
 
@@ -222,32 +228,32 @@ async def test_a_disk_holds_them_up_and_a_command_begins_that_needs_their_blocks
 
 async def test_an_old_one_is_not_begun(pair: Stretched) -> None:
     """Its host may have tried at the other array meanwhile."""
-    assert pair.b.half.beats is not None
-    pair.b.half.beats.heard = 0
-    assert [type(outcome) for outcome in await outcomes(write(pair, 1, "new"))] == [NotBegun]
+    assert pair.b.replica.heartbeat is not None
+    pair.b.replica.heartbeat.last_received = 0
+    assert [type(outcome) for outcome in await outcomes(write(pair, 1, "new"))] == [NotStarted]
     assert texts(pair, 1) == {""}
 
 
 async def test_one_that_has_waited_here_is_as_old_as_it_is(pair: Stretched) -> None:
     """A disk hangs, and what it holds up takes all the room. What waits behind that leaves when its host has long given
     it up."""
-    held = await pair.a.half.ranges.exclude(0, 200 * BLOCK)
+    held = await pair.a.replica.range_lock.acquire_exclusive(0, 200 * BLOCK)
     before = []
     for lba in range(1, 65):
         before.append(write(pair, lba, "before"))
         await pair.quiet()
     late = write(pair, 100, "late")
     beats_pass(pair)
-    pair.a.half.ranges.release(held)
+    pair.a.replica.range_lock.release(held)
     assert await outcomes(*before) == [*range(1, 65)]
-    assert [type(outcome) for outcome in await outcomes(late)] == [NotBegun]
+    assert [type(outcome) for outcome in await outcomes(late)] == [NotStarted]
     assert texts(pair, 100) == {""}
 
 
 async def test_an_old_one_is_not_made_another_way(pair: Stretched) -> None:
     """It is handed over by itself, and no younger then."""
-    assert pair.b.half.beats is not None
-    pair.b.half.beats.heard = 0
+    assert pair.b.replica.heartbeat is not None
+    pair.b.replica.heartbeat.last_received = 0
 
     def next_beat(frame: Frame) -> bool:
         if frame.type is FrameType.FORWARD_WRITES:
@@ -262,7 +268,7 @@ async def test_an_old_one_is_not_made_another_way(pair: Stretched) -> None:
 
 async def test_an_old_one_whose_turn_comes_late(pair: Stretched) -> None:
     """It has waited for an ordered one."""
-    held = await pair.a.half.ranges.exclude(0, BLOCK)
+    held = await pair.a.replica.range_lock.acquire_exclusive(0, BLOCK)
     tasks = [
         ScsiTask(pair.b.nexus(), 0, tag, bytes.fromhex(f"2a000000000{lba}00000100"), block("b"), attribute=attribute)
         for tag, lba, attribute in ((1, 0, TaskAttribute.ORDERED), (2, 1, TaskAttribute.SIMPLE))
@@ -270,7 +276,7 @@ async def test_an_old_one_whose_turn_comes_late(pair: Stretched) -> None:
     ordered, late = [asyncio.create_task(pair.b.server.execute(task)) for task in tasks]
     await pair.quiet()
     beats_pass(pair)
-    pair.a.half.ranges.release(held)
+    pair.a.replica.range_lock.release(held)
     assert (await asyncio.wait_for(ordered, 10)).status is ScsiStatus.GOOD
     assert (await asyncio.wait_for(late, 10)).status is ScsiStatus.BUSY
     assert texts(pair, 1) == {""}
@@ -278,8 +284,8 @@ async def test_an_old_one_whose_turn_comes_late(pair: Stretched) -> None:
 
 def beat(pair: Stretched) -> None:
     """Array B hears that A is there."""
-    assert pair.a.half.beats is not None and pair.b.half.beats is not None
-    pair.b.half.beats.heard = pair.a.half.beats.next()
+    assert pair.a.replica.heartbeat is not None and pair.b.replica.heartbeat is not None
+    pair.b.replica.heartbeat.last_received = pair.a.replica.heartbeat.next_sequence()
 
 
 def beats_pass(pair: Stretched) -> None:
@@ -323,5 +329,5 @@ def test_a_payload_that_is_not_whole() -> None:
 
 
 async def test_numbers_that_nobody_gave(pair: Stretched) -> None:
-    frame = pair.a.half.frame(FrameType.FORWARDED, length_bytes=1, payload=bytes((0, 0, 0, 9)))
+    frame = pair.a.replica.make_frame(FrameType.FORWARDED, length_bytes=1, payload=bytes((0, 0, 0, 9)))
     assert (await pair.b.control.pair.s_vol.receive(frame)).flags == Answer.MEDIUM_FAILURE

@@ -8,13 +8,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 
 import pytest
 
-from storage_model.pair_state import FenceLevel, PairRole, PairState, PairVerb, Side
-from storage_model.protocol.copy_frames import FrameType
+from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb, Side
+from storage_model.protocol.link_frames import FrameType
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_target_port_groups import AccessState
 from storage_model.standards.scsi_task import ScsiStatus
-from tests.unit.pair_in_memory import BLOCK, Pair, Site, answers_proposal, is_type, refusal
-from tests.unit.reserving_hosts import READ, WRITE, host
+from tests.support.pair_in_memory import BLOCK, Pair, Site, answers_proposal, is_type, refusal
+from tests.support.reserving_hosts import READ, WRITE, host
 
 Step = Callable[[Pair], Awaitable[object]]
 
@@ -38,7 +38,7 @@ async def copying(pair: Pair) -> None:
         await never.wait()
 
     assert await pair.a.write(0, "to be copied")
-    pair.a.half.spend = spend  # type: ignore[method-assign]
+    pair.a.replica.wait_for_throttle = spend  # type: ignore[method-assign]
     await pair.a.do(PairVerb.CREATE)
     await pair.until(PairState.COPY)
 
@@ -116,7 +116,7 @@ async def half_fetched_and_in_doubt(pair: Pair) -> None:
     pair.wire.cut_at(answers_proposal(pair.wire), delivered=False)
     await refusal(pair.b.do(PairVerb.RECOVER, good_side=Side.S_VOL))
     await pair.quiet()
-    assert pair.b.half.doubtful_data
+    assert pair.b.replica.is_source_in_doubt
 
 
 TABLE: tuple[tuple[Step, FenceLevel, tuple[object, ...], tuple[object, ...]], ...] = (
@@ -149,7 +149,7 @@ async def pairs() -> AsyncIterator[Callable[[FenceLevel, bool], Awaitable[Pair]]
         made.append(pair)
         await pair.start()
         for site in (pair.a, pair.b):
-            site.half.other_paths = lambda: both_known
+            site.replica.has_peer_paths = lambda: both_known
         return pair
 
     yield make
@@ -186,9 +186,9 @@ async def test_table(
         assert await answers(site) == expected, site.name
         if both_known and expected[0] is GOOD:
             flushed = await host(site, "flusher", 0).answer(b"\x35")
-            follows = expected[1] == STANDBY and site.half.state is not PairState.PAIR
+            follows = expected[1] == STANDBY and site.replica.state is not PairState.PAIR
             assert (flushed == STANDBY) is follows, "to the P-VOL, unless both media can be flushed from here"
-        s_vol = site.half.role is PairRole.S_VOL
+        s_vol = site.replica.role is PairRole.S_VOL
         best = AccessState.ACTIVE_NON_OPTIMIZED if s_vol else AccessState.ACTIVE_OPTIMIZED
         assert site.control.access_states()[0] is best, "never standby: Linux would not look again"
 
@@ -201,7 +201,7 @@ async def test_a_change_under_way_makes_nobody_unready(pairs: Callable[[FenceLev
     pair.a.disk.running.clear()
     swap = asyncio.create_task(pair.b.do(PairVerb.SWAP_RESYNC))
     await pair.quiet()
-    assert pair.a.half.doubtful_role or pair.a.half.gate.closed
+    assert pair.a.replica.is_role_in_doubt or pair.a.replica.host_gate.close_count
     asking = asyncio.create_task(asker.answer(bytes(6)))
     await pair.quiet()
     pair.a.disk.running.set()

@@ -5,15 +5,15 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 
 import pytest
 
-from initiator_shim.pairctl.advice import about_halves
-from storage_model.pair_state import FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
+from initiator_shim.pairctl.hints import recovery_hints
+from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.protocol.pair_status import StatusFlag
 from storage_model.volume import Buffer, MediumFailure, NotReady, ReplicationRefused, VolumeError
 from target.volumes.memory_volume import MemoryVolume
 from target.volumes.unflushed_writes import UnflushedWrites
-from tests.unit.group_in_memory import Group
-from tests.unit.pair_in_memory import BLOCK, Pair, Site, block, refusal
-from tests.unit.volatile_volume import VolatileVolume
+from tests.support.group_in_memory import Group
+from tests.support.pair_in_memory import BLOCK, Pair, Site, block, refusal
+from tests.support.volatile_volume import VolatileVolume
 
 
 class LosingVolume(VolatileVolume):
@@ -29,12 +29,12 @@ class LosingVolume(VolatileVolume):
         self._writes = UnflushedWrites()
 
     @property
-    def has_lost(self) -> bool:
-        return bool(self._writes.lost)
+    def has_lost_writes(self) -> bool:
+        return bool(self._writes.lost_ranges)
 
-    def forget_lost(self) -> None:
+    def clear_lost_writes(self) -> None:
         self.untold = False
-        self._writes.forget_lost()
+        self._writes.clear_lost()
 
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
         await super().write(offset_bytes, data)
@@ -48,14 +48,14 @@ class LosingVolume(VolatileVolume):
 
     def _changed(self, offset_bytes: int, length_bytes: int) -> None:
         self._dirty.append((offset_bytes, length_bytes))
-        self._writes.write(offset_bytes, length_bytes)
+        self._writes.record_write(offset_bytes, length_bytes)
 
     async def flush(self) -> None:
         dirty, self._dirty = self._dirty, []  # clean from now on, whatever becomes of it
         if self.bad or self.untold:
             self.untold = False
-            self._writes.lose(self.size_bytes)
-            for offset, length in self._writes.lost:  # out of the page cache at once
+            self._writes.mark_all_lost(self.size_bytes)
+            for offset, length in self._writes.lost_ranges:  # out of the page cache at once
                 await MemoryVolume.write(self, offset, self._medium[offset : offset + length])
             raise MediumFailure("simulated")
         number = self._writes.begin_flush()
@@ -63,7 +63,7 @@ class LosingVolume(VolatileVolume):
         for offset, length in dirty:
             self._medium[offset : offset + length] = cached[offset : offset + length]
         self._writes.end_flush(number)
-        if self.has_lost:
+        if self.has_lost_writes:
             raise MediumFailure("lost before")
 
 
@@ -104,10 +104,10 @@ MEET: dict[str, Callable[[LosingPair], Awaitable[object]]] = {
     "a host at the S-VOL's array flushes": lambda pair: pair.b.volume.flush(),
     "a host at the P-VOL's array flushes": lambda pair: pair.a.volume.flush(),
     "a host writes with FUA": lambda pair: pair.a.volume.write(0, block("with FUA"), fua=True),
-    "the marks are crowded": lambda pair: pair.a.control.pair.p_vol.forget_equal(),
+    "the marks are crowded": lambda pair: pair.a.control.pair.p_vol.checkpoint(),
     "an operator splits the pair": lambda pair: refusal(pair.a.do(PairVerb.SPLIT)),
     "the bad array stops": lambda pair: next(
-        outcome(pair.site(name).half.flush()) for name, volume in pair.volumes.items() if volume.bad
+        outcome(pair.site(name).replica.flush()) for name, volume in pair.volumes.items() if volume.bad
     ),
 }
 
@@ -123,11 +123,11 @@ async def test_the_half_whose_disk_lost_writes_is_bad_whoever_met_the_error(
     await outcome(MEET[met](pair))
     pair.volumes[bad].bad = False  # told once, and the disk seems to work again
     await pair.quiet()
-    assert (pair.a.half.state, pair.b.half.state) == (PairState.PSUE, PairState.PSUE)
+    assert (pair.a.replica.state, pair.b.replica.state) == (PairState.PSUE, PairState.PSUE)
     lost = (pair.site(bad).serial,)
-    assert pair.a.half.record.lost == pair.b.half.record.lost == lost
-    assert pair.a.disk.record.lost == pair.b.disk.record.lost == lost
-    assert 0 in pair.a.half.marks.bitmap
+    assert pair.a.replica.record.disk_failed == pair.b.replica.record.disk_failed == lost
+    assert pair.a.disk.record.disk_failed == pair.b.disk.record.disk_failed == lost
+    assert 0 in pair.a.replica.dirty.bitmap
     good = Side.S_VOL if bad == "a" else Side.P_VOL
     for site in (pair.a, pair.b):
         assert await refusal(site.do(PairVerb.SPLIT)) is Refusal.SUSPENDED_BY_ERROR
@@ -136,7 +136,7 @@ async def test_the_half_whose_disk_lost_writes_is_bad_whoever_met_the_error(
         assert await refusal(site.do(PairVerb.RECOVER, good_side=bad_side)) is Refusal.OUTDATED
     await pair.a.do(PairVerb.RECOVER, good_side=good)
     await pair.until(PairState.PAIR)
-    assert not pair.a.half.record.lost and not pair.b.half.record.lost
+    assert not pair.a.replica.record.disk_failed and not pair.b.replica.record.disk_failed
     await pair.a.volume.flush()
     await pair.b.volume.flush()
     assert await pair.a.medium(7) == await pair.b.medium(7) == "acknowledged"
@@ -150,11 +150,11 @@ async def test_a_flush_that_fails_and_loses_nothing_suspends_the_pair_at_both_ar
     await pair.mirror()
     await pair.a.volume.flush()
     pair.volumes[bad].bad = True
-    assert await outcome(pair.site(bad).half.flush()) is MediumFailure
+    assert await outcome(pair.site(bad).replica.flush()) is MediumFailure
     pair.volumes[bad].bad = False
     await pair.quiet()
-    assert pair.a.half.state is pair.b.half.state is PairState.PSUE
-    assert not pair.a.half.record.lost and not pair.b.half.record.lost
+    assert pair.a.replica.state is pair.b.replica.state is PairState.PSUE
+    assert not pair.a.replica.record.disk_failed and not pair.b.replica.record.disk_failed
 
 
 async def test_a_flush_after_the_s_vols_error_is_good_only_where_the_fence_level_lets_it_be(pair: LosingPair) -> None:
@@ -163,7 +163,7 @@ async def test_a_flush_after_the_s_vols_error_is_good_only_where_the_fence_level
     pair.volumes["b"].bad = True
     assert await outcome(pair.b.volume.flush()) is MediumFailure
     pair.volumes["b"].bad = False
-    fenced = pair.a.half.record.decided.fence is FenceLevel.DATA
+    fenced = pair.a.replica.record.committed.fence is FenceLevel.DATA
     assert await outcome(pair.a.volume.flush()) is (ReplicationRefused if fenced else None)
 
 
@@ -178,13 +178,13 @@ async def test_a_half_that_lost_writes_is_not_good_after_a_restart(pair: LosingP
     assert await outcome(site.volume.flush()) is MediumFailure
     pair.volumes[bad].bad = False
     await site.crash()
-    pair.volumes[bad].forget_lost()  # the process has known it
+    pair.volumes[bad].clear_lost_writes()  # the process has known it
     await site.start()
     assert await refusal(site.do(PairVerb.TAKEOVER)) is Refusal.OUTDATED
     await pair.connect()
-    assert site.control.status().flags & StatusFlag.LOST
+    assert site.control.status().flags & StatusFlag.DISK_FAILED
     other = pair.a if site is pair.b else pair.b
-    assert other.control.status().flags & StatusFlag.PEER_LOST
+    assert other.control.status().flags & StatusFlag.PEER_DISK_FAILED
     await pair.a.do(PairVerb.RECOVER, good_side=Side.S_VOL if bad == "a" else Side.P_VOL)
     await pair.until(PairState.PAIR)
     assert await pair.a.read(7) == await pair.b.medium(7) == "acknowledged"
@@ -201,7 +201,7 @@ async def test_the_first_resync_after_a_disk_was_mended_meets_no_error_from_befo
     await pair.quiet()
     await pair.a.do(PairVerb.RECOVER, good_side=Side.S_VOL if bad == "a" else Side.P_VOL)
     await pair.quiet()
-    assert pair.a.half.state is pair.b.half.state is PairState.PAIR
+    assert pair.a.replica.state is pair.b.replica.state is PairState.PAIR
     assert await pair.a.medium(7) == await pair.b.medium(7) == "acknowledged"
 
 
@@ -214,8 +214,8 @@ async def test_an_operator_who_insists_for_another_reason_still_hears_of_a_loss(
     pair.volumes["a"].untold = True
     await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL, force=True)
     await pair.quiet()
-    assert pair.a.half.state is pair.b.half.state is PairState.PSUE
-    assert pair.a.half.record.lost == (pair.a.serial,)
+    assert pair.a.replica.state is pair.b.replica.state is PairState.PSUE
+    assert pair.a.replica.record.disk_failed == (pair.a.serial,)
 
 
 async def test_an_operator_may_insist_on_the_bad_half(pair: LosingPair) -> None:
@@ -274,15 +274,15 @@ async def test_an_operator_who_has_not_heard_of_the_loss_has_not_insisted(pair: 
     pair.wire.cut()
     await pair.quiet()
     await pair.connect()
-    assert pair.a.half.state is PairState.PSUE
-    pair.b.half.tell = lambda: None
+    assert pair.a.replica.state is PairState.PSUE
+    pair.b.replica.send_status = lambda: None
     await pair.volumes["b"].write(0, block("not flushed"))
     pair.volumes["b"].bad = True
     assert await outcome(pair.b.volume.flush()) is MediumFailure
     pair.volumes["b"].bad = False
     await pair.a.do(PairVerb.RECOVER, good_side=Side.S_VOL)
     await pair.until(PairState.PSUE)
-    assert pair.b.half.record.lost == (pair.b.serial,)
+    assert pair.b.replica.record.disk_failed == (pair.b.serial,)
 
 
 async def test_a_copy_hears_that_its_source_has_lost_writes(pair: LosingPair) -> None:
@@ -294,7 +294,7 @@ async def test_a_copy_hears_that_its_source_has_lost_writes(pair: LosingPair) ->
     pair.volumes["a"].bad = False
     await pair.a.do(PairVerb.RESYNC)
     await pair.until(PairState.PSUE)
-    assert pair.b.half.record.lost == (pair.a.serial,)
+    assert pair.b.replica.record.disk_failed == (pair.a.serial,)
 
 
 @pytest.mark.parametrize("bad", ["a", "b"])
@@ -311,7 +311,7 @@ async def test_a_group_is_suspended_as_one(bad: str) -> None:
     await group.quiet()
     assert group.a.states == {(PairRole.P_VOL, PairState.PSUE)}
     for each in (group.a, group.b):
-        assert {pair: member.half.record.lost for pair, member in each.members.items()} == {
+        assert {pair: member.replica.record.disk_failed for pair, member in each.members.items()} == {
             "data": (),
             "log": (site.serial,),
         }
@@ -324,7 +324,7 @@ async def lose_at_a(pair: LosingPair) -> None:
     assert await outcome(pair.a.volume.flush()) is MediumFailure
     pair.volumes["a"].bad = False
     await pair.quiet()
-    assert pair.a.half.record.lost == (pair.a.serial,)
+    assert pair.a.replica.record.disk_failed == (pair.a.serial,)
 
 
 @pytest.mark.parametrize("apart", [False, True])
@@ -334,19 +334,19 @@ async def test_a_half_is_good_again_when_hosts_have_written_anew_what_it_had_los
     """The other array hears of it at once, or at the next meeting, and does not bring the loss up again."""
     await pair.mirror()
     await lose_at_a(pair)
-    assert pair.b.half.record.lost == (pair.a.serial,)
+    assert pair.b.replica.record.disk_failed == (pair.a.serial,)
     if apart:
         pair.wire.cut()
         await pair.quiet()
     await pair.volumes["a"].write(7 * BLOCK, block("anew"))
-    await pair.a.half.marks.last(range(1))
-    await pair.a.half.flush()
+    await pair.a.replica.dirty.mark_out_of_sync(range(1))
+    await pair.a.replica.flush()
     if apart:
         await pair.connect()
     await pair.quiet()
     for site in (pair.a, pair.b):
-        assert not site.half.record.lost and not site.disk.record.lost
-        assert not about_halves(site.control.status())
+        assert not site.replica.record.disk_failed and not site.disk.record.disk_failed
+        assert not recovery_hints(site.control.status())
     await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL)
     await pair.until(PairState.PAIR)
     assert await pair.a.medium(7) == await pair.b.medium(7) == "anew"
@@ -355,20 +355,20 @@ async def test_a_half_is_good_again_when_hosts_have_written_anew_what_it_had_los
 async def test_a_half_that_loses_more_while_it_is_called_good_again_stays_bad(pair: LosingPair) -> None:
     await pair.mirror()
     await lose_at_a(pair)
-    half, volume = pair.a.half, pair.volumes["a"]
+    replica, volume = pair.a.replica, pair.volumes["a"]
     await volume.write(7 * BLOCK, block("anew"))
-    async with half.saving:
-        healing = asyncio.create_task(half.flush())
+    async with replica.save_lock:
+        healing = asyncio.create_task(replica.flush())
         await pair.quiet()
         await volume.write(0, block("another one"))
         volume.bad = True
-        losing_more = asyncio.create_task(outcome(half.flush()))
+        losing_more = asyncio.create_task(outcome(replica.flush()))
         await pair.quiet()
         volume.bad = False
     await healing
     assert await losing_more is MediumFailure
     await pair.quiet()
-    assert half.record.lost == pair.b.half.record.lost == (pair.a.serial,)
+    assert replica.record.disk_failed == pair.b.replica.record.disk_failed == (pair.a.serial,)
 
 
 async def test_what_was_lost_before_a_restart_is_not_healed_by_what_is_written_after_it(pair: LosingPair) -> None:
@@ -376,16 +376,16 @@ async def test_what_was_lost_before_a_restart_is_not_healed_by_what_is_written_a
     await pair.mirror()
     await lose_at_a(pair)
     await pair.a.crash()
-    pair.volumes["a"].forget_lost()
+    pair.volumes["a"].clear_lost_writes()
     await pair.a.start()
-    await pair.a.half.flush()
+    await pair.a.replica.flush()
     pair.volumes["a"].bad = True
     await pair.volumes["a"].write(0, block("another one"))
-    assert await outcome(pair.a.half.flush()) is MediumFailure
+    assert await outcome(pair.a.replica.flush()) is MediumFailure
     pair.volumes["a"].bad = False
     await pair.volumes["a"].write(0, block("another one"))
-    await pair.a.half.flush()
-    assert pair.a.half.record.lost == (pair.a.serial,)
+    await pair.a.replica.flush()
+    assert pair.a.replica.record.disk_failed == (pair.a.serial,)
 
 
 @pytest.mark.parametrize("asked", ["a", "b"])
@@ -396,7 +396,7 @@ async def test_no_pair_begins_with_the_data_of_a_volume_that_has_lost_some(pair:
     assert await outcome(volume.flush()) is MediumFailure
     volume.bad = False
     assert await refusal(site.do(PairVerb.CREATE, remote_p_vol=asked == "b")) is Refusal.LOST_WRITES
-    assert pair.a.half.state is pair.b.half.state is PairState.SMPL
+    assert pair.a.replica.state is pair.b.replica.state is PairState.SMPL
     await site.do(PairVerb.CREATE, remote_p_vol=asked == "a")
     await pair.until(PairState.PAIR)
     await volume.flush()
@@ -412,10 +412,10 @@ async def test_the_order_that_status_gives_is_accepted_where_the_only_complete_h
     pair.volumes["a"].bad = False
     await pair.quiet()
     for site in (pair.a, pair.b):
-        (line,) = about_halves(site.control.status())
+        (line,) = recovery_hints(site.control.status())
         assert "once that is mended, resync --good p --force" in line
     for side in (Side.P_VOL, Side.S_VOL):
         assert await refusal(pair.a.do(PairVerb.RECOVER, good_side=side)) in (Refusal.OUTDATED, Refusal.INCOMPLETE)
     await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL, force=True)
     await pair.until(PairState.PAIR)
-    assert not about_halves(pair.a.control.status())
+    assert not recovery_hints(pair.a.control.status())

@@ -9,11 +9,11 @@ from collections.abc import AsyncIterator
 import pytest
 
 from storage_model.nexus import ITNexus
-from storage_model.pair_state import PairState, PairVerb, Refusal
+from storage_model.pair.states import PairState, PairVerb, Refusal
 from storage_model.standards.scsi_task import ScsiStatus
-from target.scsi.task import ScsiTask
-from tests.unit.group_in_memory import Group
-from tests.unit.pair_in_memory import BLOCK, Pair, Site, refusal
+from target.scsi.unit.task import ScsiTask
+from tests.support.group_in_memory import Group
+from tests.support.pair_in_memory import BLOCK, Pair, Site, refusal
 
 GOOD, BUSY, CONFLICT = ScsiStatus.GOOD, ScsiStatus.BUSY, ScsiStatus.RESERVATION_CONFLICT
 RESERVE, RELEASE, WRITE = bytes([0x16, 0, 0, 0, 0, 0]), bytes([0x17, 0, 0, 0, 0, 0]), bytes([0x2A, *bytes(7), 1, 0])
@@ -38,7 +38,7 @@ class Login:
 
     async def claim(self) -> Refusal | None:
         """Claim the volume, as the shim does once RESERVE was GOOD (114, 115 of Figure 5)."""
-        verb = PairVerb.RESYNC if self.site.half.role.name == "P_VOL" else PairVerb.SWAP_RESYNC
+        verb = PairVerb.RESYNC if self.site.replica.role.name == "P_VOL" else PairVerb.SWAP_RESYNC
         return await refusal(self.site.do(verb, claim=self.nexus))
 
 
@@ -64,7 +64,7 @@ async def owner_at(pair: Pair, name: str = "a") -> Login:
 @pytest.mark.parametrize("first", ["RESERVE", "WRITE"])
 async def test_new_login_of_the_owner_is_the_owner(pair: Pair, site: str, first: str) -> None:
     old = await owner_at(pair, site)
-    epoch = old.site.half.record.decided.epoch
+    epoch = old.site.replica.record.committed.epoch
     await old.out()
     new = Login(old.site, 2)
     if first == "WRITE":
@@ -72,7 +72,7 @@ async def test_new_login_of_the_owner_is_the_owner(pair: Pair, site: str, first:
     assert await new.run(RESERVE) is GOOD
     assert await new.claim() is None
     assert await new.run(WRITE) is GOOD
-    assert old.site.half.record.decided.epoch == epoch
+    assert old.site.replica.record.committed.epoch == epoch
 
 
 async def test_another_login_of_the_same_name_is_nobody_while_the_owner_is_there(pair: Pair) -> None:

@@ -7,17 +7,17 @@ from typing import Any
 
 import pytest
 
-from storage_model.differential_bitmap import REGION_BYTES
-from storage_model.pair_state import PairRole, PairState, PairVerb
-from storage_model.protocol.copy_frames import Frame, FrameType, WriteFlag
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.states import PairRole, PairState, PairVerb
+from storage_model.protocol.link_frames import Frame, FrameType, WriteFlag
 from storage_model.volume import Buffer, Extent, FileRange, MediumFailure
-from target.link.copy_link import LinkDown
+from target.link.interface import LinkDown
 from target.remote_copy import s_vol
-from tests.unit.pair_in_memory import BLOCK, REGIONS, HeldVolume, Pair, block, is_type
+from tests.support.pair_in_memory import BLOCK, REGIONS, HeldVolume, Pair, block, is_type
 
 
 class DirectHeldVolume(HeldVolume):
-    """One that never waits for its medium, as a file in the page cache; ``lent`` counts what it lends."""
+    """One that never waits for its medium, as a file in the page cache; ``file_range`` counts what it lends."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -28,7 +28,7 @@ class DirectHeldVolume(HeldVolume):
     def read_now(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
         return bytes(self.contents[offset_bytes : offset_bytes + length_bytes])
 
-    def lend_now(self, offset_bytes: int, length_bytes: int) -> FileRange | None:
+    def file_range_now(self, offset_bytes: int, length_bytes: int) -> FileRange | None:
         return FileRange(-1, offset_bytes, length_bytes)
 
     def can_write_now(self, offset_bytes: int, data: Buffer) -> bool:
@@ -47,7 +47,7 @@ class DirectHeldVolume(HeldVolume):
         self.write_now(offset_bytes, data)
 
     async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
-        return [Extent(offset_bytes, length_bytes, mapped=True)]
+        return [Extent(offset_bytes, length_bytes, is_mapped=True)]
 
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         self.write_now(offset_bytes, bytes(length_bytes))
@@ -74,7 +74,7 @@ def written_now(pair: Pair, text: str) -> bool:
 async def test_without_a_pair_the_volume_is_as_direct_as_its_own(pair: Pair) -> None:
     assert written_now(pair, "simplex")
     assert pair.a.volume.read_now(0, BLOCK) == block("simplex")
-    assert pair.a.volume.lend_now(0, BLOCK) == FileRange(-1, 0, BLOCK)
+    assert pair.a.volume.file_range_now(0, BLOCK) == FileRange(-1, 0, BLOCK)
 
 
 async def test_a_mirrored_write_is_never_made_without_the_other_array(pair: Pair) -> None:
@@ -91,9 +91,9 @@ async def test_a_suspended_pair_marks_before_it_writes(pair: Pair) -> None:
 
 
 async def test_nothing_passes_a_closed_gate(pair: Pair) -> None:
-    await pair.a.half.gate.close()
+    await pair.a.replica.host_gate.close()
     assert not written_now(pair, "past the gate")
-    pair.a.half.gate.open()
+    pair.a.replica.host_gate.open()
     assert written_now(pair, "after it")
 
 
@@ -105,9 +105,9 @@ async def test_what_only_the_other_half_has_is_not_read_from_this_one(pair: Pair
     pair.a.disk.volume.hold_reads.clear()  # what the new P-VOL lacks does not come yet
     await pair.b.do(PairVerb.SWAP_RESYNC)
     await pair.quiet()
-    assert (pair.b.half.role, pair.b.half.state) == (PairRole.P_VOL, PairState.COPY)
+    assert (pair.b.replica.role, pair.b.replica.state) == (PairRole.P_VOL, PairState.COPY)
     assert pair.b.volume.read_now(BLOCK, BLOCK) is None
-    assert pair.b.volume.lend_now(BLOCK, BLOCK) is None
+    assert pair.b.volume.file_range_now(BLOCK, BLOCK) is None
     pair.a.disk.volume.hold_reads.set()
     await pair.until(PairState.PAIR)
     assert pair.b.volume.read_now(BLOCK, BLOCK) == block("newer")
@@ -121,11 +121,11 @@ async def test_a_vote_that_is_out_ends_direct_reads(pair: Pair) -> None:
     pair.wire.cut_at(is_type(FrameType.PROPOSE), delivered=True)
     claim = asyncio.create_task(pair.b.do(PairVerb.SWAP_RESYNC))
     await pair.quiet()
-    in_doubt = [site for site in (pair.a, pair.b) if site.half.in_doubt]
+    in_doubt = [site for site in (pair.a, pair.b) if site.replica.is_in_doubt]
     assert in_doubt
     for site in in_doubt:
         assert site.volume.read_now(0, BLOCK) is None
-        assert site.volume.lend_now(0, BLOCK) is None
+        assert site.volume.file_range_now(0, BLOCK) is None
     await pair.connect()
     await asyncio.gather(claim, return_exceptions=True)
     await pair.quiet()
@@ -142,7 +142,7 @@ async def marked(pair: Pair) -> Pair:
 
 
 def soon(pair: Pair, text: str) -> Awaitable[str] | None:
-    return pair.a.volume.write_soon(0, block(text), "written")
+    return pair.a.volume.submit_write(0, block(text), "written")
 
 
 async def test_a_settled_write_is_made_here_at_once_and_waits_for_the_other_array_only(marked: Pair) -> None:
@@ -152,12 +152,12 @@ async def test_a_settled_write_is_made_here_at_once_and_waits_for_the_other_arra
     assert rest is not None and pair.a.volume.read_now(0, BLOCK) == block("second")
     ended = asyncio.ensure_future(rest)
     await pair.quiet()
-    assert not ended.done() and pair.a.half.gate.inside == 1
+    assert not ended.done() and pair.a.replica.host_gate.in_flight == 1
     assert soon(pair, "over the first") is None, "its blocks are taken"
     pair.b.disk.volume.hold.set()
     assert await ended == "written"
     assert pair.b.volume.read_now(0, BLOCK) == block("second")
-    assert not pair.a.half.gate.inside and not len(pair.a.half.marks)
+    assert not pair.a.replica.host_gate.in_flight and not len(pair.a.replica.dirty)
 
 
 async def test_a_write_that_is_alone_is_on_its_way_before_it_is_made_here(
@@ -165,7 +165,7 @@ async def test_a_write_that_is_alone_is_on_its_way_before_it_is_made_here(
 ) -> None:
     """Both arrays write it at the same time."""
     order: list[str] = []
-    ask, write_now = marked.a.half.link.ask, DirectHeldVolume.write_now
+    ask, write_now = marked.a.replica.link.send_request, DirectHeldVolume.write_now
 
     def written(volume: DirectHeldVolume, *write: Any) -> None:
         order.append("made" if volume is marked.a.disk.volume else "made there")
@@ -175,7 +175,7 @@ async def test_a_write_that_is_alone_is_on_its_way_before_it_is_made_here(
         order.append("sent")
         ask(*asked)
 
-    monkeypatch.setattr(marked.a.half.link, "ask", sent)
+    monkeypatch.setattr(marked.a.replica.link, "send_request", sent)
     monkeypatch.setattr(DirectHeldVolume, "write_now", written)
     rest = soon(marked, "second")
     assert rest is not None and order == ["sent", "made"]
@@ -198,7 +198,7 @@ async def test_a_write_that_has_more_to_wait_for_is_not_begun(
     before = pair.a.volume.read_now(0, BLOCK)
     assert soon(pair, "second") is None
     assert pair.a.volume.read_now(0, BLOCK) == before
-    assert not pair.a.half.gate.inside and not pair.a.half.ranges.exclusive
+    assert not pair.a.replica.host_gate.in_flight and not pair.a.replica.range_lock.exclusive
 
 
 async def test_a_settled_write_that_the_medium_refuses_suspends_the_pair(
@@ -209,33 +209,33 @@ async def test_a_settled_write_that_the_medium_refuses_suspends_the_pair(
     def fails(*ignored: object) -> bool:
         raise MediumFailure("simulated")
 
-    half = marked.a.half
+    replica = marked.a.replica
     with monkeypatch.context() as medium:
         medium.setattr(DirectHeldVolume, "write_now", fails)
         rest = soon(marked, "second")
     assert rest is not None
     with pytest.raises(MediumFailure):
         await rest
-    assert half.state is PairState.PSUE and half.marks.lasting(0)
-    assert not half.gate.inside and not half.ranges.exclusive
+    assert replica.state is PairState.PSUE and replica.dirty.is_out_of_sync(0)
+    assert not replica.host_gate.in_flight and not replica.range_lock.exclusive
 
 
 async def test_a_settled_write_that_cannot_be_sent_suspends_the_pair(
     marked: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    half = marked.a.half
-    ask = half.link.ask
+    replica = marked.a.replica
+    ask = replica.link.send_request
 
     def fails(frame: Frame, heard: Callable[[Frame | LinkDown], None]) -> None:
         if frame.type is FrameType.WRITE:
             raise MemoryError
         ask(frame, heard)
 
-    monkeypatch.setattr(half.link, "ask", fails)
+    monkeypatch.setattr(replica.link, "send_request", fails)
     rest = soon(marked, "second")
     assert rest is not None and await rest == "written", "fence level never"
-    assert half.state is PairState.PSUE and half.marks.lasting(0), "it is at this half only"
-    assert not half.gate.inside and not half.ranges.exclusive
+    assert replica.state is PairState.PSUE and replica.dirty.is_out_of_sync(0), "it is at this half only"
+    assert not replica.host_gate.in_flight and not replica.range_lock.exclusive
 
 
 async def test_a_settled_write_whose_answer_is_lost_suspends_the_pair(marked: Pair) -> None:
@@ -244,8 +244,8 @@ async def test_a_settled_write_whose_answer_is_lost_suspends_the_pair(marked: Pa
     assert rest is not None
     pair.wire.cut()
     assert await rest == "written", "fence level never"
-    assert pair.a.half.state is PairState.PSUE and pair.a.half.marks.lasting(0)
-    assert not pair.a.half.gate.inside and not pair.a.half.ranges.exclusive
+    assert pair.a.replica.state is PairState.PSUE and pair.a.replica.dirty.is_out_of_sync(0)
+    assert not pair.a.replica.host_gate.in_flight and not pair.a.replica.range_lock.exclusive
 
 
 async def test_a_settled_write_that_nobody_waits_for_any_more_suspends_the_pair_all_the_same(marked: Pair) -> None:
@@ -257,8 +257,8 @@ async def test_a_settled_write_that_nobody_waits_for_any_more_suspends_the_pair_
     waiter.cancel()
     pair.wire.cut()
     await pair.quiet()
-    assert waiter.cancelled() and pair.a.half.state is PairState.PSUE and pair.a.half.marks.lasting(0)
-    assert not pair.a.half.gate.inside and not pair.a.half.ranges.exclusive
+    assert waiter.cancelled() and pair.a.replica.state is PairState.PSUE and pair.a.replica.dirty.is_out_of_sync(0)
+    assert not pair.a.replica.host_gate.in_flight and not pair.a.replica.range_lock.exclusive
 
 
 async def test_a_settled_write_keeps_its_result_for_who_comes_late(marked: Pair) -> None:
@@ -271,12 +271,12 @@ async def test_a_settled_write_waits_for_whoever_has_its_blocks(pair: Pair) -> N
     """The quick way of a mirrored write gives way to the slow one; order and data are those of the hosts."""
     await pair.mirror()
     assert await pair.a.write(0, "first")  # marks the region
-    held = pair.a.half.ranges.exclude_now(0, BLOCK)
+    held = pair.a.replica.range_lock.try_acquire_exclusive(0, BLOCK)
     assert held is not None
     second = asyncio.create_task(pair.a.write(0, "second"))
     await pair.quiet()
     assert pair.a.volume.read_now(0, BLOCK) == block("first")
-    pair.a.half.ranges.release(held)
+    pair.a.replica.range_lock.release(held)
     assert await second
     for site in (pair.a, pair.b):
         assert site.volume.read_now(0, BLOCK) == block("second")
@@ -285,25 +285,25 @@ async def test_a_settled_write_waits_for_whoever_has_its_blocks(pair: Pair) -> N
 async def test_a_settled_write_waits_at_a_closed_gate(pair: Pair) -> None:
     await pair.mirror()
     assert await pair.a.write(0, "first")
-    await pair.a.half.gate.close()
+    await pair.a.replica.host_gate.close()
     second = asyncio.create_task(pair.a.write(0, "second"))
     await pair.quiet()
     assert not second.done()
-    pair.a.half.gate.open()
+    pair.a.replica.host_gate.open()
     assert await second
-    assert not len(pair.a.half.marks)
+    assert not len(pair.a.replica.dirty)
 
 
 def replicated(pair: Pair, **fields: Any) -> Frame:
     """A WRITE as the P-VOL's array sends it."""
     data = block("replicated")
-    frame = Frame(FrameType.WRITE, 10, 1, pair.b.half.record.decided.epoch, 0, len(data), payload=data)
+    frame = Frame(FrameType.WRITE, 10, 1, pair.b.replica.record.committed.epoch, 0, len(data), payload=data)
     return replace(frame, **fields)
 
 
 async def test_the_s_vol_takes_a_write_at_once(pair: Pair) -> None:
     await pair.mirror()
-    assert pair.b.control.pair.s_vol.write_now(replicated(pair))
+    assert pair.b.control.pair.s_vol.try_apply_write(replicated(pair))
     assert pair.b.volume.read_now(0, BLOCK) == block("replicated")
 
 
@@ -321,18 +321,18 @@ async def test_the_s_vol_takes_a_write_at_once(pair: Pair) -> None:
 )
 async def test_the_s_vol_takes_at_once_what_needs_no_second_look(pair: Pair, fields: dict[str, Any]) -> None:
     await pair.mirror()
-    assert not pair.b.control.pair.s_vol.write_now(replicated(pair, **fields))
+    assert not pair.b.control.pair.s_vol.try_apply_write(replicated(pair, **fields))
     assert await pair.b.volume.read(0, BLOCK) == bytes(BLOCK)
 
 
 async def test_the_s_vol_takes_a_long_write_in_pieces(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     """A volume takes no more than that without a thread."""
     await pair.mirror()
-    monkeypatch.setattr(s_vol, "_PIECE_BYTES", BLOCK)
+    monkeypatch.setattr(s_vol, "_MAX_INLINE_WRITE_BYTES", BLOCK)
     volume, payload = pair.b.disk.volume, b"".join(map(block, "abc"))[: 2 * BLOCK + 512]
     assert isinstance(volume, DirectHeldVolume)
     frame = replicated(pair, offset_bytes=BLOCK, length_bytes=len(payload), payload=payload)
-    assert pair.b.control.pair.s_vol.write_now(frame)
+    assert pair.b.control.pair.s_vol.try_apply_write(frame)
     assert volume.taken[-3:] == [(BLOCK, BLOCK), (2 * BLOCK, BLOCK), (3 * BLOCK, 512)]
     assert volume.contents[BLOCK : BLOCK + len(payload)] == payload
 
@@ -340,25 +340,25 @@ async def test_the_s_vol_takes_a_long_write_in_pieces(pair: Pair, monkeypatch: p
 @pytest.mark.parametrize("ahead", [-1, 1])
 async def test_the_s_vol_takes_no_write_of_another_epoch(pair: Pair, ahead: int) -> None:
     await pair.mirror()
-    epoch = pair.b.half.record.decided.epoch + ahead
-    assert not pair.b.control.pair.s_vol.write_now(replicated(pair, epoch=epoch))
+    epoch = pair.b.replica.record.committed.epoch + ahead
+    assert not pair.b.control.pair.s_vol.try_apply_write(replicated(pair, epoch=epoch))
 
 
 async def test_a_suspended_s_vol_takes_no_write(pair: Pair) -> None:
     await pair.mirror()
     await pair.a.do(PairVerb.SPLIT)
     await pair.until(PairState.PSUS)
-    assert not pair.b.control.pair.s_vol.write_now(replicated(pair))
+    assert not pair.b.control.pair.s_vol.try_apply_write(replicated(pair))
 
 
 async def test_a_p_vol_takes_no_write_of_the_other_array(pair: Pair) -> None:
     await pair.mirror()
-    assert not pair.a.control.pair.s_vol.write_now(replicated(pair))
+    assert not pair.a.control.pair.s_vol.try_apply_write(replicated(pair))
 
 
 async def test_the_s_vol_takes_no_write_past_a_closed_gate(pair: Pair) -> None:
     await pair.mirror()
-    await pair.b.half.replicated.close()
-    assert not pair.b.control.pair.s_vol.write_now(replicated(pair))
-    pair.b.half.replicated.open()
-    assert pair.b.control.pair.s_vol.write_now(replicated(pair))
+    await pair.b.replica.peer_gate.close()
+    assert not pair.b.control.pair.s_vol.try_apply_write(replicated(pair))
+    pair.b.replica.peer_gate.open()
+    assert pair.b.control.pair.s_vol.try_apply_write(replicated(pair))

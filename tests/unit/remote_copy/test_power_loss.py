@@ -5,14 +5,14 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from storage_model.differential_bitmap import REGION_BYTES
 from storage_model.errors import CheckCondition
-from storage_model.pair_state import FenceLevel, PairState, PairVerb, Refusal, Side
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.states import FenceLevel, PairState, PairVerb, Refusal, Side
 from storage_model.volume import MediumFailure, NotReady, ReplicationRefused, VolumeError
-from tests.unit.group_in_memory import Group
-from tests.unit.pair_in_memory import BLOCK, Pair, Site, block, refusal
-from tests.unit.reserving_hosts import GOOD, WRITE, host
-from tests.unit.volatile_volume import VolatilePair, VolatileVolume
+from tests.support.group_in_memory import Group
+from tests.support.pair_in_memory import BLOCK, Pair, Site, block, refusal
+from tests.support.reserving_hosts import GOOD, WRITE, host
+from tests.support.volatile_volume import VolatilePair, VolatileVolume
 
 WRITE_SAME_UNMAP = bytes.fromhex("41080000000000000100")
 PER_REGION = REGION_BYTES // BLOCK
@@ -42,7 +42,7 @@ def hold_copies_back(site: Site) -> asyncio.Event:
     async def spend(count: int) -> None:
         await turn.wait()
 
-    site.half.spend = spend  # type: ignore[method-assign]
+    site.replica.wait_for_throttle = spend  # type: ignore[method-assign]
     return turn
 
 
@@ -60,7 +60,7 @@ async def swap_that_still_fetches(pair: VolatilePair) -> asyncio.Event:
 
 async def fetch_the_rest(pair: Pair, turn: asyncio.Event) -> None:
     """Out of PSUE, as an operator does it: nobody but the old P-VOL has everything."""
-    assert pair.b.half.state is PairState.PSUE
+    assert pair.b.replica.state is PairState.PSUE
     turn.set()
     assert await refusal(pair.b.do(PairVerb.RECOVER, good_side=Side.P_VOL)) is Refusal.INCOMPLETE
     await pair.b.do(PairVerb.RECOVER, good_side=Side.S_VOL)
@@ -115,7 +115,7 @@ async def test_a_flush_is_refused_while_what_was_acknowledged_is_only_at_an_arra
     await pair.b.volume.flush()
     pair.wire.cut()
     await pair.quiet()
-    assert pair.b.half.state is PairState.PSUE
+    assert pair.b.replica.state is PairState.PSUE
     with pytest.raises(NotReady, match="resync it first"):
         await pair.b.volume.flush()
     await pair.connect()
@@ -136,7 +136,7 @@ async def test_halves_taken_for_equal_are_so_on_their_media(pair: VolatilePair) 
 
 async def test_a_flush_at_the_s_vol_is_of_both_media(pair: VolatilePair) -> None:
     """A host with paths to both arrays may flush on one what it has written on the other."""
-    pair.b.half.other_paths = lambda: True
+    pair.b.replica.has_peer_paths = lambda: True
     await pair.mirror()
     assert await pair.a.write(FETCHED, "flushed at B")
     await pair.b.volume.flush()
@@ -146,7 +146,7 @@ async def test_a_flush_at_the_s_vol_is_of_both_media(pair: VolatilePair) -> None
 
 
 async def test_a_flush_at_the_s_vol_does_not_hold_up_a_change_that_waits_for_it(pair: VolatilePair) -> None:
-    pair.b.half.other_paths = lambda: True
+    pair.b.replica.has_peer_paths = lambda: True
     await pair.mirror()
     pair.volumes["b"].hold_flush.clear()
     flushes = [asyncio.create_task(site.volume.flush()) for site in (pair.b, pair.a, pair.b)]
@@ -158,7 +158,7 @@ async def test_a_flush_at_the_s_vol_does_not_hold_up_a_change_that_waits_for_it(
     pair.volumes["b"].hold_flush.set()
     async with asyncio.timeout(5):
         await asyncio.gather(*flushes, *splits, late, return_exceptions=True)
-    assert (pair.a.half.state, pair.b.half.state) == (PairState.PSUS, PairState.PSUS)
+    assert (pair.a.replica.state, pair.b.replica.state) == (PairState.PSUS, PairState.PSUS)
     with pytest.raises(CheckCondition):  # what is written at A now is in A's cache only
         await pair.b.volume.flush()
 
@@ -195,13 +195,13 @@ async def test_a_local_flush_that_fails_once_leaves_its_marks(
         with pytest.raises(MediumFailure):
             await pair.a.volume.flush()
     await pair.a.volume.flush()
-    assert pair.a.half.state is PairState.PSUE and 0 in pair.a.half.marks.bitmap
+    assert pair.a.replica.state is PairState.PSUE and 0 in pair.a.replica.dirty.bitmap
 
 
 @pytest.mark.parametrize("victim", "ab")
 async def test_a_hole_that_is_written_through_survives_a_loss_of_power(pair: VolatilePair, victim: str) -> None:
     await pair.mirror()
-    pair.a.lu.write_through = True
+    pair.a.lu.is_write_through = True
     hosts = host(pair.a, "host", 1)
     assert await hosts.answer(WRITE, block("old")) is GOOD
     assert await hosts.answer(WRITE_SAME_UNMAP, bytes(BLOCK)) is GOOD
@@ -267,14 +267,14 @@ async def split_before_the_last_flush(pair: VolatilePair) -> None:
     pair.volumes["b"].hold_flush.clear()
     await pair.a.do(PairVerb.RESYNC)
     await pair.quiet()
-    assert pair.a.half.state is PairState.COPY and not len(pair.a.half.marks)
+    assert pair.a.replica.state is PairState.COPY and not len(pair.a.replica.dirty)
     assert await pair.a.write(FETCHED, "acknowledged")
     splitting = asyncio.create_task(pair.a.do(PairVerb.SPLIT, s_vol_writable=True))
     await pair.quiet()
     pair.volumes["b"].hold_flush.set()
     await splitting
     await pair.until(PairState.PSUS)
-    assert len(pair.a.half.marks) == 0 and len(pair.a.half.marks.bitmap) == 1
+    assert len(pair.a.replica.dirty) == 0 and len(pair.a.replica.dirty.bitmap) == 1
     await pair.lose_power("b")
     assert await pair.b.medium(FETCHED) == "old"
 
@@ -320,12 +320,12 @@ async def test_swap_of_a_group_after_a_split_out_of_copy_does_not_discard_either
     volume.hold_flush.clear()
     await a.do(PairVerb.RESYNC)
     await group.quiet()
-    assert a.half.state is PairState.COPY and not len(a.half.marks)
+    assert a.replica.state is PairState.COPY and not len(a.replica.dirty)
     assert await a.write(FETCHED, "acknowledged")
     splitting = asyncio.create_task(group.a.do(PairVerb.SPLIT, s_vol_writable=True))
     await group.quiet()
     volume.hold_flush.set()
     await splitting
-    assert len(a.half.marks) == 0
+    assert len(a.replica.dirty) == 0
     assert await b.write(LEFT, "elsewhere")
     assert await refusal(group.b.do(PairVerb.SWAP_RESYNC)) is Refusal.BOTH_WRITTEN

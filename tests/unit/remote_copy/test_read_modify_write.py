@@ -10,10 +10,10 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from storage_model.pair_state import PairState, PairVerb
-from storage_model.protocol.copy_frames import FrameType
-from tests.unit.pair_in_memory import Pair, block
-from tests.unit.reserving_hosts import GOOD, READ, WRITE, Host, host
+from storage_model.pair.states import PairState, PairVerb
+from storage_model.protocol.link_frames import FrameType
+from tests.support.pair_in_memory import Pair, block
+from tests.support.reserving_hosts import GOOD, READ, WRITE, Host, host
 
 MISCOMPARE, PROTECTED, ABORTED, NOT_READY = (0xE, 0x1D00), (7, 0x2700), (0xB, 0x0000), (2, 0x0400)
 COMPARE_AND_WRITE = bytes((0x89, 0)) + bytes(11) + b"\x01"

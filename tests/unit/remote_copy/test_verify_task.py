@@ -5,14 +5,14 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from storage_model.differential_bitmap import REGION_BYTES
-from storage_model.pair import PairRefused
-from storage_model.pair_state import PairState, PairVerb, Refusal
-from storage_model.protocol.copy_frames import FrameType
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.record import PairRefused
+from storage_model.pair.states import PairState, PairVerb, Refusal
+from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_status import VerifyState
-from target.remote_copy.copy_pace import CopyPace
+from target.remote_copy.throttle import Throttle
 from target.remote_copy.verify_task import CHUNK_REGIONS
-from tests.unit.pair_in_memory import BLOCK, REGIONS, Pair, Site, block
+from tests.support.pair_in_memory import BLOCK, REGIONS, Pair, Site, block
 
 PER_REGION = REGION_BYTES // BLOCK
 
@@ -35,10 +35,10 @@ async def test_equal_copies(pair: Pair) -> None:
     await pair.a.write(5, "mirrored")
     progress = pair.a.control.verify()
     await pair.quiet()
-    assert progress.ended and not progress.reason
+    assert progress.is_done and not progress.abort_reason
     assert (progress.compared, progress.differing, progress.busy) == (REGIONS, 0, 0)
-    assert len(pair.a.half.marks) == 0
-    assert pair.a.half.state is PairState.PAIR
+    assert len(pair.a.replica.dirty) == 0
+    assert pair.a.replica.state is PairState.PAIR
 
 
 @pytest.mark.parametrize("good", ["P-VOL", "S-VOL"])
@@ -47,7 +47,7 @@ async def test_what_differs_is_marked_and_the_next_resync_repairs_it(pair: Pair,
     progress = pair.a.control.verify()
     await pair.quiet()
     assert (progress.compared, progress.differing) == (REGIONS, 3)
-    assert [region for region in range(REGIONS) if pair.a.half.marks.lasting(region)] == [0, 7, REGIONS - 1]
+    assert [region for region in range(REGIONS) if pair.a.replica.dirty.is_out_of_sync(region)] == [0, 7, REGIONS - 1]
     await pair.a.do(PairVerb.SPLIT)
     await pair.until(PairState.PSUS)
     await (pair.a if good == "P-VOL" else pair.b).do(PairVerb.RESYNC if good == "P-VOL" else PairVerb.SWAP_RESYNC)
@@ -61,8 +61,8 @@ async def test_marks_of_a_comparison_survive_the_lazy_clearing(pair: Pair) -> No
     pair.a.control.verify()
     await pair.quiet()
     await pair.a.write(3 * PER_REGION, "mirrored")
-    await pair.a.control.pair.p_vol.forget_equal()
-    assert list(pair.a.half.marks.bitmap) == [3]
+    await pair.a.control.pair.p_vol.checkpoint()
+    assert list(pair.a.replica.dirty.bitmap) == [3]
 
 
 async def test_region_with_a_write_under_way_is_passed_over_and_not_called_different(pair: Pair) -> None:
@@ -71,7 +71,7 @@ async def test_region_with_a_write_under_way_is_passed_over_and_not_called_diffe
     await pair.quiet()
     progress = pair.a.control.verify()
     await pair.quiet()
-    assert progress.ended
+    assert progress.is_done
     assert (progress.compared, progress.busy, progress.differing) == (REGIONS - CHUNK_REGIONS, CHUNK_REGIONS, 0)
     pair.b.disk.volume.hold.set()
     assert await writing
@@ -84,7 +84,7 @@ async def test_busy_region_is_tried_again(pair: Pair) -> None:
     pair.b.disk.volume.hold_reads.clear()
     progress = pair.a.control.verify()
     await pair.quiet()
-    assert not progress.ended
+    assert not progress.is_done
     pair.b.disk.volume.hold.set()
     assert await writing
     pair.b.disk.volume.hold_reads.set()
@@ -149,14 +149,14 @@ async def test_rate_of_one_pair_is_changed_while_it_is_compared(pair: Pair) -> N
 
     async def sleep(seconds: float) -> None:
         now[0] += seconds
-        if now[0] >= 105 and pair.a.half.pace is shared:
+        if now[0] >= 105 and pair.a.replica.throttle is shared:
             pair.a.control.set_copy_rate(4 * REGION_BYTES)
         await asyncio.sleep(0)
 
-    shared = pair.a.half.pace = CopyPace(REGION_BYTES // 100, lambda: now[0], sleep)
+    shared = pair.a.replica.throttle = Throttle(REGION_BYTES // 100, lambda: now[0], sleep)
     progress = pair.a.control.verify()
     await pair.quiet()
-    assert progress.ended and progress.compared == REGIONS
+    assert progress.is_done and progress.compared == REGIONS
     assert now[0] < 110, "the wait for the old rate was given up"
     assert pair.a.control.status().copy_rate == 4 * REGION_BYTES
     assert shared.bytes_per_second == REGION_BYTES // 100, "others may go by it"
@@ -170,5 +170,5 @@ async def test_it_ends_with_what_it_needs(pair: Pair, what: str) -> None:
     if what == "split":
         await pair.a.do(PairVerb.SPLIT)
     await pair.quiet()
-    assert progress.ended and progress.reason
+    assert progress.is_done and progress.abort_reason
     assert progress.compared < REGIONS and progress.differing == 0

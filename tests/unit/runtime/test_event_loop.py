@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from target.runtime.event_loop import LONG_PATIENCE_SECONDS, PATIENCE_SECONDS, PatientSelector, new_event_loop
+from target.runtime.event_loop import BUSY_POLL_SECONDS, LONG_BUSY_POLL_SECONDS, BusyPollSelector, new_event_loop
 
 PROBES = 32
 """Waits of which one looks although it does not seem to pay."""
@@ -19,7 +19,7 @@ class Machine:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now = 0.0
         self.looks = 0
-        self.step = PATIENCE_SECONDS / 5
+        self.step = BUSY_POLL_SECONDS / 5
         self.asleep = 0.1
         self.at_look: Callable[[], None] = lambda: None
         self.at_sleep: Callable[[], None] = lambda: None
@@ -36,7 +36,7 @@ class Machine:
 
         monkeypatch.setattr(selectors.EpollSelector, "select", sleep)
         self.ours, self.theirs = socket.socketpair()
-        self.selector = PatientSelector(clock=lambda: self.now)
+        self.selector = BusyPollSelector(clock=lambda: self.now)
         self.selector.register(self.ours, selectors.EVENT_READ)
 
     def _look(self) -> None:
@@ -102,11 +102,11 @@ def test_looks_in_vain_end(machine: Machine) -> None:
 def test_a_look_ends_with_its_patience(machine: Machine) -> None:
     machine.earn()
     _, looks = machine.wait()
-    assert looks * machine.step <= PATIENCE_SECONDS + 2 * machine.step
+    assert looks * machine.step <= BUSY_POLL_SECONDS + 2 * machine.step
 
 
 def sleeps_end_soon(machine: Machine) -> None:
-    machine.asleep, machine.at_sleep = LONG_PATIENCE_SECONDS / 2, machine.send
+    machine.asleep, machine.at_sleep = LONG_BUSY_POLL_SECONDS / 2, machine.send
     while not machine.wait(0.01)[1]:
         pass
 
@@ -114,17 +114,17 @@ def sleeps_end_soon(machine: Machine) -> None:
 def test_sleeps_that_end_soon_make_it_look_for_longer(machine: Machine) -> None:
     sleeps_end_soon(machine)
     begun = machine.now
-    machine.at_look = lambda: machine.send() if machine.now - begun > 2 * PATIENCE_SECONDS else None
+    machine.at_look = lambda: machine.send() if machine.now - begun > 2 * BUSY_POLL_SECONDS else None
     found, looks = True, 0
     while not looks:
         begun = machine.now
         found, looks = machine.wait(0.01)
-    assert found and PATIENCE_SECONDS < looks * machine.step <= LONG_PATIENCE_SECONDS
+    assert found and BUSY_POLL_SECONDS < looks * machine.step <= LONG_BUSY_POLL_SECONDS
 
 
 def test_long_looks_that_are_always_in_vain_are_few(machine: Machine) -> None:
     """What it waits for comes soon, but never so soon."""
-    machine.asleep, machine.at_sleep = LONG_PATIENCE_SECONDS / 2, machine.send
+    machine.asleep, machine.at_sleep = LONG_BUSY_POLL_SECONDS / 2, machine.send
     looked = [machine.wait(0.01)[1] for _ in range(10 * PROBES)]
     assert 0 < sum(map(bool, looked)) <= 10 * PROBES // 3
 
@@ -134,7 +134,7 @@ def test_after_a_long_sleep_it_looks_for_no_longer_than_before(machine: Machine)
     machine.asleep, machine.at_sleep = 0.1, lambda: None
     machine.wait()
     machine.earn()
-    assert machine.wait()[1] * machine.step <= PATIENCE_SECONDS + 2 * machine.step
+    assert machine.wait()[1] * machine.step <= BUSY_POLL_SECONDS + 2 * machine.step
 
 
 def test_on_a_busy_machine_sleeps_that_end_soon_do_not_make_it_look(machine: Machine) -> None:
@@ -151,7 +151,7 @@ def test_who_loses_the_processor_to_others_sleeps(machine: Machine) -> None:
     machine.step = 3e-3  # another process had it for its whole slice
     machine.at_look = machine.send
     assert machine.wait() == (True, 1)
-    machine.step, machine.at_look = PATIENCE_SECONDS / 5, lambda: None
+    machine.step, machine.at_look = BUSY_POLL_SECONDS / 5, lambda: None
     assert machine.wait() == (False, 0)
 
 

@@ -13,15 +13,15 @@ from pathlib import Path
 import pytest
 
 from storage_model.standards.iscsi_pdu import DataInPdu
-from target.remote_copy.watched_medium import PATIENCE_BEATS, DiskHangs, WatchedMedium
-from target.runtime import handoff_check, relieved_loop
+from target.remote_copy.disk_watchdog import IO_TIMEOUT_TICKS, DiskStalled, DiskWatchdog
+from target.runtime import handoff_check, loop_handoff
 from target.runtime.event_loop import new_event_loop
 from target.runtime.handoff_check import find_handoff_obstacle
-from target.runtime.relieved_loop import RelievedLoop
+from target.runtime.loop_handoff import HandoffLoop
 from target.volumes import file_volume
 from target.volumes.file_volume import FileVolume
-from tests.eventually import eventually
-from tests.unit.plain_session import PAGE, Disk, in_the_arrays_loop, session
+from tests.support.eventually import eventually
+from tests.support.fast_path_session import PAGE, Disk, in_the_arrays_loop, session
 
 Patch = pytest.MonkeyPatch
 
@@ -31,7 +31,7 @@ def _raise(*_arguments: object) -> None:
 
 
 def _deadlock(patch: Patch) -> None:
-    patch.setattr(relieved_loop.Relief, "relieve", lambda relief, visit: None)
+    patch.setattr(loop_handoff.Handoff, "hand_off", lambda relief, visit: None)
     patch.setattr(handoff_check, "_SELF_CHECK_TIMEOUT_SECONDS", 0.05)
 
 
@@ -40,8 +40,8 @@ OBSTACLES: dict[str, Callable[[Patch], None]] = {
     "free-threaded": lambda patch: patch.setattr(sys, "abiflags", "t"),
     "debug mode": lambda patch: patch.setenv("PYTHONASYNCIODEBUG", "1"),
     "asyncio has no _leave_task": lambda patch: patch.delattr(asyncio.tasks, "_leave_task"),
-    "self-check failed (TypeError": lambda patch: patch.setattr(RelievedLoop, "prepare_relief", _raise),
-    "cannot enter context": lambda patch: patch.setattr(relieved_loop._ReadyQueue, "popleft", deque.popleft),
+    "self-check failed (TypeError": lambda patch: patch.setattr(HandoffLoop, "prepare_handoff", _raise),
+    "cannot enter context": lambda patch: patch.setattr(loop_handoff._ReadyQueue, "popleft", deque.popleft),
     "self-check failed (timeout)": _deadlock,
 }
 
@@ -52,7 +52,7 @@ def test_obstacle_gives_a_plain_loop_and_one_warning(
 ) -> None:
     OBSTACLES[cause](monkeypatch)
     with closing(new_event_loop()) as loop:
-        assert not isinstance(loop, RelievedLoop)
+        assert not isinstance(loop, HandoffLoop)
     (record,) = caplog.records
     assert record.levelname == "WARNING" and cause in record.message and "worker threads" in record.message
 
@@ -64,7 +64,7 @@ def test_self_check_passes_on_this_interpreter_and_leaves_no_thread(caplog: pyte
         thread.join(30)
         assert not thread.is_alive()
     with closing(new_event_loop()) as loop:
-        assert isinstance(loop, RelievedLoop)
+        assert isinstance(loop, HandoffLoop)
     assert not caplog.records
 
 
@@ -109,7 +109,7 @@ async def test_no_write_blocks_a_plain_loop(cached_disk: None, tmp_path: Path, m
 
     volume = FileVolume.open(tmp_path / "v.img", 1 << 20, create=True)
     monkeypatch.setattr(os, "pwrite", recording_pwrite)
-    assert not volume.can_write_now(0, bytes(PAGE)) and not volume.write_run(0, [memoryview(bytes(PAGE))])
+    assert not volume.can_write_now(0, bytes(PAGE)) and not volume.writev_now(0, [memoryview(bytes(PAGE))])
     await volume.write(0, bytes(PAGE))
     await volume.close()
     assert len(threads) == 1 and threading.current_thread() not in threads
@@ -121,24 +121,24 @@ def test_disk_watchdog_fails_a_hung_write_without_handoff(disk: Disk, tmp_path: 
     async def test() -> None:
         failed, recovered = asyncio.Event(), asyncio.Event()
 
-        async def fail(error: DiskHangs) -> None:
+        async def fail(error: DiskStalled) -> None:
             failed.set()
 
         async with session(tmp_path / "v") as host:
             volume = host.units[0].volume
             assert isinstance(volume, FileVolume)
-            medium = WatchedMedium("data", volume, lambda: True, fail, watched=True)
-            medium.answers = recovered.set
+            medium = DiskWatchdog("data", volume, lambda: True, fail, watched=True)
+            medium.on_recovered = recovered.set
             disk.freeze(host.units[0])
             write = medium.write(0, bytes(PAGE))
-            await eventually(lambda: volume.hangs, what="the report that a reload and a shutdown rely on")
-            for _ in range(PATIENCE_BEATS + 1):
-                medium.beat()
-            with pytest.raises(DiskHangs):
+            await eventually(lambda: volume.is_stalled, what="the report that a reload and a shutdown rely on")
+            for _ in range(IO_TIMEOUT_TICKS + 1):
+                medium.tick()
+            with pytest.raises(DiskStalled):
                 await write
             await failed.wait()
             disk.thaw()
             await recovered.wait()
-            assert not medium.hangs and not volume.hangs
+            assert not medium.is_stalled and not volume.is_stalled
 
     in_the_arrays_loop(test)

@@ -4,17 +4,17 @@ from pathlib import Path
 
 import pytest
 
-from storage_model.medium_operation import MediumOperation, Method
-from storage_model.pair_state import PairRole
+from storage_model.pair.states import PairRole
 from storage_model.standards.scsi_sanitize import Overwrite
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
-from target.scsi import background_operation
-from target.scsi.background_operation import BackgroundOperation
-from target.state.medium_operations import MediumOperations
+from target.scsi.unit import background_operation
+from target.scsi.unit.background_operation import BackgroundOperation
+from target.scsi.unit.sanitize_state import EraseMethod, MediumOperation
 from target.state.metadata_store import MetadataStore
+from target.state.sanitize_store import SanitizeStore
 from tests.conformance.scsi.sanitize_bench import READ_ONE, SIZE, STEPS, SanitizeBench
-from tests.eventually import eventually
+from tests.support.eventually import eventually
 
 STEP = 1 << 20
 MEDIUM, OTHER_MEDIUM = "0123456789abcdef" * 2, "fedcba9876543210" * 2
@@ -74,15 +74,15 @@ async def test_stopping_leaves_no_task(unit: SanitizeBench) -> None:
     await unit.overwrite()
     await unit.at_step()
     operation = unit.lu.operation
-    assert operation is not None and operation.running
+    assert operation is not None and operation.is_running
     await operation.stop()
-    assert not operation.running
+    assert not operation.is_running
     await operation.stop()
-    assert not unit.lu.accessible, "what is not done does not count as done"
+    assert not unit.lu.is_accessible, "what is not done does not count as done"
 
 
 async def test_a_failure_stays_one(unit: SanitizeBench) -> None:
-    failed = MediumOperation(Method.OVERWRITE, SIZE, b"x", failed=True)
+    failed = MediumOperation(EraseMethod.OVERWRITE, SIZE, b"x", has_failed=True)
     BackgroundOperation(unit.lu, failed).resume()
     assert str(decode_sense((await unit.bench.run(READ_ONE)).sense)) == "3h 31h/03h"
     assert await unit.content() == b"k" * SIZE
@@ -130,21 +130,21 @@ async def test_without_a_pair_it_is_not(unit: SanitizeBench) -> None:
 
 async def test_notes_survive_in_the_metadata(unit: SanitizeBench, tmp_path: Path) -> None:
     with MetadataStore(tmp_path / "metadata.sqlite", "30095") as store:
-        operations = MediumOperations(store, 1 << 30)
+        operations = SanitizeStore(store, 1 << 30)
         operations.attach(unit.lu, "data", MEDIUM, "data.img")
-        unit.lu.pace = unit.steps
+        unit.lu.throttle = unit.steps
         await unit.overwrite(Overwrite(b"\x55", 2, invert=True), ause=True)
         await unit.at_step()
         await operations.detach(unit.lu)
     again = await SanitizeBench().fill()
     with MetadataStore(tmp_path / "metadata.sqlite", "30095") as store:
-        operations = MediumOperations(store, 1 << 30)
+        operations = SanitizeStore(store, 1 << 30)
         other = SanitizeBench()
         operations.attach(other.lu, "data", OTHER_MEDIUM, "data.img")
-        assert other.lu.accessible
+        assert other.lu.is_accessible
         operations.attach(again.lu, "renamed", MEDIUM, "data.img")
-        assert again.lu.operation is not None and not again.lu.accessible
-        assert again.lu.operation.operation == MediumOperation(Method.OVERWRITE, SIZE, b"\x55", 2, True, True)
+        assert again.lu.operation is not None and not again.lu.is_accessible
+        assert again.lu.operation.operation == MediumOperation(EraseMethod.OVERWRITE, SIZE, b"\x55", 2, True, True)
         operations.resume(again.lu)
         await again.done()
         assert await again.content() == b"\x55" * SIZE
@@ -153,9 +153,9 @@ async def test_notes_survive_in_the_metadata(unit: SanitizeBench, tmp_path: Path
 
 async def test_a_volume_that_is_removed_and_added_again_goes_on(unit: SanitizeBench) -> None:
     with MetadataStore(None, "30095") as store:
-        operations = MediumOperations(store, 1 << 30)
+        operations = SanitizeStore(store, 1 << 30)
         operations.attach(unit.lu, "data", MEDIUM, "data.img")
-        unit.lu.pace = unit.steps
+        unit.lu.throttle = unit.steps
         await unit.overwrite()
         await unit.at_step()
         await operations.detach(unit.lu)
@@ -169,9 +169,9 @@ async def test_a_volume_that_is_removed_and_added_again_goes_on(unit: SanitizeBe
 async def test_a_volume_that_has_become_smaller_is_not_written() -> None:
     """It is locked away, not erased: its operator decides."""
     with MetadataStore(None, "30095") as store:
-        left = MediumOperation(Method.OVERWRITE, 2 * SIZE, b"x", unrestricted=True)
+        left = MediumOperation(EraseMethod.OVERWRITE, 2 * SIZE, b"x", allows_unrestricted_exit=True)
         await store.save_operation(MEDIUM, left)
-        operations = MediumOperations(store, 1 << 30)
+        operations = SanitizeStore(store, 1 << 30)
         unit = await SanitizeBench().fill()
         operations.attach(unit.lu, "data", MEDIUM, "data.img")
         operations.resume(unit.lu)
@@ -183,14 +183,14 @@ async def test_a_volume_that_has_become_smaller_is_not_written() -> None:
 async def test_the_half_of_a_pair_is_not_written_after_a_restart() -> None:
     """It would destroy what has been copied since; only hosts and their operator know what it is worth now."""
     with MetadataStore(None, "30095") as store:
-        left = MediumOperation(Method.OVERWRITE, SIZE, b"x")
+        left = MediumOperation(EraseMethod.OVERWRITE, SIZE, b"x")
         await store.save_operation(MEDIUM, left)
         unit = await SanitizeBench().fill()
         unit.lu.pair = Pair(PairRole.S_VOL)  # type: ignore[assignment]
-        operations = MediumOperations(store, 1 << 30)
+        operations = SanitizeStore(store, 1 << 30)
         operations.attach(unit.lu, "data", MEDIUM, "data.img")
         operations.resume(unit.lu)
-        assert unit.lu.operation is not None and not unit.lu.operation.running
+        assert unit.lu.operation is not None and not unit.lu.operation.is_running
         assert str(decode_sense((await unit.bench.run(READ_ONE)).sense)) == "3h 31h/03h"
         assert await unit.content() == b"k" * SIZE
 
@@ -198,11 +198,11 @@ async def test_the_half_of_a_pair_is_not_written_after_a_restart() -> None:
 async def test_another_medium_by_that_name_is_let_alone() -> None:
     """Names may be those that the command line counts: with a volume fewer, the next one has the name."""
     with MetadataStore(None, "30095") as store:
-        left = MediumOperation(Method.OVERWRITE, SIZE, b"x", unrestricted=True)
+        left = MediumOperation(EraseMethod.OVERWRITE, SIZE, b"x", allows_unrestricted_exit=True)
         await store.save_operation(MEDIUM, left)
         unit = await SanitizeBench().fill()
-        operations = MediumOperations(store, 1 << 30)
+        operations = SanitizeStore(store, 1 << 30)
         operations.attach(unit.lu, "volume0", OTHER_MEDIUM, "other.img")
         operations.resume(unit.lu)
-        assert unit.lu.accessible and await unit.content() == b"k" * SIZE
+        assert unit.lu.is_accessible and await unit.content() == b"k" * SIZE
         assert store.load_operations() == {MEDIUM: left}, "with the right one it goes on"

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from target.scsi.block_range_lock import BlockRangeLock
+from target.scsi.unit.block_range_lock import BlockRangeLock
 
 
 async def settle():
@@ -12,16 +12,16 @@ async def settle():
 
 async def test_shared_ranges_overlap():
     lock = BlockRangeLock()
-    held = [await lock.share(0, 10), await lock.share(5, 15)]
+    held = [await lock.acquire_shared(0, 10), await lock.acquire_shared(5, 15)]
     for one in held:
         lock.release(one)
 
 
 async def test_exclusive_waits_only_for_its_own_range():
     lock = BlockRangeLock()
-    shared = await lock.share(0, 10)
-    elsewhere = await lock.exclude(10, 20)
-    here = asyncio.create_task(lock.exclude(9, 10))
+    shared = await lock.acquire_shared(0, 10)
+    elsewhere = await lock.acquire_exclusive(10, 20)
+    here = asyncio.create_task(lock.acquire_exclusive(9, 10))
     await settle()
     assert not here.done()
     lock.release(shared)
@@ -32,10 +32,10 @@ async def test_exclusive_waits_only_for_its_own_range():
 
 async def test_a_waiting_exclusive_is_not_starved():
     lock = BlockRangeLock()
-    first = await lock.share(0, 10)
-    exclusive = asyncio.create_task(lock.exclude(0, 10))
+    first = await lock.acquire_shared(0, 10)
+    exclusive = asyncio.create_task(lock.acquire_exclusive(0, 10))
     await settle()
-    later = asyncio.create_task(lock.share(0, 10))
+    later = asyncio.create_task(lock.acquire_shared(0, 10))
     await settle()
     lock.release(first)
     await settle()
@@ -49,7 +49,7 @@ async def test_exclusives_queue_in_order():
     order = []
 
     async def hold(name):
-        held = await lock.exclude(0, 1)
+        held = await lock.acquire_exclusive(0, 1)
         order.append(name)
         await asyncio.sleep(0)
         lock.release(held)
@@ -60,8 +60,8 @@ async def test_exclusives_queue_in_order():
 
 async def test_a_cancelled_waiter_leaves_nothing():
     lock = BlockRangeLock()
-    shared = await lock.share(0, 1)
-    waiter = asyncio.create_task(lock.exclude(0, 1))
+    shared = await lock.acquire_shared(0, 1)
+    waiter = asyncio.create_task(lock.acquire_exclusive(0, 1))
     await settle()
     waiter.cancel()
     await asyncio.gather(waiter, return_exceptions=True)

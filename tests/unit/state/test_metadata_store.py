@@ -9,18 +9,18 @@ import pytest
 
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
-from storage_model.pair import Owner, PairEpoch, PairRecord
-from storage_model.pair_reservation import (
+from storage_model.pair.record import Owner, PairEpoch, PairRecord
+from storage_model.pair.states import FenceLevel, PairState, Side
+from storage_model.reservations.persistent import PersistentReservation, Registration, ReservationType
+from storage_model.reservations.replicated import (
     ReservationEffects,
-    ReservationEntry,
     ReservationProposal,
     ReservationRecord,
+    ReservationUpdate,
 )
-from storage_model.pair_state import FenceLevel, PairState, Side
-from storage_model.persistent_reservation import PersistentReservation, Registration, ReservationType
 from storage_model.standards.scsi_sense import AscAscq
 from storage_model.volume import MediumFailure
-from target.configuration.pair_terms import PairTerms
+from target.configuration.pair_parameters import PairParameters
 from target.state import metadata_store
 from target.state.metadata_store import MetadataStore
 
@@ -28,15 +28,15 @@ OWNER = Owner("30095", ITNexus("iqn.2026-11.org.pairvol:host-ä", bytes.fromhex(
 EPOCH = PairEpoch(7, "30095", PairState.COPY, Side.S_VOL, FenceLevel.DATA, True, OWNER, True)
 RECORDS = [
     PairRecord(),
-    PairRecord(EPOCH, PairState.PAIR, equal=True),
+    PairRecord(EPOCH, PairState.PAIR, was_in_sync=True),
     PairRecord(EPOCH, PairState.PSUE, PairEpoch(8)),
     PairRecord(PairEpoch(0xFFFFFFFF), PairState.SMPL),
     PairRecord(EPOCH, PairState.PSUS, withdrawn=(OWNER.nexus, ITNexus("iqn.2026-11.org.pairvol:host-b", bytes(6)))),
     PairRecord(EPOCH, PairState.PSUS, swap_in_doubt=True),
-    PairRecord(EPOCH, PairState.PSUE, lost=("30095", "30096"), turned_back=("30096",)),
+    PairRecord(EPOCH, PairState.PSUE, disk_failed=("30095", "30096"), rolled_back=("30096",)),
 ]
 MEDIUM = "0123456789abcdef" * 2
-TERMS = PairTerms(MEDIUM, "data0", 1 << 20, 512, quorum=False, group="", peer_serial="30096")
+TERMS = PairParameters(MEDIUM, "data0", 1 << 20, 512, quorum=False, group="", peer_serial="30096")
 PAIRS = ("quorum0", "data0", "data", "log", "log0")
 
 
@@ -44,7 +44,7 @@ def opened(path: Path | None) -> MetadataStore:
     """With what the pairs here were made with, as an array tells it before it saves any."""
     store = MetadataStore(path, "30095")
     for name in PAIRS:
-        store.keep_terms(name, TERMS, store.load_pair(name).turned_back)
+        store.save_pair_parameters(name, TERMS, store.load_pair(name).rolled_back)
     return store
 
 
@@ -126,7 +126,7 @@ def test_file_that_is_no_database(path: Path, content: bytes) -> None:
 async def test_every_damaged_page_is_told_in_one_line_and_nothing_is_overwritten(path: Path) -> None:
     with MetadataStore(path, "30095") as store:
         for number in range(40):
-            store.keep_terms(f"data{number}", TERMS, ())
+            store.save_pair_parameters(f"data{number}", TERMS, ())
             await store.save_pairs({f"data{number}": RECORDS[4]})
     whole, refused = path.read_bytes(), 0
     for start in range(0, len(whole), 4096):
@@ -244,18 +244,18 @@ async def test_the_next_version_opens_what_this_one_has_written(path: Path, monk
         await store.save_pairs({"quorum0": RECORDS[1]})
     with monkeypatch.context() as broken:
         breaks = "ALTER TABLE pair ADD COLUMN hue TEXT; ALTER TABLE missing ADD COLUMN hue TEXT;"
-        broken.setattr(metadata_store, "_UPGRADES", (breaks,))
+        broken.setattr(metadata_store, "_MIGRATIONS", (breaks,))
         with pytest.raises(UserError, match="cannot be used as the array's metadata"):
             MetadataStore(path, "30095")
     with opened(path) as store:
         assert store.load_pair("quorum0") == RECORDS[1]
     with monkeypatch.context() as later:
-        later.setattr(metadata_store, "_UPGRADES", ("ALTER TABLE peer ADD COLUMN hue TEXT NOT NULL DEFAULT 'red';",))
+        later.setattr(metadata_store, "_MIGRATIONS", ("ALTER TABLE peer ADD COLUMN hue TEXT NOT NULL DEFAULT 'red';",))
         for _ in range(2):
             with opened(path) as store:
                 assert store.load_pair("quorum0") == RECORDS[1]
-                await store.save_peer("30096", "beef")
-                assert store._row("SELECT hue FROM peer") == ("red",)
+                await store.save_peer_identity("30096", "beef")
+                assert store._fetch_one("SELECT hue FROM peer") == ("red",)
     with pytest.raises(UserError, match=r"by a later version of pairvol \(schema 2, not 1\).* empty state directory"):
         MetadataStore(path, "30095")
 
@@ -289,8 +289,8 @@ async def test_the_table_of_a_pair_goes_with_the_pair(path: Path, grouped: bool)
     effects = ReservationEffects(
         OWNER.nexus, 7, ((OWNER.nexus, AscAscq.REGISTRATIONS_PREEMPTED),), frozenset({OWNER.nexus})
     )
-    entry = ReservationEntry(7, 3, replace(RESERVED, generation=5, aptpl=False))
-    record = ReservationRecord(entry, ReservationProposal(ReservationEntry(8, 4), entry.order, effects))
+    entry = ReservationUpdate(7, 3, replace(RESERVED, generation=5, aptpl=False))
+    record = ReservationRecord(entry, ReservationProposal(ReservationUpdate(8, 4), entry.version, effects))
     with opened(path) as store:
         assert store.load_pair_reservation("quorum0") == ReservationRecord()
         for name in ("quorum0", "data0"):
@@ -320,19 +320,19 @@ async def test_the_table_of_a_pair_that_cannot_be_read(path: Path, damage: str) 
 
 async def test_a_deleted_pairs_volume_is_known_as_the_disk_that_it_was(path: Path) -> None:
     """Array 30096 had the P-VOL last. A commit that fails changes nothing."""
-    deleted = PairRecord(PairEpoch(9, disk=MEDIUM, disk_at="30096"))
+    deleted = PairRecord(PairEpoch(9, wwid=MEDIUM, wwid_holder="30096"))
     with opened(path) as store:
-        await store.save_pairs({"data0": PairRecord(replace(EPOCH, disk=MEDIUM), PairState.PAIR)})
-        assert store.disk_of(MEDIUM) == MEDIUM
+        await store.save_pairs({"data0": PairRecord(replace(EPOCH, wwid=MEDIUM), PairState.PAIR)})
+        assert store.wwid_for(MEDIUM) == MEDIUM
         store._database.execute("PRAGMA query_only = ON")
         with pytest.raises(MediumFailure):
             await store.save_pairs({"data0": deleted})
-        assert store.disk_of(MEDIUM) == MEDIUM
+        assert store.wwid_for(MEDIUM) == MEDIUM
         store._database.execute("PRAGMA query_only = OFF")
         for _ in range(2):
             await store.save_pairs({"data0": deleted})
-            left = store.disk_of(MEDIUM)
-            assert left == deleted.decided.disk_of("30095", MEDIUM) != MEDIUM
+            left = store.wwid_for(MEDIUM)
+            assert left == deleted.committed.wwid_at("30095", MEDIUM) != MEDIUM
     with opened(path) as store:
-        assert store.disk_of(MEDIUM) == left
-        assert store.disk_of("another") == "another"
+        assert store.wwid_for(MEDIUM) == left
+        assert store.wwid_for("another") == "another"

@@ -26,7 +26,7 @@ def volume(file: str, size_bytes: int | None = MIB) -> VolumeConfig:
 async def test_one_below_the_state_directory_is_missed_wherever_that_is_now(
     store: MetadataStore, tmp_path: Path
 ) -> None:
-    await ServedFiles(store, tmp_path / "before").keep([volume("disk/v.img")])
+    await ServedFiles(store, tmp_path / "before").record([volume("disk/v.img")])
     moved = ServedFiles(store, tmp_path / "after")
     for spelled in ("disk/v.img", "./disk/v.img", f"{tmp_path}/after/disk/v.img"):
         with pytest.raises(UserError, match=r"after/\S*v\.img is missing: is its file system mounted\?"):
@@ -42,7 +42,7 @@ async def test_one_that_lay_beside_the_metadata_was_removed(
 ) -> None:
     """Their file system is there: it is not that it was not mounted."""
     files = ServedFiles(store, tmp_path)
-    await files.keep([volume("v.img")])
+    await files.record([volume("v.img")])
     files.check(volume("./v.img"), [])
     assert "v.img was removed: a new, empty one is made" in caplog.text
 
@@ -50,7 +50,7 @@ async def test_one_that_lay_beside_the_metadata_was_removed(
 async def test_nobody_is_told_to_make_a_device(store: MetadataStore, tmp_path: Path) -> None:
     """A file by its name would lie in memory: who opens it says that the device is missing."""
     files = ServedFiles(store, tmp_path)
-    await files.keep([volume("/dev/no-such-device")])
+    await files.record([volume("/dev/no-such-device")])
     files.check(volume("/dev/no-such-device"), [])
 
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from storage_model.nexus import ITNexus, is_name_length, normalised_name
+from storage_model.nexus import ITNexus, is_valid_name_length, normalise_name
 from storage_model.protocol.pair_cdb import decode_claim, encode_claim
-from storage_model.reservation import Reservation
+from storage_model.reservations.unit import Reservation
 
 NAME, ISID = "iqn.2026-11.org.example:host", bytes.fromhex("400001370000")
 
@@ -26,7 +26,7 @@ def test_a_name_in_another_case_is_the_same_initiator():
 )
 def test_spellings_of_one_name(one: str, other: str):
     """RFC 3722: NFKC and case folding."""
-    assert normalised_name(one) == normalised_name(other)
+    assert normalise_name(one) == normalise_name(other)
     assert ITNexus(one, ISID) == ITNexus(other, ISID) == ITNexus(ITNexus(one, ISID).initiator_name, ISID)
 
 
@@ -43,7 +43,7 @@ def test_spellings_of_one_name(one: str, other: str):
     ],
 )
 def test_length_of_a_name_as_spelled_and_as_compared(name: str, fits: bool):
-    assert is_name_length(name) is fits
+    assert is_valid_name_length(name) is fits
 
 
 @pytest.mark.parametrize("other", [ITNexus(NAME + "2", ISID), ITNexus(NAME, bytes(6)), ITNexus(NAME, ISID, 2)])

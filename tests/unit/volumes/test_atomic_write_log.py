@@ -5,10 +5,10 @@ import os
 import signal
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
+from scripts.failover_drill.processes import ROOT
 from storage_model.errors import UserError
 from storage_model.volume import AtomicVolume, MediumFailure, SpaceExhausted
 from target.volumes.atomic_write_log import log_path
@@ -214,10 +214,10 @@ async def test_a_log_that_was_never_whole(path, left):
 async def test_what_was_written_is_forgotten(path):
     """SBC-3 4.11: SANITIZE leaves nothing of the data anywhere."""
     volume = opened(path)
-    await volume.forget_atomic_writes()
+    await volume.erase_atomic_journal()
     await volume.write_atomic(OFFSET, NEW)
     assert b"nnnn" in log_path(path).read_bytes()
-    await volume.forget_atomic_writes()
+    await volume.erase_atomic_journal()
     assert not any(log_path(path).read_bytes())
     await volume.write_atomic(OFFSET, OLD)
     await volume.close()
@@ -257,7 +257,7 @@ async def test_kill_9_in_the_middle(tmp_path):
     path = tmp_path / "v.img"
     await opened(path, size_bytes=2 << 20, create=True).close()
     for round_ in range(5):
-        root = Path(__file__).parents[3]
+        root = ROOT
         process = subprocess.Popen([sys.executable, "-c", KILLED, str(path)], cwd=root, stdout=subprocess.PIPE)
         assert process.stdout is not None and process.stdout.readline() == b"ready\n"
         with pytest.raises(subprocess.TimeoutExpired):

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from storage_model.differential_bitmap import PAGE_BYTES, REGION_BYTES, DifferentialBitmap
 from storage_model.errors import UserError
+from storage_model.pair.dirty_bitmap import PAGE_BYTES, REGION_BYTES, DirtyBitmap
 from storage_model.volume import MediumFailure
 from target.volumes.bitmap_file import BitmapFile
 
@@ -18,8 +18,8 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "quorum0.bitmap"
 
 
-def loaded(path: Path, size_bytes: int = SIZE, *, paired: bool = False) -> DifferentialBitmap:
-    bitmap = DifferentialBitmap(size_bytes)
+def loaded(path: Path, size_bytes: int = SIZE, *, paired: bool = False) -> DirtyBitmap:
+    bitmap = DirtyBitmap(size_bytes)
     file = BitmapFile(path)
     try:
         file.load(bitmap, paired=paired)
@@ -29,10 +29,10 @@ def loaded(path: Path, size_bytes: int = SIZE, *, paired: bool = False) -> Diffe
 
 
 async def test_marks_survive_pages_apart(path: Path) -> None:
-    bitmap, file = DifferentialBitmap(SIZE), BitmapFile(path)
+    bitmap, file = DirtyBitmap(SIZE), BitmapFile(path)
     file.load(bitmap, paired=False)
     for region in (0, 9_999):
-        bitmap.mark(region)
+        bitmap.set_dirty(region)
     await file.save(bitmap.take_unsaved())
     file.close()
     assert list(loaded(path)) == [0, 9_999]
@@ -40,9 +40,9 @@ async def test_marks_survive_pages_apart(path: Path) -> None:
 
 
 async def test_saved_is_in_the_file_without_a_close(path: Path) -> None:
-    bitmap, file = DifferentialBitmap(SIZE), BitmapFile(path)
+    bitmap, file = DirtyBitmap(SIZE), BitmapFile(path)
     file.load(bitmap, paired=False)
-    bitmap.mark(5)
+    bitmap.set_dirty(5)
     await file.save(bitmap.take_unsaved())
     assert list(loaded(path)) == [5]
     bitmap.clear(5)
@@ -65,14 +65,14 @@ async def test_save_reaches_the_medium_before_it_returns(path: Path, monkeypatch
 
     monkeypatch.setattr(os, "pwrite", noted_pwrite)
     monkeypatch.setattr(os, "fdatasync", noted_fdatasync)
-    bitmap, file = DifferentialBitmap(SIZE), BitmapFile(path)
+    bitmap, file = DirtyBitmap(SIZE), BitmapFile(path)
     file.load(bitmap, paired=False)
     # An array that was killed may have left what it was saving in the page cache, and the kernel may not write it back.
     assert calls == ["pwrite", "fdatasync"]
     calls.clear()
     await file.save(bitmap.take_unsaved())
     assert calls == []  # nothing to save costs nothing
-    bitmap.mark_all()
+    bitmap.set_all_dirty()
     await file.save(bitmap.take_unsaved())
     assert calls == ["pwrite"] * 3 + ["fdatasync"]
     file.close()
@@ -144,9 +144,9 @@ def test_path_that_cannot_be_opened(tmp_path: Path) -> None:
 
 
 async def test_failed_save_is_told(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    bitmap, file = DifferentialBitmap(SIZE), BitmapFile(path)
+    bitmap, file = DirtyBitmap(SIZE), BitmapFile(path)
     file.load(bitmap, paired=False)
-    bitmap.mark(1)
+    bitmap.set_dirty(1)
 
     def full(*_: object) -> int:
         raise OSError(28, "No space left on device")

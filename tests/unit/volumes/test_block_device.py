@@ -9,7 +9,7 @@ from storage_model.errors import UserError
 from storage_model.volume import AtomicVolume, DirectVolume, Extent
 from target.volumes.device_volume import DeviceVolume
 from target.volumes.file_volume import FileVolume
-from tests.loop_device import LOOP_BYTES, AttachLoop
+from tests.support.loop_device import LOOP_BYTES, AttachLoop
 
 SIZE = LOOP_BYTES
 
@@ -28,7 +28,7 @@ async def test_what_is_unmapped_reads_as_zeros(attach_loop: AttachLoop, tmp_path
     expected = bytearray(b"x" * 65536)
     expected[4096:12288], expected[20992:22016] = bytes(8192), bytes(1024)
     assert await volume.read(0, 65536) == expected == (tmp_path / "disk.img").read_bytes()[:65536]
-    assert await volume.block_status(0, SIZE) == [Extent(0, SIZE, mapped=True)]
+    assert await volume.block_status(0, SIZE) == [Extent(0, SIZE, is_mapped=True)]
     await volume.close()
 
 
@@ -85,11 +85,11 @@ async def test_its_identity_lasts(attach_loop: AttachLoop) -> None:
     identities = []
     for path in (device, second, device):
         volume = FileVolume.open(path)
-        identities.append(volume.identity)
+        identities.append(volume.volume_id)
         await volume.close()
     assert identities[0] == identities[2] != identities[1]
     again = FileVolume.open(attach_loop())
-    assert again.path != device and again.identity == identities[0]
+    assert again.path != device and again.volume_id == identities[0]
     await again.close()
 
 

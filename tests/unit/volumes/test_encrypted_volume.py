@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from storage_model.errors import UserError
 from storage_model.volume import MediumFailure
 from target.volumes.block_cipher import BlockCipher
-from target.volumes.encrypted_volume import EncryptedVolume, KeyFile, KeyInMemory
+from target.volumes.encrypted_volume import EncryptedVolume, KeyFile, MemoryKey
 from target.volumes.file_volume import FileVolume
 from target.volumes.memory_volume import MemoryVolume
 
@@ -25,7 +25,7 @@ def stored() -> MemoryVolume:
 
 @pytest.fixture
 def volume(stored: MemoryVolume) -> EncryptedVolume:
-    return EncryptedVolume(stored, KeyInMemory())
+    return EncryptedVolume(stored, MemoryKey())
 
 
 def test_the_vectors_of_ieee_1619() -> None:
@@ -68,7 +68,7 @@ async def test_what_was_never_written_or_is_unmapped_reads_as_zeros(volume: Encr
     await volume.unmap(1024, 512)
     assert await volume.read(0, 4096) == bytes(512) + b"k" * 512 + bytes(512) + b"k" * 1024 + bytes(1536)
     extents = await volume.block_status(0, 4096)
-    assert [extent.mapped for extent in extents] == [False, True, False, True, False]
+    assert [extent.is_mapped for extent in extents] == [False, True, False, True, False]
 
 
 async def test_written_zeros_are_encrypted_like_other_data(volume: EncryptedVolume, stored: MemoryVolume) -> None:

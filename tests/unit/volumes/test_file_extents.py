@@ -33,7 +33,7 @@ async def test_a_full_file_is_searched_once(tmp_path: Path, seeks: list[int]) ->
     for offset in range(0, SIZE, PIECE):
         await volume.write(offset, bytes([1]) * PIECE)
     for offset in range(0, SIZE, PIECE):
-        assert await volume.block_status(offset, PIECE) == [Extent(offset, PIECE, mapped=True)]
+        assert await volume.block_status(offset, PIECE) == [Extent(offset, PIECE, is_mapped=True)]
     assert seeks == [os.SEEK_DATA, os.SEEK_HOLE]
     await volume.close()
 
@@ -48,7 +48,7 @@ async def test_a_hole_that_is_made_is_found_in_what_was_data(tmp_path: Path) -> 
     assert await volume.block_status(0, SIZE) == extents
     assert await volume.block_status(2 * PIECE, PIECE) == extents[1:2]
     await volume.write(2 * PIECE, bytes([1]) * PIECE)
-    assert await volume.block_status(0, SIZE) == [Extent(0, SIZE, mapped=True)]
+    assert await volume.block_status(0, SIZE) == [Extent(0, SIZE, is_mapped=True)]
     await volume.close()
 
 
@@ -57,9 +57,9 @@ def test_what_is_found_while_a_hole_is_made_is_not_kept(tmp_path: Path, seeks: l
     file.write_bytes(bytes([1]) * SIZE)
     descriptor = os.open(file, os.O_RDONLY)
     extents = FileExtents(descriptor, 512)
-    with extents.changing():
-        extents.of(0, SIZE)
-    extents.of(0, SIZE)
+    with extents.punching_hole():
+        extents.query(0, SIZE)
+    extents.query(0, SIZE)
     assert len(seeks) == 4
     os.close(descriptor)
 
@@ -68,6 +68,6 @@ def test_the_end_of_a_file_that_was_cut_short_is_a_hole(tmp_path: Path) -> None:
     file = tmp_path / "volume.img"
     file.write_bytes(bytes([1]) * PIECE)
     descriptor = os.open(file, os.O_RDONLY)
-    extents = FileExtents(descriptor, 512).of(2 * PIECE, PIECE)
-    assert extents == [Extent(2 * PIECE, PIECE, mapped=False)]
+    extents = FileExtents(descriptor, 512).query(2 * PIECE, PIECE)
+    assert extents == [Extent(2 * PIECE, PIECE, is_mapped=False)]
     os.close(descriptor)

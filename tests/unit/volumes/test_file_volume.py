@@ -38,7 +38,7 @@ async def test_a_new_file_is_sparse_and_unmap_gives_space_back(volume):
     assert os.stat(volume.path).st_blocks < used
     assert await volume.read(0, 65536) == b"x" * 4096 + bytes(32768) + b"x" * (65536 - 36864)
     extents = await volume.block_status(0, SIZE)
-    assert [(e.offset_bytes, e.length_bytes, e.mapped) for e in extents] == [
+    assert [(e.offset_bytes, e.length_bytes, e.is_mapped) for e in extents] == [
         (0, 4096, True),
         (4096, 32768, False),
         (36864, 28672, True),
@@ -107,7 +107,7 @@ async def test_errors_of_the_host_are_volume_errors(cached_disk, volume, monkeyp
                 await volume.write(offset, data, fua=fua)
         with pytest.raises(error):
             await volume.flush()
-    volume.forget_lost()
+    volume.clear_lost_writes()
 
 
 async def test_a_read_error_is_never_out_of_space(volume, monkeypatch):

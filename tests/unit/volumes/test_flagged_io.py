@@ -96,11 +96,11 @@ def system(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> S
 
 @pytest.fixture
 async def volume(system: System, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[FileVolume]:
-    monkeypatch.setattr(file_volume, "lies_in_memory", lambda descriptor: False)
+    monkeypatch.setattr(file_volume, "is_on_memory_fs", lambda descriptor: False)
     volume = FileVolume.open(tmp_path / "v.img", 1 << 20, create=True)
     system.syncs = 0
     yield volume
-    volume.forget_lost()
+    volume.clear_lost_writes()
     await volume.close()
 
 
@@ -121,7 +121,7 @@ async def test_write_back_error_during_fua_write_fails_later_flushes(system: Sys
     system.sync_errors = [errno.EIO]
     with pytest.raises(MediumFailure):
         await volume.write(0, PAGE, fua=True)
-    assert volume.unflushed.lost == [(0, 4096), (8192, 4096)]
+    assert volume.unflushed.lost_ranges == [(0, 4096), (8192, 4096)]
     with pytest.raises(MediumFailure):
         await volume.flush()
 
@@ -130,7 +130,7 @@ async def test_uncached_read_does_not_block_the_event_loop(system: System, volum
     await volume.write(0, PAGE)
     system.is_cached = False
     assert volume.read_now(0, 4096) is None
-    assert not volume.read_run(0, [memoryview(bytearray(4096))])
+    assert not volume.readv_now(0, [memoryview(bytearray(4096))])
     for _ in range(2):
         assert await volume.read(0, 4096) == PAGE
     assert not system.blocking_reads_on_loop
@@ -140,7 +140,7 @@ async def test_uncached_read_does_not_block_the_event_loop(system: System, volum
 async def test_cached_read_needs_no_thread(volume: FileVolume) -> None:
     await volume.write(0, b"a" * 512 + b"b" * 3584)
     buffer = memoryview(bytearray(2048))
-    assert volume.read_run(0, [buffer[1024:1536], buffer[:512]])
+    assert volume.readv_now(0, [buffer[1024:1536], buffer[:512]])
     assert buffer == b"b" * 512 + bytes(512) + b"a" * 512 + bytes(512)
     assert volume.read_now(0, 1024) == b"a" * 512 + b"b" * 512
 

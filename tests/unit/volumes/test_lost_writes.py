@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator
 import pytest
 
 from storage_model.volume import MediumFailure, SpaceExhausted
+from target.volumes.file_system import PageCache
 from target.volumes.file_volume import FileVolume
-from target.volumes.page_cache import PageCache
 from target.volumes.write_back_errors import WriteBackErrors
 
 SIZE = 4 << 20
@@ -51,7 +51,7 @@ async def volume(tmp_path, monkeypatch) -> AsyncIterator[FileVolume]:
     monkeypatch.setattr("target.volumes.file_volume.lies_in_memory", lambda descriptor: False)
     volume = FileVolume.open(tmp_path / "v.img", SIZE, create=True)
     yield volume
-    volume.unflushed.forget_lost()
+    volume.unflushed.clear_lost()
     await volume.close()
 
 
@@ -109,7 +109,7 @@ async def test_what_was_flushed_before_is_not_lost(volume, disk):
     await volume.write(8192, PAGE)
     disk.errors = [errno.EIO]
     await fails(volume.flush())
-    assert volume.unflushed.lost == [(8192, 4096)]
+    assert volume.unflushed.lost_ranges == [(8192, 4096)]
 
 
 async def test_a_hole_in_its_place_ends_it_too(volume, disk):
@@ -138,7 +138,7 @@ async def test_an_error_that_somebody_else_was_told_at_the_same_time(volume, mon
 
     await volume.write(8192, PAGE)
     with monkeypatch.context() as patch:
-        patch.setattr(WriteBackErrors, "_ask", ask)
+        patch.setattr(WriteBackErrors, "_poll", ask)
         await fails(volume.flush(), 8192)
     await fails(volume.flush(), 8192)
 
@@ -150,16 +150,16 @@ async def inherited(volume, tmp_path, monkeypatch) -> AsyncIterator[FileVolume]:
     monkeypatch.setattr(PageCache, "is_clean", lambda cache, size_bytes: False)
     inherited = FileVolume.open(tmp_path / "v.img", SIZE)
     yield inherited
-    inherited.unflushed.forget_lost()
+    inherited.unflushed.clear_lost()
     await inherited.close()
 
 
 async def test_what_a_process_before_had_written_is_lost_with_the_first_flush(inherited, disk):
     """Only that one knew where it was: so it ends when all of the volume is written anew."""
-    assert inherited.first_flush_due
+    assert inherited.needs_first_flush
     disk.errors = [errno.EIO]
     await fails(inherited.flush())
-    assert not inherited.first_flush_due
+    assert not inherited.needs_first_flush
     await inherited.write(0, PAGE)
     await fails(inherited.flush(), 4096)
     await inherited.unmap(4096, SIZE - 4096)
@@ -168,11 +168,11 @@ async def test_what_a_process_before_had_written_is_lost_with_the_first_flush(in
 
 async def test_what_the_first_flush_has_kept_is_not_lost_later(inherited, disk):
     await inherited.flush()
-    assert not inherited.first_flush_due
+    assert not inherited.needs_first_flush
     await inherited.write(8192, PAGE)
     disk.errors = [errno.EIO]
     await fails(inherited.flush())
-    assert inherited.unflushed.lost == [(8192, 4096)]
+    assert inherited.unflushed.lost_ranges == [(8192, 4096)]
 
 
 async def test_an_error_from_before_the_start_is_heard_though_nothing_waits_to_be_written(
@@ -184,11 +184,11 @@ async def test_an_error_from_before_the_start_is_heard_though_nothing_waits_to_b
     await volume.close()
     monkeypatch.setattr(PageCache, "is_clean", lambda cache, size_bytes: True)
     with monkeypatch.context() as patch:
-        patch.setattr(WriteBackErrors, "_ask", ask)
+        patch.setattr(WriteBackErrors, "_poll", ask)
         later = FileVolume.open(tmp_path / "v.img", SIZE)
     for _ in range(2):
         await fails(later.flush(), 0)
-    later.unflushed.forget_lost()
+    later.unflushed.clear_lost()
     await later.close()
 
 
@@ -197,6 +197,6 @@ async def test_a_volume_that_is_on_the_disk_has_no_flush_due(volume, tmp_path, m
     await volume.close()
     monkeypatch.setattr(PageCache, "is_clean", lambda cache, size_bytes: True)
     later = FileVolume.open(tmp_path / "v.img", SIZE)
-    assert not later.first_flush_due
-    assert not later.has_lost
+    assert not later.needs_first_flush
+    assert not later.has_lost_writes
     await later.close()

@@ -26,8 +26,8 @@ async def test_it_behaves_like_an_array(steps):
         mapped[block : block + count] = [kind == "write"] * count
     assert await volume.read(0, BLOCKS * 512) == model
     extents = await volume.block_status(0, BLOCKS * 512)
-    assert [extent.mapped for extent in extents for _ in range(extent.length_bytes // 512)] == mapped
-    assert all(a.mapped != b.mapped for a, b in itertools.pairwise(extents))
+    assert [extent.is_mapped for extent in extents for _ in range(extent.length_bytes // 512)] == mapped
+    assert all(a.is_mapped != b.is_mapped for a, b in itertools.pairwise(extents))
 
 
 async def test_a_read_is_a_snapshot():
@@ -40,6 +40,6 @@ async def test_a_read_is_a_snapshot():
 async def test_a_huge_volume_is_sparse():
     volume = MemoryVolume(16 << 40)
     await volume.write((16 << 40) - 512, b"e" * 512)
-    assert [extent.mapped for extent in await volume.block_status(0, 16 << 40)] == [False, True]
+    assert [extent.is_mapped for extent in await volume.block_status(0, 16 << 40)] == [False, True]
     await volume.unmap(0, 16 << 40)
-    assert [extent.mapped for extent in await volume.block_status(0, 16 << 40)] == [False]
+    assert [extent.is_mapped for extent in await volume.block_status(0, 16 << 40)] == [False]

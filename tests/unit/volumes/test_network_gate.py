@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from storage_model.volume import InTransition, MediumFailure, StandsBy
-from target.volumes.network_volume import Done, NetworkVolume, ServerLost
+from storage_model.volume import InStandby, InTransition, MediumFailure
+from target.volumes.network_volume import DoneCallback, NetworkVolume, ServerLost
 
 
 class Gate(NetworkVolume):
@@ -14,7 +14,7 @@ class Gate(NetworkVolume):
 
     def __init__(self, *, at_once: bool) -> None:
         super().__init__("disk", "", 4096, 512)
-        self.asked: asyncio.Queue[Done] = asyncio.Queue()
+        self.asked: asyncio.Queue[DoneCallback] = asyncio.Queue()
         self.refuses = False
         self._at_once = at_once
         self.open_gate()
@@ -25,12 +25,12 @@ class Gate(NetworkVolume):
         def done(result: Any) -> None:
             (answer.set_exception if isinstance(result, Exception) else answer.set_result)(result)
 
-        if self._at_once and self._request_now(self._begin, done):
+        if self._at_once and self._try_request(self._begin, done):
             assert not answer.done()
             return answer
         return asyncio.create_task(self._request(self._begin))
 
-    def _begin(self, done: Done) -> None:
+    def _begin(self, done: DoneCallback) -> None:
         if self.refuses:
             raise MediumFailure("EINVAL")
         self.asked.put_nowait(done)
@@ -42,13 +42,13 @@ async def gate(request: pytest.FixtureRequest) -> Gate:
 
 
 async def test_nothing_begins_before_what_was_given_up_has_ended(gate: Gate) -> None:
-    gate.patience = 0.01
+    gate.timeout_seconds = 0.01
     for _ in range(2):
         with pytest.raises(InTransition):
             await gate.request()
     late = gate.asked.get_nowait()
     assert gate.asked.empty() and not gate.idle.is_set()
-    gate.patience = None
+    gate.timeout_seconds = None
     waiting = gate.request()
     late("old")
     (await gate.asked.get())("new")
@@ -57,7 +57,7 @@ async def test_nothing_begins_before_what_was_given_up_has_ended(gate: Gate) -> 
 
 async def test_each_request_is_given_up_at_its_own_time(gate: Gate) -> None:
     requests = []
-    for gate.patience in (60.0, 0.2, 0.25):
+    for gate.timeout_seconds in (60.0, 0.2, 0.25):
         requests.append(gate.request())
         await gate.asked.get()
     patient, *others = requests
@@ -71,11 +71,11 @@ async def test_each_request_is_given_up_at_its_own_time(gate: Gate) -> None:
 async def test_what_the_server_was_lost_over_is_made_again_unless_another_gateway_serves(gate: Gate) -> None:
     request = gate.request()
     (await gate.asked.get())(ServerLost("gone"))
-    assert gate.lost.is_set() and gate.hangs
+    assert gate.disconnected.is_set() and gate.is_stalled
     gate.open_gate()
     (await gate.asked.get())(ServerLost("gone again"))
-    gate.close_gate(StandsBy)
-    with pytest.raises(StandsBy):
+    gate.close_gate(InStandby)
+    with pytest.raises(InStandby):
         await request
     assert gate.asked.empty()
 
@@ -84,4 +84,4 @@ async def test_a_request_that_cannot_be_sent_fails_alone(gate: Gate) -> None:
     gate.refuses = True
     with pytest.raises(MediumFailure):
         await gate.request()
-    assert gate.idle.is_set() and not gate.hangs
+    assert gate.idle.is_set() and not gate.is_stalled

@@ -6,16 +6,16 @@ from hypothesis import strategies as st
 
 from storage_model.errors import UserError
 from target.configuration.config import parse_config
-from target.configuration.volumes import parse_volume_words
-from target.volumes.network_volume import extents
-from target.volumes.system_modules import system_module
+from target.configuration.volumes import parse_volume_option
+from target.volumes.network_volume import build_extents
+from target.volumes.system_modules import import_system_module
 
 
 @given(st.lists(st.tuples(st.integers(0, 70), st.integers(1, 20))))
 def test_a_block_is_a_hole_only_if_no_byte_of_it_has_data(mapped: list[tuple[int, int]]) -> None:
     told = [
-        (at, each.mapped)
-        for each in extents(8, 56, mapped, 4)
+        (at, each.is_mapped)
+        for each in build_extents(8, 56, mapped, 4)
         for at in range(each.offset_bytes, each.offset_bytes + each.length_bytes, 4)
     ]
     assert told == [
@@ -38,7 +38,7 @@ def test_a_block_is_a_hole_only_if_no_byte_of_it_has_data(mapped: list[tuple[int
 )
 def test_what_such_a_volume_cannot_be(words: str, line: str) -> None:
     with pytest.raises(UserError, match=line):
-        parse_volume_words(words, 0)
+        parse_volume_option(words, 0)
 
 
 def test_a_state_directory_gives_it_no_file() -> None:
@@ -46,9 +46,9 @@ def test_a_state_directory_gives_it_no_file() -> None:
         '[array]\niqn = "iqn.2026-11.org.example:a"\nstate_dir = "state"\n[[volumes]]\nname = "disk"\nrbd = "rbd/disk"'
     )
     (volume,) = parse_config(text, "array.toml").volumes
-    assert (volume.file, volume.remote) == (None, "rbd:rbd/disk")
+    assert (volume.file, volume.remote_url) == (None, "rbd:rbd/disk")
 
 
 def test_a_missing_binding_names_its_package() -> None:
     with pytest.raises(UserError, match="disk: No module named 'no_binding': install python3-binding"):
-        system_module("no_binding", "disk", "python3-binding")
+        import_system_module("no_binding", "disk", "python3-binding")

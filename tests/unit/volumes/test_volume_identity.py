@@ -17,8 +17,8 @@ SIZE = 1 << 20
 async def identity_of(path, **options):
     volume = FileVolume.open(path, SIZE, create=True, **options)
     await volume.close()
-    assert len(volume.identity) == 32
-    return volume.identity
+    assert len(volume.volume_id) == 32
+    return volume.volume_id
 
 
 @pytest.fixture(params=["attribute", "file beside it"])
@@ -89,8 +89,8 @@ async def test_what_can_keep_none_is_known_by_its_place(tmp_path, monkeypatch):
 async def test_a_damaged_identity_is_told_with_its_mend(tmp_path, place):
     await identity_of(tmp_path / "v.img")
     if place == "attribute":
-        os.setxattr(tmp_path / "v.img", kept.ATTRIBUTE, b"?")
-        mend = f"setfattr -x {kept.ATTRIBUTE} {tmp_path}/v.img"
+        os.setxattr(tmp_path / "v.img", kept.VOLUME_ID_XATTR, b"?")
+        mend = f"setfattr -x {kept.VOLUME_ID_XATTR} {tmp_path}/v.img"
     else:
         (tmp_path / "v.img.identity").write_text("?")
         mend = f"rm {tmp_path}/v.img.identity"
@@ -103,17 +103,17 @@ async def test_one_file_is_not_served_twice(tmp_path):
     identity = await identity_of(tmp_path / "a.img")
     (tmp_path / "link.img").symlink_to("a.img")
     with pytest.raises(UserError, match="are one disk"):
-        kept.check_distinct((tmp_path / name, identity) for name in ("a.img", "link.img"))
+        kept.check_unique_volume_ids((tmp_path / name, identity) for name in ("a.img", "link.img"))
 
 
 async def test_a_copy_with_its_identity_is_not_served_beside_its_original(tmp_path, place):
     original = await identity_of(tmp_path / "a.img")
     shutil.copyfile(tmp_path / "a.img", tmp_path / "copy.img")
     if place == "attribute":  # as cp -a does
-        os.setxattr(tmp_path / "copy.img", kept.ATTRIBUTE, original.encode())
+        os.setxattr(tmp_path / "copy.img", kept.VOLUME_ID_XATTR, original.encode())
     else:
         shutil.copyfile(tmp_path / "a.img.identity", tmp_path / "copy.img.identity")
     files = [(path, await identity_of(path)) for path in (tmp_path / "a.img", tmp_path / "copy.img")]
-    kept.check_distinct(files[:1])
+    kept.check_unique_volume_ids(files[:1])
     with pytest.raises(UserError, match=f"if {tmp_path}/copy.img is the copy: (rm|setfattr -x)"):
-        kept.check_distinct(files)
+        kept.check_unique_volume_ids(files)

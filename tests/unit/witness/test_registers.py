@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from target.witness.registers import Guarded, StoreUnreachable, WitnessRegisters
+from target.witness.registers import GuardedResult, StoreUnreachable, WitnessRegisters
 
 ARRAYS = ("30095", "30096")
 
@@ -29,29 +29,29 @@ class Store:
         self._answer()
         return self.data.get(key)
 
-    async def replace(self, key: str, old: str | None, new: str) -> str | None:
+    async def compare_and_swap(self, key: str, old: str | None, new: str) -> str | None:
         self._arrive()
         if self.data.get(key) == old:
             self.data[key] = new
         self._answer()
         return self.data.get(key)
 
-    async def create(self, key: str, value: str, guard: str, expected: str) -> Guarded:
+    async def create_guarded(self, key: str, value: str, guard: str, expected: str) -> GuardedResult:
         self._arrive()
         if self.data.get(guard) == expected:
             self.data.setdefault(key, value)
         self._answer()
-        return Guarded(self.data.get(guard), self.data.get(key))
+        return GuardedResult(self.data.get(guard), self.data.get(key))
 
 
 class Marks:
     def __init__(self) -> None:
         self.mark = 0
 
-    def load_witness_mark(self) -> int:
+    def load_witness_generation(self) -> int:
         return self.mark
 
-    async def save_witness_mark(self, mark: int) -> None:
+    async def save_witness_generation(self, mark: int) -> None:
         self.mark = mark
 
 
@@ -81,7 +81,7 @@ class Array:
 
     async def look(self, times: int = 1) -> bool:
         """As often; then whether the witness counts."""
-        watching = asyncio.create_task(self.registers.watch())
+        watching = asyncio.create_task(self.registers.poll_forever())
         for _ in range(times - 1):
             await self._looked.wait()
             self._looked.clear()
@@ -89,14 +89,14 @@ class Array:
         await self._looked.wait()
         self._looked.clear()
         watching.cancel()
-        return self.registers.here
+        return self.registers.is_usable
 
 
 async def test_a_register_keeps_the_first_name() -> None:
     store = Store()
     one, other = Array(store, ARRAYS[0]), Array(store, ARRAYS[1])
     assert await one.look() and await other.look()
-    named = [await array.registers.named("r", array.serial) for array in (one, other, one)]
+    named = [await array.registers.set_if_absent("r", array.serial) for array in (one, other, one)]
     assert named == [ARRAYS[0]] * 3
 
 
@@ -104,7 +104,7 @@ async def test_nobody_is_named_before_both_arrays_have_met() -> None:
     array = Array(Store())
     array.connected = False
     assert not await array.look()
-    assert await array.registers.named("r", array.serial) is None
+    assert await array.registers.set_if_absent("r", array.serial) is None
 
 
 @pytest.mark.parametrize("how", ["restored", "emptied"])
@@ -117,10 +117,10 @@ async def test_a_witness_that_forgot_does_not_count(how: str) -> None:
     store.data = before if how == "restored" else {}
     array.connected = False
     assert not await array.look()
-    assert await array.registers.named("r", array.serial) is None
+    assert await array.registers.set_if_absent("r", array.serial) is None
     array.connected = True
     assert await array.look()  # enrolled anew
-    assert await array.registers.named("r", array.serial) == array.serial
+    assert await array.registers.set_if_absent("r", array.serial) == array.serial
 
 
 async def test_an_array_with_an_old_state_does_not_count() -> None:
@@ -148,15 +148,15 @@ async def test_an_answer_from_before_the_last_mark_is_no_sign_of_anything() -> N
     array = Array(Store())
     assert await array.look()
     array.connected = False
-    honest = array.store.create
+    honest = array.store.create_guarded
 
-    async def create(key: str, value: str, guard: str, expected: str) -> Guarded:
+    async def create(key: str, value: str, guard: str, expected: str) -> GuardedResult:
         answer = await honest(key, value, guard, expected)
         assert await array.look()
         return answer
 
-    array.store.create = create  # type: ignore[method-assign]
-    assert await array.registers.named("r", array.serial) == array.serial
+    array.store.create_guarded = create  # type: ignore[method-assign]
+    assert await array.registers.set_if_absent("r", array.serial) == array.serial
     assert await array.look()
 
 
@@ -167,14 +167,14 @@ async def test_a_witness_that_is_full_does_not_count_though_it_can_be_read(enrol
 
     array = Array(Store())
     assert not enrolled or await array.look()
-    array.store.replace = refused  # type: ignore[method-assign]
+    array.store.compare_and_swap = refused  # type: ignore[method-assign]
     assert not await array.look(5)
-    assert array.registers.mark == 0 and "space exceeded" in array.registers.trouble
+    assert array.registers.generation == 0 and "space exceeded" in array.registers.unusable_reason
     assert array.marks.mark == 1 + enrolled
-    del array.store.replace
+    del array.store.compare_and_swap
     array.connected = not enrolled
     array.start()
-    assert await array.look() and not array.registers.trouble
+    assert await array.look() and not array.registers.unusable_reason
 
 
 async def test_one_that_comes_back_empty_is_told_of_once(caplog: pytest.LogCaptureFixture) -> None:
@@ -201,8 +201,8 @@ async def test_two_arrays_find_out_whether_they_ask_one_witness(same: bool) -> N
     store = Store()
     one, other = Array(store, ARRAYS[0]), Array(store if same else Store(), ARRAYS[1])
     assert await one.look() and await other.look()
-    one.registers.hear(other.registers.mark, there=True)
-    assert one.registers.here
-    assert await one.registers.named("r", one.serial) is None
+    one.registers.on_peer_heartbeat(other.registers.generation, there=True)
+    assert one.registers.is_usable
+    assert await one.registers.set_if_absent("r", one.serial) is None
     assert await one.look() is same
-    assert await one.registers.named("r", one.serial) == (one.serial if same else None)
+    assert await one.registers.set_if_absent("r", one.serial) == (one.serial if same else None)

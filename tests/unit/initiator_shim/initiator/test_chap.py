@@ -5,16 +5,16 @@ from collections.abc import Callable
 import pytest
 
 from initiator_shim.initiator.chap import ChapCredentials
-from initiator_shim.initiator.login import InitiatorLogin, Negotiated, SessionParameters
+from initiator_shim.initiator.login import InitiatorLogin, NegotiatedParameters, SessionParameters
 from initiator_shim.initiator.session_errors import LoginRefused, TargetNotTrusted
 from storage_model.errors import RemoteProtocolError, UserError
-from storage_model.secret import Secret
+from storage_model.options.secret import Secret
 from storage_model.standards.iscsi_codes import Stage
 from storage_model.standards.iscsi_pdu import LoginRequestPdu, LoginResponsePdu
 from storage_model.standards.iscsi_text import format_text, parse_text
 from target.iscsi.access import AccessControl
-from tests.chap_login import MUTUAL, ONE_WAY, SECRET, TARGET_SECRET, TARGET_USER, USER, control, response
-from tests.iscsi_driver import INITIATOR, IQN, ISID, Driver
+from tests.support.chap_login import MUTUAL, ONE_WAY, SECRET, TARGET_SECRET, TARGET_USER, USER, control, response
+from tests.support.iscsi_driver import INITIATOR, IQN, ISID, Driver
 
 CREDENTIALS = ChapCredentials(USER, Secret(SECRET))
 BOTH = ChapCredentials(USER, Secret(SECRET), TARGET_USER, Secret(TARGET_SECRET))
@@ -151,7 +151,7 @@ def test_credentials_with_one_secret_for_both_or_half_a_target() -> None:
 # --------------------------------------------------------------------------------------------- against our own target
 
 
-def log_in(chap: ChapCredentials | None, access: AccessControl) -> Negotiated:
+def log_in(chap: ChapCredentials | None, access: AccessControl) -> NegotiatedParameters:
     initiator, driver = login(chap), Driver(access=access)
     request: LoginRequestPdu | None = initiator.first_request()
     while request is not None:

@@ -85,7 +85,7 @@ class Bench:
         return self
 
     def command(self, cdb: bytes = TEST_UNIT_READY, data_out: bytes = b"", data_in_length: int = 0) -> int:
-        return self.session.command(0, cdb, data_out, data_in_length, self.now + 10)
+        return self.session.submit_command(0, cdb, data_out, data_in_length, self.now + 10)
 
     def at(self, now: float) -> list[Event]:
         self.now = now
@@ -354,7 +354,7 @@ def test_silence_is_pinged_and_then_given_up() -> None:
 
 
 def test_a_text_answer_in_parts(bench: Bench) -> None:
-    itt = bench.session.text({"SendTargets": "All"}, 10)
+    itt = bench.session.send_text({"SendTargets": "All"}, 10)
     assert bytes(bench.sent_one(TextRequestPdu).data) == b"SendTargets=All\0"
     part = TextResponsePdu(final=False, cont=True, itt=itt, ttt=9, stat_sn=2, max_cmd_sn=32, data=b"TargetName=a\0Targ")
     assert bench.receive(part) == []
@@ -403,9 +403,9 @@ def test_a_target_that_asks_us_to_log_out(bench: Bench) -> None:
     (done,) = bench.receive(good(itt, 3))
     assert isinstance(done, Completed)
     logout = bench.sent_one(LogoutRequestPdu)
-    assert logout.reason == 0 and not bench.session.ended
+    assert logout.reason == 0 and not bench.session.has_ended
     bench.receive(LogoutResponsePdu(itt=logout.itt, stat_sn=4, max_cmd_sn=32))
-    assert bench.session.ended
+    assert bench.session.has_ended
 
 
 @pytest.mark.parametrize("event", [2, 3])
@@ -430,7 +430,7 @@ def test_a_target_that_breaks_the_protocol_ends_the_session(bench: Bench, pdus) 
     itt = bench.command(data_in_length=512)
     events = bench.receive(*pdus(itt))
     assert isinstance(events[-1], Ended) and isinstance(events[-1].error, SessionLost)
-    assert bench.session.ended
+    assert bench.session.has_ended
 
 
 def test_bytes_of_any_kind_never_raise(bench: Bench) -> None:

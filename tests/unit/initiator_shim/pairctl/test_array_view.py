@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from initiator_shim.pairctl.array_view import array_lines
+from initiator_shim.pairctl.array_view import format_array_report
 from storage_model.protocol.array_report import ArrayReport, SessionReport, UnitReport
 
 DISK = UnitReport(0, "disk", 64 << 20, 512, "/srv/disk.img", "data0", "RESERVE by iqn.example:a", 10, 40960, 2, 1024)
@@ -15,7 +15,7 @@ REPORT = ArrayReport(
 
 
 def test_totals() -> None:
-    assert array_lines(REPORT) == [
+    assert format_array_report(REPORT) == [
         "iqn.example:array  serial 30095, version 0.1.0, up 1:01:01",
         "",
         "LUN  VOLUME  SIZE      READ          WRITTEN     PAIR   RESERVED                  PLACE",
@@ -28,7 +28,7 @@ def test_totals() -> None:
 
 def test_a_second_report_shows_rates() -> None:
     later = replace(REPORT, now=4663.0, units=(replace(DISK, reads=210, read_bytes=40960 + (2 << 20)),))
-    assert "100/s, 1.0 MiB/s  0/s, 0 B/s" in array_lines(later, REPORT)[3]
+    assert "100/s, 1.0 MiB/s  0/s, 0 B/s" in format_array_report(later, REPORT)[3]
 
 
 def test_over_the_wire() -> None:

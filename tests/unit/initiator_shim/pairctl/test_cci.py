@@ -5,9 +5,9 @@ from dataclasses import replace
 import pytest
 
 from initiator_shim.pairctl.arguments import parse_arguments
-from initiator_shim.pairctl.cci import cli_table, currency
+from initiator_shim.pairctl.cci import check_currency, format_cli_table
 from initiator_shim.pairctl.display import PairUnit
-from storage_model.pair_state import FenceLevel, PairRole, PairState
+from storage_model.pair.states import FenceLevel, PairRole, PairState
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 
 OWN = PairStatus(
@@ -47,11 +47,11 @@ def test_an_instance_stands_for_an_array(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def test_columns_between_spaces() -> None:
-    head, own, other = cli_table([PairUnit(1, OWN)], "cx", local=False).splitlines()
+    head, own, other = format_cli_table([PairUnit(1, OWN)], "cx", local=False).splitlines()
     assert head.split() == "Group PairVol L/R Port# TID LU Seq# LDEV# P/S Status Fence % P-LDEV# M".split()
     assert own.split() == "dgrp0 data0 L CL1-A-1 0 1 30095 46 P-VOL PSUS NEVER 97 47 -".split()
     assert other.split() == "dgrp0 data0 R CL1-A-1 0 1 30096 47 S-VOL SSUS NEVER - 46 -".split()
-    _, own = cli_table([PairUnit(1, OWN)], "", local=True).splitlines()
+    _, own = format_cli_table([PairUnit(1, OWN)], "", local=True).splitlines()
     assert own.split() == "dgrp0 data0 L CL1-A-1 0 1 30095 70 P-VOL PSUS NEVER 71 -".split()
 
 
@@ -64,11 +64,11 @@ def test_columns_between_spaces() -> None:
         (PairRole.S_VOL, PairState.PAIR, FenceLevel.NEVER, StatusFlag.NONE, 0),
         (PairRole.S_VOL, PairState.PSUS, FenceLevel.DATA, StatusFlag.NONE, 225),
         (PairRole.S_VOL, PairState.PSUE, FenceLevel.DATA, StatusFlag.NONE, 0),
-        (PairRole.S_VOL, PairState.PSUE, FenceLevel.DATA, StatusFlag.BEHIND, 225),
+        (PairRole.S_VOL, PairState.PSUE, FenceLevel.DATA, StatusFlag.STALE, 225),
         (PairRole.S_VOL, PairState.PSUE, FenceLevel.NEVER, StatusFlag.NONE, 225),
     ],
 )
 def test_whether_an_s_vol_is_current(
     role: PairRole, state: PairState, fence: FenceLevel, flags: StatusFlag, number: int
 ) -> None:
-    assert currency(replace(OWN, role=role, state=state, fence=fence, flags=flags))[0] == number
+    assert check_currency(replace(OWN, role=role, state=state, fence=fence, flags=flags))[0] == number

@@ -8,37 +8,43 @@ from dataclasses import replace
 
 import pytest
 
-from initiator_shim.pairctl.__main__ import _owner, main
-from initiator_shim.pairctl.advice import about_halves, advice
-from initiator_shim.pairctl.arguments import argument_parser, pair_command, parse_arguments
-from initiator_shim.pairctl.copies import verify_outcome
+from initiator_shim.pairctl.__main__ import _parse_owner, main
+from initiator_shim.pairctl.arguments import argument_parser, build_pair_command, parse_arguments
 from initiator_shim.pairctl.display import (
     PairUnit,
     as_json,
-    goal_reached,
-    owners,
+    format_owners,
+    format_pair_table,
+    format_remarks,
+    is_in_target_state,
     parse_state,
-    remarks,
-    select,
+    select_by_name,
     select_group,
-    table,
 )
-from initiator_shim.pairctl.exit_codes import refusal_number, volchk_status
-from initiator_shim.pairctl.progress import CopyProgress, copying, fitting, redraw, work
+from initiator_shim.pairctl.exit_codes import refusal_exit_code, volchk_exit_code
+from initiator_shim.pairctl.hints import recovery_hints, refusal_hint
+from initiator_shim.pairctl.progress import (
+    CopyProgress,
+    fit_to_terminal,
+    format_copy_details,
+    is_copying_or_verifying,
+    redraw,
+)
 from initiator_shim.pairctl.takeover import (
-    Plan,
     TakeoverImpossible,
+    TakeoverMethod,
+    TakeoverPlan,
     TakeoverResult,
-    Way,
     plan_takeover,
-    takeover_number,
+    takeover_exit_code,
 )
+from initiator_shim.pairctl.verify_and_rate import verify_outcome
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
-from storage_model.pair_state import FenceLevel, PairRole, PairState, Refusal
+from storage_model.options.sizes import format_bytes
+from storage_model.pair.states import FenceLevel, PairRole, PairState, Refusal
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import Arbiter, PairStatus, StatusFlag, VerifyState
-from storage_model.sizes import readable_bytes
 
 LINKED = StatusFlag.QUORUM | StatusFlag.LINK_UP | StatusFlag.CONFIGURED
 OWNER = ITNexus("iqn.2026-11.org.example:host", bytes.fromhex("800000000001"))
@@ -56,11 +62,11 @@ UNPAIRED = replace(P_VOL, role=PairRole.SMPL, state=PairState.SMPL)
 
 
 def rows(*units: PairUnit) -> list[list[str]]:
-    return [line.split() for line in table(units).splitlines()]
+    return [line.split() for line in format_pair_table(units).splitlines()]
 
 
 def test_the_table_has_pairdisplays_form() -> None:
-    assert table([PairUnit(1, P_VOL)]) == (
+    assert format_pair_table([PairUnit(1, P_VOL)]) == (
         "Group PairVol(L/R) (Port#,TID, LU),Seq#,LDEV#.P/S,Status,Fence, %,P-LDEV# M\n"
         "qgrp  quorum0(L)   (CL1-A-1,0, 1)30095    10.P-VOL PSUS DATA  , 100    11 -\n"
         "qgrp  quorum0(R)   (CL1-A-1,0, 1)30096    11.S-VOL SSUS DATA  , 100    10 -\n"
@@ -68,7 +74,7 @@ def test_the_table_has_pairdisplays_form() -> None:
 
 
 def test_a_longer_name_moves_the_columns_together() -> None:
-    lines = table([PairUnit(0, P_VOL), PairUnit(1, replace(P_VOL, pair_name="a" * 20))]).splitlines()
+    lines = format_pair_table([PairUnit(0, P_VOL), PairUnit(1, replace(P_VOL, pair_name="a" * 20))]).splitlines()
     assert len({line.index("(CL1-A") for line in lines[1:]} | {lines[0].index("(Port#")}) == 1
 
 
@@ -114,16 +120,16 @@ DOWN = "quorum0: the link to array 30096 is down"
     ],
 )  # fmt: skip
 def test_remarks(unit: PairUnit, others: list[PairUnit], peer_asked: bool, lines: list[str]) -> None:
-    assert remarks([unit], [unit, *others], peer_asked=peer_asked).splitlines() == lines
+    assert format_remarks([unit], [unit, *others], peer_asked=peer_asked).splitlines() == lines
 
 
 def test_no_remarks_on_no_pairs() -> None:
-    assert remarks([], [], peer_asked=False) == ""
+    assert format_remarks([], [], peer_asked=False) == ""
 
 
 def test_what_is_implied_is_said_once() -> None:
     units = [PairUnit(1, P_VOL), PairUnit(2, P_VOL)]
-    assert remarks(units, units, peer_asked=False).count("\n") == 1
+    assert format_remarks(units, units, peer_asked=False).count("\n") == 1
 
 
 SAY_ALL = (
@@ -140,32 +146,32 @@ SAY_ALL = (
 
 def test_a_refusal_that_asks_for_the_good_side_names_the_option() -> None:
     for refusal in (Refusal.SUSPENDED_BY_ERROR, Refusal.BOTH_WRITTEN):
-        assert advice("resync", refusal) == " (--good p or --good s)"
-        assert advice("split", refusal) == " (resync --good p or --good s)"
-    assert "the P-VOL's array" in advice("resync", Refusal.IS_S_VOL)
-    assert advice("resync", Refusal.MIRRORING) == advice("resync", None) == ""
+        assert refusal_hint("resync", refusal) == " (--good p or --good s)"
+        assert refusal_hint("split", refusal) == " (resync --good p or --good s)"
+    assert "the P-VOL's array" in refusal_hint("resync", Refusal.IS_S_VOL)
+    assert refusal_hint("resync", Refusal.MIRRORING) == refusal_hint("resync", None) == ""
 
 
 @pytest.mark.parametrize("verb", ["resync", "split", "verify"])
 def test_a_good_side_is_not_asked_for_in_vain(verb: str) -> None:
     """While the link is down, naming it would only be refused in turn."""
     mend = ", once array 30096 can be reached: the link to it is down"
-    said = advice(verb, Refusal.SUSPENDED_BY_ERROR, CUT_OFF)
+    said = refusal_hint(verb, Refusal.SUSPENDED_BY_ERROR, CUT_OFF)
     assert "--good p or --good s)" in said and said.endswith(mend)
-    known = replace(CUT_OFF, flags=CUT_OFF.flags | StatusFlag.S_VOL_INCOMPLETE)
-    assert advice(verb, Refusal.SUSPENDED_BY_ERROR, known).endswith(mend)
-    assert mend not in advice(verb, Refusal.SUSPENDED_BY_ERROR, replace(CUT_OFF, flags=LINKED))
+    known = replace(CUT_OFF, flags=CUT_OFF.flags | StatusFlag.S_VOL_INCONSISTENT)
+    assert refusal_hint(verb, Refusal.SUSPENDED_BY_ERROR, known).endswith(mend)
+    assert mend not in refusal_hint(verb, Refusal.SUSPENDED_BY_ERROR, replace(CUT_OFF, flags=LINKED))
 
 
-BROKE_OFF = replace(P_VOL, state=PairState.PSUE, flags=P_VOL.flags | StatusFlag.P_VOL_INCOMPLETE)
+BROKE_OFF = replace(P_VOL, state=PairState.PSUE, flags=P_VOL.flags | StatusFlag.P_VOL_INCONSISTENT)
 
 
 def test_a_side_named_in_vain_is_answered_with_the_other_one() -> None:
     for refusal in (Refusal.INCOMPLETE, Refusal.SUSPENDED_BY_ERROR):
-        said = advice("resync", refusal, BROKE_OFF)
+        said = refusal_hint("resync", refusal, BROKE_OFF)
         assert said.startswith(" (--good s;") and "--good p --force" in said
     assert "name the good side" not in Refusal.INCOMPLETE.text
-    assert remarks([PairUnit(1, BROKE_OFF)], [PairUnit(1, BROKE_OFF)], peer_asked=False).splitlines()[0] == (
+    assert format_remarks([PairUnit(1, BROKE_OFF)], [PairUnit(1, BROKE_OFF)], peer_asked=False).splitlines()[0] == (
         "quorum0: broke off before both had everything, only the S-VOL has: resync --good s"
     )
 
@@ -173,17 +179,17 @@ def test_a_side_named_in_vain_is_answered_with_the_other_one() -> None:
 @pytest.mark.parametrize(
     ("status", "flag", "side", "serial"),
     [
-        (P_VOL, StatusFlag.TURNED_BACK, "s", "30095"),
-        (P_VOL, StatusFlag.PEER_TURNED_BACK, "p", "30096"),
-        (S_VOL, StatusFlag.TURNED_BACK, "p", "30096"),
-        (S_VOL, StatusFlag.PEER_TURNED_BACK, "s", "30095"),
+        (P_VOL, StatusFlag.ROLLED_BACK, "s", "30095"),
+        (P_VOL, StatusFlag.PEER_ROLLED_BACK, "p", "30096"),
+        (S_VOL, StatusFlag.ROLLED_BACK, "p", "30096"),
+        (S_VOL, StatusFlag.PEER_ROLLED_BACK, "s", "30095"),
     ],
 )
 def test_a_half_that_was_turned_back_is_remarked_with_the_mend(
     status: PairStatus, flag: StatusFlag, side: str, serial: str
 ) -> None:
     unit = PairUnit(1, replace(status, flags=status.flags | flag))
-    line, *_ = remarks([unit], [unit], peer_asked=False).splitlines()
+    line, *_ = format_remarks([unit], [unit], peer_asked=False).splitlines()
     assert f"array {serial} came back with an earlier state" in line and line.endswith(f"resync --good {side}")
     assert as_json(unit)["good_side"] == side
 
@@ -191,7 +197,7 @@ def test_a_half_that_was_turned_back_is_remarked_with_the_mend(
 @pytest.mark.parametrize("verb", ["create", "split", "resync", "delete", "takeover", "verify"])
 @pytest.mark.parametrize("refusal", [each for each in Refusal if each not in SAY_ALL])
 def test_every_refusal_says_what_to_do_next(refusal: Refusal, verb: str) -> None:
-    said = advice(verb, refusal, P_VOL)
+    said = refusal_hint(verb, refusal, P_VOL)
     assert said and "{" not in said and not said.endswith(".")
 
 
@@ -212,15 +218,17 @@ def test_an_unpaired_volume() -> None:
 
 
 def test_no_pairs() -> None:
-    assert table([]) == "no pairs are configured at this array\n"
+    assert format_pair_table([]) == "no pairs are configured at this array\n"
 
 
 def test_owners() -> None:
     owned = replace(P_VOL, owner=OWNER, owner_serial="30096")
-    assert owners([PairUnit(1, P_VOL)]) == "quorum0: epoch 4, no owner\n"
-    assert owners([PairUnit(1, owned)]) == f"quorum0: epoch 4, owner {OWNER.initiator_port_name} at array 30096\n"
-    assert owners([PairUnit(1, replace(P_VOL, flags=StatusFlag.CONFIGURED))]) == ""
-    shared = owners([PairUnit(1, replace(P_VOL, flags=StatusFlag.CONFIGURED, arbiter=Arbiter.WITNESS))])
+    assert format_owners([PairUnit(1, P_VOL)]) == "quorum0: epoch 4, no owner\n"
+    assert (
+        format_owners([PairUnit(1, owned)]) == f"quorum0: epoch 4, owner {OWNER.initiator_port_name} at array 30096\n"
+    )
+    assert format_owners([PairUnit(1, replace(P_VOL, flags=StatusFlag.CONFIGURED))]) == ""
+    shared = format_owners([PairUnit(1, replace(P_VOL, flags=StatusFlag.CONFIGURED, arbiter=Arbiter.WITNESS))])
     assert shared == "quorum0: if the arrays lose each other, the witness says which one goes on\n"
 
 
@@ -238,10 +246,10 @@ def test_json_can_be_read_back() -> None:
 
 def test_a_name_is_a_pair_or_a_group() -> None:
     units = [PairUnit(lun, replace(P_VOL, pair_name=f"p{lun}", group_name="g")) for lun in (0, 1)]
-    assert select(units, "p1") == [units[1]]
-    assert select(units, "g") == units
+    assert select_by_name(units, "p1") == [units[1]]
+    assert select_by_name(units, "g") == units
     with pytest.raises(UserError, match="p0, p1"):
-        select(units, "other")
+        select_by_name(units, "other")
 
 
 def test_states() -> None:
@@ -263,7 +271,7 @@ def test_states() -> None:
     ],
 )
 def test_ccis_error_numbers(refusal: Refusal | None, number: int) -> None:
-    assert refusal_number(refusal) == number
+    assert refusal_exit_code(refusal) == number
 
 
 @pytest.mark.parametrize(
@@ -296,7 +304,7 @@ def test_ccis_error_numbers(refusal: Refusal | None, number: int) -> None:
     ],
 )
 def test_verbs(arguments: str, command: PairControlOut) -> None:
-    assert pair_command(argument_parser().parse_args(arguments.split())) == command
+    assert build_pair_command(argument_parser().parse_args(arguments.split())) == command
 
 
 @pytest.mark.parametrize(
@@ -325,7 +333,7 @@ def test_the_array_may_be_named_before_or_behind_the_verb(arguments: str, array:
     ],
 )
 def test_goals(verb: PairOut, reached: set[PairState]) -> None:
-    assert {s for s in PairState if goal_reached(PairControlOut(verb), replace(P_VOL, state=s))} == reached
+    assert {s for s in PairState if is_in_target_state(PairControlOut(verb), replace(P_VOL, state=s))} == reached
 
 
 def test_a_program_may_be_called_by_a_verbs_name() -> None:
@@ -363,23 +371,23 @@ def test_a_group_a_pair_of_it_or_a_pair() -> None:
 )
 def test_volchk(roles_and_states: list[tuple[PairRole, PairState]], plain: int, with_state: int) -> None:
     statuses = [replace(P_VOL, role=role, state=state) for role, state in roles_and_states]
-    assert volchk_status(statuses, with_state=False) == plain
-    assert volchk_status(statuses, with_state=True) == with_state
+    assert volchk_exit_code(statuses, with_state=False) == plain
+    assert volchk_exit_code(statuses, with_state=True) == with_state
 
 
 @pytest.mark.parametrize(
     ("status", "force", "way", "result"),
     [
-        (P_VOL, False, Way.STAY, 0),
-        (replace(CUT_OFF, fence=FenceLevel.NEVER), False, Way.STAY, 0),
-        (S_VOL, False, Way.SWAP, 1),
-        (replace(S_VOL, state=PairState.PAIR), False, Way.SPLIT_AND_SWAP, 1),
-        (replace(CUT_OFF, role=PairRole.S_VOL), True, Way.FORCE, 2),
-        (CUT_OFF, True, Way.FORCE, 4),
+        (P_VOL, False, TakeoverMethod.NONE, 0),
+        (replace(CUT_OFF, fence=FenceLevel.NEVER), False, TakeoverMethod.NONE, 0),
+        (S_VOL, False, TakeoverMethod.SWAP, 1),
+        (replace(S_VOL, state=PairState.PAIR), False, TakeoverMethod.SPLIT_AND_SWAP, 1),
+        (replace(CUT_OFF, role=PairRole.S_VOL), True, TakeoverMethod.FORCE, 2),
+        (CUT_OFF, True, TakeoverMethod.FORCE, 4),
     ],
 )
-def test_takeover_plans(status: PairStatus, force: bool, way: Way, result: int) -> None:
-    assert plan_takeover(status, force=force) == Plan(way, TakeoverResult(result))
+def test_takeover_plans(status: PairStatus, force: bool, way: TakeoverMethod, result: int) -> None:
+    assert plan_takeover(status, force=force) == TakeoverPlan(way, TakeoverResult(result))
 
 
 @pytest.mark.parametrize(
@@ -397,19 +405,19 @@ def test_takeover_plans(status: PairStatus, force: bool, way: Way, result: int) 
 def test_takeovers_that_cannot_be(status: PairStatus, force: bool, number: int) -> None:
     with pytest.raises(TakeoverImpossible) as error:
         plan_takeover(status, force=force)
-    assert error.value.number == number
+    assert error.value.exit_code == number
 
 
 def test_takeover_numbers() -> None:
-    assert takeover_number(Refusal.BOTH_WRITTEN) == 223
-    assert takeover_number(Refusal.OUTDATED) == 225
-    assert takeover_number(Refusal.PEER_REACHABLE) == 228
-    assert takeover_number(Refusal.NO_VOTE) == takeover_number(None) == 221
+    assert takeover_exit_code(Refusal.BOTH_WRITTEN) == 223
+    assert takeover_exit_code(Refusal.OUTDATED) == 225
+    assert takeover_exit_code(Refusal.PEER_REACHABLE) == 228
+    assert takeover_exit_code(Refusal.NO_VOTE) == takeover_exit_code(None) == 221
 
 
 def test_what_a_forced_takeover_left_is_remarked() -> None:
-    outdated = replace(S_VOL, flags=S_VOL.flags | StatusFlag.OUTDATED | StatusFlag.SPLIT_BRAIN)
-    text = remarks([PairUnit(1, outdated, P_VOL)], [], peer_asked=True)
+    outdated = replace(S_VOL, flags=S_VOL.flags | StatusFlag.SUPERSEDED | StatusFlag.SPLIT_BRAIN)
+    text = format_remarks([PairUnit(1, outdated, P_VOL)], [], peer_asked=True)
     assert text == (
         "quorum0: outdated: array 30095 went on without this half\n"
         "quorum0: SPLIT BRAIN: both halves have data that the other lacks: resync --good p or --good s\n"
@@ -418,58 +426,58 @@ def test_what_a_forced_takeover_left_is_remarked() -> None:
 
 
 def test_hosts_that_know_another_disk_are_counted_at_their_array() -> None:
-    text = remarks([PairUnit(1, P_VOL, replace(S_VOL, mistaken_nexuses=2))], [], peer_asked=True)
+    text = format_remarks([PairUnit(1, P_VOL, replace(S_VOL, stale_lun_sessions=2))], [], peer_asked=True)
     assert text.startswith(f"quorum0: at array {S_VOL.serial} 2 host sessions know another disk")
-    text = remarks([PairUnit(1, replace(P_VOL, mistaken_nexuses=1), S_VOL)], [], peer_asked=True)
+    text = format_remarks([PairUnit(1, replace(P_VOL, stale_lun_sessions=1), S_VOL)], [], peer_asked=True)
     assert text.startswith(f"quorum0: at array {P_VOL.serial} 1 host session knows another disk")
 
 
 def test_the_half_that_lost_writes_is_named() -> None:
-    lost = replace(S_VOL, flags=S_VOL.flags | StatusFlag.LOST)
-    text = remarks([PairUnit(1, lost, P_VOL)], [], peer_asked=True)
+    lost = replace(S_VOL, flags=S_VOL.flags | StatusFlag.DISK_FAILED)
+    text = format_remarks([PairUnit(1, lost, P_VOL)], [], peer_asked=True)
     mend = "has lost writes, its disk fails: once that is mended, resync --good"
     assert text == f"quorum0: the S-VOL at array {S_VOL.serial} {mend} p\n"
     assert as_json(PairUnit(1, lost))["lost_writes"] is True
-    lost = replace(S_VOL, flags=S_VOL.flags | StatusFlag.PEER_LOST)
-    text = remarks([PairUnit(1, lost, P_VOL)], [], peer_asked=True)
+    lost = replace(S_VOL, flags=S_VOL.flags | StatusFlag.PEER_DISK_FAILED)
+    text = format_remarks([PairUnit(1, lost, P_VOL)], [], peer_asked=True)
     assert text == f"quorum0: the P-VOL at array {P_VOL.serial} {mend} s\n"
 
 
 @pytest.mark.parametrize(
     ("flags", "order"),
     [
-        (StatusFlag.LOST | StatusFlag.P_VOL_INCOMPLETE, "resync --good s"),
+        (StatusFlag.DISK_FAILED | StatusFlag.P_VOL_INCONSISTENT, "resync --good s"),
         (
-            StatusFlag.LOST | StatusFlag.S_VOL_INCOMPLETE,
+            StatusFlag.DISK_FAILED | StatusFlag.S_VOL_INCONSISTENT,
             "resync --good p --force, as only the P-VOL",
         ),
-        (StatusFlag.PEER_LOST | StatusFlag.TURNED_BACK, "resync --force with --good p or --good s"),
-        (StatusFlag.LOST | StatusFlag.PEER_LOST, "resync --force with --good p or --good s"),
-        (StatusFlag.LOST | StatusFlag.TURNED_BACK, "resync --good s"),
+        (StatusFlag.PEER_DISK_FAILED | StatusFlag.ROLLED_BACK, "resync --force with --good p or --good s"),
+        (StatusFlag.DISK_FAILED | StatusFlag.PEER_DISK_FAILED, "resync --force with --good p or --good s"),
+        (StatusFlag.DISK_FAILED | StatusFlag.ROLLED_BACK, "resync --good s"),
     ],
 )
 def test_whatever_is_wrong_with_the_halves_there_is_one_order(flags: StatusFlag, order: str) -> None:
     status = replace(P_VOL, state=PairState.PSUE, flags=P_VOL.flags | flags)
-    orders = {line[line.index("resync") :] for line in about_halves(status)}
+    orders = {line[line.index("resync") :] for line in recovery_hints(status)}
     assert len(orders) == 1 and orders.pop().startswith(order)
 
 
 def test_the_bad_side_named_good_is_answered_with_the_other_one() -> None:
-    lost = replace(P_VOL, state=PairState.PSUE, flags=P_VOL.flags | StatusFlag.LOST)
-    assert advice("resync", Refusal.OUTDATED, lost).startswith(" (--good s; --good p --force")
-    incomplete = replace(lost, flags=lost.flags | StatusFlag.S_VOL_INCOMPLETE)
+    lost = replace(P_VOL, state=PairState.PSUE, flags=P_VOL.flags | StatusFlag.DISK_FAILED)
+    assert refusal_hint("resync", Refusal.OUTDATED, lost).startswith(" (--good s; --good p --force")
+    incomplete = replace(lost, flags=lost.flags | StatusFlag.S_VOL_INCONSISTENT)
     for refusal in (Refusal.OUTDATED, Refusal.INCOMPLETE):
-        assert advice("resync", refusal, incomplete).startswith(" (resync --good p --force")
+        assert refusal_hint("resync", refusal, incomplete).startswith(" (resync --good p --force")
 
 
 def test_two_forced_takeovers_are_not_sent_to_a_resync_that_is_refused() -> None:
-    apart = replace(CUT_OFF, flags=StatusFlag.CONFIGURED | StatusFlag.PEER_OUTDATED | StatusFlag.SPLIT_BRAIN)
+    apart = replace(CUT_OFF, flags=StatusFlag.CONFIGURED | StatusFlag.PEER_SUPERSEDED | StatusFlag.SPLIT_BRAIN)
     for peer in (None, apart):
-        text = remarks([PairUnit(1, apart, peer)], [], peer_asked=True)
+        text = format_remarks([PairUnit(1, apart, peer)], [], peer_asked=True)
         assert "delete --force at an array that has the pair ends it at both, the data stay; then create" in text
         assert "if array 30096 shows its half as outdated, resync --good p or --good s once they are connected" in text
-    outdated = replace(S_VOL, flags=StatusFlag.CONFIGURED | StatusFlag.OUTDATED | StatusFlag.SPLIT_BRAIN)
-    text = remarks([PairUnit(1, apart, outdated)], [], peer_asked=True)
+    outdated = replace(S_VOL, flags=StatusFlag.CONFIGURED | StatusFlag.SUPERSEDED | StatusFlag.SPLIT_BRAIN)
+    text = format_remarks([PairUnit(1, apart, outdated)], [], peer_asked=True)
     assert text.endswith("lacks: resync --good p or --good s\n")
 
 
@@ -485,19 +493,19 @@ def test_by_force_does_not_mean_at_this_array_alone(verb: str, capsys: pytest.Ca
 def test_progress_of_a_copy() -> None:
     copy = replace(P_VOL, state=PairState.COPY, copy_percent=50, differing_bytes=8 << 20)
     progress = CopyProgress()
-    assert progress.lines([PairUnit(1, copy)], 10.0) == [
+    assert progress.format_lines([PairUnit(1, copy)], 10.0) == [
         "quorum0      P-VOL COPY [##########..........]  50 %, 8.0 MiB left"
     ]
     copy = replace(copy, copy_percent=75, differing_bytes=4 << 20)
-    assert progress.lines([PairUnit(1, copy)], 14.0) == [
+    assert progress.format_lines([PairUnit(1, copy)], 14.0) == [
         "quorum0      P-VOL COPY [###############.....]  75 %, 4.0 MiB left, 1.0 MiB/s, 4 s to go"
     ]
-    assert progress.lines([PairUnit(1, P_VOL)], 15.0)[0].endswith("] 100 %")
-    assert progress.lines([PairUnit(1, UNPAIRED)], 16.0) == ["quorum0      SMPL  ----"]
-    assert fitting(["abcdef", "b"], 4, 3) == ["abc", "b"]
-    assert fitting(["a", "b", "c"], 80, 3) == ["a", "(3 pairs)"]
+    assert progress.format_lines([PairUnit(1, P_VOL)], 15.0)[0].endswith("] 100 %")
+    assert progress.format_lines([PairUnit(1, UNPAIRED)], 16.0) == ["quorum0      SMPL  ----"]
+    assert fit_to_terminal(["abcdef", "b"], 4, 3) == ["abc", "b"]
+    assert fit_to_terminal(["a", "b", "c"], 80, 3) == ["a", "(3 pairs)"]
     assert redraw(["a", "b"], 2) == "\x1b[2A\r\x1b[Ja\nb\n"
-    assert [readable_bytes(n) for n in (0, 1536, 1 << 50)] == ["0 B", "1.5 KiB", "1024.0 TiB"]
+    assert [format_bytes(n) for n in (0, 1536, 1 << 50)] == ["0 B", "1.5 KiB", "1024.0 TiB"]
 
 
 RUNNING = replace(
@@ -511,18 +519,21 @@ VERIFIED = replace(
 
 def test_copies_and_comparisons_are_shown() -> None:
     units = [PairUnit(1, status) for status in (RUNNING, VERIFIED, P_VOL)]
-    assert work(units).splitlines() == [
+    assert format_copy_details(units).splitlines() == [
         "quorum0: copy_rate 20.0 MiB/s; verify running: 25 % compared, 64.0 KiB in regions that differ, 1.0 MiB/s,"
         " 12 s to go",
         "quorum0: copy_rate 20.0 MiB/s; verify ended: 93 % compared, 64.0 KiB in regions that differ, 1.0 MiB busy",
         "quorum0: copy_rate unlimited",
     ]
     copy = replace(P_VOL, state=PairState.COPY, differing_bytes=8 << 20, bytes_per_second=2 << 20)
-    assert work([PairUnit(1, copy)]) == "quorum0: copy_rate unlimited; 8.0 MiB to copy, 2.0 MiB/s, 4 s to go\n"
-    assert CopyProgress().lines([PairUnit(1, copy)], 0.0)[0].endswith("8.0 MiB left, 2.0 MiB/s, 4 s to go")
-    assert CopyProgress().lines(units[:1], 0.0)[0].endswith("verify running: 25 % compared, 64.0 KiB in regions that"
+    assert (
+        format_copy_details([PairUnit(1, copy)])
+        == "quorum0: copy_rate unlimited; 8.0 MiB to copy, 2.0 MiB/s, 4 s to go\n"
+    )
+    assert CopyProgress().format_lines([PairUnit(1, copy)], 0.0)[0].endswith("8.0 MiB left, 2.0 MiB/s, 4 s to go")
+    assert CopyProgress().format_lines(units[:1], 0.0)[0].endswith("verify running: 25 % compared, 64.0 KiB in regions that"
                                                             " differ, 1.0 MiB/s, 12 s to go")  # fmt: skip
-    assert [copying([unit]) for unit in units] == [True, False, False]
+    assert [is_copying_or_verifying([unit]) for unit in units] == [True, False, False]
 
 
 def test_copies_and_comparisons_in_json() -> None:
@@ -624,11 +635,11 @@ def test_what_is_no_span_of_time(arguments: str, status: int, capsys: pytest.Cap
 
 @pytest.mark.parametrize(("tag", "port"), [("", 1), (",t,0x2", 2), (",t,0x00fF", 255)])
 def test_the_owner_is_named_with_its_portal_group(tag: str, port: int) -> None:
-    assert _owner("iqn.x,i,0x800000000001" + tag) == ITNexus("iqn.x", bytes.fromhex("800000000001"), port)
+    assert _parse_owner("iqn.x,i,0x800000000001" + tag) == ITNexus("iqn.x", bytes.fromhex("800000000001"), port)
 
 
 def test_the_owner_is_named_by_its_initiator_name_alone() -> None:
-    assert _owner("iqn.x") == ITNexus("iqn.x", bytes(6))
+    assert _parse_owner("iqn.x") == ITNexus("iqn.x", bytes(6))
 
 
 def test_a_takeover_by_force_asks_for_the_name(

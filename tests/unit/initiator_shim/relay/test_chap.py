@@ -24,7 +24,7 @@ class RelayedLogin:
 
     def __init__(self) -> None:
         self.relay = Relay("127.0.0.1:3261")
-        self.relay.array_connected("127.0.0.1:3260")
+        self.relay.set_array_address("127.0.0.1:3260")
         self._at_array, self._at_host = PduStream(1 << 20), PduStream(1 << 20)
         self.from_host(format_text({**NAMES, "AuthMethod": "CHAP"}))
 
@@ -51,7 +51,7 @@ def test_a_mutual_exchange() -> None:
         assert login.from_host(text) == text
     for text in (format_text(CHALLENGE), format_text({"CHAP_N": "array", "CHAP_R": "0x" + "0F" * 32})):
         assert login.from_array(text) == text
-    assert login.relay.account == "joe = user", "the host's, not the array's"
+    assert login.relay.chap_user == "joe = user", "the host's, not the array's"
 
 
 @given(cuts=st.lists(st.integers(1, 2200), max_size=4), host=st.booleans())

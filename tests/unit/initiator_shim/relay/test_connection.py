@@ -14,9 +14,9 @@ import pytest
 
 from initiator_shim.arbitration import Decision
 from initiator_shim.relay.connection import RelayedConnection
-from initiator_shim.relay.kernel_passage import KernelPassage
 from initiator_shim.relay.relay import ArbitrationNeeded, Event, LoginStarted
-from storage_model.address import Address
+from initiator_shim.relay.splice import SplicePipe
+from storage_model.options.address import Address
 from storage_model.standards.iscsi_pdu import (
     DataInPdu,
     DataOutPdu,
@@ -28,7 +28,7 @@ from storage_model.standards.iscsi_pdu import (
 )
 from storage_model.standards.iscsi_stream import EncodablePdu, encode_pdu
 from storage_model.volume import Buffer
-from tests.eventually import eventually
+from tests.support.eventually import eventually
 from tests.unit.initiator_shim.relay.test_relay import HOST_NAME, RESERVE_6, TARGET, login_request, login_response
 
 WELCOME = login_response({"TargetPortalGroupTag": "1"})
@@ -41,11 +41,11 @@ def wire(*pdus: EncodablePdu) -> bytes:
     return b"".join(b"".join(encode_pdu(pdu)) for pdu in pdus)
 
 
-class CountingPassage(KernelPassage):
+class CountingPassage(SplicePipe):
     moved = 0
 
-    def move(self, source: int, target: int, count: int, left_over: Callable[[bytes], None]) -> int:
-        moved = super().move(source, target, count, left_over)
+    def splice(self, source: int, target: int, count: int, left_over: Callable[[bytes], None]) -> int:
+        moved = super().splice(source, target, count, left_over)
         self.moved += moved
         return moved
 
@@ -56,7 +56,7 @@ class Portal:
 
     array: Address = field(default_factory=lambda: Address("127.0.0.1", 0))
     receive_buffer: memoryview = field(default_factory=lambda: memoryview(bytearray(1 << 16)))
-    passage: "CountingPassage" = field(default_factory=lambda: CountingPassage())
+    splice_pipe: "CountingPassage" = field(default_factory=lambda: CountingPassage())
     connections: list[RelayedConnection] = field(default_factory=list)
     events: list[Event] = field(default_factory=list)
     dialling: set[asyncio.Task[None]] = field(default_factory=set)
@@ -70,7 +70,7 @@ class Portal:
     def admit(self, connection: RelayedConnection) -> None:
         """There is room."""
 
-    def log_in(self, connection: RelayedConnection) -> str:
+    def admit_session(self, connection: RelayedConnection) -> str:
         return self.refusal
 
     def may_log(self, connection: RelayedConnection) -> bool:
@@ -145,7 +145,7 @@ async def relayed() -> AsyncIterator[Relayed]:
     for end in made.ends:
         with suppress(OSError):
             await end.writer.wait_closed()
-    made.portal.passage.close()
+    made.portal.splice_pipe.close()
 
 
 def written_but_not_sent(connection: RelayedConnection) -> int:
@@ -174,7 +174,7 @@ async def test_a_side_that_does_not_read_stops_the_other(relayed: Relayed, from_
     whole = wire(pdu if from_array else DataOutPdu(itt=1, data=pdu.data)) * (STREAM_BYTES // SEGMENT)
     sending = asyncio.create_task(source.send(whole))
     side = connection.host_side if from_array else connection._array_side
-    await eventually(lambda: side.full, what="the slow side is full")
+    await eventually(lambda: side.is_full, what="the slow side is full")
     assert 0 < written_but_not_sent(connection) < MEMORY_MAX
     assert not sending.done()
     assert await sink.receive(len(whole)) == whole
@@ -197,7 +197,7 @@ async def test_long_segments_pass_inside_the_kernel_and_short_ones_between_them_
     sending = asyncio.create_task(source.send(whole))
     assert await sink.receive(len(whole)) == whole
     await sending
-    assert relayed.portal.passage.moved > len(whole) // 2
+    assert relayed.portal.splice_pipe.moved > len(whole) // 2
 
 
 async def test_a_response_to_a_reserve_is_seen_behind_long_segments(relayed: Relayed) -> None:
@@ -209,13 +209,13 @@ async def test_a_response_to_a_reserve_is_seen_behind_long_segments(relayed: Rel
     behind = wire(DataInPdu(itt=1, data=bytes(SEGMENT)))
     sending = asyncio.create_task(array.send(before + wire(ScsiResponsePdu(itt=7)) + behind))
     assert await host.receive(len(before)) == before
-    assert relayed.portal.passage.moved
-    await eventually(lambda: connection.relay.holds, what="the response is held")
-    moved = relayed.portal.passage.moved
+    assert relayed.portal.splice_pipe.moved
+    await eventually(lambda: connection.relay.is_holding, what="the response is held")
+    moved = relayed.portal.splice_pipe.moved
     await sending
-    await eventually(lambda: len(connection.relay._held_back) == len(behind), what="what is behind it")
-    assert relayed.portal.passage.moved == moved
-    connection.decided(7, Decision(won=False, epoch=1, reason="a test"))
+    await eventually(lambda: len(connection.relay._backlog) == len(behind), what="what is behind it")
+    assert relayed.portal.splice_pipe.moved == moved
+    connection.on_decision(7, Decision(has_won=False, epoch=1, reason="a test"))
     assert await host.receive(48 + len(behind)) == wire(ScsiResponsePdu(itt=7, status=0x18)) + behind
 
 
@@ -248,14 +248,14 @@ async def test_nothing_overtakes_what_waits_to_be_sent() -> None:
         assert backlog.written == [b"behind"]
         with pytest.raises(BlockingIOError):
             theirs.recv(1)
-    portal.passage.close()
+    portal.splice_pipe.close()
 
 
 async def test_connections_that_share_memory_keep_their_bytes_apart(relayed: Relayed) -> None:
     ends = [await relayed.log_in() for _ in range(4)]
     streams = [wire(DataInPdu(itt=number, data=bytes((number,)) * SEGMENT)) * 32 for number in range(4)]
     senders = [asyncio.create_task(array.send(stream)) for (_, array, _), stream in zip(ends, streams, strict=True)]
-    await eventually(lambda: all(connection.host_side.full for *_, connection in ends), what="all hosts are full")
+    await eventually(lambda: all(connection.host_side.is_full for *_, connection in ends), what="all hosts are full")
     received = await asyncio.gather(*(host.receive(len(streams[0])) for host, *_ in ends))
     assert received == streams
     await asyncio.gather(*senders)
@@ -279,9 +279,9 @@ async def test_the_array_waits_while_too_much_is_held_back_and_goes_on_behind_th
     transport = connection._array_side.transport
     assert transport is not None
     await eventually(lambda: not transport.is_reading(), what="the limit")
-    assert len(connection.relay._held_back) < 2 * MEMORY_MAX
+    assert len(connection.relay._backlog) < 2 * MEMORY_MAX
     assert not sending.done()
-    connection.decided(7, Decision(won=False, epoch=1, reason="a test"))
+    connection.on_decision(7, Decision(has_won=False, epoch=1, reason="a test"))
     assert await host.receive(48 + len(behind)) == wire(ScsiResponsePdu(itt=7, status=0x18)) + behind
     await sending
 
@@ -294,8 +294,8 @@ async def test_an_array_that_breaks_the_protocol_behind_a_held_response_is_close
     await array.send(wire(ScsiResponsePdu(itt=7)) + last + wire(DataInPdu(itt=8, status_present=True)))
     await eventually(lambda: relayed.portal.events[1:], what="the RESERVE's GOOD")
     assert isinstance(relayed.portal.events[1], ArbitrationNeeded)
-    await eventually(lambda: len(connection.relay._held_back) == 96, what="what is behind it")
-    connection.decided(7, Decision(won=True, epoch=1, reason="a test"))
+    await eventually(lambda: len(connection.relay._backlog) == 96, what="what is behind it")
+    connection.on_decision(7, Decision(has_won=True, epoch=1, reason="a test"))
     assert await host.receive(96) == wire(ScsiResponsePdu(itt=7)) + last
     assert await host.reader.read() == b""
     assert relayed.portal.closed == 1

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from initiator_shim.relay.pdu_scan import Interest, PduScan
+from initiator_shim.relay.pdu_scan import InterceptRule, PduScanner
 from storage_model.errors import RemoteProtocolError
 from storage_model.standards.iscsi_codes import Opcode
 from storage_model.standards.iscsi_pdu import DataInPdu, NopInPdu, R2TPdu, RejectPdu, ScsiCommandPdu, ScsiResponsePdu
@@ -15,10 +15,10 @@ from storage_model.volume import Buffer
 
 LONGEST = 1 << 16
 RESERVE, READ = bytes((0x16,)).ljust(16, b"\0"), bytes((0x28,)).ljust(16, b"\0")
-INTERESTS: dict[int, Interest] = {
-    Opcode.SCSI_COMMAND: Interest.TAG_OR_OPERATION,
-    Opcode.SCSI_RESPONSE: Interest.TAG,
-    Opcode.REJECT: Interest.ALWAYS,
+INTERESTS: dict[int, InterceptRule] = {
+    Opcode.SCSI_COMMAND: InterceptRule.TAG_OR_OPERATION,
+    Opcode.SCSI_RESPONSE: InterceptRule.TAG,
+    Opcode.REJECT: InterceptRule.ALWAYS,
 }
 
 
@@ -26,7 +26,7 @@ class Scanned:
     """A scan in the full feature phase, and what became of what it was given."""
 
     def __init__(self, *tags: int, digests: bool = False) -> None:
-        self.scan = PduScan(8192)
+        self.scan = PduScanner(8192)
         self.digests = digests
         self.passed: list[Buffer] = []
         self.taken: list[RawPdu] = []
@@ -131,7 +131,7 @@ def test_a_segment_that_is_too_long_ends_it_behind_what_was_sound(pdu: Encodable
 
 
 def test_in_login_every_pdu_is_taken_and_its_end_may_fall_anywhere() -> None:
-    scan, passed = PduScan(8192), list[Buffer]()
+    scan, passed = PduScanner(8192), list[Buffer]()
     early = b"".join(encode_pdu(NopInPdu(data=b"early")))
     position, pdu = scan.advance(memoryview(early[:50]), 0, passed)
     assert (position, pdu, passed) == (50, None, [])

@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from initiator_shim.relay.relay import HELD_BACK_BYTES_MAX, ArbitrationNeeded, Event, LoginStarted, Redirected, Relay
+from initiator_shim.relay.relay import MAX_BACKLOG_BYTES, ArbitrationNeeded, Event, LoginStarted, Redirected, Relay
 from storage_model.errors import RemoteProtocolError
 from storage_model.nexus import ITNexus
 from storage_model.standards.iscsi_codes import LoginStatus, Opcode, Stage, lun_to_bytes
@@ -46,7 +46,7 @@ class Bench:
     events: list[Event] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        self.relay.array_connected(ARRAY)
+        self.relay.set_array_address(ARRAY)
         self._host_stream = PduStream(1 << 20)
         self._array_stream = PduStream(1 << 20)
 
@@ -67,7 +67,7 @@ class Bench:
         return self._host_stream.receive_data(b"".join(self.relay.data_to_host()))
 
     def decide(self, itt: int, won: bool) -> list[RawPdu]:
-        self.events += self.relay.arbitration_decided(itt, won)
+        self.events += self.relay.release_arbitrated(itt, won)
         return self.host_receives()
 
     def log_in(self, offer: dict[str, str] | None = None, answer: dict[str, str] | None = None) -> None:
@@ -258,7 +258,7 @@ def test_a_text_after_the_login_does_not_make_the_host_another(bench: Bench) -> 
     assert request.data == format_text(pairs), "the array judges it"
     assert held(bench).nexus == ITNexus(HOST_NAME, ISID, 1)
     assert bench.relay.target_name == TARGET
-    bench.relay.arbitration_decided(7, won=False)
+    bench.relay.release_arbitrated(7, won=False)
     assert len(b"".join(bench.relay.data_to_host())) == 48, "no digest was agreed upon"
 
 
@@ -346,7 +346,7 @@ def test_long_data_goes_on_as_it_arrives(bench: Bench) -> None:
 def test_a_good_reserve_is_held_and_released_as_it_came(bench: Bench, cdb: bytes) -> None:
     event = held(bench, itt=7, cdb=cdb, lun=3)
     assert event == ArbitrationNeeded(ITNexus(HOST_NAME, ISID, 1), 3, 7)
-    assert bench.relay.is_wanted(7)
+    assert bench.relay.is_reserve_pending(7)
     (released,) = bench.decide(7, won=True)
     assert released.bhs == response(7).encode_bhs()
 
@@ -381,7 +381,7 @@ def test_the_array_is_not_read_when_too_much_is_held_back(bench: Bench) -> None:
     data = DataInPdu(itt=8, data=bytes(1 << 18))
     while bench.relay.wants_array_data:
         bench.array_sends(data)
-    assert len(bench.relay._held_back) <= HELD_BACK_BYTES_MAX + (1 << 19)
+    assert len(bench.relay._backlog) <= MAX_BACKLOG_BYTES + (1 << 19)
     bench.decide(7, won=True)
     assert bench.relay.wants_array_data
 
@@ -406,7 +406,7 @@ def test_any_other_end_of_a_reserve_is_the_hosts_at_once(bench: Bench, status: i
 def test_where_nothing_is_arbitrated_even_an_aborted_reserve_keeps_its_good(bench: Bench) -> None:
     held(bench)
     bench.host_sends(TaskManagementRequestPdu(function=1, referenced_task_tag=7, itt=9))
-    bench.relay.pass_on(7)
+    bench.relay.release_unchanged(7)
     (released,) = bench.host_receives()
     assert released.bhs[3] == GOOD
 
@@ -426,7 +426,7 @@ ABORTS: dict[str, EncodablePdu] = {
 def test_a_held_reserve_that_the_host_aborts_is_never_good(bench: Bench, abort: EncodablePdu) -> None:
     held(bench, lun=2)
     assert len(bench.host_sends(abort)) == 1
-    assert not bench.relay.is_wanted(7)
+    assert not bench.relay.is_reserve_pending(7)
     assert bench.array_sends(TaskManagementResponsePdu(response=1, itt=9, stat_sn=6)) == []
     released = bench.decide(7, won=True)
     assert [(pdu.itt, pdu.bhs[3]) for pdu in released] == [(7, CONFLICT), (9, 0)]
@@ -436,7 +436,7 @@ def test_a_held_reserve_that_the_host_aborts_is_never_good(bench: Bench, abort: 
 def test_a_good_that_crosses_the_abort_on_its_way_is_never_good(bench: Bench, abort: EncodablePdu) -> None:
     bench.host_sends(command(7, RESERVE_6, lun=2), abort)
     assert bench.array_sends(response(7)) == []
-    assert not bench.relay.is_wanted(7)
+    assert not bench.relay.is_reserve_pending(7)
     (released,) = bench.decide(7, won=True)
     assert released.bhs[3] == CONFLICT
 
@@ -489,7 +489,7 @@ def test_a_lost_connection_lets_nothing_out(bench: Bench) -> None:
     held(bench)
     bench.array_sends(NopInPdu(ttt=1))
     bench.relay.connection_lost()
-    assert not bench.relay.is_wanted(7)
+    assert not bench.relay.is_reserve_pending(7)
     assert bench.decide(7, won=True) == []
 
 
@@ -503,22 +503,22 @@ def test_reserves_under_way_are_limited(bench: Bench) -> None:
 
 def test_a_logout_is_clean_once_the_array_has_confirmed_it(bench: Bench) -> None:
     bench.host_sends(LogoutRequestPdu(itt=9))
-    assert not bench.relay.logged_out
+    assert not bench.relay.is_logged_out
     bench.array_sends(LogoutResponsePdu(itt=9))
-    assert bench.relay.logged_out
+    assert bench.relay.is_logged_out
 
 
 @pytest.mark.parametrize("answer", [LogoutResponsePdu(itt=9, response=3), LogoutResponsePdu(itt=8)])
 def test_a_logout_that_failed_is_no_logout(bench: Bench, answer: LogoutResponsePdu) -> None:
     bench.host_sends(LogoutRequestPdu(itt=9))
     bench.array_sends(answer)
-    assert not bench.relay.logged_out
+    assert not bench.relay.is_logged_out
 
 
 def test_a_logout_behind_a_held_reserve_is_not_told_before_the_host_is(bench: Bench) -> None:
     held(bench)
     bench.host_sends(LogoutRequestPdu(itt=9))
     bench.array_sends(LogoutResponsePdu(itt=9))
-    assert not bench.relay.logged_out
+    assert not bench.relay.is_logged_out
     bench.decide(7, won=False)
-    assert bench.relay.logged_out
+    assert bench.relay.is_logged_out

@@ -171,8 +171,8 @@ class Compared:
             receive = self.relay.receive_from_host if side == "host" else self.relay.receive_from_array
             self.note(receive(view))
             out += b"".join(self.relay.data_to_array() if side == "host" else self.relay.data_to_host())
-        if side in ("won", "lost") and self.announced and self.relay.holds:
-            self.note(self.relay.arbitration_decided(self.announced[-1][0], side == "won"))
+        if side in ("won", "lost") and self.announced and self.relay.is_holding:
+            self.note(self.relay.release_arbitrated(self.announced[-1][0], side == "won"))
             out += b"".join(self.relay.data_to_host())
         return out
 
@@ -196,5 +196,5 @@ def test_the_same_comes_out_as_of_whole_pdus(steps: list[tuple[str, list[Pdu], l
         sent, model.to_array, model.to_host = (model.to_array if side == "host" else model.to_host), [], []
         assert out == compared.wire(sent)
         assert compared.announced == model.announced
-        assert bench.relay.logged_out == model.logged_out
-        assert bench.relay.holds == (model.held is not None)
+        assert bench.relay.is_logged_out == model.logged_out
+        assert bench.relay.is_holding == (model.held is not None)

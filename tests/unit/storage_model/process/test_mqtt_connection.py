@@ -11,10 +11,10 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 
-from storage_model.broker import parse_broker
 from storage_model.errors import UserError
+from storage_model.options.broker import parse_broker
 from storage_model.process.mqtt_connection import MqttConnection
-from tests.link_certificates import Authority
+from tests.support.link_certificates import Authority
 
 log = logging.getLogger("test")
 SECRET = "correct horse"

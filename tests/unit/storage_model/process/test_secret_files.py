@@ -9,15 +9,15 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.__main__ import parse_arguments
-from initiator_shim.chap_arguments import chap_credentials
+from initiator_shim.chap_arguments import load_chap_credentials
 from initiator_shim.pairctl.arguments import argument_parser
 from storage_model.errors import UserError
+from storage_model.options.secret import Secret, SecretSource, check_secret_file
 from storage_model.process.secret_files import read_secret
-from storage_model.secret import Secret, SecretSource, check_secret_file
-from target.configuration.load_witness import load_witness
+from target.configuration.credentials import load_witness
 from target.configuration.witness import parse_witness
 from target.volumes.encrypted_volume import KeyFile
-from tests.link_certificates import Authority
+from tests.support.link_certificates import Authority
 
 OWNER, USER, OWNING_GROUP, GROUP, MASK, OTHERS = 0x01, 0x02, 0x04, 0x08, 0x10, 0x20
 READ, WRITE = 4, 2
@@ -94,7 +94,7 @@ def _shim(directory: Path) -> tuple[Path, Callable[[], object]]:
 def _pairctl(directory: Path) -> tuple[Path, Callable[[], object]]:
     path = _secret(directory)
     arguments = ["-a", "iscsi://127.0.0.1:1", "status", "--chap-user", "ctl", "--chap-secret-file", str(path)]
-    return path, lambda: chap_credentials(argument_parser().parse_args(arguments))
+    return path, lambda: load_chap_credentials(argument_parser().parse_args(arguments))
 
 
 def _witness_private_key(directory: Path) -> tuple[Path, Callable[[], object]]:

@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from storage_model.errors import CheckCondition
-from storage_model.nexus import ITNexus, is_name_length
-from storage_model.pair_state import FenceLevel, PairRole, PairState, Side
+from storage_model.nexus import ITNexus, is_valid_name_length
+from storage_model.pair.states import FenceLevel, PairRole, PairState, Side
 from storage_model.protocol.pair_cdb import (
     PairControlOut,
     PairIn,
@@ -330,7 +330,7 @@ def test_copy_rate() -> None:
 
 _text = st.text(max_size=60).filter(lambda text: len(text.encode()) < 256)
 _serial = st.text("0123456789", max_size=12)
-_names = _text.filter(bool).filter(is_name_length)
+_names = _text.filter(bool).filter(is_valid_name_length)
 _nexus = st.builds(ITNexus, _names, st.binary(min_size=6, max_size=6), st.integers(0, 0xFFFF))
 
 

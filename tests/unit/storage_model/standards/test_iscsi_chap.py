@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from storage_model.secret import Secret
+from storage_model.options.secret import Secret
 from storage_model.standards.iscsi_chap import (
     MAX_BINARY_BYTES,
     ChapAlgorithm,

@@ -1,9 +1,8 @@
 """PDUs as they stand on the wire, annotated byte by byte in tests/golden/iscsi_pdus.txt."""
 
-from pathlib import Path
-
 import pytest
 
+from scripts.failover_drill.processes import ROOT
 from storage_model.standards.iscsi_pdu import (
     DataInPdu,
     DataOutPdu,
@@ -20,7 +19,7 @@ from storage_model.standards.iscsi_pdu import (
 )
 from storage_model.standards.iscsi_stream import PduStream, encode_pdu
 
-GOLDEN = Path(__file__).parents[3] / "golden" / "iscsi_pdus.txt"
+GOLDEN = ROOT / "tests" / "golden" / "iscsi_pdus.txt"
 
 EXPECTED: dict[str, Pdu] = {
     "login request": LoginRequestPdu(

@@ -10,8 +10,8 @@ from storage_model.standards.iscsi_text import (
     KEYS,
     Kind,
     format_text,
-    in_range,
     negotiate,
+    parse_in_range,
     parse_number,
     parse_pairs,
     parse_text,
@@ -117,7 +117,7 @@ def test_negotiation(key: str, offered: str, own: str, answer: str) -> None:
 def test_the_defaults_are_values_that_the_key_may_have() -> None:
     for key, rule in KEYS.items():
         if rule.numeric and rule.default is not None:
-            assert in_range(key, rule.default) is not None, key
+            assert parse_in_range(key, rule.default) is not None, key
         if rule.kind in (Kind.AND, Kind.OR):
             assert rule.default in ("Yes", "No")
         if rule.kind is Kind.LIST:

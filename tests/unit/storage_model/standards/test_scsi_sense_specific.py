@@ -11,7 +11,7 @@ from storage_model.standards.scsi_sense import (
     SenseKey,
     decode_sense,
     encode_sense,
-    sense_of,
+    to_sense_data,
 )
 
 SANITIZING = AscAscq.LOGICAL_UNIT_NOT_READY_SANITIZE_IN_PROGRESS
@@ -20,7 +20,7 @@ FORWARDED = encode_sense(SenseData(SenseKey.DATA_PROTECT, AscAscq.WRITE_PROTECTE
 
 def test_progress_in_fixed_format() -> None:
     """SPC-4 4.5.2.4.4: SKSV, then the progress indication."""
-    data = encode_sense(sense_of(CheckCondition(SenseKey.NOT_READY, SANITIZING, progress=0x1234)))
+    data = encode_sense(to_sense_data(CheckCondition(SenseKey.NOT_READY, SANITIZING, progress=0x1234)))
     assert data[2] == 0x02 and data[12:14] == b"\x04\x1b"
     assert data[15:18] == b"\x80\x12\x34"
 
@@ -57,8 +57,8 @@ def test_there_and_back(sense: SenseData, descriptor_format: bool) -> None:
 def test_where_the_forwarded_answer_is_in_fixed_format() -> None:
     """SPC-4 6.4.3.3: byte 8 points to the source's status and sense data, byte 9 to the destination's."""
     at_source = CopyAborted(AscAscq.THIRD_PARTY_DEVICE_FAILURE, SegmentError(2, False, 0x02, FORWARDED))
-    data = encode_sense(sense_of(at_source))
+    data = encode_sense(to_sense_data(at_source))
     assert data[8:12] == b"\x12\x00\x00\x02" and data[18] == 0x02 and data[19:] == FORWARDED
     assert data[7] == len(data) - 8
     at_destination = CopyAborted(AscAscq.THIRD_PARTY_DEVICE_FAILURE, SegmentError(2, True, 0x18))
-    assert encode_sense(sense_of(at_destination))[8:12] == b"\x00\x12\x00\x02"
+    assert encode_sense(to_sense_data(at_destination))[8:12] == b"\x00\x12\x00\x02"

@@ -6,10 +6,10 @@ from storage_model.standards.scsi_target_port_groups import (
     AccessState,
     StatusCode,
     TargetPortGroup,
-    access_state,
     decode_set_descriptors,
     decode_target_port_groups,
     encode_target_port_groups,
+    parse_access_state,
     set_target_port_groups,
 )
 
@@ -41,5 +41,5 @@ def test_set_descriptors_survive() -> None:
 
 
 def test_names() -> None:
-    assert access_state("active/non-optimized") is AccessState.ACTIVE_NON_OPTIMIZED
-    assert access_state("transitioning") is None and access_state("offline") is None
+    assert parse_access_state("active/non-optimized") is AccessState.ACTIVE_NON_OPTIMIZED
+    assert parse_access_state("transitioning") is None and parse_access_state("offline") is None

@@ -1,0 +1,128 @@
+"""What an operator does next: the command behind each refusal, and behind what ``pairctl status`` shows of a half."""
+
+from datetime import datetime
+
+from storage_model.pair.states import PairRole, Refusal
+from storage_model.protocol.pair_json import INCONSISTENT_SIDES, OTHER_SIDE, good_side, sides_needing_force
+from storage_model.protocol.pair_status import PairStatus, StatusFlag
+
+_HINTS_BY_VERB = {
+    ("delete", Refusal.OWNED): "; --force ends it all the same",
+    ("delete", Refusal.RESERVED): "; --force ends the pair, and their registrations with it",
+    ("delete", Refusal.PEER_UNREACHABLE): "; --force ends it at this array alone",
+    ("delete", Refusal.NOT_CONFIGURED): "; --force ends it at this array alone",
+    ("resync", Refusal.IS_S_VOL): "; ask the P-VOL's array, {peer}, or exchange the roles with -swaps",
+    ("resync", Refusal.IS_P_VOL): "; ask the S-VOL's array, {peer}, or exchange the roles with -swapp --peer",
+    ("resync", Refusal.MIRRORING): "",
+    ("verify", Refusal.IS_S_VOL): "; ask the P-VOL's array, {peer}",
+    ("takeover", Refusal.OUTDATED): "; --incomplete promotes it all the same",
+    ("takeover", Refusal.PEER_REACHABLE): "; leave out --force",
+    ("takeover", Refusal.PEER_UNREACHABLE): "; --force does without it",
+}
+_DEFAULT_HINTS = {
+    Refusal.NOT_PAIRED: "; pairctl create makes it one",
+    Refusal.COPYING: "; pairctl wait NAME PAIR waits for the end",
+    Refusal.MIRRORING: "; pairctl split suspends it",
+    Refusal.EPOCH_MOVED: "; look at it with pairctl status, and ask again",
+    Refusal.ALREADY_SUSPENDED: "; pairctl resync mirrors again",
+    Refusal.NOT_CONFIGURED: "; both configurations need its [[pairs]] section",
+    Refusal.OWNED: "; the P-VOL moves when a host of the other site wins a RESERVE",
+    Refusal.VOLUMES_DIFFER: "; the logs say in what: make both configurations alike",
+    Refusal.OUTDATED: "; --force names it good all the same",
+    Refusal.RESERVED: "; their software takes them back (PERSISTENT RESERVE OUT, CLEAR)",
+    Refusal.PEER_UNREACHABLE: "; look at the link, and ask again",
+    Refusal.IN_DOUBT: "; it is decided when the link is back",
+    Refusal.NO_VOTE: "; look at it with pairctl status, and ask again",
+    Refusal.BUSY: "; ask again",
+    Refusal.FENCES_DIFFER: "; say which one with --fence",
+    Refusal.LOST_WRITES: "; have it written anew, by hosts or by FORMAT UNIT, or create the pair from the other volume",
+}
+_NEEDS_RESYNC_SOURCE = (Refusal.SUSPENDED_BY_ERROR, Refusal.BOTH_WRITTEN, Refusal.INCOMPLETE, Refusal.TURNED_BACK)
+_SIDE_LABELS = {"p": "P-VOL", "s": "S-VOL"}
+
+
+def resync_hint(status: PairStatus) -> str:
+    """The resync that the array accepts, for a pair whose halves are not both good."""
+    good, refused = good_side(status), sides_needing_force(status)
+    if good:
+        return f"resync --good {good}"
+    if not refused:
+        return "resync --good p or --good s, whichever has the newer data"
+    complete = [side for flag, side in INCONSISTENT_SIDES.items() if not flag & status.flags]
+    if len(complete) == 1:
+        return f"resync --good {complete[0]} --force, as only the {_SIDE_LABELS[complete[0]]} ever had everything"
+    return "resync --force with --good p or --good s, whichever has the better data"
+
+
+def refusal_hint(verb: str, refusal: Refusal | None, status: PairStatus | None = None) -> str:
+    """How to do what a refusal asks for, to be put behind its words. ``status`` is the pair's from before."""
+    if refusal is None:
+        return ""
+    refused = set() if status is None else sides_needing_force(status)
+    names_a_side = refusal in _NEEDS_RESYNC_SOURCE or (verb == "resync" and refusal is Refusal.OUTDATED and refused)
+    if not names_a_side:
+        peer = "the other one" if status is None else status.peer_serial
+        return _HINTS_BY_VERB.get((verb, refusal), _DEFAULT_HINTS.get(refusal, "")).format(peer=peer)
+    command = "" if verb == "resync" else "resync "
+    link = "" if status is None or StatusFlag.LINK_UP in status.flags else _link_down_hint(status)
+    if status is None or not refused:
+        return f" ({command}--good p or --good s){link}"
+    good = good_side(status)
+    if not good:
+        return f" ({resync_hint(status)}){link}"
+    other = OTHER_SIDE[good]
+    return f" ({command}--good {good}; --good {other} --force gives up what only the {_SIDE_LABELS[good]} has){link}"
+
+
+def _link_down_hint(status: PairStatus) -> str:
+    """A good side can be named only while both arrays are there to hear it."""
+    return f", once array {status.peer_serial} can be reached: the link to it is down"
+
+
+def format_suspended_since(status: PairStatus) -> str:
+    """When a fault stopped the mirror, by the clock there and in the time zone here; "" if nobody knows."""
+    if not status.suspended_at:
+        return ""
+    return f" since {datetime.fromtimestamp(status.suspended_at).isoformat(' ')}"
+
+
+def recovery_hints(status: PairStatus) -> list[str]:
+    """What keeps a suspended pair from serving or mirroring, and the command that mends it: the same in every line."""
+    name, flags, order = status.pair_name, status.flags, resync_hint(status)
+    own, other = ("p", "s") if status.role is PairRole.P_VOL else ("s", "p")
+    lines = [
+        f"{name}: the {_SIDE_LABELS[side]} at array {serial} has lost writes, its disk fails: once that is mended, {order}"
+        for flag, serial, side in (
+            (StatusFlag.DISK_FAILED, status.serial, own),
+            (StatusFlag.PEER_DISK_FAILED, status.peer_serial, other),
+        )
+        if flag & flags
+    ]
+    back = [
+        serial
+        for flag, serial in (
+            (StatusFlag.ROLLED_BACK, status.serial),
+            (StatusFlag.PEER_ROLLED_BACK, status.peer_serial),
+        )
+        if flag & flags
+    ]
+    if back:
+        where = " and array ".join(back)
+        lines.append(f"{name}: array {where} came back with an earlier state, its half serves nobody: {order}")
+    since = format_suspended_since(status)
+    if flags & StatusFlag.STALE and not lines:
+        lines.append(
+            f"{name}: behind: it lacks writes that array {status.peer_serial} has acknowledged{since}, and is copied to"
+            " as soon as the arrays are connected; takeover --force --incomplete would give them up"
+        )
+    if flags & StatusFlag.PEER_STALE and not lines:
+        lines.append(
+            f"{name}: array {status.peer_serial} is behind: it lacks writes acknowledged here{since}, and is copied to"
+            " as soon as the arrays are connected"
+        )
+    for flag, side in INCONSISTENT_SIDES.items():
+        if flag & flags and not lines:
+            lines.append(
+                f"{name}: broke off before both had everything, only the {_SIDE_LABELS[OTHER_SIDE[side]]} has: {order}"
+            )
+    return lines

@@ -1,0 +1,264 @@
+"""What ``pairctl`` does at an array for the pairs it was given: find them, order, take over. [C]"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+from initiator_shim.initiator.command_executor import CommandExecutor
+from initiator_shim.initiator.logical_units import report_luns
+from initiator_shim.pair_client import PairRefused, report_pair_status, send_pair_control
+from initiator_shim.pairctl.display import PairUnit, is_in_target_state
+from initiator_shim.pairctl.exit_codes import OK, exit_code_text, refusal_exit_code
+from initiator_shim.pairctl.hints import format_suspended_since, refusal_hint
+from initiator_shim.pairctl.takeover import (
+    TakeoverImpossible,
+    TakeoverMethod,
+    TakeoverPlan,
+    TakeoverResult,
+    plan_takeover,
+    takeover_exit_code,
+)
+from storage_model.nexus import ITNexus
+from storage_model.pair.states import TRANSITIONS, PairRole, PairVerb, Refusal, Side
+from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut, encode_claim
+from storage_model.protocol.pair_status import PairStatus, StatusFlag
+
+_VERBS = {
+    PairOut.CREATE: (PairVerb.CREATE, PairVerb.CREATE),
+    PairOut.SPLIT: (PairVerb.SPLIT, PairVerb.SPLIT),
+    PairOut.RESYNC: (PairVerb.RESYNC, PairVerb.RECOVER),
+    PairOut.SWAP_RESYNC: (PairVerb.SWAP_RESYNC, PairVerb.SWAP_RECOVER),
+    PairOut.DELETE: (PairVerb.DELETE, PairVerb.DELETE),
+}
+"""By service action: the transition asked for without, and with, a good side named."""
+
+_DELETED_ON_BOTH = "by both arrays"
+_DELETED_LOCALLY = "by this array alone, as the pair is not connected; the other one follows when it hears of it"
+_NONE_CHANGED = "no pair of the group was changed"
+
+Reporter = Callable[[str], None]
+"""Takes a sentence for the operator."""
+
+
+async def find_pairs(port: CommandExecutor, timeout: float) -> list[PairUnit]:
+    """Every LUN that has a pair configured, whatever its state."""
+    units: list[PairUnit] = []
+    for lun in await report_luns(port, timeout):
+        try:
+            status = await report_pair_status(port, lun, timeout)
+        except PairRefused as refused:
+            if refused.sense is None:
+                raise
+            continue  # not a volume, or one that no pair is configured for
+        if status.flags & StatusFlag.CONFIGURED:
+            units.append(PairUnit(lun, status))
+    return units
+
+
+async def change_pairs(
+    port: CommandExecutor, units: Sequence[PairUnit], command: PairControlOut, verb: str, timeout: float, tell: Reporter
+) -> int:
+    """Give ``command`` to the pair, or as one command to a group, if all its pairs are in a state for it.
+
+    The exit status.
+    """
+    group = _common_group_name(units)
+    units = [
+        unit for unit in units if not is_in_target_state(command, unit.status)
+    ] or units  # a group that is partly there
+    for unit in units if group else ():
+        refusal = _predict_refusal(command, unit.status)
+        if refusal is not None:
+            text = f"{refusal.text}; {_NONE_CHANGED}"
+            return _report_refusal(tell, verb, unit.status.pair_name, refusal, text, unit.status)
+    if group and _needs_separate_deletes(command, units):
+        return await _delete_one_by_one(port, units, command, verb, timeout, tell)
+    addressed, *_ = units
+    if group:
+        command = replace(command, options=command.options | PairOption.GROUP)
+    try:
+        await send_pair_control(port, addressed.lun, command, b"", timeout)
+    except PairRefused as refused:
+        name, text = (group, _describe_group_refusal(refused)) if group else (addressed.status.pair_name, str(refused))
+        return _report_refusal(tell, verb, name, refused.refusal, text, None if group else addressed.status)
+    return OK
+
+
+def _needs_separate_deletes(command: PairControlOut, units: Sequence[PairUnit]) -> bool:
+    """True for a deletion by force of pairs of which the other array can be asked for some: no vote has all."""
+    forced = command.service_action is PairOut.DELETE and PairOption.FORCE in command.options
+    return forced and len({_is_connected(unit) for unit in units}) > 1
+
+
+def _is_connected(unit: PairUnit) -> bool:
+    return StatusFlag.LINK_UP in unit.status.flags
+
+
+async def _delete_one_by_one(
+    port: CommandExecutor, units: Sequence[PairUnit], command: PairControlOut, verb: str, timeout: float, tell: Reporter
+) -> int:
+    """Each as it would be alone; what was done is told of each. The first exit status that is not 0."""
+    first = OK
+    for unit in units:
+        name = unit.status.pair_name
+        try:
+            await send_pair_control(port, unit.lun, command, b"", timeout)
+        except PairRefused as refused:
+            number = _report_refusal(
+                tell, verb, name, refused.refusal, str(refused), unit.status, "; it was not changed"
+            )
+            first = first or number
+        else:
+            tell(f"{verb} {name}: deleted " + (_DELETED_ON_BOTH if _is_connected(unit) else _DELETED_LOCALLY))
+    return first
+
+
+def _common_group_name(units: Sequence[PairUnit]) -> str:
+    """The group that the pairs are; "" if there is but one of them."""
+    names = {unit.status.group_name for unit in units}
+    return names.pop() if len(units) > 1 and len(names) == 1 else ""
+
+
+def _describe_group_refusal(refused: PairRefused) -> str:
+    unknown = (None, Refusal.NO_VOTE, Refusal.IN_DOUBT)
+    return str(refused) if refused.refusal in unknown else f"{refused}; {_NONE_CHANGED}"
+
+
+def _predict_refusal(command: PairControlOut, status: PairStatus) -> Refusal | None:
+    verb = _VERBS[command.service_action][command.good_side is not Side.NONE]
+    outcome = TRANSITIONS[(status.role, status.state), verb]
+    return outcome if isinstance(outcome, Refusal) else None
+
+
+def _report_refusal(
+    tell: Reporter, verb: str, name: str, refusal: Refusal | None, text: str, status: PairStatus | None, rest: str = ""
+) -> int:
+    number = refusal_exit_code(refusal)
+    tell(f"{verb} {name}: {number} {exit_code_text(number)}: {text}{refusal_hint(verb, refusal, status)}{rest}")
+    return number
+
+
+# ------------------------------------------------------------------------------------------------------------ takeover
+
+
+async def take_over(
+    port: CommandExecutor,
+    units: Sequence[PairUnit],
+    timeout: float,
+    tell: Reporter,
+    *,
+    force: bool = False,
+    incomplete: bool = False,
+    owner: ITNexus | None = None,
+) -> dict[str, int]:
+    """The exit status for each pair, by its name; when one of them cannot be taken over, none is."""
+    plans: list[tuple[PairUnit, TakeoverPlan]] = []
+    for unit in units:
+        try:
+            plans.append((unit, plan_takeover(unit.status, force=force)))
+        except TakeoverImpossible as error:
+            _report_takeover_error(tell, unit.status.pair_name, error.exit_code, str(error))
+            return {unit.status.pair_name: error.exit_code}
+    group = _common_group_name(units)
+    if group:
+        return await _take_over_group(port, group, plans, timeout, tell, incomplete=incomplete, owner=owner)
+    results: dict[str, int] = {}
+    for unit, plan in plans:
+        number = await _take_over_pair(port, unit, plan, timeout, tell, incomplete=incomplete, owner=owner)
+        results[unit.status.pair_name] = number or plan.result
+        if number:
+            break
+    return results
+
+
+async def _take_over_pair(
+    port: CommandExecutor,
+    unit: PairUnit,
+    plan: TakeoverPlan,
+    timeout: float,
+    tell: Reporter,
+    *,
+    incomplete: bool,
+    owner: ITNexus | None,
+) -> int:
+    """0, or the exit status of what was refused."""
+    if plan.method is TakeoverMethod.NONE:
+        return 0
+    if plan.method is TakeoverMethod.FORCE:
+        options = PairOption.FORCE if incomplete else PairOption.NONE
+        number = await _send_takeover_step(port, unit, PairControlOut(PairOut.TAKEOVER, options), timeout, tell, owner)
+        if not number:
+            _warn_of_data_loss(tell, unit.status)
+        return number
+    split = plan.method is TakeoverMethod.SPLIT_AND_SWAP
+    if split and (number := await _send_takeover_step(port, unit, PairControlOut(PairOut.SPLIT), timeout, tell)):
+        return number
+    number = await _send_takeover_step(
+        port, unit, PairControlOut(PairOut.SWAP_RESYNC), timeout, tell, after_split=split
+    )
+    return TakeoverResult.SVOL_SSUS if number and split else number
+
+
+async def _take_over_group(
+    port: CommandExecutor,
+    group: str,
+    plans: Sequence[tuple[PairUnit, TakeoverPlan]],
+    timeout: float,
+    tell: Reporter,
+    *,
+    incomplete: bool,
+    owner: ITNexus | None,
+) -> dict[str, int]:
+    """All that are not here yet, or none of them: one decision, out of PSUS or PAIR, or by force."""
+    moving = [(unit, plan) for unit, plan in plans if plan.method is not TakeoverMethod.NONE]
+    number = 0
+    if moving:
+        forced = any(plan.method is TakeoverMethod.FORCE for _, plan in moving)
+        # The owner is that of the quorum volume, so that it is to be the one addressed.
+        quorum = [unit for unit, _ in moving if unit.status.flags & StatusFlag.QUORUM]
+        options = PairOption.GROUP | (PairOption.FORCE if incomplete else PairOption.NONE)
+        command = PairControlOut(PairOut.TAKEOVER if forced else PairOut.SWAP_RESYNC, options)
+        addressed = (quorum or [unit for unit, _ in moving])[0]
+        claim = owner if forced and quorum else None
+        number = await _send_takeover_step(port, addressed, command, timeout, tell, claim, name=group)
+        for unit, _ in moving if forced and not number else ():
+            _warn_of_data_loss(tell, unit.status)
+    return {
+        unit.status.pair_name: number if number and plan.method is not TakeoverMethod.NONE else plan.result
+        for unit, plan in plans
+    }
+
+
+def _warn_of_data_loss(tell: Reporter, status: PairStatus) -> None:
+    if status.role is PairRole.S_VOL:
+        heard = f"nothing was heard from array {status.peer_serial}{format_suspended_since(status)}"
+        tell(f"takeover {status.pair_name}: {heard}: what its hosts have written after that is not here")
+
+
+async def _send_takeover_step(
+    port: CommandExecutor,
+    unit: PairUnit,
+    command: PairControlOut,
+    timeout: float,
+    tell: Reporter,
+    owner: ITNexus | None = None,
+    *,
+    after_split: bool = False,
+    name: str = "",
+) -> int:
+    """One command, on condition that the pair is as it was read. 0, or the exit status of its refusal."""
+    claim = b"" if owner is None else encode_claim(owner)
+    epoch = unit.status.epoch + int(after_split)  # our own split was the one change since
+    conditional = PairControlOut(command.service_action, command.options, None, epoch, len(claim))
+    try:
+        await send_pair_control(port, unit.lun, conditional, claim, timeout)
+    except PairRefused as refused:
+        number = takeover_exit_code(refused.refusal)
+        text = _describe_group_refusal(refused) if name else str(refused)
+        text += refusal_hint("takeover", refused.refusal, unit.status)
+        _report_takeover_error(tell, name or unit.status.pair_name, number, text)
+        return number
+    return 0
+
+
+def _report_takeover_error(tell: Reporter, name: str, number: int, text: str) -> None:
+    tell(f"takeover {name}: {number} {exit_code_text(number)}: {text}")

@@ -1,0 +1,80 @@
+"""What ``pairctl verify`` and ``pairctl rate`` do at an array, and what they tell. [C]"""
+
+from collections.abc import Callable, Sequence
+
+from initiator_shim.initiator.command_executor import CommandExecutor
+from initiator_shim.pair_client import PairRefused, send_pair_control
+from initiator_shim.pairctl.display import PairUnit
+from initiator_shim.pairctl.exit_codes import EX_INVSTP, EX_VOLCUR, OK, exit_code_text, refusal_exit_code
+from initiator_shim.pairctl.hints import refusal_hint
+from storage_model.options.sizes import format_bytes
+from storage_model.pair.states import PairRole, PairState
+from storage_model.protocol.pair_cdb import RATE_LENGTH, PairControlOut, PairOut, encode_copy_rate
+from storage_model.protocol.pair_status import PairStatus, VerifyState
+
+Reporter = Callable[[str], None]
+"""Takes a sentence for the operator."""
+
+
+async def start_verify(port: CommandExecutor, units: Sequence[PairUnit], timeout: float, tell: Reporter) -> int:
+    """Have each pair compared; none of a group unless all are in a state for it. One that is compared goes on."""
+    units = [unit for unit in units if unit.status.verify is not VerifyState.RUNNING]
+    for unit in units if len(units) > 1 else ():
+        if unit.status.role is not PairRole.P_VOL or unit.status.state is not PairState.PAIR:
+            tell(f"verify {unit.status.pair_name}: {EX_INVSTP} {exit_code_text(EX_INVSTP)}: not a P-VOL in PAIR;"
+                 " no pair of the group is being compared")  # fmt: skip
+            return EX_INVSTP
+    return await _send_to_each(port, units, PairControlOut(PairOut.VERIFY), b"", "verify", timeout, tell)
+
+
+async def set_copy_rate(
+    port: CommandExecutor, units: Sequence[PairUnit], rate: int, timeout: float, tell: Reporter
+) -> int:
+    """``rate`` in bytes per second; 0: unlimited."""
+    command = PairControlOut(PairOut.SET_COPY_RATE, parameter_list_length=RATE_LENGTH)
+    number = await _send_to_each(port, units, command, encode_copy_rate(rate), "rate", timeout, tell)
+    for unit in units if number == OK else ():
+        if unit.status.role is PairRole.S_VOL:
+            tell(f"rate {unit.status.pair_name}: this array drives no copies of it before a swap: ask the P-VOL's")
+    return number
+
+
+async def _send_to_each(
+    port: CommandExecutor,
+    units: Sequence[PairUnit],
+    command: PairControlOut,
+    parameter_list: bytes,
+    verb: str,
+    timeout: float,
+    tell: Reporter,
+) -> int:
+    for unit in units:
+        try:
+            await send_pair_control(port, unit.lun, command, parameter_list, timeout)
+        except PairRefused as refused:
+            number = refusal_exit_code(refused.refusal)
+            hint = refusal_hint(verb, refused.refusal, unit.status)
+            tell(f"{verb} {unit.status.pair_name}: {number} {exit_code_text(number)}: {refused}{hint}")
+            return number
+    return OK
+
+
+def is_verifying(units: Sequence[PairUnit]) -> bool:
+    """True while any pair is being compared."""
+    return any(unit.status.verify is VerifyState.RUNNING for unit in units)
+
+
+def verify_outcome(status: PairStatus) -> tuple[int, str]:
+    """The exit status that stands for the comparison, and a line about it."""
+    name, total = status.pair_name, format_bytes(status.size_bytes)
+    compared = format_bytes(status.verified_bytes)
+    if status.verify is not VerifyState.ENDED:
+        return EX_INVSTP, f"{name}: broken off after {compared} of {total}: the pair has changed, or a fault came"
+    busy = f", {format_bytes(status.verify_busy_bytes)} not compared: busy" if status.verify_busy_bytes else ""
+    if not status.verify_differing_bytes:
+        return OK, f"{name}: {compared} compared, equal{busy}"
+    differing = format_bytes(status.verify_differing_bytes)
+    return (
+        EX_VOLCUR,
+        f"{name}: {compared} compared, {differing} in regions that differ{busy}: copied by split, resync",
+    )

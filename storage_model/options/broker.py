@@ -1,0 +1,101 @@
+"""An MQTT broker as users write it: ``mqtt://host``, or ``mqtts://user@host:8883`` with files for the rest."""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from urllib.parse import unquote, urlsplit
+
+from storage_model.errors import UserError
+from storage_model.options.address import format_address, is_host
+from storage_model.options.secret import is_env_var_name
+
+BROKER_KEYS = {
+    "password_file": ("FILE", "the password of its user: in a file that only its owner can read,"),
+    "password_env": ("NAME", "or in this variable of the environment"),
+    "ca_file": ("FILE", "with mqtts://, who signed the broker's certificate, PEM (whom the system trusts)"),
+    "certificate_file": ("FILE", "and our own certificate, where it wants one, PEM,"),
+    "private_key_file": ("FILE", "with its key, which only its owner can read"),
+}
+"""What may be said beside the address, with a placeholder and a text for ``--help``."""
+FORBIDDEN_KEY = "password"
+"""Taken only to be refused: whoever tries it must not find the password in an error message."""
+_DEFAULT_PORTS = {"mqtt": 1883, "mqtts": 8883}
+
+
+def broker_flag(key: str) -> str:
+    """The option of a command line that stands for a key; ``broker`` is the address."""
+    return "--broker" if key == "broker" else "--broker-" + key.replace("_", "-")
+
+
+@dataclass(frozen=True, slots=True)
+class Broker:
+    """Where it is, and where that lies which it takes to log in. ``where`` names the place of a key in an error."""
+
+    host: str
+    port: int
+    tls: bool = False
+    user: str | None = None
+    password_file: str | None = None
+    password_env: str | None = None
+    ca_file: str | None = None
+    certificate_file: str | None = None
+    private_key_file: str | None = None
+    key_label: Callable[[str], str] = field(default=broker_flag, compare=False, repr=False)
+
+    def __str__(self) -> str:
+        return format_address((self.host, self.port))
+
+
+def parse_broker(url: str, values: Mapping[str, str | None], where: Callable[[str], str] = broker_flag) -> Broker:
+    """``values`` are of the keys beside it. Raises UserError, which never shows a password."""
+    if values.get(FORBIDDEN_KEY) is not None:
+        raise _inline_password_error(where(FORBIDDEN_KEY), where)
+    tls, user, host, port = _parse_url(url, where)
+    given = {key: value for key, value in values.items() if value is not None}
+    if "password_file" in given and "password_env" in given:
+        raise UserError(f"{where('password_file')} or {where('password_env')} must say where the password is, not both")
+    if not is_env_var_name(given.get("password_env", "A")):  # not shown: it may be the password itself
+        raise UserError(f"{where('password_env')} must be the name of an environment variable")
+    for key in given:
+        if key.startswith(FORBIDDEN_KEY) and user is None:
+            raise UserError(f"{where(key)}: whose password is it? {where('broker')} needs a user: mqtts://USER@HOST")
+        if not key.startswith(FORBIDDEN_KEY) and not tls:
+            raise UserError(f"{where(key)}: certificates are for TLS: {where('broker')} must begin with mqtts://")
+    if ("certificate_file" in given) != ("private_key_file" in given):
+        raise UserError(f"{where('certificate_file')} and {where('private_key_file')} need each other")
+    return Broker(host, port, tls, user, **given, key_label=where)
+
+
+def broker_from_arguments(options: Mapping[str, str | None]) -> Broker | None:
+    """What the options of :func:`broker_flag` say, by their names in the parsed arguments. Raises UserError."""
+    values = {key: options[f"broker_{key}"] for key in (*BROKER_KEYS, FORBIDDEN_KEY)}
+    url = options["broker"]
+    if url is not None:
+        return parse_broker(url, values)
+    for key, value in values.items():
+        if value is not None:
+            raise UserError(f"{broker_flag(key)}: --broker is missing")
+    return None
+
+
+def _inline_password_error(place: str, where: Callable[[str], str]) -> UserError:
+    ways = f"{where('password_file')} or {where('password_env')}"
+    return UserError(f"{place}: no password here, where others can read it: {ways} says where it is")
+
+
+def _parse_url(url: str, where: Callable[[str], str]) -> tuple[bool, str | None, str, int]:
+    shown = f"…@{url.rpartition('@')[2]}" if "@" in url else url
+    wrong = UserError(
+        f"{where('broker')}: {shown!r} is not a broker (mqtt://host:port, with TLS mqtts://user@host:port)"
+    )
+    try:
+        parts = urlsplit(url)
+        host, port = parts.hostname or "", parts.port
+        known = parts.scheme in _DEFAULT_PORTS and is_host(host) and host.isprintable()
+    except ValueError:
+        raise wrong from None
+    if not known or port == 0 or parts.path.strip("/") or parts.query or parts.fragment:
+        raise wrong
+    if parts.password is not None:
+        raise _inline_password_error(where("broker"), where)
+    user = None if parts.username is None else unquote(parts.username)
+    return parts.scheme == "mqtts", user, host, port or _DEFAULT_PORTS[parts.scheme]

@@ -1,0 +1,352 @@
+"""What a request asks to be decided about one pair, or why it is refused (Figure 4, the rules of ownership). Pure.
+
+What a request asks of each pair that it is about: one, or all of a consistency group (I9). Pure.
+
+A verb that is refused by one pair is refused for all. A pair that was not addressed is left out, and stays as it is,
+where the verb leads nowhere: one without a pair (SMPL), and one that is there already, as an operator may have taken it
+there alone. Only CREATE leaves none out: what was paired before may have its P-VOL at the other array, or other data.
+"""
+
+import json
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, replace
+from types import MappingProxyType
+from typing import Any
+
+from storage_model.nexus import ITNexus, check_uint32, nexus_from_json, nexus_to_json
+from storage_model.pair.agreement import MAX_GROUP_PAIRS, RecordsByPair, leader_serial, lock_order
+from storage_model.pair.record import Owner, PairEpoch, PairRecord, PairRefused, derive_wwid, next_unused_epoch
+from storage_model.pair.states import TRANSITIONS, FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
+
+_RESYNC_VERBS = (PairVerb.RESYNC, PairVerb.SWAP_RESYNC, PairVerb.RECOVER, PairVerb.SWAP_RECOVER)
+
+
+@dataclass(frozen=True, slots=True)
+class PairRequest:
+    """A pair-control command on its way to the array that serialises the pair.
+
+    ``serial`` is the array that received it; ``expected_epoch`` 0 makes it unconditional. ``claim`` is the nexus for
+    whom a RESYNC or SWAP RESYNC claims ownership. ``s_vol_written``: the requesting S-VOL took writes of its own since
+    the split. ``force``: the operator accepts that acknowledged writes are discarded. ``group``: it is about every pair
+    of the pair's consistency group. ``arbiter`` is the one to APPOINT.
+    """
+
+    verb: PairVerb
+    serial: str
+    expected_epoch: int = 0
+    claim: ITNexus | None = None
+    fence: FenceLevel | None = None
+    good_side: Side = Side.NONE
+    s_vol_writable: bool = False
+    remote_p_vol: bool = False
+    no_copy: bool = False
+    s_vol_written: bool = False
+    force: bool = False
+    group: bool = False
+    arbiter: str = ""
+
+    def encode(self) -> str:
+        """One line of JSON for the link."""
+        claim = None if self.claim is None else nexus_to_json(self.claim)
+        fields = {name: getattr(self, name) for name in self.__slots__ if name != "arbiter"}  # it is never forwarded
+        fields.update(
+            verb=self.verb.name, claim=claim, fence=self.fence and self.fence.name, good_side=self.good_side.name
+        )
+        return json.dumps(fields)
+
+    @classmethod
+    def decode(cls, text: str) -> "PairRequest":
+        """From :meth:`encode`'s form; raises ValueError on anything else."""
+        try:
+            fields: dict[str, Any] = json.loads(text)
+            if fields["claim"] is not None:
+                fields["claim"] = nexus_from_json(*fields["claim"])
+            fields["expected_epoch"] = check_uint32(fields["expected_epoch"])
+            fields["serial"] = str(fields["serial"])
+            fields["verb"] = PairVerb[fields["verb"]]
+            fields["fence"] = FenceLevel[fields["fence"]] if fields["fence"] else None
+            fields["good_side"] = Side[fields["good_side"]]
+            return cls(**fields)
+        except (KeyError, TypeError, ValueError, AttributeError, RecursionError) as error:
+            raise ValueError(f"not a pair request: {text[:80]!r}: {error!r}") from None
+
+
+def keeps_ownership(record: PairRecord, request: PairRequest, coming: PairEpoch | None) -> bool:
+    """True if the claim's nexus owns the pair already, so that the owner's repeated RESERVE needs no transition.
+
+    In COPY, PAIR and PSUE Figure 4 refuses everybody else, so the owner is told GOOD at once. In PSUS the pair is
+    armed: another site's swap resync would be normal, so the owner has to win an epoch like everybody else (Figure
+    12). While an epoch is ``coming`` that it owns, too, it is the owner either way.
+    """
+    claims = request.claim is not None and request.verb not in (PairVerb.RELEASE, PairVerb.TAKEOVER)
+    expected = request.expected_epoch in (0, record.committed.epoch)
+    if not claims or not expected or not record.committed.is_owned_by(request.serial, request.claim):
+        return False
+    if coming is not None:
+        return coming.is_owned_by(request.serial, request.claim)
+    return record.state is not PairState.PSUS
+
+
+def next_epoch(
+    record: PairRecord,
+    request: PairRequest,
+    *,
+    other_serial: str,
+    quorum: bool,
+    p_vol_written: bool,
+    media: Mapping[str, str] = MappingProxyType({}),
+    stretched: bool = False,
+    alone: bool = False,
+) -> PairEpoch:
+    """The value that ``request`` asks to be decided, from Figure 4 and the rules of ownership.
+
+    ``other_serial`` is the array that ``request.serial`` is not; ``p_vol_written`` says that the P-VOL took writes
+    since the split; ``volume_ids`` are the identities of both arrays' volumes, by serial number. ``alone``: the pair is
+    stretched, and its P-VOL's array has gone on without the other one. Raises PairRefused.
+    """
+    decided = record.committed
+    if request.expected_epoch and request.expected_epoch != decided.epoch:
+        raise PairRefused(Refusal.EPOCH_MOVED, f"read {request.expected_epoch}, now {decided.epoch}")
+    if request.claim is not None and not quorum:
+        raise PairRefused(Refusal.NOT_QUORUM)
+    if stretched and request.claim is not None and request.verb is not PairVerb.TAKEOVER:
+        return _stretched_claim_epoch(record, request, alone)
+    role = decided.role_at(request.serial)
+    outcome = TRANSITIONS[(role, record.state), request.verb]
+    if isinstance(outcome, Refusal):
+        raise PairRefused(outcome)
+    new_role, new_state = outcome
+    if request.verb is PairVerb.TAKEOVER:
+        return make_takeover_epoch(record, request, other_serial=other_serial)
+    base = replace(
+        decided,
+        epoch=decided.epoch + 1,
+        state=new_state,
+        should_arm=False,
+        group="",
+        is_forced=False,
+        arbiter=request.arbiter,  # that of the epoch before may have been asked
+    )
+    if request.verb is PairVerb.SELECT_ARBITER:
+        return base
+    if request.verb is PairVerb.CREATE:
+        return _create_epoch(base, decided, request, other_serial, media)
+    if request.verb is PairVerb.DELETE:
+        if decided.owner is not None and not request.force:
+            raise PairRefused(Refusal.OWNED, str(decided.owner))  # without a pair, anybody may write the volume
+        if _p_vol_lacks_data(record) and not request.force:
+            # What the P-VOL has promised and not fetched yet it would not show any more.
+            copying = record.state is PairState.COPY
+            raise PairRefused(Refusal.COPYING if copying else Refusal.SUSPENDED_BY_ERROR, "only the S-VOL is complete")
+        return make_delete_epoch(decided, base.epoch)
+    if request.verb is PairVerb.SPLIT:
+        return _split_epoch(base, record, request)
+    if request.verb is PairVerb.RELEASE:
+        return _release_epoch(base, record, request)
+    assert request.verb in _RESYNC_VERBS, f"nothing says what {request.verb} leads to"
+    if new_role is not role and decided.owner is not None and request.claim is None and not stretched:
+        raise PairRefused(Refusal.OWNED, str(decided.owner))
+    return _resync_epoch(base, record, request, new_role, p_vol_written)
+
+
+def _stretched_claim_epoch(record: PairRecord, request: PairRequest, alone: bool) -> PairEpoch:
+    """A claim of a stretched pair, or its release: as RESERVE and RELEASE of one unit, whichever array has the host.
+
+    The P-VOL follows its owner; nothing has to be copied for that. An owner at an array that was left behind is none.
+    He is at the S-VOL's array where the disk of his own has failed.
+    """
+    decided, claim = record.committed, request.claim
+    assert claim is not None
+    kept = replace(decided, epoch=decided.epoch + 1, state=record.state, group="", is_forced=False)
+    if request.verb is PairVerb.RELEASE:
+        if not decided.is_owned_by(request.serial, claim):
+            raise PairRefused(Refusal.EPOCH_MOVED, "the nexus is not the owner")
+        return replace(kept, owner=None)
+    owner = decided.owner
+    if owner is not None and owner.serial != decided.superseded and not (alone and owner.serial != request.serial):
+        raise PairRefused(Refusal.OWNED, str(decided.owner))
+    role = decided.role_at(request.serial)
+    if record.state is not PairState.PAIR and (role, record.state) != (PairRole.P_VOL, PairState.PSUE):
+        refusal = TRANSITIONS[(role, record.state), PairVerb.SELECT_ARBITER]
+        raise PairRefused(refusal if isinstance(refusal, Refusal) else Refusal.BUSY)
+    return replace(kept, p_serial=request.serial, owner=Owner(request.serial, claim))
+
+
+def make_delete_epoch(decided: PairEpoch, number: int) -> PairEpoch:
+    """The pair is no more: the disk that hosts know is the P-VOL alone."""
+    return PairEpoch(epoch=number, wwid=decided.wwid, wwid_holder=decided.p_serial if decided.wwid else "")
+
+
+def _create_epoch(
+    base: PairEpoch, decided: PairEpoch, request: PairRequest, other_serial: str, media: Mapping[str, str]
+) -> PairEpoch:
+    p_serial = other_serial if request.remote_p_vol else request.serial
+    disk = decided.wwid_at(p_serial, media.get(p_serial, ""))
+    state = PairState.PAIR if request.no_copy else PairState.COPY
+    fence = request.fence or FenceLevel.NEVER
+    return replace(
+        base, p_serial=p_serial, state=state, source=Side.P_VOL, fence=fence, owner=None, wwid=disk, wwid_holder=""
+    )
+
+
+def _p_vol_lacks_data(record: PairRecord) -> bool:
+    """After a swap the P-VOL serves what it still has to fetch from the S-VOL, until both are equal."""
+    unequal = record.state is PairState.COPY or (record.state is PairState.PSUE and not record.was_in_sync)
+    return unequal and record.committed.source is Side.S_VOL
+
+
+def _split_epoch(base: PairEpoch, record: PairRecord, request: PairRequest) -> PairEpoch:
+    if _p_vol_lacks_data(record):
+        # Split now, it would be left without what it has not fetched yet.
+        raise PairRefused(Refusal.COPYING)
+    return replace(base, s_vol_writable=request.s_vol_writable)
+
+
+def _release_epoch(base: PairEpoch, record: PairRecord, request: PairRequest) -> PairEpoch:
+    if not record.committed.is_owned_by(request.serial, request.claim):
+        raise PairRefused(Refusal.EPOCH_MOVED, "the nexus is not the owner")
+    if record.state is PairState.COPY and record.committed.source is Side.S_VOL:
+        return replace(base, state=PairState.COPY, owner=None, should_arm=True)
+    return replace(base, owner=None, s_vol_writable=False, should_arm=record.state is PairState.PSUE)
+
+
+def _resync_epoch(
+    base: PairEpoch, record: PairRecord, request: PairRequest, new_role: PairRole, p_vol_written: bool
+) -> PairEpoch:
+    decided = record.committed
+    swapped = (new_role is PairRole.P_VOL) != (decided.role_at(request.serial) is PairRole.P_VOL)
+    good = request.good_side or Side.P_VOL
+    if swapped and request.good_side is Side.NONE and request.s_vol_written:
+        if p_vol_written:
+            raise PairRefused(Refusal.BOTH_WRITTEN)
+        good = Side.S_VOL
+    if request.claim is not None and new_role is not PairRole.P_VOL:
+        raise PairRefused(Refusal.IS_S_VOL, "an owner is at the P-VOL's array")
+    if not request.force:
+        _check_resync_source(record, request, good, p_vol_written)
+    if swapped:
+        good = Side.S_VOL if good is Side.P_VOL else Side.P_VOL  # named by the old roles, recorded by the new ones
+    owner = decided.owner if request.claim is None else Owner(request.serial, request.claim)
+    p_serial = request.serial if new_role is PairRole.P_VOL else decided.p_serial
+    arm = decided.should_arm and request.claim is None  # its owner has released, and a fault kept it from the split
+    base = replace(base, p_serial=p_serial, source=good, owner=owner, is_forced=request.force, should_arm=arm)
+    return replace(base, s_vol_writable=False, superseded="")
+
+
+def _check_resync_source(record: PairRecord, request: PairRequest, good: Side, p_vol_written: bool) -> None:
+    """Raises PairRefused where data would be discarded for older or incomplete data that nobody insists on."""
+    decided = record.committed
+    doubted = {Side.P_VOL if serial == decided.p_serial else Side.S_VOL for serial in record.rolled_back}
+    if good in doubted and (len(doubted) == 1 or request.good_side is Side.NONE):
+        raise PairRefused(Refusal.TURNED_BACK, f"the {good.name}")
+    unfinished = not record.was_in_sync and (record.state is PairState.PSUE or p_vol_written)
+    if unfinished and good is not decided.source:
+        # The copy broke off: the other side has regions that were never brought up to date (never promoted by itself).
+        raise PairRefused(Refusal.INCOMPLETE, f"only the {decided.source.name} is complete; force to discard it")
+    lossy = {Side.P_VOL if serial == decided.p_serial else Side.S_VOL for serial in record.disk_failed}
+    if good in lossy and record.state is PairState.PSUE:  # in PSUS its hosts have heard of it, and nobody else
+        raise PairRefused(Refusal.OUTDATED, f"the disk of the {good.name} has lost writes")
+
+
+def make_takeover_epoch(record: PairRecord, request: PairRequest, *, other_serial: str) -> PairEpoch:
+    """The value that an operator's forced takeover makes at ``request.serial``, without the other array's vote.
+
+    The half that is left behind is outdated from here on: whoever adopts this epoch there is the S-VOL of a pair in
+    PSUE, and stays so until a resync names the good side. Raises PairRefused: a half that is outdated or behind, was
+    never complete, or has lost writes is promoted only if ``request.force`` says that it is meant. Hosts then find
+    another disk: who has paths to both arrays would go on, without an error, on data of the past.
+    """
+    decided = record.committed
+    owner = decided.owner if decided.owner is not None and decided.owner.serial == request.serial else None
+    own_side = Side.P_VOL if request.serial == decided.p_serial else Side.S_VOL
+    whole = (record.was_in_sync or decided.source is own_side) and request.serial not in (
+        *record.disk_failed,
+        *record.rolled_back,
+    )
+    behind = (own_side is Side.S_VOL or not decided.superseded) and record.is_stale(request.serial)
+    current = whole and not behind and decided.superseded != request.serial
+    if not current and not request.force:
+        raise PairRefused(Refusal.OUTDATED)
+    number = next_unused_epoch(record)
+    return PairEpoch(
+        number,
+        request.serial,
+        PairState.PSUE,
+        Side.P_VOL,
+        decided.fence,
+        owner=owner if request.claim is None else Owner(request.serial, request.claim),
+        superseded=other_serial,
+        wwid=decided.wwid if current or not decided.wwid else derive_wwid(decided.wwid, number),
+    )
+
+
+SWAP_VERBS = (PairVerb.SWAP_RESYNC, PairVerb.SWAP_RECOVER)
+
+NextEpoch = Callable[[str, PairRecord, PairRequest], PairEpoch]
+"""One pair's value, or PairRefused; see ``storage_model.pair.request.next_epoch``."""
+
+
+def proposed_epochs(
+    group: str, records: RecordsByPair, addressed: str, request: PairRequest, next_epoch: NextEpoch
+) -> dict[str, PairEpoch]:
+    """The next epochs of those pairs that the request changes; raises PairRefused for all, with the pair that refuses.
+
+    The expected epoch and the claim are about the pair ``pair_name``, which is never left out. ``group`` marks epochs
+    that are decided together.
+    """
+    values = {}
+    for name in lock_order(records):
+        record, asked = records[name], request
+        if name != addressed:
+            if _is_skipped(record, request):
+                continue
+            asked = replace(request, claim=None, expected_epoch=0)
+        if request.group or name != addressed:
+            if request.verb in SWAP_VERBS and asked.claim is None and record.state is PairState.PAIR:
+                record = replace(record, state=PairState.PSUS)  # split and swapped by the one decision
+            if request.verb is PairVerb.RECOVER and not request.force and _is_copy_interrupted(record):
+                asked = replace(asked, good_side=record.committed.source)
+        try:
+            values[name] = next_epoch(name, record, asked)
+        except PairRefused as refused:
+            if len(records) == 1:
+                raise
+            raise PairRefused(refused.refusal, f"pair {name}, so none of group {group}") from None
+    if len(values) > MAX_GROUP_PAIRS:
+        raise PairRefused(Refusal.BUSY, f"{len(values)} pairs, {MAX_GROUP_PAIRS} can be decided as one")
+    return {name: replace(value, group=group) for name, value in values.items()} if len(values) > 1 else values
+
+
+def _is_copy_interrupted(record: PairRecord) -> bool:
+    """Only the source of the copy is complete: it goes on as it was, whichever side is good where both are."""
+    return record.state is PairState.PSUE and not record.was_in_sync
+
+
+def _is_skipped(record: PairRecord, request: PairRequest) -> bool:
+    role, state = record.committed.role_at(request.serial), record.state
+    if request.verb is PairVerb.CREATE:
+        return False
+    if role is PairRole.SMPL:
+        return True
+    refusal = TRANSITIONS[(role, state), request.verb]
+    match request.verb:
+        case PairVerb.SPLIT:
+            return refusal is Refusal.ALREADY_SUSPENDED
+        case PairVerb.RESYNC | PairVerb.RECOVER:
+            return refusal in (Refusal.COPYING, Refusal.MIRRORING)
+        case PairVerb.DELETE | PairVerb.SELECT_ARBITER:
+            return False
+        case PairVerb.TAKEOVER:  # a P-VOL that nothing holds back need not be taken over
+            return role is PairRole.P_VOL and (
+                state is PairState.PSUS or record.committed.effective_fence is FenceLevel.NEVER
+            )
+    return role is PairRole.P_VOL
+
+
+def common_leader(records: RecordsByPair, serials: Iterable[str]) -> str:
+    """The serial number of the array that may propose for all these pairs; raises PairRefused when there is none."""
+    serials = tuple(serials)
+    leaders = {leader_serial(record.committed, serials) for record in records.values()}
+    if len(leaders) != 1:
+        raise PairRefused(Refusal.GROUP_DIVIDED)
+    return leaders.pop()

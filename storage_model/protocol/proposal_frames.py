@@ -1,0 +1,72 @@
+"""Payloads of REQUEST and PROPOSE, for one pair or several (``storage_model.pair.agreement``).
+
+PROPOSE: a JSON object of name -> [value, decided before it], then each pair's differing regions, by name. Its answer:
+the voter's differing regions, by name. REQUEST: the PairRequest, then a JSON list of the pairs whose S-VOL took writes
+of its own.
+"""
+
+import json
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+
+from storage_model.errors import RemoteProtocolError
+from storage_model.pair.agreement import MAX_GROUP_PAIRS, EpochsByPair, lock_order
+from storage_model.pair.record import PairEpoch
+from storage_model.pair.request import PairRequest
+from storage_model.protocol.link_frames import decode_json, decode_parts, encode_parts
+from storage_model.volume import Buffer
+
+
+@dataclass(frozen=True, slots=True)
+class Proposal:
+    """By pair name: the next epochs, the decided ones before them, and the proposer's packed differing regions."""
+
+    epochs: EpochsByPair
+    previous: EpochsByPair
+    dirty_bitmaps: Mapping[str, bytes]
+
+    def encode(self) -> bytes:
+        """Encode the proposal as a frame's payload."""
+        names = lock_order(self.epochs)
+        document = {name: [self.epochs[name].encode(), self.previous[name].encode()] for name in names}
+        return encode_parts(json.dumps(document).encode(), *(self.dirty_bitmaps[name] for name in names))
+
+    @classmethod
+    def decode(cls, payload: Buffer) -> "Proposal":
+        """Raises RemoteProtocolError."""
+        document, *marks = decode_parts(payload, None) or [b""]
+        fields = decode_json(document)
+        names = lock_order(fields)
+        if not 0 < len(names) == len(marks) <= MAX_GROUP_PAIRS:
+            raise RemoteProtocolError(f"{len(names)} pairs proposed, with the regions of {len(marks)}", 0)
+        try:
+            pairs = {name: tuple(PairEpoch.decode(text) for text in fields[name]) for name in names}
+            values = {name: value for name, (value, _) in pairs.items()}
+            follows = {name: before for name, (_, before) in pairs.items()}
+        except (ValueError, TypeError) as error:
+            raise RemoteProtocolError(f"a proposal cannot be read: {error}", 0) from None
+        return cls(values, follows, dict(zip(names, marks, strict=True)))
+
+
+def encode_dirty_bitmaps(marks: Mapping[str, bytes]) -> bytes:
+    """The voter's answer."""
+    return encode_parts(*(marks[name] for name in lock_order(marks)))
+
+
+def decode_dirty_bitmaps(payload: Buffer, names: Collection[str]) -> dict[str, bytes]:
+    """Raises RemoteProtocolError."""
+    return dict(zip(lock_order(names), decode_parts(payload, len(names)), strict=True))
+
+
+def encode_request(request: PairRequest, written: Collection[str]) -> bytes:
+    """A request, and the pairs whose S-VOL took writes of its own."""
+    return encode_parts(request.encode().encode(), json.dumps(lock_order(written)).encode())
+
+
+def decode_request(payload: Buffer) -> tuple[PairRequest, frozenset[str]]:
+    """Raises RemoteProtocolError."""
+    request, written = decode_parts(payload, 2)
+    try:
+        return PairRequest.decode(request.decode()), frozenset(map(str, json.loads(written)))
+    except (ValueError, TypeError, RecursionError) as error:
+        raise RemoteProtocolError(f"a request cannot be read: {error}", 0) from None

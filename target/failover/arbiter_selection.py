@@ -1,0 +1,96 @@
+"""Who would be asked if the arrays of a stretched group lost each other: agreed by both while its pairs mirror. [C]"""
+
+import logging
+from asyncio import create_task
+from collections.abc import Awaitable, Callable
+from typing import Protocol
+
+from storage_model.pair.record import PairRefused
+from storage_model.pair.request import PairRequest
+from storage_model.pair.states import PairState, PairVerb
+from storage_model.pair.tiebreak import is_p_vol_arbiter, p_vol_arbiter
+from storage_model.volume import VolumeError
+from target.pairs.requests import Requests
+from target.remote_copy.replica_group import ReplicaGroup
+
+log = logging.getLogger("pairvol.pair")
+
+ARBITER_POLL_SECONDS = 0.5
+MAX_FAILED_POLLS = 10
+"""So long arrays that have just met may take to find the witness."""
+
+
+class WitnessHealth(Protocol):
+    """The witness, as both arrays see it."""
+
+    @property
+    def is_usable(self) -> bool:
+        """True while this array reaches it, and it has forgotten nothing."""
+        ...
+
+    @property
+    def is_usable_by_peer(self) -> bool:
+        """The same of the other array, by its own word."""
+        ...
+
+    def new_register(self) -> str:
+        """A name that no register has had."""
+        ...
+
+
+class ArbiterSelection:
+    """For the pairs of one group; ``sleep`` waits for seconds."""
+
+    def __init__(
+        self,
+        replicas: ReplicaGroup,
+        requests: Requests,
+        witness: WitnessHealth,
+        sleep: Callable[[float], Awaitable[None]],
+    ) -> None:
+        self._replicas = replicas
+        self._requests = requests
+        self._witness = witness
+        self._sleep = sleep
+        self._failed_polls = 0
+
+    def start(self) -> None:
+        """Until the group's requests are stopped."""
+        self._requests.tasks.add(create_task(self._watch()))
+
+    async def _watch(self) -> None:
+        while True:
+            arbiter = self._choose_arbiter()
+            if arbiter:
+                await self._set_arbiter(arbiter)
+            await self._sleep(ARBITER_POLL_SECONDS)
+
+    def _choose_arbiter(self) -> str:
+        """The arbiter to be appointed; "": none, for now."""
+        replicas = list(self._replicas.values())
+        ready = (replica.is_leader and replica.state is PairState.PAIR and replica.is_connected for replica in replicas)
+        if self._replicas.is_partitioned or not all(ready):
+            return ""
+        now = replicas[0].record.committed.arbiter
+        alike = all(replica.record.committed.arbiter == now for replica in replicas)
+        here, there = self._witness.is_usable, self._witness.is_usable_by_peer
+        if not now and not (here and there) and self._failed_polls < MAX_FAILED_POLLS:
+            # Who has not found it yet could not ask it when the other array is lost.
+            self._failed_polls += 1
+            return ""
+        self._failed_polls = 0
+        # The witness becomes the arbiter when both reach it, and stays that until neither does.
+        if now and alike and (not (here and there) if is_p_vol_arbiter(now) else here or there):
+            return ""
+        register = self._witness.new_register()
+        return register if here and there else p_vol_arbiter(register)
+
+    async def _set_arbiter(self, arbiter: str) -> None:
+        replica = next(iter(self._replicas.values()))
+        request = PairRequest(
+            PairVerb.SELECT_ARBITER, replica.identity.serial, arbiter=arbiter, group=len(self._replicas) > 1
+        )
+        try:
+            await self._requests.request(replica.identity.name, request)
+        except (PairRefused, VolumeError) as error:
+            log.debug("pair %s: no arbiter yet: %s", replica.identity.name, error)

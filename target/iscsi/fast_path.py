@@ -1,0 +1,263 @@
+"""Runs of plain READs and WRITEs, each run answered in one go: what most of an array's commands are. [C]
+
+A command is plain when nothing about it is special: it is the next in order, simple, has all its data with it, and its
+unit is in its ordinary state for this nexus. Neighbours become one operation of the volume, and all answers leave
+together. The first command that is not plain ends the run, and goes the long way with all that follows; so does
+whatever a volume cannot do at once.
+"""
+
+from collections.abc import Callable, Container, Sequence
+from itertools import groupby
+from operator import itemgetter
+from struct import Struct
+from typing import Final, Protocol, TypeAlias
+
+from storage_model.nexus import ITNexus
+from storage_model.standards.iscsi_bhs import FINAL, HEADER, READ, STATUS_PRESENT, WRITE
+from storage_model.standards.iscsi_codes import BHS_LENGTH, NO_LUN, RESERVED_TAG, Opcode
+from storage_model.standards.scsi_cdb import OperationCode
+from storage_model.standards.scsi_task import TaskAttribute
+from storage_model.volume import Buffer
+from target.iscsi.outgoing import SendQueue
+from target.iscsi.outstanding_commands import MIN_ZERO_COPY_BYTES, decode_lun
+from target.iscsi.pending_writes import PendingWrites
+from target.scsi.unit.fast_path_unit import FastPathUnit
+
+# Of the BHS: opcode, flags, lengths, LUN, ITT, Expected Data Transfer Length, CmdSN, ExpStatSN (§11.3). Of the CDB:
+# operation code, options, LBA, group number, transfer length, control.
+_unpack_command_10: Final = Struct(">BB2xI8s4IBBIBHB6x").unpack_from
+_unpack_command_16: Final = Struct(">BB2xI8s4IBBQIBB").unpack_from
+_CDB_OFFSET: Final = 32
+_OPCODES_10: Final = (int(OperationCode.READ_10), int(OperationCode.WRITE_10))
+_OPCODES_16: Final = (int(OperationCode.READ_16), int(OperationCode.WRITE_16))
+_COMMAND: Final = int(Opcode.SCSI_COMMAND)
+_READ: Final = FINAL | READ | int(TaskAttribute.SIMPLE)
+_WRITE: Final = FINAL | WRITE | int(TaskAttribute.SIMPLE)
+_DATA_IN, _RESPONSE, _WITH_STATUS = int(Opcode.DATA_IN), int(Opcode.SCSI_RESPONSE), FINAL | STATUS_PRESENT
+_READ_OPCODES: Final = (int(OperationCode.READ_10), int(OperationCode.READ_16))
+_MIRRORED: Final = 1  # a way like _READ and _WRITE
+_NO_HEADERS: Final[list[memoryview]] = []
+_SN_MASK: Final = 0xFFFFFFFF
+_PAGE_OFFSET_MASK: Final = 4095
+_pack_response: Final = HEADER.pack_into
+
+_MAX_BATCHED_WRITE_BYTES: Final = 32 << 10
+"""A longer write is mirrored alone, and from where it was received, which nobody else may use until then."""
+_MAX_BATCH_WRITES: Final = 16
+"""So many writes are mirrored as one: the other array works on them while this one makes the next."""
+
+_Cursor: TypeAlias = tuple[int, int, int, int]
+"""In what was received, in the answers, in the numbers of commands (ExpCmdSN) and of answers (StatSN)."""
+_Operation: TypeAlias = tuple[FastPathUnit, int, int, list[memoryview], list[memoryview], _Cursor]
+"""Of which unit, which way, from which byte on, with which parts; the headers, if it is mirrored; and where its first
+command begins."""
+_UNIT_AND_KIND: Final = itemgetter(0, 1)
+
+
+class FastPathProvider(Protocol):
+    """What a lane asks the device server."""
+
+    def fast_path_unit(self, nexus: ITNexus, lun: int) -> FastPathUnit | None:
+        """The unit as long as nothing else is done with it; None: it has more to say to this nexus than data."""
+        ...
+
+
+class FastPath:
+    """Of one connection; see :class:`DigestFastPath` for digests. ``answers`` is where it makes those of a run."""
+
+    def __init__(
+        self,
+        units: FastPathProvider,
+        nexus: ITNexus,
+        outgoing: SendQueue,
+        outstanding: Container[int],
+        read_max: int,
+        write_max: int,
+        answers: memoryview,
+        write_run: Callable[[bytes, bytes], PendingWrites],
+    ) -> None:
+        self._units = units
+        self._nexus = nexus
+        self._outstanding = outstanding
+        self._outgoing = outgoing
+        self._max_read_bytes = min(read_max, MIN_ZERO_COPY_BYTES - 1)  # longer ones leave from where they lie
+        self._max_write_bytes = write_max
+        self._response_buffer = answers
+        self._new_pending_writes = write_run
+        self._starting_writes: PendingWrites | None = None  # that is being begun
+        self._operations: list[_Operation] = []
+        self._end_cursor: _Cursor = (0, 0, 0, 0)
+        self._write_cursor = self._end_cursor  # of the operation that a disk may hold up
+        self.on_written: Callable[[bool], None] | None = None
+        """Called, once the lane was left behind, with whether the volume has what it was given."""
+        self.command_count = 0
+        """How many the last run had."""
+        self.partial_pdu_bytes = 0
+        """What the last run has left begins with a part of a plain command, of so many bytes: it is to be offered again
+        when they are there."""
+        self.deferred_read_bytes = 0
+        """It begins with so many bytes of reads that have to wait for the disk: what follows may be offered again, when
+        these have gone the long way."""
+
+    def process(self, received: memoryview, now: float) -> tuple[int, Sequence[Buffer]]:
+        """How many bytes of ``received`` are done with, and what has to leave before anything else does.
+
+        When the lane is left behind meanwhile (:meth:`detach`) nothing is left for it to do.
+        """
+        self.deferred_read_bytes = 0
+        self._operations, self._end_cursor = self._parse_eligible(received)
+        position, place, exp_cmd_sn, stat_sn = self._end_cursor
+        counted: list[_Operation] = []
+        for operation in self._operations:
+            unit, way, start, parts, headers, before = operation
+            if way == _READ:
+                done = unit.is_readable and unit.volume.readv_now(start, parts)
+            else:
+                self._write_cursor = before
+                done = (
+                    unit.volume.writev_now(start, parts)
+                    if not headers
+                    else self._begin_mirrored(unit, start, parts, headers)
+                )
+                if self.on_written is not None:
+                    if not headers or not done:  # else it ends when the other array has it
+                        self.on_written(done)
+                    return len(received), ()
+            if not done:
+                position, place, exp_cmd_sn, stat_sn = before
+                self.partial_pdu_bytes = 0
+                if way == _READ:
+                    self.deferred_read_bytes = self._cursor_after(before, reads=not unit.is_readable)[0] - position
+                break
+            if unit.io_stats is not None and not headers:  # what is mirrored counts when it ends
+                counted.append(operation)
+        if counted:
+            _record_statistics(counted, now)
+        self._operations = []
+        self.command_count = (exp_cmd_sn - self._outgoing.window.exp_cmd_sn) & _SN_MASK
+        self._outgoing.window.exp_cmd_sn, self._outgoing.stat_sn = exp_cmd_sn, stat_sn
+        return position, (self._response_buffer[:place],) if place else ()
+
+    def _begin_mirrored(
+        self, unit: FastPathUnit, start: int, parts: list[memoryview], headers: list[memoryview]
+    ) -> bool:
+        """Begin it; it ends later."""
+        assert unit.mirror_batch is not None
+        data = b"".join(parts)
+        self._starting_writes = run = self._new_pending_writes(b"".join(headers), data)
+        begun = unit.mirror_batch(start, data, run, len(self._operations) > 1)
+        self._starting_writes = None
+        if not begun and self.on_written is None:
+            run.cancel()
+        return begun
+
+    @property
+    def is_running(self) -> bool:
+        """True in the middle of :meth:`run`."""
+        return bool(self._operations)
+
+    def detach(self, received: memoryview) -> tuple[Sequence[Buffer], PendingWrites, int]:
+        """A disk holds up a run: its connection goes on with another lane, and says what :attr:`written` is.
+
+        Answers what has to leave of the run, the commands that the disk has, and where they end in what was received:
+        what follows has not been looked at.
+        """
+        begin, end = self._write_cursor, self._cursor_after(self._write_cursor)
+        self._outgoing.window.exp_cmd_sn, self._outgoing.stat_sn = end[2], begin[3]
+        run = self._starting_writes or self._new_pending_writes(_extract_headers(received[begin[0] : end[0]]), b"")
+        return (self._response_buffer[: begin[1]],), run, end[0]
+
+    def _cursor_after(self, before: _Cursor, *, reads: bool = False) -> _Cursor:
+        """Where the operation ends that begins there; with ``reads``, all of them that follow it."""
+        befores = [before for *_, before in self._operations] + [self._end_cursor]
+        after = befores.index(before) + 1
+        while reads and after < len(self._operations) and self._operations[after][1] == _READ:
+            after += 1
+        return befores[after]
+
+    def _parse_eligible(self, received: memoryview) -> tuple[list[_Operation], _Cursor]:
+        """What they ask of the volumes, and where the first begins that is not plain. Their answers are made."""
+        answers, stat_sn, exp_cmd_sn = self._response_buffer, self._outgoing.stat_sn, self._outgoing.window.exp_cmd_sn
+        ahead = (self._outgoing.window.max_cmd_sn - exp_cmd_sn) & _SN_MASK
+        position = place = way = follows = 0
+        end, room, taken, seen = len(received), len(answers), self._outstanding, {RESERVED_TAG}
+        known, unit = b"", None
+        parts, headers, operations = list[memoryview](), list[memoryview](), list[_Operation]()
+        self.partial_pdu_bytes = 0
+        while end - position >= BHS_LENGTH:
+            code = received[position + _CDB_OFFSET]
+            if code in _OPCODES_10:
+                opcode, flags, lengths, lun, itt, expected, cmd_sn, _, _, options, lba, group, count, control = (
+                    _unpack_command_10(received, position)
+                )
+            elif code in _OPCODES_16:
+                opcode, flags, lengths, lun, itt, expected, cmd_sn, _, _, options, lba, count, group, control = (
+                    _unpack_command_16(received, position)
+                )
+            else:
+                break
+            if lun != known:
+                known, unit, way = lun, self._units.fast_path_unit(self._nexus, decode_lun(lun)), 0
+            if unit is None or opcode != _COMMAND or cmd_sn != exp_cmd_sn or options or group or control:
+                break
+            length, offset, data = count * unit.block_length, lba * unit.block_length, position + BHS_LENGTH
+            if length != expected or not count or lba + count > unit.block_count or itt in taken or itt in seen:
+                break
+            seen.add(itt)
+            numbers = stat_sn, (exp_cmd_sn + 1) & _SN_MASK, (exp_cmd_sn + 1 + ahead) & _SN_MASK
+            before = position, place, exp_cmd_sn, stat_sn
+            if flags == _READ and code in _READ_OPCODES:
+                after = place + BHS_LENGTH + length
+                if lengths or length > self._max_read_bytes or after > room:
+                    break
+                _pack_response(
+                    answers, place, _DATA_IN, _WITH_STATUS, 0, 0, length, lun, itt, RESERVED_TAG, *numbers, 0, 0, 0
+                )
+                part, position, place = answers[place + BHS_LENGTH : after], data, after
+            elif flags == _WRITE and code not in _READ_OPCODES:
+                if lengths != length or length > self._max_write_bytes or place + BHS_LENGTH > room:
+                    break
+                if not unit.is_writable or (offset | length) & _PAGE_OFFSET_MASK:  # a partial page may need a read
+                    break
+                if data + length > end:
+                    if unit.mirror_batch is None or length <= _MAX_BATCHED_WRITE_BYTES:
+                        self.partial_pdu_bytes = BHS_LENGTH + length
+                    break
+                if unit.mirror_batch is not None:
+                    if ahead < 0 or length > _MAX_BATCHED_WRITE_BYTES:
+                        break
+                    if offset != follows or way != _MIRRORED or len(headers) == _MAX_BATCH_WRITES:
+                        way, parts, headers = _MIRRORED, [], []
+                        operations.append((unit, way, offset, parts, headers, before))
+                    headers.append(received[position:data])
+                    parts.append(received[data : data + length])
+                    position, exp_cmd_sn, follows, ahead = data + length, numbers[1], offset + length, ahead - 1
+                    continue
+                _pack_response(answers, place, _RESPONSE, FINAL, 0, 0, 0, NO_LUN, itt, 0, *numbers, 0, 0, 0)
+                part, position, place = received[data : data + length], data + length, place + BHS_LENGTH
+            else:
+                break
+            if offset != follows or flags != way:
+                way, parts = flags, []
+                operations.append((unit, way, offset, parts, _NO_HEADERS, before))
+            parts.append(part)
+            follows, exp_cmd_sn, stat_sn = offset + length, numbers[1], (stat_sn + 1) & _SN_MASK
+        else:
+            self.partial_pdu_bytes = BHS_LENGTH if position < end else 0
+        return operations, (position, place, exp_cmd_sn, stat_sn)
+
+
+def _record_statistics(operations: list[_Operation], since: float) -> None:
+    """Each command of a run takes as long as the whole. Those of one kind are counted at once."""
+    for (unit, way), alike in groupby(operations, _UNIT_AND_KIND):
+        parts = [part for operation in alike for part in operation[3]]
+        unit.io_stats.add(len(parts), sum(map(len, parts)), way != _READ, since)
+
+
+def _extract_headers(pdus: memoryview) -> bytes:
+    """The BHSs of commands."""
+    headers, position = [], 0
+    while position < len(pdus):
+        headers.append(pdus[position : position + BHS_LENGTH])
+        position += BHS_LENGTH + int.from_bytes(pdus[position + 5 : position + 8])
+    return b"".join(headers)

@@ -1,0 +1,115 @@
+"""Runs of plain commands in a session with digests: taken off what comes, and put on what leaves. [C]"""
+
+from collections.abc import Callable, Sequence
+from struct import Struct
+from typing import Final
+
+from crc32c import crc32c
+
+from storage_model.standards.iscsi_codes import BHS_LENGTH, Opcode
+from storage_model.standards.iscsi_stream import DIGEST_LENGTH
+from storage_model.volume import Buffer
+from target.iscsi.fast_path import FastPath
+from target.iscsi.pending_writes import PendingWrites
+
+_COMMAND: Final = int(Opcode.SCSI_COMMAND)
+_MAX_COPY_BYTES: Final = 32 << 10
+"""A longer data segment costs more to copy than its command does the long way."""
+_unpack_lengths: Final = Struct(">4xI").unpack_from  # TotalAHSLength and DataSegmentLength (§11.2.1.4)
+_unpack_digest: Final = Struct("<I").unpack_from
+
+
+class DigestFastPath:
+    """Like :class:`FastPath`, of a connection that has ``header`` or ``data`` digests, or both (§13.1)."""
+
+    def __init__(self, lane: FastPath, header: bool, data: bool) -> None:
+        self._fast_path = lane
+        self._header_digest_bytes = DIGEST_LENGTH if header else 0
+        self._data_digest_bytes = DIGEST_LENGTH if data else 0
+        self._stripped = memoryview(b"")
+        self._wire_offsets: dict[int, int] = {}  # of PDUs: there, and in what was received
+        self.partial_pdu_bytes = 0
+        self.deferred_read_bytes = 0
+
+    @property
+    def command_count(self) -> int:
+        return self._fast_path.command_count
+
+    @property
+    def is_running(self) -> bool:
+        return self._fast_path.is_running
+
+    @property
+    def on_written(self) -> Callable[[bool], None] | None:
+        return self._fast_path.on_written
+
+    @on_written.setter
+    def on_written(self, written: Callable[[bool], None]) -> None:
+        self._fast_path.on_written = written
+
+    def process(self, received: memoryview, now: float) -> tuple[int, Sequence[Buffer]]:
+        """See :meth:`FastPath.run`."""
+        self._stripped = self._strip_digests(received)
+        done, answers = self._fast_path.process(self._stripped, now)
+        if self._fast_path.on_written is not None:
+            return len(received), ()
+        if done < len(self._stripped):
+            self.partial_pdu_bytes = 0
+        self.deferred_read_bytes = (
+            self._wire_offsets[done + self._fast_path.deferred_read_bytes] - self._wire_offsets[done]
+        )
+        return self._wire_offsets[done], self._add_digests(answers)
+
+    def detach(self, received: memoryview) -> tuple[Sequence[Buffer], PendingWrites, int]:
+        """See :meth:`FastPath.detach`."""
+        answers, run, end = self._fast_path.detach(self._stripped)
+        return self._add_digests(answers), run, self._wire_offsets[end]
+
+    def _strip_digests(self, received: memoryview) -> memoryview:
+        """The commands that are there as a whole and undamaged, without their digests."""
+        parts: list[memoryview] = []
+        position = there = self.partial_pdu_bytes = 0
+        end, header_length = len(received), BHS_LENGTH + self._header_digest_bytes
+        self._wire_offsets = ends = {0: 0}
+        while position < end:
+            data = position + header_length
+            if data > end:
+                self.partial_pdu_bytes = header_length
+                break
+            header = received[position : position + BHS_LENGTH]
+            if self._header_digest_bytes and crc32c(header) != _unpack_digest(received, position + BHS_LENGTH)[0]:
+                break  # nothing in it can be believed
+            (length,) = _unpack_lengths(header)  # more than any data segment if there is an AHS
+            after = data + length + (self._data_digest_bytes if length else 0)
+            if received[position] != _COMMAND or length > _MAX_COPY_BYTES or length & 3:
+                break
+            if after > end:
+                self.partial_pdu_bytes = after - position
+                break
+            parts.append(header)
+            if length:
+                segment = received[data : data + length]
+                if self._data_digest_bytes and crc32c(segment) != _unpack_digest(received, data + length)[0]:
+                    break
+                parts.append(segment)
+            position, there = after, there + BHS_LENGTH + length
+            ends[there] = position
+        return memoryview(b"".join(parts))[:there]
+
+    def _add_digests(self, answers: Sequence[Buffer]) -> Sequence[Buffer]:
+        buffers: list[Buffer] = []
+        for pdus in answers:
+            position, pdus = 0, memoryview(pdus)
+            while position < len(pdus):
+                (length,) = _unpack_lengths(pdus, position)
+                header, data = pdus[position : position + BHS_LENGTH], position + BHS_LENGTH
+                buffers.append(header)
+                if self._header_digest_bytes:
+                    buffers.append(crc32c(header).to_bytes(DIGEST_LENGTH, "little"))
+                position = data + length
+                if length:
+                    segment = pdus[data:position]
+                    buffers.append(segment)
+                    if self._data_digest_bytes:
+                        buffers.append(crc32c(segment).to_bytes(DIGEST_LENGTH, "little"))
+        return buffers

@@ -1,0 +1,84 @@
+"""Writes that a lane has begun together and that end later: one thing, as long as nobody asks for one of them. [C]"""
+
+from collections.abc import Callable, Sequence
+from struct import Struct
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+from target.iscsi.outstanding_commands import Command
+from target.scsi.unit.task import ScsiTask, TaskOutcome
+
+if TYPE_CHECKING:
+    from target.iscsi.connection import Connection
+
+_unpack_tags: Final = Struct(">16xI28x").iter_unpack
+
+CommandCallback: TypeAlias = Callable[[Command, TaskOutcome | Exception], None]
+
+
+class PendingWrites:
+    """Implements ``TaskBatch``. ``headers`` are the BHSs of its commands, one after the other, ``data`` what they write.
+
+    When all are answered together, ``answered`` is called; ``ended`` for each that was asked for; ``retry_individually`` with those
+    that shall be carried out by themselves.
+    """
+
+    __slots__ = (
+        "_commands",
+        "_connection",
+        "_data",
+        "_headers",
+        "_on_batch_done",
+        "_on_command_done",
+        "_on_retry",
+        "_tags",
+    )
+
+    def __init__(
+        self,
+        connection: "Connection",
+        headers: bytes,
+        data: bytes,
+        ended: CommandCallback,
+        answered: Callable[[], None],
+        again: Callable[[Sequence[Command]], None],
+    ) -> None:
+        self._connection = connection
+        self._headers = headers
+        self._data = data
+        self._tags = [tag for (tag,) in _unpack_tags(headers)]
+        self._on_command_done = ended
+        self._on_batch_done = answered
+        self._on_retry = again
+        self._commands: list[Command] | None = None
+        connection.add_batch(self._tags)
+
+    def __len__(self) -> int:
+        return len(self._tags)
+
+    @property
+    def is_split(self) -> bool:
+        return self._commands is not None
+
+    def cancel(self) -> None:
+        """None of them was begun."""
+        self._connection.complete_batch(self._tags, silently=True)
+
+    @property
+    def tasks(self) -> Sequence[ScsiTask]:
+        if self._commands is None:
+            self._commands = self._connection.split_batch(self._tags, self._headers)
+        return [command.task for command in self._commands]
+
+    def complete_all(self) -> None:
+        self._connection.complete_batch(self._tags, silently=False)
+        self._on_batch_done()
+
+    def retry_individually(self) -> None:
+        data, commands = memoryview(self._data), self._commands or ()
+        for command in commands:
+            command.task.data_out, data = data[: command.expected_length], data[command.expected_length :]
+        self._on_retry(commands)
+
+    def complete_each(self, outcomes: Sequence[TaskOutcome | Exception | None]) -> None:
+        for command, outcome in zip(self._commands or (), outcomes, strict=True):
+            self._on_command_done(command, outcome or TaskOutcome(transfer_length_bytes=command.expected_length))

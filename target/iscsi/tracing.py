@@ -1,0 +1,168 @@
+"""Connections that are traced: each SCSI command as a line of the log, or all that was sent in a packet capture. [IO]
+
+Every command goes the long way here, so that none is missed. Connections that are not traced know nothing of it.
+"""
+
+import asyncio
+import logging
+import time
+from collections.abc import Iterable
+from pathlib import Path
+from typing import TYPE_CHECKING, BinaryIO
+
+from storage_model.errors import UserError
+from storage_model.options.address import ISCSI_PORT
+from storage_model.standards.pcapng import TcpConversation, file_header, packet_block
+from storage_model.standards.scsi_cdb import cdb_length, decode_block_cdb
+from storage_model.standards.scsi_sense import decode_sense
+from storage_model.standards.scsi_task import ScsiStatus
+from target.iscsi.connection import Connection
+from target.iscsi.transport import PortalConnection
+from target.runtime.sendable import Sendable
+from target.runtime.socket_writing import FileRangeUnreadable, read_ranges
+from target.scsi.commands.table import ROWS_BY_OPCODE
+from target.scsi.unit.command_row import CommandRow
+from target.scsi.unit.task import ScsiTask, TaskOutcome, TaskResult
+
+if TYPE_CHECKING:
+    from target.iscsi.portal import IscsiPortal
+
+log = logging.getLogger("pairvol.trace")
+
+TRACE_CDB = "cdb"
+"""The word for a line per command; any other is a file for packets."""
+
+
+class Trace:
+    """Where it goes to: the log, files, or both."""
+
+    def __init__(self, words: Iterable[str]) -> None:
+        """Raises UserError."""
+        self.logs_commands = TRACE_CDB in words
+        self.files = [_new_capture(Path(word)) for word in words if word != TRACE_CDB]
+
+    def create_connection(self, portal: "IscsiPortal", portal_group_tag: int) -> PortalConnection:
+        """In the place of an ordinary one."""
+        return TracedConnection(portal, portal_group_tag, self)
+
+    def write(self, packets: Iterable[bytes]) -> None:
+        """Packets of this moment; each can be read in the file at once."""
+        now = time.time()
+        blocks = b"".join(packet_block(packet, now) for packet in packets)
+        for file in self.files:
+            file.write(blocks)
+
+    def close(self) -> None:
+        for file in self.files:
+            file.close()
+
+
+def _new_capture(path: Path) -> BinaryIO:
+    try:
+        file = path.open("wb", buffering=0)
+        file.write(file_header())
+    except OSError as error:
+        raise UserError(f"--trace {path}: {error.strerror}") from None
+    return file
+
+
+class TracedConnection(PortalConnection):
+    """See the module."""
+
+    def __init__(self, portal: "IscsiPortal", portal_group_tag: int, trace: Trace) -> None:
+        super().__init__(portal, portal_group_tag)
+        self._trace = trace
+        self._tcp_stream: TcpConversation | None = None
+        self._last_buffer = memoryview(b"")
+        if trace.logs_commands:
+            self._begin = self._begin_traced
+
+    # ----------------------------------------------------------------------------------------------------- packets
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        client, server = transport.get_extra_info("peername"), transport.get_extra_info("sockname")
+        if self._trace.files and client and server:
+            self._tcp_stream = TcpConversation(client[:2], (server[0], ISCSI_PORT))  # by which Wireshark knows iSCSI
+            self._trace.write(self._tcp_stream.handshake())
+        super().connection_made(transport)
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        self._last_buffer = super().get_buffer(sizehint)
+        return self._last_buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        self._capture(self._last_buffer[:nbytes])
+        super().buffer_updated(nbytes)
+
+    def _receive_into(self, buffer: memoryview) -> int:
+        nbytes = super()._receive_into(buffer)
+        self._capture(buffer[:nbytes])
+        return nbytes
+
+    def _write(self, buffers: list[Sendable]) -> None:
+        if self._tcp_stream is not None:
+            try:
+                data = b"".join(read_ranges(buffers))
+            except FileRangeUnreadable:
+                pass  # it is dealt with below
+            else:
+                self._capture(data, by_server=True)
+                buffers = [data]
+        super()._write(buffers)
+
+    def _capture(self, data: "bytes | memoryview", *, by_server: bool = False) -> None:
+        if self._tcp_stream is not None and data:
+            self._trace.write(self._tcp_stream.data(data, by_server=by_server))
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
+        if self._tcp_stream is not None:
+            self._trace.write([self._tcp_stream.end(by_server=False), self._tcp_stream.end(by_server=True)])
+
+    # ------------------------------------------------------------------------------------------------------- lines
+
+    def _open_fast_path(self, connection: Connection) -> None:
+        if not self._trace.logs_commands:
+            super()._open_fast_path(connection)
+
+    def _begin_traced(self, task: ScsiTask) -> TaskResult:
+        begun, since = self._portal.scsi_target.begin(task), self._loop.time()
+        if isinstance(begun, TaskOutcome):
+            self._log_command(task, begun, since)
+            return begun
+
+        async def finish() -> TaskOutcome:
+            outcome = await begun
+            self._log_command(task, outcome, since)
+            return outcome
+
+        return finish()
+
+    def _log_command(self, task: ScsiTask, outcome: TaskOutcome, since: float) -> None:
+        milliseconds = (self._loop.time() - since) * 1e3
+        log.info(
+            "%s LUN %d %s: %s in %.1f ms",
+            self._name,
+            task.lun,
+            _format_command(task),
+            _format_outcome(outcome),
+            milliseconds,
+        )
+
+
+def _format_command(task: ScsiTask) -> str:
+    """Its name, where it reads or writes, and the CDB."""
+    cdb = task.cdb
+    entry = ROWS_BY_OPCODE[cdb[0]]
+    row = entry if isinstance(entry, CommandRow) or entry is None else entry.get(cdb[1] & 0x1F)
+    words = ["unknown command" if row is None else row.name.replace("_", " ")]
+    if row is not None and row.touches_medium and row.service_action is None:
+        _, lba, blocks = decode_block_cdb(cdb)
+        words.append(f"LBA {lba}, {blocks} blocks")
+    return " ".join([*words, f"[{cdb[: cdb_length(cdb[0])].hex(' ')}]"])
+
+
+def _format_outcome(outcome: TaskOutcome) -> str:
+    if outcome.status is not ScsiStatus.CHECK_CONDITION:
+        return outcome.status.name.replace("_", " ")
+    return f"CHECK CONDITION, sense {decode_sense(outcome.sense)}"

@@ -1,0 +1,603 @@
+"""One TCP connection of the portal, and the session on it: transport callbacks in, its events carried out. [IO]"""
+
+import asyncio
+import logging
+import os
+from asyncio.trsock import TransportSocket
+from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator
+from functools import partial
+from time import monotonic, time
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+from storage_model.nexus import ITNexus, normalise_name
+from storage_model.options.address import format_address
+from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
+from storage_model.standards.iscsi_pdu import AsyncEvent, LoginStatus
+from storage_model.standards.scsi_sense import AscAscq, SenseData, SenseKey, encode_sense
+from storage_model.standards.scsi_task import ScsiStatus, TaskFunction, TaskFunctionResponse
+from target.iscsi.connection import Connection, Phase
+from target.iscsi.events import (
+    ConnectionEnded,
+    Event,
+    LoginCompleted,
+    LogoutReceived,
+    PduRejected,
+    TaskManagementReceived,
+)
+from target.iscsi.outstanding_commands import Command
+from target.iscsi.pending_writes import PendingWrites
+from target.iscsi.receive_buffers import ConnectionBuffer
+from target.iscsi.session import SessionKey
+from target.iscsi.task_management import TARGET_RESETS
+from target.runtime import eager
+from target.runtime.event_loop import BUSY_POLL_SECONDS
+from target.runtime.loop_handoff import HandoffLoop, noop
+from target.runtime.sendable import Sendable
+from target.runtime.socket_writing import FileRangeUnreadable, read_ranges, send_now
+from target.scsi.unit.task import TaskOutcome
+
+if TYPE_CHECKING:
+    from target.iscsi.portal import IscsiPortal
+
+log = logging.getLogger("pairvol.iscsi")
+
+MAX_UNSENT_BYTES = 4 << 20
+"""Above so many bytes that the socket did not take, nothing is read. While there are any, no command starts."""
+_MAX_RECEIVES_PER_CALLBACK = 8
+_MAX_BATCHES_PER_RECEIVE = 8
+"""As often a run may go on behind a read that waits for the disk. Each time all that follows is looked at again."""
+_LARGE_COMMAND_BYTES = 32 << 10
+"""Who sends so much in one command sends another one soon."""
+LINGER_SECONDS = 5.0  # seconds for the last answers of a connection to leave
+_RETRY_OUTCOME = TaskOutcome(
+    ScsiStatus.CHECK_CONDITION, sense=encode_sense(SenseData(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE))
+)
+"""For a write that failed after it was held up: newer ones may have been made. Repeated, it hears what is wrong."""
+MULTI_NEXUS_FUNCTIONS = (TaskFunction.CLEAR_TASK_SET, TaskFunction.LOGICAL_UNIT_RESET, *TARGET_RESETS)
+
+T = TypeVar("T")
+
+
+def socket_address(name: Any) -> str:
+    """``host:port`` of a socket's name, which may say more than these two."""
+    return format_address((name[0], name[1]))
+
+
+class PortalConnection(asyncio.BufferedProtocol):
+    """Made by the portal for each connection that it accepts."""
+
+    def __init__(self, portal: "IscsiPortal", portal_group_tag: int) -> None:
+        self.portal_group_tag = portal_group_tag
+        self.closed = asyncio.Event()  # set when the connection and its nexus are gone
+        self._portal = portal
+        self._begin = portal.scsi_target.begin
+        self._loop = loop = asyncio.get_running_loop()
+        self._handoff_loop = loop if isinstance(loop, HandoffLoop) else None
+        self._connection: Connection | None = None  # None until made, and for good when not admitted
+        self._buffer = ConnectionBuffer(portal.receive_buffers)
+        self._received = memoryview(b"")
+        self._segment_buffer: memoryview | None = (
+            None  # where the transport receives instead, when it is a long data segment
+        )
+        self.host = self.peer = ""
+        """Where it comes from, without a port and with one."""
+        self.login_time = 0.0
+        """When it has logged in, in seconds since 1970."""
+        self._timer: asyncio.TimerHandle | None = None
+        self._linger_timer: asyncio.TimerHandle | None = None
+        self._is_pumping = False
+        self._pending_events: Iterator[Event] = iter(())
+        self._is_resume_scheduled = False
+        self._session: tuple[SessionKey, ITNexus] | None = None
+        self._end_session_lock = asyncio.Lock()
+
+    # ------------------------------------------------------------------ transport callbacks
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        peer = transport.get_extra_info("peername")
+        local = transport.get_extra_info("sockname")
+        self.peer = socket_address(peer) if peer else "?"
+        self.host = str(peer[0]) if peer else ""
+        if not local or not peer or not self._portal.admit(self):
+            self._transport.abort()  # it is gone already, or we are about to be
+            return
+        self._transport.set_write_buffer_limits(0)
+        self._socket: TransportSocket = transport.get_extra_info("socket")
+        self._descriptor = self._socket.fileno()
+        self._connection = Connection(
+            self._portal.describe_target(self.portal_group_tag, socket_address(local)),
+            local_address=socket_address(local),
+            now=self._loop.time(),
+            limits=self._portal.new_connection_limits(),
+            access=self._portal.access,
+            peer_host=self.host,
+            room=self._portal.buffer_usage,
+            lends=True,
+        )
+        self._set_timer()
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        self._segment_buffer = self._connection.segment_buffer() if self._connection is not None else None
+        return self._buffer.get_buffer() if self._segment_buffer is None else self._segment_buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        if self._connection is None:
+            return
+        if self._receive(self._connection, nbytes):
+            self._receive_more(self._connection)
+        elif self._portal.is_sole_sender(self):
+            self._busy_poll(self._connection)
+
+    def _receive(self, connection: Connection, nbytes: int) -> bool:
+        """What was received into the space, if there is one, or into the buffer. False: that was all, most likely."""
+        now = self._loop.time()
+        if self._segment_buffer is not None:
+            events = connection.receive_in_place(nbytes, now)
+        else:
+            received = self._buffer.commit(nbytes)
+            if received is None:
+                connection.record_activity(now)
+                return True
+            for _ in range(_MAX_BATCHES_PER_RECEIVE):
+                done = self._run_fast_path(connection, received, now)
+                lane = connection.fast_path
+                if done == len(received):
+                    return lane is None or lane.command_count != 1 or done > _LARGE_COMMAND_BYTES
+                if done:
+                    received = received[done:]
+                if lane is not None and lane.partial_pdu_bytes:
+                    self._buffer.save_partial(received, lane.partial_pdu_bytes)
+                    return True
+                if lane is None or not lane.deferred_read_bytes:
+                    break
+                self._pump(connection.receive_data(received[: lane.deferred_read_bytes], now))
+                received = received[lane.deferred_read_bytes :]
+            # One copy per receive; after that every data segment is a view of it.
+            events = connection.receive_data(received, now)
+        while not events and (space := connection.segment_buffer()) is not None:
+            nbytes = self._receive_into(space)  # most of a long segment is here as a rule
+            if not nbytes:
+                break
+            events = connection.receive_in_place(nbytes, now)
+        self._pump(events)
+        return len(events) != 1
+
+    def _run_fast_path(self, connection: Connection, received: memoryview, now: float) -> int:
+        """How many of the bytes are done with."""
+        if self._handoff_loop is not None:
+            self._received, self._handoff_loop.on_handoff = received, self._detach_fast_path
+        try:
+            done, answers = connection.run_fast_path(received, now)
+            if answers:  # after what was put off, whose StatSN come before theirs
+                self._write([*connection.data_to_send(), *answers])
+        except Exception as error:  # a bug of ours: see _pump
+            self._on_internal_error(error)
+            return len(received)
+        finally:
+            if self._handoff_loop is not None:
+                self._handoff_loop.on_handoff = noop
+        return done
+
+    def _detach_fast_path(self) -> None:
+        """A disk holds up a run of plain commands: from now on they are outstanding ones, and all others go on."""
+        connection, portal, received = self._connection, self._portal, self._received
+        lane = connection.fast_path if connection is not None else None
+        if connection is None or lane is None or not lane.is_running:
+            return
+        portal.receive_buffers.replace_all()  # the disk still has one
+        try:
+            answers, run, end = lane.detach(received)
+            lane.on_written = partial(self._on_stalled_writes_done, run, portal.scsi_target.register_stalled(run.tasks))
+            self._write([*connection.data_to_send(), *answers])
+            self._open_fast_path(connection)
+            self._pump(connection.receive_data(received[end:], self._loop.time()))
+        except Exception as error:  # a bug of ours: see _pump
+            self._on_internal_error(error)
+
+    def _on_stalled_writes_done(self, run: PendingWrites, let_go: Callable[[], None], done: bool) -> None:
+        let_go()
+        run.complete_each([None if done else _RETRY_OUTCOME] * len(run))
+
+    def _open_fast_path(self, connection: Connection) -> None:
+        connection.open_fast_path(
+            self._portal.scsi_target,
+            self._portal.response_buffer,
+            self._on_command_done,
+            self._schedule_resume,
+            self._pump,
+        )
+
+    def _receive_more(self, connection: Connection) -> None:
+        """What has come meanwhile, without a way through the event loop, which costs as much as a command or two.
+
+        Not for ever, since others are served as well. After a single command there is nothing as a rule, and to learn
+        that costs more than it saves.
+        """
+        for _ in range(_MAX_RECEIVES_PER_CALLBACK - 1):
+            if not self._can_receive():
+                return
+            nbytes = self._receive_into(self.get_buffer(-1))
+            if not nbytes:
+                return
+            self._receive(connection, nbytes)
+
+    def _busy_poll(self, connection: Connection) -> None:
+        """Of a host that sends one command at a time, while nobody else sends any: the way through the event loop would
+        be a sixth of what it waits for each answer. Others that come wait for a few commands at most."""
+        for _ in range(_MAX_RECEIVES_PER_CALLBACK):
+            if not self._can_receive():
+                return
+            begun = monotonic()
+            while connection.is_idle and self._handoff_loop is not None and not self._handoff_loop.ready_count:
+                if nbytes := self._receive_into(self.get_buffer(-1)):
+                    break
+                if monotonic() - begun > BUSY_POLL_SECONDS:
+                    self._portal.reset_sole_sender()  # or it has gone
+                    return
+                os.sched_yield()
+            else:
+                return
+            if self._receive(connection, nbytes):
+                self._receive_more(connection)
+                return
+
+    def _can_receive(self) -> bool:
+        """False while the socket does not take all our answers, and at the end."""
+        transport = self._transport
+        return not transport.is_closing() and transport.is_reading() and not transport.get_write_buffer_size()
+
+    def _receive_into(self, buffer: memoryview) -> int:
+        """0 when there is nothing, and when the connection is over: then the transport will tell."""
+        try:
+            return os.readv(self._descriptor, (buffer,))
+        except OSError:
+            return 0
+
+    def eof_received(self) -> None:
+        """The peer sends nothing more: the end, as if it had hung up. It may not take what is still to be written."""
+        if self._connection is not None:
+            self._connection.end("")
+            self._pump([])
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        for timer in (self._timer, self._linger_timer):
+            if timer is not None:
+                timer.cancel()
+        if self._connection is not None:
+            self._connection.end("")
+            self._pump([])  # it is told in the log
+            self._start(self._clean_up(), lambda _: None)
+
+    def pause_writing(self) -> None:
+        if self._connection is not None:
+            self._connection.pause_writing(True)
+
+    def resume_writing(self) -> None:
+        self._loop.call_soon(self._resume_after_drain)  # not in here: an error now would end the transport twice
+
+    def _resume_after_drain(self) -> None:
+        if self._transport.is_closing() or self._transport.get_write_buffer_size():
+            return
+        self._transport.resume_reading()
+        if self._connection is not None:
+            self._connection.pause_writing(False)
+            self._resume()
+
+    # ------------------------------------------------------------------ the loop
+
+    def _pump(self, events: Iterable[Event]) -> None:
+        """Does what the events say until there is nothing left to do now, writing once per round."""
+        connection = self._connection
+        assert connection is not None
+        self._is_pumping = True
+        rest_of_another = None if self._handoff_loop is None else self._handoff_loop.on_handoff
+        try:
+            while True:
+                self._pending_events = todo = iter(events)
+                if self._handoff_loop is not None:
+                    self._handoff_loop.on_handoff = self._pump_after_handoff
+                while True:
+                    event, begun = connection.run_commands(todo, self._begin, self._on_command_done)
+                    if event is None:
+                        break
+                    if begun is not None and type(event) is Command:
+                        self._step_command(connection, event, begun)
+                    else:
+                        _HANDLERS[type(event)](self, event)
+                buffers = connection.data_to_send()
+                if buffers:
+                    self._write(buffers)
+                events = connection.next_events()
+                if not events and not buffers:
+                    break
+            if connection.phase is Phase.ENDED:
+                self._close_transport()
+        except Exception as error:  # a bug of ours must not take the array down: this session only
+            self._on_internal_error(error)
+        finally:
+            self._is_pumping = False
+            if self._handoff_loop is not None and rest_of_another is not None:
+                self._handoff_loop.on_handoff = rest_of_another
+
+    def _pump_after_handoff(self) -> None:
+        """A disk holds up :meth:`_pump`, which has taken out of the events what it was about to do."""
+        command = self._connection.current_command if self._connection is not None else None
+        if command is not None:
+            self._portal.scsi_target.register_stalled([command.task])
+        self._pump(self._pending_events)
+
+    def _write(self, buffers: list[Sendable]) -> None:
+        """Straight from where they are into the socket, as far as it takes them; a transport would join them first."""
+        transport = self._transport
+        if transport.is_closing():
+            return
+        try:
+            if transport.get_write_buffer_size():
+                rest = read_ranges(buffers)
+            else:
+                rest = send_now(self._socket, self._descriptor, buffers)
+        except FileRangeUnreadable as error:  # half a PDU may have left
+            log.error("%s: connection dropped in the middle of a read: %s", self._name, error)
+            self.abort()
+            return
+        if not rest:
+            return
+        transport.write(b"".join(rest))  # writelines of Python 3.12.0 to 3.12.8 pauses nobody, so that none is resumed
+        if transport.get_write_buffer_size() > MAX_UNSENT_BYTES:
+            transport.pause_reading()
+
+    def _start(self, coroutine: Coroutine[Any, Any, T], done: Callable[[T], None]) -> None:
+        task = eager.start(coroutine, done)
+        if task is not None:
+            self._track_task(task)
+
+    def _track_task(self, task: "asyncio.Task[None]") -> None:
+        self._portal.track_task(task)
+        task.add_done_callback(self._on_task_done)
+
+    def _on_task_done(self, task: "asyncio.Task[None]") -> None:
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self._on_internal_error(error)
+
+    def _on_internal_error(self, error: BaseException) -> None:
+        log.error("%s: internal error, connection dropped: %s: %s", self._name, type(error).__name__, error)
+        log.debug("%s: internal error", self._name, exc_info=error)
+        self.abort()
+
+    def _resume(self) -> None:
+        """After a result was reported to the connection; inside of :meth:`_pump` its loop goes on by itself."""
+        if not self._is_pumping:
+            self._pump([])
+
+    def _set_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        deadline = self._connection.next_deadline() if self._connection is not None else None
+        self._timer = self._loop.call_at(deadline, self._on_deadline) if deadline is not None else None
+
+    def _on_deadline(self) -> None:
+        assert self._connection is not None
+        self._connection.handle_deadline(self._loop.time())
+        self._pump([])
+        self._set_timer()
+
+    def _close_transport(self) -> None:
+        """Lets the last answers leave, but does not wait for ever for a peer that takes none."""
+        if not self._transport.is_closing():
+            self._transport.close()
+            self._linger_timer = self._loop.call_later(LINGER_SECONDS, self._transport.abort)
+
+    @property
+    def _name(self) -> str:
+        initiator = self._connection.initiator_name if self._connection is not None else ""
+        return f"{self.peer} ({initiator})" if initiator else self.peer
+
+    # ------------------------------------------------------------------ what the portal asks
+
+    def end(self, reason: str) -> None:
+        if self._connection is not None:
+            self._connection.end(reason)
+            self._resume()
+
+    def drop(self, reason: str) -> None:
+        """End it by our own decision, which the initiator is told."""
+        if self._connection is not None:
+            self._connection.drop(reason, AsyncEvent.ALL_CONNECTIONS_DROPPED)
+            self._resume()
+
+    def request_logout(self, seconds: int) -> None:
+        if self._connection is not None:
+            self._connection.request_logout(seconds, self._loop.time())
+            self._resume()
+            self._set_timer()
+
+    def request_probe(self) -> None:
+        if self._connection is not None:
+            self._connection.request_probe()
+            self._set_timer()
+
+    def abort(self) -> None:
+        self._transport.abort()
+
+    @property
+    def is_unidentified(self) -> bool:
+        """It has not told its name."""
+        return self._connection is None or not self._connection.initiator_name
+
+    @property
+    def nexus(self) -> ITNexus | None:
+        return None if self._session is None else self._session[1]
+
+    def recheck_access(self, luns: Collection[int]) -> None:
+        """The access rules were replaced: a session goes on under the new ones, unless they take one of ``luns``, or
+        anything else, from it."""
+        connection = self._connection
+        if connection is None:
+            return
+        mask = connection.mask
+        if not connection.recheck_access(luns):
+            self.drop("its access has changed")
+        elif self._session is not None and connection.mask != mask:
+            self._portal.scsi_target.set_lun_mask(self._session[1], connection.mask)
+
+    def abort_queued(self, luns: Collection[int]) -> None:
+        if self._connection is not None:
+            self._connection.abort_queued(luns)
+
+    # ------------------------------------------------------------------ events
+
+    def _step_command(self, connection: Connection, command: Command, begun: Coroutine[Any, Any, TaskOutcome]) -> None:
+        """Most never wait: they are done in one step, without a Task, and answered with the others of this round."""
+        try:
+            waits_for = begun.send(None)
+        except StopIteration as end:
+            connection.complete(command, end.value)
+        else:
+            self._track_task(eager.resume_in_task(begun, waits_for, partial(self._complete_command, command)))
+
+    def _on_command_done(self, command: Command, outcome: TaskOutcome | Exception) -> None:
+        try:
+            if isinstance(outcome, Exception):
+                raise outcome
+            self._complete_command(command, outcome)
+        except Exception as error:  # a bug of ours: see _pump
+            self._on_internal_error(error)
+
+    def _complete_command(self, command: Command, outcome: TaskOutcome) -> None:
+        assert self._connection is not None
+        self._connection.complete(command, outcome)
+        self._schedule_resume()
+
+    def _schedule_resume(self) -> None:
+        assert self._connection is not None
+        if self._connection.is_idle:  # the initiator waits for nothing else
+            self._resume()
+        elif not self._is_resume_scheduled:  # others may be done in this turn of the loop: one write for all of them
+            self._is_resume_scheduled = True
+            self._loop.call_soon(self._run_scheduled_resume)
+
+    def _run_scheduled_resume(self) -> None:
+        self._is_resume_scheduled = False
+        if self._connection is not None:
+            self._resume()
+
+    def _on_task_management(self, event: TaskManagementReceived) -> None:
+        assert self._session is not None
+        nexus = self._session[1]
+        if event.function in MULTI_NEXUS_FUNCTIONS:
+            luns = self._portal.scsi_target.affected_luns(nexus, event.function, event.lun)
+            self._portal.abort_queued_on_others(self, luns)
+        managed = self._portal.scsi_target.manage_tasks(nexus, event.function, event.lun, event.referenced_task_tag)
+        self._start(managed, partial(self._on_task_management_done, event))
+
+    def _on_task_management_done(self, event: TaskManagementReceived, response: TaskFunctionResponse) -> None:
+        assert self._connection is not None
+        self._connection.complete_task_management(event.itt, response)
+        self._resume()
+        if event.function is TaskFunction.TARGET_COLD_RESET and response is TaskFunctionResponse.COMPLETE:
+            # A cold reset also ends all sessions (RFC 7143 §11.5.1), now: a command that follows the response at once
+            # would be taken in by the old session, and the UNIT ATTENTION of the new one would strike out of season.
+            self._portal.drop_all("TARGET COLD RESET")
+
+    def _on_login_completed(self, event: LoginCompleted) -> None:
+        self._start(self._establish(event), lambda _: self._resume())
+
+    async def _establish(self, event: LoginCompleted) -> None:
+        """Makes the session, after the end of an older one of the same nexus (§6.3.5)."""
+        connection, sessions = self._connection, self._portal.sessions
+        assert connection is not None
+        key = SessionKey(normalise_name(event.initiator_name), event.isid, self.portal_group_tag)
+        if event.tsih:
+            if sessions.has_tsih(key, event.tsih):
+                connection.reject_login(LoginStatus.TOO_MANY_CONNECTIONS, "one connection per session")
+            else:
+                connection.reject_login(LoginStatus.SESSION_DOES_NOT_EXIST, f"no session with TSIH {event.tsih}")
+            return
+        while event.nexus is not None and (older := sessions.get(key)) is not None:
+            older.end("session reinstated by a new login")
+            older.abort()
+            await older.closed.wait()
+        if connection.phase is not Phase.ESTABLISHING:
+            return
+        if refusal := self._portal.log_in(self, event.nexus, connection.chap_user):
+            connection.reject_login(LoginStatus.OUT_OF_RESOURCES, refusal)
+            return
+        if event.nexus is None:
+            connection.accept_login(sessions.new_tsih())
+            if self._should_log_session():
+                log.info("%s: logged in for discovery, portal group %d", self._name, self.portal_group_tag)
+        else:
+            self._session, self.login_time = (key, event.nexus), time()
+            tsih = sessions.add(key, self)
+            self._portal.scsi_target.nexus_established(event.nexus, connection.mask)
+            connection.accept_login(tsih)
+            self._open_fast_path(connection)
+            if self._should_log_session():
+                self._log_login(connection, event.nexus)
+            log.debug("%s: %s", self._name, connection.parameters)
+        self._set_timer()
+
+    def _should_log_session(self) -> bool:
+        """Whether the log tells that it comes and goes. Monitors run pairctl every few seconds."""
+        routine = self._connection is not None and self._connection.initiator_name == PAIRCTL_INITIATOR_NAME
+        return (not routine or log.isEnabledFor(logging.DEBUG)) and self._portal.can_log(self)
+
+    def _log_login(self, connection: Connection, nexus: ITNexus) -> None:
+        used = {"header": connection.parameters.header_digest, "data": connection.parameters.data_digest}
+        log.info(
+            "%s: logged in as %s to portal group %d, digests: %s",
+            self._name,
+            nexus.initiator_port_name,
+            self.portal_group_tag,
+            " and ".join(name for name, is_used in used.items() if is_used) or "none",
+        )
+
+    def _on_logout(self, event: LogoutReceived) -> None:
+        self._set_timer()
+        self._start(self._end_session(logged_out=not event.is_requested), self._on_logout_done)
+
+    def _on_logout_done(self, _: None) -> None:
+        assert self._connection is not None
+        self._connection.complete_logout()
+        self._resume()
+
+    async def _end_session(self, *, logged_out: bool = False) -> None:
+        """The nexus is lost; waits for the end of its tasks. Later calls wait for the first."""
+        async with self._end_session_lock:
+            if self._session is not None:
+                key, nexus = self._session
+                try:
+                    await self._portal.scsi_target.nexus_lost(nexus, logged_out=logged_out)
+                finally:
+                    self._portal.sessions.remove(key, self)
+                    self._session = None
+
+    async def _clean_up(self) -> None:
+        try:
+            await self._end_session()
+        except Exception as error:
+            self._on_internal_error(error)
+        finally:
+            self._portal.remove_connection(self)
+            self.closed.set()
+
+    def _on_connection_ended(self, event: ConnectionEnded) -> None:
+        if event.reason and self._portal.can_log(self):
+            level = logging.INFO if event.is_expected else logging.WARNING
+            log.log(level, "%s: connection dropped: %s", self._name, event.reason)
+        elif not event.reason and self._should_log_session():
+            log.info("%s: connection closed", self._name)
+
+    def _on_pdu_rejected(self, event: PduRejected) -> None:
+        if self._portal.can_log(self):
+            log.info("%s: Reject %02Xh of opcode %02Xh: %s", self._name, event.reason, event.opcode, event.message)
+
+
+_HANDLERS: dict[type, Callable[[PortalConnection, Any], None]] = {
+    TaskManagementReceived: PortalConnection._on_task_management,
+    LoginCompleted: PortalConnection._on_login_completed,
+    LogoutReceived: PortalConnection._on_logout,
+    ConnectionEnded: PortalConnection._on_connection_ended,
+    PduRejected: PortalConnection._on_pdu_rejected,
+}

@@ -1,0 +1,50 @@
+"""How much of one kind may be under way at a time; the rest waits, in the order it came. [C]"""
+
+from asyncio import Event
+from collections import deque
+
+
+class InflightLimit:
+    """For ``requests`` at a time, which together hold ``size_bytes``; a larger one goes alone."""
+
+    def __init__(self, requests: int, size_bytes: int) -> None:
+        self._free_requests = requests
+        self._free_bytes = self._max_bytes = size_bytes
+        self._waiters: deque[tuple[int, Event]] = deque()
+
+    def try_acquire(self, size_bytes: int) -> int | None:
+        """As :meth:`take`; None: it would have to wait."""
+        size = min(size_bytes, self._max_bytes)
+        if not self._free_requests or size > self._free_bytes or self._waiters:
+            return None
+        self._free_requests, self._free_bytes = self._free_requests - 1, self._free_bytes - size
+        return size
+
+    async def acquire(self, size_bytes: int) -> int:
+        """One more is under way on return; gives what to :meth:`give_back`."""
+        if (taken := self.try_acquire(size_bytes)) is not None:
+            return taken
+        size = min(size_bytes, self._max_bytes)
+        turn = size, Event()
+        self._waiters.append(turn)
+        try:
+            await turn[1].wait()
+        except BaseException:
+            if turn[1].is_set():
+                self.release(size)
+            else:
+                self._waiters.remove(turn)
+                self._wake_waiters()
+            raise
+        return size
+
+    def release(self, size: int) -> None:
+        """It has ended."""
+        self._free_requests, self._free_bytes = self._free_requests + 1, self._free_bytes + size
+        self._wake_waiters()
+
+    def _wake_waiters(self) -> None:
+        while self._waiters and self._free_requests and self._waiters[0][0] <= self._free_bytes:
+            size, turn = self._waiters.popleft()
+            self._free_requests, self._free_bytes = self._free_requests - 1, self._free_bytes - size
+            turn.set()

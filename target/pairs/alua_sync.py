@@ -1,0 +1,47 @@
+"""What two arrays tell each other of their target port groups: ports of both lead to a pair (SPC-4 6.37). [C]"""
+
+import logging
+from collections.abc import Callable
+
+from storage_model.errors import RemoteProtocolError
+from storage_model.protocol.link_frames import Frame, FrameType
+from storage_model.standards.scsi_target_port_groups import decode_target_port_groups, encode_target_port_groups
+from target.scsi.unit.alua import TargetPortGroups
+
+log = logging.getLogger("pairvol.pair")
+
+_MAX_PAYLOAD_BYTES = 4096
+"""Bytes; the groups that an array can have take a fifth of it."""
+
+
+class AluaSync:
+    """``own`` are told when the link opens and whenever a state changes; ``other`` are what the other array told last.
+
+    Over a loss of the link the latter stay as they were: whose numbers they are does not change by it.
+    """
+
+    def __init__(self, own: TargetPortGroups, other: TargetPortGroups, send: Callable[[Frame], None]) -> None:
+        self._local_groups = own
+        self._peer_groups = other
+        self._send = send
+        own.on_change = self.send_states
+
+    def send_states(self) -> None:
+        """Tell the other array, if the link is up. To be called when it has opened."""
+        self._send(Frame(FrameType.PORT_GROUPS, payload=encode_target_port_groups(self._local_groups.descriptors())))
+
+    def receive(self, frame: Frame) -> None:
+        """Raises RemoteProtocolError."""
+        try:
+            groups = decode_target_port_groups(bytes(frame.payload[:_MAX_PAYLOAD_BYTES]))
+        except ValueError as error:
+            raise RemoteProtocolError(str(error), 0) from None
+        before = self._peer_groups.numbers
+        self._peer_groups.replace({group.group: group.state for group in groups})
+        shared = [str(number) for number in self._local_groups.numbers if number in self._peer_groups]
+        if shared and self._peer_groups.numbers != before:
+            log.warning(
+                "both arrays have a portal group %s: hosts with paths to both cannot tell their access states apart."
+                " Give the groups of one array other tags (portal_groups.tag)",
+                ", ".join(shared),
+            )

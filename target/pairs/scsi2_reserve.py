@@ -1,0 +1,69 @@
+"""Who holds a stretched pair by RESERVE, and how that ends without a RELEASE: at both arrays (SPC-2 5.5.1). [C]
+
+The holder stands in the pair's table of persistent reservations, without a key. The array of its session frees the pair
+when that is over. Where that array is lost, the one that goes on does, for the first host that is kept out.
+"""
+
+import logging
+from asyncio import Task, create_task
+from contextlib import suppress
+from typing import Any
+
+from storage_model.nexus import ITNexus
+from storage_model.pair.record import PairRefused
+from storage_model.reservations.replicated import ReservationUpdate
+from storage_model.reservations.request import PrOutRequest, Scsi2Action
+from storage_model.volume import VolumeError
+from target.pairs.reservations import PairReservations
+from target.runtime.background_tasks import COMMIT_TIMEOUT_SECONDS, BackgroundTasks, WaitWithTimeout
+
+log = logging.getLogger("pairvol.pair")
+
+_NULL_NEXUS = ITNexus("", bytes(6))
+
+
+class ReserveHolder:
+    """Of one pair. Where nobody holds it by RESERVE this does nothing."""
+
+    def __init__(
+        self, name: str, reservations: PairReservations, tasks: BackgroundTasks, within: WaitWithTimeout[Any]
+    ) -> None:
+        self._name = name
+        self._reservations = reservations
+        self._tasks = tasks
+        self._wait_for = within
+        self._release_task: Task[None] | None = None
+
+    def release_if_orphaned(self) -> bool:
+        """True if the holder is lost: then the pair is about to be free."""
+        entry = self._reservations.record.scsi2_reserve_update
+        if entry is None or not self._reservations.is_holder_gone(entry):
+            return False
+        if self._release_task is None or self._release_task.done():
+            self._release_task = self._start_release(entry)
+        return True
+
+    async def wait_for_release(self) -> None:
+        """Returns when it is, or that takes too long."""
+        if self._release_task is not None:
+            await self._wait(self._release_task)
+
+    async def release(self, entry: ReservationUpdate) -> None:
+        """What ``entry`` reserved is free on return, unless that takes too long. A later RESERVE stays."""
+        await self._wait(self._start_release(entry))
+
+    def _start_release(self, entry: ReservationUpdate) -> Task[None]:
+        task = create_task(self._release(entry))
+        self._tasks.add(task)
+        return task
+
+    async def _wait(self, task: Task[None]) -> None:
+        with suppress(TimeoutError):
+            await self._wait_for(task, COMMIT_TIMEOUT_SECONDS)
+
+    async def _release(self, entry: ReservationUpdate) -> None:
+        order = PrOutRequest(_NULL_NEXUS, entry.number, Scsi2Action.END)
+        try:
+            await self._reservations.execute(order, lambda: False)
+        except (PairRefused, VolumeError) as error:  # tried again when the arrays have met, or for who is kept out
+            log.info("pair %s: still %s: %s", self._name, entry.state, error)

@@ -1,0 +1,301 @@
+"""The array at the other end of the remote-copy link, and the pairs that both have. [IO]"""
+
+import asyncio
+import logging
+import time
+import uuid
+from collections.abc import Collection, Iterator, Mapping
+
+from storage_model.pair.states import PairRole
+from storage_model.protocol.hello_frames import AdvertisedPair, Hello, decode_pairs
+from storage_model.protocol.link_frames import Answer, Frame, FrameType, HeartbeatFlag
+from target.configuration.credentials import LinkSecurity
+from target.configuration.remote_copy import RemoteCopyConfig
+from target.failover.self_fencing import SelfFencing
+from target.link.generation_exchange import GenerationExchange
+from target.link.heartbeat import HEARTBEAT_INTERVAL_SECONDS, Heartbeat
+from target.link.transport import LinkTransport
+from target.pairs.alua_sync import AluaSync
+from target.pairs.control import PairControl
+from target.pairs.group import PairGroup
+from target.remote_copy.replica import Replica
+from target.runtime.machine_identity import read_boot_id
+from target.scsi.unit.alua import TargetPortGroups
+from target.state.metadata_store import MetadataStore
+from target.witness.registers import KeyValueStore, NoWitness, WitnessRegisters
+
+log = logging.getLogger("pairvol.array")
+
+
+class Peer:
+    """``controls`` has this array's half of each pair, by the pair's name; ``ports`` are its own target port groups,
+    and ``other_ports`` what is known of the other array's."""
+
+    def __init__(
+        self,
+        serial: str,
+        config: RemoteCopyConfig,
+        store: MetadataStore,
+        security: LinkSecurity,
+        ports: TargetPortGroups,
+        other_ports: TargetPortGroups,
+        witness: KeyValueStore | None = None,
+    ) -> None:
+        self.controls: dict[str, PairControl] = {}
+        self._by_ldev: dict[int, PairControl] = {}
+        self._config = config
+        self._store = store
+        self._peer_identity = store.load_peer_identity(config.peer_serial)
+        self._peer_pairs: Mapping[str, AdvertisedPair] | None = None
+        """What it has; None while the link is down, or the pairs have yet to hear that it is up."""
+        self._handshake_task: asyncio.Task[None] | None = None
+        self.link = LinkTransport(
+            Hello(serial, config.peer_serial, (), identity=store.identity),
+            self._on_link_up,
+            self._on_link_down,
+            self._on_frame,
+            self._expected_identity,
+            write_now=self._try_apply_write,
+            late=self._on_write_stalled,
+            is_stretched=lambda ldev: ldev in self._by_ldev and self._by_ldev[ldev].replica.identity.is_stretched,
+            state_counts=lambda: self._generations.generation,
+            pairs=lambda: tuple(map(_describe_pair, self.controls.values())),
+            key=security.key,
+            tls=security.tls,
+        )
+        self._generations = GenerationExchange(store, (serial, config.peer_serial), self.link, asyncio.sleep)
+        self._alua_sync = AluaSync(ports, other_ports, self.link.send)
+        self._witness = WitnessRegisters(
+            witness or NoWitness(),
+            store,
+            (serial, config.peer_serial),
+            lambda: uuid.uuid4().hex,
+            asyncio.sleep,
+            self._confirm_epochs,
+        )
+        self._heartbeat = Heartbeat(time.monotonic)
+        self._monitor_tasks: tuple[asyncio.Task[None], ...] = ()
+        self._self_fencing = SelfFencing(self._generations, self.link, self.controls)
+
+    @property
+    def replicas(self) -> list[Replica]:
+        return [control.replica for control in self.controls.values()]
+
+    @property
+    def groups(self) -> list[PairGroup]:
+        return list({id(control.group): control.group for control in self.controls.values()}.values())
+
+    def list_problems(self) -> Iterator[str]:
+        """What keeps the halves here from theirs, or from their witness, in sentences for an operator."""
+        peer = self._config.peer_serial
+        if not self.link.is_up:
+            yield f"no link to array {peer}: {self.link.down_reason or 'it has not connected yet'}"
+        elif self._peer_pairs is not None and (missing := self.controls.keys() - self._peer_pairs.keys()):
+            spare = ", ".join(sorted(self._peer_pairs.keys() - self.controls.keys()))
+            instead = f", but {spare}: a pair has the same name at both arrays" if spare else ""
+            yield f"array {peer} has no pair {', '.join(sorted(missing))}{instead}"
+        yield from (f"{', '.join(group.replicas)}: {group.problem}" for group in self.groups if group.problem)
+        if self._witness.unusable_reason:
+            yield self._witness.unusable_reason
+        elif self._witness.is_usable and not self._witness.is_usable_by_peer and self.link.is_up:
+            yield f"array {peer} cannot use the witness: pairctl status says there why"
+
+    def find_group(self, name: str) -> PairGroup | None:
+        """The one that has the pairs of this consistency group, if there are any yet; None for a pair alone, ""."""
+        return next((control.group for control in self.controls.values() if name and control.group.name == name), None)
+
+    def add(self, control: PairControl) -> None:
+        """It is not offered before :meth:`offer`."""
+        self.controls[control.replica.identity.name] = self._by_ldev[control.replica.identity.ldev] = control
+
+    def remove(self, name: str) -> PairControl:
+        """Without a word to the other array; see :meth:`offer`."""
+        control = self.controls.pop(name)
+        del self._by_ldev[control.replica.identity.ldev]
+        return control
+
+    def advertise(self, changed: Collection[str]) -> None:
+        """These pairs have come, gone or changed here: the other array hears so, and those that are there meet anew."""
+        self.link.advertise_pairs(changed)
+        if self._peer_pairs is not None:
+            for group in self._groups_containing(changed):
+                group.on_link_up(self._peer_pairs)
+
+    def _groups_containing(self, pairs: Collection[str]) -> list[PairGroup]:
+        return [group for group in self.groups if not group.replicas.keys().isdisjoint(pairs)]
+
+    async def enable_failover(self) -> None:
+        """To be called when the groups that are new have all their pairs, and before these start.
+
+        What an array had in its page cache when it lost its power the other one still has.
+        """
+        lost_power = False
+        for group in self.groups:
+            if group.replicas.tiebreak is None and any(
+                replica.identity.is_stretched for replica in group.replicas.values()
+            ):
+                group.enable_failover(
+                    self._witness, self._heartbeat, asyncio.sleep, lambda: self._self_fencing.is_isolated
+                )
+                if not self._monitor_tasks:
+                    self._monitor_tasks = (
+                        asyncio.create_task(self._witness.poll_forever()),
+                        asyncio.create_task(self._heartbeat_loop()),
+                    )
+                    lost_power = self._store.record_startup(read_boot_id())
+                if lost_power:
+                    await group.replicas.self_fence(self._config.peer_serial)
+
+    async def _confirm_epochs(self) -> bool:
+        """See ``WitnessRegisters``."""
+        return self._peer_pairs is not None and all(
+            [await replica.confirm_epoch() for replica in self.replicas if replica.is_failover_ready]
+        )
+
+    async def _heartbeat_loop(self) -> None:
+        while True:
+            self._send_heartbeat()
+            for replica in self.replicas:
+                replica.watched_disk.tick()
+            self._self_fencing.tick()
+            await asyncio.sleep(HEARTBEAT_INTERVAL_SECONDS)
+
+    def _send_heartbeat(self, last: HeartbeatFlag = HeartbeatFlag.NONE) -> None:
+        # Else the other array may not know the frame, or is promised what it cannot hear.
+        if self._monitor_tasks and self.link.is_up:
+            beat, witness = self._heartbeat.next_sequence(), self._witness
+            flags = last | (HeartbeatFlag.WITNESS_REACHABLE if witness.is_usable else HeartbeatFlag.NONE)
+            self.link.send(
+                Frame(FrameType.HEARTBEAT, 0, 0, beat, self._heartbeat.last_received, witness.generation, flags)
+            )
+
+    async def start(self) -> None:
+        """Listen, or dial; raises UserError."""
+        await self.link.start(self._config.listen, self._config.peer)
+
+    async def stop(self) -> None:
+        """First what still needs the link, then the link, then what the pairs have under way."""
+        await self._generations.stop()
+        for task in self._monitor_tasks:
+            task.cancel()
+        await asyncio.gather(*(group.hand_over() for group in self.groups), return_exceptions=True)
+        if not any(replica.can_read_by_lease for replica in self.replicas):
+            self._send_heartbeat(HeartbeatFlag.SHUTTING_DOWN)
+        await self.link.stop()
+        for group in self.groups:
+            await group.stop()
+        for control in self.controls.values():
+            await control.stop()
+        if self._handshake_task is not None:
+            await asyncio.gather(self._handshake_task, return_exceptions=True)
+
+    def _expected_identity(self) -> str | None:
+        """What the other array must have: that of the one which the pairs here were made with."""
+        paired = any(replica.role is not PairRole.SMPL or replica.is_in_doubt for replica in self.replicas)
+        return self._peer_identity if paired else None
+
+    def _on_link_up(self, hello: Hello) -> None:
+        if hello.identity != self._peer_identity:
+            self._handshake_task = asyncio.create_task(self._connect_new_peer(hello))
+        elif turned_back := self._generations.detect_rollback(hello):
+            self._handshake_task = asyncio.create_task(self._connect_after_rollback(hello, turned_back))
+        else:
+            self._start_handshakes(hello)
+
+    async def _connect_new_peer(self, hello: Hello) -> None:
+        """Durable first: after a vote and a crash, another one by this serial number would pass for this one."""
+        await self._store.save_peer_identity(hello.serial, hello.identity)
+        self._generations.reset_peer()
+        self._peer_identity, self._handshake_task = hello.identity, None
+        self._start_handshakes(hello)
+
+    async def _connect_after_rollback(self, hello: Hello, serials: frozenset[str]) -> None:
+        """Durable first: at the next meeting the counts look right again."""
+        replicas = [replica for replica in self.replicas if replica.role is not PairRole.SMPL]
+        if replicas:
+            log.error(
+                "array %s came back with an earlier state (from a backup, or a snapshot of its machine): its halves of"
+                " %s serve nobody, and every region of them counts as different, until an operator names the good side"
+                " (pairctl status says how)",
+                " and array ".join(sorted(serials)),
+                ", ".join(replica.identity.name for replica in replicas),
+            )
+        for replica in replicas:
+            await replica.save_rolled_back(serials)
+        self._handshake_task = None
+        self._start_handshakes(hello)
+
+    def _start_handshakes(self, hello: Hello) -> None:
+        self._peer_pairs = {offer.name: offer for offer in hello.pairs}
+        for group in self.groups:
+            group.on_link_up(self._peer_pairs)
+        self._alua_sync.send_states()
+        self._send_heartbeat()
+        self._generations.on_link_up(hello)
+
+    async def _restart_handshakes(self, changed: Collection[str]) -> None:
+        """The other array has changed these pairs: to their groups the link was down, and is up."""
+        groups = self._groups_containing(changed)
+        controls = [control for control in self.controls.values() if control.group in groups]
+        await asyncio.gather(*(control.on_link_down("the other array has changed it") for control in controls))
+        self._handshake_task = None
+        if self._peer_pairs is not None:
+            for group in groups:
+                group.on_link_up(self._peer_pairs)
+
+    async def _on_link_down(self, reason: str) -> None:
+        if self._handshake_task is not None:  # the pairs hear of the link before they hear of its loss
+            await asyncio.wait([self._handshake_task])
+            self._handshake_task = None
+        self._peer_pairs = None
+        self._heartbeat.on_disconnected()
+        self._generations.on_link_down()
+        await asyncio.gather(*(control.on_link_down(reason) for control in self.controls.values()))
+
+    def _try_apply_write(self, frame: Frame) -> bool:
+        control = self._by_ldev.get(frame.pair)
+        return control is not None and control.pair.s_vol.try_apply_write(frame)
+
+    def _on_write_stalled(self, ldev: int) -> None:
+        if control := self._by_ldev.get(ldev):
+            control.pair.s_vol.on_write_stalled()
+
+    async def _on_frame(self, frame: Frame) -> None:
+        while self._handshake_task is not None:
+            await asyncio.shield(self._handshake_task)
+        if frame.type is FrameType.PORT_GROUPS:
+            self._alua_sync.receive(frame)
+        elif frame.type is FrameType.HEARTBEAT:
+            self._witness.on_peer_heartbeat(
+                frame.length_bytes, there=bool(frame.flags & HeartbeatFlag.WITNESS_REACHABLE)
+            )
+            self._heartbeat.last_received = frame.epoch
+            self._heartbeat.on_ack(frame.offset_bytes)
+            if frame.flags & HeartbeatFlag.SHUTTING_DOWN:
+                self._heartbeat.release_grant()
+        elif frame.type is FrameType.GENERATION:
+            await self._generations.receive(frame)
+        elif frame.type is FrameType.PAIRS:
+            offers, changed = decode_pairs(frame.payload)
+            self._peer_pairs = {offer.name: offer for offer in offers}
+            self._handshake_task = asyncio.create_task(self._restart_handshakes(changed))
+        elif control := self._by_ldev.get(frame.pair):
+            await control.receive(frame)
+        else:
+            self.link.send(Frame(FrameType.ANSWER, request=frame.request, flags=Answer.NO_SUCH_PAIR))
+
+
+def _describe_pair(control: PairControl) -> AdvertisedPair:
+    identity, volume = control.replica.identity, control.replica.volume
+    return AdvertisedPair(
+        identity.name,
+        identity.ldev,
+        volume.size_bytes,
+        volume.block_length,
+        identity.is_quorum,
+        control.group.name,
+        identity.fence,
+        identity.volume_id,
+        identity.is_stretched,
+        identity.uses_leases,
+    )

@@ -1,0 +1,128 @@
+"""What the disk of one half of a stretched pair cannot read, the other half has: hosts get it from there. [C]
+
+It is written anew where it could not be read, since most disks replace a bad block then. A disk that cannot write it
+either has failed, and the pair goes on without it.
+"""
+
+import logging
+from typing import Final
+
+from storage_model.pair.states import PairRole
+from storage_model.protocol.link_frames import MAX_READ_LENGTH, Answer, Frame, FrameType
+from storage_model.volume import Buffer, InTransition, VolumeError
+from target.link.interface import LinkDown
+from target.remote_copy.replica import Replica
+from target.remote_copy.write_batch import describe_mirror_failure
+
+log = logging.getLogger("pairvol.pair")
+
+_PAGE_OFFSET_MASK: Final = 4095
+"""What is not whole pages cannot be written without a read."""
+
+
+class ReadRepair:
+    """Of one half, while :attr:`Replica.is_active_active` holds."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._has_logged = False
+
+    async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
+        """What both halves have. At the P-VOL the caller keeps writes of these blocks out."""
+        replica, epoch = self._replica, self._replica.record.committed.epoch
+        try:
+            return await replica.watched_disk.read(offset_bytes, length_bytes)
+        except VolumeError as error:
+            fault = error
+        data = b"".join(
+            [
+                await self._read_from_peer(start, min(MAX_READ_LENGTH, offset_bytes + length_bytes - start), fault)
+                for start in range(offset_bytes, offset_bytes + length_bytes, MAX_READ_LENGTH)
+            ]
+        )
+        if not replica.watched_disk.is_stalled:
+            self._log(fault, offset_bytes, length_bytes)
+            await self._repair_local(epoch, offset_bytes, data)
+        return data
+
+    async def _read_from_peer(self, offset_bytes: int, length_bytes: int, fault: VolumeError) -> Buffer:
+        replica = self._replica
+        try:
+            reply = await replica.link.request(replica.make_frame(FrameType.READ, offset_bytes, length_bytes))
+        except LinkDown as error:
+            raise InTransition(f"{fault}; the other array: {error}") from None
+        if reply.flags == Answer.DONE and len(reply.payload) == length_bytes:
+            return reply.payload
+        if reply.flags == Answer.MEDIUM_FAILURE:
+            raise fault
+        raise InTransition(f"{fault}; the other array answers with {reply.answer_name}")
+
+    def _log(self, fault: VolumeError, offset_bytes: int, length_bytes: int) -> None:
+        log.log(
+            logging.DEBUG if self._has_logged else logging.ERROR,
+            "pair %s: the disk here cannot read %d bytes at %d (%s): hosts get the data of array %s. They are written"
+            " here anew; if the disk's own log (smartctl, dmesg) has more of it, replace the disk",
+            self._replica.identity.name,
+            length_bytes,
+            offset_bytes,
+            fault,
+            self._replica.identity.peer_serial,
+        )
+        self._has_logged = True
+
+    async def _repair_local(self, epoch: int, offset_bytes: int, data: Buffer) -> None:
+        """At the P-VOL; the blocks of an S-VOL were written anew by :meth:`answer`."""
+        replica = self._replica
+        if (
+            replica.role is not PairRole.P_VOL
+            or replica.host_gate.close_count
+            or not replica.is_active_active
+            or replica.record.committed.epoch != epoch
+        ):
+            return  # nobody waits for it, and it may be old by now
+        if (offset_bytes | len(data)) & _PAGE_OFFSET_MASK:
+            return
+        replica.host_gate.enter_nowait()
+        try:
+            await replica.watched_disk.write(offset_bytes, data)
+        except VolumeError as error:
+            await replica.handle_disk_error(error)
+        finally:
+            replica.host_gate.leave()
+
+    async def handle_read(self, frame: Frame) -> Frame:
+        """At the P-VOL: the answer to READ of an array whose disk cannot. Waits for no change of the pair."""
+        replica, offset, length = self._replica, frame.offset_bytes, frame.length_bytes
+        if (
+            replica.host_gate.close_count
+            or frame.epoch != replica.record.committed.epoch
+            or not replica.is_active_active
+            or replica.group.is_partitioned
+        ):
+            return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
+        if length > MAX_READ_LENGTH or offset + length > replica.volume.size_bytes:
+            return Frame(FrameType.ANSWER, flags=Answer.MEDIUM_FAILURE)
+        replica.host_gate.enter_nowait()
+        try:
+            held = await replica.range_lock.acquire_exclusive(offset, offset + length)
+            try:
+                data = await replica.watched_disk.read(offset, length)
+                if not (offset | length) & _PAGE_OFFSET_MASK:
+                    await self._repair_peer(offset, data)
+            finally:
+                replica.range_lock.release(held)
+        except VolumeError:
+            return Frame(FrameType.ANSWER, flags=Answer.MEDIUM_FAILURE)
+        finally:
+            replica.host_gate.leave()
+        return Frame(FrameType.ANSWER, payload=data)
+
+    async def _repair_peer(self, offset_bytes: int, data: Buffer) -> None:
+        replica = self._replica
+        try:
+            reply = await replica.link.request(replica.make_frame(FrameType.WRITE, offset_bytes, len(data), 0, data))
+        except LinkDown:
+            return  # its loss is dealt with elsewhere
+        if fault := describe_mirror_failure(reply):
+            replica.note_rejection(reply)
+            await replica.suspend(fault)

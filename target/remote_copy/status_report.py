@@ -1,0 +1,99 @@
+"""REPORT PAIR STATUS out of one half of a pair. [C]"""
+
+from typing import TypedDict
+
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.states import PairRole, PairState, Side
+from storage_model.pair.tiebreak import is_p_vol_arbiter
+from storage_model.protocol.pair_status import Arbiter, PairStatus, StatusFlag, VerifyState
+from target.remote_copy.replica import Replica
+
+
+class _ProgressFields(TypedDict, total=False):
+    """Fields of PairStatus."""
+
+    bytes_per_second: int
+    verify: VerifyState
+    verified_bytes: int
+    verify_differing_bytes: int
+    verify_busy_bytes: int
+
+
+def build_pair_status(replica: Replica) -> PairStatus:
+    """What REPORT PAIR STATUS answers."""
+    identity, decided = replica.identity, replica.record.committed
+    flags = StatusFlag.CONFIGURED
+    broken = replica.state is PairState.PSUE and not decided.superseded
+    for flag, holds in (
+        (StatusFlag.QUORUM, identity.is_quorum),
+        (StatusFlag.LINK_UP, replica.is_connected),
+        (StatusFlag.S_VOL_WRITABLE, decided.s_vol_writable),
+        (StatusFlag.IN_DOUBT, replica.is_in_doubt or replica.record.swap_in_doubt),
+        (StatusFlag.SUPERSEDED, decided.superseded == identity.serial),
+        (StatusFlag.PEER_SUPERSEDED, decided.superseded == identity.peer_serial),
+        (StatusFlag.SPLIT_BRAIN, replica.is_split_brain or replica.has_superseded_writes),
+        (StatusFlag.ROLLED_BACK, replica.is_rolled_back),
+        (StatusFlag.PEER_ROLLED_BACK, identity.peer_serial in replica.record.rolled_back),
+        (StatusFlag.P_VOL_INCONSISTENT, replica.record.inconsistent_side is Side.P_VOL),
+        (StatusFlag.S_VOL_INCONSISTENT, replica.record.inconsistent_side is Side.S_VOL),
+        (StatusFlag.DISK_FAILED, replica.state is PairState.PSUE and identity.serial in replica.record.disk_failed),
+        (
+            StatusFlag.PEER_DISK_FAILED,
+            replica.state is PairState.PSUE and identity.peer_serial in replica.record.disk_failed,
+        ),
+        (StatusFlag.STALE, broken and replica.record.is_stale(identity.serial)),
+        (StatusFlag.PEER_STALE, broken and replica.record.is_stale(identity.peer_serial)),
+    ):
+        if holds:
+            flags |= flag
+    regions = replica.dirty.bitmap.region_count
+    differing = 0 if replica.role is PairRole.SMPL else len(replica.dirty)
+    return PairStatus(
+        role=replica.role,
+        state=replica.state,
+        fence=identity.fence if replica.role is PairRole.SMPL else decided.effective_fence,
+        flags=flags,
+        copy_percent=100 if not differing else min(99, 100 * (regions - differing) // regions),
+        epoch=decided.epoch,
+        ldev=identity.ldev,
+        peer_ldev=replica.peer_pair.ldev if replica.peer_pair is not None else 0,
+        differing_bytes=min(differing * REGION_BYTES, replica.volume.size_bytes),
+        size_bytes=replica.volume.size_bytes,
+        serial=identity.serial,
+        peer_serial=identity.peer_serial,
+        owner_serial=decided.owner.serial if decided.owner else "",
+        owner=decided.owner.nexus if decided.owner else None,
+        pair_name=identity.name,
+        group_name=identity.group,
+        volume_name=identity.volume_name,
+        suspended_at=replica.record.suspended_at,
+        copy_rate=replica.throttle.bytes_per_second,
+        arbiter=_arbiter_kind(replica),
+        **_progress_fields(replica),
+    )
+
+
+def _arbiter_kind(replica: Replica) -> Arbiter:
+    if not replica.is_failover_ready:
+        return Arbiter.NONE
+    return Arbiter.P_VOL if is_p_vol_arbiter(replica.record.committed.arbiter) else Arbiter.WITNESS
+
+
+def _progress_fields(replica: Replica) -> _ProgressFields:
+    """Report the copy or the comparison under way, and what the last comparison found."""
+    verified, copied, now = replica.verify_progress, replica.copy_progress, replica.throttle.clock()
+    status = _ProgressFields(bytes_per_second=0)
+    if replica.state is PairState.COPY and copied is not None:
+        status["bytes_per_second"] = int(copied.speed.per_second(now))
+    if verified is None:
+        return status
+    if not verified.is_done:
+        status["verify"] = VerifyState.RUNNING
+        status["bytes_per_second"] = int(verified.speed.per_second(now))
+    else:
+        status["verify"] = VerifyState.BROKEN_OFF if verified.abort_reason else VerifyState.ENDED
+    size = replica.volume.size_bytes
+    status["verified_bytes"] = min(size, verified.compared * REGION_BYTES)
+    status["verify_differing_bytes"] = min(size, verified.differing * REGION_BYTES)
+    status["verify_busy_bytes"] = min(size, verified.busy * REGION_BYTES)
+    return status

@@ -1,0 +1,58 @@
+"""How a command ends that went wrong: CHECK CONDITION, and the sense data for each reason (SPC-4 4.5)."""
+
+from storage_model.errors import CheckCondition
+from storage_model.standards.scsi_cdb import OperationCode
+from storage_model.standards.scsi_sense import AscAscq, SenseKey, encode_sense, to_sense_data
+from storage_model.standards.scsi_task import ScsiStatus
+from storage_model.volume import (
+    InStandby,
+    InTransition,
+    MediumFailure,
+    NotReady,
+    ReplicationRefused,
+    SpaceExhausted,
+    VolumeError,
+)
+from target.scsi.commands.table import ROWS_BY_OPCODE
+from target.scsi.unit.command_row import CommandRow
+from target.scsi.unit.logical_unit import LogicalUnit
+from target.scsi.unit.task import ScsiTask, TaskOutcome
+
+_FLUSH_OPCODES = (OperationCode.SYNCHRONIZE_CACHE_10, OperationCode.SYNCHRONIZE_CACHE_16, OperationCode.START_STOP_UNIT)
+"""What fails in these is a write of earlier commands."""
+
+
+def map_volume_error(error: VolumeError, task: ScsiTask, lu: LogicalUnit) -> CheckCondition:
+    """What a command hears of a volume that could not do its part."""
+    match error:
+        case SpaceExhausted():
+            return CheckCondition(SenseKey.DATA_PROTECT, AscAscq.SPACE_ALLOCATION_FAILED_WRITE_PROTECT)
+        case ReplicationRefused():
+            return CheckCondition(SenseKey.DATA_PROTECT, AscAscq.WRITE_PROTECTED)
+        case InTransition():
+            transition = AscAscq.LOGICAL_UNIT_NOT_ACCESSIBLE_ASYMMETRIC_ACCESS_STATE_TRANSITION
+            return CheckCondition(SenseKey.NOT_READY, transition)
+        case InStandby():
+            return CheckCondition(SenseKey.NOT_READY, AscAscq.LOGICAL_UNIT_NOT_ACCESSIBLE_TARGET_PORT_IN_STANDBY_STATE)
+        case NotReady():
+            return CheckCondition(SenseKey.NOT_READY, AscAscq.LOGICAL_UNIT_NOT_READY_CAUSE_NOT_REPORTABLE)
+        case MediumFailure():
+            entry = ROWS_BY_OPCODE[task.cdb[0]]
+            writes = isinstance(entry, CommandRow) and (entry.writes or entry.operation_code in _FLUSH_OPCODES)
+            lu.error_counters.count(task.cdb[0], writes=writes)
+            return CheckCondition(
+                SenseKey.MEDIUM_ERROR,
+                AscAscq.WRITE_ERROR if writes else AscAscq.UNRECOVERED_READ_ERROR,
+                # The first block that could not be read or written, where that is known (SBC-3 4.18.1).
+                information=None if error.offset_bytes is None else error.offset_bytes // lu.block_length,
+            )
+        case _:
+            return CheckCondition(SenseKey.HARDWARE_ERROR, AscAscq.INTERNAL_TARGET_FAILURE)
+
+
+def build_check_condition(error: CheckCondition, lu: LogicalUnit | None) -> TaskOutcome:
+    """Where sense data is made, in the format that the control mode page asks for (SPC-4 7.5.8, D_SENSE)."""
+    return TaskOutcome(
+        ScsiStatus.CHECK_CONDITION,
+        sense=encode_sense(to_sense_data(error), descriptor_format=lu is not None and lu.uses_descriptor_sense),
+    )

@@ -1,0 +1,233 @@
+"""PAIR CONTROL IN and OUT: the vendor commands that a shim and ``pairctl`` speak (¶31, Figure 4). [C]
+
+An abnormal end is CHECK CONDITION with a sense code of its own per reason, see ``storage_model.pair.states.Refusal``.
+"""
+
+from dataclasses import replace
+from enum import Enum
+
+from storage_model.errors import CheckCondition, UserError
+from storage_model.fault import parse_faults
+from storage_model.nexus import ITNexus
+from storage_model.pair.record import PairRefused
+from storage_model.pair.request import PairRequest
+from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
+from storage_model.protocol.pair_cdb import (
+    PairControlOut,
+    PairIn,
+    PairOption,
+    PairOut,
+    decode_claim,
+    decode_copy_rate,
+    decode_pair_control_in,
+)
+from storage_model.protocol.pair_status import PairStatus, StatusFlag
+from storage_model.standards.scsi_sense import AscAscq, SenseKey
+from storage_model.volume import Buffer
+from target.scsi.commands.reserve import reservation_conflict
+from target.scsi.unit.command_context import CommandContext, invalid_field
+from target.scsi.unit.logical_unit import LogicalUnit, PairCoordinator
+from target.scsi.unit.task import TaskOutcome
+
+_VERBS = {
+    PairOut.CREATE: PairVerb.CREATE,
+    PairOut.SPLIT: PairVerb.SPLIT,
+    PairOut.RESYNC: PairVerb.RESYNC,
+    PairOut.SWAP_RESYNC: PairVerb.SWAP_RESYNC,
+    PairOut.DELETE: PairVerb.DELETE,
+    PairOut.TAKEOVER: PairVerb.TAKEOVER,
+}
+_ACTIONS_WITH_CLAIM = (PairOut.RESYNC, PairOut.SWAP_RESYNC, PairOut.TAKEOVER)
+_LOCAL_ACTIONS = (PairOut.VERIFY, PairOut.SET_COPY_RATE, PairOut.SET_FAULTS, PairOut.ACTIVATE)
+_RECOVERY_VERBS = {PairVerb.RESYNC: PairVerb.RECOVER, PairVerb.SWAP_RESYNC: PairVerb.SWAP_RECOVER}
+
+
+async def pair_control_in(context: CommandContext) -> TaskOutcome:
+    """REPORT PAIR STATUS: 113 of Figure 5; and REPORT ARRAY."""
+    action, allocation_length = decode_pair_control_in(context.cdb)
+    if action is PairIn.REPORT_ARRAY:
+        return context.data_in(context.server.build_report(context.task.nexus).encode(), allocation_length)
+    pair = context.lu.pair
+    status = pair.status() if pair is not None else _unpaired_status(context.lu)
+    status = replace(status, stale_lun_sessions=min(len(context.lu.stale_nexuses), 0xFFFF))
+    return context.data_in(status.encode(), allocation_length)
+
+
+async def pair_control_out(context: CommandContext) -> TaskOutcome:
+    """The verbs; 114 and 115 of Figure 5 when they carry a claim."""
+    command = PairControlOut.decode(context.cdb)
+    lu = context.lu
+    if context.server.is_read_only(context.task.nexus):
+        # A pair's verbs replace what is on the volume; who may not write may not do that either.
+        raise CheckCondition(SenseKey.DATA_PROTECT, AscAscq.WRITE_PROTECTED)
+    if command.service_action in _LOCAL_ACTIONS:
+        return await _execute_local_action(context, command)
+    claim = None
+    if command.parameter_list_length:
+        claim = decode_claim(context.parameter_list(command.parameter_list_length))
+    if command.service_action is PairOut.WITHDRAW:
+        await _withdraw(lu, claim)
+        return TaskOutcome(transfer_length_bytes=command.parameter_list_length)
+    if lu.pair is None:
+        raise _map_refusal(Refusal.NOT_CONFIGURED)
+    request = _build_request(command, claim, lu.pair.serial)
+    if request.group:
+        _check_group_visible(context, lu.pair)
+    hold = _ClaimReservation.UNCHANGED if claim is None else await _reserve_for_claim(lu, claim)
+    if hold is _ClaimReservation.CONFLICT:
+        return reservation_conflict(context)
+    try:
+        await lu.pair.request(request)
+    except PairRefused as refused:
+        taken = request.verb is PairVerb.TAKEOVER and hold is _ClaimReservation.ACQUIRED
+        if claim is not None and taken and lu.reservation.holder is claim:
+            # Nobody would give it back. Of a RESERVE that has come since, the holder is another object; a RESYNC's
+            # claim stands for its host's RESERVE, and WITHDRAW gives that back.
+            lu.reservation.drop(claim)
+        raise _map_refusal(refused.refusal) from None
+    if claim is not None and lu.io_stats is not None:
+        lu.io_stats.claims_won += 1
+    # Who asked for the change needs no unit attention (SPC-4 5.15.2.7).
+    lu.unit_attentions.clear(context.task.nexus, AscAscq.ASYMMETRIC_ACCESS_STATE_CHANGED)
+    return TaskOutcome(transfer_length_bytes=command.parameter_list_length)
+
+
+def _check_group_visible(context: CommandContext, pair: PairCoordinator) -> None:
+    """Who asks for the whole group must see all of it: nobody changes a unit that is hidden from him.
+
+    A claim without the option still takes the group along: that is what a quorum volume is configured for.
+    """
+    group = pair.group_name
+    for unit in context.server.hidden_units(context.task.nexus):
+        if unit.pair is not None and unit.pair.group_name == group:
+            raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS)
+
+
+async def _execute_local_action(context: CommandContext, command: PairControlOut) -> TaskOutcome:
+    """VERIFY, SET COPY RATE, SET FAULTS and ACTIVATE: nothing that both arrays would have to agree upon."""
+    if command.options or command.fence is not None:
+        raise invalid_field(2 if command.options else 3)
+    if command.expected_epoch:
+        raise invalid_field(4)
+    pair = context.lu.pair
+    length = command.parameter_list_length
+    if command.service_action is PairOut.SET_FAULTS:
+        _set_faults(context, context.parameter_list(length) if length else b"")
+    elif command.service_action is PairOut.ACTIVATE:
+        if length:
+            raise invalid_field(10)
+        if context.lu.gateway is None:
+            raise _map_refusal(Refusal.NOT_CONFIGURED)
+        await context.lu.gateway.activate(context.task.nexus.target_port)
+    elif command.service_action is PairOut.VERIFY:
+        if length:
+            raise invalid_field(10)
+        if pair is None:
+            raise _map_refusal(Refusal.NOT_CONFIGURED)
+        try:
+            pair.verify()
+        except PairRefused as refused:
+            raise _map_refusal(refused.refusal) from None
+    else:
+        rate = decode_copy_rate(context.parameter_list(length) if length else b"")
+        if pair is None:
+            raise _map_refusal(Refusal.NOT_CONFIGURED)
+        pair.set_copy_rate(rate)
+    return TaskOutcome(transfer_length_bytes=length)
+
+
+def _set_faults(context: CommandContext, parameter_list: Buffer) -> None:
+    call_later = context.server.fault_timer
+    if call_later is None:
+        raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS)
+    try:
+        faults = parse_faults(bytes(parameter_list).decode(), "")
+    except (UserError, UnicodeDecodeError):
+        invalid = AscAscq.INVALID_FIELD_IN_PARAMETER_LIST
+        raise CheckCondition(SenseKey.ILLEGAL_REQUEST, invalid, field_pointer=0, in_parameter_list=True) from None
+    context.lu.set_faults(faults, call_later)
+
+
+async def _withdraw(lu: LogicalUnit, claim: ITNexus | None) -> None:
+    """116 of Figure 5: the loser's local reservation is given back, and its claim with it."""
+    if claim is None:
+        raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.PARAMETER_LIST_LENGTH_ERROR)  # it is about a claim
+    lu.reservation.drop(claim)
+    if lu.io_stats is not None:
+        lu.io_stats.claims_withdrawn += 1
+    if lu.pair is not None:
+        await lu.pair.withdraw(claim)
+
+
+class _ClaimReservation(Enum):
+    """How the unit comes to be reserved for a claimant."""
+
+    CONFLICT = "another nexus holds it"
+    UNCHANGED = "it was, or nothing can be held"
+    ACQUIRED = "by the claim"
+
+
+async def _reserve_for_claim(lu: LogicalUnit, claim: ITNexus) -> _ClaimReservation:
+    """The claimant's RESERVE was GOOD here (112), unless another nexus holds the unit by now.
+
+    The WITHDRAW of an older attempt may have come late, after that RESERVE, and have given back what is still wanted:
+    a host that is told GOOD must find the unit reserved. What the claimant's own session sends later comes after this.
+    """
+    if claim not in lu.unit_attentions.nexuses:
+        return (
+            _ClaimReservation.UNCHANGED
+        )  # not logged in: nothing could be held for it, and nobody would ever give it back
+    async with lu.aptpl.lock:
+        held = lu.reservation.holder == claim
+        if not lu.reservation.reserve(claim):
+            return _ClaimReservation.CONFLICT
+        return _ClaimReservation.UNCHANGED if held else _ClaimReservation.ACQUIRED
+
+
+def _build_request(command: PairControlOut, claim: ITNexus | None, serial: str) -> PairRequest:
+    if claim is not None and command.service_action not in _ACTIONS_WITH_CLAIM:
+        raise invalid_field(10)
+    verb = _VERBS[command.service_action]
+    if command.good_side is not Side.NONE:
+        if verb not in _RECOVERY_VERBS:
+            raise invalid_field(2)
+        verb = _RECOVERY_VERBS[verb]
+    return PairRequest(
+        verb,
+        serial,
+        command.expected_epoch,
+        claim,
+        command.fence,
+        command.good_side,
+        s_vol_writable=PairOption.S_VOL_WRITABLE in command.options,
+        remote_p_vol=PairOption.REMOTE_P_VOL in command.options,
+        no_copy=PairOption.NO_COPY in command.options,
+        force=PairOption.FORCE in command.options,
+        group=PairOption.GROUP in command.options,
+    )
+
+
+def _map_refusal(refusal: Refusal) -> CheckCondition:
+    return CheckCondition(refusal.sense_key, refusal.asc_ascq)
+
+
+def _unpaired_status(lu: LogicalUnit) -> PairStatus:
+    return PairStatus(
+        role=PairRole.SMPL,
+        state=PairState.SMPL,
+        fence=FenceLevel.NEVER,
+        flags=StatusFlag.NONE,
+        copy_percent=100,
+        epoch=0,
+        ldev=0,
+        peer_ldev=0,
+        differing_bytes=0,
+        size_bytes=lu.volume.size_bytes,
+        serial="",
+        peer_serial="",
+        owner_serial="",
+        owner=None,
+        pair_name="",
+        group_name="",
+        volume_name="",
+    )

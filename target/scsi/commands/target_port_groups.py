@@ -1,0 +1,67 @@
+"""REPORT TARGET PORT GROUPS and SET TARGET PORT GROUPS (SPC-4 6.37, 6.45). [C]"""
+
+from storage_model.errors import CheckCondition
+from storage_model.standards.scsi_sense import AscAscq, SenseKey
+from storage_model.standards.scsi_target_port_groups import (
+    EXTENDED_HEADER,
+    SET_DESCRIPTOR_LENGTH,
+    SET_HEADER_LENGTH,
+    SETTABLE_STATES,
+    AccessState,
+    decode_set_descriptors,
+    encode_target_port_groups,
+)
+from target.scsi.unit.alua import merge_gateway_groups, merge_pair_groups
+from target.scsi.unit.command_context import CommandContext, invalid_field, invalid_parameter
+from target.scsi.unit.logical_unit import GatewayCoordinator
+from target.scsi.unit.task import TaskOutcome
+
+
+async def report_target_port_groups(context: CommandContext) -> TaskOutcome:
+    """Every group of the target, whatever state it is in, in the header format that the CDB asks for."""
+    cdb, server, pair = context.cdb, context.server, context.lu.pair
+    extended = cdb[1] >> 5 == EXTENDED_HEADER
+    groups = server.port_groups.descriptors()
+    if pair is not None:
+        states = pair.access_states(server.is_local_host(context.task.nexus))
+        groups = merge_pair_groups(server.port_groups, server.peer_port_groups, *states)
+    elif context.lu.gateway is not None:
+        groups = merge_gateway_groups(server.port_groups, context.lu.gateway.group_states())
+    data = encode_target_port_groups(groups, extended_header=extended)
+    return context.data_in(data, int.from_bytes(cdb[6:10], "big"))
+
+
+async def set_target_port_groups(context: CommandContext) -> TaskOutcome:
+    """Explicit asymmetric access: all descriptors are checked before the first one changes anything."""
+    length = int.from_bytes(context.cdb[6:10], "big")
+    if not length:
+        return TaskOutcome()
+    if length < SET_HEADER_LENGTH or (length - SET_HEADER_LENGTH) % SET_DESCRIPTOR_LENGTH:
+        raise invalid_field(6)
+    gateway = context.lu.gateway
+    groups = context.server.port_groups if gateway is None else gateway.group_states()
+    if length > SET_HEADER_LENGTH + len(groups) * SET_DESCRIPTOR_LENGTH:
+        raise invalid_field(6)  # more descriptors than groups: at least one would be there twice
+    states: dict[int, AccessState] = {}
+    for number, (group, state) in enumerate(decode_set_descriptors(bytes(context.parameter_list(length)))):
+        offset = SET_HEADER_LENGTH + number * SET_DESCRIPTOR_LENGTH
+        if state not in SETTABLE_STATES:  # offline and transitioning are no states to ask for (SPC-4 table 351)
+            raise invalid_parameter(offset)
+        if group not in groups or group in states:
+            raise invalid_parameter(offset + 2)
+        states[group] = AccessState(state)
+    if gateway is None:
+        context.server.set_access_states(states, by=context.task.nexus)
+    else:
+        await _switch_gateway(context, gateway, states)
+    return TaskOutcome(transfer_length_bytes=length)
+
+
+async def _switch_gateway(context: CommandContext, gateway: GatewayCoordinator, states: dict[int, AccessState]) -> None:
+    """Of a unit's gateways one is active, and so the others stand by. The array's other units stay as they are."""
+    if context.server.is_read_only(context.task.nexus):
+        raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS)
+    active = [group for group, state in states.items() if state is AccessState.ACTIVE_OPTIMIZED]
+    if len(active) != 1:
+        raise invalid_parameter(SET_HEADER_LENGTH)
+    await gateway.activate(active[0])

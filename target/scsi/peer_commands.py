@@ -1,0 +1,122 @@
+"""The logical unit of a pair's half, as hosts at the other array change it. [C]"""
+
+from collections.abc import Sequence
+from functools import cached_property
+
+from storage_model.nexus import ITNexus
+from storage_model.protocol.forward_frames import ForwardedCommand, ForwardedOutcome
+from storage_model.protocol.unit_frames import UnitParameters
+from storage_model.standards.scsi_mode import MODE_PAGES, ModePageLayout
+from storage_model.standards.scsi_sense import AscAscq
+from storage_model.standards.scsi_task import ScsiStatus
+from target.runtime.completion import Completion
+from target.scsi.device_server import DeviceServer
+from target.scsi.unit.logical_unit import LogicalUnit
+from target.scsi.unit.task import ScsiTask, TaskOutcome
+from target.scsi.unit.task_set import abort
+
+_PEER_NEXUS = ITNexus("iqn.2026-11.org.pairvol:other-array", bytes(6), 0)
+"""Whose command it is, and whether he may, is the other array's business."""
+_GOOD_OUTCOME = ForwardedOutcome(ScsiStatus.GOOD)
+
+
+class PeerCommands:
+    """Implements ``SharedUnit`` and ``ForwardingUnit``.
+
+    A unit of a pair is not removable: it has no medium that could be ejected.
+    """
+
+    def __init__(self, server: DeviceServer, lu: LogicalUnit) -> None:
+        self._server = server
+        self._lu = lu
+
+    def parameters(self) -> UnitParameters:
+        """All of them, as they are."""
+        lu = self._lu
+        return UnitParameters({int(code): bytes(page) for code, page in lu.mode_pages.items()}, lu.is_started)
+
+    def set_parameters(self, parameters: UnitParameters, *, tell: bool) -> None:
+        """Only what MODE SELECT may change; a page that is not known here, of a later version, is passed over."""
+        lu = self._lu
+        if parameters.is_started is not None:
+            lu.is_started = parameters.is_started
+        pages: dict[int, bytearray] = {
+            layout.page: _merge_changeable_bits(layout, parameters.pages[layout.page])
+            for layout in MODE_PAGES
+            if len(parameters.pages.get(layout.page, b"")) == len(layout.default)
+        }
+        if any(lu.mode_pages[code] != page for code, page in pages.items()):
+            lu.mode_pages.update(pages)
+            lu.apply_mode_pages()
+            if tell:
+                lu.unit_attentions.establish(AscAscq.MODE_PARAMETERS_CHANGED)
+
+    async def execute(self, command: ForwardedCommand) -> ForwardedOutcome:
+        """See ``ForwardingUnit``."""
+        return _to_forwarded_outcome(await self._server.execute_forwarded(self._lu, _build_task(self._lu.lun, command)))
+
+    @property
+    def is_fast_path_eligible(self) -> bool:
+        """See ``ForwardingUnit``."""
+        unit = self._server.fast_path_unit(_PEER_NEXUS, self._lu.lun)
+        return unit is not None and unit.is_writable and unit.mirror_batch is not None
+
+    def track_write(self, soon: Completion[None], command: ForwardedCommand) -> Completion[ForwardedOutcome]:
+        """See ``ForwardingUnit``."""
+        run = _ForwardedBatch(self._lu.lun, command)
+        self._server.add_batch(self._lu, run, soon)
+        return run.outcome
+
+    def abort_forwarded(self) -> None:
+        """See ``ForwardingUnit``."""
+        abort(self._lu.tasks.find_by_nexus(_PEER_NEXUS))
+
+    async def reset(self, condition: AscAscq) -> None:
+        """Commands that still wait for their data end as well: no transport has handed them over."""
+        self._server.abort_in_transports(self._lu.unit_attentions.nexuses, self._lu.lun)
+        await self._server.reset(self._lu, condition)
+
+
+class _ForwardedBatch:
+    """Implements ``TaskBatch`` for one write, whose ``outcome`` the other array awaits."""
+
+    is_split = False
+
+    def __init__(self, lun: int, command: ForwardedCommand) -> None:
+        self._lun = lun
+        self._command = command
+        self.outcome: Completion[ForwardedOutcome] = Completion()
+
+    def __len__(self) -> int:
+        return 1
+
+    @cached_property
+    def tasks(self) -> Sequence[ScsiTask]:
+        self.is_split = True
+        return (_build_task(self._lun, self._command),)
+
+    def complete_all(self) -> None:
+        self.outcome.complete(_GOOD_OUTCOME)
+
+    def retry_individually(self) -> None:
+        raise AssertionError("the P-VOL's array has nobody else to ask")
+
+    def complete_each(self, outcomes: Sequence[TaskOutcome | Exception | None]) -> None:
+        (outcome,) = outcomes
+        self.outcome.complete(
+            _to_forwarded_outcome(outcome) if isinstance(outcome, TaskOutcome) else outcome or _GOOD_OUTCOME
+        )
+
+
+def _build_task(lun: int, command: ForwardedCommand) -> ScsiTask:
+    return ScsiTask(_PEER_NEXUS, lun, 0, command.cdb, command.data_out, command.data_in_length)
+
+
+def _to_forwarded_outcome(outcome: TaskOutcome) -> ForwardedOutcome:
+    return ForwardedOutcome(outcome.status, outcome.sense, outcome.data_in, outcome.transfer_length_bytes)
+
+
+def _merge_changeable_bits(layout: ModePageLayout, page: bytes) -> bytearray:
+    header = layout.header_length
+    bits = zip(layout.default[header:], layout.changeable[header:], page[header:], strict=True)
+    return bytearray(layout.default[:header]) + bytes(default & ~mask | told & mask for default, mask, told in bits)

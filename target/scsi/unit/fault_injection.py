@@ -1,0 +1,152 @@
+"""Faults on demand in the way of a unit's commands, for those who test initiators. [C]
+
+FAIL and FULL are met by a filter over the unit's volume, which knows every block that a command touches; BUSY and DELAY
+by the command itself. Without faults a unit has neither.
+"""
+
+from asyncio import Event
+from collections.abc import Callable, Iterable, Sequence
+from typing import Protocol
+
+from storage_model.errors import CheckCondition
+from storage_model.fault import Access, Fault, FaultKind
+from storage_model.standards.scsi_sense import AscAscq, SenseKey
+from storage_model.standards.scsi_task import ScsiStatus
+from storage_model.volume import AtomicVolume, Buffer, EncryptingVolume, Extent, MediumFailure, SpaceExhausted, Volume
+from target.scsi.unit.task import ScsiTask, TaskOutcome
+
+
+class Timer(Protocol):
+    """As ``asyncio.TimerHandle``."""
+
+    def cancel(self) -> None: ...
+
+
+CallLater = Callable[[float, Callable[[], None]], Timer]
+"""``loop.call_later``."""
+
+
+class FaultInjector:
+    """Those of one unit, in the order in which they are met. ``none_left`` is called after the last one has ended."""
+
+    def __init__(self, faults: Iterable[Fault], call_later: CallLater, none_left: Callable[[], None]) -> None:
+        self.active = list(faults)
+        self._call_later = call_later
+        self._on_exhausted = none_left
+
+    def wrap(self, volume: Volume) -> Volume:
+        """The same volume, with faults that its commands meet. It offers whatever else ``volume`` does."""
+        if isinstance(volume, EncryptingVolume):
+            return _FaultyKeyedVolume(volume, self)
+        return _FaultyAtomicVolume(volume, self) if isinstance(volume, AtomicVolume) else _FaultyVolume(volume, self)
+
+    async def inject_delay_or_busy(self, task: ScsiTask, *, writes: bool) -> TaskOutcome | None:
+        """Before a command is carried out. An outcome: it ends here. Raises CheckCondition where it was aborted."""
+        access = Access.WRITE if writes else Access.READ
+        for fault in [each for each in self.active if each.kind is FaultKind.DELAY and each.applies_to(access)]:
+            self._consume(fault)
+            await self._delay(task, fault.seconds)
+        busy = next((each for each in self.active if each.kind is FaultKind.BUSY and each.applies_to(access)), None)
+        if busy is None:
+            return None
+        self._consume(busy)
+        return TaskOutcome(ScsiStatus.BUSY)
+
+    async def _delay(self, task: ScsiTask, seconds: float) -> None:
+        over = Event()
+        timer, task.on_abort = self._call_later(seconds, over.set), over.set
+        try:
+            await over.wait()
+        finally:
+            timer.cancel()
+            task.on_abort = None
+        if task.is_aborted:
+            raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)  # not sent: it was aborted
+
+    def inject_error(self, access: Access, lba: int, blocks: int, block_length: int) -> None:
+        """Raises what a command hears that does so with these blocks."""
+        for fault in self.active:
+            if fault.kind in (FaultKind.FAIL, FaultKind.FULL) and fault.applies_to(access):
+                first = fault.first_block(lba, blocks)
+                if first is None:
+                    continue
+                self._consume(fault)
+                if fault.kind is FaultKind.FULL:
+                    raise SpaceExhausted("a fault on demand")
+                where = None if access is Access.FLUSH else first
+                if fault.sense is not None:
+                    raise CheckCondition(*fault.sense, information=where)
+                offset_bytes = None if where is None else where * block_length
+                raise MediumFailure("a fault on demand", offset_bytes=offset_bytes)
+
+    def _consume(self, fault: Fault) -> None:
+        """Replaced where it stood: the one that is met first stays first."""
+        place = next((at for at, each in enumerate(self.active) if each is fault), None)
+        if place is not None:  # else it was taken away meanwhile
+            rest = fault.consume_one()
+            self.active[place : place + 1] = [] if rest is None else [rest]
+            if not self.active:
+                self._on_exhausted()
+
+
+class _FaultyVolume:
+    """Implements ``Volume``. Nothing can be done at once with it, so that all commands come this way."""
+
+    def __init__(self, volume: Volume, faults: FaultInjector) -> None:
+        self._volume = volume
+        self._faults = faults
+
+    @property
+    def size_bytes(self) -> int:
+        return self._volume.size_bytes
+
+    @property
+    def block_length(self) -> int:
+        return self._volume.block_length
+
+    def _check(self, access: Access, offset_bytes: int, length_bytes: int) -> None:
+        block_length = self._volume.block_length
+        self._faults.inject_error(access, offset_bytes // block_length, -(-length_bytes // block_length), block_length)
+
+    async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
+        self._check(Access.READ, offset_bytes, length_bytes)
+        return await self._volume.read(offset_bytes, length_bytes)
+
+    async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
+        self._check(Access.WRITE, offset_bytes, len(data))
+        await self._volume.write(offset_bytes, data, fua=fua)
+
+    async def flush(self) -> None:
+        self._check(Access.FLUSH, 0, 1)
+        await self._volume.flush()
+
+    async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
+        self._check(Access.WRITE, offset_bytes, length_bytes)
+        await self._volume.unmap(offset_bytes, length_bytes)
+
+    async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
+        return await self._volume.block_status(offset_bytes, length_bytes)
+
+    async def close(self) -> None:
+        await self._volume.close()
+
+
+class _FaultyAtomicVolume(_FaultyVolume):
+    """Implements ``AtomicVolume``, too."""
+
+    async def write_atomic(self, offset_bytes: int, data: Buffer) -> None:
+        self._check(Access.WRITE, offset_bytes, len(data))
+        assert isinstance(self._volume, AtomicVolume)
+        await self._volume.write_atomic(offset_bytes, data)
+
+    async def erase_atomic_journal(self) -> None:
+        assert isinstance(self._volume, AtomicVolume)
+        await self._volume.erase_atomic_journal()
+
+
+class _FaultyKeyedVolume(_FaultyAtomicVolume):
+    """Implements ``EncryptingVolume``, too."""
+
+    async def replace_key(self) -> None:
+        assert isinstance(self._volume, EncryptingVolume)
+        await self._volume.replace_key()

@@ -1,0 +1,216 @@
+"""One run: hosts at both arrays, one fault after the other, then everything is whole again, and checked."""
+
+import asyncio
+import itertools
+import os
+import signal
+import sqlite3
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import closing
+from dataclasses import dataclass, field
+from pathlib import Path
+from random import Random
+
+from storage_model.pair.states import PairState
+from storage_model.protocol.pair_status import Arbiter, StatusFlag
+from target.failover.tiebreak import P_VOL_HEAD_START_SECONDS, STARTUP_GRACE_SECONDS
+from target.link.proxy import CutMode
+from tests.chaos.stretched import pausable_array
+from tests.chaos.stretched.history import Operation, around, first_impossible
+from tests.chaos.stretched.hosts import BLOCKS, Host
+from tests.chaos.stretched.witness import WitnessProcess
+from tests.support.eventually import eventually
+from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays, PairSpec
+
+HOSTS_PER_SITE = 5
+HEALING_SECONDS = 40.0
+_CALM_SECONDS = 0.5
+"""Between two faults."""
+
+
+@dataclass
+class Report:
+    """``silences``: by fault, for how long no host at either array was told GOOD, seconds."""
+
+    commands: int = 0
+    silences: list[tuple[str, float]] = field(default_factory=list)
+    violations: list[str] = field(default_factory=list)
+
+
+class Campaign:
+    """``seconds`` is how long each fault lasts; ``leased``: reads rely on leases."""
+
+    def __init__(
+        self, directory: Path, witness: WitnessProcess, random: Random, say: Callable[[str], None], *, leased: bool
+    ) -> None:
+        self._directory = directory
+        self._leased = leased
+        self._random = random
+        self._say = say
+        self.witness = witness
+        self.arrays: PairOfArrays
+        self.histories: list[list[Operation]] = [[] for _ in range(BLOCKS)]
+        self.hosts: list[Host] = []
+        self.faults: dict[str, Callable[[float], Awaitable[None]]] = {
+            "link cut": lambda seconds: self._link(CutMode.RESET, seconds),
+            "link silent": lambda seconds: self._link(CutMode.SILENT, seconds),
+            "array A killed": lambda seconds: self._killed(self.arrays.a, seconds),
+            "array B killed": lambda seconds: self._killed(self.arrays.b, seconds),
+            "array A frozen": lambda seconds: self._frozen(self.arrays.a, seconds),
+            "array B frozen": lambda seconds: self._frozen(self.arrays.b, seconds),
+            "machine A paused": lambda seconds: self._paused(self.arrays.a, seconds),
+            "machine B paused": lambda seconds: self._paused(self.arrays.b, seconds),
+            "array A lost power": lambda seconds: self._dark(self.arrays.a, seconds),
+            "array B lost power": lambda seconds: self._dark(self.arrays.b, seconds),
+            "array A stopped": lambda seconds: self._stopped(self.arrays.a, seconds),
+            "witness killed": self._witness_killed,
+            "witness lost for A": lambda seconds: self._path_cut(0, seconds),
+            "witness lost, then the link": self._witness_then_link,
+            "witness restored behind the loser": self._witness_restored,
+        }
+        self.bearable = [fault for fault in self.faults if not (leased and fault.endswith("paused"))]
+        """Leases are not for machines that are paused: who asks for both is shown stale reads."""
+
+    async def start(self) -> None:
+        """Until the pair mirrors, and has its arbiter."""
+        await self.witness.start()
+        await self.witness.back_up()
+        spec = PairSpec("data0", size="1MiB", stretched=True, leased=self._leased)
+        self.arrays = PairOfArrays(self._directory, (spec,), witnesses=self.witness.urls)
+        await self.arrays.start(pausable_array.__name__)
+        await self.arrays.create()
+        await self.whole()
+
+    async def whole(self) -> None:
+        """Returns when the pair mirrors again, and the witness is its arbiter."""
+        await self._arbiter_is(Arbiter.WITNESS)
+
+    async def _arbiter_is(self, arbiter: Arbiter) -> None:
+        async def agreed() -> bool:
+            statuses = [await array.status(0) for array in (self.arrays.a, self.arrays.b)]
+            return all(status.arbiter is arbiter and StatusFlag.LINK_UP in status.flags for status in statuses)
+
+        await eventually(agreed, within=HEALING_SECONDS, what=f"both mirror, and the arbiter is {arbiter.name}")
+
+    async def run(self, faults: list[str], seconds: float) -> Report:
+        """One after the other, each for about so long."""
+        report, numbers = Report(), itertools.count(1)
+        sites = {"a": self.arrays.a, "b": self.arrays.b}
+        self.hosts = [
+            Host(f"host-{site}{number}", array, Random(self._random.random()), numbers, self.histories)
+            for site, array in sites.items()
+            for number in range(HOSTS_PER_SITE)
+        ]
+        tasks = [asyncio.create_task(host.run()) for host in self.hosts]
+        try:
+            for fault in faults:
+                await asyncio.sleep(_CALM_SECONDS)
+                began = time.monotonic()
+                await self.faults[fault](seconds * (0.5 + self._random.random()))
+                await self.whole()
+                silence = self._silence(began)
+                report.silences.append((fault, silence))
+                self._say(f"{fault}: {silence:.2f} s without an answer, whole after {time.monotonic() - began:.1f} s")
+            await asyncio.sleep(_CALM_SECONDS)
+        finally:
+            for task in tasks:
+                task.cancel()
+            ended = await asyncio.gather(*tasks, return_exceptions=True)
+            for host in self.hosts:
+                host.close()
+        report.violations += [repr(error) for error in ended if not isinstance(error, asyncio.CancelledError)]
+        await self._check(report)
+        return report
+
+    async def _check(self, report: Report) -> None:
+        report.commands = sum(map(len, self.histories))
+        for lba, history in enumerate(self.histories):
+            if wrong := first_impossible(history):
+                lines = "\n  ".join(map(str, around(history, wrong)))
+                report.violations.append(f"block {lba}: impossible: {wrong}; before it:\n  {lines}")
+        await eventually(self.arrays.equal, within=10, what="equal copies")
+
+    def _silence(self, since: float) -> float:
+        """The longest time since then in which no host was answered."""
+        ends = sorted(end for host in self.hosts for end in host.good if end >= since)
+        return max((after - before for before, after in itertools.pairwise([since, *ends])), default=0.0)
+
+    # ---------------------------------------------------------------------------------------------------------- faults
+
+    async def _link(self, how: CutMode, seconds: float) -> None:
+        self.arrays.cable.cut(how)
+        await asyncio.sleep(seconds)
+        self.arrays.cable.restore()
+
+    async def _killed(self, array: ArrayUnderTest, seconds: float) -> None:
+        await array.kill()
+        await asyncio.sleep(seconds)
+        await array.start()
+
+    async def _dark(self, array: ArrayUnderTest, seconds: float) -> None:
+        """Its last writes are gone, and it finds that its machine was booted anew."""
+        earlier = array.file("data0")
+        await eventually(lambda: array.file("data0") != earlier, what="a write")
+        await array.kill()
+        (array.state / "data0.vol").write_bytes(earlier)
+        with closing(sqlite3.connect(array.state / "metadata.sqlite")) as state, state:
+            state.execute("UPDATE running SET boot = 'the one before'")
+        await asyncio.sleep(seconds)
+        await array.start()
+
+    async def _witness_restored(self, seconds: float) -> None:
+        """A has gone on; B comes back without a link, and the witness knows nothing of it any more."""
+        self.arrays.cable.cut(CutMode.RESET)
+        await self.arrays.b.kill()
+        await self.arrays.a.until(0, PairState.PSUE, HEALING_SECONDS)
+        await self.witness.restore()
+        await self.arrays.b.start()
+        await asyncio.sleep(STARTUP_GRACE_SECONDS + P_VOL_HEAD_START_SECONDS + seconds)
+        self.arrays.cable.restore()
+
+    async def _stopped(self, array: ArrayUnderTest, seconds: float) -> None:
+        await array.stop()
+        await asyncio.sleep(seconds)
+        await array.start()
+
+    async def _frozen(self, array: ArrayUnderTest, seconds: float) -> None:
+        assert array.process is not None
+        os.kill(array.process.pid, signal.SIGSTOP)
+        await asyncio.sleep(seconds)
+        os.kill(array.process.pid, signal.SIGCONT)
+
+    async def _paused(self, array: ArrayUnderTest, seconds: float) -> None:
+        """It wakes when the other one has gone on; no time has passed for it, and no packet tells it better."""
+        assert array.process is not None
+        other = self.arrays.b if array is self.arrays.a else self.arrays.a
+        os.kill(array.process.pid, pausable_array.PAUSE)
+        self.arrays.cable.cut(CutMode.SILENT)
+        try:
+            await other.until(0, PairState.PSUE, HEALING_SECONDS)
+            await asyncio.sleep(seconds / 2)
+        finally:
+            os.kill(array.process.pid, signal.SIGCONT)
+        await asyncio.sleep(seconds / 2)
+        self.arrays.cable.restore()
+
+    async def _witness_killed(self, seconds: float) -> None:
+        await self.witness.kill()
+        await asyncio.sleep(seconds)
+        await self.witness.start()
+
+    async def _path_cut(self, number: int, seconds: float) -> None:
+        self.witness.paths[number].cut(CutMode.RESET)
+        await asyncio.sleep(seconds)
+        self.witness.paths[number].restore()
+
+    async def _witness_then_link(self, seconds: float) -> None:
+        await self.witness.kill()
+        await self._arbiter_is(Arbiter.P_VOL)
+        await self._link(CutMode.RESET, seconds)
+        await self.witness.start()
+
+    async def stop(self) -> None:
+        """All processes."""
+        await self.arrays.stop()
+        await self.witness.stop()

@@ -1,0 +1,36 @@
+"""``scripts/stretched`` as a user runs it, in short: real arrays, a real witness, hosts at both arrays."""
+
+import re
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from tests.support.script_run import run_script
+
+run_drill = partial(run_script, "tests.chaos.stretched", seconds=120.0)
+FAULTS = ("array A killed", "array B frozen", "machine B paused", "link cut", "witness lost, then the link")
+
+
+@pytest.mark.slow
+async def test_hosts_see_one_volume_and_one_array_goes_on(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
+    require_tool("etcd")
+    words = [word for fault in FAULTS for word in ("--fault", fault)]
+    status, output = await run_drill("--seed", "1", "--seconds", "4", "--directory", str(tmp_path / "drill"), *words)
+    assert status == 0, output
+    for fault in FAULTS:
+        silence = re.search(rf"^{fault}: ([0-9.]+) s without an answer", output, re.MULTILINE)
+        assert silence and float(silence[1]) < 8, output
+    assert re.search(r"^[1-9]\d{3,} commands of 10 hosts; 0 violations$", output, re.MULTILINE), output
+
+
+async def test_unknown_fault_is_a_usage_error() -> None:
+    status, output = await run_drill("--witness", "embedded", "--fault", "earthquake")
+    assert status == 2 and "earthquake" in output
+
+
+async def test_missing_etcd_is_a_usage_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", "")
+    status, output = await run_drill()
+    assert status == 2 and "use --witness embedded" in output

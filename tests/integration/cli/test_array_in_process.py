@@ -1,0 +1,272 @@
+"""An array in this process: what holds between its parts, which no host sees from outside."""
+
+import asyncio
+import errno
+import os
+import threading
+from pathlib import Path
+
+import pytest
+
+from storage_model.errors import UserError
+from storage_model.nexus import ITNexus
+from storage_model.pair.record import PairEpoch, PairRecord
+from storage_model.pair.states import PairState
+from storage_model.standards.scsi_sanitize import Overwrite
+from storage_model.standards.scsi_task import ScsiStatus
+from storage_model.volume import MediumFailure
+from target import array as array_module
+from target.array import Array
+from target.configuration.config import ArrayConfig, parse_config
+from target.scsi.unit.task import ScsiTask
+from target.volumes.file_system import PageCache
+from target.volumes.file_volume import FileVolume
+from tests.support.eventually import eventually
+from tests.support.pair_of_arrays import free_port
+
+ARRAY = """
+[array]
+serial = "30095"
+portals = ["127.0.0.1:0"]
+background_rate = "1MiB"
+state_dir = "{0}"
+"""
+VOLUME = '[[volumes]]\nname = "v{0}"\nlun = {0}\nldev = 1{0}\nfile = "v{0}.img"\nsize = "64MiB"\n'
+PAIR = """
+[remote_copy]
+listen = "127.0.0.1:0"
+peer = "127.0.0.1:9"
+peer_serial = "30096"
+[[pairs]]
+name = "p"
+volume = "v0"
+"""
+NEXUS = ITNexus("iqn.2026-11.org.example:a", b"\x80\0\0\0\0\x01")
+
+
+def config(directory: Path, *sections: str) -> ArrayConfig:
+    return parse_config(ARRAY.format(directory) + "".join(sections), "array.toml")
+
+
+async def test_without_a_state_directory_files_are_beside_the_configuration(tmp_path: Path) -> None:
+    """Not in the working directory: the next start may have another one, and would serve new, empty volumes."""
+    text = '[array]\nportals = ["127.0.0.1:0"]\n' + VOLUME.format(0)
+    array = Array(parse_config(text, str(tmp_path / "array.toml")))
+    await array.start()
+    await array.stop()
+    assert (tmp_path / "v0.img").exists()
+
+
+async def test_arrays_that_nobody_has_named_differ_by_the_portals_of_any_group(tmp_path: Path) -> None:
+    names = set()
+    for _ in range(2):
+        text = f'[array]\nportals = []\n[[portal_groups]]\ntag = 2\nportals = ["127.0.0.1:{free_port()}"]\n'
+        array = Array(parse_config(text + VOLUME.format(0), str(tmp_path / "array.toml")))
+        await array.start()
+        names.add(array._config.iqn)
+        await array.stop()
+    assert len(names) == 2
+
+
+async def test_an_encrypted_volume_is_not_served_as_it_lies_there(tmp_path: Path) -> None:
+    """Without the word its hosts would find noise, take it for an empty disk and write over it."""
+    encrypted = config(tmp_path, VOLUME.format(0), "encrypted = true\n")
+    array = Array(encrypted)
+    await array.start()
+    await array.stop()
+    with pytest.raises(UserError, match=r"v0\.img: its key .*v0\.img\.key is there, .* the word encrypted"):
+        await Array(config(tmp_path, VOLUME.format(0))).start()
+    array = Array(config(tmp_path, VOLUME.format(1)))
+    await array.start()
+    try:
+        with pytest.raises(UserError, match=r"v0\.img\.key is there"):
+            await array.reload(config(tmp_path, VOLUME.format(0), VOLUME.format(1)))
+    finally:
+        await array.stop()
+    array = Array(encrypted)
+    await array.start()
+    await array.stop()
+
+
+async def test_a_volume_that_comes_back_with_a_reload_has_still_lost_what_it_had(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("target.volumes.file_volume.lies_in_memory", lambda descriptor: False)
+    both = config(tmp_path, VOLUME.format(0), VOLUME.format(1))
+    array = Array(both)
+    await array.start()
+    try:
+        await array._volumes["v1"].write(4096, bytes(4096))
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "fdatasync", _no_more_sectors)
+            with pytest.raises(MediumFailure):
+                await array._volumes["v1"].flush()
+        await array.reload(config(tmp_path, VOLUME.format(0)))
+        await array.reload(both)
+        with pytest.raises(MediumFailure):
+            await array._volumes["v1"].flush()
+        await array._volumes["v1"].write(4096, bytes(4096))
+        await array._volumes["v1"].flush()
+    finally:
+        await array.stop()
+
+
+async def after_a_crash_in_pair(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Array:
+    """Not started yet. Its half is the P-VOL, and some of it is still to be written back."""
+    monkeypatch.setattr("target.volumes.file_volume.lies_in_memory", lambda descriptor: False)
+    pair = config(directory, VOLUME.format(0), PAIR)
+    array = Array(pair)
+    await array.start()
+    epoch = PairEpoch(1, "30095", PairState.PAIR)
+    assert array._store is not None
+    await array._store.save_pairs({"p": PairRecord(epoch, PairState.PAIR, was_in_sync=True)})
+    await array.stop()
+    monkeypatch.setattr(PageCache, "is_clean", lambda cache, size_bytes: False)
+    return Array(pair)
+
+
+async def test_a_half_that_lost_writes_in_a_crash_is_bad_before_anybody_flushes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    array = await after_a_crash_in_pair(tmp_path, monkeypatch)
+    flush_file = os.fdatasync
+
+    def flush(descriptor: int) -> None:
+        if os.readlink(f"/proc/self/fd/{descriptor}").endswith("v0.img"):
+            _no_more_sectors(descriptor)
+        flush_file(descriptor)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "fdatasync", flush)
+        await array.start()
+    try:
+        assert array._store is not None
+        assert array._store.load_pair("p").disk_failed == ("30095",)
+        with pytest.raises(MediumFailure):
+            await array._volumes["v0"].flush()
+    finally:
+        await array.stop()
+
+
+async def test_nothing_is_mirrored_before_the_first_flush_after_a_crash_has_ended(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A disk that is about to fail takes its time; the array is there meanwhile."""
+    array = await after_a_crash_in_pair(tmp_path, monkeypatch)
+    answers, flush_file = threading.Event(), os.fdatasync
+
+    def flush(descriptor: int) -> None:
+        if os.readlink(f"/proc/self/fd/{descriptor}").endswith("v0.img"):
+            answers.wait()
+        flush_file(descriptor)
+
+    monkeypatch.setattr(array_module, "START_FLUSH_TIMEOUT_SECONDS", 0.01)
+    monkeypatch.setattr(os, "fdatasync", flush)
+    await array.start()
+    try:
+        (replica,) = array._replicas()
+        assert replica.is_busy()
+        answers.set()
+        await eventually(lambda: not replica.is_busy(), what="the end of the first flush")
+        assert not replica.record.disk_failed
+    finally:
+        answers.set()
+        await array.stop()
+
+
+def _no_more_sectors(descriptor: int) -> None:
+    raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+
+async def sanitize(array: Array, lun: int) -> None:
+    """Begin it; at this pace it takes a minute."""
+    data = Overwrite(b"\xaa").encode()
+    cdb = bytes((0x48, 0x81, 0, 0, 0, 0, 0, 0, len(data), 0))
+    outcome = await array._server.execute(ScsiTask(NEXUS, lun, 1, cdb.ljust(16, b"\0"), data))
+    assert outcome.status is ScsiStatus.GOOD
+
+
+@pytest.mark.parametrize("stopped_in", ["drained", "abort_all", "detach"])
+async def test_an_array_that_stops_while_it_removes_a_volume(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stopped_in: str
+) -> None:
+    """Wherever the removal is: the operation of that volume ends before its file is closed, and every file is."""
+    opened: list[FileVolume] = []
+    open_file = FileVolume.open
+
+    def remember(*args: object, **options: object) -> FileVolume:
+        opened.append(open_file(*args, **options))  # type: ignore[arg-type]
+        return opened[-1]
+
+    monkeypatch.setattr(FileVolume, "open", remember)
+    array = Array(config(tmp_path, VOLUME.format(0), VOLUME.format(1)))
+    await array.start()
+    await sanitize(array, 0)
+    operation = array.units[0].operation
+    assert operation is not None
+    reached = asyncio.Event()
+
+    async def hang(_: object) -> None:
+        reached.set()
+        await asyncio.get_running_loop().create_future()
+
+    with monkeypatch.context() as patch:
+        if stopped_in == "abort_all":
+            patch.setattr(array_module, "DRAIN_TIMEOUT_SECONDS", 0.0)
+            patch.setattr(array._server, "drain", hang)
+        patch.setattr(array._sanitize_store if stopped_in == "detach" else array._server, stopped_in, hang)
+        reloading = asyncio.create_task(array.reload(config(tmp_path, VOLUME.format(1), VOLUME.format(2))))
+        waiting = asyncio.create_task(reached.wait())
+        await asyncio.wait({reloading, waiting}, timeout=10, return_when=asyncio.FIRST_COMPLETED)
+        waiting.cancel()
+        reloading.cancel()
+        ends = await asyncio.gather(reloading, return_exceptions=True)
+    await array.stop()
+    assert reached.is_set() and isinstance(ends[0], asyncio.CancelledError), ends
+    assert not operation.is_running
+    assert len(opened) == 3
+    for volume in opened:
+        with pytest.raises(MediumFailure, match="is closed"):
+            await volume.read(0, 512)
+
+
+async def test_a_pair_knows_what_its_volume_is_busy_with(tmp_path: Path) -> None:
+    array = Array(config(tmp_path, VOLUME.format(0), PAIR))
+    await array.start()
+    try:
+        (replica,) = array._replicas()
+        assert not replica.is_busy()
+        await sanitize(array, 0)
+        assert replica.is_busy()
+        operation = array.units[0].operation
+        assert operation is not None
+        await operation.stop()
+        operation.operation = operation.operation.as_failed()
+        assert replica.is_busy(), "what has failed is not done"
+        array.units[0].operation = None
+        assert not replica.is_busy()
+    finally:
+        await array.stop()
+
+
+async def test_reservations_are_kept_for_the_medium_they_were_made_on(tmp_path: Path) -> None:
+    """SPC-4 5.13.5: APTPL keeps them for the logical unit, whatever its name and path; another one has none."""
+    register = b"\x5f\x00\0\0\0\0\0\0\x18".ljust(16, b"\0")
+    data = bytes(8) + bytes(7) + b"\x0a" + bytes(4) + b"\x01\0\0\0"
+
+    async def registrations(volume: str, *, make: bool = False) -> int:
+        array = Array(config(tmp_path, volume))
+        await array.start()
+        try:
+            if make:
+                outcome = await array._server.execute(ScsiTask(NEXUS, 0, 1, register, data))
+                assert outcome.status is ScsiStatus.GOOD
+            return len(array.units[0].reservation.persistent.registrations)
+        finally:
+            await array.stop()
+
+    assert await registrations(VOLUME.format(0), make=True) == 1
+    assert await registrations(VOLUME.format(0).replace("v0.img", "other.img")) == 0
+    (tmp_path / "link.img").symlink_to("v0.img")
+    renamed = VOLUME.format(0).replace("v0.img", "link.img").replace('"v0"', '"renamed"')
+    assert await registrations(renamed) == 1

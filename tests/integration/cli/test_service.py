@@ -1,0 +1,77 @@
+"""Array and shim as services of systemd: they say when they serve, and the journal gets lines of its own kind."""
+
+import asyncio
+import os
+import re
+import shutil
+import socket
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from scripts.failover_drill.processes import ROOT
+from tests.integration.cli.test_array_command import ANY, run
+from tests.support.array_process import running_array
+
+UNITS = ROOT / "scripts" / "service"
+
+
+@pytest.mark.parametrize("program", ["target", "initiator_shim"])
+async def test_a_service_tells_its_manager_and_writes_for_the_journal(program: str, tmp_path: Path) -> None:
+    manager = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+    manager.bind(str(tmp_path / "notify"))
+    manager.setblocking(False)
+    journal = (tmp_path / "journal").open("wb")
+    status = os.fstat(journal.fileno())
+    environment = os.environ | {
+        "NOTIFY_SOCKET": str(tmp_path / "notify"),
+        "JOURNAL_STREAM": f"{status.st_dev}:{status.st_ino}",
+    }
+    async with running_array(tmp_path, *ANY, "--volume", "1M") as array:
+        host, port = array.address
+        words = (
+            [*ANY, "--volume", "1M"] if program == "target" else ["--listen", f"{host}:0", "--array", f"{host}:{port}"]
+        )
+        process = await asyncio.create_subprocess_exec(
+            sys.executable, "-m", program, *words, stdout=asyncio.subprocess.PIPE, stderr=journal, env=environment
+        )
+        assert process.stdout is not None
+        try:
+            async with asyncio.timeout(20):
+                assert await asyncio.get_running_loop().sock_recv(manager, 100) == b"READY=1"
+                assert (await process.stdout.read(4000)).endswith(b"ready\n")
+                process.terminate()
+                assert await asyncio.get_running_loop().sock_recv(manager, 100) == b"STOPPING=1"
+                assert await process.wait() == 0
+        finally:
+            if process.returncode is None:
+                process.kill()
+            manager.close()
+            journal.close()
+    for line in (tmp_path / "journal").read_text().splitlines():
+        assert re.match(r"<[2-7]>(INFO|WARNING) [\w.]+: ", line), line
+
+
+def test_the_units_are_valid_and_leave_little_open(require_tool: Callable[[str], str], tmp_path: Path) -> None:
+    analyze = require_tool("systemd-analyze")
+    for unit in UNITS.glob("*.service"):
+        text = unit.read_text().replace("/usr/local/bin/pairvol-", "/bin/true pairvol-")
+        copy = tmp_path / unit.name
+        copy.write_text(text)
+        for words in (["verify", "--man=no"], ["security", "--offline=true", "--threshold=20"]):  # of 100
+            looked = subprocess.run([analyze, *words, copy], capture_output=True, text=True, timeout=30)
+            assert looked.returncode == 0, looked.stdout + looked.stderr
+
+
+def test_a_configuration_is_checked_without_being_served(tmp_path: Path) -> None:
+    good = tmp_path / "array.toml"
+    good.write_text(run("--example", "site-a").stdout)
+    assert run("--config", str(good), "--check").stdout == f"{good}: nothing wrong\n"
+    assert not (tmp_path / "state-a").exists()
+    shutil.copy(good, bad := tmp_path / "bad.toml")
+    bad.write_text(good.read_text().replace('# key_file = "link.key"', 'key_file = "link.key"'))
+    refused = run("--config", str(bad), "--check")
+    assert refused.returncode == 2 and "link.key" in refused.stderr

@@ -1,0 +1,141 @@
+"""``target.testing``: what tests of other projects get from it."""
+
+import json
+import os
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from http.client import HTTPConnection
+from pathlib import Path
+from typing import Any
+
+import pytest
+from pyscsi.pyscsi.scsi import SCSI
+
+from initiator_shim.initiator.session_errors import SessionError
+from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.pyscsi_commands import Reserve6
+from initiator_shim.pyscsi_device import ReservationConflict
+from storage_model.errors import UserError
+from target.testing import ArrayPair, IscsiArray, running_witness, start_array
+
+READ_10 = bytes.fromhex("28000000000000000100")
+
+
+@pytest.fixture
+def array() -> Iterator[IscsiArray]:
+    with closing(start_array(["64MiB", "64MiB,block=4096"])) as array:
+        yield array
+
+
+def test_volumes(array: IscsiArray) -> None:
+    assert [url.rpartition("/")[2] for url in array.urls] == ["0", "1"]
+    assert SCSI(array.device(lun=1), 4096).readcapacity16().result["block_length"] == 4096
+
+
+def test_a_fault_is_met_by_the_next_command_and_by_none_after_it_has_gone(array: IscsiArray) -> None:
+    device = array.device()
+    disk = SCSI(device, 512)
+    for _ in range(20):
+        array.fail(lba=100, on="read")
+        with pytest.raises(device.CheckCondition) as error:
+            disk.read10(96, 8)
+        assert int.from_bytes(error.value.sense[3:7]) == 100
+        array.heal()
+        disk.read10(96, 8)
+
+
+def test_faults_add_up(array: IscsiArray) -> None:
+    device = array.device()
+    disk = SCSI(device, 512)
+    array.busy(times=1)
+    array.full(times=1)
+    array.delay(0.1, times=1)
+    begun = time.monotonic()
+    with pytest.raises(RuntimeError, match="BUSY"):
+        disk.write10(0, 1, bytes(512))
+    assert time.monotonic() - begun >= 0.1
+    with pytest.raises(device.CheckCondition, match="SPACE ALLOCATION FAILED"):
+        disk.write10(0, 1, bytes(512))
+    disk.write10(0, 1, bytes(512))
+
+
+def test_of_one_volume(array: IscsiArray) -> None:
+    array.fault("fail,on=read", lun=1)
+    SCSI(array.device(), 512).read10(0, 1)
+    device = array.device(lun=1)
+    with pytest.raises(device.CheckCondition):
+        SCSI(device, 4096).read10(0, 1)
+
+
+def test_what_cannot_be(array: IscsiArray) -> None:
+    with pytest.raises(UserError, match="no LUN 2: the array has 2"):
+        array.fail(lun=2)
+    with pytest.raises(UserError, match="read, write or flush"):
+        array.fail(on="verify")
+    with pytest.raises(UserError, match="'1 disk'"):
+        start_array(["1 disk"])
+
+
+def test_two_hosts(array: IscsiArray) -> None:
+    array.device(host="a").execute(Reserve6())
+    with pytest.raises(ReservationConflict):
+        array.device(host="b").execute(Reserve6())
+
+
+async def test_beside_coroutines(array: IscsiArray) -> None:
+    """The array has an event loop of its own, so that a test's may have the initiator."""
+    host, _, port = array.url.split("/")[2].partition(":")
+    session = await IscsiSession.connect(host, int(port), array.url.split("/")[3], "iqn.2026-11.org.example:a")
+    assert (await session.execute(0, bytes(6))).status in (0, 2)
+    array.drop_sessions()
+    with pytest.raises(SessionError):
+        await session.execute(0, READ_10, b"", 512)
+    session.close()
+
+
+def test_two_sites(tmp_path: Path) -> None:
+    """One host wins the quorum disk; what it writes elsewhere is at both arrays, also after the link was away."""
+    with closing(ArrayPair(tmp_path)) as pair:
+        pair.a.host().execute(Reserve6())
+        with pytest.raises(ReservationConflict):
+            pair.b.host().execute(Reserve6())
+        disk = SCSI(pair.a.device(lun=1), 512)
+        disk.write10(0, 1, b"1" * 512)
+        pair.cut_link()
+        disk.write10(1, 1, b"2" * 512)
+        pair.restore_link()
+    assert (tmp_path / "state-b" / "data.img").read_bytes()[:1] == b"1"
+
+
+@pytest.mark.slow
+def test_many_one_after_the_other() -> None:
+    """Each of them gives back all that it had."""
+
+    def held() -> tuple[int, int]:
+        return len(os.listdir("/proc/self/fd")), threading.active_count()
+
+    def use_one() -> None:
+        with closing(start_array()) as array:
+            SCSI(array.device(), 512).write10(0, 1, bytes(512))
+
+    use_one()
+    before = held()
+    for _ in range(50):
+        use_one()
+    assert held() == before
+
+
+def test_running_witness_persists_keys_and_leaves_no_thread(tmp_path: Path) -> None:
+    def call(url: str, name: str, **request: str) -> Any:
+        with closing(HTTPConnection(url.removeprefix("http://"), timeout=30)) as connection:
+            connection.request("POST", f"/v3/kv/{name}", json.dumps(request))
+            return json.load(connection.getresponse())
+
+    threads = set(threading.enumerate())
+    with running_witness(tmp_path) as url:
+        call(url, "put", key="YQ==", value="Yg==")
+    with running_witness(tmp_path) as url:
+        assert call(url, "range", key="YQ==")["kvs"] == [{"key": "YQ==", "value": "Yg=="}]
+    assert set(threading.enumerate()) <= threads

@@ -1,0 +1,55 @@
+"""``pairvol-array --trace``: a line that people read for each command, and packets that Wireshark does."""
+
+import re
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+
+from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
+from tests.integration.cli.test_array_command import ANY, assert_user_error
+from tests.support.array_process import HOST, running_array
+
+
+async def test_lines(tmp_path: Path) -> None:
+    """Of plain reads and writes, too, which ordinary connections carry out by themselves."""
+    async with running_array(tmp_path, *ANY, "--volume", f"64MiB,file={tmp_path}/disk", "--trace", "cdb") as array:
+        session = await array.connect()
+        await session.execute(0, encode_block_cdb(OperationCode.WRITE_10, 8, 8), bytes(4096))
+        await session.execute(0, encode_block_cdb(OperationCode.READ_10, 999999, 1), b"", 512)
+        await session.logout()
+        lines = [line.partition(f"({HOST}) ")[2] for line in array.log.splitlines() if " pairvol.trace: " in line]
+    assert [re.sub(r"[\d.]+ ms", "… ms", line) for line in lines] == [
+        "LUN 0 TEST UNIT READY [00 00 00 00 00 00]: CHECK CONDITION, sense 6h 29h/00h in … ms",
+        "LUN 0 WRITE 10 LBA 8, 8 blocks [2a 00 00 00 00 08 00 00 08 00]: GOOD in … ms",
+        "LUN 0 READ 10 LBA 999999, 1 blocks [28 00 00 0f 42 3f 00 00 01 00]: CHECK CONDITION, sense 5h 21h/00h in … ms",
+    ]
+
+
+async def test_packets(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
+    tshark, capture = require_tool("tshark"), tmp_path / "trace.pcapng"
+    words = "--volume", f"64MiB,file={tmp_path}/disk", "--trace", str(capture)
+    async with running_array(tmp_path, "--portal", "127.0.0.1:0", "--portal", "[::1]:0", *words) as array:
+        session = await array.connect()
+        await session.execute(0, encode_block_cdb(OperationCode.WRITE_10, 8, 2048), bytes(1 << 20))
+        data = await session.execute(0, encode_block_cdb(OperationCode.READ_10, 8, 256), b"", 128 << 10)
+        assert len(data.data_in) == 128 << 10
+        await session.logout()
+
+    def shown(filter_: str) -> list[str]:
+        command = [tshark, "-r", str(capture), "-Y", filter_]
+        return subprocess.run(command, check=True, capture_output=True, text=True, timeout=60).stdout.splitlines()
+
+    assert shown("_ws.malformed or tcp.analysis.flags or _ws.expert.severity == error") == []
+    told = "\n".join(shown("iscsi"))
+    for expected in (
+        "Login Command",
+        "Write(10) LUN: 0x00 (LBA: 0x00000008, Len: 2048)",
+        "(Read(10)) (Good)",
+        "Logout",
+    ):
+        assert expected in told, told
+
+
+def test_a_file_that_cannot_be_written(tmp_path: Path) -> None:
+    file = tmp_path / "none" / "trace.pcapng"
+    assert_user_error([*ANY, "--volume", "64MiB", "--trace", str(file)], f"--trace {file}: No such file")

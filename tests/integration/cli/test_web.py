@@ -1,0 +1,229 @@
+"""The pages of an array, in a real browser and a real Prometheus."""
+
+import asyncio
+import base64
+import html
+import json
+import re
+import subprocess
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, closing
+from functools import partial
+from importlib.resources import files
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import pytest
+from aiohttp import web
+from pyscsi.pyscsi.scsi import SCSI
+
+from initiator_shim.pyscsi_commands import Reserve6
+from initiator_shim.pyscsi_device import ReservationConflict
+from scripts.failover_drill.processes import ROOT
+from target.testing import ArrayPair, Site
+from target.web.metrics import render_metrics as metrics_of
+from target.web.status import EventLog, build_status
+from tests.integration.cli.test_array_command import ANY, assert_user_error
+from tests.support.array_process import ArrayProcess, running_array
+from tests.support.eventually import eventually
+from tests.support.pair_of_arrays import free_port
+
+WEB = ROOT / "target" / "web"
+HTTP = "--http", "127.0.0.1:0"
+
+
+@asynccontextmanager
+async def shown(directory: Path, *words: str) -> AsyncIterator[tuple[ArrayProcess, str]]:
+    """An array, and the URL of its page."""
+    async with running_array(directory, *ANY, "--volume", "64M,name=disk", *HTTP, *words) as array:
+        found = re.search(r"shown at (http://\S+)", array.log)
+        assert found is not None, array.log
+        yield array, found[1]
+
+
+async def get(url: str, **options: Any) -> tuple[int, str]:
+    async with aiohttp.ClientSession() as client, client.get(url, **options) as response:
+        return response.status, await response.text()
+
+
+async def test_status_and_metrics(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
+    async with shown(tmp_path) as (array, url):
+        session = await array.connect()
+        _, text = await get(f"{url}status.json")
+        told = json.loads(text)
+        assert [unit["volume"] for unit in told["array"]["units"]] == ["disk"]
+        assert (told["link"], told["pairs"], told["other"]) == (None, [], None)
+        _, metrics = await get(f"{url}metrics")
+        assert 'pairvol_volume_size_bytes{lun="0",volume="disk"} 6.7108864e+07' in metrics
+        command = [require_tool("promtool"), "check", "metrics"]
+        checked = subprocess.run(command, input=metrics, capture_output=True, text=True, timeout=30)
+        assert (checked.returncode, checked.stderr) == (0, "")
+        assert (await get(f"{url}passwd"))[0] == 404
+        async with aiohttp.ClientSession() as client, client.post(url) as response:
+            assert response.status == 405, "nothing can be changed here"
+        await session.logout()
+
+
+def test_metrics_tell_what_hosts_did_and_how_long_it_took(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
+    def scraped(site: Site) -> str:
+        return site.thread.call(lambda: metrics_of(build_status(site.array, EventLog()), site.array.units)).decode()
+
+    with closing(ArrayPair(tmp_path)) as pair:
+        for site in (pair.a, pair.b):
+            scraped(site)
+        disk = SCSI(pair.a.device(1), 512)
+        for blocks in (8, 1, 256):  # in a run, and two ways beside it
+            disk.write10(0, blocks, bytes(blocks * 512))
+            disk.read10(0, blocks)
+        pair.a.delay(1.1, on="read", lun=1)
+        disk.read10(0, 1)
+        pair.a.host().execute(Reserve6())
+        with pytest.raises(ReservationConflict):
+            pair.b.host().execute(Reserve6())
+        a, b = scraped(pair.a), scraped(pair.b)
+    for line in (
+        'duration_seconds_count{direction="write",lun="1",volume="data"} 3.0',
+        'duration_seconds_bucket{direction="read",le="1.0",lun="1",volume="data"} 3.0',
+        'duration_seconds_bucket{direction="read",le="5.0",lun="1",volume="data"} 4.0',
+        f'written_bytes_total{{lun="1",volume="data"}} {265 * 512}',
+        'claims_total{outcome="won",pair="quorum"} 1.0',
+    ):
+        assert line in a, a
+    assert 'claims_total{outcome="withdrawn",pair="quorum"} 1.0' in b
+    asked = set(re.findall(r"pairvol_\w+", (WEB / "dashboard.json").read_text() + (WEB / "alerts.yml").read_text()))
+    assert asked <= set(re.findall(r"pairvol_\w+", a))
+    subprocess.run([require_tool("promtool"), "check", "metrics"], input=a, text=True, timeout=30, check=True)
+
+
+async def test_a_password(tmp_path: Path) -> None:
+    token = tmp_path / "token"
+    token.write_text("a long enough password\n")
+    token.chmod(0o600)
+    async with shown(tmp_path, "--http-token-file", str(token)) as (_, url):
+        browser = base64.b64encode(b"anybody:a long enough password").decode()
+        for header, answered in (
+            (None, 401),
+            ("Bearer wrong", 401),
+            ("Basic !", 401),
+            ("Bearer a long enough password", 200),
+            (f"Basic {browser}", 200),
+        ):
+            assert (await get(url, headers={"Authorization": header} if header else {}))[0] == answered, header
+
+
+def test_where_others_could_look_a_password_is_needed() -> None:
+    words = *ANY, "--volume", "1M"
+    assert_user_error([*words, "--http", "0.0.0.0:0"], "other hosts can reach it", "--http-token-file")
+    assert_user_error([*words, "--http-other", "http://192.0.2.1"], "--http-other requires --http")
+
+
+async def test_rules_and_dashboard_in_a_real_prometheus(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
+    """Each query is answered, and but for what is wrong only now and then, with something."""
+    rules = subprocess.run([require_tool("promtool"), "check", "rules", WEB / "alerts.yml"], timeout=30)
+    assert rules.returncode == 0
+    panels = json.loads((WEB / "dashboard.json").read_text())["panels"]
+    queries = [target["expr"] for panel in panels for target in panel["targets"]]
+    alerts = re.findall(r"expr: (.+)", (WEB / "alerts.yml").read_text())
+    port = free_port()
+    async with shown(tmp_path) as (_, url):
+        scraped = {"job_name": "pairvol", "static_configs": [{"targets": [url.split("/")[2]]}]}
+        config = {
+            "global": {"scrape_interval": "200ms", "scrape_timeout": "200ms"},
+            "rule_files": [str(WEB / "alerts.yml")],
+            "scrape_configs": [scraped],
+        }
+        (tmp_path / "prometheus.yml").write_text(json.dumps(config))  # which is YAML, too
+        prometheus = await asyncio.create_subprocess_exec(
+            require_tool("prometheus"),
+            f"--config.file={tmp_path}/prometheus.yml",
+            f"--storage.tsdb.path={tmp_path}/data",
+            f"--web.listen-address=127.0.0.1:{port}",
+            "--log.level=error",
+        )
+
+        async def ask(query: str) -> list[Any]:
+            status, text = await get(f"http://127.0.0.1:{port}/api/v1/query", params={"query": query})
+            assert status == 200, text
+            found: list[Any] = json.loads(text)["data"]["result"]
+            return found
+
+        async def knows() -> bool:
+            try:
+                ready, _ = await get(f"http://127.0.0.1:{port}/-/ready")
+            except aiohttp.ClientError:
+                return False
+            return ready == 200 and bool(await ask("rate(pairvol_reads_total[1m])"))
+
+        try:
+            await eventually(knows, within=20, what="two scrapes")
+            for query in (*queries, *alerts):
+                found = await ask(query)
+                assert found or "pair_" in query or "link_" in query or query in alerts, query
+        finally:
+            prometheus.terminate()
+            await prometheus.wait()
+
+
+_AXE = """
+<script>{0}</script>
+<script>
+  setTimeout(async () => {{
+    const found = await axe.run();
+    const told = found.violations.map(each => [each.id, each.impact, each.nodes.map(node => node.html)]);
+    document.body.setAttribute("data-axe", JSON.stringify(told));
+  }}, 2500);
+</script>
+"""
+
+
+@pytest.mark.slow
+async def test_the_page_in_a_browser(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
+    """It says how two sites are, in words that anybody can find; axe, which looks at that, has nothing to say."""
+    chromium = require_tool("chromium")
+    axe = files("axe_core_python").joinpath("axe.min.js").read_text()
+    told: dict[str, Any] = {}
+
+    async def page(request: web.Request) -> web.Response:
+        text = (WEB / "page.html").read_text() + _AXE.format(axe)
+        return web.Response(text=text, content_type="text/html")
+
+    async def status_json(request: web.Request) -> web.Response:
+        return web.json_response(told)
+
+    async def look(*words: str) -> str:
+        command = "--headless", "--no-sandbox", "--disable-gpu", "--virtual-time-budget=6000", "--dump-dom"
+        process = await asyncio.create_subprocess_exec(
+            chromium, *command, f"--user-data-dir={tmp_path}/profile", *words, url, stdout=-1, stderr=-3
+        )
+        async with asyncio.timeout(60):
+            dom, _ = await process.communicate()
+        found = re.search(r'data-axe="([^"]*)"', dom.decode())
+        assert found is not None, dom.decode()[-2000:]
+        assert json.loads(html.unescape(found[1])) == []
+        shown = re.sub(r"<(script|style).*?</\1>", "", dom.decode(), flags=re.DOTALL)
+        return " ".join(re.sub(r"<[^>]+>", " ", shown).split())
+
+    app = web.Application()
+    app.add_routes([web.get("/", page), web.get("/status.json", status_json)])
+    runner = web.AppRunner(app)
+    await runner.setup()
+    await web.TCPSite(runner, "127.0.0.1", 0).start()
+    url = f"http://127.0.0.1:{runner.addresses[0][1]}/"
+    try:
+        with closing(ArrayPair(tmp_path)) as pair:
+            pair.a.host().execute(Reserve6())
+            pair.wait_until_mirrored()
+            a, b = (site.thread.call(partial(build_status, site.array, EventLog())) for site in (pair.a, pair.b))
+            told.update(a, other=b)
+            told["pairs"][0]["in_doubt"] = True  # a vote under way is no trouble
+            text = await look()
+            for words in ("Both arrays serve; 2 of 2 pairs mirror.", "Array 30095 (this one)", "owned by host-30095"):
+                assert words in text, text
+            pair.cut_link()
+            told.update(pair.a.thread.call(partial(build_status, pair.a.array, EventLog())), other=None)
+            text = await look("--force-dark-mode", "--window-size=400,900")
+            for words in ("Array 30096 cannot be reached.", "data: suspended by a fault", "link is down"):
+                assert words in text, text
+    finally:
+        await runner.cleanup()

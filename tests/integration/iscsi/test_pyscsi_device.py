@@ -1,0 +1,107 @@
+"""pyscsi scripts on our device: the same against an array and through a shim, and sense data arrives."""
+
+import asyncio
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+from pyscsi.pyscsi.scsi import SCSI
+from pyscsi.pyscsi.scsi_cdb_inquiry import Inquiry
+from pyscsi.pyscsi.scsi_cdb_read10 import Read10
+from pyscsi.pyscsi.scsi_enum_command import sbc
+from pyscsi.pyscsi.scsi_sense import SCSICheckCondition
+
+from initiator_shim.initiator.session_errors import SessionLost
+from initiator_shim.pyscsi_commands import PairControlInCommand, Release10, Reserve6, Reserve10
+from initiator_shim.pyscsi_device import PyscsiDevice, ReservationConflict
+from scripts.failover_drill.processes import ChildProcess
+from storage_model.errors import UserError
+from storage_model.pair.states import PairRole
+from storage_model.standards.scsi_task import TaskFunction
+from tests.support.shims import shim
+
+TARGET = "iqn.2026-11.org.pairvol:scripts"
+
+
+@asynccontextmanager
+async def unit_url(directory: Path, through_shim: bool) -> AsyncIterator[str]:
+    arguments = ["--portal", "127.0.0.1:0", "--volume", "8MiB", "--iqn", TARGET]
+    array = await ChildProcess.start("array", [sys.executable, "-m", "target", *arguments], directory)
+    try:
+        (url, *_) = await array.until_ready(20)
+        if not through_shim:
+            yield url
+            return
+        async with shim(directory, int(url.split("/")[2].rpartition(":")[2])) as running:
+            yield running.urls[0]
+    finally:
+        await array.end()
+
+
+def script(url: str) -> None:
+    """What a user would write: nothing here knows whether a shim is in the way."""
+    with PyscsiDevice(url) as device, PyscsiDevice(url) as other:
+        s = SCSI(device, 512)
+        assert bytes(s.inquiry().result["t10_vendor_identification"]).strip() == b"PAIRVOL"
+        assert s.readcapacity16().result["returned_lba"] == (8 << 20) // 512 - 1
+        s.write10(5, 2, bytearray(b"x" * 1024))
+        assert s.read16(5, 2).datain == bytearray(b"x" * 1024)
+        s.writesame16(5, 1, None, ndob=1)
+        assert s.read16(5, 2).datain == bytearray(512) + bytearray(b"x" * 512)
+        with pytest.raises(SCSICheckCondition, match="LOGICAL BLOCK ADDRESS OUT OF RANGE") as caught:
+            s.read10((8 << 20) // 512, 1)
+        assert caught.value.data["sense_key"] == 5
+        assert bytes(caught.value.sense)[12:14] == b"\x21\x00"
+        device.execute(Reserve6())
+        for refused in (Reserve10(), Reserve6()):
+            with pytest.raises(ReservationConflict, match="RESERVATION CONFLICT"):
+                other.execute(refused)
+        with pytest.raises(RuntimeError):  # as with pyscsi's own device
+            SCSI(other, 512).write10(5, 1, bytearray(512))
+        device.execute(Release10())
+        status = PairControlInCommand()
+        other.execute(status)
+        status.unmarshall()
+        assert status.result["role"] is PairRole.SMPL
+        assert device.task_management(TaskFunction.LOGICAL_UNIT_RESET) == 0
+        with pytest.raises(other.CheckCondition, match="Unit Attention"):
+            SCSI(other, 512).testunitready()
+
+
+@pytest.mark.parametrize("through_shim", [False, True], ids=["array", "shim"])
+async def test_a_script_runs_unchanged(tmp_path: Path, through_shim: bool) -> None:
+    async with unit_url(tmp_path, through_shim) as url:
+        await asyncio.to_thread(script, url)
+
+
+def newest_pyscsi(url: str) -> None:
+    """What the devices of python-scsi's source offer beyond release 2.1 (May 2026); TrueNAS' tests use it."""
+    with PyscsiDevice(url) as device, PyscsiDevice(url) as other:
+        beyond = Read10(sbc.READ_10, 512, (8 << 20) // 512, 1)
+        with pytest.raises(device.CheckCondition):
+            device.execute(beyond, en_raw_sense=True)
+        assert bytes(beyond.raw_sense_data)[12:14] == b"\x21\x00"
+        device.execute(Reserve6(), en_raw_sense=False)
+        with pytest.raises(other.ReservationConflict):
+            other.execute(Reserve6())
+        other.close()
+        other.open()
+        other.execute(Inquiry(sbc.INQUIRY))
+
+
+async def test_what_the_newest_pyscsi_asks_of_a_device(tmp_path: Path) -> None:
+    async with unit_url(tmp_path, False) as url:
+        await asyncio.to_thread(newest_pyscsi, url)
+
+
+@pytest.mark.parametrize("url", ["/dev/sg0", "iscsi://127.0.0.1:3260", "iscsi://127.0.0.1:3260/iqn.x"])
+def test_an_incomplete_url_is_refused(url: str) -> None:
+    with pytest.raises(UserError):
+        PyscsiDevice(url)
+
+
+def test_nobody_at_home() -> None:
+    with pytest.raises(SessionLost, match="cannot connect"):
+        PyscsiDevice("iscsi://127.0.0.1:1/iqn.2026-11.org.example:t/0")

@@ -1,0 +1,81 @@
+"""REPORT TARGET PORT GROUPS at the two arrays of a pair, and the unit attention that sends hosts there."""
+
+from pathlib import Path
+
+from storage_model.pair.states import PairState
+from storage_model.protocol.pair_cdb import PairOut
+from storage_model.standards.scsi_target_port_groups import (
+    AccessState,
+    decode_target_port_groups,
+    set_target_port_groups,
+)
+from tests.support.eventually import eventually
+from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays, PairSpec, pair_of_arrays, sense_of
+
+REPORT = bytes.fromhex("a30a00000000000010000000")
+TEST_UNIT_READY = bytes(6)
+WRITE_PROTECTED, PORT_IN_STANDBY, PORT_UNAVAILABLE = (7, 0x2700), (2, 0x040B), (2, 0x040C)
+OPTIMIZED, NON_OPTIMIZED, STANDBY = AccessState(0), AccessState(1), AccessState(2)
+
+
+async def reported(array: ArrayUnderTest) -> dict[int, AccessState]:
+    outcome = await array.execute(0, REPORT, b"", 4096)
+    assert outcome.status == 0
+    return {group.group: group.state for group in decode_target_port_groups(outcome.data_in)}
+
+
+async def both_report(arrays: PairOfArrays, at_a: AccessState, at_b: AccessState) -> None:
+    """Soon: what one array does, it tells the other."""
+
+    async def alike() -> bool:
+        return [await reported(array) for array in (arrays.a, arrays.b)] == [{1: at_a, 2: at_b}] * 2
+
+    await eventually(alike, what=f"{at_a} at A, {at_b} at B")
+
+
+async def test_hosts_hear_at_either_array_which_one_is_active(tmp_path: Path) -> None:
+    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
+        await arrays.create()
+        assert (await reported(arrays.a), await reported(arrays.b)) == ({1: OPTIMIZED}, {1: NON_OPTIMIZED})
+        for array in (arrays.a, arrays.b):
+            assert array.log.count("both arrays have a portal group 1:") == 1
+        assert sense_of(await arrays.b.write(0, 0, bytes(512))) == WRITE_PROTECTED
+
+        await arrays.b.stop()
+        portals = f'portals = ["127.0.0.1:{arrays.b.port}"]'
+        text = arrays.b.config.read_text().replace(portals, "portals = []")
+        arrays.b.config.write_text(f"{text}\n[[portal_groups]]\ntag = 2\n{portals}\n")
+        await arrays.b.start()
+        await arrays.linked()
+        await both_report(arrays, OPTIMIZED, NON_OPTIMIZED)
+        assert sense_of(await arrays.b.write(0, 0, bytes(512))) == PORT_IN_STANDBY, "so multipath takes the other path"
+
+        await arrays.mirroring()
+        await arrays.a.control(0, PairOut.SPLIT)
+        await arrays.b.control(0, PairOut.SWAP_RESYNC)
+        assert arrays.a.session is not None
+        assert sense_of(await arrays.a.session.execute(0, bytes(6))) == (6, 0x2A06)
+        await arrays.a.until(0, PairState.PAIR)
+        await both_report(arrays, NON_OPTIMIZED, OPTIMIZED)
+
+        states = set_target_port_groups({2: STANDBY})
+        command = bytes((0xA4, 0x0A, 0, 0, 0, 0)) + len(states).to_bytes(4) + bytes(2)
+        assert (await arrays.b.execute(0, command, states)).status == 0
+        await both_report(arrays, NON_OPTIMIZED, STANDBY)
+
+
+async def test_the_s_vol_is_not_ready_when_the_array_of_the_p_vol_is_lost(tmp_path: Path) -> None:
+    """Else multipath software would take its path for one that works, for ever. A takeover makes it ready."""
+    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
+        await arrays.create()
+        await arrays.b.until(0, PairState.PAIR)
+        assert (await arrays.b.execute(0, TEST_UNIT_READY)).status == 0
+        await arrays.a.kill()
+
+        async def unavailable() -> bool:
+            outcome = await arrays.b.execute(0, TEST_UNIT_READY)
+            return outcome.status != 0 and sense_of(outcome) == PORT_UNAVAILABLE
+
+        await eventually(unavailable, what="NOT READY")
+        await arrays.b.control(0, PairOut.TAKEOVER)
+        assert (await arrays.b.execute(0, TEST_UNIT_READY)).status == 0

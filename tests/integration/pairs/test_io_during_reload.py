@@ -1,0 +1,154 @@
+"""What comes while a reload gives a volume a pair, or another size: in this process, so that it can be held up."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import aiomqtt
+import pytest
+
+from scripts.failover_drill.broker import start_broker
+from storage_model.errors import UserError
+from storage_model.nexus import ITNexus
+from storage_model.standards.scsi_task import ScsiStatus
+from storage_model.volume import Buffer
+from target import array as array_module
+from target.array import Array
+from target.configuration.config import ArrayConfig, parse_config
+from target.scsi.unit.task import ScsiTask
+from target.volumes.file_volume import FileVolume
+from tests.support.eventually import eventually
+
+ARRAY = """
+[array]
+serial = "30095"
+portals = ["127.0.0.1:0"]
+state_dir = "{0}"
+[remote_copy]
+listen = "127.0.0.1:0"
+peer = "127.0.0.1:9"
+peer_serial = "30096"
+[[volumes]]
+name = "v0"
+lun = 0
+file = "v0.img"
+size = "{1}MiB"
+"""
+PAIR = '[[pairs]]\nname = "p"\nvolume = "v0"\n'
+NEXUS = ITNexus("iqn.2026-11.org.example:a", b"\x80\0\0\0\0\x01")
+REGISTER = bytes.fromhex("5f06 0000000000 0018 00")
+WRITE = bytes.fromhex("2a00 00000000 00 0001 00")
+
+
+def config(directory: Path, size: int, *sections: str) -> ArrayConfig:
+    return parse_config(ARRAY.format(directory, size) + "".join(sections), "array.toml")
+
+
+async def register(array: Array, key: int = 5) -> int:
+    """Whatever key was registered before; 0: none is any more."""
+    keys = bytes(8) + key.to_bytes(8, "big") + bytes(8)
+    while True:
+        outcome = await array._server.execute(ScsiTask(NEXUS, 0, 1, REGISTER, keys, 0))
+        if outcome.status != ScsiStatus.CHECK_CONDITION or outcome.sense[2] & 0xF != 6:
+            return outcome.status
+
+
+@pytest.fixture
+async def array(tmp_path: Path) -> AsyncIterator[Array]:
+    """It serves one volume, without a pair."""
+    array = Array(config(tmp_path, 2))
+    await array.start()
+    array._server.nexus_established(NEXUS)
+    yield array
+    await array.stop()
+
+
+async def test_what_hosts_ask_of_the_volume_meanwhile_they_ask_again(
+    array: Array, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The pair begins without reservations: one that was acknowledged meanwhile would be lost without a word."""
+    growing, go_on, grow = asyncio.Event(), asyncio.Event(), FileVolume.grow
+
+    async def slowly(volume: FileVolume, size_bytes: int) -> None:
+        growing.set()
+        await go_on.wait()
+        await grow(volume, size_bytes)
+
+    monkeypatch.setattr(FileVolume, "grow", slowly)
+    reload = asyncio.create_task(array.reload(config(tmp_path, 4, PAIR)))
+    await growing.wait()
+    meanwhile = await register(array)
+    go_on.set()
+    await reload
+    assert meanwhile == ScsiStatus.TASK_SET_FULL
+    await array.reload(config(tmp_path, 4))
+    assert await register(array) == ScsiStatus.GOOD
+    with pytest.raises(UserError, match="pair p cannot change while hosts have reserved volume v0 or are registered"):
+        await array.reload(config(tmp_path, 4, PAIR))
+
+
+async def test_a_volume_gets_its_pair_when_older_writes_have_ended(
+    array: Array, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They pass the pair by: what they write would be missing in the copy."""
+    ended, write = asyncio.Event(), FileVolume.write
+
+    async def slowly(volume: FileVolume, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
+        await ended.wait()
+        await write(volume, offset_bytes, data, fua=fua)
+
+    monkeypatch.setattr(FileVolume, "write", slowly)
+    monkeypatch.setattr(FileVolume, "can_write_now", lambda *_: False)
+    monkeypatch.setattr(array_module, "DRAIN_TIMEOUT_SECONDS", 0.05)
+    await register(array)  # which clears the unit attention
+    await register(array, key=0)
+    unit = array.units[0]
+    writing = asyncio.create_task(array._server.execute(ScsiTask(NEXUS, 0, 2, WRITE, bytes(512), 0)))
+    await eventually(lambda: bool(unit.tasks.all()), what="the write under way")
+    try:
+        with pytest.raises(UserError, match="commands for LUN 0 are under way that do not end"):
+            await array.reload(config(tmp_path, 2, PAIR))
+        assert unit.pair is None and not unit.tasks.is_full
+    finally:
+        ended.set()
+    assert (await writing).status == ScsiStatus.GOOD
+    await array.reload(config(tmp_path, 2, PAIR))
+    assert unit.pair is not None
+
+
+async def test_a_pair_that_cannot_be_had_back_comes_with_the_next_reload(array: Array, tmp_path: Path) -> None:
+    await array.reload(config(tmp_path, 2, PAIR))
+    bitmap = tmp_path / "p.bitmap"
+    bitmap.unlink()
+    bitmap.mkdir()
+    with pytest.raises(UserError, match=r"p\.bitmap: Is a directory"):
+        await array.reload(config(tmp_path, 4, PAIR))
+    assert not array._replicas()
+    bitmap.rmdir()
+    await array.reload(config(tmp_path, 4, PAIR))
+    (replica,) = array._replicas()
+    assert replica.volume.size_bytes == 4 << 20
+
+
+async def test_the_broker_forgets_a_pair_that_is_gone(tmp_path: Path) -> None:
+    broker, port = await start_broker(tmp_path, 60)
+    events = f'[events]\nbroker = "mqtt://127.0.0.1:{port}"\n'
+    array = Array(config(tmp_path, 2, PAIR, events))
+    try:
+        async with asyncio.timeout(20), aiomqtt.Client("127.0.0.1", port) as client:
+            await client.subscribe("pairvol/30095/pair/#")
+            await array.start()
+            assert b'"SMPL"' in await heard(client)
+            await array.reload(config(tmp_path, 2, events))
+            assert await heard(client) == b""
+            await array.reload(config(tmp_path, 2, PAIR, events))
+            assert b'"SMPL"' in await heard(client)
+    finally:
+        await array.stop()
+        await broker.end()
+
+
+async def heard(client: aiomqtt.Client) -> bytes:
+    message = await anext(aiter(client.messages))
+    assert str(message.topic) == "pairvol/30095/pair/p" and isinstance(message.payload, bytes)
+    return message.payload

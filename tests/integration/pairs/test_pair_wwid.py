@@ -1,0 +1,174 @@
+"""Which disk the halves of a pair are to hosts: one while they are a pair, and never one when they are not."""
+
+import shutil
+import signal
+from pathlib import Path
+
+import pytest
+
+from initiator_shim.initiator.transport import IscsiSession
+from storage_model.pair.states import PairState
+from storage_model.protocol.pair_cdb import PairOut
+from tests.integration.cli.test_array_identity import identity
+from tests.support.eventually import eventually
+from tests.support.pair_of_arrays import (
+    ArrayUnderTest,
+    PairOfArrays,
+    PairSpec,
+    pair_of_arrays,
+    sense_of,
+    write_cdb,
+)
+
+HOST = "iqn.2026-11.org.example:host"
+NOT_SUPPORTED = (0x5, 0x2500)
+DATA = bytes(512)
+KEY, APTPL = b"a key of", 1
+REGISTER = bytes((0x5F, 0, 0, 0, 0, 0, 0, 0, 24, 0))
+READ_KEYS = bytes((0x5E, 0, 0, 0, 0, 0, 0, 0, 64, 0))
+
+
+async def disk(array: ArrayUnderTest, lun: int = 0) -> tuple[object, ...]:
+    """The disk's identity as a host finds it that looks for the first time."""
+    session = await array.connect(HOST)
+    found = await identity(session, lun)
+    await session.logout()
+    return found
+
+
+async def write(session: IscsiSession) -> tuple[int, int] | None:
+    """Sense key and additional sense code, after unit attentions; None: GOOD."""
+    while True:
+        outcome = await session.execute(0, write_cdb(0, 1), DATA)
+        if outcome.status == 0:
+            return None
+        if sense_of(outcome)[0] != 0x6:
+            return sense_of(outcome)
+
+
+async def test_two_volumes_are_one_disk_while_they_are_a_pair(tmp_path: Path) -> None:
+    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
+        first, second = await disk(arrays.a), await disk(arrays.b)
+        assert first != second
+        await arrays.create()
+        assert await disk(arrays.a) == await disk(arrays.b) == first, "that of the P-VOL"
+        await arrays.a.control(0, PairOut.DELETE)
+        assert await disk(arrays.a) == first and await disk(arrays.b) == second
+
+
+async def test_who_has_used_a_half_by_itself_looks_again_before_it_writes(tmp_path: Path) -> None:
+    """Its file system is not the one that lies there since."""
+    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
+        at_a, at_b = await arrays.a.connect(HOST), await arrays.b.connect(HOST)
+        assert await write(at_a) is await write(at_b) is None
+        await arrays.create()
+        assert await write(at_a) is None
+        assert await write(at_b) == await write(at_b) == NOT_SUPPORTED
+        assert (await arrays.a.status(0)).stale_lun_sessions == 0
+        assert (await arrays.b.status(0)).stale_lun_sessions == 1
+        await identity(at_b, 0)
+        assert (await arrays.b.status(0)).stale_lun_sessions == 0
+        assert await write(at_b) != NOT_SUPPORTED, "what the S-VOL says while the pair mirrors"
+        await arrays.a.control(0, PairOut.DELETE)
+        assert await write(at_a) is None
+        assert await write(at_b) == NOT_SUPPORTED
+        await identity(at_b, 0)
+        assert await write(at_b) is None
+
+
+@pytest.mark.parametrize("also", ["the state alone", "the volume, too"])
+async def test_an_array_that_knows_of_no_pair_any_more_serves_another_disk(tmp_path: Path, also: str) -> None:
+    """Multipath software would join what it has, old or empty, to the disk that the other array serves."""
+    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
+        await arrays.create()
+        good = await disk(arrays.a)
+        await arrays.cut()
+        await arrays.b.stop()
+        kept = arrays.b.state / "data.vol"
+        shutil.copy2(kept, tmp_path / "kept")
+        shutil.rmtree(arrays.b.state)
+        if also == "the state alone":
+            arrays.b.state.mkdir(mode=0o700)
+            shutil.copy2(tmp_path / "kept", kept)
+        await arrays.b.start()
+        assert await disk(arrays.a) == good != await disk(arrays.b)
+
+
+async def swap_and_delete(arrays: PairOfArrays) -> tuple[object, ...]:
+    """The P-VOL moves to array B, and stays there alone; returns the disk that hosts know since the beginning."""
+    await arrays.create()
+    known = await disk(arrays.a)
+    await arrays.b.control(0, PairOut.SPLIT)
+    await arrays.b.until(0, PairState.PSUS)
+    await arrays.b.control(0, PairOut.SWAP_RESYNC)
+    await arrays.mirroring()
+    await arrays.b.control(0, PairOut.DELETE)
+    return known
+
+
+async def restart(*arrays: ArrayUnderTest) -> None:
+    for array in arrays:
+        await array.stop()
+    for array in arrays:
+        await array.start()
+
+
+async def reload(array: ArrayUnderTest, text: str) -> None:
+    array.config.write_text(text)
+    before = len(array.log)
+    assert array.process is not None
+    array.process.send_signal(signal.SIGHUP)
+    answer = await eventually(lambda: array.log[before:].partition("onfiguration ")[2], what="an answer to SIGHUP")
+    assert "refused" not in answer
+
+
+async def test_the_volumes_of_a_deleted_pair_stay_the_disks_that_they_are(tmp_path: Path) -> None:
+    """Also without its section: else the known disk would be the former P-VOL's volume again, with old data."""
+    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
+        known = await swap_and_delete(arrays)
+        left = await disk(arrays.a)
+        assert await disk(arrays.b) == known != left
+        with_pair = [array.config.read_text() for array in (arrays.a, arrays.b)]
+        for array, text in zip((arrays.a, arrays.b), with_pair, strict=True):
+            array.config.write_text(text.partition("[[pairs]]")[0])
+        await restart(arrays.a, arrays.b)
+        assert (await disk(arrays.a), await disk(arrays.b)) == (left, known)
+        assert (await arrays.b.execute(0, REGISTER, bytes(8) + KEY + bytes((0, 0, 0, 0, APTPL, 0, 0, 0)))).status == 0
+        await restart(arrays.a, arrays.b)
+        assert (await disk(arrays.a), await disk(arrays.b)) == (left, known)
+        assert KEY in (await arrays.b.execute(0, READ_KEYS, data_in_length=64)).data_in, "it is the same unit"
+        for array, disk_there in ((arrays.a, left), (arrays.b, known)):
+            alone = array.config.read_text()
+            await reload(array, alone.partition("[[volumes]]")[0])
+            await reload(array, alone)
+            assert await disk(array) == disk_there
+
+        for array, text in zip((arrays.a, arrays.b), with_pair, strict=True):
+            array.config.write_text(text.replace('"data"', '"again"'))
+        await restart(arrays.b, arrays.a)
+        await arrays.linked()
+        await arrays.b.control(0, PairOut.CREATE)
+        await arrays.mirroring()
+        assert await disk(arrays.a) == await disk(arrays.b) == known, "another pair, of the disk that hosts know"
+        await arrays.b.control(0, PairOut.DELETE)
+        assert (await disk(arrays.a), await disk(arrays.b)) == (left, known)
+
+
+async def test_another_volume_in_the_place_of_a_deleted_pairs_is_another_disk(tmp_path: Path) -> None:
+    """The one that was there goes on beside it: multipath software would join the two."""
+    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
+        known = await swap_and_delete(arrays)
+        left = await disk(arrays.a)
+        text = arrays.b.config.read_text().replace("data.vol", "new.vol")
+        arrays.b.config.write_text(text + '[[volumes]]\nname = "old"\nlun = 1\nsize = "4MiB"\nfile = "data.vol"\n')
+        await restart(arrays.b)
+        await arrays.linked()
+        new = await disk(arrays.b)
+        assert new not in (known, left)
+        assert (await disk(arrays.a), await disk(arrays.b, 1)) == (left, known)
+        await arrays.b.control(0, PairOut.CREATE)
+        await arrays.mirroring()
+        assert await disk(arrays.a) == await disk(arrays.b) == new
+        await arrays.b.control(0, PairOut.DELETE)
+        assert (await disk(arrays.b), await disk(arrays.b, 1)) == (new, known)
+        assert await disk(arrays.a) not in (new, known)

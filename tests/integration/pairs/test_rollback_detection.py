@@ -1,0 +1,213 @@
+"""A pair remembers what it was made with, and how far the other array was: nobody's mistake makes two copies of it."""
+
+import asyncio
+import os
+import re
+import shutil
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from initiator_shim.pair_client import PairRefused
+from storage_model.pair.states import PairState, Refusal
+from storage_model.protocol.pair_cdb import PairOption, PairOut
+from storage_model.protocol.pair_status import StatusFlag
+from tests.support.eventually import eventually
+from tests.support.pair_of_arrays import (
+    BLOCK,
+    ArrayUnderTest,
+    PairOfArrays,
+    PairSpec,
+    pair_of_arrays,
+    sense_of,
+)
+
+OLD, NEW = b"O" * BLOCK, b"N" * BLOCK
+MANUAL_INTERVENTION_REQUIRED = (0x2, 0x0403)
+SYNCHRONIZE_CACHE = bytes([0x35, *bytes(9)])
+
+
+def counted(state: Path, whose: str) -> int:
+    """The state count of the array itself, or what it has heard of its peer's."""
+    with closing(sqlite3.connect(state / "metadata.sqlite")) as metadata:
+        return int(metadata.execute(f"SELECT state_count FROM {whose}").fetchone()[0])  # noqa: S608
+
+
+async def turn_back(arrays: PairOfArrays, array: ArrayUnderTest) -> None:
+    """Its state directory of a moment ago comes back, after a write that both arrays have and no mark tells of."""
+    backup = array.directory / "backup"
+    shutil.copytree(array.state, backup)  # while it runs, as a snapshot of its machine is taken
+    assert (await arrays.a.write(0, 8, NEW)).status == 0
+    assert (await arrays.a.execute(0, SYNCHRONIZE_CACHE)).status == 0
+    await arrays.a.control(0, PairOut.SPLIT)
+    await arrays.a.control(0, PairOut.RESYNC)
+    await arrays.mirroring()
+    other = arrays.b if array is arrays.a else arrays.a
+    told = counted(backup, "array")
+    await eventually(lambda: counted(other.state, "peer") > told, what="the other array has heard of a later state")
+    await array.kill()
+    shutil.rmtree(array.state)
+    shutil.copytree(backup, array.state)
+    await array.start()
+    await arrays.linked()
+
+
+async def test_s_vol_from_a_backup_is_copied_as_a_whole(tmp_path: Path) -> None:
+    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
+        await arrays.create()
+        await turn_back(arrays, arrays.b)
+        status = await arrays.a.status(0)
+        assert StatusFlag.PEER_ROLLED_BACK in status.flags and status.differing_bytes == status.size_bytes
+        assert not arrays.equal() and "came back with an earlier state" in arrays.a.log
+        await arrays.a.control(0, PairOut.RESYNC, PairOption.GOOD_P_VOL)
+        await arrays.mirroring()
+        assert arrays.equal() and arrays.b.file("data")[8 * BLOCK : 9 * BLOCK] == NEW
+
+
+async def test_p_vol_from_a_backup_serves_nobody_and_gets_back_what_was_acknowledged(tmp_path: Path) -> None:
+    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
+        await arrays.create()
+        await turn_back(arrays, arrays.a)
+        assert sense_of(await arrays.a.read(0, 8)) == MANUAL_INTERVENTION_REQUIRED
+        assert sense_of(await arrays.a.write(0, 8, OLD)) == MANUAL_INTERVENTION_REQUIRED
+        with pytest.raises(PairRefused) as refused:
+            await arrays.a.control(0, PairOut.RESYNC, PairOption.GOOD_P_VOL)
+        assert refused.value.refusal is Refusal.TURNED_BACK
+        await arrays.a.control(0, PairOut.RESYNC, PairOption.GOOD_S_VOL)
+        await arrays.mirroring()
+        assert (await arrays.a.read(0, 8)).data_in == NEW and arrays.equal()
+
+
+def refused_start(array: ArrayUnderTest) -> str:
+    """The one line that it ends with."""
+    command = [sys.executable, "-m", "target", "--config", str(array.config)]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    lines = [line for line in ended.stderr.splitlines() if line.startswith("pairvol-array: ")]
+    assert ended.returncode == 2 and len(lines) == 1 and "Traceback" not in ended.stderr, ended.stderr
+    return lines[0]
+
+
+async def test_edited_configuration_is_refused_at_the_start(tmp_path: Path) -> None:
+    async with pair_of_arrays(tmp_path, PairSpec("q", quorum=True), PairSpec("data")) as arrays:
+        for lun in (0, 1):
+            await arrays.create(lun)
+        array = arrays.b
+        await array.stop()
+        text = array.config.read_text()
+        exchanged = text.replace("q.vol", "x").replace("data.vol", "q.vol").replace('"x"', '"data.vol"')
+        for edited, words in (
+            (text.replace("quorum = true", "quorum = false"), "volumes[0].quorum = false, but pair q"),
+            (text[: text.index("[[pairs]]")] + text[text.rindex("[[volumes]]") :], "[[pairs]] has no q"),
+            (exchanged, 'volumes[0].file = "data.vol" is the half of pair data, not of q'),
+        ):
+            array.config.write_text(edited)
+            assert words in await asyncio.to_thread(refused_start, array)
+        array.config.write_text(text)
+        await array.start()
+        await arrays.linked()
+
+
+async def test_restored_copy_of_a_volume_alone_is_not_believed(tmp_path: Path) -> None:
+    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
+        await arrays.create()
+        await arrays.b.stop()
+        volume = arrays.b.state / "data.vol"
+        data = volume.read_bytes()
+        volume.unlink()
+        volume.write_bytes(data)  # another medium, by its identity
+        await arrays.b.start()
+        await arrays.linked()
+        assert StatusFlag.ROLLED_BACK in (await arrays.b.status(0)).flags
+        status = await arrays.a.status(0)
+        assert StatusFlag.PEER_ROLLED_BACK in status.flags and status.differing_bytes == status.size_bytes
+
+
+@pytest.mark.parametrize("in_place", [False, True])
+async def test_a_volume_from_a_backup_is_not_believed_though_it_has_its_identity(
+    tmp_path: Path, in_place: bool
+) -> None:
+    """The state directory is current, and no mark tells of what the backup lacks."""
+    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
+        await arrays.create()
+        volume, backup = arrays.b.state / "data.vol", tmp_path / "backup"
+        await arrays.b.stop()
+        shutil.copy2(volume, backup)  # with the attribute that is its identity
+        await arrays.b.start()
+        await arrays.linked()
+        assert StatusFlag.ROLLED_BACK not in (await arrays.b.status(0)).flags, "nobody has touched it"
+        await arrays.mirroring()
+        assert (await arrays.a.write(0, 8, NEW)).status == 0
+        await arrays.b.stop()
+        if in_place:
+            volume.write_bytes(backup.read_bytes())
+        else:
+            volume.unlink()
+            shutil.copy2(backup, volume)
+        await arrays.b.start()
+        await arrays.linked()
+        assert StatusFlag.ROLLED_BACK in (await arrays.b.status(0)).flags
+        status = await arrays.a.status(0)
+        assert StatusFlag.PEER_ROLLED_BACK in status.flags and status.differing_bytes == status.size_bytes
+        assert "data.vol is not as this array left it" in arrays.b.log
+
+
+@pytest.mark.parametrize("killed", [False, True])
+async def test_a_volume_that_was_cut_short_does_not_pass_for_the_copy_when_it_is_longer_again(
+    tmp_path: Path, killed: bool
+) -> None:
+    """It would serve zeros, and a resync would copy them over the good half."""
+    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
+        await arrays.create()
+        assert (await arrays.a.write(0, 8000, NEW)).status == 0
+        await (arrays.a.kill() if killed else arrays.a.stop())
+        volume = arrays.a.state / "data.vol"
+        os.truncate(volume, 1 << 20)
+        line = await asyncio.to_thread(refused_start, arrays.a)
+        assert "it has 1048576 bytes, but pair data was made with 4194304: the rest of its data is lost" in line
+        (mend,) = re.findall("truncate -s [0-9]+ [^ ;]+", line)
+        subprocess.run(mend.split(), check=True)
+        await arrays.a.start()
+        await arrays.linked()
+        assert sense_of(await arrays.a.read(0, 8000)) == MANUAL_INTERVENTION_REQUIRED
+        with pytest.raises(PairRefused) as refused:
+            await arrays.a.control(0, PairOut.RESYNC, PairOption.GOOD_P_VOL)
+        assert refused.value.refusal is Refusal.TURNED_BACK
+        await arrays.a.control(0, PairOut.RESYNC, PairOption.GOOD_S_VOL)
+        await arrays.mirroring()
+        assert (await arrays.a.read(0, 8000)).data_in == NEW and arrays.equal()
+
+
+async def test_a_volume_that_is_whole_again_is_believed(tmp_path: Path) -> None:
+    """A start came before all of it had been moved to its new place."""
+    async with pair_of_arrays(tmp_path, PairSpec("data"), PairSpec("more")) as arrays:
+        for lun in (0, 1):
+            await arrays.create(lun)
+        await arrays.b.stop()
+        volume = arrays.b.state / "data.vol"
+        whole = volume.rename(tmp_path / "whole")
+        shutil.copy2(whole, volume)
+        os.truncate(volume, 1 << 20)
+        assert "the rest of its data is lost" in await asyncio.to_thread(refused_start, arrays.b)
+        whole.rename(volume)
+        (arrays.b.state / "more.vol").write_bytes(bytes(4 << 20))  # the refused start has not looked at it
+        await arrays.b.start()
+        await arrays.linked()
+        assert StatusFlag.ROLLED_BACK not in (await arrays.b.status(0)).flags
+        assert StatusFlag.ROLLED_BACK in (await arrays.b.status(1)).flags
+
+
+async def test_fence_level_does_not_depend_on_the_array_that_is_asked(tmp_path: Path) -> None:
+    async with pair_of_arrays(tmp_path, PairSpec("data", fence="data")) as arrays:
+        await arrays.b.stop()
+        arrays.b.config.write_text(arrays.b.config.read_text().replace('fence = "data"', 'fence = "never"'))
+        await arrays.b.start()
+        await arrays.linked()
+        for array in (arrays.a, arrays.b):
+            with pytest.raises(PairRefused) as refused:
+                await array.control(0, PairOut.CREATE)
+            assert refused.value.refusal is Refusal.FENCES_DIFFER
+        assert (await arrays.a.status(0)).state is PairState.SMPL

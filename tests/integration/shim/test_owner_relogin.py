@@ -1,0 +1,41 @@
+"""The owner of the quorum volume logs out and in through its shim, as open-iscsi does: with another ISID each time."""
+
+from pathlib import Path
+
+from initiator_shim.initiator.transport import IscsiSession
+from storage_model.pair.states import PairState
+from storage_model.protocol.pair_cdb import PairOut
+from tests.support.pair_of_arrays import BLOCK, PairSpec, pair_of_arrays, write_cdb
+from tests.support.shims import GOOD, RESERVATION_CONFLICT, RESERVE_6, shim
+
+
+async def write(host: IscsiSession) -> int:
+    return (await host.execute(0, write_cdb(0, 1), bytes(BLOCK))).status
+
+
+async def reserve(host: IscsiSession) -> int:
+    return (await host.execute(0, RESERVE_6)).status
+
+
+async def test_the_owner_is_its_name_and_not_the_number_of_its_login(tmp_path: Path) -> None:
+    async with pair_of_arrays(tmp_path, PairSpec("quorum0", quorum=True, fence="never")) as arrays:
+        await arrays.create()
+        await arrays.b.control(0, PairOut.SPLIT)
+        async with shim(tmp_path, arrays.b.port, name="shim-1") as first_shim:
+            host = await first_shim.host("owner", 1)
+            assert (await reserve(host), await write(host)) == (GOOD, GOOD)
+            won = await arrays.b.until(0, PairState.PAIR)
+            await host.logout()
+            host = await first_shim.host("owner", 2)
+            assert (await write(host), await reserve(host)) == (GOOD, GOOD)
+            # A second session of that name is nobody while the first is there, nor is anybody else.
+            for other in (await first_shim.host("owner", 3), await first_shim.host("third")):
+                assert (await reserve(other), await write(other)) == (RESERVATION_CONFLICT, RESERVATION_CONFLICT)
+                other.close()
+            assert (await arrays.b.status(0)).epoch == won.epoch
+        await arrays.b.kill()
+        await arrays.b.start()
+        await arrays.linked()
+        async with shim(tmp_path, arrays.b.port, name="shim-2") as second_shim:
+            host = await second_shim.host("owner", 4)
+            assert (await reserve(host), await write(host)) == (GOOD, GOOD)

@@ -1,0 +1,85 @@
+"""Automatic failover of a stretched pair, with two array processes and a witness process."""
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from storage_model.pair.states import PairRole, PairState
+from storage_model.protocol.pair_status import Arbiter
+from storage_model.standards.scsi_task import ScsiStatus
+from tests.chaos.stretched.witness import WitnessProcess
+from tests.support.eventually import eventually
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, PairSpec, sense_of
+from tests.support.witnesses import each_witness  # noqa: F401 - a fixture
+
+DEADLINE = 60.0
+FROM_A, FROM_B, AFTER, FENCED = (text.ljust(BLOCK) for text in (b"from a", b"from b", b"after", b"fenced"))
+
+
+@pytest.fixture
+async def arrays(witness: WitnessProcess, tmp_path: Path) -> AsyncIterator[PairOfArrays]:
+    """A failover-ready pair with the P-VOL at array A. Blocks 0 and 1 were written through arrays A and B."""
+    arrays = PairOfArrays(tmp_path, (PairSpec("data0", size="1MiB", stretched=True),), witnesses=witness.urls)
+    try:
+        await arrays.start()
+        await arrays.create()
+        await until_failover_ready(arrays)
+        assert (await arrays.a.write(0, 0, FROM_A)).status == ScsiStatus.GOOD
+        assert (await arrays.b.write(0, 1, FROM_B)).status == ScsiStatus.GOOD
+        yield arrays
+    finally:
+        await arrays.stop()
+
+
+async def until_failover_ready(arrays: PairOfArrays) -> None:
+    async def is_ready() -> bool:
+        statuses = [await array.status(0) for array in (arrays.a, arrays.b)]
+        return all(status.state is PairState.PAIR and status.arbiter is Arbiter.WITNESS for status in statuses)
+
+    await eventually(is_ready, within=DEADLINE, what="PAIR, with the witness as the arbiter")
+
+
+async def assert_resynchronized(arrays: PairOfArrays) -> None:
+    await until_failover_ready(arrays)
+    for array in (arrays.a, arrays.b):
+        assert bytes((await array.read(0, 0, 4)).data_in) == FROM_A + FROM_B + AFTER + bytes(BLOCK)
+    assert arrays.equal()
+
+
+async def assert_has_taken_over(array: ArrayUnderTest) -> None:
+    async def is_written() -> bool:
+        """Initiators retry BUSY and NOT READY, ALUA transition (2/04/0A). Any other error would reach the user."""
+        outcome = await array.write(0, 2, AFTER)
+        assert outcome.status in (ScsiStatus.GOOD, ScsiStatus.BUSY) or sense_of(outcome) == (2, 0x040A)
+        return outcome.status == ScsiStatus.GOOD
+
+    await eventually(is_written, within=DEADLINE, what="a write after the failure")
+    status = await array.until(0, PairState.PSUE, DEADLINE)
+    assert status.role is PairRole.P_VOL
+    assert bytes((await array.read(0, 0, 3)).data_in) == FROM_A + FROM_B + AFTER
+
+
+async def test_s_vol_takes_over_after_kill_9_of_the_p_vol_array(arrays: PairOfArrays) -> None:
+    await arrays.a.kill()
+    await assert_has_taken_over(arrays.b)
+    await arrays.a.start()
+    await assert_resynchronized(arrays)
+
+
+async def test_only_one_array_accepts_writes_after_the_link_is_cut(arrays: PairOfArrays) -> None:
+    await arrays.cut()
+
+    async def standalone() -> list[ArrayUnderTest]:
+        statuses = {array: await array.status(0) for array in (arrays.a, arrays.b)}
+        return [
+            array for array, each in statuses.items() if (each.role, each.state) == (PairRole.P_VOL, PairState.PSUE)
+        ]
+
+    (winner,) = await eventually(standalone, within=DEADLINE, what="a winner of the tiebreak")
+    await assert_has_taken_over(winner)
+    loser = arrays.b if winner is arrays.a else arrays.a
+    assert (await loser.write(0, 3, FENCED)).status == ScsiStatus.CHECK_CONDITION
+    assert (await loser.read(0, 2)).status == ScsiStatus.CHECK_CONDITION
+    await arrays.mend()
+    await assert_resynchronized(arrays)

@@ -1,0 +1,110 @@
+"""SIGHUP at both arrays of a stretched pair while hosts write at them: it comes, goes, and begins or ends to be one."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from storage_model.pair.states import PairState
+from storage_model.protocol.pair_cdb import PairOut
+from storage_model.protocol.pair_status import Arbiter
+from tests.chaos.stretched.witness import WitnessProcess
+from tests.integration.pairs.test_reload_pairs import PAIR, VOLUME, both_linked, reload, write
+from tests.support.eventually import eventually
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, PairSpec
+
+STRETCHED = "stretched = true\n"
+
+
+@pytest.fixture
+async def arrays(tmp_path: Path) -> AsyncIterator[PairOfArrays]:
+    """With a witness, and a pair that has nothing to do with it."""
+    witness = WitnessProcess(tmp_path)
+    await witness.start()
+    arrays = PairOfArrays(tmp_path, (PairSpec("first"),), witnesses=witness.urls)
+    try:
+        await arrays.start()
+        await arrays.create()
+        yield arrays
+    finally:
+        await arrays.stop()
+        await witness.stop()
+
+
+async def both(arrays: PairOfArrays, *sections: str) -> None:
+    for array in (arrays.a, arrays.b):
+        assert "configuration reloaded" in await reload(array, *sections)
+
+
+async def armed(arrays: PairOfArrays) -> None:
+    async def agreed() -> bool:
+        return all([(await array.status(7)).arbiter is Arbiter.WITNESS for array in (arrays.a, arrays.b)])
+
+    await eventually(agreed, within=30, what="the witness as the arbiter")
+
+
+@asynccontextmanager
+async def hosts_write(*arrays: ArrayUnderTest) -> AsyncIterator[None]:
+    """At each of these arrays, without an error, and for as long as the block lasts."""
+    stop = asyncio.Event()
+
+    async def write_on(array: ArrayUnderTest, first: int) -> None:
+        lba = first
+        while not stop.is_set():
+            await write(array, 7, lba, b"%08d" % lba * 64)
+            lba = first + (lba + 1 - first) % 64
+
+    tasks = [asyncio.create_task(write_on(array, 100 * number)) for number, array in enumerate(arrays)]
+    try:
+        yield
+    finally:
+        stop.set()
+        await asyncio.gather(*tasks)
+
+
+async def test_a_stretched_pair_comes_and_goes(arrays: PairOfArrays) -> None:
+    a, b = arrays.a, arrays.b
+    await both(arrays, VOLUME.format(2))
+    async with hosts_write(a):
+        await both(arrays, VOLUME.format(2), PAIR, STRETCHED)
+        await both_linked(arrays)
+        await a.control(7, PairOut.CREATE)
+        await armed(arrays)
+    async with hosts_write(a, b):
+        assert (await b.write(7, 500, b"b" * BLOCK)).status == 0
+    assert bytes((await a.read(7, 500)).data_in) == b"b" * BLOCK
+    assert a.file("later") == b.file("later")
+    await a.control(7, PairOut.DELETE)
+    await both(arrays, VOLUME.format(2))
+    assert (await a.write(7, 1, b"a" * BLOCK)).status == 0
+    assert "Traceback" not in a.log + b.log
+
+
+async def test_a_pair_begins_to_be_stretched_and_ends(arrays: PairOfArrays) -> None:
+    """Not while it is there: the arrays hear of it one after the other, and the halves would not match meanwhile."""
+    a, b = arrays.a, arrays.b
+    await both(arrays, VOLUME.format(2), PAIR)
+    await both_linked(arrays)
+    async with hosts_write(a):
+        await a.control(7, PairOut.CREATE)
+        await a.until(7, PairState.PAIR)
+        assert "pairctl delete later, reload, and create it anew" in await reload(a, VOLUME.format(2), PAIR, STRETCHED)
+        for sections, arbiter in (((STRETCHED,), Arbiter.WITNESS), ((), Arbiter.NONE)):
+            await a.control(7, PairOut.DELETE)
+            await both(arrays, VOLUME.format(2), PAIR, *sections)
+            await both_linked(arrays)
+            await a.control(7, PairOut.CREATE)
+            await b.until(7, PairState.PAIR)
+            await (armed(arrays) if sections else a.until(7, PairState.PAIR))
+            assert (await b.status(7)).arbiter is arbiter
+    assert "Traceback" not in a.log + b.log
+
+
+async def test_another_witness_wants_a_restart_and_is_told_so(arrays: PairOfArrays) -> None:
+    config = arrays.a.config
+    config.write_text(
+        config.read_text().replace('endpoints = ["http://', 'endpoints = ["http://127.0.0.1:1", "http://')
+    )
+    assert "[witness] cannot change while the array runs" in await reload(arrays.a)

@@ -1,0 +1,144 @@
+"""The behaviour that arrays rely on in a witness. Each test runs against the embedded witness and against etcd."""
+
+import asyncio
+import base64
+import json
+from typing import Any
+
+import aiohttp
+import pytest
+
+from storage_model.options.secret import Secret
+from target.witness import etcd
+from target.witness.endpoint import Endpoint
+from target.witness.etcd import Etcd
+from target.witness.registers import GuardedResult, StoreUnreachable
+from tests.chaos.stretched.witness import WitnessProcess
+from tests.support.pair_of_arrays import free_port
+from tests.support.witnesses import each_witness  # noqa: F401 - a fixture
+
+Document = dict[str, Any]
+INVALID_ARGUMENT = 3
+
+
+@pytest.fixture(autouse=True)
+def generous_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(etcd, "REQUEST_TIMEOUT_SECONDS", 30.0)
+
+
+@pytest.fixture
+def store(witness: WitnessProcess) -> Etcd:
+    """The array's client. One of its two endpoints is down, which must make no difference."""
+    return Etcd([Endpoint("127.0.0.1", free_port()), Endpoint("127.0.0.1", witness.port)])
+
+
+def encoded(text: str) -> str:
+    return base64.b64encode(text.encode()).decode()
+
+
+def put(key: str, value: str = "x") -> Document:
+    return {"request_put": {"key": encoded(key), "value": encoded(value)}}
+
+
+def get(key: str) -> Document:
+    return {"request_range": {"key": encoded(key)}}
+
+
+def is_absent(key: str) -> Document:
+    return {"key": encoded(key), "target": "VERSION", "result": "EQUAL", "version": "0"}
+
+
+def without_revisions(document: Any) -> Any:
+    """Remove the fields that only etcd returns. Arrays do not read them."""
+    if isinstance(document, dict):
+        ignored = "header", "create_revision", "mod_revision", "version"
+        return {name: without_revisions(value) for name, value in document.items() if name not in ignored}
+    return [without_revisions(each) for each in document] if isinstance(document, list) else document
+
+
+async def post(witness: WitnessProcess, path: str, body: str | Document) -> tuple[int, str]:
+    url, text = f"http://127.0.0.1:{witness.port}/v3/{path}", body if isinstance(body, str) else json.dumps(body)
+    async with aiohttp.ClientSession() as client, client.post(url, data=text) as response:
+        return response.status, await response.text()
+
+
+async def test_replace_and_create_apply_only_if_their_condition_holds(store: Etcd) -> None:
+    assert await store.read("mark") is None
+    assert await store.compare_and_swap("mark", "1", "2") is None
+    assert await store.compare_and_swap("mark", "", "2") is None, "an absent key does not equal the empty value"
+    assert [await store.compare_and_swap("mark", None, text) for text in ("1", "2")] == ["1", "1"]
+    assert await store.compare_and_swap("mark", "1", "2") == "2"
+    assert await store.create_guarded("r", "a", "mark", "1") == GuardedResult("2", None)
+    assert await store.create_guarded("r", "a", "absent", "") == GuardedResult(None, None)
+    assert [await store.create_guarded("r", name, "mark", "2") for name in "ab"] == [GuardedResult("2", "a")] * 2
+    assert await store.compare_and_swap("größe/ö", None, "ü\n") == "ü\n"
+
+
+async def test_concurrent_creates_have_one_winner(store: Etcd) -> None:
+    await store.compare_and_swap("mark", None, "1")
+    results = await asyncio.gather(*(store.create_guarded("r", f"array {number}", "mark", "1") for number in range(20)))
+    winner = await store.read("r")
+    assert winner is not None and set(results) == {GuardedResult("1", winner)}
+
+
+async def test_keys_survive_kill_9_and_a_backup_can_be_restored(witness: WitnessProcess, store: Etcd) -> None:
+    await store.compare_and_swap("mark", None, "1")
+    await witness.back_up()
+    await witness.until_serving()
+    assert await store.compare_and_swap("mark", "1", "2") == "2"
+    assert await store.create_guarded("r", "a", "mark", "2") == GuardedResult("2", "a")
+    await witness.kill()
+    await witness.start()
+    await witness.until_serving()
+    assert (await store.read("mark"), await store.read("r")) == ("2", "a")
+    await witness.restore()
+    await witness.until_serving()
+    assert (await store.read("mark"), await store.read("r")) == ("1", None)
+
+
+async def test_responses_omit_default_values(store: Etcd) -> None:
+    empty = {"response_range": {"kvs": [{"key": encoded("a")}], "count": "1"}}
+    for request, expected in (
+        ({}, {"succeeded": True}),
+        ({"success": [put("a", ""), get("a")]}, {"succeeded": True, "responses": [{"response_put": {}}, empty]}),
+        ({"compare": [is_absent("a")], "success": [put("b")]}, {}),
+        ({"compare": [is_absent("a")], "failure": [get("b")]}, {"responses": [{"response_range": {}}]}),
+    ):
+        assert without_revisions(await store.request("kv/txn", request)) == expected, request
+    assert without_revisions(await store.request("kv/put", put("a", "1")["request_put"])) == {}
+    assert await store.read("a") == "1"
+
+
+async def test_nested_comparison_sees_the_state_before_the_transaction(store: Etcd) -> None:
+    nested = {"compare": [is_absent("a")], "success": [put("b", "before")], "failure": [put("b", "after")]}
+    await store.request("kv/txn", {"success": [put("a"), {"request_txn": nested}]})
+    assert await store.read("b") == "before"
+
+
+async def test_malformed_request_is_rejected_and_changes_nothing(witness: WitnessProcess, store: Etcd) -> None:
+    requests: list[tuple[str, str | Document, str]] = [
+        ("kv/range", "", "key is not provided"),
+        ("kv/range", "{", ""),
+        ("kv/range", "[]", ""),
+        ("kv/range", {"key": 1}, ""),
+        ("kv/range", {"key": "!"}, ""),
+        ("kv/txn", {"success": 1}, ""),
+        ("kv/txn", {"success": [put("a"), {}]}, ""),
+        ("kv/txn", {"success": [put("a"), put("")]}, "key is not provided"),
+        ("kv/txn", {"success": [put("a")], "failure": [put("")]}, "key is not provided"),
+        ("kv/txn", {"success": [put("a")], "compare": [{}]}, "key is not provided"),
+        ("kv/txn", {"success": [put("a"), put("a")]}, "duplicate key"),
+        ("kv/txn", {"success": [put("a"), {"request_txn": {"failure": [put("a")]}}]}, "duplicate key"),
+        ("kv/txn", {"success": [put("a"), *[get("a")] * 128]}, "too many operations"),
+    ]
+    for path, body, message in requests:
+        status, text = await post(witness, path, body)
+        assert (status, json.loads(text)["code"]) == (400, INVALID_ARGUMENT), (body, text)
+        assert message in json.loads(text)["message"], (body, text)
+    assert (await post(witness, "kv/unknown", {}))[0] == 404
+    assert await store.read("a") is None
+
+
+async def test_login_fails_if_authentication_is_not_enabled(witness: WitnessProcess) -> None:
+    with pytest.raises(StoreUnreachable, match="authentication is not enabled"):
+        await Etcd([Endpoint("127.0.0.1", witness.port)], None, "pairvol", Secret(b"secret")).read("mark")

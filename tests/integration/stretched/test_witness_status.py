@@ -1,0 +1,108 @@
+"""What an operator is told of the witness: its vote, and why it does not count. Hosts go on as without it then."""
+
+import socket
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from initiator_shim.pairctl.takeover import TakeoverResult
+from storage_model.protocol.pair_status import Arbiter
+from storage_model.standards.scsi_task import ScsiStatus
+from target.configuration.credentials import load_witness
+from target.configuration.witness import WitnessConfig
+from target.witness.endpoint import Endpoint
+from target.witness.registers import NoWitness
+from tests.chaos.stretched.witness import EtcdProcess, WitnessProcess
+from tests.integration.cli.test_pairctl_command import pairctl
+from tests.support.eventually import eventually
+from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays, PairSpec
+
+BY_FORCE = "takeover", "data0", "--force", "--yes-i-know", "data0"
+
+
+@asynccontextmanager
+async def stretched(directory: Path, witnesses: tuple[str, str], arbiter: Arbiter) -> AsyncIterator[PairOfArrays]:
+    arrays = PairOfArrays(directory, (PairSpec("data0", size="1MiB", stretched=True),), witnesses=witnesses)
+
+    async def agreed() -> bool:
+        return (await arrays.a.status(0)).arbiter is arbiter
+
+    try:
+        await arrays.start()
+        await arrays.create()
+        await eventually(agreed, within=30, what=arbiter.name)
+        yield arrays
+    finally:
+        await arrays.stop()
+
+
+async def says(array: ArrayUnderTest, words: str) -> None:
+    async def said() -> bool:
+        return words in (await pairctl(array.port, "status"))[1]
+
+    await eventually(said, within=30, what=words)
+
+
+async def test_both_arrays_tell_its_vote(tmp_path: Path) -> None:
+    async with WitnessProcess(tmp_path) as witness, stretched(tmp_path, witness.urls, Arbiter.WITNESS) as arrays:
+        await arrays.a.kill()
+        await says(arrays.b, "data0: this array goes on without the other one: the witness has voted for it")
+        await arrays.b.kill()
+        await witness.kill()
+        await arrays.a.start()
+        await says(arrays.a, "data0: hosts wait until")
+        await witness.start()
+        await says(arrays.a, "data0: the witness has voted for array 30096")
+        assert "--incomplete" in (await pairctl(arrays.a.port, *BY_FORCE))[2], "B may have acknowledged writes"
+        assert (await pairctl(arrays.a.port, *BY_FORCE, "--incomplete"))[0] == TakeoverResult.PVOL_PSUE
+        assert "voted" not in (await pairctl(arrays.a.port, "status"))[1]
+
+
+async def test_an_operator_ends_the_wait_for_it(tmp_path: Path) -> None:
+    async with WitnessProcess(tmp_path) as witness, stretched(tmp_path, witness.urls, Arbiter.WITNESS) as arrays:
+        await witness.kill()
+        await arrays.b.kill()
+        await says(arrays.a, "data0: hosts wait until")
+        assert (await pairctl(arrays.a.port, *BY_FORCE))[0] == TakeoverResult.PVOL_PSUE
+        assert (await arrays.a.write(0, 0, bytes(512))).status == ScsiStatus.GOOD
+
+
+@pytest.mark.parametrize("why", ["has no [witness]", pytest.param("space exceeded", marks=pytest.mark.system)])
+async def test_one_that_is_of_no_use_costs_a_line(why: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    full = "space" in why
+    if full:
+        request.getfixturevalue("require_tool")("etcd")
+    async with (
+        EtcdProcess(tmp_path, "--quota-backend-bytes=1") if full else WitnessProcess(tmp_path) as witness,
+        stretched(tmp_path, (witness.urls[0] * full, witness.urls[1]), Arbiter.P_VOL) as arrays,
+    ):
+        await says(arrays.a, why)
+        await says(arrays.b, why if full else "array 30095 cannot use the witness")
+        assert (await arrays.b.write(0, 0, bytes(512))).status == ScsiStatus.GOOD
+        await arrays.b.kill()
+        assert (await arrays.a.write(0, 0, bytes(512))).status == ScsiStatus.GOOD
+        assert arrays.a.log.count(why) == 1
+
+
+@pytest.mark.parametrize(
+    ("members", "other_array", "counts", "warns"),
+    [
+        (["here"], "there", False, False),
+        (["here"], "127.0.0.2", True, True),
+        (["::1"], "there", True, True),
+        (["here", "there", "third"], "there", True, False),
+    ],
+)
+def test_one_on_the_machine_of_an_array(
+    members: list[str],
+    other_array: str,
+    counts: bool,
+    warns: bool,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(socket, "gethostname", lambda: "here")
+    store = load_witness(WitnessConfig(tuple(Endpoint(host, 2379) for host in members)), other_array)
+    assert (not isinstance(store, NoWitness), "this array's machine" in caplog.text) == (counts, warns)

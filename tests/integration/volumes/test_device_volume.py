@@ -1,0 +1,41 @@
+"""An array process that serves a block device."""
+
+import os
+import signal
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+
+from tests.support.array_process import running_array
+from tests.support.eventually import eventually
+from tests.support.loop_device import LOOP_BYTES, AttachLoop
+from tests.support.pair_of_arrays import write_cdb
+
+BLOCKS = 512
+"""One read has so many blocks: more than the kernel's page cache is asked for in one piece."""
+UNMAP_BLOCK_8 = bytes.fromhex("0016 0010 00000000 0000000000000008 00000008 00000000")
+
+
+async def test_a_device_is_served_and_grows(
+    attach_loop: AttachLoop, tmp_path: Path, require_tool: Callable[[str], str]
+) -> None:
+    device, config = attach_loop(), tmp_path / "array.toml"
+    config.write_text(f'[array]\nportals = ["127.0.0.1:0"]\n[[volumes]]\nname = "lv"\nfile = "{device}"\n')
+    async with running_array(tmp_path, "--config", str(config)) as array:
+        session = await array.connect()
+        data = os.urandom(BLOCKS * 512)
+        assert (await session.execute(0, write_cdb(0, BLOCKS), data)).status == 0
+        assert (await session.execute(0, b"\x42" + bytes(6) + b"\0\x18\0", UNMAP_BLOCK_8)).status == 0
+        assert (await session.execute(0, b"\x35" + bytes(9))).status == 0
+        read = b"\x28" + bytes(6) + BLOCKS.to_bytes(2, "big") + b"\0"
+        found = (await session.execute(0, read, data_in_length=len(data))).data_in
+        assert found == data[:4096] + bytes(4096) + data[8192:] == (tmp_path / "disk.img").read_bytes()[: len(data)]
+
+        os.truncate(tmp_path / "disk.img", 2 * LOOP_BYTES)
+        subprocess.run([require_tool("losetup"), "--set-capacity", device], check=True)
+        os.kill(array.process.pid, signal.SIGHUP)
+        await eventually(lambda: "volume lv has grown" in array.log, what="the growth")
+        while (capacity := await session.execute(0, b"\x25" + bytes(9), data_in_length=8)).status:
+            pass  # unit attentions
+        assert int.from_bytes(capacity.data_in[:4]) + 1 == 2 * LOOP_BYTES // 512
+        await session.logout()

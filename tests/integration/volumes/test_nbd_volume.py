@@ -1,0 +1,142 @@
+"""A volume on a real NBD server, which dies with what it has not flushed."""
+
+import asyncio
+import os
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+
+import pytest
+
+from scripts.failover_drill.processes import ChildProcess
+from storage_model.errors import UserError
+from storage_model.volume import InTransition, MediumFailure, SpaceExhausted
+from target.volumes.nbd_volume import MAX_UNFLUSHED_BYTES, NbdVolume
+from tests.support.array_process import running_array
+from tests.support.disk_user import GOOD, DiskUser
+from tests.support.eventually import eventually
+
+X, Y = b"x" * 4096, b"y" * 4096
+
+
+class Server:
+    """One after the other at the same socket."""
+
+    def __init__(self, directory: Path) -> None:
+        self.file, self.socket = directory / "disk", directory / "s"
+        self.uri = f"nbd+unix://?socket={self.socket}"
+        self.process: ChildProcess | None = None
+        self.file.touch()
+        os.truncate(self.file, 64 << 20)
+
+    async def start(self, program: str, *words: object) -> None:
+        await self.kill()
+        ready = self.file.with_name("pid")
+        for left in (self.socket, ready):
+            left.unlink(missing_ok=True)
+        own = (
+            ["-f", "-U", self.socket, "-P", ready] if program == "nbdkit" else ["-tk", self.socket, "--pid-file", ready]
+        )
+        self.process = await ChildProcess.start("server", list(map(str, [program, *own, *words])), self.file.parent)
+        await eventually(ready.exists, within=20, what="the server")
+
+    async def forgetful(self) -> None:
+        """One that writes nothing to the file before a flush."""
+        await self.start("nbdkit", "--filter=cache", "file", self.file, "cache=writeback")
+
+    async def kill(self) -> None:
+        if self.process is not None:
+            await self.process.kill()
+
+    async def volume(self) -> NbdVolume:
+        return await NbdVolume.open(self.uri, 512, "30095", read_only=False)
+
+
+@pytest.fixture
+async def server(tmp_path_factory: pytest.TempPathFactory, require_tool: Callable[[str], str]) -> AsyncIterator[Server]:
+    require_tool("nbdkit")
+    server = Server(tmp_path_factory.mktemp("nbd"))
+    yield server
+    await server.kill()
+
+
+async def test_qcow2_through_an_array(server: Server, tmp_path: Path, require_tool: Callable[[str], str]) -> None:
+    making = await asyncio.create_subprocess_exec(require_tool("qemu-img"), "create", "-fqcow2", server.file, "8G")
+    await making.wait()
+    await server.start("qemu-nbd", "-fqcow2", server.file)
+    async with running_array(tmp_path, "--portal", "127.0.0.1:0", "--volume", f"nbd={server.uri}") as array:
+        host = DiskUser(await array.connect())
+        assert await host.write(128, X + Y) == await host.unmap(128, 1) == GOOD
+        await server.kill()
+        reading = asyncio.create_task(host.read(128, 16))
+        await server.start("qemu-nbd", "-fqcow2", server.file)
+        assert await reading == bytes(512) + X[512:] + Y
+        first, second, *_ = await host.extents()
+        assert (first, second[::2]) == ((0, 128, False), (128, True))
+        assert await host.flush() == GOOD
+        await host.session.logout()
+
+
+async def test_no_acknowledged_write_is_lost_however_often_the_server_dies(server: Server) -> None:
+    await server.forgetful()
+    volume, expected, going = await server.volume(), bytearray(8 << 20), True
+
+    async def write(part: int) -> None:
+        while going:
+            data = os.urandom(4096)
+            at = (part << 20) + data[0] * 4096
+            await volume.write(at, data, fua=data[1] == 0)
+            expected[at : at + 4096] = data
+
+    writers = asyncio.gather(*map(write, range(8)))
+    for _ in range(5):
+        for _ in range(50):
+            await volume.read(0, 512)
+        await server.forgetful()
+    going = False
+    await writers
+    await volume.close()
+    assert server.file.read_bytes().startswith(expected)
+
+
+async def test_what_is_kept_has_a_limit(server: Server) -> None:
+    await server.forgetful()
+    volume = await server.volume()
+    await volume.write(0, b"x" * (MAX_UNFLUSHED_BYTES + 4096))
+    assert server.file.read_bytes().rstrip(b"\0") == b"x" * MAX_UNFLUSHED_BYTES
+    await volume.close()
+
+
+async def test_a_write_that_was_given_up_lands_before_the_next_begins(server: Server) -> None:
+    await server.start("nbdkit", "--filter=delay", "file", server.file, "delay-write=1")
+    volume = await server.volume()
+    volume.timeout_seconds = 0.05
+    with pytest.raises(InTransition):
+        await volume.write(0, X)
+    volume.timeout_seconds = None
+    await volume.unmap(0, 4096)
+    await volume.idle.wait()
+    assert await volume.read(0, 4096) == bytes(4096)
+    await volume.close()
+
+
+@pytest.mark.parametrize(("error", "raised"), [("ENOSPC", SpaceExhausted), ("EIO", MediumFailure)])
+async def test_errors_of_the_server(error: str, raised: type[Exception], server: Server) -> None:
+    await server.start("nbdkit", "--filter=error", "memory", "1M", f"error-pwrite={error}", "error-pwrite-rate=1")
+    volume = await server.volume()
+    with pytest.raises(raised):
+        await volume.write(0, X)
+    await volume.close()
+
+
+async def test_exports_that_do_not_fit(server: Server, caplog: pytest.LogCaptureFixture) -> None:
+    with pytest.raises(UserError, match="No such file"):
+        await server.volume()
+    await server.start("nbdkit", "-r", "memory", "1M")
+    with pytest.raises(UserError, match="make the volume write-protected"):
+        await server.volume()
+    await server.forgetful()
+    volume = await server.volume()
+    await server.start("nbdkit", "memory", "1M")
+    await eventually(lambda: "fewer than the 67108864 of the volume" in caplog.text, what="the reason")
+    assert volume.is_stalled
+    await volume.close()

@@ -1,0 +1,189 @@
+"""A file system that is frozen under one volume: whoever uses another one does not notice."""
+
+import asyncio
+import os
+import signal
+import subprocess
+import time
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from pathlib import Path
+
+import pytest
+
+from initiator_shim.initiator.session_errors import SessionLost
+from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.pair_client import PairRefused
+from storage_model.pair.states import PairState
+from storage_model.protocol.pair_cdb import PairOption, PairOut
+from tests.support.array_process import running_array
+from tests.support.eventually import eventually
+from tests.support.loop_device import AttachLoop
+from tests.support.pair_of_arrays import PairOfArrays, PairSpec, pair_of_arrays, write_cdb
+
+PORTAL = "--portal", "127.0.0.1:0"
+PAGE = bytes(4096)
+SLOWEST_SECONDS = 0.25
+"""With a wide margin, as other processes may have the processor: alone it is 0.01."""
+READ = b"\x28" + bytes(7) + b"\x08\0"
+FUA = 0x08
+HUNG = {
+    "runs of writes": [(write_cdb(lba, 8), PAGE) for lba in range(0, 64, 8)],
+    "a long write": [(write_cdb(0, 512), bytes(256 << 10))],
+    "a write into a page": [(write_cdb(1, 1), bytes(512))],
+    "a durable write": [(bytes((0x2A, FUA)) + write_cdb(0, 8)[2:], PAGE)],
+    "UNMAP": [
+        (bytes((0x42, *bytes(6), 0, 24, 0)), bytes((0, 22, 0, 16, *bytes(4), *bytes(8), *bytes(3), 8, *bytes(4)))),
+    ],
+}
+"""Commands for the volume whose disk hangs, each with its data."""
+
+
+@pytest.fixture
+def disk(attach_loop: AttachLoop, tmp_path: Path, require_tool: Callable[[str], str]) -> Iterator[Path]:
+    """A directory in a file system of its own."""
+    device, directory = attach_loop(), tmp_path / "disk"
+    directory.mkdir()
+    subprocess.run([require_tool("mkfs.ext4"), "-q", device], check=True)
+    subprocess.run([require_tool("mount"), device, directory], check=True)
+    try:
+        yield directory
+    finally:
+        subprocess.run([require_tool("umount"), directory], check=True)
+
+
+@contextmanager
+def frozen(fsfreeze: str, directory: Path) -> Iterator[None]:
+    subprocess.run([fsfreeze, "--freeze", directory], check=True)
+    try:
+        yield
+    finally:
+        subprocess.run([fsfreeze, "--unfreeze", directory], check=True)
+
+
+async def slowest(session: IscsiSession, lun: int, seconds: float) -> float:
+    """Of the reads and writes that go on for so long."""
+    longest, end = 0.0, time.monotonic() + seconds
+    while (begun := time.monotonic()) < end:
+        assert (await session.execute(lun, write_cdb(0, 8), PAGE)).status == 0
+        assert (await session.execute(lun, READ, data_in_length=len(PAGE))).status == 0
+        longest = max(longest, time.monotonic() - begun)
+    return longest
+
+
+@pytest.mark.parametrize("kind", HUNG)
+async def test_a_hung_disk_holds_up_its_own_volume_alone(
+    kind: str, disk: Path, tmp_path: Path, require_tool: Callable[[str], str]
+) -> None:
+    volumes = [f"4MiB,file={disk / 'hung.img'}", f"4MiB,file={tmp_path / 'good.img'}", "4MiB"]
+    async with running_array(
+        tmp_path, *PORTAL, *(word for volume in volumes for word in ("--volume", volume))
+    ) as array:
+        session, other = await array.connect(), await array.connect(isid=bytes.fromhex("00023d0000bb"))
+        for each in (session, other):
+            for lun in range(3):
+                await each.execute(lun, bytes(6))  # unit attentions
+                assert (await each.execute(lun, write_cdb(0, 8), PAGE)).status == 0
+        with frozen(require_tool("fsfreeze"), disk):
+            hung = [asyncio.create_task(session.execute(0, *command)) for command in HUNG[kind]]
+            waits = await asyncio.gather(
+                slowest(session, 1, 0.5), slowest(session, 2, 0.5), slowest(other, 1, 0.5), slowest(other, 2, 0.5)
+            )
+            assert max(waits) < SLOWEST_SECONDS
+            assert not any(task.done() for task in hung)
+            await array.assert_serving()
+        assert {answer.status for answer in await asyncio.gather(*hung)} == {0}
+        assert await slowest(session, 0, 0.1) < SLOWEST_SECONDS
+        for each in (session, other):
+            await each.logout()
+
+
+@asynccontextmanager
+async def pairs_with_an_s_vol_on(disk: Path, directory: Path) -> AsyncIterator[tuple[PairOfArrays, IscsiSession]]:
+    """LUN 0 has its S-VOL there, LUN 1 elsewhere; with a session at the P-VOLs' array."""
+    state = directory / "state-b"
+    state.mkdir()
+    (disk / "hung.img").write_bytes(bytes(4 << 20))
+    (state / "hung.vol").symlink_to(disk / "hung.img")
+    async with pair_of_arrays(directory, PairSpec("hung"), PairSpec("good")) as arrays:
+        for lun in range(2):
+            await arrays.create(lun)
+            assert (await arrays.a.write(lun, 0, PAGE)).status == 0
+        assert arrays.a.session is not None
+        yield arrays, arrays.a.session
+
+
+async def test_the_hung_disk_of_an_s_vol_breaks_off_its_own_pair_alone(
+    disk: Path, tmp_path: Path, require_tool: Callable[[str], str]
+) -> None:
+    async with pairs_with_an_s_vol_on(disk, tmp_path) as (arrays, session):
+        with frozen(require_tool("fsfreeze"), disk):
+            late = asyncio.create_task(session.execute(0, write_cdb(8, 8), b"late" * 1024))
+            while not late.done():
+                assert await slowest(session, 1, 0.2) < SLOWEST_SECONDS
+            assert (await late).status == 0
+            assert (await arrays.a.status(0)).state is PairState.PSUE
+            assert (await arrays.a.status(1)).state is PairState.PAIR
+            with pytest.raises(PairRefused):
+                await arrays.a.control(0, PairOut.RESYNC, PairOption.GOOD_P_VOL)
+            assert (await session.execute(0, write_cdb(16, 8), b"more" * 1024)).status == 0
+            assert (await arrays.a.status(1)).state is PairState.PAIR
+        await arrays.mirroring(0)  # by itself
+        assert arrays.equal(0) and "link to array" not in arrays.a.log.rpartition("is up")[2]
+
+
+async def test_a_link_that_blinks_finds_the_hung_disk_of_an_s_vol(
+    disk: Path, tmp_path: Path, require_tool: Callable[[str], str]
+) -> None:
+    """Its pair is not resynced, for which the other array would wait in vain, and with it all pairs."""
+    async with pairs_with_an_s_vol_on(disk, tmp_path) as (arrays, session):
+        with frozen(require_tool("fsfreeze"), disk):
+            late = asyncio.create_task(session.execute(0, write_cdb(8, 8), b"late" * 1024))
+            assert await slowest(session, 1, 0.2) < SLOWEST_SECONDS  # by then it is there
+            await arrays.cut()
+            await arrays.mend()
+            assert (await late).status == 0
+            await arrays.mirroring(1)
+            begun = time.monotonic()
+            with pytest.raises(PairRefused):
+                await arrays.a.control(0, PairOut.RESYNC, PairOption.GOOD_P_VOL)
+            assert time.monotonic() - begun < 1.0
+        await arrays.mirroring(0)
+        assert arrays.equal(0) and arrays.equal(1)
+
+
+async def test_a_signal_ends_the_array_but_for_the_disk_that_hangs(
+    disk: Path, tmp_path: Path, require_tool: Callable[[str], str]
+) -> None:
+    volumes = "--volume", f"4MiB,file={disk / 'hung.img'}", "--volume", "4MiB"
+    async with running_array(tmp_path, *PORTAL, *volumes) as array:
+        session = await array.connect()
+        await session.execute(1, bytes(6))  # unit attention
+        with frozen(require_tool("fsfreeze"), disk):
+            hung = asyncio.create_task(session.execute(0, write_cdb(0, 8), PAGE))
+            assert await slowest(session, 1, 0.1) < SLOWEST_SECONDS
+            os.kill(array.process.pid, signal.SIGTERM)
+            await eventually(lambda: "waiting for the disk of volume volume0" in array.log, what="it says so")
+            with pytest.raises(SessionLost):
+                await hung
+            with pytest.raises(SessionLost):
+                await array.connect()
+        await eventually(lambda: not array.process.running, what="the array's end")
+        assert array.process.exit_status == 0
+
+
+async def test_the_hung_disk_of_an_arrays_own_state_harms_neither_volumes_nor_the_link(
+    disk: Path, tmp_path: Path, require_tool: Callable[[str], str]
+) -> None:
+    (tmp_path / "state-a").symlink_to(disk)
+    (tmp_path / "good.img").write_bytes(bytes(4 << 20))
+    (disk / "good.vol").symlink_to(tmp_path / "good.img")
+    async with pair_of_arrays(tmp_path, PairSpec("good")) as arrays:
+        await arrays.create()
+        assert (await arrays.a.write(0, 0, PAGE)).status == 0  # its region is marked
+        session = arrays.a.session
+        assert session is not None
+        with frozen(require_tool("fsfreeze"), disk):
+            assert await slowest(session, 0, 4.0) < SLOWEST_SECONDS  # longer than a silent link is borne
+            assert (await arrays.b.status(0)).state is PairState.PAIR
+        assert arrays.equal()

@@ -1,0 +1,185 @@
+"""What one array has of the world: its end of the link to the other array, and a medium that takes no time."""
+
+import asyncio
+from asyncio import Future
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+
+from storage_model.protocol.link_frames import Frame, FrameType
+from storage_model.volume import Buffer, Extent, MediumFailure
+from target.link.interface import LinkDown
+from tests.model_check.stepped_loop import SteppedLoop
+
+BLOCK = 512
+
+
+class LinkEnd:
+    """``ReplicationLink`` as the transport does it; numbers are used again as soon as nobody can mean the old ones."""
+
+    def __init__(self, loop: SteppedLoop, carry: Callable[[Frame], None]) -> None:
+        self._loop = loop
+        self._carry = carry
+        self.is_up = False
+        self._waiting: dict[int, Callable[[Frame | LinkDown], None]] = {}
+        self._asked: dict[int, int] = {}
+        self._handlers: dict[int, asyncio.Task[None]] = {}
+
+    def request(self, frame: Frame) -> Awaitable[Frame]:
+        future: Future[Frame] = self._loop.create_future()
+        self.send_request(frame, partial(_tell, future))
+        return future
+
+    def send_request(self, frame: Frame, heard: Callable[[Frame | LinkDown], None]) -> None:
+        if not self.is_up:
+            self._loop.call_soon(heard, LinkDown("the link is down"))
+            return
+        frame.request = next(number for number in range(1, 1 << 16) if number not in self._waiting)
+        self._waiting[frame.request] = heard
+        self._carry(frame)
+
+    def call_soon(self, call: Callable[[], None]) -> None:
+        self._loop.call_soon(call)
+
+    def send(self, frame: Frame) -> None:
+        if frame.type is FrameType.ANSWER:
+            number = self._asked.pop(frame.request, None)
+            if number is None:
+                return  # the connection that the request came by is gone
+            frame.request = number
+        if self.is_up:
+            self._carry(frame)
+
+    def asked(self, number: int) -> int:
+        """The number under which the handler of a request answers."""
+        self._handlers = {ours: task for ours, task in self._handlers.items() if not task.done()}
+        ours = next(ours for ours in range(1, 1 << 16) if ours not in self._handlers and ours not in self._asked)
+        self._asked[ours] = number
+        return ours
+
+    def handling(self, ours: int, task: "asyncio.Task[None]") -> None:
+        self._handlers[ours] = task
+
+    def answered(self, frame: Frame) -> None:
+        heard = self._waiting.pop(frame.request, None)
+        if heard is not None:
+            heard(frame)
+
+    def fail(self) -> None:
+        self.is_up = False
+        waiting, self._waiting = self._waiting, {}
+        self._asked.clear()
+        for heard in waiting.values():
+            self._loop.call_soon(heard, LinkDown("the link is down"))
+
+
+def _tell(future: "Future[Frame]", reply: Frame | LinkDown) -> None:
+    if future.done():
+        return
+    if isinstance(reply, Frame):
+        future.set_result(reply)
+    else:
+        future.set_exception(reply)
+        future.exception()
+
+
+class NumberVolume:
+    """One block whose content is a number; the medium takes no time. Implements ``CachedVolume``.
+
+    What is written is on the disk at once, so that a crash leaves it. Only where the disk :meth:`fails` the next flush
+    finds that nothing of it was kept since.
+    """
+
+    flushed = -1
+    """What a loss of power leaves; -1: all."""
+
+    def __init__(self, content: int) -> None:
+        self.content = self.disk = content
+        self.size_bytes = self.block_length = BLOCK
+        self.has_lost_writes = False
+        self._kept: int | None = None
+        self._anew = False
+
+    def fails(self) -> None:
+        """From now on the disk keeps nothing, until a flush says so."""
+        self._kept = self.disk
+
+    def clear_lost_writes(self) -> None:
+        self.has_lost_writes = self._anew = False
+
+    def _put(self, content: int) -> None:
+        self.content = self.disk = content
+        self._anew = self.has_lost_writes
+
+    async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
+        return bytes([self.content]) * length_bytes
+
+    async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
+        self._put(data[0])
+
+    def can_write_now(self, offset_bytes: int, data: Buffer) -> bool:
+        return True
+
+    def write_now(self, offset_bytes: int, data: Buffer) -> None:
+        self._put(data[0])
+
+    def read_now(self, offset_bytes: int, length_bytes: int) -> None:
+        """Reads may wait, as what they wait for is explored."""
+
+    def file_range_now(self, offset_bytes: int, length_bytes: int) -> None:
+        """There is no file."""
+
+    async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
+        self._put(0)
+
+    async def flush(self) -> None:
+        if self._kept not in (None, self.content):
+            self.disk, self._kept, self.has_lost_writes, self._anew = self._kept, None, True, False
+        if self.has_lost_writes and not self._anew:
+            raise MediumFailure("the disk has not kept what was written")
+        self.clear_lost_writes()
+
+    async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
+        return [Extent(offset_bytes, length_bytes, bool(self.content))]
+
+    async def close(self) -> None:
+        pass
+
+
+class PlainNumber(NumberVolume):
+    """Plain writes may be begun by transports. Implements ``VectoredVolume``."""
+
+    def readv_now(self, offset_bytes: int, places: list[memoryview]) -> bool:
+        return False
+
+    def writev_now(self, offset_bytes: int, parts: list[memoryview]) -> bool:
+        return False
+
+
+class CachedNumber(NumberVolume):
+    """With a page cache: what is written and not flushed goes with the power of the machine."""
+
+    def __init__(self, content: int) -> None:
+        super().__init__(content)
+        self.flushed = content
+
+    async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
+        await super().write(offset_bytes, data)
+        if fua:
+            await self.flush()
+
+    async def flush(self) -> None:
+        await super().flush()
+        self.flushed = self.content
+
+
+class SlowNumber(NumberVolume):
+    """What a read has found it tells when time has passed."""
+
+    def __init__(self, content: int, pass_time: Callable[[float], Awaitable[None]]) -> None:
+        super().__init__(content)
+        self._pass_time = pass_time
+
+    async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
+        data = await super().read(offset_bytes, length_bytes)
+        await self._pass_time(0.0)
+        return data

@@ -1,0 +1,114 @@
+"""An array of a stretched pair that finds out by its marks whether the witness, or it itself, was turned back.
+
+A look at the witness is one moment here: the marks that are there come with it. Registers are named as ever.
+"""
+
+from asyncio import Task
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+from storage_model.protocol.link_frames import Frame
+from target.witness.registers import GuardedResult, StoreUnreachable, WitnessRegisters
+from tests.model_check.array_machine import SERIALS, DiskImage, Output
+from tests.model_check.stretched_array import WITNESS, Kind, StretchedArray
+
+MARK = "/mark/"
+"""In the names of keys of the witness that are marks."""
+
+
+class _LookedOnce(Exception):
+    """The next look is another event."""
+
+
+async def _once(seconds: float) -> None:
+    raise _LookedOnce
+
+
+class MarkedArray(StretchedArray):
+    """Implements ``MarkStore``, and ``KeyValueStore`` for its ``registers``."""
+
+    def __init__(self, site: int, image: DiskImage, hosts: tuple[int, ...], kind: Kind) -> None:
+        self.saved_mark = image.witness_mark
+        self.found: dict[str, str] = {}
+        """The marks, as they were at the last look."""
+        self.looks = True
+        serials = SERIALS[site], SERIALS[1 - site]
+        self.registers = WitnessRegisters(self, self, serials, super().new_register, _once, self.together)
+        self.heard_mark = 0
+        self.looking: Task[None] | None = None
+        super().__init__(site, image, hosts, kind)
+
+    # ----------------------------------------------------------------------------------------------------------- inputs
+
+    def look(self, *marks: tuple[str, str]) -> None:
+        """At the witness, which has these; this array's own is counted on."""
+        self.found, self.looks = dict(marks), False
+        self.looking = self._spawn(self._look())
+
+    async def _look(self) -> None:
+        with suppress(_LookedOnce):
+            await self.registers.poll_forever()
+        self.is_usable = self.registers.is_usable
+
+    def tick(self, number: int) -> None:
+        """One that is not enrolled looks again and again."""
+        super().tick(number)
+        self.looks |= self.link.is_up and not self.mark and self.looking is not None and self.looking.done()
+
+    def link_opened(self, turned_back: str = "") -> None:
+        """Now the witness may be enrolled anew."""
+        super().link_opened(turned_back)
+        self.looks = True
+
+    def hear(self, frame: Frame) -> None:
+        """The other array tells its mark, too: whether that is there has to be seen."""
+        super().hear(frame)
+        self.looks |= frame.length_bytes != self.heard_mark and not (
+            self.is_usable and self.is_usable_by_peer and self.heard_mark
+        )
+        self.heard_mark = frame.length_bytes
+        self.registers.on_peer_heartbeat(frame.length_bytes, there=self.is_usable_by_peer)
+
+    # ------------------------------------------------------------------------------------- ports of the code under test
+
+    async def together(self) -> bool:
+        """As ``Peer`` asks it."""
+        return self.link.is_up and (not self.replica.is_failover_ready or await self.replica.confirm_epoch())
+
+    async def set_if_absent(self, register: str, serial: str) -> str | None:
+        return await self.registers.set_if_absent(register, serial)
+
+    async def read(self, key: str) -> str | None:
+        return self.found.get(key)
+
+    async def compare_and_swap(self, key: str, old: str | None, new: str) -> str | None:
+        """Only while it looks: then nobody else does."""
+        if self.found.get(key) == old:
+            self.found[key] = new
+            self.outputs.append(Output(WITNESS, key, new.encode()))
+        return self.found.get(key)
+
+    async def create_guarded(self, key: str, value: str, guard: str, expected: str) -> GuardedResult:
+        answer = await self.ask(key, value, guard, expected)
+        if answer is None:
+            raise StoreUnreachable("no answer in time")
+        return answer
+
+    def load_witness_generation(self) -> int:
+        return self.saved_mark
+
+    async def save_witness_generation(self, mark: int) -> None:
+        self.saved_mark = mark
+
+    # ---------------------------------------------------------------------------------------------------- how it stands
+
+    @property
+    def mark(self) -> int:
+        return self.registers.generation
+
+    def image(self, *, with_pending: bool) -> DiskImage:
+        return replace(super().image(with_pending=with_pending), witness_mark=self.saved_mark)
+
+    def roots(self) -> tuple[Any, ...]:
+        return *super().roots(), self.registers, self.found, self.looks, self.heard_mark, self.looking

@@ -1,0 +1,328 @@
+"""Known-bad arrays and shims: each breaks one rule, and the explorer must catch it.
+
+A checker that cannot fail proves nothing. The product knows nothing of this: a variant replaces functions of it in this
+process for as long as a search runs. ``scope`` is the one, of those of a full run, in which the shortest way to the
+violation is looked for, within its bound.
+"""
+
+from asyncio import create_task
+from collections.abc import Callable, Collection
+from dataclasses import replace
+from typing import Any
+
+from initiator_shim import arbitration
+from initiator_shim.arbitration import Decision
+from initiator_shim.initiator.command_executor import CommandExecutor
+from storage_model.nexus import ITNexus
+from storage_model.pair import agreement
+from storage_model.pair import request as pair_request
+from storage_model.pair.agreement import EpochsByPair, RecordsByPair
+from storage_model.pair.record import MIRRORED_STATES, PairEpoch, PairRecord, with_swap_in_doubt
+from storage_model.pair.request import PairRequest
+from storage_model.pair.states import PairVerb
+from storage_model.protocol.link_frames import Frame
+from target.pairs import requests, votes
+from target.pairs.control import PairControl
+from target.pairs.handshake import Handshake
+from target.pairs.messages import PeerStatus
+from target.pairs.votes import Votes
+from target.remote_copy.dirty_regions import DirtyRegions
+from target.remote_copy.p_vol import PrimaryVolume
+from target.remote_copy.replica import Replica
+from target.remote_copy.replica_group import ReplicaGroup
+from target.scsi.commands import pair_control
+from target.scsi.unit.active_nexuses import ActiveNexuses
+from target.scsi.unit.logical_unit import LogicalUnit
+from tests.model_check.mutant import Patches, Variant
+from tests.model_check.scope import SCOPES
+from tests.model_check.stretched_mutants import STRETCHED
+
+_TAKEOVERS, _RACE, _CUT, _CRASH, _RELEASE, _SWAP, _IMPATIENT, _FORGOTTEN, _AGAIN, _WRITES = (
+    SCOPES[name] for name in "takeovers race cut failure-crash release swap impatient forgotten again one-write".split()
+)
+_OPEN_S_VOL, _BOTH_BY_FORCE, _NEW_LOGIN = SCOPES["open-s-vol"], SCOPES["both-by-force"], SCOPES["new-login"]
+_GROUP = SCOPES["group-crash"]
+
+
+def _resync_is_a_no_op() -> Patches:
+    honest = PairControl.request
+
+    async def request(self: PairControl, request: PairRequest) -> int:
+        if request.verb in (PairVerb.RESYNC, PairVerb.SWAP_RESYNC) and self.replica.state in MIRRORED_STATES:
+            return self.replica.record.committed.epoch
+        return await honest(self, request)
+
+    return [(PairControl, "request", request)]
+
+
+def _good_before_the_peers_vote() -> Patches:
+    honest = Votes.propose
+
+    async def propose(self: Votes, values: EpochsByPair) -> None:
+        for name in values:
+            self._pairs[name].tasks.add(create_task(honest(self, values)))
+        await self.apply(values, {})
+
+    return [(Votes, "propose", propose)]
+
+
+def _saved_behind(is_meant: Callable[[PairRecord], bool]) -> Patches:
+    """Such records hold before they are durable."""
+    honest = ReplicaGroup._save
+
+    async def save(self: ReplicaGroup, before: RecordsByPair, records: RecordsByPair, must_be_durable: bool) -> None:
+        if not any(is_meant(record) for record in records.values()):
+            return await honest(self, before, records, must_be_durable)
+        for name, record in records.items():
+            self[name].apply_record(record)
+        self._kept = create_task(self._store.save_pairs(records))  # type: ignore[attr-defined]
+
+    return [(ReplicaGroup, "_save", save)]
+
+
+def _told_before_durable() -> Patches:
+    return _saved_behind(lambda record: record.prepared is not None)
+
+
+def _decision_told_before_durable() -> Patches:
+    return _saved_behind(lambda record: record.prepared is None and record.state is record.committed.state)
+
+
+def _epoch_is_not_checked() -> Patches:
+    honest = PairControl.request
+
+    async def request(self: PairControl, request: PairRequest) -> int:
+        return await honest(self, replace(request, expected_epoch=0))
+
+    return [(PairControl, "request", request)]
+
+
+def _promise_is_forgotten() -> Patches:
+    honest = PairControl.start
+
+    async def start(self: PairControl) -> None:
+        self.replica.set_record(replace(self.replica.record, prepared=None))
+        await honest(self)
+
+    return [(PairControl, "start", start)]
+
+
+def _change_never_ends() -> Patches:
+    honest = Votes.handle_proposal
+
+    async def give_vote(self: Votes, frame: Frame) -> Frame:
+        reply = await honest(self, frame)
+        await next(iter(self._replicas.values())).change_lock.acquire()
+        return reply
+
+    return [(Votes, "handle_proposal", give_vote)]
+
+
+def _two_votes() -> Patches:
+    return [
+        (Replica, "is_in_doubt", property(lambda self: False)),
+        (requests, "in_doubt_proposals", lambda records: []),
+        (votes, "can_prepare", lambda records, values: True),
+        (agreement, "can_prepare", lambda records, values: True),
+    ]
+
+
+def _reservation_is_kept() -> Patches:
+    async def give_back(port: CommandExecutor, nexus: ITNexus, lun: int, lost: Decision) -> Decision:
+        return lost
+
+    return [(arbitration, "withdraw_claim", give_back)]
+
+
+def _claim_reserves_nothing() -> Patches:
+    async def hold_for(lu: LogicalUnit, claim: ITNexus) -> pair_control._ClaimReservation:
+        return pair_control._ClaimReservation.UNCHANGED
+
+    return [(pair_control, "_reserve_for_claim", hold_for)]
+
+
+def _withdrawn_claims_count() -> Patches:
+    async def withdraw(self: PairControl, nexus: ITNexus) -> None:
+        return
+
+    return [(PairControl, "withdraw", withdraw)]
+
+
+def _old_login_is_not_awaited() -> Patches:
+    return [
+        (ActiveNexuses, "is_active", lambda self, nexus: self._server.is_logged_in(nexus)),
+        (ActiveNexuses, "reserve_for", lambda self, nexus: None),  # which would keep it out all the same
+    ]
+
+
+def _withdrawals_are_forgotten() -> Patches:
+    honest = PairControl.start
+
+    async def start(self: PairControl) -> None:
+        self.replica.withdrawn_claims.clear()
+        await honest(self)
+
+    return [(PairControl, "start", start)]
+
+
+def _suspended_writes_are_not_marked() -> Patches:
+    async def last(self: DirtyRegions, regions: Any) -> None:
+        return
+
+    return [(DirtyRegions, "mark_out_of_sync", last)]
+
+
+def _marks_are_not_merged() -> Patches:
+    async def merge(self: DirtyRegions, bits: bytes) -> None:
+        return
+
+    return [(DirtyRegions, "merge", merge)]
+
+
+def _acknowledged_without_the_mirror() -> Patches:
+    async def mirror(self: PrimaryVolume, offset_bytes: int, length_bytes: int, data: Any, fua: bool) -> None:
+        await self._write_local(offset_bytes, length_bytes, data, fua)
+
+    return [(PrimaryVolume, "_mirror", mirror), (PrimaryVolume, "submit_write", lambda *ignored: None)]
+
+
+def _doubt_grants_writes() -> Patches:
+    return [(Replica, "is_owner_in_doubt", property(lambda self: False))]
+
+
+def _suspension_is_not_told() -> Patches:
+    honest = Handshake.send_status
+
+    def tell(self: Handshake) -> None:
+        if self._replica.peer_pair is None:  # as the link opens, and never again
+            honest(self)
+
+    return [(Handshake, "send_status", tell)]
+
+
+def _outdated_is_promoted() -> Patches:
+    honest = pair_request.next_epoch
+
+    def next_epoch(record: PairRecord, request: PairRequest, **others: Any) -> PairEpoch:
+        force = request.force or request.verb is PairVerb.TAKEOVER
+        return honest(record, replace(request, force=force), **others)
+
+    return [(requests, "next_epoch", next_epoch)]
+
+
+def _swap_doubt_is_not_durable() -> Patches:
+    async def save_swap_doubt(self: ReplicaGroup, pairs: Collection[str]) -> None:
+        for name in pairs:
+            self[name].record = with_swap_in_doubt(self[name].record)
+
+    return [(ReplicaGroup, "save_swap_doubt", save_swap_doubt)]
+
+
+def _decided_by_halves() -> Patches:
+    honest = ReplicaGroup._save
+
+    async def save(self: ReplicaGroup, before: RecordsByPair, records: RecordsByPair, must_be_durable: bool) -> None:
+        if any(record.prepared for record in records.values()):
+            await honest(self, before, records, must_be_durable)
+            return
+        for name, record in records.items():
+            await self._store.save_pairs({name: record})
+        for name, record in records.items():
+            self[name].apply_record(record)
+
+    return [(ReplicaGroup, "_save", save)]
+
+
+def _later_force_wins() -> Patches:
+    honest = Handshake.try_reconcile
+
+    def reconcilable(self: Handshake, told: PeerStatus) -> bool:
+        return honest(self, told) or told.committed.epoch != self._replica.record.committed.epoch
+
+    return [(Handshake, "try_reconcile", reconcilable)]
+
+
+async def _nothing_is_saved(self: Replica, serials: Collection[str], **_: Any) -> bool:
+    return False
+
+
+_ALL = (
+    Variant("resync-is-a-no-op", "resync succeeds as a no-op in COPY and PAIR", _RACE, _resync_is_a_no_op),
+    Variant("good-before-vote", "GOOD before the other array has voted", _RACE, _good_before_the_peers_vote),
+    Variant("vote-told-early", "the leader tells its vote before it is durable", _RACE, _told_before_durable),
+    Variant(
+        "decision-told-early", "the voter answers before its vote is durable", _RACE, _decision_told_before_durable
+    ),
+    Variant(
+        "epoch-unchecked", "a late resync is accepted although the epoch has moved", _RELEASE, _epoch_is_not_checked
+    ),
+    Variant("promise-forgotten", "a restarted array forgets for what it voted", _CRASH, _promise_is_forgotten),
+    Variant("two-votes", "an array votes for a second value while the first is in doubt", _CUT, _two_votes),
+    Variant("change-never-ends", "a lock is not given back: the next change waits for ever", _CUT, _change_never_ends),
+    Variant("reservation-kept", "the loser's reservation is not given back", _RACE, _reservation_is_kept),
+    Variant(
+        "reservation-lost", "an older attempt gives the winner's reservation back", _AGAIN, _claim_reserves_nothing
+    ),
+    Variant("withdrawal-ignored", "a claim that lost may yet be decided", _IMPATIENT, _withdrawn_claims_count),
+    Variant(
+        "withdrawal-forgotten", "a restarted array forgets whom it refused", _FORGOTTEN, _withdrawals_are_forgotten
+    ),
+    Variant("doubt-grants-writes", "the old owner goes on while a vote for another is out", _CUT, _doubt_grants_writes),
+    Variant(
+        "suspended-writes-unmarked", "writes while suspended leave no mark", _WRITES, _suspended_writes_are_not_marked
+    ),
+    Variant("marks-not-merged", "a swap forgets the old P-VOL's marks", _WRITES, _marks_are_not_merged),
+    Variant(
+        "mirror-skipped", "a write is acknowledged without the other copy", _WRITES, _acknowledged_without_the_mirror
+    ),
+    Variant(
+        "suspension-untold",
+        "a suspension that became durable late is not told",
+        _SWAP,
+        _suspension_is_not_told,
+    ),
+    Variant(
+        "outdated-promoted",
+        "a half that a takeover left behind is promoted, without force",
+        _TAKEOVERS,
+        _outdated_is_promoted,
+    ),
+    Variant(
+        "later-force-wins",
+        "of two takeovers by force the one with the higher epoch counts at both arrays",
+        _BOTH_BY_FORCE,
+        _later_force_wins,
+    ),
+    Variant(
+        "old-login-not-awaited",
+        "the owner's new login is let in while commands of the old one are under way",
+        _NEW_LOGIN,
+        _old_login_is_not_awaited,
+    ),
+    Variant(
+        "swap-doubt-not-durable",
+        "a restarted array forgets that a swap is in doubt, and opens the S-VOL",
+        _OPEN_S_VOL,
+        _swap_doubt_is_not_durable,
+    ),
+    Variant(
+        "behind-promoted",
+        "a half that knows it is behind is promoted by a takeover without a second word",
+        SCOPES["behind"],
+        lambda: [(PairRecord, "is_stale", lambda self, serial: False)],
+    ),
+    Variant(
+        "earlier-state-is-good",
+        "an array that came back with an earlier state is believed",
+        SCOPES["restored"],
+        lambda: [(Replica, "save_rolled_back", _nothing_is_saved)],
+    ),
+    Variant(
+        "loss-forgotten",
+        "a half whose disk has lost writes counts as good",
+        SCOPES["lost-writes"],
+        lambda: [(Replica, "save_lost_writes", _nothing_is_saved)],
+    ),
+    Variant("group-by-halves", "a group is decided pair by pair, not in one transaction", _GROUP, _decided_by_halves),
+)
+VARIANTS = {variant.name: variant for variant in (*_ALL, *STRETCHED)}

@@ -1,0 +1,339 @@
+"""Known-bad arrays of a stretched pair: see ``variants``."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from math import inf
+from typing import Any
+
+from storage_model.pair import agreement
+from storage_model.pair import request as pair_request
+from storage_model.pair import tiebreak as agreed
+from storage_model.pair.agreement import CatchUp, EpochsByPair, RecordsByPair
+from storage_model.pair.record import PairEpoch, PairRecord
+from storage_model.pair.request import PairRequest
+from storage_model.pair.states import PairRole, PairState, PairVerb
+from storage_model.protocol.forward_frames import ForwardedCommand, ForwardedOutcome
+from storage_model.protocol.link_frames import Answer, Frame, FrameType
+from storage_model.standards.scsi_task import ScsiStatus
+from target.failover import tiebreak
+from target.failover.tiebreak import Tiebreak
+from target.link.heartbeat import Heartbeat
+from target.pairs import reconnection, requests
+from target.pairs.control import PairControl
+from target.pairs.forwarded_commands import CommandForwarder
+from target.pairs.votes import Votes
+from target.remote_copy.confirmed_reads import ConfirmedReads
+from target.remote_copy.dirty_regions import DirtyRegions
+from target.remote_copy.replica import Replica
+from target.remote_copy.replica_group import ReplicaGroup
+from target.witness.registers import WitnessRegisters
+from tests.model_check.array_machine import SERIALS
+from tests.model_check.mutant import Patches, Variant
+from tests.model_check.scope import SCOPES
+from tests.model_check.stretched_array import StretchedArray
+
+_Source = Callable[[int, int], Awaitable[Any]]
+
+
+def _goes_on_without_asking() -> Patches:
+    async def named(self: StretchedArray, register: str, serial: str) -> str | None:
+        return serial
+
+    return [(StretchedArray, "set_if_absent", named)]
+
+
+def _silence_is_consent() -> Patches:
+    honest = StretchedArray.set_if_absent
+
+    async def named(self: StretchedArray, register: str, serial: str) -> str | None:
+        name = await honest(self, register, serial)
+        return serial if name is None and self.replica.role is PairRole.P_VOL else name
+
+    return [(StretchedArray, "set_if_absent", named)]
+
+
+def _silence_is_refusal() -> Patches:
+    honest = StretchedArray.set_if_absent
+
+    async def named(self: StretchedArray, register: str, serial: str) -> str | None:
+        return await honest(self, register, serial) or SERIALS[1 - self.site]
+
+    return [(StretchedArray, "set_if_absent", named)]
+
+
+def _only_what_is_decided() -> Patches:
+    def arbiters(record: PairRecord) -> dict[str, PairEpoch]:
+        return {record.committed.arbiter: record.committed} if record.committed.arbiter else {}
+
+    return [(agreed, "possible_arbiters", arbiters)]
+
+
+def _owner_is_forgotten() -> Patches:
+    honest = pair_request.next_epoch
+
+    def next_epoch(record: PairRecord, request: PairRequest, **others: Any) -> PairEpoch:
+        value = honest(record, request, **others)
+        return replace(value, owner=None) if request.verb is PairVerb.RECOVER else value
+
+    return [(requests, "next_epoch", next_epoch)]
+
+
+def _owner_is_passed_over() -> Patches:
+    honest = pair_request.next_epoch
+
+    def next_epoch(record: PairRecord, request: PairRequest, **others: Any) -> PairEpoch:
+        nobodys = replace(record, committed=replace(record.committed, owner=None))
+        return honest(nobodys if request.claim is not None else record, request, **others)
+
+    return [(requests, "next_epoch", next_epoch)]
+
+
+def _reads_unconfirmed() -> Patches:
+    def ask_about(self: ConfirmedReads, offset_bytes: int, length_bytes: int, heard: Callable[[Frame], None]) -> None:
+        heard(Frame(FrameType.ANSWER, flags=Answer.DONE))
+
+    return [(ConfirmedReads, "_queue_confirm", ask_about)]
+
+
+def _confirmed_before_the_read() -> Patches:
+    honest = ConfirmedReads.read
+
+    async def read(self: ConfirmedReads, source: _Source, offset: int, length: int) -> Any:
+        async def nothing(offset: int, length: int) -> bytes:
+            return b"nothing"
+
+        confirmed = await honest(self, nothing, offset, length)
+        return confirmed and await source(offset, length)
+
+    return [(ConfirmedReads, "read", read)]
+
+
+def _forwarded_twice() -> Patches:
+    honest = CommandForwarder.forward
+
+    async def forward(self: CommandForwarder, command: ForwardedCommand, **how: Any) -> ForwardedOutcome | None:
+        outcome = await honest(self, command, **how)
+        return None if outcome is not None and outcome.status is ScsiStatus.BUSY else outcome
+
+    return [(CommandForwarder, "forward", forward)]
+
+
+def _gate_held_while_forwarding() -> Patches:
+    honest = CommandForwarder.forward
+
+    async def forward(self: CommandForwarder, command: ForwardedCommand, **how: Any) -> ForwardedOutcome | None:
+        await self._replica.host_gate.enter()
+        try:
+            return await honest(self, command, **how)
+        finally:
+            self._replica.host_gate.leave()
+
+    return [(CommandForwarder, "forward", forward)]
+
+
+def _marks_are_not_merged() -> Patches:
+    async def merge(self: DirtyRegions, bits: bytes) -> None:
+        return
+
+    return [(DirtyRegions, "merge", merge)]
+
+
+def _power_loss_is_forgotten() -> Patches:
+    honest = ReplicaGroup.self_fence
+
+    async def step_back(self: ReplicaGroup, serial: str, register: str = "") -> None:
+        if self.is_partitioned:
+            await honest(self, serial, register)
+
+    return [(ReplicaGroup, "self_fence", step_back)]
+
+
+def _marks_do_not_count() -> Patches:
+    async def named(self: WitnessRegisters, register: str, value: str) -> str | None:
+        return (await self._store.create_guarded(register, value, "", "")).value
+
+    return [(WitnessRegisters, "set_if_absent", named)]
+
+
+def _last_mark_may_be_missing() -> Patches:
+    honest = WitnessRegisters.set_if_absent
+
+    async def named(self: WitnessRegisters, register: str, value: str) -> str | None:
+        if name := await honest(self, register, value):
+            return name
+        return (
+            await self._store.create_guarded(
+                self._key(register), value, self._generation_key, str(self._max_generation - 1)
+            )
+        ).value
+
+    return [(WitnessRegisters, "set_if_absent", named)]
+
+
+def _lease_from_the_answer() -> Patches:
+    def answered(self: Heartbeat, number: int) -> None:
+        if number:
+            self._lease_start = self._clock()
+
+    return [(Heartbeat, "on_ack", answered)]
+
+
+def _promises_are_forgotten() -> Patches:
+    honest = Heartbeat.__init__
+
+    def start(self: Heartbeat, clock: Callable[[], float]) -> None:
+        honest(self, clock)
+        self.release_grant()
+
+    return [(Heartbeat, "__init__", start)]
+
+
+def _reads_what_is_under_way() -> Patches:
+    honest = ConfirmedReads.read
+
+    async def read(self: ConfirmedReads, source: _Source, offset: int, length: int) -> Any:
+        data = await source(offset, length)
+        return data if self.is_covered_by_lease(offset, 0) else await honest(self, source, offset, length)
+
+    return [(ConfirmedReads, "read", read)]
+
+
+def _confirmed_in_another_epoch() -> Patches:
+    honest = ConfirmedReads.read
+
+    async def read(self: ConfirmedReads, source: _Source, offset: int, length: int) -> Any:
+        data = await source(offset, length)
+        return await honest(self, lambda *_: asyncio.sleep(0, data), offset, length)
+
+    return [(ConfirmedReads, "read", read)]
+
+
+def _s_vol_is_armed_first() -> Patches:
+    honest_epoch, honest_save = pair_request.next_epoch, Replica.save_copy_done
+
+    def next_epoch(record: PairRecord, request: PairRequest, **others: Any) -> PairEpoch:
+        value = honest_epoch(record, request, **others)
+        return replace(value, arbiter=value.arbiter or f"{value.epoch}c")
+
+    async def save_mirroring(self: Replica, epoch: int) -> bool:
+        if self.role is PairRole.P_VOL and not await self._request_ack(
+            self.make_frame(FrameType.STATE, 0, PairState.PAIR)
+        ):
+            return False
+        return await honest_save(self, epoch)
+
+    return [(requests, "next_epoch", next_epoch), (Replica, "save_copy_done", save_mirroring)]
+
+
+def _read_then_put() -> Patches:
+    async def named(self: StretchedArray, register: str, serial: str) -> str | None:
+        found = await self.ask(register, serial, "no such key", "so that nothing is put")
+        if found is None or found.value:
+            return None if found is None else found.value
+        return serial if await self.ask(register, serial) else None
+
+    return [(StretchedArray, "set_if_absent", named)]
+
+
+def _name_is_not_buried() -> Patches:
+    honest = Tiebreak._resolve_with_peer
+
+    async def over(self: Tiebreak, armed: list[Replica], reason: str) -> bool:
+        return not armed[0].is_peer_suspended or await honest(self, armed, reason)
+
+    return [(Tiebreak, "_resolve_with_peer", over)]
+
+
+def _asks_in_doubt() -> Patches:
+    def registers_to_win(record: PairRecord, serial: str) -> tuple[str, ...] | None:
+        registers = agreed.registers_to_win(record, serial)
+        return tuple(agreed.possible_arbiters(record)) if registers is None and record.prepared else registers
+
+    return [(tiebreak, "registers_to_win", registers_to_win)]
+
+
+def _builds_on_what_is_decided() -> Patches:
+    def alone_epoch(record: PairRecord, serial: str, other: str, number: int) -> PairEpoch:
+        return agreed.make_standalone_epoch(replace(record, prepared=None), serial, other, record.committed.epoch + 1)
+
+    return [(tiebreak, "make_standalone_epoch", alone_epoch)]
+
+
+def _loser_keeps_its_owner() -> Patches:
+    def news_of(records: RecordsByPair, told: EpochsByPair) -> CatchUp:
+        kept = {
+            name: replace(value, owner=records[name].committed.owner)
+            for name, value in told.items()
+            if value.superseded
+        }
+        return agreement.plan_catch_up(records, {**told, **kept})
+
+    return [(reconnection, "plan_catch_up", news_of)]
+
+
+STRETCHED = (
+    Variant("goes-on-without-asking", "an array goes on alone without the witness's word", SCOPES["stretched-link"],
+            _goes_on_without_asking),
+    Variant("silence-is-consent", "the P-VOL's array goes on where the witness does not answer",
+            SCOPES["stretched-blind"], _silence_is_consent),
+    Variant("silence-is-refusal", "an array steps back where the witness does not answer in time",
+            SCOPES["stretched-unheard"], _silence_is_refusal),
+    Variant("only-what-is-decided", "an array asks the arbiter that it knows to be decided, and not that of its vote",
+            SCOPES["stretched-sight"], _only_what_is_decided),
+    Variant("register-used-again", "one register serves every parting", SCOPES["stretched-again"],
+            lambda: [(StretchedArray, "new_register", lambda self: "register")]),
+    Variant("old-answer-counts", "the witness's answer counts, though the arrays have met since it was asked",
+            SCOPES["stretched-link"], lambda: [(Tiebreak, "_is_unchanged", lambda *_: True)]),
+    Variant("owner-forgotten", "the pair mirrors again after a fault, and nobody owns it",
+            SCOPES["stretched-owner"], _owner_is_forgotten),
+    Variant("owner-passed-over", "the later RESERVE wins as well", SCOPES["stretched-race"], _owner_is_passed_over),
+    Variant("reads-unconfirmed", "a read is answered without the other array's word", SCOPES["stretched-write"],
+            _reads_unconfirmed),
+    Variant("confirmed-before-read", "the other array is asked before the medium is read, and not after",
+            SCOPES["stretched-forward"], _confirmed_before_the_read),
+    Variant("forwarded-twice", "who goes on carries out what it had forwarded", SCOPES["stretched-compare"],
+            _forwarded_twice),
+    Variant("gate-held", "a forwarded command is inside the S-VOL's gate", SCOPES["stretched-forward"],
+            _gate_held_while_forwarding),
+    Variant("survivors-marks-only", "only the survivor's marks are copied", SCOPES["stretched-crash"],
+            _marks_are_not_merged),
+    Variant("power-loss-forgotten", "an array that lost its power counts as equal", SCOPES["stretched-power"],
+            _power_loss_is_forgotten),
+    Variant("late-write-counts", "a forwarded write is made however late it comes", SCOPES["stretched-detour"],
+            lambda: [(Heartbeat, "is_fresh", lambda *_: True)]),
+    Variant("younger-each-time", "a write that was refused for its age counts as new when it is forwarded again",
+            SCOPES["stretched-plain"], lambda: [(PairControl, "peer_heartbeat", None)]),
+    Variant("restored-witness-counts", "the witness is believed, whatever it has forgotten",
+            SCOPES["stretched-witness-restored"], _marks_do_not_count),
+    Variant("last-mark-missing", "a witness that lacks the last mark counts, though it had that",
+            SCOPES["stretched-witness-restored"], _last_mark_may_be_missing),
+    Variant("restored-array-counts", "an array with an earlier state asks for what is over",
+            SCOPES["stretched-restored"], _marks_do_not_count),
+    Variant("promise-broken", "an array asks the witness as soon as the link is dead", SCOPES["stretched-lease"],
+            lambda: [(Heartbeat, "has_granted_lease", False)]),
+    Variant("lease-from-the-answer", "a lease counts from the answer to a beat", SCOPES["stretched-lease"],
+            _lease_from_the_answer),
+    Variant("promises-forgotten", "an array that starts asks at once", SCOPES["stretched-lease-crash"],
+            _promises_are_forgotten),
+    Variant("lease-ended-by-a-timer", "a lease holds until the array has noticed that the link is silent",
+            SCOPES["stretched-lease"], lambda: [(Heartbeat, "has_lease", property(lambda self: self._lease_start > -inf))]),
+    Variant("reads-what-is-under-way", "the P-VOL shows a write that the S-VOL has not got yet",
+            SCOPES["stretched-lease-read"], _reads_what_is_under_way),
+    Variant("confirmed-in-another-epoch", "what was read while the arrays were apart is confirmed after the resync",
+            SCOPES["stretched-slow-read"], _confirmed_in_another_epoch),
+    Variant("s-vol-armed-first", "after a copy the S-VOL may ask the witness before the P-VOL knows that it has to",
+            SCOPES["stretched-flapping"], _s_vol_is_armed_first),
+    Variant("read-then-put", "an array reads the register, and then puts its name", SCOPES["stretched-link"],
+            _read_then_put),
+    Variant("name-not-buried", "the link was back before the name was of use: the register stays the arbiter",
+            SCOPES["stretched-twice"], _name_is_not_buried),
+    Variant("asks-in-doubt", "an array that may have agreed never to go on asks the witness",
+            SCOPES["stretched-swap-blind"], _asks_in_doubt),
+    Variant("builds-on-what-is-decided", "who goes on passes over its own vote", SCOPES["stretched-owner"],
+            _builds_on_what_is_decided),
+    Variant("loser-keeps-its-owner", "the loser takes the winner's epoch without its owner",
+            SCOPES["stretched-owner"], _loser_keeps_its_owner),
+    Variant("old-proposal-waits", "a proposal that is past waits for the locks of an array that leads by now",
+            SCOPES["stretched-crossed"], lambda: [(Votes, "_is_obsolete", lambda *_: False)]),
+)  # fmt: skip

@@ -1,0 +1,85 @@
+"""The system has no descriptor for one more connection: array and shim say so once, wait, and serve whom they have."""
+
+import asyncio
+import os
+import resource
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+from tests.support.array_process import running_array
+from tests.support.eventually import eventually
+from tests.support.shims import plain_array, shim
+
+COMPLAINT = "new connections have to wait, those that exist go on: Too many open files"
+
+
+async def overrun(pid: int, port: int, log: Path, stack: AsyncExitStack) -> None:
+    """More connections than descriptors, for longer than one attempt to accept."""
+    open_now = len(os.listdir(f"/proc/{pid}/fd"))
+    limits = resource.prlimit(pid, resource.RLIMIT_NOFILE)
+    resource.prlimit(pid, resource.RLIMIT_NOFILE, (open_now + 8, limits[1]))
+    stack.callback(resource.prlimit, pid, resource.RLIMIT_NOFILE, limits)
+    writers = [(await asyncio.open_connection("127.0.0.1", port))[1] for _ in range(30)]
+    await eventually(lambda: COMPLAINT in log.read_text(), what="the log says so")
+    waited = asyncio.get_running_loop().time() + 2.5  # asyncio tries again each second
+    await eventually(lambda: asyncio.get_running_loop().time() > waited, what="further attempts")
+    for writer in writers:
+        writer.transport.abort()
+
+
+def assert_told_once(log: str) -> None:
+    assert log.count(COMPLAINT) == 1 and "Traceback" not in log, log
+
+
+async def test_the_array(tmp_path: Path) -> None:
+    async with running_array(tmp_path) as array, AsyncExitStack() as stack:
+        session = await array.connect()
+        await overrun(array.process.pid, array.address[1], array.process.log, stack)
+        assert (await session.execute(0, bytes(6))).status == 0
+        await array.assert_serving()
+        assert_told_once(array.log)
+        session.close()
+
+
+async def test_the_shim(tmp_path: Path) -> None:
+    async with plain_array(tmp_path) as array, shim(tmp_path, array) as running, AsyncExitStack() as stack:
+        session = await running.host()
+        await overrun(running.process.pid, running.port, running.process.log, stack)
+        assert (await session.execute(0, bytes(6))).status == 0
+        await (await running.host("another", 2)).logout()
+        assert_told_once(running.log)
+        session.close()
+
+
+async def test_the_link(tmp_path: Path) -> None:
+    """The array that listens for the other one."""
+    config = tmp_path / "site-b.toml"
+    config.write_text(
+        """
+        [array]
+        serial = "30096"
+        portals = ["127.0.0.1:0"]
+        [remote_copy]
+        listen = "127.0.0.1:0"
+        peer = "127.0.0.1:1"
+        peer_serial = "30095"
+        [[volumes]]
+        name = "v"
+        size = "1MiB"
+        """
+    )
+    async with running_array(tmp_path, "--config", str(config)) as array, AsyncExitStack() as stack:
+        await overrun(array.process.pid, _other_port(array.process.pid, array.address[1]), array.process.log, stack)
+        await array.assert_serving()
+        assert_told_once(array.log)
+
+
+def _other_port(pid: int, portal: int) -> int:
+    """Where else the process listens, as the kernel has it."""
+    inodes = set()
+    for name in os.listdir(f"/proc/{pid}/fd"):
+        inodes.add(os.readlink(f"/proc/{pid}/fd/{name}").removeprefix("socket:[").removesuffix("]"))
+    rows = (line.split() for line in Path(f"/proc/{pid}/net/tcp").read_text().splitlines()[1:])
+    ports = {int(row[1].partition(":")[2], 16) for row in rows if row[3] == "0A" and row[9] in inodes}
+    (port,) = ports - {portal}
+    return port

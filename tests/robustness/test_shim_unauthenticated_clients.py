@@ -1,0 +1,124 @@
+"""Whoever reaches the shim's port, as each user of the machine does, neither locks its host out nor fills its log.
+
+Nor does a guest that may log in.
+"""
+
+import asyncio
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import pytest
+
+from initiator_shim.initiator.chap import ChapCredentials
+from initiator_shim.initiator.session_errors import LoginRefused
+from initiator_shim.initiator.transport import IscsiSession, discover
+from initiator_shim.portal import CONNECTION_LIMITS
+from storage_model.options.secret import Secret
+from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS
+from storage_model.standards.iscsi_pdu import LoginResponsePdu, TextRequestPdu, TextResponsePdu
+from storage_model.standards.iscsi_text import format_text
+from tests.robustness.chap_array import chap_array, secret_file
+from tests.support.chap_login import SECRET, USER
+from tests.support.eventually import eventually
+from tests.support.raw_initiator import RUDE, RawInitiator
+from tests.support.shims import ShimUnderTest, plain_array, shim
+
+SESSIONS_MAX = CONNECTION_LIMITS.sessions
+LOGINS_MAX, LOGINS_PER_ADDRESS_MAX = CONNECTION_LIMITS.logins
+_, DISCOVERY_SESSIONS_PER_ADDRESS_MAX = CONNECTION_LIMITS.discovery_sessions
+GUEST = "iqn.2026-11.org.example:guest"
+GUEST_SECRET = b"a guest has its own"
+
+
+async def connect(running: ShimUnderTest, stack: AsyncExitStack) -> asyncio.StreamReader:
+    reader, writer = await asyncio.open_connection("127.0.0.1", running.port)
+    stack.callback(writer.close)  # holds the writer, which closes its connection when it is collected
+    return reader
+
+
+async def test_silent_connections_make_room_and_sessions_stay(tmp_path: Path) -> None:
+    async with plain_array(tmp_path) as array, shim(tmp_path, array) as running, AsyncExitStack() as stack:
+        first = await running.host()
+        silent = [await connect(running, stack) for _ in range(2 * LOGINS_MAX)]
+        await eventually(lambda: sum(reader.at_eof() for reader in silent) == 2 * LOGINS_MAX - LOGINS_PER_ADDRESS_MAX)
+        assert all(reader.at_eof() for reader in silent[:LOGINS_MAX]), "the oldest go"
+        await (await running.host("second", 2)).logout()
+        assert (await first.execute(0, bytes(6))).status == 0
+        first.close()
+
+
+async def test_discovery_sessions_that_stay_make_room_for_new_ones_and_take_no_hosts_place(tmp_path: Path) -> None:
+    async with plain_array(tmp_path) as array, shim(tmp_path, array) as running, AsyncExitStack() as stack:
+        strangers = []
+        for _ in range(SESSIONS_MAX + 1):
+            stranger = await stack.enter_async_context(RawInitiator.connection(("127.0.0.1", running.port)))
+            stranger.send(stranger.login_request({"InitiatorName": RUDE, "SessionType": "Discovery"}))
+            assert (await stranger.expect(LoginResponsePdu)).status == 0
+            strangers.append(stranger)
+        await (await running.host()).logout()
+        for stranger in strangers[:-DISCOVERY_SESSIONS_PER_ADDRESS_MAX]:
+            assert await stranger.hung_up() == []
+        for stranger in strangers[-DISCOVERY_SESSIONS_PER_ADDRESS_MAX:]:
+            stranger.send(TextRequestPdu(itt=2, cmd_sn=1, data=format_text({"SendTargets": "All"})))
+            await stranger.expect(TextResponsePdu)
+        assert await discover("127.0.0.1", running.port)
+
+
+class Guest:
+    """Takes what sessions it can; ``{}`` in its ``names`` is another number each time."""
+
+    def __init__(self, running: ShimUnderTest, names: str, chap: ChapCredentials | None = None) -> None:
+        self._running, self._names, self._chap = running, names, chap
+        self.sessions = 0
+
+    async def take_all(self, stack: AsyncExitStack) -> None:
+        where = "127.0.0.1", self._running.port, self._running.target_name
+        while self.sessions < SESSIONS_MAX:
+            name, isid = self._names.format(self.sessions), b"\x80" + self.sessions.to_bytes(5)
+            stack.callback((await IscsiSession.connect(*where, name, isid, chap=self._chap)).close)
+            self.sessions += 1
+
+
+async def test_a_guest_does_not_take_all_sessions(tmp_path: Path) -> None:
+    async with plain_array(tmp_path) as array, shim(tmp_path, array) as running, AsyncExitStack() as stack:
+        guest = Guest(running, GUEST)
+        with pytest.raises(LoginRefused, match="0302h"):
+            await guest.take_all(stack)
+        assert guest.sessions == SESSIONS_MAX // 4
+        await (await running.host()).logout()
+        assert "login refused with status 0302h: the initiator has 64 sessions" in running.log
+
+
+async def test_a_guest_that_invents_names_does_not_take_all_sessions(tmp_path: Path) -> None:
+    secret_file(tmp_path / "guest.secret", GUEST_SECRET)
+    rules = (
+        f"initiator={GUEST}*,chap-user=guest,chap-secret-file=guest.secret",
+        f"chap-user={USER},chap-secret-file=host.secret",
+    )
+    host = ChapCredentials(USER, Secret(SECRET))
+    words = "--chap-user", USER, "--chap-secret-file", str(tmp_path / "host.secret")
+    async with (
+        chap_array(tmp_path, *rules) as array,
+        shim(tmp_path, array.process.address[1], *words) as running,
+        AsyncExitStack() as stack,
+    ):
+        guest = Guest(running, GUEST + "-{}", ChapCredentials("guest", Secret(GUEST_SECRET)))
+        with pytest.raises(LoginRefused, match="0302h"):
+            await guest.take_all(stack)
+        assert guest.sessions == SESSIONS_MAX // 2
+        name = "iqn.2026-11.org.example:host"
+        session = await IscsiSession.connect("127.0.0.1", running.port, running.target_name, name, chap=host)
+        await session.logout()
+        assert "127.0.0.1 with the CHAP user guest has 128 sessions, and 128 are left for all others" in running.log
+
+
+async def test_a_probe_that_returns_for_ever_does_not_fill_the_log(tmp_path: Path) -> None:
+    burst, _ = PRE_LOGIN_LOG_BURSTS
+    async with plain_array(tmp_path) as array, shim(tmp_path, array) as running:
+        for _ in range(3 * burst):
+            _, writer = await asyncio.open_connection("127.0.0.1", running.port)
+            writer.close()
+            await writer.wait_closed()
+        await (await running.host()).logout()
+        await eventually(lambda: "logged out" in running.log, what="lines about a host")
+        assert running.log.count("a host at 127.0.0.1") <= burst + 10

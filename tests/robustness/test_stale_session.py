@@ -1,0 +1,30 @@
+"""A host that lost its power has ended nothing: its old session must not keep it out of what it had reserved."""
+
+from storage_model.standards.iscsi_pdu import ScsiCommandPdu, ScsiResponsePdu
+from target.iscsi.events import Limits
+from tests.robustness.gated_array import GatedArray, gated_array
+from tests.support.eventually import eventually
+from tests.support.raw_initiator import RawInitiator
+
+RESERVE, RESERVATION_CONFLICT = ScsiCommandPdu(cdb=b"\x16" + bytes(15)), 0x18
+
+
+async def reserve(initiator: RawInitiator) -> int:
+    initiator.command(RESERVE)
+    return (await initiator.expect(ScsiResponsePdu)).status
+
+
+def only_session(array: GatedArray) -> bool:
+    return len(array.portal.sessions) == 1
+
+
+async def test_new_login_of_the_host_ends_the_session_that_does_not_answer() -> None:
+    async with gated_array(Limits(probe_idle_time=0, probe_timeout=0.3)) as array:
+        array.server.transports.append(array.portal)
+        dead = await array.session(1)
+        assert await reserve(dead) == 0
+        back = await array.session(2)
+        assert only_session(array) is False
+        assert await reserve(back) == RESERVATION_CONFLICT
+        await eventually(lambda: only_session(array), what="the end of the dead session")
+        assert await reserve(back) == 0

@@ -1,0 +1,171 @@
+"""Whoever reads the log stops, or is gone: that holds up neither I/O nor the end of the program, at array and shim."""
+
+import asyncio
+import fcntl
+import os
+import subprocess
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from initiator_shim.initiator.transport import IscsiSession
+from scripts.failover_drill.broker import free_port
+from scripts.failover_drill.processes import ROOT, die_with_parent
+from storage_model.process.standard_streams import EXIT_FLUSH_TIMEOUT_SECONDS, NonBlockingStream
+from tests.support.eventually import eventually
+from tests.support.shims import PLAIN_TARGET, plain_array
+
+PIPE_BYTES = 4096
+"""The smallest: some twenty lines."""
+SIDES = ("target", "initiator_shim")
+
+
+class Unread:
+    """A program, and the reading ends of what it writes."""
+
+    def __init__(self, words: list[str]) -> None:
+        self.process = subprocess.Popen(
+            [sys.executable, "-m", *words],
+            cwd=ROOT,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            preexec_fn=die_with_parent,
+        )
+        assert self.process.stdout is not None and self.process.stderr is not None
+        self.output, self.errors = self.process.stdout, self.process.stderr
+        fcntl.fcntl(self.errors.fileno(), fcntl.F_SETPIPE_SZ, PIPE_BYTES)
+
+    async def port(self) -> int:
+        """Out of the first URL, once it is ready."""
+        lines: list[bytes] = []
+        async with asyncio.timeout(30):
+            while b"ready\n" not in lines:
+                lines.append(await asyncio.to_thread(self.output.readline))
+        return int(lines[0].split(b"/")[2].rpartition(b":")[2])
+
+
+@asynccontextmanager
+async def unread(side: str, directory: Path) -> AsyncIterator[tuple[Unread, int]]:
+    """The program and its port; for the shim, with an array behind it."""
+    async with plain_array(directory) as array:
+        words = {
+            "target": ["--portal", "127.0.0.1:0", "--volume", "1MiB", "--iqn", PLAIN_TARGET],
+            "initiator_shim": ["--listen", "127.0.0.1:0", "--array", f"127.0.0.1:{array}"],
+        }
+        program = Unread([side, *words[side]])
+        try:
+            yield program, await program.port()
+        finally:
+            program.process.kill()
+            program.process.communicate()
+
+
+async def log_in(port: int, number: int) -> IscsiSession:
+    name = f"iqn.2026-11.org.example:{number:03}"
+    return await IscsiSession.connect("127.0.0.1", port, PLAIN_TARGET, name, b"\x80" + bytes(5), 20.0)
+
+
+@pytest.mark.parametrize("side", SIDES)
+async def test_the_log_is_not_read(side: str, tmp_path: Path) -> None:
+    async with unread(side, tmp_path) as (program, port):
+        first = await log_in(port, 0)
+        for number in range(1, 80):
+            await (await log_in(port, number)).logout()
+        await first.execute(0, bytes(6))
+        write = b"\x2a" + bytes(6) + b"\0\1\0"
+        assert (await first.execute(0, write, bytes(512))).status == 0
+        lines = []
+        while b"example:079" not in (line := await asyncio.to_thread(program.errors.readline)):
+            lines.append(line)
+        names = [line.partition(b"org.example:")[2][:3] for line in lines if b"logged in" in line]
+        assert names == [b"%03d" % number for number in range(79)], "all of them, whole and in order"
+        first.close()
+
+
+@pytest.mark.parametrize("side", SIDES)
+async def test_it_ends_though_the_log_is_not_read(side: str, tmp_path: Path) -> None:
+    async with unread(side, tmp_path) as (program, port):
+        for number in range(60):
+            await (await log_in(port, number)).logout()
+        program.process.terminate()
+        await eventually(
+            lambda: program.process.poll() is not None, within=EXIT_FLUSH_TIMEOUT_SECONDS + 10, what="its end"
+        )
+        assert program.process.returncode == 0
+
+
+@pytest.mark.parametrize("side", SIDES)
+async def test_the_reader_of_the_log_is_gone(side: str, tmp_path: Path) -> None:
+    async with unread(side, tmp_path) as (program, port):
+        program.errors.close()
+        program.output.close()
+        session = await log_in(port, 1)
+        await session.execute(0, bytes(6))
+        assert (await session.execute(0, bytes(6))).status == 0
+        await session.logout()
+        program.process.terminate()
+        await eventually(lambda: program.process.poll() is not None, within=15, what="its end")
+        assert program.process.returncode == 0
+
+
+async def test_standard_streams_that_were_closed_are_no_volumes(tmp_path: Path) -> None:
+    """``2>&-``: the next file that is opened would have the number of the log."""
+    port, file = free_port(), tmp_path / "disk.img"
+
+    def close_streams() -> None:
+        die_with_parent()
+        os.closerange(0, 3)
+
+    words = [sys.executable, "-m", "target", "--portal", f"127.0.0.1:{port}", "--volume", f"1MiB,file={file}"]
+    process = subprocess.Popen([*words, "--iqn", PLAIN_TARGET], cwd=ROOT, preexec_fn=close_streams)
+
+    async def session() -> IscsiSession | None:
+        try:
+            return await log_in(port, 1)
+        except Exception:
+            return None
+
+    try:
+        await (await eventually(session, within=30, what="a login")).logout()  # type: ignore[union-attr]
+        assert {os.readlink(f"/proc/{process.pid}/fd/{number}") for number in range(3)} == {os.devnull}
+    finally:
+        process.terminate()
+        process.wait(20)
+    assert file.read_bytes() == bytes(1 << 20)
+
+
+# ------------------------------------------------------------------------------------------------ the stream by itself
+
+
+def test_last_words_are_there_when_somebody_reads_again() -> None:
+    reading, writing = os.pipe()
+    fcntl.fcntl(writing, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
+    stream = NonBlockingStream(writing)
+    for number in range(2000):
+        stream.write(b"%07d\n" % number)
+    assert not stream.wait_drained(0)
+    read = b""
+    while b"1999\n" not in read:
+        read += os.read(reading, 1 << 16)
+    assert read == b"".join(b"%07d\n" % number for number in range(2000)) and stream.wait_drained(10)
+
+
+def test_a_descriptor_that_somebody_made_non_blocking() -> None:
+    reading, writing = os.pipe()
+    fcntl.fcntl(writing, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
+    os.set_blocking(writing, False)
+    stream = NonBlockingStream(writing)
+    stream.write(b"x" * 3 * PIPE_BYTES + b"\n")
+    read = b""
+    while not read.endswith(b"\n"):
+        read += os.read(reading, 1 << 16)
+    assert len(read) == 3 * PIPE_BYTES + 1
+
+
+def test_a_full_disk_is_told_to_who_asks() -> None:
+    stream = NonBlockingStream(os.open("/dev/full", os.O_WRONLY))
+    stream.write(b"ready\n")
+    assert stream.wait_drained(10) and stream.error is not None and stream.error.strerror == "No space left on device"

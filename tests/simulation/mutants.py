@@ -1,0 +1,320 @@
+"""Known-bad variants of the system: parts of it exchanged for wrong ones, to show that the checkers find each.
+
+A checker that cannot fail proves nothing. None of this exists outside of the simulation: methods are replaced while a
+seed runs.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from typing import Any
+
+import storage_model.pair.request
+from storage_model.pair.record import MIRRORED_STATES, transition_in_epoch
+from storage_model.pair.request import PairRequest
+from storage_model.pair.states import PairState, PairVerb, Side
+from storage_model.protocol.link_frames import Frame, FrameType
+from storage_model.reservations.replicated import translate_ports
+from storage_model.standards.scsi_task import ScsiStatus
+from target.link.generation_exchange import GenerationExchange
+from target.pairs.control import PairControl
+from target.pairs.handshake import Handshake
+from target.pairs.reservations import PairReservations
+from target.pairs.votes import Votes
+from target.remote_copy import host_access
+from target.remote_copy.dirty_regions import DirtyRegions
+from target.remote_copy.p_vol import PrimaryVolume
+from target.remote_copy.replica import Replica
+from target.remote_copy.replica_group import ReplicaGroup
+from target.remote_copy.s_vol import SecondaryVolume
+from target.remote_copy.write_gate import WriteGate
+from target.scsi.unit.reservation_effects import LocalReservations
+from target.volumes.unflushed_writes import UnflushedWrites
+from tests.simulation.disks import SimulatedBitmapFile, SimulatedMetadata
+from tests.simulation.stretched_mutants import STRETCHED_VARIANTS, Patch
+
+Method = Callable[..., Any]
+_background: list[Awaitable[Any]] = []
+
+
+def _cleared_on_send(original: Method) -> Method:
+    async def begin(self: Any, regions: range) -> None:
+        await original(self, regions)
+        for region in regions:
+            if self._intents.pop(region, None) is not None:
+                self.bitmap.clear(region)
+
+    return begin
+
+
+def _acknowledged_early(original: Method) -> Method:
+    async def carry_out(self: Any, frame: Frame) -> Frame:
+        if frame.type is not FrameType.WRITE:
+            result: Frame = await original(self, frame)
+            return result
+        _background.append(asyncio.ensure_future(original(self, frame)))
+        return Frame(FrameType.ANSWER)
+
+    return carry_out
+
+
+def _first_of_a_burst(original: Method) -> Method:
+    return lambda self, frame: original(self, frame)[:1]
+
+
+def _decided_alone(original: Method) -> Method:
+    async def propose(self: Any, values: Any) -> None:
+        _background.append(asyncio.ensure_future(original(self, values)))
+        await self.apply(values, {})
+
+    return propose
+
+
+def _new_p_vol_is_good(original: Method) -> Method:
+    def resynced(base: Any, record: Any, request: Any, *rest: Any) -> Any:
+        value = original(base, record, request, *rest)
+        swapped = value.p_serial != record.committed.p_serial
+        return replace(value, source=Side.P_VOL) if swapped and request.good_side is Side.NONE else value
+
+    return resynced
+
+
+def _outdated_is_good(original: Method) -> Method:
+    def resynced(base: Any, record: Any, request: Any, *rest: Any) -> Any:
+        value = original(base, record, request, *rest)
+        outdated_is_p_vol = record.committed.superseded == value.p_serial
+        good = Side.P_VOL if outdated_is_p_vol else Side.S_VOL
+        return replace(value, source=good) if record.committed.superseded else value
+
+    return resynced
+
+
+def _taken_over_unmarked(original: Method) -> Method:
+    return lambda *rest, **named: replace(original(*rest, **named), superseded="")
+
+
+def _complete_or_not(original: Method) -> Method:
+    def forced(record: Any, request: Any, **named: Any) -> Any:
+        return original(record, replace(request, force=True), **named)
+
+    return forced
+
+
+def _suspended_alone(original: Method) -> Method:
+    async def suspend(self: Any, faulty: Any, reason: str) -> None:
+        def suspended(records: Any) -> Any:
+            return {
+                name: transition_in_epoch(record, record.committed.epoch, MIRRORED_STATES, PairState.PSUE)
+                for name, record in records.items()
+            }
+
+        await self.save(suspended, [faulty.identity.name], must_be_durable=False)
+
+    return suspend
+
+
+def _one_by_one(original: Method) -> Method:
+    async def save_pairs(self: Any, records: Any) -> None:
+        for name, record in records.items():
+            await original(self, {name: record})
+
+    return save_pairs
+
+
+def _not_saved(original: Method) -> Method:
+    async def save(self: Any, pages: Any) -> None:
+        del self, pages
+
+    return save
+
+
+def _nothing_to_do_in_pair(original: Method) -> Method:
+    async def request(self: Any, request: PairRequest) -> int:
+        if request.verb is PairVerb.RESYNC and self.replica.state is PairState.PAIR:
+            return int(self.replica.record.committed.epoch)
+        return int(await original(self, request))
+
+    return request
+
+
+def _merged(original: Method) -> Method:
+    async def request(self: Any, request: PairRequest) -> int:
+        record = self.replica.record
+        unnamed = request.verb in (PairVerb.RESYNC, PairVerb.SWAP_RESYNC) and request.claim is None
+        if unnamed and record.committed.superseded and record.state is PairState.PSUE:
+            verb = PairVerb.RECOVER if request.verb is PairVerb.RESYNC else PairVerb.SWAP_RECOVER
+            request = replace(request, verb=verb, good_side=Side.P_VOL)
+        return int(await original(self, request))
+
+    return request
+
+
+def _always_reconcilable(original: Method) -> Method:
+    def reconcilable(self: Any, told: Any) -> bool:
+        original(self, told)
+        self._replica.saw_split_brain = False
+        return True
+
+    return reconcilable
+
+
+def _told_before_durable(original: Method) -> Method:
+    async def save(self: Any, before: Any, records: Any, must_be_durable: bool) -> None:
+        if any(record.prepared or record.state is not record.committed.state for record in records.values()):
+            await original(self, before, records, must_be_durable)
+            return
+        for name, record in records.items():
+            self[name].apply_record(record)
+        _background.append(asyncio.ensure_future(self._store.save_pairs(records)))
+
+    return save
+
+
+def _local_flush(original: Method) -> Method:
+    async def flush_both(self: Any) -> bool:
+        await self._replica.volume.flush()
+        return True
+
+    return flush_both
+
+
+def _stale_read(original: Method) -> Method:
+    async def read(self: Any, offset_bytes: int, length_bytes: int) -> Any:
+        return await self._replica.volume.read(offset_bytes, length_bytes)
+
+    return read
+
+
+def _open_to_all(original: Method) -> Method:
+    return lambda replica, nexus: ScsiStatus.GOOD
+
+
+def _always_readable(original: Method) -> Method:
+    return lambda replica: True
+
+
+def _forgotten(original: Method) -> Method:
+    return lambda self, bitmap, **named: True
+
+
+def _told_once(original: Method) -> Method:
+    def lose(self: Any, size_bytes: int) -> None:
+        original(self, size_bytes)
+        self.clear_lost()
+
+    return lose
+
+
+def _told_to_nobody_else(original: Method) -> Method:
+    async def flush(self: Any) -> None:
+        await self.volume.flush()
+
+    return flush
+
+
+def _unmarked(original: Method) -> Method:
+    async def last(self: Any, regions: Any) -> None:
+        del self, regions
+
+    return last
+
+
+def _not_waiting(original: Method) -> Method:
+    async def idle(self: Any) -> None:
+        return
+
+    return idle
+
+
+def _entry_told_before_vote(original: Method) -> Method:
+    async def ask(self: Any, proposal: Any) -> asyncio.Event:
+        ended: asyncio.Event = await self._apply(proposal)
+        _background.append(asyncio.ensure_future(self._request(FrameType.RESERVATION, proposal.encode())))
+        return ended
+
+    return ask
+
+
+def _not_awaited(original: Method) -> Method:
+    async def ended(self: Any) -> None:
+        del self
+
+    return ended
+
+
+def _ended_at_once(original: Method) -> Method:
+    def abort(self: Any, *rest: Any) -> asyncio.Event:
+        original(self, *rest)
+        ended = asyncio.Event()
+        ended.set()
+        return ended
+
+    return abort
+
+
+def _table_in_memory(original: Method) -> Method:
+    async def save(self: Any, record: Any) -> None:
+        self.record = record
+        self._update_unit()
+
+    return save
+
+
+def _doubt_forgotten(original: Method) -> Method:
+    def show(self: Any) -> None:
+        self.unit.set_state(translate_ports(self.record.committed.state, self._first_port), None)
+
+    return show
+
+
+def _believed(original: Method) -> Method:
+    return lambda self, hello: frozenset()
+
+
+VARIANTS: dict[str, tuple[Patch, ...]] = {
+    "bitmap-cleared-on-send": ((DirtyRegions, "begin_write", _cleared_on_send),),
+    "s-vol-acknowledges-early": ((SecondaryVolume, "_execute", _acknowledged_early),),
+    "burst-written-in-part": ((SecondaryVolume, "_decode_writes", _first_of_a_burst),),
+    "good-before-vote": ((Votes, "propose", _decided_alone),),
+    "vote-told-before-durable": ((ReplicaGroup, "_save", _told_before_durable),),
+    "swap-discards": ((storage_model.pair.request, "_resync_epoch", _new_p_vol_is_good),),
+    "marks-not-durable": ((SimulatedBitmapFile, "save", _not_saved),),
+    "marks-forgotten": ((SimulatedBitmapFile, "load", _forgotten),),
+    "suspended-writes-unmarked": ((DirtyRegions, "mark_out_of_sync", _unmarked),),
+    "gate-does-not-wait": ((WriteGate, "drain", _not_waiting),),
+    "resync-succeeds-in-pair": ((PairControl, "request", _nothing_to_do_in_pair),),
+    "flush-of-one-copy": ((PrimaryVolume, "_flush_both", _local_flush),),
+    "stale-read-after-swap": ((PrimaryVolume, "read", _stale_read),),
+    "entry-told-before-vote": ((PairReservations, "_propose", _entry_told_before_vote),),
+    "abort-not-awaited": (
+        (PairReservations, "_wait_for_peer_aborts", _not_awaited),
+        (LocalReservations, "abort", _ended_at_once),
+    ),
+    "table-not-durable": ((PairReservations, "_save", _table_in_memory),),
+    "doubt-forgotten": ((PairReservations, "_update_unit", _doubt_forgotten),),
+    "outdated-half-is-good": ((storage_model.pair.request, "_resync_epoch", _outdated_is_good),),
+    "takeover-without-outdated": ((storage_model.pair.request, "make_takeover_epoch", _taken_over_unmarked),),
+    "split-brain-not-seen": ((Handshake, "try_reconcile", _always_reconcilable),),
+    "split-brain-merged": ((PairControl, "request", _merged),),
+    "incomplete-half-taken-over": ((storage_model.pair.request, "make_takeover_epoch", _complete_or_not),),
+    "fault-suspends-one-of-a-group": ((ReplicaGroup, "stop_mirroring", _suspended_alone),),
+    "group-saved-one-by-one": ((SimulatedMetadata, "save_pairs", _one_by_one),),
+    "earlier-state-believed": ((GenerationExchange, "detect_rollback", _believed),),
+    "ready-and-refusing": ((host_access, "_is_readable", _always_readable),),
+    "flush-error-told-once": ((UnflushedWrites, "mark_all_lost", _told_once), (Replica, "flush", _told_to_nobody_else)),
+    "quorum-open-to-all": ((host_access, "_quorum_write_status", _open_to_all),),
+}
+"""By name: whose methods they are, and what makes the wrong one out of the right one."""
+
+
+@contextmanager
+def variant(name: str | None) -> Iterator[None]:
+    """Everything inside runs with the wrong parts; None: with none."""
+    with ExitStack() as undo:
+        for owner, attribute, wrong in {**VARIANTS, **STRETCHED_VARIANTS}[name] if name is not None else ():
+            original = getattr(owner, attribute)
+            setattr(owner, attribute, wrong(original))
+            undo.callback(setattr, owner, attribute, original)
+        undo.callback(_background.clear)
+        yield

@@ -1,0 +1,434 @@
+"""The simulator in small: seeds pass, are the same wherever they run, and each known-bad variant is caught."""
+
+import asyncio
+import gc
+import os
+import subprocess
+import sys
+import time
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+import target.array
+from scripts.failover_drill.processes import ROOT
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.record import PairEpoch, PairRecord
+from storage_model.pair.states import PairState, Side
+from tests.simulation.disks import BLOCK, Disk, SimulatedVolume, numbered
+from tests.simulation.event_loop import Process
+from tests.simulation.groups import DATA, LOG, Groups
+from tests.simulation.journal import Journal
+from tests.simulation.ledger import Ledger
+from tests.simulation.mutants import VARIANTS, variant
+from tests.simulation.registers import Outcome, Registers
+from tests.simulation.run import Result
+from tests.simulation.stretched import run_stretched
+from tests.simulation.stretched_mutants import STRETCHED_VARIANTS
+from tests.simulation.world import World, run_seed
+
+CAUGHT_WITHIN = 60
+"""Seeds from the stated one on: changed code makes other runs out of the same seeds."""
+
+CAUGHT_BY = {
+    "bitmap-cleared-on-send": 14,
+    "s-vol-acknowledges-early": 0,
+    "burst-written-in-part": 0,
+    "good-before-vote": 0,
+    "vote-told-before-durable": 5,
+    "swap-discards": 5,
+    "marks-not-durable": 8,
+    "marks-forgotten": 6,
+    "suspended-writes-unmarked": 2,
+    "gate-does-not-wait": 27,
+    "resync-succeeds-in-pair": 5,
+    "flush-of-one-copy": 2,
+    "stale-read-after-swap": 50,
+    "entry-told-before-vote": 0,
+    "abort-not-awaited": 136,
+    "table-not-durable": 0,
+    "doubt-forgotten": 20412,
+    "outdated-half-is-good": 2,
+    "takeover-without-outdated": 2,
+    "split-brain-merged": 30120,
+    "split-brain-not-seen": 5,
+    "incomplete-half-taken-over": 200,
+    "fault-suspends-one-of-a-group": 0,
+    "group-saved-one-by-one": 0,
+    "earlier-state-believed": 530,
+    "ready-and-refusing": 0,
+    "flush-error-told-once": 260,
+    "quorum-open-to-all": 16,
+}
+
+
+@pytest.mark.parametrize("seed", range(114, 121))
+def test_seed_passes(seed: int) -> None:
+    result = run_seed(seed)
+    assert not result.violations
+    assert result.events > 1000 and result.checked > 50 and result.faults
+
+
+STRETCHED_CAUGHT_BY = {
+    "goes-on-without-asking": 0,
+    "reads-unconfirmed": 284,  # few seeds do; the explorer does not depend on luck
+    "power-loss-forgotten": 8,
+    "register-used-again": 21,
+    "told-without-an-answer": 0,
+}
+
+
+def test_seeds_of_a_stretched_pair_pass() -> None:
+    """Now and then a seed draws no fault, and which one changes with each frame that the arrays send more."""
+    results = [run_stretched(seed) for seed in range(30, 38)]
+    assert [result for result in results if result.violations or result.checked <= 50] == []
+    assert sum(bool(result.faults) for result in results) >= 6
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", STRETCHED_VARIANTS)
+def test_known_bad_variant_of_a_stretched_pair_is_caught(name: str) -> None:
+    with variant(name):
+        first = STRETCHED_CAUGHT_BY[name]
+        assert any(run_stretched(seed).violations for seed in range(first, first + CAUGHT_WITHIN))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", VARIANTS)
+def test_known_bad_variant_is_caught(name: str) -> None:
+    results: list[Result] = []
+    with variant(name):
+        for seed in range(CAUGHT_BY[name], CAUGHT_BY[name] + CAUGHT_WITHIN):
+            results.append(run_seed(seed))
+            if results[-1].violations:
+                return
+    pytest.fail(f"not caught by {len(results)} seeds")
+
+
+@pytest.mark.parametrize(("length", "lands"), [(REGION_BYTES, False), (4 * BLOCK, True)])
+async def test_what_a_crash_leaves_of_a_copy_is_no_write_of_a_host(length: int, lands: bool) -> None:
+    """Seed 1324666027: an old write in it counted as one that had landed after PREEMPT AND ABORT."""
+    disk, landed = Disk("array-a", Random(1), Journal()), list[int]()
+    disk.landed = lambda volume, number: landed.append(number)
+    volume = SimulatedVolume(disk, "data0", 2 * REGION_BYTES)
+    write = asyncio.create_task(volume.write(0, numbered(6, length // BLOCK)))
+    await asyncio.sleep(0)
+    volume.crash(power=False)
+    write.cancel()
+    assert set(landed) == ({6} if lands else set())
+    assert any(volume.live)
+
+
+@pytest.mark.parametrize("whole", [False, True])
+@pytest.mark.parametrize("fetches", [False, True])
+def test_the_s_vols_loss_of_power_excuses_an_unflushed_write_only_while_it_has_what_the_p_vol_lacks(
+    whole: bool, fetches: bool
+) -> None:
+    """Nor then what the P-VOL has acknowledged while it fetched."""
+    registers = Registers(Journal(), ("1", "2"), ("data",), lambda pair, serial: serial, lambda pair, serial: True)
+    created = PairEpoch(1, "1", PairState.COPY)
+    swapped = PairEpoch(3, "2", PairState.COPY, Side.S_VOL)
+    registers.decided("data", PairEpoch(), created)
+    before = replace(created, epoch=2, state=PairState.PSUS)
+    registers.decided("data", created, before)
+    if fetches:
+        registers.decided("data", before, swapped)
+    registers.end_write(registers.begin_write("data", "2" if fetches else "1", range(1), 7), Outcome.ACKNOWLEDGED)
+    if not fetches:
+        registers.decided("data", before, swapped)
+    registers.lost_power("1", lambda pair: swapped, lambda pair: whole)
+    (read,) = registers.begin_read("data", "2", range(1))
+    assert sorted(read.seen) == ([7] if whole or fetches else [0, 7])
+
+
+@pytest.mark.parametrize("in_time", [False, True])
+def test_an_acknowledgement_from_before_the_s_vols_loss_of_power_proves_nothing_after_it(
+    in_time: bool,
+) -> None:
+    registers = Registers(Journal(), ("1", "2"), ("data",), lambda pair, serial: serial, lambda pair, serial: True)
+    created = PairEpoch(1, "1", PairState.COPY)
+    registers.decided("data", PairEpoch(), created)
+    registers.mirroring("data", "2")
+    write = registers.begin_write("data", "1", range(1), 7)
+    if in_time:  # nobody had flushed: the loss of power may take it as well
+        registers.end_write(write, Outcome.ACKNOWLEDGED)
+    registers.lost_power("2", lambda pair: created, lambda pair: True)
+    if not in_time:
+        registers.end_write(write, Outcome.ACKNOWLEDGED)
+    registers.decided("data", created, PairEpoch(2, "2", PairState.PSUE, superseded="1"))
+    (read,) = registers.begin_read("data", "2", range(1))
+    assert sorted(read.seen) == [0, 7]
+
+
+@pytest.mark.parametrize(("late", "again", "seen"), [(True, False, [0, 7]), (False, False, [0]), (True, True, [0])])
+def test_a_write_that_outlived_its_session_may_land_in_the_pairs_next_epoch(
+    late: bool, again: bool, seen: list[int]
+) -> None:
+    """It waited in the array while a swap was decided; but not beyond its host's next session."""
+    registers = Registers(Journal(), ("1", "2"), ("data",), lambda pair, serial: serial, lambda pair, serial: False)
+    created, split = PairEpoch(1, "1", PairState.COPY), PairEpoch(2, "1", PairState.PSUS, s_vol_writable=True)
+    registers.decided("data", PairEpoch(), created)
+    registers.decided("data", created, split)
+    registers.end_write(registers.begin_write("data", "1", range(8, 9), 3), Outcome.ACKNOWLEDGED)
+    registers.end_write(registers.begin_write("data", "2", range(1), 7), Outcome.UNKNOWN)
+    registers.decided("data", split, PairEpoch(3, "2", PairState.COPY, Side.S_VOL))
+    if again:
+        registers.end_write(registers.begin_write("data", "2", range(1), 9), Outcome.REFUSED)
+    if late:
+        registers.landed("2", "data", 7)
+    (read,) = registers.begin_read("data", "2", range(1))
+    assert sorted(read.seen) == seen
+
+
+@pytest.mark.parametrize("outlived", [False, True])
+def test_a_write_under_way_when_a_swap_is_decided_may_reach_both_arrays(outlived: bool) -> None:
+    """Seed 3485668925: it landed at the new P-VOL, travelled, was acknowledged; then the other array took over."""
+    registers = Registers(Journal(), ("1", "2"), ("data",), lambda pair, serial: serial, lambda pair, serial: True)
+    created, split = PairEpoch(1, "1", PairState.COPY), PairEpoch(2, "1", PairState.PSUS, s_vol_writable=True)
+    swapped = PairEpoch(3, "2", PairState.COPY, Side.S_VOL)
+    registers.decided("data", PairEpoch(), created)
+    registers.decided("data", created, split)
+    registers.end_write(registers.begin_write("data", "1", range(8, 9), 3), Outcome.ACKNOWLEDGED)
+    write = registers.begin_write("data", "2", range(1), 7)
+    if outlived:
+        registers.end_write(write, Outcome.UNKNOWN)
+    registers.decided("data", split, swapped)
+    registers.landed("2", "data", 7)
+    if not outlived:
+        registers.end_write(write, Outcome.ACKNOWLEDGED)
+    registers.decided("data", swapped, PairEpoch(4, "1", PairState.PSUE, superseded="2"))
+    (read,) = registers.begin_read("data", "1", range(1))
+    assert sorted(read.seen) == [0, 7]
+
+
+@pytest.mark.parametrize("unnoticed", [False, True])
+def test_an_s_vol_that_lost_its_power_before_pair_may_be_named_good_for_what_it_has(unnoticed: bool) -> None:
+    """Seed 900003886: the P-VOL's array entered PAIR all the same, as it had not noticed."""
+    registers = Registers(Journal(), ("1", "2"), ("data",), lambda pair, serial: serial, lambda pair, serial: True)
+    created = PairEpoch(1, "1", PairState.COPY)
+    registers.decided("data", PairEpoch(), created)
+    registers.end_write(registers.begin_write("data", "1", range(1), 6), Outcome.ACKNOWLEDGED)
+    registers.end_flush("data", "1", registers.begin_flush("data", "1"))
+    registers.end_write(registers.begin_write("data", "1", range(1), 7), Outcome.ACKNOWLEDGED)
+    if unnoticed:
+        registers.lost_power("2", lambda pair: created, lambda pair: False)
+    registers.mirroring("data", "2")
+    if not unnoticed:
+        registers.lost_power("2", lambda pair: created, lambda pair: True)
+    registers.named("data", "2")
+    registers.decided("data", created, PairEpoch(2, "1", PairState.COPY, Side.S_VOL))
+    (read,) = registers.begin_read("data", "1", range(1))
+    assert sorted(read.seen) == [6, 7]
+
+
+@pytest.mark.parametrize("late", [False, True])
+def test_an_acknowledgement_from_before_a_split_and_a_swap_proves_nothing_after_them(late: bool) -> None:
+    """Seed 800002080 of a test: made at the opened S-VOL, whose data was given up while the answer was on its way."""
+    registers = Registers(Journal(), ("1", "2"), ("data",), lambda pair, serial: serial, lambda pair, serial: True)
+    created, split = PairEpoch(1, "1", PairState.COPY), PairEpoch(2, "1", PairState.PSUS, s_vol_writable=True)
+    registers.decided("data", PairEpoch(), created)
+    registers.mirroring("data", "2")
+    write = registers.begin_write("data", "2", range(1), 7)
+    registers.decided("data", created, split)
+    registers.end_write(registers.begin_write("data", "1", range(8, 9), 3), Outcome.ACKNOWLEDGED)
+    if not late:
+        registers.end_write(write, Outcome.ACKNOWLEDGED)
+    registers.named("data", "1")
+    registers.decided("data", split, PairEpoch(3, "2", PairState.COPY, Side.S_VOL))
+    if late:
+        registers.end_write(write, Outcome.ACKNOWLEDGED)
+    (read,) = registers.begin_read("data", "2", range(1))
+    assert sorted(read.seen) == [0, 7]
+
+
+@pytest.mark.parametrize("alone", [False, True])
+def test_a_split_that_is_decided_after_the_pair_broke_off_opens_the_s_vol_as_it_was_before(alone: bool) -> None:
+    """Seed 500004783: the P-VOL had voted, and wrote alone when the S-VOL's array decided."""
+    mirrors = [True]
+    registers = Registers(
+        Journal(), ("1", "2"), ("data",), lambda pair, serial: serial, lambda pair, serial: mirrors[0]
+    )
+    created, split = PairEpoch(1, "1", PairState.COPY), PairEpoch(2, "1", PairState.PSUS, s_vol_writable=True)
+    registers.decided("data", PairEpoch(), created)
+    registers.mirroring("data", "2")
+    registers.end_write(registers.begin_write("data", "1", range(1), 6), Outcome.ACKNOWLEDGED)
+    mirrors[0] = not alone
+    registers.end_write(registers.begin_write("data", "1", range(1), 7), Outcome.ACKNOWLEDGED)
+    registers.decided("data", created, split)
+    (here,), (there,) = (registers.begin_read("data", serial, range(1)) for serial in ("1", "2"))
+    assert sorted(here.seen) == [7]
+    assert sorted(there.seen) == ([6, 7] if alone else [7])
+
+
+@pytest.mark.parametrize("fetched", [False, True])
+def test_a_p_vol_that_had_not_fetched_everything_is_anything_when_the_pair_is_deleted(fetched: bool) -> None:
+    registers = Registers(Journal(), ("1", "2"), ("data",), lambda pair, serial: serial, lambda pair, serial: False)
+    created = PairEpoch(1, "1", PairState.COPY)
+    swapped = PairEpoch(2, "2", PairState.COPY, Side.S_VOL)
+    registers.decided("data", PairEpoch(), created)
+    registers.end_write(registers.begin_write("data", "1", range(1), 7), Outcome.ACKNOWLEDGED)
+    registers.decided("data", created, swapped)
+    if fetched:
+        registers.mirroring("data", "2")
+    registers.decided("data", swapped, PairEpoch(3))
+    (read,) = registers.begin_read("data", "2", range(1))
+    assert read.anything is not fetched
+
+
+def test_a_p_vol_is_whole_from_pair_on() -> None:
+    ledger, swapped = Ledger(Journal(), ("1", "2"), ("data",)), PairEpoch(3, "2", PairState.COPY, Side.S_VOL)
+    ledger.saved("1", "data", PairRecord(prepared=swapped))
+    ledger.saved("2", "data", PairRecord(swapped, PairState.COPY))
+    assert ledger.truth("data") == swapped and not ledger.whole("data")
+    for state in (PairState.PAIR, PairState.PSUE):
+        ledger.saved("2", "data", PairRecord(swapped, state, was_in_sync=True))
+        assert ledger.whole("data")
+
+
+def test_image_of_two_moments_is_found() -> None:
+    """The checker finds suspended S-VOLs that are images of two moments.
+
+    Known-bad variants are found before that, as they do not suspend in one transaction.
+    """
+    journal, serials, pairs = Journal(), ("1", "2"), (DATA, LOG)
+    ledger, numbers = Ledger(journal, serials, pairs), {LOG: 10, DATA: 11}
+    groups = Groups(journal, ledger, serials, pairs, lambda serial, pair, lba: numbers[pair], lambda pair, serial: True)
+    mirroring = PairRecord(PairEpoch(1, "1", PairState.COPY), PairState.PAIR, was_in_sync=True)
+    for pair in pairs:
+        ledger.saved("1", pair, PairRecord(prepared=mirroring.committed))
+        ledger.saved("2", pair, mirroring)
+        ledger.saved("1", pair, mirroring)
+    for number, step in ((10, 1), (11, 1), (12, 2)):
+        groups.step(number, step)
+    groups.done(0, 1, "1", groups.mirroring("1"))
+    suspended = replace(mirroring, state=PairState.PSUE)
+    groups.saved("1", dict.fromkeys(pairs, mirroring), dict.fromkeys(pairs, suspended))
+    groups.check()
+    assert groups.images == 1 and not journal.violations
+    numbers[DATA] = 12  # the data of a step that the log does not have
+    groups.check()
+    assert "no image of one moment" in journal.violations[0]
+
+
+@pytest.mark.parametrize("named", ["", "1", "2"])
+def test_split_brain_that_ends_without_a_word_is_found(named: str) -> None:
+    """Both arrays were taken over by force; the one with the lower epoch follows, and then the pair is resynced."""
+    journal, serials, pairs = Journal(), ("1", "2"), (DATA,)
+    ledger = Ledger(journal, serials, pairs)
+    registers = Registers(journal, serials, pairs, lambda pair, serial: None, lambda pair, serial: False)
+    ledger.decided.append(registers.decided)
+    ledger.parted.append(registers.parted)
+    mirroring = PairEpoch(1, "1", PairState.COPY)
+    one, other = PairEpoch(2, "1", PairState.PSUE, superseded="2"), PairEpoch(3, "2", PairState.PSUE, superseded="1")
+
+    def decided(value: PairEpoch, *at: str) -> None:
+        for serial in at:
+            ledger.saved(serial, DATA, PairRecord(value, value.state, was_in_sync=True))
+
+    ledger.saved("1", DATA, PairRecord(prepared=mirroring))
+    decided(mirroring, "2", "1")
+    for serial, value in (("1", one), ("2", other)):
+        ledger.forced(DATA, serial)
+        decided(value, serial)
+    assert ledger.apart(DATA) and ledger.truth(DATA) == other and not journal.violations
+    decided(other, "1")
+    assert not ledger.apart(DATA)
+    if named:
+        registers.named(DATA, named)
+    resynced = PairEpoch(4, "2", PairState.COPY, Side.P_VOL)
+    ledger.saved("2", DATA, PairRecord(other, other.state, prepared=resynced))
+    decided(resynced, "1")
+    assert bool(journal.violations) is (named != "2")
+
+
+def test_one_array_alone_twice_is_no_split_brain() -> None:
+    """One takes over by force, and the other hears of it; the first deletes its half; only then the second acts."""
+    journal, serials, pairs = Journal(), ("1", "2"), (DATA,)
+    ledger = Ledger(journal, serials, pairs)
+    parted: list[str] = []
+    ledger.parted.append(parted.append)
+    registers = Registers(journal, serials, pairs, lambda pair, serial: None, lambda pair, serial: False)
+    ledger.decided.append(registers.decided)
+    ledger.parted.append(registers.parted)
+    promoted = PairEpoch(2, "2", PairState.PSUE, superseded="1")
+    deleted, again = PairEpoch(3), PairEpoch(3, "1", PairState.PSUE, superseded="2")
+    mirroring = PairEpoch(1, "1", PairState.COPY)
+
+    def decided(value: PairEpoch, *at: str) -> None:
+        for serial in at:
+            ledger.saved(serial, DATA, PairRecord(value, value.state, was_in_sync=True))
+
+    ledger.saved("1", DATA, PairRecord(prepared=mirroring))
+    decided(mirroring, "2", "1")
+    ledger.forced(DATA, "2")
+    decided(promoted, "2", "1")
+    ledger.given_up(DATA, "2")
+    decided(deleted, "2")
+    assert not parted and not ledger.apart(DATA)
+    ledger.forced(DATA, "1", incomplete=True)
+    decided(again, "1")
+    assert parted == [DATA] and ledger.apart(DATA) and not journal.violations
+    registers.end_write(registers.begin_write(DATA, "2", range(1), 7), Outcome.ACKNOWLEDGED)
+    (there,), (here,) = (registers.begin_read(DATA, serial, range(1)) for serial in ("2", "1"))
+    assert sorted(there.seen) == [7] and here.anything
+
+
+def digest_elsewhere(seed: int, hash_seed: int) -> str:
+    command = [sys.executable, "-m", "tests.simulation", "--seed", str(seed)]
+    environment = os.environ | {"PYTHONHASHSEED": str(hash_seed)}
+    run = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=60, check=True)
+    last = run.stdout.splitlines()[-1]
+    assert last.startswith("digest ")
+    return last.removeprefix("digest ")
+
+
+def test_seed_is_the_same_run_in_every_process() -> None:
+    one, other = (digest_elsewhere(120, hash_seed) for hash_seed in (1, 2))
+    assert one == other
+    assert run_seed(120, verbose=True, digest=True).digest == one
+
+
+def test_seed_is_the_same_run_whatever_ran_before() -> None:
+    digests = [run_seed(seed, digest=True).digest for seed in (110, 111, 110)]
+    assert digests[0] == digests[2] != digests[1]
+
+
+def surroundings() -> tuple[object, ...]:
+    descriptors = len(os.listdir("/proc/self/fd"))
+    return time.time, time.monotonic, vars(target.array)["BitmapFile"], descriptors
+
+
+def test_run_leaves_its_surroundings_as_they_were() -> None:
+    before = surroundings()
+    _ = run_seed(107)
+    assert surroundings() == before
+
+
+def test_process_that_is_ended_as_it_stops_leaves_nothing_to_the_garbage_collector(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Neither a real event loop, asked for as its coroutines are closed, nor what they begin on their way out."""
+    left: list[object] = []
+    monkeypatch.setattr(sys, "unraisablehook", lambda unraisable: left.append(unraisable.object))
+    world = World(107)
+    ended: list[object] = []
+    begun = asyncio.Event()
+
+    async def stop() -> None:
+        try:
+            begun.set()
+            await asyncio.Event().wait()
+        finally:
+            ended.append(asyncio.get_running_loop())
+            await asyncio.gather(asyncio.sleep(0), asyncio.sleep(0))
+
+    async def main() -> None:
+        _ = Process("array", world.network.machine("array"), world.loop).start(stop())
+        await begun.wait()
+
+    monkeypatch.setattr(world, "main", main)
+    loop = world.loop
+    world.run()
+    gc.collect()
+    assert ended == [loop] and not left

@@ -1,0 +1,210 @@
+"""A session with two units of one target, for plain commands and what else may come between them."""
+
+import asyncio
+import os
+import random
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from storage_model.nexus import ITNexus
+from storage_model.standards.iscsi_pdu import DataInPdu, Pdu, ScsiCommandPdu, ScsiResponsePdu
+from storage_model.standards.iscsi_text import format_text
+from storage_model.standards.scsi_task import TaskAttribute
+from target.iscsi.fast_path import FastPath
+from target.iscsi.fast_path_digests import DigestFastPath
+from target.iscsi.portal import IscsiPortal
+from target.runtime.event_loop import new_event_loop
+from target.scsi.device_server import DeviceServer
+from target.scsi.unit.fast_path_unit import FastPathUnit
+from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
+from target.volumes.file_volume import FileVolume
+from tests.support.iscsi_driver import NAMES, TARGET
+from tests.support.portal_client import PortalClient
+
+SIZE, BLOCK, PAGE = 1 << 20, 512, 4096
+CONTENT = random.Random(1).randbytes(SIZE)
+OTHER = ITNexus("iqn.2026-11.org.example:other", bytes(6))
+
+
+class TheLongWay(DeviceServer):
+    """It has more to say about every unit than data."""
+
+    def fast_path_unit(self, nexus: ITNexus, lun: int) -> FastPathUnit | None:
+        return None
+
+
+class Host(PortalClient):
+    """A session with units 0 and 1, which has heard of the power on."""
+
+    units: dict[int, LogicalUnit]
+    address: str
+    cmd_sn = 1
+
+    def command(
+        self, cdb: bytes, data: bytes = b"", lun: int = 0, length: int = 0, **changes: object
+    ) -> ScsiCommandPdu:
+        """The next one: a write with ``data``, or a read of ``length`` bytes."""
+        number, self.cmd_sn = self.cmd_sn, self.cmd_sn + 1
+        return replace(
+            ScsiCommandPdu(
+                itt=number, cmd_sn=number, lun=bytes((0, lun, *bytes(6))), cdb=cdb.ljust(16, b"\0"), write=bool(data),
+                read=length > 0, expected_data_transfer_length=len(data) or length, data=data,
+            ),
+            **changes,  # type: ignore[arg-type]
+        )  # fmt: skip
+
+    def reads(self, lba: int, count: int = 8, lun: int = 0, code: int = 0x28) -> ScsiCommandPdu:
+        return self.command(transfer(code, lba, count), lun=lun, length=count * BLOCK)
+
+    def writes(self, lba: int, data: bytes, lun: int = 0, code: int = 0x2A, options: int = 0) -> ScsiCommandPdu:
+        return self.command(transfer(code, lba, len(data) // BLOCK, options), data, lun)
+
+    async def answers(self, count: int) -> list[Pdu]:
+        return [await self.receive() for _ in range(count)]
+
+
+def transfer(code: int, lba: int, count: int, options: int = 0) -> bytes:
+    if code < 0x80:
+        return bytes((code, options, *lba.to_bytes(4), 0, *count.to_bytes(2), 0))
+    return bytes((code, options, *lba.to_bytes(8), *count.to_bytes(4), 0, 0))
+
+
+@asynccontextmanager
+async def session(
+    directory: Path,
+    server_class: type[DeviceServer] = DeviceServer,
+    volume_class: type[FileVolume] = FileVolume,
+    digests: tuple[bool, bool] = (False, False),
+) -> AsyncIterator[Host]:
+    directory.mkdir()
+    units = {}
+    for lun in range(2):
+        (directory / str(lun)).write_bytes(CONTENT)
+        units[lun] = LogicalUnit(lun, volume_class.open(directory / str(lun), SIZE), UnitIdentity(str(lun)))
+    portal = IscsiPortal(TARGET, server_class(units))
+    address = await portal.start("127.0.0.1:0")
+    host = await Host.connect(address)
+    host.address = address
+    host.units = units
+    # Too short for data that are lent: those may be newer than the read, by writes that are not over.
+    keys = {**NAMES, "MaxRecvDataSegmentLength": "61440", "InitialR2T": "No"}
+    keys |= {name: "CRC32C" for name, used in zip(("HeaderDigest", "DataDigest"), digests, strict=True) if used}
+    await host.logged_in(data=format_text(keys))
+    host.use_digests(*digests)
+    for lun in units:
+        host.send(host.command(bytes(6), lun=lun))
+        await host.receive()
+    try:
+        yield host
+    finally:
+        host.writer.close()
+        await portal.stop()
+        for unit in units.values():
+            await unit.volume.close()
+
+
+def told(pdus: list[Pdu]) -> dict[int, object]:
+    """What each command was answered, but for the numbers of the window: these tell how much has come by then."""
+    answers: dict[int, object] = {}
+    for pdu in pdus:
+        assert isinstance(pdu, DataInPdu | ScsiResponsePdu)
+        answers[pdu.itt] = replace(pdu, stat_sn=0, exp_cmd_sn=0, max_cmd_sn=0)
+    assert [pdu.stat_sn for pdu in pdus] == list(range(pdus[0].stat_sn, pdus[0].stat_sn + len(pdus)))  # type: ignore[union-attr]
+    return answers
+
+
+def commands(host: Host, choose: random.Random) -> list[ScsiCommandPdu]:
+    """Mostly plain ones; what threads write is written once, and read by nobody before the end."""
+    once = iter(choose.sample(range(1024, 2048, 16), 40))
+
+    def any_command() -> ScsiCommandPdu:
+        lba, lun, kind = choose.randrange(0, 1000, 8), choose.randrange(2), choose.random()
+        if kind < 0.4:
+            return host.reads(
+                lba + choose.choice((0, 0, 3)), choose.choice((1, 8, 8, 8, 16)), lun, choose.choice((0x28, 0x88))
+            )
+        if kind < 0.8:
+            data = choose.randbytes(choose.choice((PAGE, PAGE, 3 * PAGE)))
+            return host.writes(lba, data, lun, choose.choice((0x2A, 0x8A)))
+        return choose.choice(
+            (
+                lambda: host.command(bytes(6), lun=lun),
+                lambda: host.command(bytes((0x12, 0, 0, 0, 36, 0)), lun=lun, length=36),
+                lambda: host.writes(next(once), choose.randbytes(BLOCK), lun),
+                lambda: host.writes(next(once), choose.randbytes(PAGE), lun, options=0x08),
+                lambda: host.reads(2044, 8, lun),  # past the end
+                lambda: host.reads(lba, 8, 5),  # no such unit
+                lambda: replace(host.reads(lba, 8, lun), expected_data_transfer_length=512),
+                lambda: replace(host.reads(lba, 8, lun), attribute=TaskAttribute.HEAD_OF_QUEUE),
+                lambda: host.command(transfer(0x28, lba, 8, 0xE0), lun=lun, length=PAGE),  # RDPROTECT
+                lambda: host.reads(lba, 112, lun),
+            )
+        )()
+
+    return [any_command() for _ in range(120)]
+
+
+async def answers_to_a_stream(host: Host, choose: random.Random, cut: random.Random) -> dict[int, object]:
+    """To :func:`commands`, which come in pieces that ``cut`` chooses."""
+    stream = host.encoded(*commands(host, choose))
+    while stream:
+        length = cut.choice((1, 47, 48, 49, 4144, 20_000, 100_000))
+        host.writer.write(stream[:length])
+        stream = stream[length:]
+        await asyncio.sleep(0)
+    answers = told(await host.answers(120))
+    assert len(answers) == 120
+    return answers
+
+
+def counted_runs(
+    monkeypatch: pytest.MonkeyPatch, lane_class: type[FastPath] | type[DigestFastPath] = FastPath
+) -> list[int]:
+    """Gets how many commands each run has."""
+    runs: list[int] = []
+    run: Callable[..., object] = lane_class.process
+
+    def counted(lane: FastPath, received: memoryview, now: float) -> object:
+        result = run(lane, received, now)
+        runs.append(lane.command_count)
+        return result
+
+    monkeypatch.setattr(lane_class, "process", counted)
+    return runs
+
+
+class Disk:
+    """The system calls that write to one file wait until it is thawed."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self._thawed = threading.Event()
+        self._thawed.set()
+        self.frozen_descriptor = -1
+        for name in ("pwrite", "pwritev"):
+            monkeypatch.setattr(os, name, self._slow(getattr(os, name)))
+
+    def _slow(self, call: Callable[..., int]) -> Callable[..., int]:
+        def write(descriptor: int, *arguments: object) -> int:
+            if descriptor == self.frozen_descriptor:
+                assert self._thawed.wait(10)
+            return call(descriptor, *arguments)
+
+        return write
+
+    def freeze(self, unit: LogicalUnit) -> None:
+        assert isinstance(unit.volume, FileVolume)
+        self.frozen_descriptor = unit.volume._descriptor
+        self._thawed.clear()
+
+    def thaw(self) -> None:
+        self._thawed.set()
+
+
+def in_the_arrays_loop(test: Callable[[], Awaitable[None]]) -> None:
+    with asyncio.Runner(loop_factory=new_event_loop) as runner:
+        runner.run(asyncio.wait_for(test(), 20))

@@ -1,0 +1,23 @@
+"""One Ceph for all tests here; for each of them a new image, and arrays that serve it."""
+
+from collections.abc import AsyncIterator, Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.system.ceph.gateways import Gateways
+from tests.system.ceph.small_ceph import SmallCeph, small_ceph
+
+
+@pytest.fixture(scope="package")
+def ceph(tmp_path_factory: pytest.TempPathFactory, require_tool: Callable[[str], str]) -> Iterator[SmallCeph]:
+    require_tool("apt-get")
+    with small_ceph(tmp_path_factory.mktemp("ceph")) as ceph:
+        yield ceph
+
+
+@pytest.fixture
+async def gateways(ceph: SmallCeph, tmp_path: Path) -> AsyncIterator[Gateways]:
+    gateways = Gateways(ceph, tmp_path)
+    yield gateways
+    await gateways.stop()

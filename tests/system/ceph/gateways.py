@@ -1,0 +1,67 @@
+"""An image of 64 MiB, and arrays as its gateways, each in a process of its own."""
+
+import json
+import secrets
+import signal
+from pathlib import Path
+
+from target.ceph.rbd_image import ImageName
+from tests.support.array_process import ArrayProcess
+from tests.support.disk_user import DiskUser
+from tests.system.ceph.small_ceph import SmallCeph
+
+
+class Gateways:
+    """``arrays`` by the tags of their portal groups."""
+
+    def __init__(self, ceph: SmallCeph, directory: Path) -> None:
+        self.ceph = ceph
+        self.directory = directory
+        self.image = f"rbd/disk-{secrets.token_hex(4)}"
+        self.arrays: dict[int, ArrayProcess] = {}
+        self._users: list[DiskUser] = []
+        ceph.run("rbd", "create", "--size", "64M", self.image)
+
+    @property
+    def volume(self) -> str:
+        return f"rbd={self.image},ceph-conf={self.ceph.conf}"
+
+    @property
+    def name(self) -> ImageName:
+        """For a client in this process."""
+        return ImageName(self.image, str(self.ceph.conf))
+
+    @property
+    def record(self) -> str:
+        """The name of the object beside the image."""
+        return f"pairvol.{json.loads(self.ceph.run('rbd', 'info', '--format=json', self.image))['id']}"
+
+    def words(self, tag: int, volume: str = "") -> list[str]:
+        iqn = f"iqn.2026-11.org.example:gateway-{tag}"
+        return ["--portal", f"127.0.0.1:0,{tag}", "--iqn", iqn, "--volume", volume or self.volume]
+
+    async def start(self, tag: int, *more: str) -> DiskUser:
+        """Start an array; the path to it of a host of its own."""
+        self.arrays[tag] = await ArrayProcess.start(self.directory, *self.words(tag), *more, name=f"gateway-{tag}")
+        return await self.user(tag, f"host-{tag}")
+
+    async def user(self, tag: int, host: str) -> DiskUser:
+        self._users.append(DiskUser(await self.arrays[tag].connect(f"iqn.2026-11.org.example:{host}")))
+        return self._users[-1]
+
+    def send(self, tag: int, number: signal.Signals) -> None:
+        self.arrays[tag].process.send_signal(number)
+
+    def content(self) -> bytes:
+        """What Ceph's own tool reads."""
+        file = self.directory / secrets.token_hex(4)
+        self.ceph.run("rbd", "export", self.image, file)
+        return file.read_bytes()
+
+    async def stop(self) -> None:
+        for user in self._users:
+            user.session.close()
+        for array in self.arrays.values():
+            await array.process.kill()
+            print(array.log)
+        assert not any("Traceback" in array.log or "internal error" in array.log for array in self.arrays.values())

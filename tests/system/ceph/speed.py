@@ -1,0 +1,66 @@
+"""4 KiB at queue depth 32 on one image, without a cache: through an array, through tgt-rbd, and by librbd itself.
+
+``scripts/ceph python -m tests.system.ceph.speed``; needs Debian's tgt-rbd and qemu-block-extra.
+"""
+
+import json
+import os
+import re
+import subprocess
+import tempfile
+from collections import defaultdict
+from contextlib import nullcontext
+from pathlib import Path
+from statistics import median
+
+from scripts.benchmark import arrays, peers
+from scripts.benchmark.servers import Server
+from scripts.failover_drill.processes import ROOT
+
+IMAGE = "rbd/speed"
+ROUNDS = 5
+LOADS = {"reads": (20000, []), "writes": (5000, ["-w", "--pattern=7"])}
+_STEP = (4 << 20) + 4096
+"""Each request goes to another object."""
+
+
+def _rate(url: str, count: int, words: list[str]) -> float:
+    command = ["qemu-img", "bench", "-fraw", "-tnone", "-s4096", "-d32", f"-S{_STEP}", f"-c{count}", *words, url]
+    (seconds,) = re.findall(r"completed in ([\d.]+)", subprocess.check_output(command, text=True, timeout=300))
+    return count / float(seconds)
+
+
+def _unlock(image: str) -> None:
+    """The lock of a tgt that was killed would hold the next one up for 30 s."""
+    for lock in json.loads(subprocess.check_output(["rbd", "lock", "ls", "--format=json", image])):
+        subprocess.run(["rbd", "lock", "rm", image, lock["id"], lock["locker"]], check=True)
+
+
+def main() -> None:
+    """Prints the medians of the rates, and of their ratios in each round."""
+    for words in (
+        f"create --size 256M {IMAGE}",
+        f"config image set {IMAGE} rbd_cache false",
+        f"bench --io-type write --io-size 4M --io-total 256M {IMAGE}",
+    ):
+        subprocess.run(["rbd", *words.split()], check=True, stdout=subprocess.DEVNULL)
+    rates: dict[tuple[str, str], list[float]] = defaultdict(list)
+    for _ in range(ROUNDS):
+        with tempfile.TemporaryDirectory() as directory:
+            for serving in (
+                arrays.array(Path(directory), ROOT, ["--volume", f"rbd={IMAGE}"]),
+                peers.tgtd(Path(directory), [Path(IMAGE)], "rbd"),
+                nullcontext(Server("librbd", os.getpid(), (f"rbd:{IMAGE}",))),
+            ):
+                with serving as server:
+                    for load, (count, more) in LOADS.items():
+                        _rate(server.urls[0], 500, more)  # it has the lock then
+                        rates[load, server.name].append(_rate(server.urls[0], count, more))
+                _unlock(IMAGE)
+    for (load, name), theirs in sorted(rates.items()):
+        ratio = median(ours / other for ours, other in zip(rates[load, "array"], theirs, strict=True))
+        print(f"{load:6} {name:6} {median(theirs):6.0f} a second; the array has {ratio:.2f} × that")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,108 @@
+"""Two gateways, and something else at the same time: Ceph is slow, another client comes between, a write is cut off."""
+
+import asyncio
+import signal
+import struct
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from unittest.mock import create_autospec
+
+import pytest
+
+from storage_model.errors import UserError
+from target.ceph import membership
+from target.ceph.gateway import Gateway
+from target.ceph.rbd_image import RbdImage
+from target.ceph.record import GatewayHeartbeat, Member
+from tests.support.disk_user import GOOD, SECONDS, STANDBY, TRY_AGAIN
+from tests.support.eventually import eventually
+from tests.system.ceph.gateways import Gateways
+from tests.system.ceph.test_two_gateways import REGISTER, RESERVE_6, X, Y
+
+pytestmark = pytest.mark.slow
+
+
+@asynccontextmanager
+async def gateway_here(gateways: Gateways, tag: int, *, paired: bool = False) -> AsyncIterator[Gateway]:
+    member = Member("7", [tag], {"write_protected": False, "physical": 512})
+    gateway = await Gateway.open(gateways.name, member, 512, paired=paired)
+    try:
+        yield gateway
+    finally:
+        await gateway.volume.close()
+
+
+async def test_hosts_wait_for_a_client_that_has_the_lock_between_two_gateways(gateways: Gateways) -> None:
+    await gateways.start(1)
+    two, other = await gateways.start(2), RbdImage(gateways.name)
+    await other.open()
+    gateways.send(2, signal.SIGSTOP)
+    await gateways.arrays[1].end_by(signal.SIGTERM)
+    await other.lock()
+    gateways.send(2, signal.SIGCONT)
+    await eventually(lambda: "in use by a client" in gateways.arrays[2].log, within=SECONDS, what="its line")
+    assert await two.do(bytes(6)) in (GOOD, TRY_AGAIN)
+    await other.close()
+    await two.until(GOOD)
+    assert await two.write(0, X) == GOOD
+
+
+async def test_a_dead_gateway_is_found_out_though_every_beat_is_slow(
+    gateways: Gateways, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await gateways.start(1)
+    async with gateway_here(gateways, 2) as standby:
+        now, write_beat, beats = membership._now, standby.volume.image.write_heartbeat, list[GatewayHeartbeat]()
+
+        async def slowly(beat: GatewayHeartbeat) -> None:
+            beats.append(beat)
+            await write_beat(beat)
+
+        monkeypatch.setattr(membership, "_now", lambda: now() + 1.1 * len(beats))
+        monkeypatch.setattr(standby.volume.image, "write_heartbeat", slowly)
+        await gateways.arrays[1].process.kill()
+        await eventually(lambda: standby.membership.is_serving, within=SECONDS, what="the takeover")
+        assert list(standby.membership.record.members.values()) == [standby.member]
+
+
+async def test_a_gateway_that_was_passed_over_tells_of_no_reservation_that_is_over(gateways: Gateways) -> None:
+    one, two = await gateways.start(1), await gateways.start(2)
+    assert await one.write(0, X) == await two.do(RESERVE_6) == GOOD
+    gateways.send(1, signal.SIGSTOP)
+    await two.until(GOOD)
+    assert await two.do(b"\x17" + bytes(5)) == GOOD
+    gateways.send(1, signal.SIGCONT)
+    assert await one.write(0, Y) in (STANDBY, TRY_AGAIN)
+
+
+async def test_all_target_ports_are_those_of_all_gateways_also_after_a_silence(gateways: Gateways) -> None:
+    await gateways.start(1)
+    two = await gateways.start(2)
+    await two.keys()
+    gateways.send(2, signal.SIGSTOP)
+    register = struct.pack(">BB3xIx", 0x5F, REGISTER, 24), struct.pack(">QQ4xB3x", 0, 7, 4)
+    registered = asyncio.create_task(two.do(*register))
+    await eventually(lambda: "fallen silent" in gateways.arrays[1].log, within=SECONDS, what="the silence")
+    gateways.send(2, signal.SIGCONT)
+    assert (await registered, await two.keys()) == (GOOD, [7, 7])
+
+
+async def test_a_long_atomic_write_is_rolled_back_in_few_requests(
+    gateways: Gateways, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old = X * 1000 + bytes(512) + Y * 1000
+    (tmp_path / "note").write_bytes(bytes(8) + old)
+    gateways.ceph.run("rados", "-p", "rbd", "put", f"{gateways.record}.undo", tmp_path / "note")
+    begin = create_autospec(RbdImage.submit, side_effect=RbdImage.submit)
+    monkeypatch.setattr(RbdImage, "submit", begin)
+    async with gateway_here(gateways, 1) as gateway:
+        assert await gateway.volume.read(0, len(old)) == old
+    assert [call.args[1] for call in begin.call_args_list].count("aio_write") == 2
+
+
+async def test_half_of_a_pair_gets_no_second_gateway_with_the_same_serial_number(gateways: Gateways) -> None:
+    async with gateway_here(gateways, 1, paired=True):
+        with pytest.raises(UserError, match="one gateway only"):
+            async with gateway_here(gateways, 2):
+                pass

@@ -1,0 +1,253 @@
+"""An image as a volume: what it can do, what is refused, and what hosts hear when Ceph fails."""
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from scripts.libiscsi_suite.kinds import Kind
+from scripts.libiscsi_suite.suite_run import Tool, list_tests, run_kind
+from storage_model.pair.states import PairState
+from storage_model.protocol.pair_cdb import PairOut
+from storage_model.volume import InTransition
+from target.ceph import membership
+from target.ceph.gateway import Gateway
+from target.ceph.rbd_image import ImageName, RbdImage
+from target.ceph.rbd_volume import RbdVolume
+from target.ceph.record import Member
+from target.volumes.network_volume import DoneCallback
+from tests.integration.cli.test_pairctl_command import pairctl
+from tests.support.disk_user import GOOD, NO_MEDIUM, NO_SPACE, SECONDS, TRY_AGAIN, end_of
+from tests.support.eventually import eventually
+from tests.support.pair_of_arrays import PairOfArrays, PairSpec, free_port
+from tests.system.ceph.gateways import Gateways
+from tests.system.ceph.small_ceph import OSDS
+
+pytestmark = pytest.mark.slow
+X, Y = b"x" * 4096, b"y" * 4096
+OBJECT = 8192
+"""Blocks of one."""
+
+
+def refusal(*words: str) -> str:
+    """The one line with which an array does not start."""
+    done = subprocess.run([sys.executable, "-m", "target", *words], capture_output=True, text=True, timeout=SECONDS)
+    assert (done.returncode, done.stderr.count("\n")) == (2, 1), done.stderr
+    return done.stderr
+
+
+async def served_here(gateways: Gateways) -> RbdVolume:
+    """The image, by a gateway in this process."""
+    return (await Gateway.open(gateways.name, Member("1", [1], {}), 512, paired=False)).volume
+
+
+async def test_libiscsi_finds_what_it_finds_of_a_file(
+    gateways: Gateways, tmp_path: Path, require_tool: Callable[[str], str]
+) -> None:
+    """But for SANITIZE, which takes minutes: ``scripts/test-suites --volume`` has it."""
+    tool = require_tool("iscsi-test-cu")
+    tests = [test for test in await list_tests(tool) if not test.startswith("Sanitize.")]
+    kinds = Kind("file", "64MiB", "thin.img"), Kind("rbd", gateways.volume)
+    file, image = await asyncio.gather(*(run_kind(Tool(tool), kind, tests, tmp_path) for kind in kinds))
+    assert image.faults == [] and len(image.results) == len(tests)
+    assert {
+        test: result for test, result in image.results.items() if result.outcome != file.results[test].outcome
+    } == {}
+
+
+async def test_blocks_holes_and_growth(gateways: Gateways) -> None:
+    host = await gateways.start(1)
+    assert await host.write(OBJECT - 8, X + Y) == await host.unmap(OBJECT + 1, 1) == GOOD
+    written = X + Y[:512] + bytes(512) + Y[1024:]
+    assert await host.read(OBJECT - 8, 16) == written == gateways.content()[(OBJECT - 8) * 512 :][:8192]
+    assert await host.extents(OBJECT) == [(OBJECT, 8, True), (OBJECT + 8, 15 * OBJECT - 8, False)]
+    gateways.ceph.run("rbd", "resize", "--size", "1T", gateways.image)
+    await eventually(lambda: "has grown" in gateways.arrays[1].log, within=SECONDS, what="the growth")
+    assert end_of(await host.session.execute(0, bytes(6))) == (6, 0x2A09)
+    assert await host.blocks() == 1 << 31 and await host.write((1 << 31) - 8, X) == GOOD
+    assert await host.extents(2 * OBJECT) == [
+        (2 * OBJECT, 64 * OBJECT, False),
+        (66 * OBJECT, (1 << 31) - 66 * OBJECT, True),
+    ]
+
+
+async def test_after_a_crash_it_is_the_same_disk_and_no_atomic_write_is_torn(
+    gateways: Gateways, tmp_path: Path
+) -> None:
+    host = await gateways.start(1)
+    serial = await host.serial()
+    assert await host.reserve_out(0, 0, 7) == await host.write(0, Y + X) == GOOD
+    await gateways.arrays[1].process.kill()
+    (tmp_path / "note").write_bytes(bytes(8) + X + X)  # as if it had died halfway from X + X to Y + Y
+    gateways.ceph.run("rados", "-p", "rbd", "put", f"{gateways.record}.undo", tmp_path / "note")
+    host = await gateways.start(1)
+    assert (await host.serial(), await host.keys(), await host.read(0, 16)) == (serial, [7], X + X)
+
+
+async def test_what_cannot_be_served_is_told_in_a_line_and_not_written(gateways: Gateways, tmp_path: Path) -> None:
+    ceph, volume = gateways.ceph, gateways.volume
+
+    def refused(volume: str = "", tag: int = 1) -> str:
+        return refusal(*gateways.words(tag, volume))
+
+    def with_conf(old: str, new: str) -> str:
+        (tmp_path / "other.conf").write_text(ceph.conf.read_text().replace(old, new))
+        return f"rbd={gateways.image},ceph-conf={tmp_path}/other.conf"
+
+    assert "it is not there" in refused(volume.replace("disk-", "dusk-"))
+    assert "there is no pool rdb" in refused(volume.replace("rbd/", "rdb/"))
+    assert "cannot be read" in refused(volume + ".old")
+    ceph.run("ceph", "auth", "get-or-create", "client.guest", "mon", "profile rbd", "-o", tmp_path / "keyring")
+    ceph.run("ceph-authtool", tmp_path / "keyring", "--gen-key", "--name", "client.admin")
+    other_keys = with_conf(str(ceph.keyring), f"{tmp_path}/keyring")
+    assert "does not accept the key of client.admin" in refused(other_keys)
+    assert "osd 'profile rbd pool=rbd'" in refused(other_keys + ",ceph-user=guest")
+    assert "no monitor of Ceph answers" in refused(
+        with_conf("mon_host =", f"mon_host = [v2:127.0.0.1:{free_port()}] #")
+    )
+    stranger = RbdImage(ImageName(gateways.image, str(ceph.conf)))
+    await stranger.open()
+    await stranger.lock()
+    assert f"in use by a client at {stranger.client}" in refused()
+    await stranger.close()
+    await gateways.start(1)
+    assert "through portal group 1: give this one another" in refused()
+    assert "give the volume block=512" in refused(volume + ",block=4096", 2)
+    assert "write_protected = false" in refused(volume + ",write-protected", 2)
+    await gateways.arrays[1].end_by(signal.SIGTERM)
+    ceph.run("rbd", "resize", "--allow-shrink", "--size", "32M", gateways.image)
+    assert f"was served with {64 << 20}" in refused()
+    ceph.run("rbd", "config", "image", "set", gateways.image, "rbd_cache", "true")
+    assert "with rbd_cache = true it is not safe" in refused()
+    assert ceph.run("rbd", "diff", gateways.image) == ""
+
+
+async def test_a_full_cluster_refuses_what_needs_space(gateways: Gateways) -> None:
+    host, fresh = await gateways.start(1), iter(range(OBJECT, 16 * OBJECT, 8))
+
+    def set_limits(ratio: float) -> None:
+        for limit in ("nearfull", "backfillfull", "full"):
+            gateways.ceph.run("ceph", "osd", f"set-{limit}-ratio", ratio)
+
+    async def ends_with(end: object) -> bool:
+        return await host.write(next(fresh), X) == end
+
+    assert await host.write(0, X) == GOOD
+    set_limits(0.00001)
+    try:
+        await eventually(lambda: ends_with(NO_SPACE), within=SECONDS, what="a full cluster")
+        assert await host.write(0, Y) == await host.reserve_out(0, 0, 7) == GOOD
+        assert await host.read(0, 8) == Y
+    finally:
+        set_limits(0.95)
+    await eventually(lambda: ends_with(GOOD), within=SECONDS, what="space")
+
+
+async def test_hosts_try_again_while_ceph_is_silent_and_other_volumes_go_on(gateways: Gateways) -> None:
+    host = await gateways.start(1, "--volume", "1M")
+    stopping = Gateways(gateways.ceph, gateways.directory)
+    await stopping.start(2)
+    try:
+        for number in OSDS:
+            gateways.ceph.signal_osd(number, signal.SIGSTOP)
+        waiting = asyncio.create_task(host.write(0, X))
+        assert (await host.session.execute(1, b"\x12\0\0\0\x24\0", b"", 36)).status == GOOD and not waiting.done()
+        async with asyncio.timeout(29):  # Linux would abort it then
+            await stopping.arrays[2].end_by(signal.SIGTERM)
+            assert await waiting == TRY_AGAIN
+    finally:
+        await stopping.stop()
+        gateways.ceph.mend()
+    assert await host.write(0, Y) == GOOD and await host.read(0, 8) == Y
+    assert "Ceph answers again" in gateways.arrays[1].log
+
+
+async def test_a_removed_image_fails_for_good(gateways: Gateways) -> None:
+    host, ceph = await gateways.start(1), gateways.ceph
+    gateways.send(1, signal.SIGSTOP)
+    ceph.run("ceph", "osd", "blocklist", "add", ceph.run("rbd", "lock", "ls", gateways.image).split()[-1])
+    ceph.run("rbd", "trash", "mv", gateways.image)
+    ceph.run("rbd", "create", "--size", "64M", gateways.image)
+    gateways.send(1, signal.SIGCONT)
+    await host.until(NO_MEDIUM)
+    assert await host.write(0, X) == NO_MEDIUM and "another image than hosts know" in gateways.arrays[1].log
+    assert await host.do(b"\x1b" + bytes(5)) == NO_MEDIUM, "a STOP that other gateways cannot hear of"
+
+
+async def test_an_atomic_write_that_is_rolled_back_meanwhile_does_not_succeed(
+    gateways: Gateways, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    volume = await served_here(gateways)
+    begin = volume.image.submit
+
+    def moved_there_and_back(command: str, first: int | bytes, second: int, done: DoneCallback) -> None:
+        begin(command, first, second, done)
+        if (first, second) == (X, 0):
+            volume.close_gate()
+
+    monkeypatch.setattr(volume.image, "submit", moved_there_and_back)
+    try:
+        with pytest.raises(InTransition):
+            await volume.write_atomic(0, X)
+    finally:
+        await volume.close()
+    assert not gateways.content().strip(b"\0")
+
+
+async def test_after_a_pause_nothing_is_read_before_the_next_beat(
+    gateways: Gateways, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """librbd may answer for a hole out of its object map, which no fence of Ceph stops."""
+    volume, now = await served_here(gateways), membership._now
+    try:
+        assert not volume.is_stalled
+        monkeypatch.setattr(membership, "_now", lambda: now() + membership.MEMBER_TIMEOUT_SECONDS)
+        assert not volume.begin_read(0, 512, print) and volume.is_stalled
+        assert await volume.read(0, 512) == bytes(512)
+    finally:
+        await volume.close()
+
+
+async def test_the_last_of_many_requests_is_not_left_behind(gateways: Gateways) -> None:
+    """Their ends are gathered, and no other comes that could take it along."""
+    host = await gateways.start(1)
+    for count in range(1, 64, 3):
+        blocks = [bytes((count, at)) * 256 for at in range(count)]
+        assert set(await asyncio.gather(*(host.write(at * 2048, data) for at, data in enumerate(blocks)))) == {GOOD}
+        assert await asyncio.gather(*(host.read(at * 2048) for at in range(count))) == blocks
+
+
+@pytest.mark.parametrize("sites", ["b", "ab"])
+async def test_a_pair_over_images(sites: str, gateways: Gateways, tmp_path: Path) -> None:
+    images = {"a": Gateways(gateways.ceph, tmp_path), "b": gateways}
+    place = {site: f'rbd = "{images[site].image}"\nceph_conf = "{gateways.ceph.conf}"' for site in sites}
+    arrays, data = PairOfArrays(tmp_path, [PairSpec("data", "64MiB", places=place)]), os.urandom(1 << 16)
+
+    async def content() -> bytes:
+        """Export the image in a thread, because this event loop also relays the replication link."""
+        return (await asyncio.to_thread(gateways.content)).rstrip(b"\0")
+
+    await arrays.start()
+    try:
+        a, b = arrays.a, arrays.b
+        await a.write(0, 0, data)
+        await b.write(0, 4 * OBJECT, X)  # the copy must take it away
+        await arrays.create()
+        await a.control(0, PairOut.SPLIT)
+        await a.write(0, 128, data)
+        assert await content() == data.rstrip(b"\0")
+        await a.control(0, PairOut.RESYNC)
+        await b.until(0, PairState.PAIR, SECONDS)
+        await a.write(0, 256, X)
+        await a.kill()
+        await b.until(0, PairState.PSUE)
+        assert (await pairctl(b.port, "takeover", "data", "--force", "--yes-i-know", "data"))[0] == 2
+        assert await content() == data + data + X
+        assert "half of a pair at array 30096" in await asyncio.to_thread(refusal, *gateways.words(2))
+    finally:
+        await arrays.stop()

@@ -1,0 +1,168 @@
+"""Two arrays show one image as one unit: one serves, the other stands by, and takes over."""
+
+import asyncio
+import itertools
+import signal
+import struct
+import time
+from datetime import datetime
+
+import pytest
+
+from tests.integration.cli.test_pairctl_command import pairctl
+from tests.support.disk_user import CONFLICT, GOOD, SECONDS, STANDBY, TRY_AGAIN, DiskUser, end_of, read_cdb
+from tests.support.eventually import eventually
+from tests.system.ceph.gateways import Gateways
+
+pytestmark = pytest.mark.slow
+X, Y = b"x" * 512, b"y" * 512
+REGISTER, RESERVE, PREEMPT_AND_ABORT = 0, 1, 5
+RESERVE_6 = b"\x16" + bytes(5)
+OPTIMIZED, STANDS_BY = 0, 2
+
+
+async def set_active(host: DiskUser, group: int) -> None:
+    assert await host.do(struct.pack(">BB4xI2x", 0xA4, 0x0A, 8), struct.pack(">4xBxH", OPTIMIZED, group)) == GOOD
+
+
+async def test_one_unit_with_an_active_path_and_one_that_stands_by(gateways: Gateways) -> None:
+    one, two = await gateways.start(1), await gateways.start(2)
+    assert await one.serial() == await two.serial()
+    assert (await one.write(0, X), await two.write(0, Y), await two.do(bytes(6))) == (GOOD, STANDBY, STANDBY)
+    assert await two.groups() == {1: OPTIMIZED, 2: STANDS_BY}
+    port = gateways.arrays[2].address[1]
+    assert f"rbd:{gateways.image} (standby)" in (await pairctl(port, "array"))[1]
+    assert await pairctl(port, "activate", "0") == (0, "LUN 0: this gateway is the active one\n", "")
+    assert end_of(await one.session.execute(0, bytes(6))) == (6, 0x2A06)
+    assert (await one.groups(), await two.read(0)) == ({1: STANDS_BY, 2: OPTIMIZED}, X)
+    await gateways.arrays[2].end_by(signal.SIGTERM)
+    await one.until(GOOD)
+    assert await one.write(0, Y) == GOOD and "breaking" not in gateways.arrays[1].log
+
+
+async def test_moves_under_io_lose_nothing(gateways: Gateways) -> None:
+    paths, lbas, told = [await gateways.start(1), await gateways.start(2)], itertools.count(), dict[int, float]()
+    moving = True
+
+    async def write() -> None:
+        ways = itertools.cycle(paths)
+        path = next(ways)
+        while moving:
+            lba = next(lbas)
+            while (end := await path.write(lba, lba.to_bytes(8) * 64)) != GOOD:
+                assert end in (STANDBY, TRY_AGAIN)
+                path = next(ways)
+            told[lba] = time.monotonic()
+
+    async def some_more() -> None:
+        before = len(told)
+        await eventually(lambda: len(told) > before + 30, within=SECONDS, what="writes")
+
+    async with asyncio.TaskGroup() as writers:
+        for _ in range(8):
+            _writing = writers.create_task(write())
+        for group in (2, 1) * 10:
+            await set_active(paths[group - 1], group)
+            await some_more()
+        moving = False
+    print(f"longest silence: {max(b - a for a, b in itertools.pairwise(told.values())):.2f} s")
+    assert gateways.content()[: len(told) * 512] == b"".join(lba.to_bytes(8) * 64 for lba in sorted(told))
+
+
+@pytest.mark.parametrize("fate", [signal.SIGKILL, signal.SIGSTOP], ids=lambda fate: fate.name)
+async def test_the_standby_takes_over_with_the_reservations(fate: signal.Signals, gateways: Gateways) -> None:
+    one, two = await gateways.start(1), await gateways.start(2)
+    stranger = await gateways.user(2, "stranger")
+    assert await one.reserve_out(REGISTER, 0, 1) == await two.reserve_out(REGISTER, 0, 2) == GOOD
+    assert await one.reserve_out(RESERVE, 1) == await one.write(0, X) == GOOD
+    gateways.send(1, fate)
+    began = time.monotonic()
+    await two.until(GOOD)
+    assert await two.write(1, Y) == GOOD
+    print(f"taken over after {time.monotonic() - began:.2f} s")
+    assert (await two.read(0), await two.keys(), await stranger.write(0, Y)) == (X, [1, 2], CONFLICT)
+
+
+async def test_a_gateway_that_wakes_up_neither_writes_nor_reads_what_was(gateways: Gateways) -> None:
+    one, two = await gateways.start(1), await gateways.start(2)
+    assert await one.write(0, X) == GOOD
+    gateways.send(1, signal.SIGSTOP)
+    await two.until(GOOD)
+    assert await two.write(0, Y) == await two.write(65536, Y) == GOOD
+    late = asyncio.gather(one.session.execute(0, read_cdb(65536, 1), b"", 512, SECONDS), one.write(0, X))
+    assert await two.read(0) == Y  # meanwhile both have arrived
+    gateways.send(1, signal.SIGCONT)
+    read, written = await late
+    assert GOOD not in (end_of(read), written)
+
+    async def is_back() -> bool:
+        return await two.groups() == await one.groups() == {1: STANDS_BY, 2: OPTIMIZED}
+
+    await eventually(is_back, within=SECONDS, what="it stands by")
+    await set_active(one, 1)
+    assert await one.read(0) == Y
+    client = gateways.arrays[2].log.split("that was at ")[1].split()[0]
+    until = gateways.ceph.run("ceph", "osd", "blocklist", "ls").split(client)[1].split()[0]
+    assert datetime.fromisoformat(until).timestamp() > time.time() + 86400
+
+
+async def test_a_host_is_fenced_through_the_standby(gateways: Gateways) -> None:
+    one, two = await gateways.start(1), await gateways.start(2)
+    for _ in range(10):
+        assert set(await asyncio.gather(one.reserve_out(REGISTER, 0, 1), two.reserve_out(REGISTER, 0, 2))) == {GOOD}
+        assert await one.reserve_out(RESERVE, 1) == await one.write(0, X) == GOOD
+        assert await two.reserve_out(PREEMPT_AND_ABORT, 2, 1) == GOOD
+        assert await one.write(0, Y) == CONFLICT
+        assert await one.keys() == [2] and await two.reserve_out(REGISTER, 2, 0) == GOOD
+
+
+async def test_fencing_is_not_confirmed_while_a_frozen_gateway_could_write(gateways: Gateways) -> None:
+    one, two = await gateways.start(1), await gateways.start(2)
+    assert await one.reserve_out(REGISTER, 0, 1) == await two.reserve_out(REGISTER, 0, 2) == GOOD
+    gateways.send(1, signal.SIGSTOP)
+    assert await two.reserve_out(PREEMPT_AND_ABORT, 2, 1) == GOOD
+    assert await two.groups() == {2: OPTIMIZED}
+
+
+async def test_of_two_that_reserve_one_wins_until_its_gateway_or_session_is_lost(gateways: Gateways) -> None:
+    hosts = [await gateways.start(1), await gateways.start(2)]
+    for _ in range(10):
+        ends = await asyncio.gather(*(host.do(RESERVE_6) for host in hosts))
+        assert set(ends) == {GOOD, CONFLICT}
+        assert await hosts[ends.index(GOOD)].do(b"\x17" + bytes(5)) == GOOD
+    guest = await gateways.user(2, "guest")
+    assert (await guest.do(RESERVE_6), await hosts[0].write(0, X)) == (GOOD, CONFLICT)
+    await guest.session.logout()
+    assert await hosts[0].do(RESERVE_6) == GOOD
+    gateways.send(1, signal.SIGKILL)
+    await hosts[1].until(GOOD)
+    assert await hosts[1].do(RESERVE_6) == GOOD
+
+
+async def test_what_hosts_set_and_a_sanitize_go_along_to_the_other_gateway(gateways: Gateways) -> None:
+    one, two = await gateways.start(1, "--background-rate", "1M"), await gateways.start(2)
+    assert await two.do(b"\x1b" + bytes(5)) == GOOD  # STOP
+    assert await one.write(0, X) == (2, 0x0402)
+    assert await one.do(b"\x1b\0\0\0\1\0") == GOOD
+    assert await one.do(struct.pack(">BB5xHx", 0x48, 0x81, 5), b"\1\0\0\1z") == GOOD  # OVERWRITE, IMMED
+    gateways.send(1, signal.SIGKILL)
+
+    async def first_read() -> bytes:
+        return bytes((await two.session.execute(0, read_cdb(131071, 1), b"", 512, SECONDS)).data_in)
+
+    assert await eventually(first_read, within=SECONDS, what="a read") == b"z" * 512
+    await eventually(lambda: "is done" in gateways.arrays[2].log, within=SECONDS, what="its end at the other one")
+    assert set(gateways.content()) == set(b"z")
+
+
+async def test_who_has_lost_a_reserve_with_a_silent_gateway_hears_of_it(gateways: Gateways) -> None:
+    one, two = await gateways.start(1), await gateways.start(2)
+    assert await one.do(RESERVE_6) == GOOD
+    gateways.send(1, signal.SIGSTOP)
+    await two.until(GOOD)
+    gateways.send(1, signal.SIGCONT)
+
+    async def hears_of_a_reset() -> bool:
+        return end_of(await one.session.execute(0, bytes(6))) == (6, 0x2903)
+
+    await eventually(hears_of_a_reset, within=SECONDS, what="the unit attention")

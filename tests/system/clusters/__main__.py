@@ -1,0 +1,116 @@
+"""``scripts/clusters``: cluster software on a stretched pair, through every failure; a Markdown table."""
+
+import argparse
+import asyncio
+import os
+import sys
+import tempfile
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from scripts.failover_drill.processes import ProcessFailed
+from tests.system.clusters.cluster import KINDS, PACKAGES, Cluster
+from tests.system.clusters.faults import FAULTS, Outcome, can_suffer, suffer
+from tests.system.clusters.table import row, table
+from tests.system.linux.guest import StepFailed
+from tests.system.linux.guest_files import GuestFiles, guest_files
+
+Cell = tuple[str, str]
+"""A cluster's name and a fault's."""
+
+
+class Runs:
+    """Cells that wait for a cluster, and what came of the others."""
+
+    def __init__(self, cells: list[Cell], files: GuestFiles, directory: Path) -> None:
+        self.outcomes: dict[Cell, list[Outcome]] = defaultdict(list)
+        self.failures: list[str] = []
+        self._cells = cells
+        self._files = files
+        self._directory = directory
+        self._clusters = 0
+
+    async def work(self) -> None:
+        """Take one cell after the other; the cluster stays the same as long as it is whole."""
+        cluster: Cluster | None = None
+        name = ""
+        try:
+            while self._cells:
+                cell = self._cells.pop(0)
+                try:
+                    if cluster is None or cell[0] != name:
+                        if cluster is not None:
+                            await cluster.stop()
+                        cluster, name = None, cell[0]
+                        cluster = await self._start(name)
+                    outcome = await suffer(cluster, cell[1])
+                except (AssertionError, ProcessFailed, StepFailed) as error:
+                    self.failures.append(f"{', '.join(cell)}: {error}")
+                    print(self.failures[-1], file=sys.stderr)
+                    if cluster is not None:
+                        await cluster.stop()
+                    cluster = None
+                    continue
+                self.outcomes[cell].append(outcome)
+                restarted = "".join(f" host {'AB'[host]} had to be restarted;" for host in sorted(outcome.restarted))
+                print(f"{row(*cell, [outcome])}{restarted} {len(self._cells)} to begin", file=sys.stderr)
+        finally:
+            if cluster is not None:
+                await cluster.stop()
+
+    async def _start(self, name: str) -> Cluster:
+        self._clusters += 1
+        directory = self._directory / str(self._clusters)
+        directory.mkdir()
+        return await Cluster.start(KINDS[name], self._files, directory)
+
+
+async def _run(options: argparse.Namespace, directory: Path) -> int:
+    clusters, faults = options.cluster or KINDS, options.fault or FAULTS
+    cells = [(cluster, fault) for cluster in clusters for _ in range(options.runs) for fault in faults]
+    cells = [(cluster, fault) for cluster, fault in cells if can_suffer(KINDS[cluster], fault)]
+    with guest_files(PACKAGES, "cluster-guest") as files:
+        runs = Runs(cells, files, directory)
+        await asyncio.gather(*(runs.work() for _ in range(options.jobs)))
+    print(table(runs.outcomes))
+    return int(bool(runs.failures) or any(not outcome.sound for cell in runs.outcomes.values() for outcome in cell))
+
+
+@contextmanager
+def _directory(kept: Path | None) -> Iterator[Path]:
+    """A short path: the guests' kernels keep a socket there."""
+    if kept is not None:
+        kept.mkdir(parents=True)
+        yield kept.resolve()
+        return
+    with tempfile.TemporaryDirectory(prefix="pairvol-clusters-") as directory:
+        yield Path(directory)
+
+
+def main() -> int:
+    """Entry point; the exit status."""
+    parser = argparse.ArgumentParser(
+        prog="scripts/clusters",
+        description="Two hosts with real Linux kernels and cluster software, one at each site of a stretched pair."
+        " Arrays, hosts, sites, the link and the witness fail, while numbered records are written.",
+        epilog="exit status: 0 every record was found, and never two writers; 1 not so; 2 wrong arguments",
+    )
+    parser.add_argument("--cluster", action="append", choices=KINDS, metavar="NAME", help="; ".join(KINDS))
+    parser.add_argument("--fault", action="append", choices=FAULTS, metavar="NAME", help="; ".join(FAULTS))
+    parser.add_argument("--runs", type=int, default=1, metavar="N", help="of each fault")
+    parser.add_argument("--jobs", type=int, default=1, metavar="N", help="clusters at a time")
+    parser.add_argument("--directory", type=Path, metavar="DIR", help="keep volumes and logs there (must be new)")
+    options = parser.parse_args()
+    if options.directory is not None and options.directory.exists():
+        parser.error(f"{options.directory} exists already")
+    if os.geteuid() != 0:
+        print("scripts/clusters needs root: it makes network namespaces and TAP devices", file=sys.stderr)
+        return 2
+    with _directory(options.directory) as directory:
+        return asyncio.run(_run(options, directory))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,52 @@
+"""The same two sites, with a gateway of one Ceph image at each, and Ceph in the place of the witness."""
+
+import asyncio
+import itertools
+import signal
+from contextlib import ExitStack
+from functools import cached_property
+
+from tests.support.eventually import eventually
+from tests.system.ceph.small_ceph import OSDS, small_ceph
+from tests.system.clusters.sites import SITES, THIRD_PLACE, Sites, portal, target
+
+
+class CephSites(Sites):
+    """Where the faults of pairs speak of the P-VOL, it is the active gateway here."""
+
+    @cached_property
+    def _opened(self) -> ExitStack:
+        return ExitStack()
+
+    async def _begin(self) -> None:
+        (directory := self.directory / "ceph").mkdir()
+        self._ceph = self._opened.enter_context(small_ceph(directory, THIRD_PLACE, self.switches.inside()))
+        self._ceph.run("rbd", "create", "--size", "1G", "rbd/disk")
+        self._osds = itertools.cycle(OSDS)
+        for site in SITES:
+            self._arrays.append(await self._start_array(site))
+
+    async def stop(self) -> None:
+        with self._opened:
+            await super().stop()
+
+    def _array_words(self, site: int) -> list[str]:
+        volume = f"rbd=rbd/disk,ceph-conf={self._ceph.conf}"
+        return ["--portal", f"{portal(site)},{site + 2}", "--iqn", target(site), "--volume", volume]
+
+    def kill_osd(self) -> None:
+        """Each in its turn."""
+        self._ceph.signal_osd(next(self._osds), signal.SIGKILL)
+
+    async def _mend_third_place(self) -> None:
+        await asyncio.to_thread(self._ceph.mend)
+
+    async def until_whole(self) -> None:
+        async def both_there() -> bool:
+            shown = "".join([await self.pairctl(site, "array") for site in SITES])
+            return "(active)" in shown and "(standby)" in shown
+
+        await eventually(both_there, within=90, what="an active gateway, and one that stands by")
+
+    async def move_p_vol(self, site: int) -> None:
+        await self.pairctl(site, "activate", "0")

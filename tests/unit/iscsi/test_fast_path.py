@@ -1,0 +1,335 @@
+"""Runs of plain commands: the same answers and the same media as the long way, whatever comes with them and between."""
+
+import asyncio
+import random
+import socket
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+import target.iscsi.portal as portal_module
+import target.iscsi.transport as serving_module
+from storage_model.standards.iscsi_pdu import (
+    DataInPdu,
+    Opcode,
+    ScsiResponsePdu,
+    TaskManagementRequestPdu,
+    TaskManagementResponsePdu,
+)
+from storage_model.standards.scsi_sense import AscAscq
+from storage_model.standards.scsi_task import TaskAttribute, TaskFunction
+from storage_model.volume import Buffer
+from target.iscsi.connection import Connection
+from target.iscsi.transport import PortalConnection
+from target.scsi.device_server import DeviceServer
+from target.scsi.unit.logical_unit import LogicalUnit
+from target.volumes.file_volume import FileVolume
+from tests.support.eventually import eventually
+from tests.support.fast_path_session import (
+    BLOCK,
+    OTHER,
+    PAGE,
+    SIZE,
+    Disk,
+    Host,
+    TheLongWay,
+    answers_to_a_stream,
+    counted_runs,
+    in_the_arrays_loop,
+    session,
+    told,
+    transfer,
+)
+
+
+@pytest.mark.parametrize("seed", range(12))
+async def test_the_answers_and_the_media_are_those_of_the_long_way(seed: int, tmp_path: Path) -> None:
+    outcomes = []
+    for server_class in (DeviceServer, TheLongWay):
+        choose = random.Random(seed)
+        async with session(tmp_path / server_class.__name__, server_class) as host:
+            answers = await answers_to_a_stream(host, choose, random.Random(f"{seed} {server_class}"))
+        outcomes.append((answers, [(tmp_path / server_class.__name__ / name).read_bytes() for name in "01"]))
+    (short, media), (long, media_of_the_long_way) = outcomes
+    assert [itt for itt in long if short[itt] != long[itt]] == []
+    assert media == media_of_the_long_way
+
+
+def reserve(unit: LogicalUnit) -> None:
+    unit.reservation.reserve(OTHER)
+
+
+STATES: dict[str, Callable[[LogicalUnit], object]] = {
+    "ordinary": lambda unit: None,
+    "unit attention": lambda unit: unit.unit_attentions.establish(AscAscq.CAPACITY_DATA_HAS_CHANGED),
+    "reserved by another": reserve,
+    "write-protected": lambda unit: setattr(unit, "is_write_protected", True),
+    "no write cache": lambda unit: setattr(unit, "is_write_through", True),
+    "stopped": lambda unit: setattr(unit, "is_started", False),
+    "no medium": lambda unit: setattr(unit, "is_loaded", False),
+    "closed": lambda unit: unit.tasks.close(),
+    "taken for another unit": lambda unit: unit.stale_nexuses.update(dict.fromkeys(unit.unit_attentions.nexuses)),
+}
+
+
+@pytest.mark.parametrize("state", STATES)
+async def test_a_unit_that_has_more_to_say_says_it(state: str, tmp_path: Path) -> None:
+    answers = []
+    for server_class in (DeviceServer, TheLongWay):
+        async with session(tmp_path / server_class.__name__, server_class) as host:
+            STATES[state](host.units[0])
+            host.send(  # no read of what is being written: either content would be right
+                host.writes(0, bytes(PAGE)),
+                host.reads(8),
+                host.reads(0, lun=1),
+                host.writes(8, bytes(PAGE), 1),
+            )
+            answers.append(told(await host.answers(4)))
+    assert answers[0] == answers[1]
+
+
+async def test_plain_commands_do_take_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    runs = counted_runs(monkeypatch)
+    async with session(tmp_path / "v") as host:
+        host.send(
+            *(host.writes(number * 8, bytes(PAGE)) for number in range(8)),
+            *(host.reads(0) for _ in range(8)),
+        )
+        await host.answers(16)
+    assert sum(runs) == 16 and max(runs) > 1
+
+
+# ---------------------------------------------------------------- a disk that hangs
+
+SERVERS = pytest.mark.parametrize("server_class", [DeviceServer, TheLongWay])
+
+
+@SERVERS
+def test_a_frozen_disk_holds_up_its_own_commands_alone(
+    server_class: type[DeviceServer], disk: Disk, tmp_path: Path
+) -> None:
+    async def test() -> None:
+        async with session(tmp_path / "v", server_class) as host:
+            disk.freeze(host.units[0])
+            batch = [host.writes(number * 8, bytes((number,)) * PAGE, lun=number % 2) for number in range(8)]
+            host.send(*batch)
+            assert {pdu.itt for pdu in await host.answers(4)} == {pdu.itt for pdu in batch[1::2]}
+            for _ in range(3):
+                host.send(host.reads(8, lun=1), host.reads(2040, lun=0))
+                assert len(await host.answers(2)) == 2
+            assert len(host.units[0].tasks) == 4
+            disk.thaw()
+            late = told(await host.answers(4))
+            assert set(late) == {pdu.itt for pdu in batch[::2]} and not len(host.units[0].tasks)
+            host.send(host.writes(0, b"after" + bytes(PAGE - 5)), host.reads(0, 56))
+            answer = (await host.answers(2))[1]
+            assert isinstance(answer, DataInPdu) and answer.data[:5] == b"after"
+            assert [answer.data[number * PAGE] for number in (2, 4, 6)] == [2, 4, 6]
+
+    in_the_arrays_loop(test)
+
+
+@SERVERS
+def test_an_abort_is_confirmed_when_nothing_can_land_any_more(
+    server_class: type[DeviceServer], disk: Disk, tmp_path: Path
+) -> None:
+    async def test() -> None:
+        async with session(tmp_path / "v", server_class) as host:
+            disk.freeze(host.units[0])
+            host.send(host.writes(0, bytes(PAGE)), host.writes(8, bytes(PAGE)))
+            await eventually(lambda: len(host.units[0].tasks) == 2, what="both are under way")
+            reset = TaskManagementRequestPdu(
+                function=TaskFunction.LOGICAL_UNIT_RESET, lun=bytes(8), itt=99, cmd_sn=host.cmd_sn, immediate=True
+            )
+            host.send(reset, host.reads(0, lun=1))
+            assert isinstance(await host.receive(), DataInPdu)
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(host.receive(), 0.05)
+            disk.thaw()
+            assert isinstance(await host.receive(), TaskManagementResponsePdu)
+            assert not len(host.units[0].tasks)
+
+    in_the_arrays_loop(test)
+
+
+@SERVERS
+def test_an_ordered_write_that_hangs_holds_up_nobody_else(
+    server_class: type[DeviceServer], disk: Disk, tmp_path: Path
+) -> None:
+    async def test() -> None:
+        async with session(tmp_path / "v", server_class) as host:
+            disk.freeze(host.units[0])
+            ordered = replace(host.writes(0, bytes(PAGE)), attribute=TaskAttribute.ORDERED)
+            host.send(host.writes(8, bytes(PAGE)), ordered, host.reads(0, lun=1))
+            assert isinstance(await host.receive(), DataInPdu)
+            disk.thaw()
+            assert len(told(await host.answers(2))) == 2
+
+    in_the_arrays_loop(test)
+
+
+@SERVERS
+def test_a_write_that_ends_inside_a_block_does_not_wait_for_itself(
+    server_class: type[DeviceServer], disk: Disk, tmp_path: Path
+) -> None:
+    async def test() -> None:
+        async with session(tmp_path / "v", server_class) as host:
+            disk.freeze(host.units[0])
+            host.send(host.command(transfer(0x2A, 0, 16), bytes(PAGE + 100)))
+            await eventually(lambda: len(host.units[0].tasks) == 1, what="it is held up")
+            disk.thaw()
+            assert len(await host.answers(1)) == 1
+
+    in_the_arrays_loop(test)
+
+
+def test_reads_before_a_write_that_hangs_are_answered_though_the_socket_is_full(
+    disk: Disk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """And the write is known: a reset would wait for it."""
+    made = PortalConnection.connection_made
+
+    def with_a_small_buffer(serving: PortalConnection, transport: asyncio.BaseTransport) -> None:
+        transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 16384)
+        made(serving, transport)
+
+    monkeypatch.setattr(PortalConnection, "connection_made", with_a_small_buffer)
+
+    async def test() -> None:
+        async with session(tmp_path / "v") as host:
+            disk.freeze(host.units[0])
+            reads = [host.reads(0, 112, lun=1) for _ in range(17)]
+            host.send(*reads, host.writes(0, bytes(PAGE)))
+            await eventually(lambda: len(host.units[0].tasks) == 1, what="it is held up")
+            assert len(told(await host.answers(17))) == 17
+            disk.thaw()
+            assert isinstance(await host.receive(), ScsiResponsePdu)
+
+    in_the_arrays_loop(test)
+
+
+def test_what_lands_after_a_flush_is_not_taken_for_flushed(disk: Disk, tmp_path: Path) -> None:
+    async def test() -> None:
+        async with session(tmp_path / "v") as host:
+            volume = host.units[0].volume
+            assert isinstance(volume, FileVolume)
+            await volume.flush()
+            disk.freeze(host.units[0])
+            host.send(host.writes(0, bytes(PAGE)))
+            await eventually(lambda: len(host.units[0].tasks) == 1, what="it is held up")
+            await volume.flush()
+            disk.thaw()
+            await host.receive()
+            volume.unflushed.mark_all_lost(SIZE)
+            assert volume.unflushed.lost_ranges == [(0, PAGE)]
+            volume.clear_lost_writes()
+
+    in_the_arrays_loop(test)
+
+
+async def test_status_numbers_stay_in_order_beside_commands_that_take_threads(tmp_path: Path) -> None:
+    choose = random.Random(2)
+    async with session(tmp_path / "v") as host:
+        for _ in range(60):
+            host.send(*(host.writes(1000 + choose.randrange(500), bytes(BLOCK)) for _ in range(3)))
+            for _ in range(4):
+                for _ in range(choose.randrange(4)):
+                    await asyncio.sleep(0)
+                host.send(host.reads(0))
+            told(await host.answers(7))
+
+
+async def test_a_number_that_is_used_twice_ends_the_run(tmp_path: Path) -> None:
+    async with session(tmp_path / "v") as host:
+        first = host.writes(0, bytes(PAGE))
+        host.send(first, replace(host.writes(8, bytes(PAGE)), itt=first.itt))
+        assert isinstance(await host.receive(), ScsiResponsePdu)
+        assert (await host.receive()).opcode in (Opcode.REJECT, Opcode.SCSI_RESPONSE)
+
+
+def test_a_host_that_is_alone_is_served_beside_the_loop_and_others_all_the_same(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It runs in another thread, since it has to answer while the array's waits for it."""
+    waits: list[PortalConnection] = []
+    wait = PortalConnection._busy_poll
+
+    def counted(serving: PortalConnection, connection: Connection) -> None:
+        waits.append(serving)
+        wait(serving, connection)
+
+    monkeypatch.setattr(PortalConnection, "_busy_poll", counted)
+    monkeypatch.setattr(serving_module, "BUSY_POLL_SECONDS", 0.01)  # two threads have one interpreter
+    monkeypatch.setattr(portal_module, "_SOLE_SENDER_RECEIVES", 1)
+
+    async def one_at_a_time(host: Host) -> None:
+        for number in range(300):
+            host.send(host.writes(number * 8 % 1024, bytes((number % 256,)) * PAGE), host.reads(number * 8 % 1024))
+            # In either order: where the machine has much else to do the write is taken for one that its disk holds up.
+            assert {*map(type, await host.answers(2))} == {ScsiResponsePdu, DataInPdu}
+            if number % 2:
+                host.send(host.reads(number * 8 % 1024))
+                read = await host.receive()
+                assert isinstance(read, DataInPdu) and read.data[0] == number % 256
+            else:  # DPO: it goes the long way, and is received in pieces
+                write = host.encoded(host.writes(1024, bytes(64 << 10), options=0x10))
+                for piece in (write[:30_000], write[30_000:]):
+                    host.writer.write(piece)
+                    for _ in range(50):  # long enough for the array to have looked for more in vain
+                        await asyncio.sleep(0)
+                answer = await host.receive()
+                assert isinstance(answer, ScsiResponsePdu) and not answer.status
+
+    async def test() -> None:
+        async with session(tmp_path / "v") as host:
+
+            async def alone() -> None:
+                other = await Host.connect(host.address)
+                await other.logged_in(isid=bytes.fromhex("80000000000b"))
+                other.send(other.command(bytes(6)))
+                await other.receive()
+                await one_at_a_time(other)
+                other.writer.close()
+
+            working = asyncio.create_task(asyncio.to_thread(asyncio.run, alone()))
+            while not working.done():
+                host.send(host.reads(0, lun=1))
+                await host.receive()
+                await asyncio.wait([working], timeout=0.1)
+            await working
+
+    in_the_arrays_loop(test)
+    assert len(waits) > 1
+
+
+class HalfCachedVolume(FileVolume):
+    """Every third page has to be fetched from the disk."""
+
+    def readv_now(self, offset_bytes: int, places: list[memoryview]) -> bool:
+        return offset_bytes // PAGE % 3 > 0 and super().readv_now(offset_bytes, places)
+
+    def read_now(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
+        return super().read_now(offset_bytes, length_bytes) if offset_bytes // PAGE % 3 else None
+
+
+@pytest.mark.parametrize("digests", [(False, False), (True, True)])
+@pytest.mark.parametrize("seed", range(4))
+async def test_a_run_goes_on_behind_reads_that_wait_for_the_disk(
+    seed: int, digests: tuple[bool, bool], tmp_path: Path
+) -> None:
+    outcomes = []
+    for server_class in (DeviceServer, TheLongWay):
+        choose = random.Random(seed)
+        async with session(tmp_path / server_class.__name__, server_class, HalfCachedVolume, digests) as host:
+            outcomes.append(await answers_to_a_stream(host, choose, random.Random(f"{seed} {server_class}")))
+    assert [itt for itt in outcomes[1] if outcomes[0][itt] != outcomes[1][itt]] == []
+
+
+async def test_most_go_in_runs_though_some_wait_for_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    runs = counted_runs(monkeypatch)
+    async with session(tmp_path / "v", volume_class=HalfCachedVolume) as host:
+        host.send(*(host.reads(page * 16) for page in range(12)))  # every other page: each is an operation
+        assert len(told(await host.answers(12))) == 12
+    assert sum(runs) == 8

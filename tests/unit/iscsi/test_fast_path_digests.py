@@ -1,0 +1,88 @@
+"""Plain commands go in runs in a session with digests, too."""
+
+import random
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from storage_model.standards.iscsi_pdu import DataInPdu, RejectPdu, RejectReason, ScsiResponsePdu
+from target.iscsi.fast_path_digests import DigestFastPath
+from target.scsi.device_server import DeviceServer
+from target.volumes.file_volume import FileVolume
+from tests.support.eventually import eventually
+from tests.support.fast_path_session import (
+    PAGE,
+    Disk,
+    TheLongWay,
+    answers_to_a_stream,
+    counted_runs,
+    in_the_arrays_loop,
+    session,
+    told,
+)
+from tests.unit.iscsi.test_pending_writes import MirroredVolume
+
+BOTH = True, True
+
+
+@pytest.mark.parametrize("digests", [(True, False), (False, True), BOTH], ids=["header", "data", "both"])
+@pytest.mark.parametrize("volume_class", [FileVolume, MirroredVolume])
+@pytest.mark.parametrize("seed", range(4))
+async def test_the_answers_and_the_media_are_those_of_the_long_way(
+    seed: int, volume_class: type[FileVolume], digests: tuple[bool, bool], tmp_path: Path
+) -> None:
+    outcomes = []
+    for server_class in (DeviceServer, TheLongWay):
+        choose = random.Random(seed)
+        async with session(tmp_path / server_class.__name__, server_class, volume_class, digests) as host:
+            answers = await answers_to_a_stream(host, choose, random.Random(f"{seed} {server_class}"))
+        outcomes.append((answers, [(tmp_path / server_class.__name__ / name).read_bytes() for name in "01"]))
+    (short, media), (long, media_of_the_long_way) = outcomes
+    assert [itt for itt in long if short[itt] != long[itt]] == []
+    assert media == media_of_the_long_way
+
+
+async def test_plain_commands_do_take_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    runs = counted_runs(monkeypatch, DigestFastPath)
+    async with session(tmp_path / "v", digests=BOTH) as host:
+        host.send(*(host.writes(number * 8, bytes(PAGE)) for number in range(6)), *(host.reads(0) for _ in range(6)))
+        await host.answers(12)
+    assert sum(runs) == 12 and max(runs) > 1
+
+
+async def test_a_damaged_write_is_refused_and_not_made(tmp_path: Path) -> None:
+    async with session(tmp_path / "v", digests=BOTH) as host:
+        writes = [host.writes(number * 8, bytes((number + 1,)) * PAGE) for number in range(3)]
+        damaged = bytearray(host.encoded(*writes))
+        damaged[PAGE + 56 + 1000] ^= 1  # in the data of the second
+        host.writer.write(damaged)
+        first, reject = await host.answers(2)
+        assert isinstance(first, ScsiResponsePdu) and isinstance(reject, RejectPdu)
+        assert reject.reason == RejectReason.DATA_DIGEST_ERROR
+        host.send(replace(writes[1], itt=77), host.reads(0, 24))
+        (read,) = [pdu for pdu in await host.answers(3) if isinstance(pdu, DataInPdu)]
+        assert [read.data[number * PAGE] for number in range(3)] == [1, 2, 3]
+
+
+async def test_a_damaged_length_ends_the_session(tmp_path: Path) -> None:
+    """Nobody waits for the data that it announces."""
+    async with session(tmp_path / "v", digests=BOTH) as host:
+        damaged = bytearray(host.encoded(host.reads(0)))
+        damaged[6] ^= 0x10
+        host.writer.write(damaged)
+        host.send(host.reads(8))
+        assert await host.closed()
+
+
+def test_a_frozen_disk_holds_up_its_own_commands_alone(disk: Disk, tmp_path: Path) -> None:
+    async def test() -> None:
+        async with session(tmp_path / "v", digests=BOTH) as host:
+            disk.freeze(host.units[0])
+            host.send(*(host.writes(number * 8, bytes((number,)) * PAGE, lun=number % 2) for number in range(8)))
+            assert len(told(await host.answers(4))) == 4
+            await eventually(lambda: len(host.units[0].tasks) == 4, what="the others are held up")
+            disk.thaw()
+            assert len(told(await host.answers(4))) == 4
+
+    in_the_arrays_loop(test)

@@ -1,0 +1,250 @@
+"""Writes of a volume that has a copy elsewhere: begun in runs, answered in runs, and each by itself for who asks."""
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, TypeVar
+
+import pytest
+
+from storage_model.standards.iscsi_pdu import (
+    DataInPdu,
+    RejectPdu,
+    ScsiResponsePdu,
+    TaskManagementRequestPdu,
+    TaskManagementResponsePdu,
+)
+from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute, TaskFunction
+from storage_model.volume import Buffer, MediumFailure, ReplicationRefused
+from target.runtime.completion import Completion
+from target.scsi.device_server import DeviceServer
+from target.volumes.file_volume import FileVolume
+from tests.support.eventually import eventually
+from tests.support.fast_path_session import (
+    BLOCK,
+    PAGE,
+    Disk,
+    Host,
+    TheLongWay,
+    answers_to_a_stream,
+    in_the_arrays_loop,
+    session,
+    told,
+)
+
+T = TypeVar("T")
+
+
+class MirroredVolume(FileVolume):
+    """The other array answers in the next turn of the loop, unless it is ``silent``. Byte ``bad`` cannot be written."""
+
+    is_mirroring = can_read_locally = True
+    silent = False
+    bad = -1
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._is_in_memory = False
+        self.commands: list[int] = []
+        self._waiting: list[tuple[Completion[Any], Any]] = []
+
+    def submit_read(self, offset_bytes: int, length_bytes: int, result: Callable[[Buffer], T]) -> Awaitable[T] | None:
+        return None
+
+    def submit_write(
+        self, offset_bytes: int, data: Buffer, result: T, commands: int = 1, *, more: bool = False
+    ) -> Awaitable[T] | None:
+        if not self.can_write_now(offset_bytes, data):
+            return None
+        self.write_now(offset_bytes, data)
+        self.commands.append(commands)
+        later: Completion[T] = Completion()
+        failed = offset_bytes <= self.bad < offset_bytes + len(data)
+        self._waiting.append((later, MediumFailure("worn out") if failed else result))
+        if not self.silent:
+            asyncio.get_running_loop().call_soon(self.answer)
+        return later
+
+    def answer(self, error: Exception | None = None) -> None:
+        """To all that it has heard."""
+        self.silent = False
+        waiting, self._waiting = self._waiting, []
+        for later, result in waiting:
+            later.complete(error or result)
+
+
+def mirrored(host: Host, lun: int = 0, *, silent: bool = False) -> MirroredVolume:
+    volume = host.units[lun].volume
+    assert isinstance(volume, MirroredVolume)
+    volume.silent = silent
+    return volume
+
+
+@pytest.mark.parametrize("seed", range(12))
+async def test_the_answers_and_the_media_are_those_of_the_long_way(seed: int, tmp_path: Path) -> None:
+    outcomes, longest = [], []
+    for server_class in (DeviceServer, TheLongWay):
+        choose = random.Random(seed)
+        async with session(tmp_path / server_class.__name__, server_class, MirroredVolume) as host:
+            answers = await answers_to_a_stream(host, choose, random.Random(f"{seed} {server_class}"))
+            assert not len(host.units[0].tasks) and not len(host.units[1].tasks)
+            longest.append(max(mirrored(host).commands))
+        outcomes.append((answers, [(tmp_path / server_class.__name__ / name).read_bytes() for name in "01"]))
+    (short, media), (long, media_of_the_long_way) = outcomes
+    assert [itt for itt in long if short[itt] != long[itt]] == []
+    assert media == media_of_the_long_way
+    assert longest[1] == 1
+
+
+async def test_neighbours_are_mirrored_together_and_answered_when_the_copy_has_them(tmp_path: Path) -> None:
+    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
+        volume = mirrored(host, silent=True)
+        writes = [host.writes(number * 8, bytes((number,)) * PAGE) for number in range(8)]
+        host.send(*writes, host.reads(8))
+        read = await host.receive()
+        assert isinstance(read, DataInPdu) and read.data == bytes((1,)) * PAGE
+        assert sum(volume.commands) == len(host.units[0].tasks) == 8 and max(volume.commands) > 1
+        volume.answer()
+        assert set(told(await host.answers(8))) == {pdu.itt for pdu in writes}
+        assert not len(host.units[0].tasks)
+
+
+def management(host: Host, function: TaskFunction, itt: int = 0xFFFFFFFF) -> TaskManagementRequestPdu:
+    return TaskManagementRequestPdu(
+        function=function, lun=bytes(8), itt=999, referenced_task_tag=itt, cmd_sn=host.cmd_sn, immediate=True
+    )
+
+
+@pytest.mark.parametrize("function", [TaskFunction.ABORT_TASK, TaskFunction.LOGICAL_UNIT_RESET])
+async def test_who_is_aborted_is_not_answered_and_the_others_are(function: TaskFunction, tmp_path: Path) -> None:
+    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
+        volume = mirrored(host, silent=True)
+        writes = [host.writes(number * 8, bytes(PAGE)) for number in range(3)]
+        host.send(*writes, management(host, function, writes[1].itt), host.reads(0, lun=1))
+        assert isinstance(await host.receive(), DataInPdu)
+        volume.answer()
+        after = [await host.receive()]
+        while not isinstance(after[-1], TaskManagementResponsePdu):
+            after.append(await host.receive())
+        answered = [writes[0].itt, writes[2].itt] if function is TaskFunction.ABORT_TASK else []
+        assert [pdu.itt for pdu in after if isinstance(pdu, ScsiResponsePdu)] == answered
+
+
+async def test_an_ordered_command_waits_for_them(tmp_path: Path) -> None:
+    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
+        volume = mirrored(host, silent=True)
+        host.send(host.writes(0, bytes(PAGE)), replace(host.reads(0), attribute=TaskAttribute.ORDERED))
+        host.send(host.reads(0, lun=1))
+        assert isinstance(await host.receive(), DataInPdu)
+        assert len(host.units[0].tasks) == 2
+        volume.answer()
+        assert [type(pdu) for pdu in await host.answers(2)] == [ScsiResponsePdu, DataInPdu]
+
+
+async def test_each_hears_what_went_wrong(tmp_path: Path) -> None:
+    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
+        volume = mirrored(host, silent=True)
+        writes = [host.writes(0, bytes(PAGE)), host.writes(8, bytes(2 * PAGE)), host.writes(0, bytes(PAGE), lun=1)]
+        host.send(*writes)
+        assert (await host.receive()).itt == writes[2].itt
+        volume.answer(ReplicationRefused("the link is down"))
+        for pdu, write in zip(await host.answers(2), writes, strict=False):
+            assert isinstance(pdu, ScsiResponsePdu)
+            assert (pdu.itt, pdu.status, pdu.data[4] & 0x0F) == (write.itt, ScsiStatus.CHECK_CONDITION, 7)
+
+
+async def test_a_bad_page_fails_its_own_command_alone(tmp_path: Path) -> None:
+    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
+        mirrored(host).bad = 2 * PAGE
+        writes = [host.writes(number * 8, bytes((number + 1,)) * PAGE) for number in range(4)]
+        host.send(*writes)
+        answers = {pdu.itt: pdu.status for pdu in await host.answers(4) if isinstance(pdu, ScsiResponsePdu)}
+        assert [answers[write.itt] for write in writes] == [0, 0, ScsiStatus.CHECK_CONDITION, 0]
+        host.send(host.reads(0, 32))
+        read = await host.receive()
+        assert isinstance(read, DataInPdu) and [read.data[number * PAGE] for number in (0, 1, 3)] == [1, 2, 4]
+        assert not len(host.units[0].tasks)
+
+
+async def test_what_is_written_again_comes_before_an_ordered_write(tmp_path: Path) -> None:
+    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
+        volume = mirrored(host, silent=True)
+        volume.bad = 2 * PAGE
+        host.send(*(host.writes(number * 8, b"old!" * 1024) for number in range(4)))
+        await eventually(lambda: len(host.units[0].tasks) == 4, what="they are under way")
+        host.send(replace(host.writes(0, b"new!" * 1024), attribute=TaskAttribute.ORDERED))
+        await eventually(lambda: host.units[0].tasks.ordered, what="the ordered one waits")
+        volume.answer()
+        assert sorted(pdu.status for pdu in await host.answers(5) if isinstance(pdu, ScsiResponsePdu)) == [0] * 4 + [2]
+        host.send(host.reads(0))
+        read = await host.receive()
+        assert isinstance(read, DataInPdu) and bytes(read.data[:4]) == b"new!"
+
+
+async def test_what_is_written_again_has_its_place_in_a_full_task_set(tmp_path: Path) -> None:
+    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
+        volume, unit = mirrored(host, silent=True), host.units[0]
+        volume.bad = PAGE
+        host.send(*(host.writes(number * 8, bytes(PAGE)) for number in range(3)))
+        await eventually(lambda: len(unit.tasks) == 3, what="they are under way")
+        unit.tasks.close()  # as a reload does
+        volume.answer()
+        assert [pdu.status for pdu in await host.answers(3) if isinstance(pdu, ScsiResponsePdu)].count(2) == 1
+        assert not len(unit.tasks)
+
+
+async def test_a_tag_that_is_in_use_is_refused(tmp_path: Path) -> None:
+    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
+        volume = mirrored(host, silent=True)
+        write = host.writes(0, bytes(PAGE))
+        host.send(write, replace(host.writes(8, bytes(PAGE)), itt=write.itt))
+        assert isinstance(await host.receive(), RejectPdu)
+        host.send(replace(host.reads(0), itt=write.itt))
+        assert isinstance(await host.receive(), RejectPdu)
+        volume.answer()
+        assert (await host.receive()).itt == write.itt
+
+
+async def test_the_window_is_full_of_them(tmp_path: Path) -> None:
+    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
+        volume = mirrored(host, silent=True)
+        host.send(*(host.writes(number % 1024, bytes(BLOCK * 8)) for number in range(0, 8 * 130, 8)))
+        await eventually(lambda: len(host.units[0].tasks) == 128, what="as many as the window has")
+        volume.answer()
+        answers = await host.answers(128)
+        assert answers[-1].max_cmd_sn - answers[-1].exp_cmd_sn == 127  # type: ignore[union-attr]
+        assert sum(volume.commands) == 128
+
+
+@pytest.mark.parametrize("hangs_up", [True, False])
+async def test_the_end_of_the_session_waits_for_them(hangs_up: bool, tmp_path: Path) -> None:
+    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
+        volume, unit = mirrored(host, silent=True), host.units[0]
+        host.send(host.writes(0, bytes(PAGE)), host.reads(0, lun=1))
+        await host.receive()
+        if hangs_up:
+            host.writer.close()
+        else:
+            unit.tasks.all()  # somebody has looked at them before
+            host.writer.close()
+        await eventually(lambda: all(task.is_aborted for task in unit.tasks.all()), what="the write is aborted")
+        assert len(unit.tasks) == 1
+        volume.answer()
+        assert not len(unit.tasks)
+
+
+def test_a_disk_that_hangs_under_one_holds_up_no_other(disk: Disk, tmp_path: Path) -> None:
+    async def test() -> None:
+        async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
+            disk.freeze(host.units[0])
+            writes = [host.writes(number * 8, bytes((number,)) * PAGE, lun=number == 9) for number in range(10)]
+            host.send(*writes, host.reads(8, lun=1))
+            assert len(await host.answers(2)) == 2
+            assert len(host.units[0].tasks) == 9
+            disk.thaw()
+            assert set(told(await host.answers(9))) == {pdu.itt for pdu in writes[:9]}
+            assert not len(host.units[0].tasks)
+
+    in_the_arrays_loop(test)

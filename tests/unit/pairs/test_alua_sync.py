@@ -1,0 +1,60 @@
+"""The arrays of a pair tell each other of their target port groups."""
+
+import pytest
+
+from storage_model.errors import RemoteProtocolError
+from storage_model.protocol.link_frames import Frame, FrameType
+from storage_model.standards.scsi_target_port_groups import AccessState, StatusCode
+from target.pairs.alua_sync import AluaSync
+from target.scsi.unit.alua import TargetPortGroups
+
+
+class Array:
+    """One end; it hears at once what the other one sends."""
+
+    def __init__(self, *groups: int) -> None:
+        self.own, self.other = TargetPortGroups(groups), TargetPortGroups(())
+        self.exchange = AluaSync(self.own, self.other, self.send)
+        self.peer: Array
+        self.sent = 0
+
+    def send(self, frame: Frame) -> None:
+        assert frame.type is FrameType.PORT_GROUPS
+        self.sent += 1
+        self.peer.exchange.receive(frame)
+
+
+def meeting(first: Array, second: Array) -> tuple[Array, Array]:
+    first.peer, second.peer = second, first
+    for array in (first, second):
+        array.exchange.send_states()
+    return first, second
+
+
+def test_each_knows_the_other_ones_states_also_when_they_change() -> None:
+    a, b = meeting(Array(1), Array(2, 3))
+    assert (a.other.numbers, b.other.numbers) == ((2, 3), (1,))
+    b.own.change({3: AccessState.STANDBY}, StatusCode.ALTERED_BY_COMMAND)
+    assert a.other.state(3) is AccessState.STANDBY
+    sent = b.sent
+    b.own.change({3: AccessState.STANDBY}, StatusCode.ALTERED_BY_COMMAND)
+    assert b.sent == sent
+
+
+def test_equal_numbers_are_warned_of_once(caplog: pytest.LogCaptureFixture) -> None:
+    meeting(Array(1, 2), Array(3))
+    assert not caplog.records
+    a, b = meeting(Array(1, 2), Array(2, 3))
+    a.exchange.send_states()
+    b.exchange.send_states()
+    assert len(caplog.records) == 2, "one at each array"
+    assert "both arrays have a portal group 2:" in caplog.text and "portal_groups.tag" in caplog.text
+
+
+@pytest.mark.parametrize("payload", [b"", b"{}", bytes.fromhex("0000000c 00 0f 0001"), bytes(1 << 16) + b"\1"])
+def test_what_cannot_be_read_cuts_the_link(payload: bytes) -> None:
+    array = Array(1)
+    if payload[:1] == b"\0" and len(payload) > 8:
+        payload = (len(payload) - 4).to_bytes(4, "big") + payload[4:]
+    with pytest.raises(RemoteProtocolError):
+        array.exchange.receive(Frame(FrameType.PORT_GROUPS, payload=payload))

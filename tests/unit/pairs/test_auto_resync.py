@@ -1,0 +1,274 @@
+"""After a fault: pairs mirror again by themselves, and a half that is behind is never promoted in silence."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
+from storage_model.protocol.link_frames import FrameType, StateFlag
+from storage_model.protocol.pair_status import StatusFlag
+from storage_model.volume import MediumFailure
+from target.remote_copy.replica_group import ClosedGates
+from tests.support.group_in_memory import Group
+from tests.support.pair_in_memory import Pair, Site, answers_proposal, is_type, refusal
+
+
+def recovers(*sites: Site) -> None:
+    """Let the sites' groups recover as the array lets them; a start makes the site's group anew."""
+    for site in sites:
+        site.control.group.enable_auto_resync(lambda seconds: asyncio.sleep(0))
+
+
+async def mirroring(*, quorum: bool = False, fence: FenceLevel = FenceLevel.NEVER) -> Pair:
+    pair = Pair(fence, quorum=quorum)
+    await pair.start()
+    recovers(pair.a, pair.b)
+    await pair.mirror()
+    return pair
+
+
+async def cut(pair: Pair) -> None:
+    pair.wire.cut()
+    await pair.until(PairState.PSUE)
+
+
+async def test_after_a_blink_of_the_link_they_mirror_again() -> None:
+    pair = await mirroring()
+    await cut(pair)
+    assert await pair.a.write(3, "meanwhile")
+    await pair.connect()
+    await pair.until(PairState.PAIR)
+    assert await pair.b.medium(3) == "meanwhile"
+    assert not pair.b.replica.record.ahead
+    await pair.stop()
+
+
+async def test_after_a_swap_that_broke_off_the_complete_side_is_copied() -> None:
+    pair = await mirroring()
+    await pair.a.do(PairVerb.SPLIT, s_vol_writable=True)
+    await pair.until(PairState.PSUS)
+    assert await pair.b.write(3, "at B") and await pair.a.write(9, "at A")
+    pair.wire.cut_at(is_type(FrameType.READ), delivered=False)
+    await pair.a.do(PairVerb.RECOVER, good_side=Side.S_VOL)
+    await pair.until(PairState.PSUE)
+    await pair.connect()
+    await pair.until(PairState.PAIR)
+    assert await pair.a.read(3) == "at B" and await pair.a.read(9) == ""
+    await pair.stop()
+
+
+async def test_a_pair_whose_owner_released_is_armed_after_the_fault() -> None:
+    pair = await mirroring(quorum=True)
+    await pair.a.do(PairVerb.SPLIT, s_vol_writable=True)
+    await pair.until(PairState.PSUS)
+    assert await pair.b.write(3, "at B")
+    pair.wire.cut_at(is_type(FrameType.READ), delivered=False)
+    await pair.b.claim()
+    await pair.b.control.on_release(pair.b.nexus())
+    await pair.connect()
+    await pair.until(PairState.PSUS)
+    assert pair.b.owner is None and await pair.a.medium(3) == "at B"
+    await pair.stop()
+
+
+@pytest.mark.parametrize("crashed", ["", "a", "b"])
+async def test_a_half_that_is_behind_is_promoted_on_a_second_word_only(crashed: str) -> None:
+    """It was told when the link came back; that went again before anything was copied."""
+    pair = Pair(quorum=False)
+    a, b = pair.a, pair.b
+    for site in (a, b):
+        site.identity = replace(site.identity, volume_id=site.serial)
+    await pair.start()
+    await pair.mirror()
+    await cut(pair)
+    assert await a.write(3, "only at A")
+    assert not b.replica.record.ahead, "it cannot know"
+    await pair.connect()
+    assert b.replica.record.ahead == (a.serial,)
+    assert b.control.status().flags & StatusFlag.STALE and a.control.status().flags & StatusFlag.PEER_STALE
+    await cut(pair)
+    if crashed:
+        site = {"a": a, "b": b}[crashed]
+        await site.crash()
+        await site.start()
+    assert await refusal(b.do(PairVerb.TAKEOVER)) is Refusal.OUTDATED
+    before = b.replica.wwid
+    await b.do(PairVerb.TAKEOVER, force=True)
+    assert b.replica.role is PairRole.P_VOL
+    assert b.replica.wwid not in ("", before), "who has used the old disk looks anew"
+    await pair.connect()
+    assert a.replica.wwid == b.replica.wwid
+    assert a.control.status().flags & b.control.status().flags & StatusFlag.SPLIT_BRAIN
+    await pair.stop()
+
+
+async def test_after_a_plain_loss_force_alone_does_and_the_disk_is_the_same() -> None:
+    pair = Pair(quorum=False)
+    for site in (pair.a, pair.b):
+        site.identity = replace(site.identity, volume_id=site.serial)
+    await pair.start()
+    await pair.mirror()
+    await cut(pair)
+    before = pair.b.replica.wwid
+    await pair.b.do(PairVerb.TAKEOVER)
+    assert pair.b.replica.wwid == before == pair.a.replica.wwid != ""
+    await pair.stop()
+
+
+async def test_the_s_vols_array_knows_that_it_is_behind_before_the_first_host_is_told_good() -> None:
+    """The link is up: a medium there has failed."""
+    pair = await mirroring()
+    a, b = pair.a, pair.b
+    b.disk.volume.write = failing  # type: ignore[method-assign]
+    pair.wire.carried.clear()
+    assert await a.write(3, "only at A")
+    assert b.replica.record.ahead == b.disk.record.ahead == (a.serial,)
+    told = [frame for frame in pair.wire.carried if frame.type is FrameType.STATE and frame.flags & StateFlag.STALE]
+    assert len(told) == 1
+    assert await a.write(4, "and more")
+    assert len([frame for frame in pair.wire.carried if frame.type is FrameType.STATE]) == 1, "once"
+    del b.disk.volume.write
+    await pair.stop()
+
+
+async def test_a_word_that_the_half_is_behind_keeps_no_change_of_the_pair_waiting() -> None:
+    """A change waits, with the lock, for the frames that are being carried out: none of them may want that lock."""
+    pair = await mirroring()
+    replica = pair.b.replica
+    behind = replica.make_frame(FrameType.STATE, length_bytes=PairState.PSUE, flags=StateFlag.STALE)
+    async with replica.change_lock:
+        told = asyncio.create_task(pair.b.control.pair.s_vol.receive(behind))
+        async with asyncio.timeout(5), ClosedGates([replica.peer_gate]):
+            assert not replica.record.ahead
+    await told
+    assert replica.record.ahead == (pair.a.serial,)
+    await pair.stop()
+
+
+async def failing(*_: object, **__: object) -> None:
+    raise MediumFailure("no more blocks")
+
+
+async def test_equal_copies_are_no_split_brain_after_a_crash() -> None:
+    """A write that was under way has left marks; nothing was acknowledged at one side alone."""
+    pair = await mirroring()
+    a, b = pair.a, pair.b
+    assert await a.write(3, "both")
+    await a.crash()
+    await pair.quiet()
+    await b.do(PairVerb.TAKEOVER)
+    await a.start()
+    recovers(a)
+    assert len(a.replica.dirty)
+    await pair.connect()
+    await pair.until(PairState.PAIR)
+    assert b.replica.role is PairRole.P_VOL and await a.medium(3) == "both"
+    assert not b.control.status().flags & (StatusFlag.SPLIT_BRAIN | StatusFlag.PEER_SUPERSEDED)
+    await pair.stop()
+
+
+@pytest.mark.parametrize("split", [False, True])
+async def test_what_only_the_half_left_behind_has_is_not_overwritten(split: bool) -> None:
+    pair = await mirroring()
+    a, b = pair.a, pair.b
+    if split:
+        await a.do(PairVerb.SPLIT)
+        await pair.until(PairState.PSUS)
+    pair.wire.cut()
+    await pair.quiet()
+    assert await a.write(3, "only at A")
+    await b.do(PairVerb.TAKEOVER)
+    for _ in range(2):
+        await pair.connect()
+        assert (a.replica.state, b.replica.state) == (PairState.PSUE, PairState.PSUE)
+        assert a.control.status().flags & b.control.status().flags & StatusFlag.SPLIT_BRAIN
+        await a.crash()
+        await a.start()
+        recovers(a)
+    assert await a.medium(3) == "only at A"
+    await pair.stop()
+
+
+async def test_a_group_mirrors_again_as_one_but_for_what_was_split() -> None:
+    group = Group()
+    await group.start()
+    for site in (group.a, group.b):
+        site.group.enable_auto_resync(lambda seconds: asyncio.sleep(0))
+    await group.mirror()
+    before = group.a.epochs
+    group.wire.cut()
+    await group.until(PairState.PSUE)
+    await group.connect()
+    await group.until(PairState.PAIR)
+    assert group.a.epochs == {name: epoch + 1 for name, epoch in before.items()}
+    await group.a.members["log"].do(PairVerb.SPLIT)
+    group.wire.cut()
+    await group.quiet()
+    await group.connect()
+    await group.quiet()
+    states = {name: member.replica.state for name, member in group.b.members.items()}
+    assert states == {"data": PairState.PAIR, "index": PairState.PAIR, "log": PairState.PSUS}
+    await group.stop()
+
+
+async def test_it_is_tried_again_while_the_volume_is_busy() -> None:
+    pair = await mirroring()
+    later, slept = asyncio.Event(), list[float]()
+
+    async def sleep(seconds: float) -> None:
+        slept.append(seconds)
+        await later.wait()
+
+    pair.a.control.group.enable_auto_resync(sleep)
+    pair.b.replica.is_busy = lambda: not later.is_set()
+    await cut(pair)
+    await pair.connect()
+    assert pair.a.replica.state is PairState.PSUE and len(slept) == 1
+    later.set()
+    await pair.until(PairState.PAIR)
+    await pair.stop()
+
+
+async def test_a_claim_that_is_given_back_meanwhile_does_not_keep_the_pair_apart() -> None:
+    """B knows that A's host has won, A does not yet, and the host has given up."""
+    pair = Pair()
+    a, b = pair.a, pair.b
+    await pair.start()
+    recovers(a, b)
+    await pair.arm()
+    pair.wire.cut_at(answers_proposal(pair.wire), delivered=False)
+    assert await refusal(a.claim()) is not None
+    await a.control.withdraw(a.nexus())
+    await pair.quiet()
+    await pair.wire.connect()
+    pair.wire.cut_at(lambda frame: frame.type is FrameType.PAIR_STATUS and frame.pair == a.ldev, delivered=False)
+    await pair.quiet()
+    assert b.owner == a.nexus() and a.owner is None
+    await pair.connect()
+    await pair.until(PairState.PSUS)
+    assert a.owner is None
+    await pair.stop()
+
+
+@pytest.mark.parametrize("heard", [False, True])
+async def test_a_release_after_the_fault_arms_the_pair_as_well(heard: bool) -> None:
+    """Else no host could win it any more, until an operator splits it."""
+    pair = Pair()
+    a = pair.a
+    await pair.start()
+    await pair.arm()
+    await a.claim()
+    await pair.until(PairState.PAIR)
+    await cut(pair)
+    if heard:
+        await pair.connect()
+    recovers(a, pair.b)
+    await a.control.on_release(a.nexus())
+    if heard:
+        assert a.replica.state is PairState.PSUE and a.owner is None
+        await cut(pair)
+    await pair.connect()
+    await pair.until(PairState.PSUS)
+    assert a.owner is None
+    await pair.stop()

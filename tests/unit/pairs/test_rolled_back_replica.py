@@ -1,0 +1,119 @@
+"""A half whose array came back with an earlier state serves nobody, and is copied to, until an operator decides."""
+
+from copy import deepcopy
+from dataclasses import replace
+
+import pytest
+
+from storage_model.errors import CheckCondition
+from storage_model.pair.states import PairState, PairVerb, Refusal, Side
+from storage_model.protocol.pair_status import StatusFlag
+from storage_model.standards.scsi_sense import AscAscq
+from tests.support.pair_in_memory import Pair, Site, refusal
+
+
+async def restored(site: Site, pair: Pair, *, told_by: str) -> None:
+    """``site`` has the disk of a moment ago; ``told_by`` names whose counts show it: the other half hears of it."""
+    volume = bytes(await site.disk.volume.read(0, site.disk.volume.size_bytes))
+    record, pages = site.disk.record, deepcopy(site.disk.pages)
+    await pair.p_vol.write(1, "new")
+    await pair.p_vol.volume.flush()
+    await pair.p_vol.do(PairVerb.SPLIT)  # both media are flushed, and the marks forgotten
+    await pair.until(PairState.PSUS)
+    await pair.p_vol.do(PairVerb.RESYNC)
+    await pair.until(PairState.PAIR)
+    await site.crash()
+    site.disk.record, site.disk.pages = record, pages
+    await site.disk.volume.write(0, volume)
+    await site.start()
+    knows = pair.a if told_by == "a" else pair.b
+    await knows.replica.save_rolled_back({site.serial})
+    await pair.connect()
+
+
+@pytest.mark.parametrize("told_by", ["a", "b"])
+async def test_s_vol_that_was_turned_back_is_copied_as_a_whole(told_by: str) -> None:
+    pair = Pair(quorum=False)
+    await pair.start()
+    await pair.mirror()
+    await restored(pair.b, pair, told_by=told_by)
+    assert await pair.b.medium(1) == ""
+    assert pair.a.control.status().flags & StatusFlag.PEER_ROLLED_BACK
+    assert pair.b.control.status().flags & StatusFlag.ROLLED_BACK
+    assert await refusal(pair.b.do(PairVerb.RECOVER, good_side=Side.S_VOL)) is Refusal.TURNED_BACK
+    await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL)
+    await pair.until(PairState.PAIR)
+    assert await pair.b.medium(1) == "new"
+    assert not pair.a.replica.record.rolled_back and not pair.b.replica.record.rolled_back
+    await pair.stop()
+
+
+@pytest.mark.parametrize("told_by", ["a", "b"])
+async def test_p_vol_that_was_turned_back_serves_nobody_and_fetches_everything(told_by: str) -> None:
+    pair = Pair(quorum=False)
+    await pair.start()
+    await pair.mirror()
+    await restored(pair.a, pair, told_by=told_by)
+    for access in (pair.a.read(1), pair.a.write(1, "over it")):
+        with pytest.raises(CheckCondition) as refused:
+            await access
+        assert refused.value.asc_ascq == AscAscq.LOGICAL_UNIT_NOT_READY_MANUAL_INTERVENTION_REQUIRED
+    assert await refusal(pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL)) is Refusal.TURNED_BACK
+    await pair.a.do(PairVerb.RECOVER, good_side=Side.S_VOL)
+    await pair.until(PairState.PAIR)
+    assert await pair.a.read(1) == "new" == await pair.b.medium(1)
+    await pair.stop()
+
+
+async def test_operator_may_insist_on_the_earlier_state() -> None:
+    pair = Pair(quorum=False)
+    await pair.start()
+    await pair.mirror()
+    await restored(pair.a, pair, told_by="b")
+    await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL, force=True)
+    await pair.until(PairState.PAIR)
+    assert await pair.a.read(1) == "" == await pair.b.medium(1)
+    await pair.stop()
+
+
+async def test_both_turned_back_wait_for_a_side_to_be_named() -> None:
+    pair = Pair(quorum=False)
+    await pair.start()
+    await pair.arm()
+    both = {pair.a.serial, pair.b.serial}
+    for site in (pair.a, pair.b):
+        await site.replica.save_rolled_back(both)
+    assert await refusal(pair.a.do(PairVerb.RESYNC)) is Refusal.TURNED_BACK
+    await pair.a.do(PairVerb.RECOVER, good_side=Side.S_VOL)
+    await pair.until(PairState.PAIR)
+    await pair.stop()
+
+
+async def test_it_is_remembered_over_a_restart_and_not_promoted_by_force_alone() -> None:
+    pair = Pair(quorum=False)
+    await pair.start()
+    await pair.mirror()
+    await pair.b.replica.save_rolled_back({pair.b.serial})
+    await pair.b.crash()
+    await pair.b.start()
+    assert pair.b.replica.is_rolled_back
+    assert await refusal(pair.b.do(PairVerb.TAKEOVER)) is Refusal.OUTDATED
+    await pair.b.do(PairVerb.TAKEOVER, force=True)
+    assert not pair.b.replica.is_rolled_back and await pair.b.write(1, "taken")
+    await pair.stop()
+
+
+async def test_halves_that_were_made_alike_and_are_not_any_more_stay_apart() -> None:
+    """The other array's configuration was edited, and its metadata do not say what the pair was made with."""
+    pair = Pair()
+    await pair.start()
+    await pair.arm()
+    await pair.b.crash()
+    pair.b.identity = replace(pair.b.identity, is_quorum=False)
+    await pair.b.start()
+    await pair.connect()
+    for site in (pair.a, pair.b):
+        assert not site.replica.is_connected
+        assert await refusal(site.do(PairVerb.RECOVER, good_side=Side.P_VOL)) is Refusal.VOLUMES_DIFFER
+    assert await refusal(pair.a.claim()) is Refusal.VOLUMES_DIFFER, "nobody wins what the other array does not guard"
+    await pair.stop()

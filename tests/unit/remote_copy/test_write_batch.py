@@ -1,0 +1,219 @@
+"""Writes of one turn of the event loop go to the other array together; each is told for itself."""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import replace
+
+import pytest
+
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.states import PairState
+from storage_model.protocol.link_frames import MAX_WRITES_PER_FRAME, Answer, Frame, FrameType, WriteFlag, decode_writes
+from storage_model.volume import MediumFailure
+from target.link.interface import LinkDown
+from target.remote_copy.write_batch import MAX_BATCH_BYTES, MAX_BATCH_WRITES, describe_mirror_failure
+from tests.support.pair_in_memory import BLOCK, Pair, block
+from tests.unit.remote_copy.test_paired_volume import DirectHeldVolume
+
+
+@pytest.fixture
+async def pair() -> AsyncIterator[Pair]:
+    """In PAIR, the first regions marked on the medium, and one write under way: so those that follow are collected."""
+    pair = Pair(quorum=False)
+    for site in (pair.a, pair.b):
+        site.disk.volume = DirectHeldVolume()
+    await pair.start()
+    await pair.mirror()
+    for region in range(3):
+        assert await pair.a.write(region * REGION_BYTES // BLOCK, "first")
+    pair.b.disk.volume.hold.clear()
+    first = asyncio.ensure_future(write(pair, 2 * REGION_BYTES, b"x" * BLOCK))
+    await pair.quiet()
+    yield pair
+    pair.b.disk.volume.hold.set()
+    await first
+    await pair.stop()
+
+
+def write(pair: Pair, offset_bytes: int, data: bytes) -> Awaitable[int]:
+    rest = pair.a.volume.submit_write(offset_bytes, data, offset_bytes)
+    assert rest is not None
+    return rest
+
+
+@pytest.fixture
+def sent(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> list[Frame]:
+    """What the P-VOL's array has asked the other one to write."""
+    frames: list[Frame] = []
+    ask = pair.a.replica.link.send_request
+
+    def recorded(frame: Frame, heard: Callable[[Frame | LinkDown], None]) -> None:
+        frames.append(frame)
+        ask(frame, heard)
+
+    monkeypatch.setattr(pair.a.replica.link, "send_request", recorded)
+    return frames
+
+
+async def ended(pair: Pair, writes: list[Awaitable[int]]) -> list[int | BaseException]:
+    pair.b.disk.volume.hold.set()
+    return await asyncio.gather(*writes, return_exceptions=True)
+
+
+async def test_writes_that_adjoin_are_one_write(pair: Pair, sent: list[Frame]) -> None:
+    writes = [write(pair, number * BLOCK, block(str(number))) for number in range(3)]
+    assert not sent and len(pair.a.replica.range_lock.exclusive) == 2, "theirs, and that of the write under way"
+    await asyncio.sleep(0)
+    (frame,) = sent
+    assert (frame.type, frame.offset_bytes, frame.length_bytes) == (FrameType.WRITE, 0, 3 * BLOCK)
+    assert await ended(pair, writes) == [0, BLOCK, 2 * BLOCK]
+    assert pair.b.volume.read_now(0, 3 * BLOCK) == b"".join(block(str(number)) for number in range(3))
+
+
+async def test_others_are_one_frame(pair: Pair, sent: list[Frame]) -> None:
+    places = [5 * BLOCK, 0, REGION_BYTES, REGION_BYTES + BLOCK]
+    writes = [write(pair, place, block(str(place))) for place in places]
+    await asyncio.sleep(0)
+    (frame,) = sent
+    assert frame.type is FrameType.WRITES
+    assert [(place, len(data)) for place, data in decode_writes(frame)] == [
+        (5 * BLOCK, BLOCK),
+        (0, BLOCK),
+        (REGION_BYTES, 2 * BLOCK),
+    ]
+    assert await ended(pair, writes) == places
+    for place in places:
+        assert pair.b.volume.read_now(place, BLOCK) == block(str(place))
+    assert (
+        not pair.a.replica.host_gate.in_flight
+        and not pair.a.replica.range_lock.exclusive
+        and not len(pair.a.replica.dirty)
+    )
+
+
+async def test_a_full_burst_leaves_at_once(pair: Pair, sent: list[Frame]) -> None:
+    writes = [write(pair, number * 2 * BLOCK, block("many")) for number in range(MAX_BATCH_WRITES + 1)]
+    assert [frame.length_bytes for frame in sent] == [MAX_BATCH_WRITES]
+    await asyncio.sleep(0)
+    assert len(sent) == 2
+    await ended(pair, writes)
+
+
+async def test_a_long_write_leaves_alone_and_uncopied(pair: Pair, sent: list[Frame]) -> None:
+    data = bytes(MAX_BATCH_BYTES)
+    writes = [write(pair, REGION_BYTES - BLOCK, block("before")), write(pair, REGION_BYTES, data)]
+    assert [frame.length_bytes for frame in sent] == [BLOCK, MAX_BATCH_BYTES]
+    assert sent[1].payload is data
+    await ended(pair, writes)
+
+
+async def test_no_write_overtakes_one_of_its_blocks_in_a_burst(pair: Pair) -> None:
+    first = write(pair, 0, block("first"))
+    assert pair.a.volume.submit_write(0, block("second"), 0) is None
+    assert pair.a.volume.submit_write(BLOCK, block("beside"), 0) is not None
+    assert await ended(pair, [first]) == [0]
+
+
+async def test_a_burst_that_the_medium_fails_is_at_one_half_only(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fails(*ignored: object) -> bool:
+        raise MediumFailure("simulated")
+
+    before = write(pair, 0, block("before"))
+    with monkeypatch.context() as medium:
+        medium.setattr(DirectHeldVolume, "write_now", fails)
+        failed = write(pair, BLOCK, block("failed"))
+    after = write(pair, 4 * BLOCK, block("after"))
+    outcomes = await ended(pair, [before, failed, after])
+    assert outcomes[::2] == [0, 4 * BLOCK] and isinstance(outcomes[1], MediumFailure)
+    replica = pair.a.replica
+    assert replica.state is PairState.PSUE and replica.dirty.is_out_of_sync(0)
+    assert not replica.host_gate.in_flight and not replica.range_lock.exclusive
+
+
+async def test_a_medium_that_makes_wait_leaves_the_burst_as_it_was(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    first = write(pair, 0, block("first"))
+    held = [(taken.first, taken.end) for taken in pair.a.replica.range_lock.exclusive]
+    with monkeypatch.context() as medium:
+        medium.setattr(DirectHeldVolume, "can_write_now", lambda *ignored: False)
+        for place in (BLOCK, 9 * BLOCK, REGION_BYTES):
+            assert pair.a.volume.submit_write(place, block("later"), 0) is None
+    assert [(taken.first, taken.end) for taken in pair.a.replica.range_lock.exclusive] == held
+    assert await ended(pair, [first]) == [0]
+    assert not len(pair.a.replica.dirty), "the counts of the regions are as they were"
+
+
+async def test_nobody_waits_for_the_marks_that_a_burst_makes_due(pair: Pair) -> None:
+    """What was written is marked; who is acknowledged later has no need of more."""
+    let = asyncio.Event()
+    pair.a.replica.dirty.needs_premark = True
+    real = pair.a.replica.dirty.premark
+
+    async def mark_ahead() -> None:
+        await let.wait()
+        await real()
+
+    pair.a.replica.dirty.premark = mark_ahead  # type: ignore[method-assign]  # a slow one
+    assert await ended(pair, [write(pair, 0, block("first"))]) == [0]
+    assert pair.a.replica.host_gate.in_flight, "but a change of the pair does"
+    let.set()
+    await pair.quiet()
+    assert not pair.a.replica.host_gate.in_flight
+
+
+async def test_an_answer_of_a_later_version_suspends_the_pair(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One that has no name here: what is held for the write must not stay held."""
+    ask = pair.a.replica.link.send_request
+
+    def answered_otherwise(frame: Frame, heard: Callable[[Frame | LinkDown], None]) -> None:
+        ask(frame, lambda reply: heard(replace(reply, flags=99) if isinstance(reply, Frame) else reply))
+
+    monkeypatch.setattr(pair.a.replica.link, "send_request", answered_otherwise)
+    assert await ended(pair, [write(pair, 0, block("first"))]) == [0]
+    await pair.quiet()
+    assert pair.a.replica.state is PairState.PSUE and pair.a.replica.dirty.is_out_of_sync(0)
+    assert not pair.a.replica.host_gate.in_flight and not pair.a.replica.range_lock.exclusive
+
+
+async def test_the_s_vol_writes_a_burst_side_by_side(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Where its medium makes each write wait, they must not wait for one another: the link gives up on late answers."""
+    under_way: list[int] = []
+    all_are = asyncio.Event()
+
+    async def slow(volume: DirectHeldVolume, offset_bytes: int, data: bytes, *, fua: bool = False) -> None:
+        under_way.append(offset_bytes)
+        if len(under_way) == 3:
+            all_are.set()
+        await all_are.wait()
+
+    writes = [write(pair, number * 2 * BLOCK, block("many")) for number in range(3)]
+    monkeypatch.setattr(DirectHeldVolume, "can_write_now", lambda *ignored: False)
+    monkeypatch.setattr(DirectHeldVolume, "write", slow)
+    assert await asyncio.wait_for(asyncio.gather(*writes), 5) == [0, 2 * BLOCK, 4 * BLOCK]
+
+
+@pytest.mark.parametrize(
+    ("length", "payload", "flags"),
+    [
+        (1, bytes(12), 0),
+        (2, bytes(12), 0),
+        (1, bytes(8) + (512).to_bytes(4) + bytes(511), 0),
+        (1, (1 << 40).to_bytes(8) + (512).to_bytes(4) + bytes(512), 0),
+        (512, b"", WriteFlag.ZEROS),
+        (MAX_WRITES_PER_FRAME + 1, bytes(12 * (MAX_WRITES_PER_FRAME + 1)), 0),
+    ],
+    ids=["empty", "too few extents", "too little data", "beyond the end", "a hole", "too many"],
+)
+async def test_the_s_vol_refuses_a_burst_that_cannot_be_right(
+    pair: Pair, length: int, payload: bytes, flags: int
+) -> None:
+    pair.b.disk.volume.hold.set()
+    await pair.quiet()
+    before = pair.b.volume.read_now(0, 2 * REGION_BYTES)
+    frame = Frame(FrameType.WRITES, 10, 1, pair.b.replica.record.committed.epoch, 0, length, flags, payload)
+    assert not pair.b.control.pair.s_vol.try_apply_write(frame)
+    assert (await pair.b.control.pair.s_vol.receive(frame)).flags == Answer.MEDIUM_FAILURE
+    assert pair.b.volume.read_now(0, 2 * REGION_BYTES) == before
+
+
+def test_a_loss_of_the_link_without_a_reason_is_no_success() -> None:
+    assert describe_mirror_failure(LinkDown()) and not describe_mirror_failure(Frame(FrameType.ANSWER))

@@ -1,0 +1,293 @@
+"""The loop goes on while a callback is held up at a disk, which goes on later: one callback at a time, each once."""
+
+import asyncio
+import contextvars
+import random
+import socket
+import threading
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
+from time import monotonic, sleep
+from typing import Any, TypeVar
+
+import pytest
+
+from target.runtime.loop_handoff import HANDOFF_AFTER_SECONDS, HandoffLoop
+from tests.support.eventually import eventually
+
+T = TypeVar("T")
+
+
+def visit(loop: HandoffLoop, work: Callable[..., T], *arguments: Any) -> T:
+    """Do it as a volume does."""
+    relief, mine = loop.handoff, (object(), monotonic())
+    relief.blocking_calls.append(mine)
+    if relief.is_monitor_idle:
+        relief.wake_monitor()
+    try:
+        return work(*arguments)
+    finally:
+        try:
+            relief.blocking_calls.remove(mine)
+        except ValueError:
+            relief.reacquire_loop(mine)
+
+
+def run(main: Callable[[HandoffLoop], Coroutine[Any, Any, T]]) -> T:
+    with asyncio.Runner(loop_factory=HandoffLoop) as runner:
+        loop = runner.get_loop()
+        assert isinstance(loop, HandoffLoop)
+        return runner.run(main(loop))
+
+
+class Disk:
+    """It hangs until it is told to go on."""
+
+    def __init__(self) -> None:
+        self.answers = threading.Event()
+
+    def write(self, data: str) -> str:
+        assert self.answers.wait(10)
+        return data
+
+
+def test_the_loop_goes_on_while_a_disk_hangs() -> None:
+    async def main(loop: HandoffLoop) -> list[str]:
+        disk, done = Disk(), asyncio.Event()
+        told: list[str] = []
+
+        def write() -> None:
+            told.append(visit(loop, disk.write, "written"))
+            done.set()
+
+        loop.call_soon(write)
+        await asyncio.sleep(0)
+        for number in range(3):
+            await asyncio.to_thread(str)
+            told.append(f"tick {number}")
+        disk.answers.set()
+        await done.wait()
+        return told
+
+    assert run(main) == ["tick 0", "tick 1", "tick 2", "written"]
+
+
+def test_the_rest_of_the_callback_is_done_without_it_before_all_that_came_later() -> None:
+    async def main(loop: HandoffLoop) -> list[str]:
+        disk, done = Disk(), asyncio.Event()
+        told: list[str] = []
+
+        def write() -> None:
+            loop.call_soon(told.append, "later")
+            loop.on_handoff = lambda: told.append("rest")
+            told.append(visit(loop, disk.write, "written"))
+            done.set()
+
+        loop.call_soon(write)
+        await eventually(lambda: len(told) == 2, what="the rest and the later callback")
+        disk.answers.set()
+        await done.wait()
+        return told
+
+    assert run(main) == ["rest", "later", "written"]
+
+
+def test_an_error_of_the_disk_is_the_callbacks() -> None:
+    async def main(loop: HandoffLoop) -> str:
+        disk, heard = Disk(), loop.create_future()
+
+        def fail() -> None:
+            disk.write("")
+            raise OSError("worn out")
+
+        def write() -> None:
+            try:
+                visit(loop, fail)
+            except OSError as error:
+                heard.set_result(str(error))
+
+        loop.call_soon(write)
+        await asyncio.sleep(2 * HANDOFF_AFTER_SECONDS)
+        disk.answers.set()
+        return await heard
+
+    assert run(main) == "worn out"
+
+
+def test_a_task_at_a_disk_holds_up_no_other() -> None:
+    async def main(loop: HandoffLoop) -> list[str]:
+        disk, told = Disk(), []
+
+        async def write() -> None:
+            told.append(visit(loop, disk.write, "written"))
+            assert asyncio.current_task() is writing
+            async with asyncio.timeout(10):  # which asks for the task
+                await asyncio.sleep(0)
+            told.append("ended")
+
+        writing = asyncio.create_task(write())
+        for number in range(3):
+            await asyncio.create_task(asyncio.to_thread(str))
+            told.append(f"tick {number}")
+        disk.answers.set()
+        await writing
+        return told
+
+    assert run(main) == ["tick 0", "tick 1", "tick 2", "written", "ended"]
+
+
+@pytest.mark.parametrize("kind", ["callback", "timer", "thread", "task", "future"])
+def test_callback_with_the_context_of_the_blocked_callback_runs(kind: str) -> None:
+    async def main(loop: HandoffLoop) -> None:
+        disk, context, ran, errors = Disk(), contextvars.Context(), asyncio.Event(), []
+        loop.set_exception_handler(lambda _, error: errors.append(error))
+        loop.call_soon(visit, loop, disk.write, "", context=context)
+        await asyncio.sleep(0)  # another thread runs the loop from here on
+
+        async def task() -> None:
+            await asyncio.sleep(0)
+            ran.set()
+
+        def future() -> None:
+            done = loop.create_future()
+            done.add_done_callback(lambda _: ran.set(), context=context)
+            done.set_result(None)
+
+        schedule: dict[str, Callable[[], object]] = {
+            "callback": lambda: loop.call_soon(ran.set, context=context),
+            "timer": lambda: loop.call_later(0.001, ran.set, context=context),
+            "thread": lambda: loop.call_soon_threadsafe(ran.set, context=context),
+            "task": lambda: loop.create_task(task(), context=context),
+            "future": future,
+        }
+        schedule[kind]()
+        await eventually(lambda: ran.is_set() or errors, what="the callback")
+        disk.answers.set()
+        assert not errors
+
+    run(main)
+
+
+def test_transport_whose_callback_is_blocked_still_sends_and_closes() -> None:
+    """From Python 3.15 on, a transport passes its context to the callbacks that it registers later."""
+    disk, length = Disk(), 4 << 20
+
+    async def main(loop: HandoffLoop) -> None:
+        blocked, errors = asyncio.Event(), []
+        loop.set_exception_handler(lambda _, error: errors.append(error))
+        transports: list[Any] = []
+
+        class Blocking(asyncio.Protocol):
+            def connection_made(self, transport: asyncio.BaseTransport) -> None:
+                transports.append(transport)
+
+            def data_received(self, data: bytes) -> None:
+                blocked.set()
+                visit(loop, disk.write, "")
+
+        listening = socket.create_server(("127.0.0.1", 0))
+        listening.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 64 << 10)
+        async with await loop.create_server(Blocking, sock=listening):
+            reader, writer = await asyncio.open_connection(*listening.getsockname())
+            writer.write(b"x")
+            await blocked.wait()
+            transports[0].write(bytes(length))
+            transports[0].close()
+            reading = asyncio.create_task(reader.read())
+            await eventually(lambda: reading.done() or errors, what="the end of the stream")
+            disk.answers.set()
+            assert len(await reading) == length and not errors
+            writer.close()
+
+    run(main)
+
+
+@pytest.mark.parametrize("first", [0, 1, 2])
+def test_several_disks_hang_and_answer_in_any_order(first: int) -> None:
+    async def main(loop: HandoffLoop) -> list[int]:
+        disks, told = [Disk() for _ in range(3)], []
+
+        def write(number: int) -> None:
+            visit(loop, disks[number].write, "")
+            told.append(number)
+
+        for number in range(3):
+            loop.call_soon(write, number)
+        await asyncio.sleep(0)  # all three are held up by now
+        order = [first, (first + 2) % 3, (first + 1) % 3]
+        for count, number in enumerate(order):
+            disks[number].answers.set()
+            await eventually(lambda count=count: len(told) > count, what="the disk's callback")  # type: ignore[misc]
+        assert told == order
+        return told
+
+    run(main)
+
+
+def test_it_ends_where_it_began_when_the_disk_answers() -> None:
+    disk, ended = Disk(), threading.Event()
+
+    def answer() -> None:
+        ended.set()
+        disk.answers.set()
+
+    async def main(loop: HandoffLoop) -> int:
+        loop.call_soon(visit, loop, disk.write, "")
+        await asyncio.sleep(0)  # not to_thread(): from Python 3.14 on it does not suspend if its thread is done at once
+        threading.Timer(0.05, answer).start()
+        return threading.get_ident()
+
+    assert run(main) != threading.get_ident()
+    assert ended.is_set()
+
+
+@contextmanager
+def alone(inside: list[None]) -> Iterator[None]:
+    """Fails if two callbacks run at the same time."""
+    inside.append(None)
+    assert len(inside) == 1
+    yield
+    assert len(inside) == 1
+    inside.pop()
+
+
+def test_each_callback_runs_once_and_alone_whatever_hangs() -> None:
+    """Tasks, timers, threads and callbacks at disks, in a random mixture."""
+    chance = random.Random(1)
+    inside: list[None] = []
+    ran: list[int] = []
+
+    def at_disk(loop: HandoffLoop, number: int) -> None:
+        with alone(inside):
+            seconds = chance.choice([0, 0, 0.001, 0.006, 0.012, 0.03])
+        visit(loop, sleep, seconds)
+        with alone(inside):
+            ran.append(number)
+
+    async def task(number: int, loop: HandoffLoop) -> None:
+        for _ in range(3):
+            with alone(inside):
+                seconds = chance.random() / 100
+            visit(loop, sleep, seconds)
+            with alone(inside):
+                assert asyncio.current_task() is not None
+            await (asyncio.to_thread(sleep, seconds) if number % 2 else asyncio.sleep(seconds))
+        with alone(inside):
+            ran.append(number)
+
+    async def main(loop: HandoffLoop) -> None:
+        tasks = []
+        for number in range(600):
+            if number % 3 == 0:
+                loop.call_later(chance.random() / 10, at_disk, loop, number)
+            elif number % 3 == 1:
+                loop.call_soon(at_disk, loop, number)
+            else:
+                tasks.append(asyncio.create_task(task(number, loop)))
+            if not number % 10:
+                await asyncio.sleep(0)
+        await asyncio.gather(*tasks)
+        await eventually(lambda: len(ran) == 600, what="the last callback")
+
+    run(main)
+    assert sorted(ran) == list(range(600))

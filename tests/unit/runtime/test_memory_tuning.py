@@ -1,0 +1,83 @@
+"""Freed memory is kept while it is of use, and given back once for all sessions that end within a second."""
+
+import asyncio
+import gc
+import weakref
+from pathlib import Path
+
+import pytest
+
+from target.runtime import memory_tuning
+from target.runtime.memory_tuning import MallocTrimmer
+from tests.support.eventually import eventually
+
+
+class Library:
+    def __init__(self) -> None:
+        self.trims = 0
+
+    def malloc_trim(self, pad: int) -> int:
+        self.trims += 1
+        return 1
+
+
+async def test_sessions_that_end_together_cost_one_trim(monkeypatch: pytest.MonkeyPatch) -> None:
+    library = Library()
+    monkeypatch.setattr(memory_tuning, "_libc", lambda: library)
+    monkeypatch.setattr(memory_tuning, "_TRIM_DELAY_SECONDS", 0.01)
+    trimming = MallocTrimmer()
+    for _ in range(3):
+        trimming.schedule_trim()
+    await eventually(lambda: library.trims)
+    trimming.schedule_trim()
+    await eventually(lambda: library.trims > 1)
+    assert library.trims == 2
+    trimming.schedule_trim()
+    trimming.stop()
+    await asyncio.sleep(0)
+    assert library.trims == 2
+
+
+async def test_c_library_without_mallopt_and_malloc_trim_is_left_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(memory_tuning, "_libc", object)
+    memory_tuning.tune_malloc()
+    MallocTrimmer()._trim()
+
+
+@pytest.mark.system  # needs glibc
+async def test_what_was_freed_leaves_the_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Sizes are those of transfers; every second block stays, so that no end of the heap could fall off by itself."""
+    monkeypatch.setattr(memory_tuning, "_TRIM_DELAY_SECONDS", 0.01)
+    memory_tuning.tune_malloc()
+    blocks = [bytearray(b"x" * (256 << 10)) for _ in range(256)]
+    kept = blocks[::2]
+    del blocks
+    before = _resident_bytes()
+    trimming = MallocTrimmer()
+    trimming.schedule_trim()
+    await eventually(lambda: before - _resident_bytes() > 16 << 20, what="a smaller process")
+    assert len(kept) == 128
+
+
+def _resident_bytes() -> int:
+    fields = Path("/proc/self/statm").read_text().split()
+    return int(fields[1]) * 4096
+
+
+class Cycle:
+    def __init__(self) -> None:
+        self.itself = self
+
+
+def test_cycles_are_found_though_rarely() -> None:
+    thresholds = gc.get_threshold()
+    try:
+        memory_tuning.tune_gc()
+        lost = weakref.ref(Cycle())
+        young: list[list[int]] = [[] for _ in range(thresholds[0] * 2)]
+        assert lost() is not None, "a few commands under way set nothing off"
+        young += [[] for _ in range(10_000)]
+        assert lost() is None
+    finally:
+        gc.set_threshold(*thresholds)
+        gc.unfreeze()

@@ -1,0 +1,83 @@
+"""Entries, proposals and orders of a pair's persistent reservation: their wire form, and both arrays' views."""
+
+from dataclasses import replace
+
+import pytest
+
+from storage_model.nexus import ITNexus
+from storage_model.reservations.persistent import PersistentReservation, Registration, ReservationType
+from storage_model.reservations.replicated import (
+    SECOND_ARRAY_PORT_OFFSET,
+    ReservationEffects,
+    ReservationProposal,
+    ReservationUpdate,
+    infer_unit_attentions,
+    target_port_offset,
+    translate_nexus,
+    translate_ports,
+)
+from storage_model.reservations.request import PrOutRequest
+from storage_model.standards.scsi_cdb import PersistentReserveOut
+from storage_model.standards.scsi_sense import AscAscq
+
+A = ITNexus("iqn.2026-11.org.example:a", bytes(6), 3)
+B = ITNexus("iqn.2026-11.org.example:b", bytes(6), SECOND_ARRAY_PORT_OFFSET + 3)
+STATE = PersistentReservation(
+    {A: Registration(1), B: Registration(2, all_target_ports=True)}, ReservationType.EXCLUSIVE_ACCESS, B, 9, aptpl=True
+)
+ENTRY = ReservationUpdate(4, 7, STATE)
+PROPOSAL = ReservationProposal(
+    ENTRY, (4, 6), ReservationEffects(A, 0x7FFFFFFF, ((B, AscAscq.REGISTRATIONS_PREEMPTED),), frozenset({B}))
+)
+ORDER = PrOutRequest(
+    replace(B, target_port=3), 5, PersistentReserveOut.PREEMPT, 0x03, bytes(24), (1, 3), SECOND_ARRAY_PORT_OFFSET
+)
+BAD = [
+    "", "7", "[]", "{}", "null", "[" * 100_000, "[1, 2, 3, true]", "[1, 2, -1, true, \"{}\"]",
+    '{"tag": 1e999, "nexus": ["a", "00", 1]}',
+]  # fmt: skip
+
+
+def test_the_wire_form_leads_back() -> None:
+    assert ReservationUpdate.decode(ENTRY.encode()) == ENTRY
+    assert ReservationUpdate.decode(ReservationUpdate().encode()) == ReservationUpdate()
+    assert ReservationProposal.decode(PROPOSAL.encode()) == PROPOSAL
+    assert PrOutRequest.decode(ORDER.encode()) == ORDER
+
+
+@pytest.mark.parametrize("text", BAD)
+@pytest.mark.parametrize("kind", [ReservationUpdate, ReservationProposal, PrOutRequest])
+def test_anything_else_is_refused(kind: type[ReservationUpdate], text: str) -> None:
+    with pytest.raises(ValueError, match="not a reservation"):
+        kind.decode(text)
+
+
+@pytest.mark.parametrize(("port", "first"), [(0x8000, SECOND_ARRAY_PORT_OFFSET), (1, 0x10000), (1, -2)])
+def test_a_relative_target_port_has_sixteen_bits(port: int, first: int) -> None:
+    order = replace(ORDER, target_ports=(port,), port_offset=first)
+    with pytest.raises(ValueError, match="sixteen bits"):
+        PrOutRequest.decode(order.encode())
+
+
+def test_each_array_sees_its_own_ports_as_they_are() -> None:
+    bases = target_port_offset("30095", "30096"), target_port_offset("30096", "30095")
+    assert bases == (0, SECOND_ARRAY_PORT_OFFSET)
+    assert translate_ports(STATE, bases[0]) is STATE
+    seen = translate_ports(STATE, bases[1])
+    assert seen.holder == replace(B, target_port=3) and seen.holder_key == 2
+    assert list(seen.registrations) == [replace(A, target_port=SECOND_ARRAY_PORT_OFFSET + 3), seen.holder]
+    assert translate_ports(seen, bases[1]) == STATE
+    assert translate_nexus(ORDER.nexus, bases[1]) == ORDER.requester == B
+
+
+def test_what_is_only_known_by_its_outcome_is_told_all_the_same() -> None:
+    assert infer_unit_attentions(STATE, STATE) == ((), frozenset())
+    preempted = replace(STATE, registrations={A: Registration(1)}, holder=A)
+    assert infer_unit_attentions(STATE, preempted) == (((B, AscAscq.REGISTRATIONS_PREEMPTED),), frozenset({B}))
+    released = replace(STATE, reservation_type=None, holder=None)
+    attentions, lost = infer_unit_attentions(STATE, released)
+    assert set(attentions) == {(A, AscAscq.RESERVATIONS_RELEASED), (B, AscAscq.RESERVATIONS_RELEASED)} and not lost
+    reserved, gone = PersistentReservation(holder=A), ((A, AscAscq.RESERVATIONS_PREEMPTED),)
+    assert infer_unit_attentions(reserved, reserved) == ((), frozenset())
+    for after in (PersistentReservation(), PersistentReservation(holder=B)):
+        assert infer_unit_attentions(reserved, after) == (gone, frozenset({A}))
