@@ -23,20 +23,17 @@ from target.scsi.commands import extended_copy as copy
 from target.scsi.commands import pair_control as pair
 from target.scsi.commands import reserve as reservation
 from target.scsi.commands import target_port_groups as port_groups
-from target.scsi.unit.command_row import (
+from target.scsi.commands.row_builders import (
     GROUP_NUMBER,
     IO_TIMEOUT,
     LONG_TIMEOUT,
     SANITIZE_TIMEOUT,
     SHORT_TIMEOUT,
-    CommandRow,
-    DataDirection,
     Handler,
-    MediumAccess,
-    ReservationRule,
     block_row,
     row,
 )
+from target.scsi.unit.command_row import CommandRow, DataDirection, MediumAccess, ReservationRule
 
 _C = OperationCode
 _IN, _OUT, _NO_DATA = DataDirection.IN, DataDirection.OUT, DataDirection.NONE

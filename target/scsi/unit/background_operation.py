@@ -6,17 +6,14 @@ No abort, reset or lost nexus ends it; a restart of the array continues it from 
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Protocol, TypeAlias
+from typing import Protocol, TypeAlias
 
 from storage_model.errors import CheckCondition
 from storage_model.standards.scsi_cdb import MaintenanceIn, OperationCode
 from storage_model.standards.scsi_sense import SenseKey
-from storage_model.volume import AtomicVolume, EncryptingVolume, InStandby, InTransition, VolumeError
+from storage_model.volume import AtomicVolume, EncryptingVolume, InStandby, InTransition, Volume, VolumeError
+from target.scsi.unit.command_row import CommandRow
 from target.scsi.unit.sanitize_state import EraseMethod, MediumOperation
-
-if TYPE_CHECKING:
-    from target.scsi.unit.command_row import CommandRow
-    from target.scsi.unit.logical_unit import LogicalUnit
 
 log = logging.getLogger("pairvol.scsi")
 
@@ -63,10 +60,21 @@ _ALLOWED_DURING_SANITIZE = _ALLOWED_DURING_FORMAT | {
 }
 
 
+class ErasableUnit(Protocol):
+    """The attributes of ``LogicalUnit`` that a background operation uses."""
+
+    lun: int
+    block_length: int
+    volume: Volume
+    operation: "BackgroundOperation | None"
+    operation_store: OperationStore
+    throttle: ThrottleFunction
+
+
 class BackgroundOperation:
     """One operation of ``lu``; it is ``lu.operation`` from before its first write until it has succeeded."""
 
-    def __init__(self, lu: "LogicalUnit", operation: MediumOperation) -> None:
+    def __init__(self, lu: ErasableUnit, operation: MediumOperation) -> None:
         self._lu = lu
         self.operation = operation
         self._done_bytes = operation.done_bytes
@@ -96,7 +104,7 @@ class BackgroundOperation:
         progress = operation.progress(self._done_bytes)
         return CheckCondition(SenseKey.NOT_READY, operation.in_progress_asc, progress=progress)
 
-    def check_command(self, row: "CommandRow") -> None:
+    def check_command(self, row: CommandRow) -> None:
         """Raises ``CheckCondition`` for a command that this operation, or its failure, keeps out."""
         if row.operation_code == _C.PAIR_CONTROL_IN:  # ours: a pair's hosts and its other array always get an answer
             return

@@ -2,18 +2,11 @@
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from enum import Enum, IntEnum
-from typing import TYPE_CHECKING, TypeAlias
+from enum import Enum
+from typing import Any
 
-from storage_model.standards.scsi_cdb import BlockDecoder, OperationCode, block_decoder, cdb_length
+from storage_model.standards.scsi_cdb import BlockDecoder, block_decoder, cdb_length
 from target.scsi.unit.task import TaskOutcome
-
-if TYPE_CHECKING:
-    from target.scsi.unit.command_context import CommandContext
-
-Handler: TypeAlias = Callable[["CommandContext"], "Awaitable[TaskOutcome] | TaskOutcome"]
-"""Returns the outcome, if it is there without waiting at once; or raises ``CheckCondition`` or a ``VolumeError``: sense
-data is the device server's work."""
 
 
 class DataDirection(Enum):
@@ -71,7 +64,8 @@ class CommandRow:
     operation_code: int
     service_action: int | None
     name: str
-    handler: Handler
+    handler: Callable[[Any], Awaitable[TaskOutcome] | TaskOutcome]
+    """Takes a ``CommandContext``. That class depends on this one, so ``row_builders`` checks the argument type."""
     usage: bytes
     ignored_bits: bytes
     rejected_bits: bytes
@@ -120,76 +114,3 @@ class CommandRow:
             return None
         from_the_end = wrong.bit_length() - 1
         return self.length - 1 - from_the_end // 8, from_the_end % 8
-
-
-SHORT_TIMEOUT, IO_TIMEOUT, LONG_TIMEOUT, SANITIZE_TIMEOUT = 10, 30, 120, 24 * 3600
-"""Recommended timeouts, seconds: no medium; the medium, which may be at two sites; up to 1 GiB of it; all of it."""
-
-# CDB usage from byte 2 on of the block commands, by CDB length: LBA, TRANSFER LENGTH. READ(6)'s LBA begins in byte 1.
-_LBA_AND_LENGTH = {6: "ffff ff", 10: "ffffffff 00 ffff", 12: "ffffffff ffffffff", 16: "ffffffffffffffff ffffffff"}
-GROUP_NUMBER = {6: "", 10: "00000000 3f", 12: "0000000000000000 3f", 16: "000000000000000000000000 3f"}
-"""From byte 2 on, by CDB length; it is ignored, as no grouping function is supported (SBC-3 4.23)."""
-
-
-def row(
-    code: OperationCode,
-    handler: Handler,
-    usage: str,
-    direction: DataDirection,
-    under_reservation: ReservationRule,
-    timeout_seconds: int = SHORT_TIMEOUT,
-    *,
-    action: IntEnum | None = None,
-    medium: MediumAccess = MediumAccess.NONE,
-    ignored: str = "",
-    refused: str = "",
-    unit_attention: bool = True,
-) -> CommandRow:
-    """The masks are hexadecimal from byte 1 on, missing bytes are 0; ``action``: the service action."""
-    length = cdb_length(code)
-    used = bytearray(bytes((code,)) + bytes.fromhex(usage).ljust(length - 1, b"\0"))
-    if action is not None:
-        used[1] |= action
-    return CommandRow(
-        operation_code=int(code),
-        service_action=None if action is None else int(action),
-        name=code.name if action is None else action.name,
-        handler=handler,
-        usage=bytes(used),
-        ignored_bits=b"\0" + bytes.fromhex(ignored).ljust(length - 1, b"\0"),
-        rejected_bits=b"\0" + bytes.fromhex(refused).ljust(length - 1, b"\0"),
-        direction=direction,
-        medium=medium,
-        reservation_rule=under_reservation,
-        timeout_seconds=timeout_seconds,
-        reports_unit_attention=unit_attention,
-    )
-
-
-def block_row(
-    code: OperationCode,
-    handler: Handler,
-    flags: str,
-    direction: DataDirection,
-    medium: MediumAccess,
-    timeout_seconds: int = IO_TIMEOUT,
-    *,
-    old_flags: str = "00",
-    refused: str = "",
-    under_reservation: ReservationRule | None = None,
-) -> CommandRow:
-    """A command on a range of blocks: what it does to the medium also says what a reservation does to it, as a rule."""
-    length = cdb_length(code)
-    if under_reservation is None:
-        under_reservation = ReservationRule.WRITE if medium is MediumAccess.WRITE else ReservationRule.READ
-    return row(
-        code,
-        handler,
-        flags + _LBA_AND_LENGTH[length],
-        direction,
-        under_reservation,
-        timeout_seconds,
-        medium=medium,
-        ignored=old_flags + GROUP_NUMBER[length],
-        refused=refused,
-    )
