@@ -5,6 +5,8 @@ status and sense from :class:`CheckCondition`, the iSCSI connection makes a Reje
 :class:`RemoteProtocolError`.
 """
 
+from storage_model.standards.scsi_sense_codes import format_sense
+
 
 class PairvolError(Exception):
     """Base of every error that pairvol raises on purpose."""
@@ -50,7 +52,7 @@ class CheckCondition(PairvolError):
         bit_pointer: int | None = None,
         progress: int | None = None,
     ) -> None:
-        super().__init__(f"sense key {sense_key:X}h, ASC/ASCQ {asc_ascq >> 8:02X}h/{asc_ascq & 0xFF:02X}h")
+        super().__init__(format_sense(sense_key, asc_ascq))
         self.sense_key = sense_key
         self.asc_ascq = asc_ascq
         self.information = information

@@ -9,7 +9,7 @@ from storage_model.nexus import ITNexus
 from storage_model.protocol.pair_cdb import PairIn, PairOut
 from storage_model.standards.scsi_copy import Cscd
 from target.scsi.unit.lun_mask import LunMask
-from tests.conformance.scsi.copy_bench import THIS_UNIT_CSCD_ID, PATTERN, SIZE, CopyBench, segment, sense
+from tests.conformance.scsi.copy_bench import PATTERN, SIZE, THIS_UNIT_CSCD_ID, CopyBench, segment, sense
 
 MASKED = ITNexus("iqn.2026-11.org.example:masked", b"\x80\0\0\0\0\x09")
 HIDDEN = 1

@@ -6,7 +6,7 @@ import pytest
 
 from storage_model.standards.scsi_copy import CopyRequest, encode_copy_request
 from storage_model.standards.scsi_pages import Designator, DesignatorType
-from tests.conformance.scsi.copy_bench import THIS_UNIT_CSCD_ID, PATTERN, SIZE, CopyBench, segment
+from tests.conformance.scsi.copy_bench import PATTERN, SIZE, THIS_UNIT_CSCD_ID, CopyBench, segment
 
 
 async def test_blocks_of_one_unit_to_another():
