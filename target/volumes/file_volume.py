@@ -605,7 +605,7 @@ def _open_descriptor(path: Path, create: bool, read_only: bool) -> int:
         refused = (
             "no permission to read it"
             if read_only
-            else "no permission to write it; a write-protected volume can serve it"
+            else "it is read-only for this user; a write-protected volume can serve it"
         )
         raise UserError(f"volume file {path}: {refused}") from error
     except OSError as error:

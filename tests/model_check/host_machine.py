@@ -63,8 +63,8 @@ class HostMachine:
         """RESERVEs in arbitration by ITT; True while the host wants the answer."""
         self._host, self._site = host, site
         self._connection = SimpleNamespace(
-            relay=SimpleNamespace(target_name=_TARGET, is_wanted=lambda itt: self.held[itt]),
-            decided=self._decided,
+            relay=SimpleNamespace(target_name=_TARGET, is_reserve_pending=lambda itt: self.held[itt]),
+            on_decision=self._decided,
             close=lambda reason: self.loop.errors.append(reason),
         )
         asyncio.events._set_running_loop(self.loop)

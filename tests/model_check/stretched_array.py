@@ -67,7 +67,7 @@ def timeless() -> Iterator[None]:
         (arbiter_selection, "MAX_FAILED_POLLS", 0),
         (auto_resync, "range", lambda attempts: endless),
         (ForcedTakeover, "watch", _not_needed),
-        (auto_resync.AutoResync, "persist", _not_needed),
+        (auto_resync.AutoResync, "retry_forever", _not_needed),
     ]
     with ExitStack() as stack:
         for where, name, value in patches:

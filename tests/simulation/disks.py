@@ -418,10 +418,10 @@ class SimulatedMetadata:
         self._writer = _Writer(disk, 0.003)
         self.identity = disk.identity
 
-    def load_peer(self, serial: str) -> str | None:
+    def load_peer_identity(self, serial: str) -> str | None:
         return self._disk.peers.get(serial)
 
-    async def save_peer(self, serial: str, identity: str) -> None:
+    async def save_peer_identity(self, serial: str, identity: str) -> None:
         await self._commit(lambda: self._disk.peers.__setitem__(serial, identity))
 
     def load_generation(self, peer_serial: str) -> Generation:
@@ -430,13 +430,13 @@ class SimulatedMetadata:
     async def save_generation(self, peer_serial: str, counts: Generation) -> None:
         await self._commit(lambda: setattr(self._disk, "counts", counts))
 
-    def begin_running(self, boot: str) -> bool:
+    def record_startup(self, boot: str) -> bool:
         process = PROCESS.get()
         assert process is not None
         before, self._disk.running = self._disk.running, process.machine.boots
         return before not in (None, process.machine.boots)
 
-    def ended_well(self) -> None:
+    def record_clean_shutdown(self) -> None:
         self._disk.running = None
 
     def load_witness_generation(self) -> int:
@@ -448,10 +448,10 @@ class SimulatedMetadata:
     def load_known_pairs(self) -> dict[str, StoredPair]:
         return {}
 
-    def keep_terms(self, name: str, terms: PairParameters, turned_back: tuple[str, ...]) -> None:
+    def save_pair_parameters(self, name: str, terms: PairParameters, turned_back: tuple[str, ...]) -> None:
         """Nobody edits a configuration here."""
 
-    def disk_of(self, medium: str) -> str:
+    def wwid_for(self, medium: str) -> str:
         return medium
 
     def load_operations(self) -> dict[str, MediumOperation]:
@@ -498,10 +498,10 @@ class SimulatedMetadata:
     async def save_reservation(self, medium: str, reservation: PersistentReservation | None) -> None:
         raise AssertionError("there are no persistent reservations here")
 
-    def load_known_units(self) -> list[tuple[ITNexus, dict[int, str]]]:
+    def load_lun_identities(self) -> list[tuple[ITNexus, dict[int, str]]]:
         return []
 
-    async def save_known_units(self, known: Mapping[ITNexus, Mapping[int, str]]) -> None:
+    async def save_lun_identities(self, known: Mapping[ITNexus, Mapping[int, str]]) -> None:
         """Each volume keeps its LUN here."""
 
     def load_files(self) -> dict[str, bool]:
@@ -510,10 +510,10 @@ class SimulatedMetadata:
     async def save_files(self, served: Mapping[str, bool]) -> None:
         assert not served, "volumes have no files here"
 
-    def load_media(self) -> dict[str, tuple[int, int]]:
+    def load_file_stats(self) -> dict[str, tuple[int, int]]:
         return {}
 
-    async def save_media(self, media: Mapping[str, tuple[int, int] | None]) -> None:
+    async def save_file_stats(self, media: Mapping[str, tuple[int, int] | None]) -> None:
         assert not media, "volumes have no files here"
 
     def close(self) -> None:

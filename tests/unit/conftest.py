@@ -15,7 +15,7 @@ def writes_on_loop(monkeypatch: pytest.MonkeyPatch) -> None:
 
     No thread ever takes that loop over, so the order of events does not depend on the load of the machine.
     """
-    unwatched = SimpleNamespace(at_disk=[], unwatched=False)
+    unwatched = SimpleNamespace(blocking_calls=[], is_monitor_idle=False)
     monkeypatch.setattr(file_volume, "current_handoff", lambda: current_handoff() or unwatched)
 
 

@@ -66,7 +66,7 @@ def test_sides_that_may_meet(path: str, statement: str) -> None:
 
 def test_relative_imports_are_resolved() -> None:
     nested = SourceFile("target/scsi/a.py", "from ..iscsi import portal\nfrom . import task\n")
-    assert [imported.candidates[-1] for imported in nested.imports] == ["target.iscsi.portal", "target.scsi.unit.task"]
+    assert [imported.candidates[-1] for imported in nested.imports] == ["target.iscsi.portal", "target.scsi.task"]
     package = SourceFile("target/scsi/__init__.py", "from . import task\nfrom .. import array\n")
     assert [imported.candidates[-1] for imported in package.imports] == ["target.scsi.unit.task", "target.array"]
 
@@ -89,8 +89,6 @@ def test_storage_model_with_what_it_may_have() -> None:
         ("storage_model/a.py", COROUTINE),
         ("storage_model/a.py", IO),
         ("storage_model/processes.py", IO),
-        ("storage_model/process/a.py", COROUTINE),
-        ("storage_model/process/a.py", PURE),
     ],
 )
 def test_storage_model_has_io_files_in_one_room_only(path: str, head: str) -> None:

@@ -108,12 +108,12 @@ async def test_stopped_unit():
 
 
 class Pair:
-    beat = None
+    peer_heartbeat = None
 
     def __init__(self):
         self.asked = []
 
-    def refuse(self, nexus, *, writes):
+    def access_status(self, nexus, *, writes):
         self.asked.append((nexus, writes))
         return ScsiStatus.RESERVATION_CONFLICT
 

@@ -21,20 +21,20 @@ class Pair:
     """Answers what a test says, and keeps the orders."""
 
     role = PairRole.P_VOL
-    shares_reserve = False
+    replicates_reserve = False
 
     def __init__(self):
         self.answer = True
         self.unsettled = None
         self.orders = []
 
-    def forwards(self, *, writes):
+    def must_forward(self, *, writes):
         return False
 
-    def refuse(self, nexus, *, writes):
+    def access_status(self, nexus, *, writes):
         return ScsiStatus.GOOD
 
-    def frees_reserve(self):
+    def is_releasing_reserve(self):
         return False
 
     async def persistent_reserve_out(self, order, aborted):
@@ -44,7 +44,7 @@ class Pair:
             raise self.answer
         return self.answer
 
-    async def reservations_settled(self):
+    async def wait_reservations_settled(self):
         if self.unsettled is not None:
             raise self.unsettled
 

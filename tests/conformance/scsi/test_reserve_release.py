@@ -85,7 +85,7 @@ async def test_a_host_is_not_in_conflict_with_its_former_session(slow_bench):
 async def test_holder_is_asked_whether_it_is_there_when_it_keeps_its_own_host_out(bench):
     """Its machine may have lost its power, and be back: nobody else would end the session that it had before."""
     asked: list[ITNexus] = []
-    bench.server.transports.append(SimpleNamespace(ask_whether_there=asked.append))
+    bench.server.transports.append(SimpleNamespace(probe_nexus=asked.append))
     again = ITNexus(bench.nexus_a.initiator_name, b"\x80\0\0\0\0\x07")
     bench.server.nexus_established(again)
     bench.lu.unit_attentions.take(again)

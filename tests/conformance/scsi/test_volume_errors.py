@@ -35,17 +35,17 @@ async def test_each(bench, monkeypatch, error, cdb, expected):
 
 
 class _Pair:
-    shares_reserve = False
+    replicates_reserve = False
 
     def __init__(self):
         self.answer: ScsiStatus | CheckCondition = ScsiStatus.GOOD
         self.asked = []
         self.heard = []
 
-    def forwards(self, *, writes):
+    def must_forward(self, *, writes):
         return False
 
-    def refuse(self, nexus, *, writes):
+    def access_status(self, nexus, *, writes):
         self.asked.append(writes)
         if isinstance(self.answer, Exception):
             raise self.answer
@@ -55,7 +55,7 @@ class _Pair:
         if isinstance(self.answer, Exception):
             raise self.answer
 
-    async def released(self, nexus):
+    async def on_release(self, nexus):
         self.heard.append(nexus)
 
 

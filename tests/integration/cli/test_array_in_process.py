@@ -91,7 +91,7 @@ async def test_an_encrypted_volume_is_not_served_as_it_lies_there(tmp_path: Path
 async def test_a_volume_that_comes_back_with_a_reload_has_still_lost_what_it_had(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("target.volumes.file_volume.lies_in_memory", lambda descriptor: False)
+    monkeypatch.setattr("target.volumes.file_volume.is_on_memory_fs", lambda descriptor: False)
     both = config(tmp_path, VOLUME.format(0), VOLUME.format(1))
     array = Array(both)
     await array.start()
@@ -113,7 +113,7 @@ async def test_a_volume_that_comes_back_with_a_reload_has_still_lost_what_it_had
 
 async def after_a_crash_in_pair(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Array:
     """Not started yet. Its half is the P-VOL, and some of it is still to be written back."""
-    monkeypatch.setattr("target.volumes.file_volume.lies_in_memory", lambda descriptor: False)
+    monkeypatch.setattr("target.volumes.file_volume.is_on_memory_fs", lambda descriptor: False)
     pair = config(directory, VOLUME.format(0), PAIR)
     array = Array(pair)
     await array.start()
@@ -186,7 +186,7 @@ async def sanitize(array: Array, lun: int) -> None:
     assert outcome.status is ScsiStatus.GOOD
 
 
-@pytest.mark.parametrize("stopped_in", ["drained", "abort_all", "detach"])
+@pytest.mark.parametrize("stopped_in", ["drain", "abort_all", "detach"])
 async def test_an_array_that_stops_while_it_removes_a_volume(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stopped_in: str
 ) -> None:

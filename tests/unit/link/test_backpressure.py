@@ -130,7 +130,7 @@ async def test_volumes_are_read_from_the_peer_in_turns() -> None:
 
 
 async def test_peer_that_does_not_read_cannot_keep_what_was_on_its_way(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("target.link.connection.SILENCE_LIMIT", 0.05)
+    monkeypatch.setattr("target.link.connection.PEER_TIMEOUT_SECONDS", 0.05)
     async with two_ends() as (a, b):
         stop_reading(b, monkeypatch)
         stream = a.stream

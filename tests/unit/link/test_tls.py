@@ -170,7 +170,7 @@ async def test_flood_of_strangers_neither_ends_the_link_nor_keeps_the_peer_out(
 ) -> None:
     """Silent ones and loud ones, more than there is room for, before the peer comes and while it is there."""
     for module in (protocol, connection):
-        monkeypatch.setattr(module, "SILENCE_LIMIT", 60.0)  # nobody goes for lack of words
+        monkeypatch.setattr(module, "PEER_TIMEOUT_SECONDS", 60.0)  # nobody goes for lack of words
     a, b = (End(serial, KEY, tls_of(authority, serial) if with_tls else None) for serial in ENDS)
     await b.transport.start(("127.0.0.1", 0), ("127.0.0.1", 1))
     strangers = []

@@ -31,9 +31,9 @@ class Group:
     appointed: list[str] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        self.record = SimpleNamespace(decided=SimpleNamespace(arbiter=self.arbiter))
-        replica = SimpleNamespace(leads=True, state=PairState.PAIR, connected=True, record=self.record)
-        replicas = SimpleNamespace(values=lambda: [replica], parted=None)
+        self.record = SimpleNamespace(committed=SimpleNamespace(arbiter=self.arbiter))
+        replica = SimpleNamespace(is_leader=True, state=PairState.PAIR, is_connected=True, record=self.record)
+        replicas = SimpleNamespace(values=lambda: [replica], is_partitioned=None)
         self.appointment = ArbiterSelection(cast(Any, replicas), cast(Any, None), self.witness, cast(Any, None))
 
     def look(self) -> str:

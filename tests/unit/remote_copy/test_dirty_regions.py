@@ -62,7 +62,7 @@ async def turns(count: int = 5) -> None:
         await asyncio.sleep(0)
 
 
-@pytest.mark.parametrize("kind", ["begin", "last"])
+@pytest.mark.parametrize("kind", ["begin_write", "mark_out_of_sync"])
 async def test_mark_is_durable_on_return_and_not_before(marks: DirtyRegions, medium: Medium, kind: str) -> None:
     medium.let.clear()
     marking = asyncio.create_task(getattr(marks, kind)(range(3, 5)))
@@ -219,7 +219,7 @@ async def test_merge_and_reset_are_durable(marks: DirtyRegions, medium: Medium) 
         await marks.merge(b"")
 
 
-@pytest.mark.parametrize("kind", ["begin", "last"])
+@pytest.mark.parametrize("kind", ["begin_write", "mark_out_of_sync"])
 async def test_failed_save_is_told_and_made_up_for_by_the_next(marks: DirtyRegions, medium: Medium, kind: str) -> None:
     medium.fails = True
     with pytest.raises(MediumFailure):

@@ -89,14 +89,14 @@ async def test_a_failure_stays_one(unit: SanitizeBench) -> None:
 
 
 class Pair:
-    def __init__(self, role: PairRole, *, about_to_change: bool = False) -> None:
+    def __init__(self, role: PairRole, *, is_change_pending: bool = False) -> None:
         self.role = role
-        self.about_to_change = about_to_change
+        self.is_change_pending = is_change_pending
 
-    def refuse(self, nexus: object, *, writes: bool) -> ScsiStatus:
+    def access_status(self, nexus: object, *, writes: bool) -> ScsiStatus:
         return ScsiStatus.GOOD
 
-    def forwards(self, *, writes: bool) -> bool:
+    def must_forward(self, *, writes: bool) -> bool:
         return False
 
     def status(self) -> "Pair":
@@ -115,7 +115,7 @@ async def test_a_half_of_a_pair_is_refused(unit: SanitizeBench, role: PairRole, 
 @pytest.mark.parametrize("cdb", ["48 02", "04"])
 async def test_a_volume_whose_pair_is_being_made_is_refused(unit: SanitizeBench, cdb: str) -> None:
     """Like another change of the pair: what the vote was given for must not change behind it."""
-    unit.lu.pair = Pair(PairRole.SMPL, about_to_change=True)  # type: ignore[assignment]
+    unit.lu.pair = Pair(PairRole.SMPL, is_change_pending=True)  # type: ignore[assignment]
     assert str(await unit.bench.refused(cdb)) == "2h 80h/13h"
     assert unit.lu.operation is None and await unit.content() == b"k" * SIZE
 

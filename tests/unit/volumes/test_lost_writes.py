@@ -48,7 +48,7 @@ def disk(monkeypatch):
 
 @pytest.fixture
 async def volume(tmp_path, monkeypatch) -> AsyncIterator[FileVolume]:
-    monkeypatch.setattr("target.volumes.file_volume.lies_in_memory", lambda descriptor: False)
+    monkeypatch.setattr("target.volumes.file_volume.is_on_memory_fs", lambda descriptor: False)
     volume = FileVolume.open(tmp_path / "v.img", SIZE, create=True)
     yield volume
     volume.unflushed.clear_lost()
@@ -121,7 +121,7 @@ async def test_a_hole_in_its_place_ends_it_too(volume, disk):
 
 
 async def test_the_end_of_the_volume_hears_of_it(tmp_path, monkeypatch, disk):
-    monkeypatch.setattr("target.volumes.file_volume.lies_in_memory", lambda descriptor: False)
+    monkeypatch.setattr("target.volumes.file_volume.is_on_memory_fs", lambda descriptor: False)
     volume = FileVolume.open(tmp_path / "v.img", SIZE, create=True)
     await volume.write(8192, PAGE)
     disk.errors = [errno.EIO]
