@@ -116,7 +116,7 @@ async def _fetch_problems(session: IscsiSession, units: list[PairUnit], given: a
     for unit in units:
         if StatusFlag.LINK_UP not in unit.status.flags or unit.status.arbiter:
             with suppress(PairRefused):
-                return (await report_array(session, unit.lun, given.timeout_seconds)).troubles
+                return (await report_array(session, unit.lun, given.timeout_seconds)).problems
     return ()
 
 

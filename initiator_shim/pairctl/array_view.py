@@ -22,7 +22,7 @@ def format_array_report(report: ArrayReport, before: ArrayReport | None = None) 
     title = f"{report.name}  serial {report.serial}, version {report.version}, up {up}"
     return [
         title,
-        *report.troubles,
+        *report.problems,
         "",
         *_format_table(_UNIT_COLUMNS, units),
         "",
@@ -39,7 +39,7 @@ def _unit_row(unit: UnitReport, before: UnitReport | None, seconds: float) -> tu
         writes = _per_second(writes, (before.writes, before.written_bytes), seconds)
     moved = [f"{number}{suffix}, {format_bytes(length)}{suffix}" for number, length in (reads, writes)]
     size = format_bytes(unit.size_bytes)
-    return str(unit.lun), unit.volume, size, *moved, unit.pair or "-", unit.reserved or "-", unit.place
+    return str(unit.lun), unit.volume, size, *moved, unit.pair or "-", unit.reserved or "-", unit.backing_store
 
 
 def _per_second(now: tuple[int, int], before: tuple[int, int], seconds: float) -> tuple[int, int]:

@@ -14,7 +14,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class UnitReport:
-    """One volume. ``place`` is its file or device, "memory" for none; ``pair`` "" without one.
+    """One volume. ``backing_store`` is its file or device, "memory" for none; ``pair`` "" without one.
 
     ``reserved`` says by whom and how, "" for nobody. Commands and bytes are counted from the first report on.
     """
@@ -23,7 +23,7 @@ class UnitReport:
     volume: str
     size_bytes: int
     block_length: int
-    place: str
+    backing_store: str
     pair: str
     reserved: str
     reads: int
@@ -54,7 +54,7 @@ class ArrayReport:
     now: float
     units: tuple[UnitReport, ...]
     sessions: tuple[SessionReport, ...]
-    troubles: tuple[str, ...] = ()
+    problems: tuple[str, ...] = ()
     """What keeps its pairs from their other halves, a sentence each."""
 
     def encode(self) -> bytes:
@@ -72,7 +72,7 @@ class ArrayReport:
             units = tuple(_from_known_fields(UnitReport, unit) for unit in values.pop("units"))
             sessions = tuple(_from_known_fields(SessionReport, session) for session in values.pop("sessions"))
             return _from_known_fields(
-                cls, values | {"units": units, "sessions": sessions, "troubles": tuple(values["troubles"])}
+                cls, values | {"units": units, "sessions": sessions, "problems": tuple(values["problems"])}
             )
         except (KeyError, TypeError, AttributeError, RecursionError) as error:
             raise ValueError(f"not an array's report: {error!r}") from None

@@ -52,7 +52,7 @@ class VerifyState(IntEnum):
     NONE = 0
     RUNNING = 1
     ENDED = 2
-    BROKEN_OFF = 3
+    ABORTED = 3
     """The pair changed, the link went down or a medium failed before the end."""
 
 

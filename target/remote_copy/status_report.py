@@ -91,7 +91,7 @@ def _progress_fields(replica: Replica) -> _ProgressFields:
         status["verify"] = VerifyState.RUNNING
         status["bytes_per_second"] = int(verified.speed.per_second(now))
     else:
-        status["verify"] = VerifyState.BROKEN_OFF if verified.abort_reason else VerifyState.ENDED
+        status["verify"] = VerifyState.ABORTED if verified.abort_reason else VerifyState.ENDED
     size = replica.volume.size_bytes
     status["verified_bytes"] = min(size, verified.compared * REGION_BYTES)
     status["verify_differing_bytes"] = min(size, verified.differing * REGION_BYTES)

@@ -22,8 +22,8 @@ groups:
         annotations:
           summary: "Pair {{ $labels.pair }} does not mirror since a fault"
           description: "pairctl status names what mends it."
-      - alert: PairvolHalfNeedsOperator
-        expr: pairvol_pair_trouble{kind=~"split_brain|turned_back|lost_writes"} == 1
+      - alert: PairvolReplicaNeedsOperator
+        expr: pairvol_pair_trouble{kind=~"split_brain|rolled_back|disk_failed"} == 1
         labels: {severity: critical}
         annotations:
           summary: "Pair {{ $labels.pair }} at {{ $labels.instance }}: {{ $labels.kind }}"

@@ -31,9 +31,9 @@ _PAIR_GAUGES: tuple[tuple[str, str, Callable[[Mapping[str, Any]], float]], ...] 
     ("copied_ratio", "How much of both halves is equal.", lambda pair: pair["copy_percent"] / 100),
     ("epoch", "The number of its newest decision.", lambda pair: pair["epoch"]),
     ("witness", "Whether a witness would say which array goes on.", lambda pair: pair["arbiter"] == "witness"),
-    ("alone", "Whether this half went on alone.", lambda pair: pair["peer_outdated"] or pair["peer_behind"]),
+    ("standalone", "Whether this half went on alone.", lambda pair: pair["peer_superseded"] or pair["peer_stale"]),
 )
-_PROBLEM_KINDS = "in_doubt", "outdated", "behind", "split_brain", "turned_back", "lost_writes"
+_PROBLEM_KINDS = "in_doubt", "superseded", "stale", "split_brain", "rolled_back", "disk_failed"
 """Of this half of a pair; see ``initiator_shim/README.md``."""
 
 

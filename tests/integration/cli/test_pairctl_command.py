@@ -187,7 +187,7 @@ async def test_takeover(tmp_path: Path) -> None:
         assert (status, "takeover --force" in error) == (225, True)
         status, output, _ = await pairctl(a, "takeover", "data0", "--force", "--yes-i-know", "data0", "--json")
         (pair,) = json.loads(output)
-        assert (status, pair["exit_status"], pair["role"], pair["peer_outdated"]) == (2, 2, "P-VOL", True)
+        assert (status, pair["exit_status"], pair["role"], pair["peer_superseded"]) == (2, 2, "P-VOL", True)
         assert (await arrays.a.write(0, 100, b"a" * 512)).status == 0
         assert (await arrays.b.write(0, 900, b"b" * 512)).status == 0
         await arrays.mend()

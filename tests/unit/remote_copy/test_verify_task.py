@@ -141,7 +141,7 @@ async def test_status_tells_how_far_it_is(pair: Pair) -> None:
     pair.wire.cut_at(lambda frame: frame.type is FrameType.DIGEST, delivered=True)
     pair.a.control.verify()
     await pair.quiet()
-    assert pair.a.control.status().verify is VerifyState.BROKEN_OFF
+    assert pair.a.control.status().verify is VerifyState.ABORTED
 
 
 async def test_rate_of_one_pair_is_changed_while_it_is_compared(pair: Pair) -> None:

@@ -437,7 +437,7 @@ def test_the_half_that_lost_writes_is_named() -> None:
     text = format_remarks([PairUnit(1, lost, P_VOL)], [], peer_asked=True)
     mend = "has lost writes, its disk fails: once that is mended, resync --good"
     assert text == f"quorum0: the S-VOL at array {S_VOL.serial} {mend} p\n"
-    assert as_json(PairUnit(1, lost))["lost_writes"] is True
+    assert as_json(PairUnit(1, lost))["disk_failed"] is True
     lost = replace(S_VOL, flags=S_VOL.flags | StatusFlag.PEER_DISK_FAILED)
     text = format_remarks([PairUnit(1, lost, P_VOL)], [], peer_asked=True)
     assert text == f"quorum0: the P-VOL at array {P_VOL.serial} {mend} s\n"
@@ -551,7 +551,7 @@ def test_outcomes_of_a_comparison() -> None:
     assert verify_outcome(equal) == (0, "quorum0: 16.0 MiB compared, equal")
     number, text = verify_outcome(VERIFIED)
     assert number == 225 and "64.0 KiB in regions that differ, 1.0 MiB not compared: busy" in text
-    for state in (VerifyState.BROKEN_OFF, VerifyState.NONE):  # or the array was restarted meanwhile
+    for state in (VerifyState.ABORTED, VerifyState.NONE):  # or the array was restarted meanwhile
         assert verify_outcome(replace(VERIFIED, verify=state))[0] == 228
 
 
