@@ -1,4 +1,4 @@
-"""``pairvol-shim``: arguments, signals, run. [IO]"""
+"""Entry point of ``pairvol-shim``, the host-side iSCSI proxy that arbitrates RESERVE across sites. [IO]"""
 
 import argparse
 import asyncio
@@ -41,7 +41,7 @@ exit status: 0 ended by SIGINT or SIGTERM, 2 wrong arguments or the array cannot
 
 
 def argument_parser() -> argparse.ArgumentParser:
-    """The options, for the manual page and completion as well."""
+    """Return the argument parser, which is also the source of the manual page and shell completion."""
     parser = argparse.ArgumentParser(
         prog="pairvol-shim",
         description="The filter between a cluster node's iSCSI initiator and its array.",
@@ -87,7 +87,7 @@ def argument_parser() -> argparse.ArgumentParser:
 
 
 def parse_arguments(arguments: list[str] | None = None) -> tuple[ShimConfig, bool]:
-    """The configuration, and whether to be quiet. Raises UserError."""
+    """Parse the command line, and return the configuration and the --quiet flag. Raises UserError."""
     given = argument_parser().parse_args(arguments)
     broker = broker_from_arguments(vars(given))
     listen, array = parse_address(given.listen, "--listen"), parse_address(given.array, "--array")
@@ -98,9 +98,12 @@ def parse_arguments(arguments: list[str] | None = None) -> tuple[ShimConfig, boo
 
 @asynccontextmanager
 async def serve_shim(config: ShimConfig) -> AsyncIterator[tuple[str, ...]]:
-    """The shim serves within; the URLs of the units behind it. Raises UserError when it cannot start."""
+    """Run the shim for the duration of the block, and yield the URLs of its logical units.
+
+    Raises UserError if the shim cannot start.
+    """
     name = f"iqn.2026-11.org.pairvol:{config.name.lower()}.pairvol-shim"
-    isid = b"\x80" + secrets.token_bytes(5)  # RFC 7143 §11.12.5, type 10b: random, another one for each start
+    isid = b"\x80" + secrets.token_bytes(5)  # RFC 7143 §11.12.5, type 10b: random, new for each start
 
     def new_control(target_name: str) -> ControlSession:
         return ControlSession(config.array, target_name, name, isid, config.chap)
@@ -127,7 +130,7 @@ async def serve_shim(config: ShimConfig) -> AsyncIterator[tuple[str, ...]]:
 
 
 async def run(config: ShimConfig) -> None:
-    """Serves until SIGINT or SIGTERM. Raises UserError when it cannot start."""
+    """Serve until SIGINT or SIGTERM. Raises UserError if the shim cannot start."""
     log_accept_failures(_log)
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -168,7 +171,7 @@ def _make_decision_publisher(bus: EventBus | None) -> DecisionListener | None:
 
 
 async def _stop_all(controls: dict[str, ControlSession]) -> None:
-    """Those included that the portal added for targets that came later."""
+    """Stop all control sessions, including those that the portal opened after startup."""
     await asyncio.gather(*(control.stop() for control in controls.values()))
 
 
@@ -178,7 +181,7 @@ async def _cancel_and_wait(task: asyncio.Task[None]) -> None:
 
 
 def main() -> int:
-    """The ``pairvol-shim`` command."""
+    """Run ``pairvol-shim`` and return its exit status."""
     with non_blocking_streams():
         try:
             config, quiet = parse_arguments()

@@ -1,7 +1,8 @@
-"""Figure 5 from the local GOOD on: whose cluster does this RESERVE make the owner? [C]
+"""Cross-site arbitration of a RESERVE that the local array has granted (Figure 5 of the patent). [C]
 
-One straight line, so that it can be read beside the figure. Its ports are a control session to the array and a
-deadline; whatever is unknown, late or failed ends as RESERVATION CONFLICT, after the local reservation was given back.
+The code follows the figure in order, and three-digit numbers refer to its steps. It needs a control session to the
+array and a deadline. Any unknown, late or failed outcome releases the local reservation and then fails the RESERVE
+with RESERVATION CONFLICT.
 """
 
 from collections.abc import Callable
@@ -17,24 +18,26 @@ from storage_model.protocol.pair_cdb import PairControlOut, PairOut, encode_clai
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 
 WITHDRAW_TIMEOUT_SECONDS = 1.0
-_MAX_CLAIM_ATTEMPTS = 2  # a second one only when the epoch has moved and turns out to be our own
+_MAX_CLAIM_ATTEMPTS = 2  # retry only if the epoch moved and this host turns out to be the owner
 
 _ABORTED_REASON = "the host aborted it or is gone"
 
 
 class Deadline(Protocol):
-    """By when the host must have its answer."""
+    """The time by which the host's RESERVE must complete."""
 
     def remaining(self) -> float:
-        """Seconds left, 0 or less when there are none."""
+        """Return the seconds left; 0 or less once the deadline has passed."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """What the host is told, and why. ``given_back`` is False when WITHDRAW could not be confirmed either.
+    """The outcome of an arbitration, and its reason.
 
-    ``epoch`` is the one won, or the latest that was seen; 0 when none was. Of an owner it is the one that it has won.
+    ``epoch`` is the epoch that the host won, now or earlier; after a loss it is the latest epoch seen, or 0.
+    ``is_arbitrated`` is False if the volume is not a quorum volume. ``is_withdrawn`` is False if the host lost and the
+    array did not confirm the WITHDRAW.
     """
 
     has_won: bool
@@ -47,10 +50,10 @@ class Decision:
 async def arbitrate(
     port: CommandExecutor, nexus: ITNexus, lun: int, deadline: Deadline, is_wanted: Callable[[], bool]
 ) -> Decision:
-    """Called when the array has answered the host's RESERVE (110, 111) with GOOD (112); ``nexus`` is the host's.
+    """Decide whether the host ``nexus`` wins the quorum volume, and withdraw its claim if it loses.
 
-    ``is_reserve_pending`` turns False when the host has aborted its RESERVE or is gone. Nothing is awaited between its last
-    question and the return of a decision that is won.
+    Called after the array has completed the host's RESERVE (110, 111) with GOOD (112). ``is_wanted`` returns False once
+    the host has aborted the RESERVE or disconnected. Nothing is awaited between its last call and the return of a win.
     """
     decision = await _decide(port, nexus, lun, deadline, is_wanted)
     if decision.has_won and decision.is_arbitrated and not is_wanted():
@@ -61,7 +64,10 @@ async def arbitrate(
 
 
 async def withdraw_claim(port: CommandExecutor, nexus: ITNexus, lun: int, lost: Decision) -> Decision:
-    """116: the local reservation, and any claim of this nexus that may still be decided, go before the host is told."""
+    """Release the local reservation and any in-doubt claim of ``nexus`` (step 116), before the RESERVE fails.
+
+    Returns ``lost``, or a copy with ``is_withdrawn`` False if the array did not confirm.
+    """
     claim = encode_claim(nexus)
     command = PairControlOut(PairOut.WITHDRAW, parameter_list_length=len(claim))
     try:
@@ -109,7 +115,10 @@ async def _decide(
 
 
 async def _claim(port: CommandExecutor, nexus: ITNexus, lun: int, status: PairStatus, deadline: Deadline) -> None:
-    """114 at the P-VOL, 115 at the S-VOL: the verb that only one host can have ended normally (Figure 4)."""
+    """Claim the volume by RESYNC at the P-VOL (114) or SWAP RESYNC at the S-VOL (115).
+
+    The command can succeed for only one host (Figure 4). Raises PairRefused or another SessionError.
+    """
     verb = PairOut.RESYNC if status.role is PairRole.P_VOL else PairOut.SWAP_RESYNC
     claim = encode_claim(nexus)
     command = PairControlOut(verb, expected_epoch=status.epoch, parameter_list_length=len(claim))
@@ -125,16 +134,19 @@ def _remaining_or_raise(deadline: Deadline) -> float:
 
 def _winning_decision(nexus: ITNexus, status: PairStatus) -> Decision:
     if _is_owner(nexus, status):
-        # In PSUS the array decides a new epoch for it, or without the other array votes for that epoch alone.
+        # In PSUS the array commits a new epoch for the owner, or only votes for it if the peer is unreachable.
         armed = "; the next epoch is decided for it as well, or voted for, so that nobody else can win that"
         return Decision(True, status.epoch, "already the owner" + (armed if status.state is PairState.PSUS else ""))
-    # The verb was conditional on the epoch that we read, so that ours is the next.
+    # The command was conditional on the epoch in `status`, so it committed the next epoch.
     how = "resync of the P-VOL" if status.role is PairRole.P_VOL else "swap resync of the S-VOL"
     return Decision(True, status.epoch + 1, f"the {how} was decided")
 
 
 def _is_owner(nexus: ITNexus, status: PairStatus) -> bool:
-    """The owner is a host at one array, whichever of its logins has won; whether it may be this one the array knows."""
+    """Return True if the owner has this initiator name and is at this array.
+
+    The ISID is ignored, because ownership survives a new login. The array decides whether this session may use it.
+    """
     owner = status.owner
     return owner is not None and owner.initiator_name == nexus.initiator_name and status.owner_serial == status.serial
 
@@ -146,7 +158,7 @@ def _describe_owner(status: PairStatus) -> str:
 
 
 def _refusal_hint(refused: PairRefused, status: PairStatus) -> str:
-    """The race is over until somebody splits the pair again: the operator, or the arrays at the owner's RELEASE."""
+    """Return a hint if the pair is in PAIR: no host can win until an operator or the owner's RELEASE splits it."""
     if refused.refusal is not Refusal.MIRRORING:
         return ""
     return f"; if that host is gone, pairctl split {status.pair_name} lets another one win"
@@ -159,7 +171,7 @@ def _withdraw_failed_decision(lost: Decision, error: SessionError) -> Decision:
 
 
 def describe_decision(decision: Decision, nexus: ITNexus, lun: int) -> str:
-    """The one line about a decision, for the person who runs the cluster."""
+    """Return the log line for a decision."""
     who = f"RESERVE of LUN {lun} by {nexus.initiator_port_name}"
     if not decision.is_arbitrated:
         return f"{who}: passed on, {decision.reason}"

@@ -1,4 +1,4 @@
-"""The options of a command line that are about CHAP. [IO]"""
+"""CHAP command-line options, shared by ``pairctl`` and ``pairvol-shim``. [IO]"""
 
 import argparse
 
@@ -23,7 +23,7 @@ def add_chap_arguments(parser: argparse.ArgumentParser, default: str | None = No
 
 
 def load_chap_credentials(given: argparse.Namespace) -> ChapCredentials | None:
-    """What the options of :func:`add_chap_arguments` say; None: no CHAP. Raises UserError."""
+    """Load the credentials that the CHAP options specify. Returns None without --chap-user. Raises UserError."""
     own = _load_account("--chap", given.chap_user, given.chap_secret_file, given.chap_secret_env)
     target = _load_account("--mutual", given.mutual_user, given.mutual_secret_file, given.mutual_secret_env)
     if own is None:

@@ -1,4 +1,4 @@
-"""The shim's settings, and addresses as users write them."""
+"""The shim's settings, and parsers for addresses and iSCSI URLs."""
 
 from dataclasses import dataclass
 from urllib.parse import urlsplit
@@ -13,7 +13,11 @@ DEADLINE_RANGE_SECONDS = (0.1, 60.0)
 
 @dataclass(frozen=True, slots=True)
 class ShimConfig:
-    """``deadline`` is in seconds: how long a RESERVE may be held. ``name`` tells this shim from others."""
+    """The shim's settings.
+
+    ``deadline`` is the longest time that a RESERVE may be held for arbitration, in seconds. ``name`` identifies this
+    shim in MQTT topics and in its initiator name.
+    """
 
     listen: Address
     array: Address
@@ -21,9 +25,9 @@ class ShimConfig:
     name: str
     broker: Broker | None = None
     chap: ChapCredentials | None = None
-    """For the shim's own sessions with the array; the host's logins pass through with the host's own."""
+    """Credentials for the shim's own sessions. The host's logins pass through with the host's credentials."""
     advertise: Address | None = None
-    """What hosts are told instead of where they have reached the shim, through address translation."""
+    """The address to advertise to hosts behind NAT, instead of the local address of their connection."""
 
     def __post_init__(self) -> None:
         low, high = DEADLINE_RANGE_SECONDS
@@ -37,7 +41,7 @@ class ShimConfig:
 
 @dataclass(frozen=True, slots=True)
 class UnitUrl:
-    """``iscsi://host[:port][/target[/lun]]``, as libiscsi's tools take it."""
+    """A parsed ``iscsi://host[:port][/target[/lun]]`` URL, in libiscsi's syntax."""
 
     address: Address
     target_name: str | None
@@ -45,7 +49,7 @@ class UnitUrl:
 
 
 def parse_address(text: str, flag: str, default_port: int | None = None) -> Address:
-    """``HOST:PORT``, the host in brackets when it is IPv6. Raises UserError that names ``flag``."""
+    """Parse ``HOST:PORT``, with an IPv6 host in brackets. Raises UserError, whose message names the option ``flag``."""
     try:
         return split_address(text, default_port, brackets=True)
     except ValueError as error:
@@ -53,14 +57,14 @@ def parse_address(text: str, flag: str, default_port: int | None = None) -> Addr
 
 
 def parse_unit_url(text: str, flag: str) -> UnitUrl:
-    """``iscsi://HOST[:PORT][/TARGET[/LUN]]``. Raises UserError, also for credentials in it."""
-    _, at, place = text.rpartition("@")  # before it is taken apart: a secret may have any character, and no name has @
-    if at:  # others can read the arguments of a process, and the secret is not repeated here
+    """Parse ``iscsi://HOST[:PORT][/TARGET[/LUN]]``. Raises UserError if it is malformed or contains credentials."""
+    _, at, place = text.rpartition("@")  # before parsing: a secret may contain any character, a name has no @
+    if at:  # other users can read process arguments; the error message omits the secret
         how = "pairctl: --chap-user, --chap-secret-file; PyscsiDevice: chap=…"
         raise UserError(f"{flag} iscsi://…@{place}: no user or secret in an address ({how})")
     try:
         parts = urlsplit(text)
-    except ValueError:  # brackets that do not match
+    except ValueError:  # unbalanced brackets
         parts = urlsplit("")
     if parts.scheme != "iscsi" or not parts.netloc:
         raise UserError(f"{flag} {text}: not iscsi://HOST:PORT[/TARGET[/LUN]]")

@@ -1,6 +1,6 @@
-"""The shim's own session with an array target: kept open, opened again when lost. [IO]
+"""The shim's own iSCSI session with an array target, which carries its pair-control commands. [IO]
 
-It is a nexus of its own, never the host's, and survives the host's logins and resets.
+The session is a separate I_T nexus, so it survives the host's logins and resets. It reconnects automatically.
 """
 
 import asyncio
@@ -15,16 +15,16 @@ from storage_model.errors import PairvolError
 from storage_model.options.address import Address
 from storage_model.volume import Buffer
 
-_RETRY_DELAYS_SECONDS = (0.1, 0.25, 0.5, 1.0)  # the last one again and again
+_RETRY_DELAYS_SECONDS = (0.1, 0.25, 0.5, 1.0)  # the last delay repeats
 _KEEPALIVE_SECONDS = 5.0
 _LOGIN_TIMEOUT_SECONDS = 3.0
 _log = logging.getLogger(__name__)
 
 
 class ControlSession:
-    """A command port (``command_port.CommandExecutor``) that outlives connections.
+    """A ``CommandExecutor`` that reconnects when its session is lost.
 
-    Commands wait for a session within their own timeout; one that was in flight when a session was lost fails.
+    A command waits for a session within its own timeout. A command that is in flight when the session is lost fails.
     """
 
     def __init__(
@@ -37,7 +37,7 @@ class ControlSession:
     ) -> None:
         self.array = array
         self.target_name = target_name
-        self.target_port = 1  # relative target port identifier, as the array's own nexuses have it
+        self.target_port = 1  # relative target port identifier, as it appears in the array's I_T nexuses
         self.luns: list[int] = []
         self._initiator_name = initiator_name
         self._isid = isid
@@ -47,7 +47,7 @@ class ControlSession:
         self._reconnect_task: asyncio.Task[None] | None = None
 
     async def start(self, *, must_connect: bool) -> None:
-        """With ``must_connect`` the first attempt is made here, and its SessionError reaches the caller."""
+        """Start the reconnect task. With ``must_connect``, log in first and raise SessionError if that fails."""
         if must_connect:
             await self._open()
         self._reconnect_task = asyncio.create_task(self._keep_open(), name=f"control session {self.target_name}")
@@ -73,9 +73,9 @@ class ControlSession:
         return await self._session.execute(lun, cdb, data_out, data_in_length, deadline - loop.time())
 
     def reset(self) -> None:
-        """Start over: the same initiator port logging in again makes the array forget our tasks (RFC 7143 §6.3.5).
+        """Drop the connection and log in again. Session reinstatement aborts the old tasks (RFC 7143 §6.3.5).
 
-        So a command that was not answered in time cannot take effect after one that is sent later.
+        This ensures that a command that timed out cannot take effect after a later command.
         """
         if self._session is not None:
             self._session.close()

@@ -1,13 +1,13 @@
-"""Heartbeat and pair events over MQTT, for cluster software and people; never in the way of SCSI. [IO]
+"""MQTT publisher of the shim's heartbeat and arbitration events, for cluster software and monitoring. [IO]
 
 Topics, JSON payloads:
 
 - ``pairvol/shim/NAME/presence``, retained: ``{"boot_id", "seq", "epoch", "online"}``. ``boot_id`` changes at each
-  start, ``seq`` counts up with each beat, ``epoch`` is the latest that this shim has seen decided. The last will is the
-  same with ``online`` false and ``seq`` null: it may prompt somebody to RESERVE, and the epoch decides who wins.
+  start, ``seq`` increases with each heartbeat, and ``epoch`` is the latest epoch that this shim has seen. The last will
+  has ``online`` false and ``seq`` null. It is only a hint for another node to RESERVE; arbitration picks the winner.
 - ``pairvol/shim/NAME/event``: one message per arbitration.
 
-Losing the broker changes no SCSI result: messages are then dropped, and the connection is tried again.
+A broker outage never delays or changes a SCSI result. The client reconnects, and messages may be dropped.
 """
 
 import asyncio
@@ -27,9 +27,9 @@ _log = logging.getLogger(__name__)
 
 
 class EventBus:
-    """Run :meth:`run` as a task; :meth:`publish` may be called at any time.
+    """The shim's MQTT client. Run :meth:`run` as a task; :meth:`publish` may be called at any time.
 
-    Raises UserError when the broker's password or certificates cannot be read.
+    Raises UserError if the broker password or certificates cannot be read.
     """
 
     def __init__(self, broker: Broker, name: str, beat_seconds: float = HEARTBEAT_SECONDS) -> None:
@@ -43,13 +43,13 @@ class EventBus:
         self._wakeup = asyncio.Event()
 
     def publish(self, event: dict[str, object], epoch: int) -> None:
-        """Queues an event; the oldest goes when too many wait."""
+        """Queue an event. If MAX_QUEUED_EVENTS are already queued, the oldest is dropped."""
         self.epoch = max(self.epoch, epoch)
         self._events.append(event)
         self._wakeup.set()
 
     async def run(self) -> None:
-        """Until cancelled; a cancelled bus says goodbye instead of leaving that to its will."""
+        """Publish until cancelled. On cancellation, publish ``online`` false instead of relying on the last will."""
         await self._connection.run(
             self._last_will, self._publish_loop, keepalive=max(2, round(3 * self._heartbeat_seconds))
         )

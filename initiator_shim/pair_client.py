@@ -1,6 +1,6 @@
-"""Pair-control commands over a session: CDB out, status or refusal back. [C]
+"""Client for the pair-control commands: sends the CDB and decodes the status data or the refusal. [C]
 
-PAIR CONTROL IN and OUT execute on the logical unit that the pair is about (see ``storage_model.protocol.pair_cdb``).
+PAIR CONTROL IN and OUT are addressed to the pair's logical unit (see ``storage_model.protocol.pair_cdb``).
 """
 
 from initiator_shim.initiator.command_executor import CommandExecutor, execute_with_ua_retry, parse_sense
@@ -18,7 +18,7 @@ _REFUSALS = {(refusal.sense_key, refusal.asc_ascq): refusal for refusal in Refus
 
 
 class PairRefused(SessionError):
-    """The array ended a pair-control command abnormally. ``refusal`` is None for a reason that is not a pair's."""
+    """A pair-control command failed with a SCSI status. ``refusal`` is None unless the sense code is a ``Refusal``."""
 
     def __init__(self, status: int, sense: SenseData | None) -> None:
         self.status = status
@@ -28,7 +28,7 @@ class PairRefused(SessionError):
 
     @property
     def is_unsupported(self) -> bool:
-        """The logical unit does not know pair-control commands at all, so that it cannot be a quorum volume."""
+        """Whether the logical unit lacks the pair-control commands, and so cannot be a quorum volume."""
         return self.sense is not None and (
             (self.sense.sense_key, self.sense.asc_ascq)
             == (SenseKey.ILLEGAL_REQUEST, AscAscq.INVALID_COMMAND_OPERATION_CODE)
@@ -45,7 +45,7 @@ def _describe_status(status: int, sense: SenseData | None) -> str:
 
 
 async def report_pair_status(port: CommandExecutor, lun: int, timeout: float) -> PairStatus:
-    """REPORT PAIR STATUS. Raises PairRefused, or another SessionError."""
+    """Send REPORT PAIR STATUS and return the decoded status. Raises PairRefused or another SessionError."""
     cdb = encode_report_status(STATUS_LENGTH_BYTES)
     outcome = await execute_with_ua_retry(port, lun, cdb, b"", STATUS_LENGTH_BYTES, timeout)
     _raise_unless_good(outcome)
@@ -56,7 +56,7 @@ async def report_pair_status(port: CommandExecutor, lun: int, timeout: float) ->
 
 
 async def report_array(port: CommandExecutor, lun: int, timeout: float) -> ArrayReport:
-    """REPORT ARRAY. Raises PairRefused, or another SessionError."""
+    """Send REPORT ARRAY and return the decoded report. Raises PairRefused or another SessionError."""
     cdb = encode_pair_control_in(PairIn.REPORT_ARRAY, MAX_REPORT_BYTES)
     outcome = await execute_with_ua_retry(port, lun, cdb, b"", MAX_REPORT_BYTES, timeout)
     _raise_unless_good(outcome)
@@ -69,7 +69,7 @@ async def report_array(port: CommandExecutor, lun: int, timeout: float) -> Array
 async def send_pair_control(
     port: CommandExecutor, lun: int, command: PairControlOut, parameter_list: bytes, timeout: float
 ) -> None:
-    """PAIR CONTROL OUT; returns on GOOD. Raises PairRefused, or another SessionError."""
+    """Send PAIR CONTROL OUT and wait for GOOD status. Raises PairRefused or another SessionError."""
     assert command.parameter_list_length == len(parameter_list)
     _raise_unless_good(await execute_with_ua_retry(port, lun, command.encode(), parameter_list, 0, timeout))
 

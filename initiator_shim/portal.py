@@ -1,4 +1,4 @@
-"""The shim's portal: host connections, their array connections, and the arbitration between. [IO]"""
+"""The shim's iSCSI portal: accepts host connections, relays them to the array, and runs the arbitrations. [IO]"""
 
 import asyncio
 import logging
@@ -20,8 +20,8 @@ from storage_model.process.accepting import listen
 from storage_model.process.connection_limits import ConnectionLimits, PortalLimits
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, SESSION_LOG_BURSTS, RateLimitedLog
 
-# All of these together, each with its way to the array, are fewer than the 1024 descriptors that a process has as a
-# rule. Initiators stay in discovery for milliseconds.
+# Each host connection also needs a socket to the array. Together they stay below the usual limit of 1024 file
+# descriptors. Few discovery sessions are needed, because each lasts only milliseconds.
 CONNECTION_LIMITS = PortalLimits(sessions=256, logins=(128, 96), discovery_sessions=(32, 24))
 RECEIVE_BUFFER_BYTES = 256 << 10
 MAX_REDIRECTS = 64
@@ -39,7 +39,7 @@ _HostKey = tuple[str, str, int]
 
 
 class LoopDeadline:
-    """``arbitration.Deadline`` by the event loop's clock."""
+    """An ``arbitration.Deadline`` on the event loop's clock."""
 
     def __init__(self, seconds: float) -> None:
         self._loop = asyncio.get_running_loop()
@@ -51,9 +51,10 @@ class LoopDeadline:
 
 @dataclass(slots=True)
 class _ClaimLock:
-    """One arbitration at a time for a host and a unit: what an older one withdraws, a newer one must not have won.
+    """A lock that serializes the arbitrations of one host for one logical unit.
 
-    Also if the host has logged in again meanwhile, as another nexus.
+    Without it, an older arbitration could withdraw a claim that a newer one has won. The key is the initiator name,
+    because the host may log in again as a different I_T nexus.
     """
 
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -61,9 +62,9 @@ class _ClaimLock:
 
 
 class ShimPortal:
-    """Listens for the host's initiator. ``controls`` has a started control session for each target of the array.
+    """The listener for the host's initiator. ``controls`` holds a started control session for each array target.
 
-    ``advertise`` is the address that hosts are told; None: the one that they have reached.
+    ``advertise`` is the address given to hosts; if it is None, the local address of each connection is used.
     """
 
     def __init__(
@@ -81,7 +82,7 @@ class ShimPortal:
         self._new_control = new_control
         self._on_decision = on_decision
         self._advertise = advertise
-        self.receive_buffer = memoryview(bytearray(RECEIVE_BUFFER_BYTES))  # one for all connections
+        self.receive_buffer = memoryview(bytearray(RECEIVE_BUFFER_BYTES))  # shared by all connections
         self._splice_pipe: SplicePipe | None = None
         self._server: asyncio.Server | None = None
         self._connections: set[RelayedConnection] = set()
@@ -97,7 +98,7 @@ class ShimPortal:
         self._redirects: dict[str, Address] = {}
 
     async def listen(self, address: Address) -> Address:
-        """Starts accepting; answers the address with the port that was taken. Raises UserError when it cannot."""
+        """Start accepting connections, and return the bound address and port. Raises UserError on failure."""
         try:
             self._server = await listen(self._accept, address.host, address.port)
         except OSError as error:
@@ -106,7 +107,7 @@ class ShimPortal:
         return Address(host, port)
 
     async def stop(self) -> None:
-        """Closes every connection; what is being arbitrated is given back first, in bounded time."""
+        """Close every connection, then wait a bounded time for running arbitrations to withdraw their claims."""
         if self._server is not None:
             self._server.close()
         self._withdrawals.clear()
@@ -121,11 +122,9 @@ class ShimPortal:
         if self._splice_pipe is not None:
             self._splice_pipe.close()
 
-    # ------------------------------------------------------------------------------------------- for the connections
-
     @property
     def splice_pipe(self) -> SplicePipe:
-        """Made when a long data segment first comes, and one for all of them."""
+        """The pipe that all connections use to splice long data segments; created on first use."""
         if self._splice_pipe is None:
             self._splice_pipe = SplicePipe()
         return self._splice_pipe
@@ -138,13 +137,16 @@ class ShimPortal:
         self._limits.admit(connection.host, connection)
 
     def admit_session(self, connection: RelayedConnection) -> str:
-        """Only what the array has let in is a session, so that nobody takes places in another's name."""
+        """Count the connection against the session limits. Returns "", or the reason for rejecting it.
+
+        Called only after the array has accepted the login, so that a client cannot use up another host's quota.
+        """
         relay = connection.relay
         name = None if relay.is_discovery else relay.nexus.initiator_name
         return self._limits.admit_session(connection.host, connection, relay.chap_user, name)
 
     def may_log(self, connection: RelayedConnection) -> bool:
-        """Lines about connections are rationed, those of strangers more so."""
+        """Return True if the log rate limit allows a line about the connection. The limit is stricter before login."""
         log = self._unauthenticated_log if connection.relay.in_login else self._session_log
         return log.should_log(connection.host)
 
@@ -181,7 +183,10 @@ class ShimPortal:
             connection.close(f"the array at {address} cannot be reached: {error or 'no answer in time'}")
 
     async def _open_control_session(self, target_name: str) -> None:
-        """A target that came after the shim's start. Whether it exists is for the array to say, at its first login."""
+        """Open a control session to a target that was not known at startup.
+
+        A failure is ignored, because the array itself rejects the host's login if the target does not exist.
+        """
         if len(self._controls) >= MAX_TARGETS:
             return
         control = self._new_control(target_name)
@@ -195,7 +200,7 @@ class ShimPortal:
             self._controls[target_name] = control
 
     def _on_redirected(self, event: Redirected) -> None:
-        """The next connection of this initiator goes where the array sent it (RFC 7143 §11.13.5)."""
+        """Record a login redirect for the initiator's next connection to follow (RFC 7143 §11.13.5)."""
         try:
             address = parse_redirection(event.address)
         except PairvolError as error:
@@ -205,10 +210,8 @@ class ShimPortal:
             self._redirects.pop(next(iter(self._redirects)))
         self._redirects[event.initiator_name] = address
 
-    # --------------------------------------------------------------------------------------------------- arbitration
-
     async def _arbitrate(self, connection: RelayedConnection, event: ArbitrationNeeded) -> None:
-        """The deadline counts from the array's GOOD, so that waiting for our turn is within it."""
+        """Arbitrate a held RESERVE and release its response. The wait for the claim lock counts toward the deadline."""
         deadline = LoopDeadline(self._deadline)
         relay = connection.relay
         target_name = relay.target_name or ""
@@ -220,13 +223,13 @@ class ShimPortal:
         nexus = replace(event.nexus, target_port=control.target_port)
         key = (target_name, nexus, event.lun)
         async with self._lock_claim(key):
-            self._withdrawals.discard(key)  # this arbitration withdraws for itself
+            self._withdrawals.discard(key)  # this arbitration replaces any pending WITHDRAW retry
             decision = await arbitrate(control, nexus, event.lun, deadline, lambda: relay.is_reserve_pending(event.itt))
             connection.on_decision(event.itt, decision)
             if not decision.is_withdrawn:
                 control.reset()
         level = logging.DEBUG if not decision.is_arbitrated else logging.INFO if decision.has_won else logging.WARNING
-        if decision.has_won or self._conflict_log.should_log(nexus.initiator_name):  # who may repeat it for ever
+        if decision.has_won or self._conflict_log.should_log(nexus.initiator_name):  # a loser may retry forever
             _log.log(level, "%s", describe_decision(decision, nexus, event.lun))
         if self._on_decision is not None and decision.is_arbitrated:
             self._on_decision(decision, nexus, event.lun)
@@ -235,7 +238,10 @@ class ShimPortal:
             self._spawn(self._retry_withdraw(control, key, decision))
 
     async def _retry_withdraw(self, control: ControlSession, key: _ClaimKey, lost: Decision) -> None:
-        """The host was told RESERVATION CONFLICT; the array must hear it too, when it can be reached again."""
+        """Retry WITHDRAW for a host that got RESERVATION CONFLICT, until the array confirms it.
+
+        A new arbitration for the same nexus and LUN, or a shutdown, also ends the retries.
+        """
         _, nexus, lun = key
         while key in self._withdrawals:
             async with self._lock_claim(key):

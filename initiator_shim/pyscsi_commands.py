@@ -1,9 +1,9 @@
-"""SCSICommand classes that pyscsi 2.1 lacks: RESERVE, RELEASE, persistent reservations, and our pair control.
+"""SCSICommand classes that pyscsi 2.1 lacks: RESERVE, RELEASE, persistent reservations and pair control.
 
-Made like pyscsi's own: an OpCode first, then the fields of the CDB; ``unmarshall()`` fills ``result``. The OpCodes that
-pyscsi's tables do not have for disks are here too.
+They follow pyscsi's conventions: the constructor takes an OpCode and then the CDB fields, and ``unmarshall()`` fills
+``result``. The module also defines the OpCodes that pyscsi's tables lack for disks.
 
-pyscsi's metaclass makes every class twice, which ``super()`` without arguments does not survive: bases are named.
+pyscsi's metaclass creates every class twice, which breaks ``super()`` without arguments, so base classes are named.
 """
 
 from typing import Any
@@ -55,7 +55,7 @@ PAIR_OUT = OpCode("PAIR_CONTROL_OUT", PAIR_CONTROL_OUT, {verb.name: int(verb) fo
 class _OpcodeOnly6(SCSICommand):
     """A six-byte CDB without fields (SPC-2 7.21, 7.23)."""
 
-    _cdb_bits = {"opcode": [0xFF, 0]}  # noqa: RUF012 (pyscsi's way)
+    _cdb_bits = {"opcode": [0xFF, 0]}  # noqa: RUF012 (pyscsi convention)
 
     def __init__(self, opcode: Any) -> None:
         SCSICommand.__init__(self, opcode, 0, 0)
@@ -79,7 +79,7 @@ class Release6(_OpcodeOnly6):
 class _OpcodeOnly10(SCSICommand):
     """A ten-byte CDB without third party or extents (SPC-2 7.22, 7.24)."""
 
-    _cdb_bits = {"opcode": [0xFF, 0]}  # noqa: RUF012 (pyscsi's way)
+    _cdb_bits = {"opcode": [0xFF, 0]}  # noqa: RUF012 (pyscsi convention)
 
     def __init__(self, opcode: Any) -> None:
         SCSICommand.__init__(self, opcode, 0, 0)
@@ -101,9 +101,9 @@ class Release10(_OpcodeOnly10):
 
 
 class PersistentReserveIn(SCSICommand):
-    """PERSISTENT RESERVE IN (SPC-4 6.15). ``result`` has ``pr_generation`` and what the service action adds."""
+    """PERSISTENT RESERVE IN (SPC-4 6.15). ``result`` holds ``pr_generation`` and the service action's fields."""
 
-    _cdb_bits = {  # noqa: RUF012 (pyscsi's way)
+    _cdb_bits = {  # noqa: RUF012 (pyscsi convention)
         "opcode": [0xFF, 0],
         "service_action": [0x1F, 1],
         "alloc_len": [0xFFFF, 7],
@@ -118,7 +118,7 @@ class PersistentReserveIn(SCSICommand):
 
     @staticmethod
     def unmarshall_datain(data: Any, service_action: int = 0) -> dict[str, Any]:
-        """READ KEYS and READ RESERVATION in full; for the others what follows the header is left as ``data``."""
+        """Decode READ KEYS or READ RESERVATION data. Other service actions return their raw bytes under ``data``."""
         if service_action == PERSISTENT_RESERVE_IN.serviceaction.REPORT_CAPABILITIES:
             return {"data": bytes(data[: scsi_ba_to_int(data[:2])])}
         result: dict[str, Any] = {"pr_generation": scsi_ba_to_int(data[:4])}
@@ -137,7 +137,7 @@ class PersistentReserveIn(SCSICommand):
 class PersistentReserveOut(SCSICommand):
     """PERSISTENT RESERVE OUT with the basic parameter list (SPC-4 6.16)."""
 
-    _cdb_bits = {  # noqa: RUF012 (pyscsi's way)
+    _cdb_bits = {  # noqa: RUF012 (pyscsi convention)
         "opcode": [0xFF, 0],
         "service_action": [0x1F, 1],
         "scope": [0xF0, 2],
@@ -169,7 +169,7 @@ class PersistentReserveOut(SCSICommand):
 
 
 class _PairCommand(SCSICommand):
-    """pyscsi refuses vendor-specific operation codes (C0h and up), so that its constructor is not run."""
+    """Base of the pair-control commands. It skips pyscsi's constructor, which rejects vendor opcodes (C0h-FFh)."""
 
     def __init__(self, opcode: Any, cdb: bytes, dataout: bytes, datain_length: int) -> None:
         self.opcode = opcode
@@ -193,7 +193,7 @@ class PairControlInCommand(_PairCommand):
 
 
 class PairControlOutCommand(_PairCommand):
-    """PAIR CONTROL OUT. ``claim`` is the nexus that ownership is asked, or given back, for."""
+    """PAIR CONTROL OUT. ``claim`` is the I_T nexus that requests or gives up ownership of the quorum volume."""
 
     def __init__(
         self,

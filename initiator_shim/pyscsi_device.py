@@ -1,10 +1,10 @@
-"""A pyscsi device on our own initiator: scripts written for pyscsi run against an array or through a shim. [IO]
+"""A pyscsi device on pairvol's initiator, so that pyscsi scripts run against an array or a shim. [IO]
 
     with PyscsiDevice("iscsi://127.0.0.1:3260/iqn.2026-11.org.pairvol:site-a/0") as device:
         s = SCSI(device, 512)
         print(s.inquiry().result)
 
-Unlike pyscsi's ISCSIDevice it hands the sense data on.
+Unlike pyscsi's ISCSIDevice, it returns sense data to the caller.
 """
 
 import secrets
@@ -50,7 +50,7 @@ class PyscsiDevice(metaclass=SCSIDeviceCommandExceptionMeta):
     like the command's, is the raw sense data. RESERVATION CONFLICT raises ReservationConflict, a RuntimeError.
     """
 
-    CheckCondition: ClassVar[Any]  # made by the metaclass
+    CheckCondition: ClassVar[Any]  # created by the metaclass
     ReservationConflict: ClassVar[type[Exception]]
     _session: IscsiSession
 
@@ -77,7 +77,7 @@ class PyscsiDevice(metaclass=SCSIDeviceCommandExceptionMeta):
         self.open()
 
     def open(self) -> None:
-        """Logs in, again after :meth:`close`; a device that is open stays as it is."""
+        """Log in, also after :meth:`close`. Has no effect if the device is already open."""
         if self._loop is not None:
             return
         self._loop = LoopThread("pyscsi device")
@@ -109,18 +109,19 @@ class PyscsiDevice(metaclass=SCSIDeviceCommandExceptionMeta):
         return f"{type(self).__name__}({self._file_name!r})"
 
     def close(self) -> None:
-        """Logs out; more than once does no harm."""
+        """Log out. Has no effect if the device is already closed."""
         if self._loop is not None:
             self._loop.run(self._session.logout())
             self._loop.stop()
             self._loop = None
 
     def execute(self, cmd: Any, en_raw_sense: bool = False) -> None:
-        """Runs a pyscsi command: fills its ``datain`` and ``sense``, or raises.
+        """Execute a pyscsi command and fill in its ``datain`` and ``sense``.
 
-        pyscsi after 2.1 passes ``en_raw_sense`` and then looks for the sense data in ``cmd.raw_sense_data``, too.
+        Raises CheckCondition, ReservationConflict or ScsiStatusError unless the status is GOOD. Versions of pyscsi
+        after 2.1 pass ``en_raw_sense`` and then also expect the sense data in ``cmd.raw_sense_data``.
         """
-        data_out = bytes(cmd.dataout or b"")  # None: WRITE SAME with NDOB has none
+        data_out = bytes(cmd.dataout or b"")  # dataout is None for WRITE SAME with NDOB
         outcome = self._run_cdb(bytes(cmd.cdb), data_out, len(cmd.datain))
         cmd.datain[: len(outcome.data_in)] = outcome.data_in
         cmd.sense = bytearray(outcome.sense)
@@ -134,7 +135,7 @@ class PyscsiDevice(metaclass=SCSIDeviceCommandExceptionMeta):
             raise ScsiStatusError(outcome.status)
 
     def task_management(self, function: TaskFunction) -> int:
-        """For example LOGICAL_UNIT_RESET; answers the response code of RFC 7143 §11.6.1."""
+        """Send a task management function, such as LOGICAL_UNIT_RESET. Returns the response (RFC 7143 §11.6.1)."""
         assert self._loop is not None, "the device is closed"
         return self._loop.run(self._session.task_management(function, self._lun, timeout=self._timeout))
 
@@ -159,13 +160,16 @@ class PyscsiDevice(metaclass=SCSIDeviceCommandExceptionMeta):
         return self._loop.run(self._session.execute(self._lun, cdb, data_out, data_in_length, self._timeout))
 
     def _clear_unit_attentions(self) -> None:
-        """Take pending unit attentions away, as libiscsi does when it connects: scripts expect a unit without any."""
+        """Clear pending unit attentions, as libiscsi does when it connects, because scripts do not expect any."""
         for _ in range(MAX_UNIT_ATTENTIONS):
             if self._run_cdb(_TEST_UNIT_READY, b"", 0).status == ScsiStatus.GOOD:
                 return
 
     def _check_condition(self, sense: bytes) -> SCSICheckCondition:
-        """pyscsi reads current errors in fixed format only (70h, 18 bytes); the raw bytes are kept beside."""
+        """Build pyscsi's CheckCondition, with the raw bytes in its ``sense`` attribute.
+
+        pyscsi parses only current errors in fixed format (70h, 18 bytes), so other formats are converted first.
+        """
         readable = sense
         if len(sense) < FIXED_LENGTH or sense[0] & 0x7F != FIXED_CURRENT:
             try:
@@ -177,4 +181,4 @@ class PyscsiDevice(metaclass=SCSIDeviceCommandExceptionMeta):
         return error
 
 
-PyscsiDevice.ReservationConflict = ReservationConflict  # pyscsi after 2.1 makes one of its own, which nobody raises
+PyscsiDevice.ReservationConflict = ReservationConflict  # the class that pyscsi > 2.1 creates is never raised

@@ -1,4 +1,4 @@
-"""The initiator's half of CHAP, one way or mutual (RFC 7143 §12.1.3, RFC 1994): text in, text out."""
+"""The initiator side of one-way and mutual CHAP (RFC 7143 §12.1.3, RFC 1994), sans-IO."""
 
 import hmac
 from collections.abc import Callable, Mapping
@@ -25,7 +25,7 @@ _RESPONSE_KEYS = {"CHAP_N", "CHAP_R"}
 
 @dataclass(frozen=True, slots=True)
 class ChapCredentials:
-    """Our name and secret; with ``target_user`` and ``target_secret`` the target must prove itself, too."""
+    """The initiator's CHAP name and secret. ``target_user`` and ``target_secret`` enable mutual CHAP."""
 
     user: str
     secret: Secret
@@ -40,10 +40,10 @@ class ChapCredentials:
 
 
 class InitiatorChap:
-    """One login's exchange: :meth:`offer`, then each answer of the target to :meth:`receive`.
+    """The CHAP exchange of one login. Call :meth:`offer`, then pass each response of the target to :meth:`receive`.
 
-    ``random_bytes`` is the OS's random source, needed to challenge the target. ``done`` once we have answered and, if
-    it has to, the target has, too. Raises TargetNotTrusted, or RemoteProtocolError (reason: a RejectReason).
+    ``random_bytes`` is a secure random source, needed for mutual CHAP. ``is_done`` is True once the initiator has
+    responded and, with mutual CHAP, verified the target. Raises TargetNotTrusted or RemoteProtocolError.
     """
 
     def __init__(self, credentials: ChapCredentials, random_bytes: RandomBytes | None) -> None:
@@ -59,7 +59,7 @@ class InitiatorChap:
         return {"CHAP_A": _OFFERED_ALGORITHMS}
 
     def receive(self, pairs: Mapping[str, str]) -> dict[str, str]:
-        """``pairs`` are the CHAP keys of one response; what to answer, empty at the end."""
+        """Process the CHAP keys of one Login Response, and return the keys to send next (empty when done)."""
         if not self.has_responded and set(pairs) == _CHALLENGE_KEYS:
             return self._respond(pairs)
         if self.has_responded and not self.is_done and set(pairs) == _RESPONSE_KEYS:

@@ -1,4 +1,4 @@
-"""SCSI commands through a session, whichever kind of session it is. [C]"""
+"""The interface for executing SCSI commands on any kind of session, and helpers built on it. [C]"""
 
 from typing import Protocol
 
@@ -11,9 +11,9 @@ MAX_UNIT_ATTENTIONS = 4
 
 
 class CommandExecutor(Protocol):
-    """What runs SCSI commands: an IscsiSession, the shim's control session, or a simulated array.
+    """An executor of SCSI commands: an IscsiSession, the shim's control session, or a simulated array.
 
-    Raises SessionError when there is no SCSI status; ``timeout`` is in seconds.
+    ``execute`` raises SessionError if the command ends without a SCSI status. ``timeout`` is in seconds.
     """
 
     async def execute(
@@ -24,9 +24,10 @@ class CommandExecutor(Protocol):
 async def execute_with_ua_retry(
     port: CommandExecutor, lun: int, cdb: bytes, data_out: Buffer, data_in_length: int, timeout: float
 ) -> ScsiOutcome:
-    """A unit attention is about the past, and the command was not executed (SAM-5 5.14): send it again.
+    """Execute a command, retrying on UNIT ATTENTION, at most MAX_UNIT_ATTENTIONS times in all.
 
-    The reset that a cluster sends before its RESERVE raises one for every nexus, ours included.
+    A retry is safe because such a command was not executed (SAM-5 5.14). The reset that a cluster sends before its
+    RESERVE raises a unit attention on every I_T nexus, including the shim's.
     """
     for _ in range(MAX_UNIT_ATTENTIONS):
         outcome = await port.execute(lun, cdb, data_out, data_in_length, timeout)
@@ -37,7 +38,7 @@ async def execute_with_ua_retry(
 
 
 def parse_sense(outcome: ScsiOutcome) -> SenseData | None:
-    """The sense data of a CHECK CONDITION; None where there is none, or none that can be read."""
+    """Return the decoded sense data of a CHECK CONDITION; None for another status or malformed sense data."""
     try:
         return decode_sense(outcome.sense) if outcome.status == ScsiStatus.CHECK_CONDITION else None
     except ValueError:

@@ -1,4 +1,4 @@
-"""Which logical units a target has, and through which of its ports we see them. [C]"""
+"""Queries for a target's LUNs and for the target port that a session uses. [C]"""
 
 from initiator_shim.initiator.command_executor import CommandExecutor, execute_with_ua_retry
 from initiator_shim.initiator.session_errors import SessionError
@@ -14,7 +14,7 @@ _RELATIVE_TARGET_PORT = 4
 
 
 async def report_luns(port: CommandExecutor, timeout: float = 5.0) -> list[int]:
-    """LUNs in ascending order (SPC-4 6.33). Raises SessionError when the target does not tell."""
+    """Send REPORT LUNS (SPC-4 6.33) and return the LUNs in ascending order. Raises SessionError on failure."""
     cdb = bytes((OperationCode.REPORT_LUNS, 0, 0, 0, 0, 0)) + _REPORT_LUNS_BYTES.to_bytes(4) + bytes(2)
     outcome = await execute_with_ua_retry(port, 0, cdb, b"", _REPORT_LUNS_BYTES, timeout)
     if outcome.status != ScsiStatus.GOOD or len(outcome.data_in) < 8:
@@ -24,7 +24,7 @@ async def report_luns(port: CommandExecutor, timeout: float = 5.0) -> list[int]:
 
 
 async def read_relative_target_port(port: CommandExecutor, lun: int, timeout: float = 5.0) -> int | None:
-    """The relative target port identifier of the port that ``port`` leads to (SPC-4 7.8.6.7); None: not told."""
+    """Return the session's relative target port identifier from VPD page 83h (SPC-4 7.8.6.7), or None if absent."""
     cdb = bytes((OperationCode.INQUIRY, 1, _DEVICE_IDENTIFICATION)) + _VPD_BYTES.to_bytes(2) + bytes(1)
     outcome = await execute_with_ua_retry(port, lun, cdb, b"", _VPD_BYTES, timeout)
     page = outcome.data_in

@@ -1,7 +1,7 @@
-"""The login phase as the initiator plays it (RFC 7143 §6.3), sans-IO: a Login Response in, a Login Request out.
+"""The initiator side of the iSCSI login phase (RFC 7143 §6.3), sans-IO.
 
-Two stages: security negotiation, where ``AuthMethod`` is offered and, if the target chooses it, CHAP takes two or three
-exchanges; then operational negotiation, where every key that we care about is offered at once.
+Security negotiation offers ``AuthMethod``; if the target selects CHAP, that takes two or three exchanges. Operational
+negotiation then offers all remaining keys in one request.
 """
 
 from dataclasses import dataclass, field
@@ -26,16 +26,16 @@ from storage_model.standards.iscsi_text import (
     parse_text,
 )
 
-_MAX_EXCHANGES = 32  # a target that never lets the login end is a broken one
+_MAX_EXCHANGES = 32  # guards against a target that never completes the login
 _MAX_TEXT_BYTES = 65536
 
 
 @dataclass(frozen=True, slots=True)
 class SessionParameters:
-    """What we ask for at login. ``target_name`` None makes it a discovery session. Lengths in bytes.
+    """The parameters to request at login. A ``target_name`` of None selects a discovery session. Lengths are in bytes.
 
-    With ``chap`` we can prove ourselves, if asked to, and insist on the target's proof where it has a target's secret.
-    ``header_digest`` and ``data_digest`` are lists in order of preference, as they stand in the login text.
+    ``chap`` is used if the target asks for CHAP; if it includes a target secret, mutual CHAP is mandatory.
+    ``header_digest`` and ``data_digest`` are comma-separated lists in order of preference, as in the login text.
     """
 
     initiator_name: str
@@ -53,7 +53,7 @@ class SessionParameters:
 
     @property
     def auth_method(self) -> str:
-        """Without authentication only where the target's own proof is not asked for."""
+        """The AuthMethod list to offer. It omits None if mutual CHAP is required."""
         if self.chap is None:
             return NONE
         return f"CHAP,{NONE}" if self.chap.target_secret is None else "CHAP"
@@ -61,7 +61,7 @@ class SessionParameters:
 
 @dataclass(slots=True)
 class NegotiatedParameters:
-    """What holds for the session. The defaults are RFC 7143 §13's, for keys the target never answered."""
+    """The negotiated session parameters. Keys that the target did not answer keep their RFC 7143 §13 defaults."""
 
     tsih: int = 0
     header_digest: bool = False
@@ -76,9 +76,10 @@ class NegotiatedParameters:
 
 @dataclass(slots=True)
 class InitiatorLogin:
-    """Feed each Login Response to :meth:`receive`; send what it returns; None means the session is in full feature.
+    """The login state machine. Pass each Login Response to :meth:`receive` and send the request that it returns.
 
-    Raises LoginRefused, LoginRedirected, TargetNotTrusted, or RemoteProtocolError (reason: a RejectReason).
+    A result of None means that the session has entered full feature phase. :meth:`receive` raises LoginRefused,
+    LoginRedirected, TargetNotTrusted or RemoteProtocolError (reason: a RejectReason).
     ``random_bytes`` is for mutual CHAP.
     """
 
@@ -96,7 +97,7 @@ class InitiatorLogin:
     _chap: InitiatorChap | None = None
 
     def first_request(self) -> LoginRequestPdu:
-        """Names, session type and the authentication methods we offer."""
+        """Return the first Login Request, with the names, the session type and the authentication methods."""
         own = self.parameters
         pairs = {"InitiatorName": own.initiator_name}
         if own.target_name is None:
@@ -143,7 +144,7 @@ class InitiatorLogin:
             raise LoginRefused(response.status, self.parameters.initiator_name)
 
     def _authenticate(self, proof: dict[str, str]) -> dict[str, str]:
-        """What CHAP has us say next; ``proof`` are the target's CHAP keys."""
+        """Process the CHAP keys that the target sent, and return the CHAP keys to send next."""
         if self._chap is None:
             if proof:
                 raise _protocol_error("the target sends CHAP keys that nobody asked for")
@@ -153,12 +154,12 @@ class InitiatorLogin:
         return {} if self._chap.has_responded else self._chap.offer()
 
     def _check_authenticated(self) -> None:
-        """The stage may end only when both have said what they must."""
+        """Raise TargetNotTrusted if the target leaves the security stage before a required CHAP exchange is done."""
         chap = self.parameters.chap
         if self._stage != Stage.SECURITY_NEGOTIATION or chap is None:
             return
         if self._chap is None and chap.target_secret is None:
-            return  # it asked for nothing, and so do we
+            return  # neither side requires authentication
         if self._chap is None or not self._chap.is_done:
             raise TargetNotTrusted("the target leaves out CHAP")
 
@@ -200,7 +201,7 @@ class InitiatorLogin:
         )
 
     def _process_keys(self, received: dict[str, str]) -> dict[str, str]:
-        """Applies the target's values; answers those it offered on its own account."""
+        """Apply the target's values, and return responses to the keys that the target itself offered."""
         answers: dict[str, str] = {}
         for key, value in received.items():
             rule = KEYS.get(key)
@@ -216,7 +217,7 @@ class InitiatorLogin:
         return answers
 
     def _resolve_offered_key(self, key: str, value: str) -> str:
-        """The outcome of a key that we offered: what the rule makes of our value and the target's answer (§6.2)."""
+        """Return the negotiated value of a key that the initiator offered, given the target's response (§6.2)."""
         offered = self._offered[key]
         if KEYS[key].kind is Kind.LIST:
             if value not in offered.split(","):

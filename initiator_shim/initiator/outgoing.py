@@ -1,4 +1,4 @@
-"""PDUs on their way out of an initiator session: CmdSN and ExpStatSN, digests, and how a command's data leaves."""
+"""The send side of an initiator session: CmdSN and ExpStatSN, digests, and Data-Out sequences."""
 
 from initiator_shim.initiator.login import NegotiatedParameters
 from initiator_shim.initiator.task import ScsiTask
@@ -18,7 +18,10 @@ from storage_model.volume import Buffer
 
 
 class PduSender:
-    """Collects the buffers of one batch. Without digests and with a closed window until :meth:`open`."""
+    """An encoder and queue of outgoing PDUs.
+
+    Digests are off and the command window is closed until :meth:`begin_full_feature_phase`.
+    """
 
     def __init__(self, negotiated: NegotiatedParameters) -> None:
         self.exp_stat_sn = 0
@@ -30,20 +33,20 @@ class PduSender:
         self._buffers: list[Buffer] = []
 
     def begin_full_feature_phase(self, max_cmd_sn: int) -> None:
-        """The full feature phase begins, with the window of the last Login Response."""
+        """Enable the negotiated digests, and open the command window with the last Login Response's MaxCmdSN."""
         self._max_cmd_sn = max_cmd_sn
         self._header_digest = self._negotiated.header_digest
         self._data_digest = self._negotiated.data_digest
 
     @property
     def is_window_open(self) -> bool:
-        """The target would take another command (RFC 7143 §4.2.2.1)."""
+        """Whether the CmdSN window allows another command (RFC 7143 §4.2.2.1)."""
         return serial_le(self._cmd_sn, self._max_cmd_sn)
 
     def update_sequence(self, stat_sn: int | None, exp_cmd_sn: int, max_cmd_sn: int) -> None:
-        """What a PDU from the target says of the numbers (RFC 7143 §4.2.2.1, §4.2.2.2).
+        """Update ExpStatSN and the command window from a received PDU (RFC 7143 §4.2.2.1, §4.2.2.2).
 
-        ``stat_sn`` is None when the PDU does not use one up. Raises RemoteProtocolError when one is missing.
+        ``stat_sn`` is None if the PDU does not advance StatSN. Raises RemoteProtocolError on an unexpected StatSN.
         """
         if stat_sn is not None:
             if stat_sn != self.exp_stat_sn:  # without error recovery a lost status is a lost session
@@ -61,7 +64,7 @@ class PduSender:
         self._buffers += encode_pdu(pdu, self._header_digest, self._data_digest)
 
     def send_command(self, task: ScsiTask) -> None:
-        """The command with its unsolicited data: immediate, then Data-Out up to FirstBurstLength (§4.2.5.2)."""
+        """Queue a command and its unsolicited data: immediate data, then Data-Out up to FirstBurstLength (§4.2.5.2)."""
         held = self._negotiated
         length = len(task.data_out)
         unsolicited = min(length, held.first_burst_length)
@@ -75,7 +78,7 @@ class PduSender:
             self.send_data_out(task, RESERVED_TAG, task.lun, immediate, unsolicited)
 
     def send_data_out(self, task: ScsiTask, ttt: int, lun: bytes, start: int, end: int) -> None:
-        """One sequence of Data-Out PDUs for bytes ``start`` to ``end``."""
+        """Queue one sequence of Data-Out PDUs for bytes ``start`` to ``end`` of the task's data."""
         data = memoryview(task.data_out)
         step = self._negotiated.target_max_recv_data_segment_length
         for data_sn, offset in enumerate(range(start, end, step)):
@@ -107,5 +110,5 @@ class PduSender:
         self.send(LogoutRequestPdu(itt=itt, cmd_sn=self._cmd_sn, exp_stat_sn=self.exp_stat_sn))
 
     def send_nop_out(self, itt: int, ttt: int = RESERVED_TAG, lun: bytes = NO_LUN) -> None:
-        """A ping of ours, or with the reserved ITT the answer to the target's."""
+        """Queue a NOP-Out: a ping, or, with the reserved ITT, the reply to the target's ping."""
         self.send(NopOutPdu(True, lun, itt, ttt, self._cmd_sn, self.exp_stat_sn))

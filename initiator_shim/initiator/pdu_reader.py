@@ -1,7 +1,7 @@
-"""One PDU at a time out of a receive, as long as login may still switch digests on.
+"""A PDU reader that parses one PDU at a time during login, when digests may still be switched on.
 
-A target may send its first full-feature PDU right behind the last Login Response, in one segment; whether that PDU has
-a header digest is known only when the Login Response has been read.
+A target may send its first full-feature PDU in the same TCP segment as the last Login Response. Whether that PDU has a
+header digest is known only after the Login Response has been processed.
 """
 
 from collections.abc import Callable, Iterator
@@ -13,9 +13,9 @@ _WORD_BYTES = 4
 
 
 class PduReader:
-    """Feeds a PduStream by four-byte words until ``in_login`` answers False, then whole.
+    """A PduStream wrapper that feeds it four bytes at a time while ``in_login`` returns True, then in bulk.
 
-    Every PDU is a whole number of words (RFC 7143 §11.1), so that no step passes the end of a PDU.
+    Every PDU is a multiple of four bytes long (RFC 7143 §11.1), so no step crosses a PDU boundary.
     """
 
     def __init__(self, stream: PduStream, in_login: Callable[[], bool]) -> None:
@@ -24,7 +24,7 @@ class PduReader:
         self._fed_bytes = 0
 
     def receive_data(self, data: Buffer) -> Iterator[RawPdu]:
-        """The PDUs that ``data`` completes; each must be handled before the next is asked for."""
+        """Yield the PDUs that ``data`` completes. The caller must process each PDU before requesting the next."""
         position = 0
         while position < len(data) and self._in_login():
             step = _WORD_BYTES - self._fed_bytes % _WORD_BYTES

@@ -1,8 +1,8 @@
 """An iSCSI initiator session of one connection, sans-IO (RFC 7143).
 
-Feed what the target sent to :meth:`InitiatorSession.receive_data`, write what :meth:`data_to_send` gives, call
-:meth:`handle_deadline` when :meth:`next_deadline` has come. ErrorRecoveryLevel 0: whatever goes wrong with the
-connection ends the session.
+Pass received bytes to :meth:`InitiatorSession.receive_data`, send the buffers from :meth:`data_to_send`, and call
+:meth:`handle_deadline` at :meth:`next_deadline`. The session uses ErrorRecoveryLevel 0, so any connection error ends
+it.
 """
 
 import math
@@ -39,7 +39,7 @@ from storage_model.volume import Buffer
 
 MAX_QUEUED_COMMANDS = 4096
 MAX_TEXT_BYTES = 1 << 20
-_ABORT_TIMEOUT_SECONDS = 5.0  # seconds a target has to answer the ABORT TASK of a command that timed out
+_ABORT_TIMEOUT_SECONDS = 5.0  # for the ABORT TASK of a command that timed out or was cancelled
 _MALFORMED = RejectReason.PROTOCOL_ERROR
 
 _ASYNC_LOGOUT_REQUESTED = 1  # RFC 7143 §11.9.1
@@ -49,7 +49,7 @@ _ASYNC_ALL_CONNECTIONS_DROPPED = 3
 
 @dataclass(slots=True)
 class _Request:
-    """Anything but a SCSI command that waits for a response. ``aborts`` is the task that a silent ABORT TASK ends."""
+    """A pending request other than a SCSI command. ``aborted_itt`` is set for an internal ABORT TASK."""
 
     itt: int
     deadline: float
@@ -58,10 +58,10 @@ class _Request:
 
 
 class InitiatorSession:
-    """One session. Times are seconds of whatever monotonic clock the caller uses, the same in every call.
+    """The state machine of one session. All times are in seconds on one monotonic clock of the caller's choice.
 
-    ``keepalive`` seconds without a word from the target make us ping it; as long again, and the session is lost.
-    ``random_bytes`` is the OS's random source, needed for mutual CHAP.
+    After ``keepalive`` seconds without data from the target, the session sends a NOP-Out ping; after as long again, it
+    is lost. ``random_bytes`` is a secure random source, needed for mutual CHAP.
     """
 
     def __init__(
@@ -84,17 +84,17 @@ class InitiatorSession:
         self._requests: dict[int, _Request] = {}
         self._abandoned: set[int] = set()  # tasks that timed out and whose ABORT TASK is not answered yet
         self._keepalive = keepalive
-        self._keepalive_deadline = math.inf  # when silence must be acted upon
+        self._keepalive_deadline = math.inf  # when to ping an idle target, or to declare it lost
         self._is_ping_outstanding = False
-        self._logout_deadline: float | None = None  # the target has asked us to log out until then
-        self._logout_itt: int | None = None  # of the logout that we sent for it
+        self._logout_deadline: float | None = None  # set when the target requests a logout
+        self._logout_itt: int | None = None  # ITT of the Logout Request sent in response
         self.has_ended = False
         self._sender.send(self._login.first_request())
 
-    # ------------------------------------------------------------------------------------------------ what we ask
+    # Requests
 
     def submit_command(self, lun: int, cdb: bytes, data_out: Buffer, data_in_length: int, deadline: float) -> int:
-        """Queues a SCSI command; sent when the target's CmdSN window allows. Answers its ITT."""
+        """Queue a SCSI command and return its ITT. The command is sent when the CmdSN window allows."""
         if data_in_length and len(data_out):
             raise LocalProtocolError("bidirectional commands are not supported")
         if not 0 < len(cdb) <= 16:
@@ -116,7 +116,7 @@ class InitiatorSession:
         return request.itt
 
     def send_text(self, pairs: dict[str, str], deadline: float) -> int:
-        """A Text Request, such as SendTargets=All."""
+        """Send a Text Request, such as SendTargets=All, and return its ITT."""
         self._check_open()
         request = self._open_request(deadline)
         self._sender.send_text(request.itt, RESERVED_TAG, NO_LUN, format_text(pairs))
@@ -129,14 +129,14 @@ class InitiatorSession:
         return request.itt
 
     def logout(self, deadline: float) -> int:
-        """Asks the target to close the session."""
+        """Send a Logout Request that closes the session, and return its ITT."""
         self._check_open()
         request = self._open_request(deadline)
         self._sender.send_logout(request.itt)
         return request.itt
 
     def abandon(self, itt: int, now: float) -> None:
-        """The caller no longer wants the result: drop a queued command, abort one in flight. No event follows."""
+        """Cancel a request without an event. A queued command is dropped, and an in-flight command is aborted."""
         queued = next((task for task in self._queued if task.itt == itt), None)
         if queued is not None:
             self._queued.remove(queued)
@@ -149,10 +149,10 @@ class InitiatorSession:
         self._abandoned.add(itt)
         self._sender.send_task_management(abort.itt, TaskFunction.ABORT_TASK, task.lun, itt, task.cmd_sn or 0)
 
-    # -------------------------------------------------------------------------------------------- the sans-IO shape
+    # Sans-IO interface
 
     def receive_data(self, data: Buffer, now: float) -> list[Event]:
-        """Raises nothing: a target that breaks the protocol ends the session, as an event."""
+        """Process received bytes and return the events. A protocol error produces an Ended event, not an exception."""
         self._is_ping_outstanding = False
         if self._keepalive is not None:
             self._keepalive_deadline = now + self._keepalive
@@ -171,7 +171,7 @@ class InitiatorSession:
         return self._sender.take_buffers()
 
     def next_deadline(self) -> float | None:
-        """Linear in the commands in flight, which the CmdSN window bounds."""
+        """Return the earliest deadline, or None. Takes time linear in the number of pending commands."""
         if self.has_ended:
             return None
         if self._login is not None:
@@ -202,22 +202,22 @@ class InitiatorSession:
         return self._take_events()
 
     def _keep_alive(self, now: float) -> None:
-        """Silence: ping; silence still: the session is lost."""
+        """Ping an idle target, or end the session if the previous ping is still unanswered."""
         assert self._keepalive is not None
         if self._is_ping_outstanding:
             self._end(SessionLost("the target is silent"))
             return
         self._is_ping_outstanding = True
         self._keepalive_deadline = now + self._keepalive
-        # Any word from the target will do as the answer, so that the ping itself never times out.
+        # Any data from the target counts as a reply, so the ping needs no deadline of its own.
         self.ping(math.inf)
 
     def connection_lost(self, reason: str) -> list[Event]:
-        """The transport is gone."""
+        """End the session because its transport has closed, and return the resulting events."""
         self._end(SessionLost(reason))
         return self._take_events()
 
-    # ---------------------------------------------------------------------------------------------- what we are told
+    # Received PDUs
 
     def _receive(self, pdu: Pdu, now: float) -> None:
         if self._login is not None:
@@ -309,13 +309,13 @@ class InitiatorSession:
     def _receive_nop_in(self, pdu: NopInPdu) -> None:
         if pdu.itt != RESERVED_TAG:
             self._complete_request(pdu.itt, None)
-        elif pdu.ttt != RESERVED_TAG:  # the target pings us (§11.19)
+        elif pdu.ttt != RESERVED_TAG:  # a ping from the target (§11.19)
             self._sender.send_nop_out(RESERVED_TAG, pdu.ttt, pdu.lun)
 
     def _receive_text(self, pdu: TextResponsePdu) -> None:
         request = self._requests.get(pdu.itt)
         if request is None:
-            return  # its caller has given up
+            return  # the request timed out or was cancelled
         request.text += pdu.data
         if len(request.text) > MAX_TEXT_BYTES:
             raise RemoteProtocolError("a Text Response without end", _MALFORMED)
@@ -331,7 +331,7 @@ class InitiatorSession:
             self._logout_deadline = now + pdu.parameter3
 
     def _logout_when_idle(self) -> None:
-        """Nothing new is begun; what is under way ends first, since a logout would abort it (§11.14)."""
+        """Send the logout that the target requested, once no command is pending; a logout would abort it (§11.14)."""
         if self._logout_deadline is not None and self._logout_itt is None and not self._tasks and not self._queued:
             request = self._open_request(self._logout_deadline)
             self._logout_itt = request.itt
@@ -346,18 +346,18 @@ class InitiatorSession:
     def _complete_request(self, itt: int, result: int | list[tuple[str, str]] | None) -> None:
         request = self._requests.pop(itt, None)
         if request is None:
-            return  # its caller has given up
+            return  # the request timed out or was cancelled
         if request.aborted_itt is not None:
             self._abandoned.discard(request.aborted_itt)
             return
         self._events.append(Completed(itt, result))
 
     def _check_abandoned(self, itt: int) -> None:
-        """A late word about a task that we aborted is to be expected; about any other tag it is not."""
+        """Raise RemoteProtocolError unless ``itt`` is a task being aborted, for which late PDUs are expected."""
         if itt not in self._abandoned:
             raise RemoteProtocolError(f"the target speaks of task {itt:08X}h, which does not exist", _MALFORMED)
 
-    # ------------------------------------------------------------------------------------------------------ bookkeeping
+    # Bookkeeping
 
     def _send_queued(self) -> None:
         while self._queued and self._sender.is_window_open:

@@ -1,19 +1,19 @@
-"""What can go wrong in an iSCSI session that we initiate, as its caller sees it."""
+"""Exceptions that the iSCSI initiator raises to its callers."""
 
 from storage_model.errors import PairvolError
 from storage_model.standards.iscsi_codes import LoginStatus
 
 
 class SessionError(PairvolError):
-    """The session, or one command of it, failed below SCSI: there is no SCSI status to look at."""
+    """Base class for failures of a session or of one of its commands, usually without a SCSI status."""
 
 
 class SessionLost(SessionError):
-    """The connection is gone, or cannot be had. Whether commands in flight were executed is unknown."""
+    """The connection was lost or could not be established. Commands in flight may or may not have been executed."""
 
 
 class CommandTimeout(SessionError):
-    """No answer in time; the task was aborted. Whether it was executed is unknown."""
+    """The request timed out. A SCSI command is then aborted, and may or may not have been executed."""
 
 
 class CommandRejected(SessionError):
@@ -21,7 +21,7 @@ class CommandRejected(SessionError):
 
 
 def access_rule_hint(initiator_name: str) -> str:
-    """What to do for an initiator that an array does not let in."""
+    """Return the hint for an initiator to which the array denies access."""
     return f"it needs an access rule for {initiator_name}, from this host's address"
 
 
@@ -37,14 +37,14 @@ class LoginRefused(SessionError):
 
 
 class TargetNotTrusted(SessionError):
-    """The target did not prove itself (mutual CHAP): whoever it is, it must not get our data."""
+    """The target failed mutual CHAP authentication, so no data may be sent to it."""
 
     def __init__(self, message: str = "the target does not know the mutual CHAP secret, or has another name") -> None:
         super().__init__(message)
 
 
 class LoginRedirected(SessionError):
-    """The target is to be found at another address (RFC 7143 §11.13.5, class 1); ``address`` is ``host:port``."""
+    """The target redirected the login (RFC 7143 §11.13.5, class 1) to ``address``, which is ``host:port``."""
 
     def __init__(self, address: str) -> None:
         super().__init__(f"the target has moved to {address}")

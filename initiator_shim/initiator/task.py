@@ -1,4 +1,4 @@
-"""What an initiator session reports, and the state of one task in it."""
+"""The events of an initiator session, and the state of one SCSI task."""
 
 from dataclasses import dataclass, field
 
@@ -12,10 +12,10 @@ from storage_model.volume import Buffer
 
 @dataclass(frozen=True, slots=True)
 class ScsiOutcome:
-    """How a SCSI command ended.
+    """The result of a SCSI command.
 
-    ``status`` is SAM-5's; ``sense`` is empty unless the target sent some; ``data_in`` is what arrived. ``residual`` in
-    bytes is positive when less was moved than expected, negative when the command would have moved more.
+    ``status`` is the SAM-5 status code, ``sense`` the sense data (empty if there is none), and ``data_in`` the received
+    data. ``residual`` is in bytes: positive for an underflow, negative for an overflow.
     """
 
     status: int
@@ -33,8 +33,10 @@ class LoggedIn:
 
 @dataclass(frozen=True, slots=True)
 class Completed:
-    """The request with this ITT ended: a ScsiOutcome, a task management or logout response code, text pairs, or None
-    for a ping."""
+    """The request with this ITT completed.
+
+    ``result`` is a ScsiOutcome, a task management or logout response code, text pairs, or None for a ping.
+    """
 
     itt: int
     result: ScsiOutcome | int | list[tuple[str, str]] | None
@@ -42,7 +44,7 @@ class Completed:
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """The request with this ITT has no result."""
+    """The request with this ITT failed without a result."""
 
     itt: int
     error: SessionError
@@ -50,7 +52,7 @@ class Failed:
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """The session is over; every request that was open has its own Failed event before this one."""
+    """The session has ended. A Failed event for each pending request precedes this event."""
 
     error: SessionError
 
@@ -60,7 +62,7 @@ Event = LoggedIn | Completed | Failed | Ended
 
 @dataclass(slots=True)
 class ScsiTask:
-    """A SCSI command from its queueing to its response. ``deadline`` is in seconds of the caller's clock."""
+    """A queued or in-flight SCSI command. ``deadline`` is in seconds on the caller's clock."""
 
     itt: int
     lun: bytes
@@ -86,8 +88,11 @@ class ScsiTask:
         )
 
     def append_data_in(self, pdu: DataInPdu) -> None:
-        """Raises RemoteProtocolError when the data does not follow in order (DataPDUInOrder, DataSequenceInOrder)
-        or is more than was asked for."""
+        """Append the data of a Data-In PDU.
+
+        Raises RemoteProtocolError if it is out of order (DataPDUInOrder, DataSequenceInOrder) or exceeds the expected
+        transfer length.
+        """
         if pdu.buffer_offset != len(self.data_in):
             raise RemoteProtocolError(
                 f"Data-In at offset {pdu.buffer_offset}, expected {len(self.data_in)}", RejectReason.PROTOCOL_ERROR

@@ -1,6 +1,6 @@
-"""Our initiator over asyncio: sockets and timers around ``session``. [IO]
+"""The asyncio iSCSI initiator: sockets and timers around ``InitiatorSession``. [IO]
 
-The calls that the rest of the shim, the tests and pyscsi scripts use.
+This is the API that the shim, ``pairctl``, the pyscsi device and the tests use.
 """
 
 import asyncio
@@ -24,10 +24,10 @@ _MAX_REDIRECTS = 4
 
 
 class IscsiSession:
-    """A session with one target. Make it with :meth:`connect`; every call raises SessionError when it fails."""
+    """An iSCSI session with one target, created by :meth:`connect`. Methods raise SessionError on failure."""
 
     def __init__(self, machine: InitiatorSession) -> None:
-        """Not for users: :meth:`connect` is."""
+        """Wrap a session state machine. Internal; use :meth:`connect`."""
         self._machine = machine
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
@@ -51,10 +51,11 @@ class IscsiSession:
         digests: bool = False,
         chap: ChapCredentials | None = None,
     ) -> "IscsiSession":
-        """Logs in. Without ``target_name`` the portal is asked, and must have exactly one target (else UserError).
+        """Connect and log in, both within ``timeout`` seconds.
 
-        ``digests`` insists on CRC32C for headers and data; ``timeout`` is for connection and login together. ``chap``
-        is used where the target asks for it; with a target's secret in it, only a target that proves itself will do.
+        Without ``target_name``, discovery must return exactly one target (else UserError). ``digests`` requires CRC32C
+        header and data digests. ``chap`` is used if the target asks for CHAP; with a target secret, mutual CHAP is
+        mandatory.
         """
         if target_name is None:
             target_name = await _discover_single_target(host, port, initiator_name, timeout, chap)
@@ -68,7 +69,7 @@ class IscsiSession:
     async def _open(
         cls, host: str, port: int, parameters: SessionParameters, timeout: float, keepalive: float | None = None
     ) -> "IscsiSession":
-        """Connects, logs in, and follows redirections (RFC 7143 §11.13.5, class 1)."""
+        """Connect and log in, following login redirects (RFC 7143 §11.13.5, class 1)."""
         deadline = asyncio.get_running_loop().time() + timeout
         for _ in range(_MAX_REDIRECTS):
             session = cls(InitiatorSession(parameters, deadline, keepalive, os.urandom))
@@ -101,7 +102,7 @@ class IscsiSession:
     async def execute(
         self, lun: int, cdb: bytes, data_out: Buffer = b"", data_in_length: int = 0, timeout: float = 30.0
     ) -> ScsiOutcome:
-        """Runs one SCSI command; waits while the target's command window is shut. Cancelling aborts the task."""
+        """Execute one SCSI command, waiting for the CmdSN window if necessary. Cancellation aborts the task."""
         itt = self._machine.submit_command(lun, cdb, data_out, data_in_length, self._loop.time() + timeout)
         outcome = await self._wait_for_result(itt)
         assert isinstance(outcome, ScsiOutcome)
@@ -114,7 +115,7 @@ class IscsiSession:
         referenced_task_tag: int = RESERVED_TAG,
         timeout: float = 30.0,
     ) -> int:
-        """Answers the response code of RFC 7143 §11.6.1: 0 is 'function complete'."""
+        """Send a task management function and return its response (RFC 7143 §11.6.1); 0 is "function complete"."""
         deadline = self._loop.time() + timeout
         response = await self._wait_for_result(
             self._machine.task_management(TaskFunction(function), lun, referenced_task_tag, deadline)
@@ -123,17 +124,17 @@ class IscsiSession:
         return response
 
     async def text(self, pairs: dict[str, str], timeout: float = 10.0) -> list[tuple[str, str]]:
-        """A text exchange; keys of the answer may repeat."""
+        """Send a Text Request and return the key=value pairs of the response, in which keys may repeat."""
         answer = await self._wait_for_result(self._machine.send_text(pairs, self._loop.time() + timeout))
         assert isinstance(answer, list)
         return answer
 
     async def ping(self, timeout: float = 5.0) -> None:
-        """A NOP-Out that the target must answer."""
+        """Send a NOP-Out and wait for the target's NOP-In."""
         await self._wait_for_result(self._machine.ping(self._loop.time() + timeout))
 
     async def logout(self, timeout: float = 2.0) -> None:
-        """Closes the session in good order; returns when the connection is closed, whatever the target answers."""
+        """Log out and close the connection. Errors and timeouts are ignored."""
         try:
             await self._wait_for_result(self._machine.logout(self._loop.time() + timeout))
         except SessionError:
@@ -142,7 +143,7 @@ class IscsiSession:
             self.close()
 
     def close(self) -> None:
-        """Drops the connection without a word."""
+        """Close the connection without logging out."""
         self._dispatch(self._machine.connection_lost("the session was closed"))
 
     async def _wait_for_result(self, itt: int) -> Any:
@@ -158,7 +159,7 @@ class IscsiSession:
         finally:
             self._pending.pop(itt, None)
 
-    # --------------------------------------------------------------------------------------------- called by the wire
+    # Transport callbacks
 
     def connection_made(self, transport: asyncio.Transport) -> None:
         self._transport = transport
@@ -195,14 +196,14 @@ class IscsiSession:
     def _end(self, error: SessionError) -> None:
         if not self._logged_in.done():
             self._logged_in.set_exception(error)
-            self._logged_in.exception()  # it is also in `ended`; nobody need await this one
+            self._logged_in.exception()  # mark the exception as retrieved; `ended` reports it too
         if not self.ended.done():
             self.ended.set_result(error)
         if self._transport is not None:
             self._transport.close()
 
     def _flush(self) -> None:
-        """Writes what the machine wants to send, and sets the timer for its next deadline."""
+        """Write the state machine's pending output, and set the timer to its next deadline."""
         outgoing = self._machine.data_to_send()
         if outgoing and self._transport is not None and not self._transport.is_closing():
             self._transport.writelines(outgoing)
@@ -215,7 +216,7 @@ class IscsiSession:
 
 
 class _SessionProtocol(asyncio.Protocol):
-    """asyncio's callbacks, apart from the session's public face."""
+    """The asyncio protocol that forwards transport callbacks to an IscsiSession."""
 
     def __init__(self, session: IscsiSession) -> None:
         self._session = session
@@ -238,7 +239,7 @@ async def discover(
     timeout: float = 5.0,
     chap: ChapCredentials | None = None,
 ) -> list[tuple[str, list[str]]]:
-    """SendTargets=All: each target's name with its addresses, ``host:port,tpgt`` (RFC 7143 appendix C)."""
+    """Run SendTargets=All and return each target's name and ``host:port,tpgt`` addresses (RFC 7143 appendix C)."""
     parameters = SessionParameters(initiator_name, DEFAULT_ISID, chap=chap)
     session = await IscsiSession._open(host, port, parameters, timeout)
     try:
@@ -267,12 +268,12 @@ async def _discover_single_target(
 
 
 def describe_os_error(error: OSError) -> str:
-    """The system's own words; asyncio wraps them in its own."""
+    """Return the operating system's message for the error, without the text that asyncio adds."""
     return os.strerror(error.errno) if error.errno is not None and error.errno > 0 else str(error)
 
 
 def parse_redirection(address: str) -> Address:
-    """Where a target sends us; port 3260 when it names none (RFC 7143 §13.8). Raises RemoteProtocolError."""
+    """Parse a redirect's TargetAddress; the default port is 3260 (RFC 7143 §13.8). Raises RemoteProtocolError."""
     try:
         return split_address(address, ISCSI_PORT)
     except ValueError:

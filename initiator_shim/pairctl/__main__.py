@@ -1,4 +1,4 @@
-"""``pairctl``: pair control from a host. [IO]"""
+"""Entry point and subcommands of ``pairctl``, the pair-control command-line tool. [IO]"""
 
 import argparse
 import asyncio
@@ -72,9 +72,12 @@ def _print_error(text: str) -> None:
 
 @asynccontextmanager
 async def _open_session(url: str, flag: str, given: argparse.Namespace) -> AsyncIterator[IscsiSession]:
-    """Logged in, and out at the end. A SessionError within names the address: there may be two sessions."""
+    """Log in to the array at ``url``, and log out on exit.
+
+    A SessionError raised inside the block gets the array's address, because a command may use two sessions.
+    """
     unit = parse_unit_url(url, flag)
-    isid = b"\x80" + secrets.token_bytes(5)  # two pairctl at once are two nexuses
+    isid = b"\x80" + secrets.token_bytes(5)  # random, so that concurrent pairctl runs are distinct I_T nexuses
     host, port = unit.address.host, unit.address.port
     try:
         timeout, chap = given.timeout_seconds, load_chap_credentials(given)
@@ -86,14 +89,14 @@ async def _open_session(url: str, flag: str, given: argparse.Namespace) -> Async
         finally:
             await session.logout()
     except _ArrayFailed:
-        raise  # of another session within this one
+        raise  # from a nested session, and already has its address
     except SessionError as error:
         named = f"{host}:{port}" in str(error)
         raise _ArrayFailed(str(error) if named else f"{unit.address}: {error}") from None
 
 
 class _ArrayFailed(SessionError):
-    """A session failed, and the text names the array's address."""
+    """A session error whose message includes the array's address."""
 
 
 def _select_units(units: list[PairUnit], given: argparse.Namespace) -> list[PairUnit]:
@@ -102,7 +105,7 @@ def _select_units(units: list[PairUnit], given: argparse.Namespace) -> list[Pair
 
 
 async def _find_selected(session: IscsiSession, given: argparse.Namespace) -> list[PairUnit]:
-    """The pairs that the command line names."""
+    """Return the pairs that the command line selects."""
     return _select_units(await find_pairs(session, given.timeout_seconds), given)
 
 
@@ -112,7 +115,7 @@ async def _refresh_status(session: IscsiSession, units: list[PairUnit], given: a
 
 
 async def _fetch_problems(session: IscsiSession, units: list[PairUnit], given: argparse.Namespace) -> tuple[str, ...]:
-    """Why one of the pairs is not in touch with its other half, or with the witness, as far as the array tells."""
+    """Return the array's problem list if any of the pairs is disconnected or has an arbiter, else an empty tuple."""
     for unit in units:
         if StatusFlag.LINK_UP not in unit.status.flags or unit.status.arbiter:
             with suppress(PairRefused):
@@ -122,9 +125,6 @@ async def _fetch_problems(session: IscsiSession, units: list[PairUnit], given: a
 
 def _has_selection(given: argparse.Namespace) -> bool:
     return (given.name, given.group, given.pair) != (None, None, None)
-
-
-# ---------------------------------------------------------------------------------------------------------- what shows
 
 
 async def _add_peer_status(units: list[PairUnit], given: argparse.Namespace) -> list[PairUnit]:
@@ -174,7 +174,7 @@ async def _cmd_curchk(session: IscsiSession, given: argparse.Namespace) -> int:
 
 
 async def _cmd_array(session: IscsiSession, given: argparse.Namespace) -> int:
-    """With --follow, on a terminal, drawn anew in its place."""
+    """Print the array report. With --follow, repeat it until interrupted; on a terminal, redraw it in place."""
     lun = min(await report_luns(session, given.timeout_seconds), default=0)
     report, drawn = await report_array(session, lun, given.timeout_seconds), 0
     lines = format_array_report(report)
@@ -195,7 +195,7 @@ async def _cmd_array(session: IscsiSession, given: argparse.Namespace) -> int:
 
 
 async def _cmd_watch(session: IscsiSession, given: argparse.Namespace) -> int:
-    """On a terminal the lines are drawn anew in their place; elsewhere a line is printed when it has changed."""
+    """Show copy and verify progress: redrawn in place on a terminal, otherwise one line for each change."""
     all_units = await find_pairs(session, given.timeout_seconds)
     units = _select_units(all_units, given) if _has_selection(given) else all_units
     progress, drawn, shown = CopyProgress(), 0, list[str]()
@@ -215,9 +215,6 @@ async def _cmd_watch(session: IscsiSession, given: argparse.Namespace) -> int:
             return OK
         await asyncio.sleep(max(_MIN_INTERVAL_SECONDS, given.interval))
         units = await _refresh_status(session, units, given)
-
-
-# ----------------------------------------------------------------------------------------------------- what waits, acts
 
 
 async def _cmd_wait(session: IscsiSession, given: argparse.Namespace) -> int:
@@ -288,7 +285,7 @@ async def _cmd_rate(session: IscsiSession, given: argparse.Namespace) -> int:
 
 
 def _encode_faults(given: argparse.Namespace) -> bytes:
-    """The parameter list of SET FAULTS; raises UserError."""
+    """Return the parameter list of SET FAULTS. Raises UserError for an invalid fault."""
     words = [] if given.faults == ["none"] else given.faults
     return "".join(f"{parse_fault(each, 'FAULT')}\n" for each in words).encode()
 
@@ -350,7 +347,7 @@ def _parse_owner(text: str | None) -> ITNexus | None:
 
 
 def _confirm_forced_takeover(given: argparse.Namespace) -> None:
-    """Before anybody is asked: the operator says the name once more. Raises UserError."""
+    """Require the operator to repeat the pair or group name. Raises UserError if it does not match."""
     name = selected_name(given)
     said = given.yes_i_know
     if said is None:
@@ -365,8 +362,6 @@ def _confirm_forced_takeover(given: argparse.Namespace) -> None:
     if said != name:
         raise UserError(f"takeover --force is not confirmed: {said!r} is not {name}; nothing was changed")
 
-
-# ------------------------------------------------------------------------------------------------------------ the whole
 
 _COMMANDS = {
     "display": _cmd_display,
@@ -385,7 +380,7 @@ _COMMANDS = {
 
 
 def _validate_arguments(given: argparse.Namespace) -> None:
-    """What is wrong with the words alone is told before anybody is asked."""
+    """Validate the arguments, and confirm a forced takeover, before connecting to the array. Raises UserError."""
     if given.verb in ("array", "activate"):
         return
     if given.verb == "fault":
@@ -414,13 +409,13 @@ def _validate_arguments(given: argparse.Namespace) -> None:
 async def _run(given: argparse.Namespace) -> int:
     url, flag = given.array, "--array"
     if given.verb == "resync" and given.swapp:
-        url, flag = given.peer, "--peer"  # Figure 4: a swap resync ends normally at the S-VOL only
+        url, flag = given.peer, "--peer"  # Figure 4: a swap resync succeeds only at the S-VOL
     async with _open_session(url, flag, given) as session:
         return await _COMMANDS.get(given.verb, _cmd_change_pair)(session, given)
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """The ``pairctl`` command, which may also be called by the name of a verb."""
+    """Run ``pairctl`` and return its exit status. The program name may be a verb's alias, such as ``pairsplit``."""
     program = "pairctl" if arguments is not None else sys.argv[0]
     given = parse_arguments(sys.argv[1:] if arguments is None else arguments, program)
     try:
@@ -429,8 +424,8 @@ def main(arguments: list[str] | None = None) -> int:
     except PairvolError as error:
         _print_error(str(error))
         return EX_ENORMT if given.verb in STATUS_CODE_VERBS else USER_ERROR
-    except BrokenPipeError:  # whoever read our output has seen enough
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # else the flush at exit complains
+    except BrokenPipeError:  # the reader closed the pipe, as `head` does
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # otherwise the flush at exit fails too
         return OK
     except KeyboardInterrupt:
         return INTERRUPTED

@@ -1,4 +1,4 @@
-"""``pairctl``'s command line. [IO]"""
+"""Command-line parser and help texts of ``pairctl``. [IO]"""
 
 import argparse
 import math
@@ -34,7 +34,7 @@ ALIASES = {
     "array": (),
     "activate": (),
 }
-"""What else each verb is called, also as the name of the program (a symbolic link to pairctl)."""
+"""Aliases of each verb. An alias also works as the program name (a symbolic link to pairctl)."""
 
 EPILOG = """\
 NAME is a pair or a group; what is asked of a group is one decision: none of its pairs is changed if one of them is not
@@ -121,7 +121,7 @@ FAULT is KIND[,on=read|write|flush][,lba=N][,blocks=N][,sense=KEY/ASC/ASCQ][,tim
 
 
 def build_pair_command(given: argparse.Namespace) -> PairControlOut:
-    """The PAIR CONTROL OUT that a verb's arguments stand for."""
+    """Return the PAIR CONTROL OUT command for a parsed create, split, resync or delete."""
     options = PairOption.NONE
     match given.verb:
         case "create":
@@ -142,7 +142,7 @@ def build_pair_command(given: argparse.Namespace) -> PairControlOut:
 
 
 class _Parser(argparse.ArgumentParser):
-    """Ends with ``failure_status`` on wrong arguments: 2 is an answer of some verbs."""
+    """An argument parser that exits with ``failure_status`` on usage errors, because some verbs use 2 as a result."""
 
     failure_status = USER_ERROR
 
@@ -151,9 +151,9 @@ class _Parser(argparse.ArgumentParser):
 
 
 def parse_arguments(arguments: list[str], program: str = "pairctl") -> argparse.Namespace:
-    """Parse the words of ``program``, whose name may be a verb's.
+    """Parse the command line. If ``program`` is named like a verb's alias, that verb is implied.
 
-    Raises SystemExit, and UserError for what only we know.
+    Raises SystemExit on a usage error, --help or --version.
     """
     name = PurePath(program).name
     if any(name in names for names in ALIASES.values()):
@@ -164,14 +164,20 @@ def parse_arguments(arguments: list[str], program: str = "pairctl") -> argparse.
 
 
 def _default_array_url(arguments: list[str]) -> str:
-    """CCI's instance numbers stand for arrays: here in the environment, as there in /etc/horcm0.conf."""
+    """Return the default for --array: $PAIRCTL_ARRAY_<instance>, else $PAIRCTL_ARRAY, else the local array.
+
+    The CCI instance number comes from -I or $HORCMINST. In CCI it selects a file such as /etc/horcm0.conf.
+    """
     instance = parse_instance(arguments) or os.environ.get("HORCMINST", "")
     default = os.environ.get("PAIRCTL_ARRAY", _DEFAULT_ARRAY_URL)
     return os.environ.get(f"PAIRCTL_ARRAY_{instance}", default)
 
 
 def selected_name(given: argparse.Namespace) -> str:
-    """What the pairs are called on the command line. Raises UserError unless it is said exactly once."""
+    """Return the selected pair or group name, for messages.
+
+    Raises UserError unless there is exactly one of NAME, -g and -d, or -g together with -d.
+    """
     names = [name for name in (given.name, given.group, given.pair) if name is not None]
     if len(names) == 2 and given.name is None:
         return f"{given.group} -d {given.pair}"
@@ -215,7 +221,7 @@ def argument_parser(
     _add_watch(_add_verb(verbs, "watch", "show how far the pairs are with copying, until none copies"))
     parser.failure_status = failure_status
     for verb in set(verbs.choices.values()):
-        # Only what is given there: a default would undo what was given before the verb.
+        # No defaults here: they would override options given before the verb.
         _add_session_options(verb, argparse.SUPPRESS, argparse.SUPPRESS)
         add_chap_arguments(verb, argparse.SUPPRESS)
         verb.failure_status = failure_status
@@ -226,7 +232,7 @@ Subparsers: TypeAlias = "argparse._SubParsersAction[_Parser]"
 
 
 def _add_state_change_verbs(verbs: Subparsers) -> None:
-    """create, split, resync and delete."""
+    """Add the verbs create, split, resync and delete."""
     create = _add_verb(verbs, "create", "make a pair: SMPL to COPY (paircreate)")
     place = create.add_mutually_exclusive_group()
     place.add_argument("-vl", dest="remote_p_vol", action="store_false", help="this array's volume becomes the P-VOL")
@@ -258,7 +264,7 @@ def _add_state_change_verbs(verbs: Subparsers) -> None:
 
 
 def _add_array_verbs(verbs: Subparsers) -> None:
-    """fault, array and activate."""
+    """Add the verbs fault, array and activate."""
     fault = verbs.add_parser(
         "fault",
         help="errors on demand, of an array that was started with --allow-faults",
@@ -300,7 +306,7 @@ def _add_takeover(takeover: argparse.ArgumentParser) -> None:
 
 
 def _add_verify_and_rate(verbs: Subparsers) -> None:
-    """verify and rate."""
+    """Add the verbs verify and rate."""
     verify = _add_verb(
         verbs, "verify", "compare both copies while hosts write; at the P-VOL's array, in PAIR", _VERIFY_EPILOG
     )
@@ -323,7 +329,7 @@ def _add_watch(watch: argparse.ArgumentParser) -> None:
 
 
 def _parse_seconds(text: str) -> float:
-    """An argument's type: a span of time. NaN is neither over nor to come; nobody means infinity."""
+    """Parse a duration in seconds for argparse, rejecting negative values, NaN and infinity."""
     try:
         seconds = float(text)
     except ValueError:
@@ -334,7 +340,7 @@ def _parse_seconds(text: str) -> float:
 
 
 def _add_session_options(parser: argparse.ArgumentParser, array: str, timeout_seconds: float | str) -> None:
-    """The options about the session, with these defaults."""
+    """Add --array and --timeout-seconds with the given defaults."""
     default = "" if array == argparse.SUPPRESS else " (default %(default)s)"
     parser.add_argument(
         "-a",

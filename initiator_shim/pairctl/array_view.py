@@ -1,4 +1,4 @@
-"""What ``pairctl array`` shows: the array, its volumes and the hosts that are logged in."""
+"""Output of ``pairctl array``: the array, its volumes and its host sessions."""
 
 from collections.abc import Sequence
 
@@ -10,7 +10,10 @@ _SESSION_COLUMNS = "HOST", "FROM", "PORTAL GROUP", "FOR"
 
 
 def format_array_report(report: ArrayReport, before: ArrayReport | None = None) -> list[str]:
-    """With an earlier report: how much is read and written a second; else since somebody first asked."""
+    """Return the report as lines of text.
+
+    With an earlier report in ``before``, I/O is shown as rates; otherwise as totals since the array's first report.
+    """
     up = _format_duration(report.now - report.since)
     earlier = {} if before is None else {unit.lun: unit for unit in before.units}
     seconds = 0.0 if before is None else report.now - before.now

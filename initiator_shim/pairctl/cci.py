@@ -1,6 +1,6 @@
-"""What operators of real arrays type and read: the options of CCI that are not ours, its columns, its word on an S-VOL.
+"""Compatibility with Hitachi's Command Control Interface (CCI): its options, ``pairdisplay -CLI`` and ``paircurchk``.
 
-HP's and Hitachi's manuals of the command control interface describe them under the names of the commands.
+The source is the CCI command reference from Hitachi and HP.
 """
 
 import re
@@ -17,15 +17,15 @@ _COPY_PACE_VALUE = re.compile(r"1[0-5]|[1-9]")
 
 
 def parse_instance(arguments: Sequence[str]) -> str | None:
-    """The number behind ``-IH0``, ``-ITC0`` or ``-I0``: of CCI's daemon, which knows an array. None: there is none."""
+    """Return the CCI instance number in the last ``-IH0``, ``-ITC0`` or ``-I0`` option, or None without one."""
     found = [match[1] for match in map(_INSTANCE_OPTION.fullmatch, arguments) if match is not None]
     return found[-1] if found else None
 
 
 def translate_cci_options(arguments: Sequence[str], verb: str) -> list[str]:
-    """The same words for our own parser.
+    """Rewrite CCI-only options for argparse: drop instance options, and turn ``-fcx`` into ``--columns=cx``.
 
-    ``-c 15``, CCI's pace of a copy, is left out: ours is a rate, which the configuration and ``pairctl rate`` set.
+    CCI's copy pace (``-c 15``) is dropped too. pairvol throttles by rate, set with ``copy_rate`` or ``pairctl rate``.
     """
     words = [word for word in arguments if not _INSTANCE_OPTION.fullmatch(word)]
     if verb == "display":
@@ -42,9 +42,9 @@ _PERCENT_COLUMN = _COLUMNS.index("%")
 
 
 def format_cli_table(units: Sequence[PairUnit], options: str, *, local: bool) -> str:
-    """``pairdisplay -CLI``: a line for each half, columns between spaces.
+    """Return the table of ``pairdisplay -CLI``: one line for each replica, with space-separated columns.
 
-    ``options`` c: the percentage, too; x: LDEVs in hexadecimal.
+    ``c`` in ``options`` adds the percentage column, and ``x`` prints LDEVs in hexadecimal. ``local`` omits the peer.
     """
     form = "{:x}" if "x" in options else "{}"
     rows = [_COLUMNS]
@@ -73,7 +73,7 @@ def _row(status: PairStatus, side: str, lun: int, form: str) -> list[str]:
 
 
 def _implied_peer_row(own: PairStatus, lun: int, form: str) -> list[str]:
-    """The other half as this array sees it, which knows nothing of it without a link."""
+    """Return the peer replica's row, inferred from the local status. Unknown fields are dashes if the link is down."""
     role = {PairRole.P_VOL: PairRole.S_VOL, PairRole.S_VOL: PairRole.P_VOL}.get(own.role, PairRole.SMPL)
     known = StatusFlag.LINK_UP in own.flags
     ldev = form.format(own.peer_ldev) if known else "-"
@@ -84,9 +84,10 @@ def _implied_peer_row(own: PairStatus, lun: int, form: str) -> list[str]:
 
 
 def check_currency(status: PairStatus) -> tuple[int, str]:
-    """``paircurchk``: whether this half, an S-VOL, has what the P-VOL has. The exit status, and the manual's word.
+    """Check whether this replica is an S-VOL with all of the P-VOL's data, as ``paircurchk`` does.
 
-    CCI cannot tell for an S-VOL in PAIR with fence level never; our arrays know of each write that was not mirrored.
+    Returns the exit status and CCI's verdict. CCI cannot decide this for an S-VOL in PAIR with fence level never;
+    pairvol can, because it tracks every write that was not replicated.
     """
     if status.role is not PairRole.S_VOL:
         return EX_VOLCUR, "to be confirmed: it is no S-VOL"

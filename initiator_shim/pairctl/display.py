@@ -1,6 +1,6 @@
-"""What ``pairctl`` shows, apart from printing it: pairdisplay lines, JSON, error numbers.
+"""Pair selection and output formatting for ``pairctl``: the status table, its remarks, and JSON.
 
-The table has the form that operators of real arrays know from CCI's ``pairdisplay``.
+The table has the layout of CCI's ``pairdisplay``.
 """
 
 from collections.abc import Sequence
@@ -19,7 +19,7 @@ STATES = {state.name: state for state in PairState} | {"SSUS": PairState.PSUS}
 
 @dataclass(frozen=True, slots=True)
 class PairUnit:
-    """A pair as found behind a LUN. ``peer`` is the other array's own report of it, when it was asked."""
+    """A LUN and the status of its pair. ``peer`` is the peer's own status report, if it was queried (--peer)."""
 
     lun: int
     status: PairStatus
@@ -27,7 +27,7 @@ class PairUnit:
 
 
 def select_by_name(units: Sequence[PairUnit], name: str) -> list[PairUnit]:
-    """The pair of this name, or the pairs of the group. Raises UserError when there is neither."""
+    """Return the pair called ``name``, or else the pairs of that group. Raises UserError if neither exists."""
     chosen = [unit for unit in units if unit.status.pair_name == name]
     chosen = chosen or [unit for unit in units if unit.status.group_name == name]
     if not chosen:
@@ -37,7 +37,7 @@ def select_by_name(units: Sequence[PairUnit], name: str) -> list[PairUnit]:
 
 
 def select_group(units: Sequence[PairUnit], group: str | None, pair: str | None) -> list[PairUnit]:
-    """The pairs of the group, or this pair of it, or just this pair. Raises UserError when there is none."""
+    """Return the pairs that match ``group`` and ``pair`` (None matches any). Raises UserError if none does."""
     chosen = [
         unit for unit in units if group in (None, unit.status.group_name) and pair in (None, unit.status.pair_name)
     ]
@@ -55,13 +55,10 @@ def parse_state(text: str) -> PairState:
     return state
 
 
-# ---------------------------------------------------------------------------------------------------------- the table
-
-
 def format_pair_table(units: Sequence[PairUnit]) -> str:
-    """Two lines for each pair: (L) as the array reports it, (R) from the other array, or implied when not asked.
+    """Return the table, with two lines for each pair: (L) for the local replica and (R) for the peer's.
 
-    Without a link nothing is implied about the other half's LDEV and state, which then are dashes.
+    Unless the peer was queried, the (R) line is inferred; its LDEV and state are dashes while the link is down.
     """
     rows = [line for unit in units for line in (_local_line(unit), _remote_line(unit))]
     if not rows:
@@ -104,7 +101,7 @@ def _remote_line(unit: PairUnit) -> tuple[str, ...]:
 
 
 def _is_peer_connected(status: PairStatus) -> bool:
-    """True if the array is in touch with the other half: an array that is not reports an LDEV of 0."""
+    """Return True if the replica is connected to its peer. If it is not, the reported peer LDEV (0) is meaningless."""
     return bool(status.flags & StatusFlag.LINK_UP)
 
 
@@ -125,7 +122,7 @@ def _line(status: PairStatus, side: str, lun: int) -> tuple[str, ...]:
 
 
 def _trailing_columns(status: PairStatus, is_s_vol: bool, partner_ldev: str) -> tuple[str, str, str, str]:
-    """Fence, percentage, the partner's LDEV, and W for an S-VOL that takes writes."""
+    """Return the last four columns: fence level, percentage, the other replica's LDEV, and W for a writable S-VOL."""
     paired = status.role is not PairRole.SMPL
     writable = is_s_vol and bool(status.flags & StatusFlag.S_VOL_WRITABLE)
     return (
@@ -141,23 +138,23 @@ def _port_column(lun: int) -> str:
 
 
 def state_label(role: PairRole, state: PairState) -> str:
-    """The S-VOL of a suspended pair shows SSUS."""
+    """Return the state as CCI displays it: SSUS for an S-VOL in PSUS, and dashes for SMPL."""
     if role is PairRole.SMPL:
         return "----"
     return "SSUS" if role is PairRole.S_VOL and state is PairState.PSUS else state.name
 
 
 def format_role_and_state(status: PairStatus) -> str:
-    """As a change answers it."""
+    """Return the role and state that pairctl prints after a state change, such as "P-VOL COPY"."""
     if status.role is PairRole.SMPL:
         return "not paired"
     return f"{status.role.label} {state_label(status.role, status.state)}"
 
 
 def format_remarks(shown: Sequence[PairUnit], all_units: Sequence[PairUnit], *, peer_asked: bool) -> str:
-    """What the table of ``shown`` cannot say: which halves are out of reach, and that (R) lines are implied.
+    """Return the remarks below the table: the problems of each pair in ``shown``, and whether (R) lines are inferred.
 
-    ``all_units`` are the array's pairs, of which another one may prove that the link itself is up.
+    ``all_units`` holds all of the array's pairs. If any of them is connected, the link itself is known to be up.
     """
     in_touch = {unit.status.peer_serial for unit in all_units if _is_peer_connected(unit.status)}
     lines = []
@@ -187,7 +184,7 @@ def _disconnected_remark(unit: PairUnit, link_up: bool) -> str:
 
 
 def _stale_lun_remark(replica: PairStatus) -> str:
-    """They used the volume before the pair was created, or deleted."""
+    """Return the remark about sessions whose LUN mapping predates the creation or deletion of the pair."""
     count = replica.stale_lun_sessions
     who = "1 host session knows" if count == 1 else f"{count} host sessions know"
     return (
@@ -197,9 +194,9 @@ def _stale_lun_remark(replica: PairStatus) -> str:
 
 
 def _standalone_remarks(status: PairStatus, peer: PairStatus | None) -> list[str]:
-    """What it left behind that one array went on alone, until a resync names the good side.
+    """Return the remarks about a superseded replica or a split brain, which last until a resync names the source.
 
-    Of two forced takeovers, one at each array, neither half is outdated, and no resync joins them.
+    If both arrays did a forced takeover, neither replica is superseded, and no resync can rejoin them.
     """
     flags, name = status.flags, status.pair_name
     lines = []
@@ -219,7 +216,11 @@ _CAN_RESYNC_FLAGS = StatusFlag.LINK_UP | StatusFlag.SUPERSEDED
 
 
 def _split_brain_hint(status: PairStatus, joins: bool) -> str:
-    """Not connected, this array cannot tell whether the other one was changed by force as well."""
+    """Return the recovery steps for a split brain.
+
+    ``joins`` is True if a resync is known to work. Otherwise the peer may have been changed by force too, which a
+    disconnected array cannot detect, so both procedures are given.
+    """
     if joins:
         return "resync --good p or --good s"
     return (
@@ -236,7 +237,7 @@ _ARBITER_DESCRIPTIONS = {
 
 
 def format_owners(units: Sequence[PairUnit]) -> str:
-    """One line for each quorum pair: its epoch, and who owns it where; and one for what hosts at both arrays write."""
+    """Return one line with the epoch and owner of each quorum pair, and one with the arbiter of each stretched pair."""
     lines = []
     for unit in units:
         status = unit.status
@@ -254,9 +255,9 @@ def format_owners(units: Sequence[PairUnit]) -> str:
 
 
 def as_json(unit: PairUnit) -> dict[str, object]:
-    """One pair as ``--json`` gives it; ``peer`` is the other array's report, or null.
+    """Return one pair as the object that ``--json`` prints. ``peer`` is the peer's own report, or null.
 
-    ``peer_ldev`` is null while the array is not in touch with the other half.
+    ``peer_ldev`` is null while the replica is disconnected from its peer.
     """
     return {
         "lun": unit.lun,
@@ -266,8 +267,10 @@ def as_json(unit: PairUnit) -> dict[str, object]:
 
 
 def is_in_target_state(command: PairControlOut, status: PairStatus) -> bool:
-    """Whether the pair is already where the verb leads. Such a pair of a group is left out, but never of CREATE: it may
-    have its P-VOL at the other array, or other data."""
+    """Return True if the pair is already in the command's target state, so that a group command can skip it.
+
+    Always False for CREATE, because an existing pair may have its P-VOL on the other side, or different data.
+    """
     match command.service_action:
         case PairOut.RESYNC | PairOut.SWAP_RESYNC:
             return status.state in (PairState.COPY, PairState.PAIR)

@@ -1,7 +1,7 @@
-"""``pairctl``'s exit statuses: CCI's, wherever CCI has one.
+"""Exit statuses of ``pairctl``, identical to CCI's wherever CCI defines one.
 
-Three verbs answer by their exit status (``volchk``, ``evtwait``, ``takeover``), so that small numbers mean something
-there; whatever goes wrong with them ends with a number above 220, never with the 2 of the other verbs.
+``volchk``, ``curchk``, ``evtwait`` and ``takeover`` report their result in the exit status, where small numbers have a
+meaning. Their errors therefore use numbers above 220, never the 2 of the other verbs.
 """
 
 from collections.abc import Sequence
@@ -11,26 +11,26 @@ from storage_model.protocol.pair_status import PairStatus
 
 OK, USER_ERROR, WAIT_TIMED_OUT, INTERRUPTED = 0, 2, 3, 130
 
-# CCI's names, from the manual of its commands.
+# Names from the CCI command reference.
 EX_CMDRJE = 221
 """The array rejects the command."""
 EX_VOLCRE = 223
-"""Takeover: both volumes have data of their own."""
+"""takeover: both replicas have writes that the other lacks."""
 EX_VOLCUR = 225
-"""Takeover: the S-VOL's data is not current, or nobody can tell."""
+"""The S-VOL's data is not current, or cannot be shown to be."""
 EX_INVSTP = 228
-"""The pair is not in a state for this."""
+"""The pair's state does not allow the command."""
 EX_EWSTOT = 233
-"""evtwait: time is up."""
+"""evtwait: the timeout expired."""
 EX_EWSUSE = 234
-"""evtwait: a pair was suspended by an error meanwhile."""
+"""evtwait: a pair is suspended by an error (PSUE)."""
 EX_ENQVOL = 236
 """The volumes of a group are not all P-VOL, all S-VOL or all SMPL."""
 EX_ENORMT = 242
-"""Nobody to ask: wrong arguments, no such pair, or the array cannot be reached."""
+"""Invalid arguments, no such pair, or the array is unreachable."""
 
 STATUS_CODE_VERBS = frozenset({"volchk", "curchk", "evtwait", "takeover"})
-"""The verbs whose exit status is the answer."""
+"""The verbs that report their result in the exit status."""
 
 _REJECTED = frozenset(
     {
@@ -47,12 +47,12 @@ _REJECTED = frozenset(
 
 
 def refusal_exit_code(refusal: Refusal | None) -> int:
-    """EX_CMDRJE or EX_INVSTP."""
+    """Return the exit status for a refusal: EX_INVSTP if the pair's state caused it, otherwise EX_CMDRJE."""
     return EX_CMDRJE if refusal is None or refusal in _REJECTED else EX_INVSTP
 
 
 def exit_code_text(number: int) -> str:
-    """What CCI calls the number."""
+    """Return CCI's description of an error exit status."""
     return {EX_INVSTP: "invalid state", EX_VOLCRE: "volume currency error", EX_VOLCUR: "volume currency error"}.get(
         number, "command rejected"
     )
@@ -63,9 +63,10 @@ _PDUB = 6
 
 
 def volchk_exit_code(statuses: Sequence[PairStatus], *, with_state: bool) -> int:
-    """1 SMPL, 2 P-VOL, 3 S-VOL; ``with_state`` 11, 22-26 and 32-36: COPY, PAIR, PSUS, PSUE, PDUB.
+    """Return the exit status of ``pairvolchk``: 1 for SMPL, 2 for P-VOL, 3 for S-VOL, EX_ENQVOL for mixed roles.
 
-    PDUB is a group whose pairs are in different states. A group of different roles is EX_ENQVOL.
+    With ``with_state`` it is 11 for SMPL, 22-26 for a P-VOL and 32-36 for an S-VOL, in the order COPY, PAIR, PSUS,
+    PSUE, PDUB. PDUB is a group whose pairs are in different states.
     """
     roles = {status.role for status in statuses}
     if len(roles) != 1:

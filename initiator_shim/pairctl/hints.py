@@ -1,4 +1,4 @@
-"""What an operator does next: the command behind each refusal, and behind what ``pairctl status`` shows of a half."""
+"""Recovery hints: the next command to suggest after a rejected request or for a replica in an error state."""
 
 from datetime import datetime
 
@@ -42,7 +42,7 @@ _SIDE_LABELS = {"p": "P-VOL", "s": "S-VOL"}
 
 
 def resync_hint(status: PairStatus) -> str:
-    """The resync that the array accepts, for a pair whose halves are not both good."""
+    """Return the resync command to suggest for a suspended pair that needs an explicit resync source."""
     good, refused = good_side(status), sides_needing_force(status)
     if good:
         return f"resync --good {good}"
@@ -55,7 +55,7 @@ def resync_hint(status: PairStatus) -> str:
 
 
 def refusal_hint(verb: str, refusal: Refusal | None, status: PairStatus | None = None) -> str:
-    """How to do what a refusal asks for, to be put behind its words. ``status`` is the pair's from before."""
+    """Return the hint to append to a refusal's message, or "". ``status`` is the pair's status before the command."""
     if refusal is None:
         return ""
     refused = set() if status is None else sides_needing_force(status)
@@ -75,19 +75,22 @@ def refusal_hint(verb: str, refusal: Refusal | None, status: PairStatus | None =
 
 
 def _link_down_hint(status: PairStatus) -> str:
-    """A good side can be named only while both arrays are there to hear it."""
+    """Return the remark that the resync must wait for the link, because both arrays must agree on its source."""
     return f", once array {status.peer_serial} can be reached: the link to it is down"
 
 
 def format_suspended_since(status: PairStatus) -> str:
-    """When a fault stopped the mirror, by the clock there and in the time zone here; "" if nobody knows."""
+    """Return " since TIME" for the failure that suspended the pair, or "" if the time is unknown.
+
+    The time comes from the array's clock and is shown in the local time zone.
+    """
     if not status.suspended_at:
         return ""
     return f" since {datetime.fromtimestamp(status.suspended_at).isoformat(' ')}"
 
 
 def recovery_hints(status: PairStatus) -> list[str]:
-    """What keeps a suspended pair from serving or mirroring, and the command that mends it: the same in every line."""
+    """Return one line for each problem of a suspended pair, with the recovery command (the same in every line)."""
     name, flags, order = status.pair_name, status.flags, resync_hint(status)
     own, other = ("p", "s") if status.role is PairRole.P_VOL else ("s", "p")
     lines = [

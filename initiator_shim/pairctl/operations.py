@@ -1,4 +1,4 @@
-"""What ``pairctl`` does at an array for the pairs it was given: find them, order, take over. [C]"""
+"""The operations of ``pairctl`` on an array: list its pairs, change their state, and take them over. [C]"""
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -29,18 +29,18 @@ _VERBS = {
     PairOut.SWAP_RESYNC: (PairVerb.SWAP_RESYNC, PairVerb.SWAP_RECOVER),
     PairOut.DELETE: (PairVerb.DELETE, PairVerb.DELETE),
 }
-"""By service action: the transition asked for without, and with, a good side named."""
+"""The state transition of each service action: (without a resync source, with one)."""
 
 _DELETED_ON_BOTH = "by both arrays"
 _DELETED_LOCALLY = "by this array alone, as the pair is not connected; the other one follows when it hears of it"
 _NONE_CHANGED = "no pair of the group was changed"
 
 Reporter = Callable[[str], None]
-"""Takes a sentence for the operator."""
+"""A callback that prints one message for the operator."""
 
 
 async def find_pairs(port: CommandExecutor, timeout: float) -> list[PairUnit]:
-    """Every LUN that has a pair configured, whatever its state."""
+    """Return every LUN that has a pair configured, in any state including SMPL."""
     units: list[PairUnit] = []
     for lun in await report_luns(port, timeout):
         try:
@@ -48,7 +48,7 @@ async def find_pairs(port: CommandExecutor, timeout: float) -> list[PairUnit]:
         except PairRefused as refused:
             if refused.sense is None:
                 raise
-            continue  # not a volume, or one that no pair is configured for
+            continue  # not a volume, or a volume without a configured pair
         if status.flags & StatusFlag.CONFIGURED:
             units.append(PairUnit(lun, status))
     return units
@@ -57,14 +57,15 @@ async def find_pairs(port: CommandExecutor, timeout: float) -> list[PairUnit]:
 async def change_pairs(
     port: CommandExecutor, units: Sequence[PairUnit], command: PairControlOut, verb: str, timeout: float, tell: Reporter
 ) -> int:
-    """Give ``command`` to the pair, or as one command to a group, if all its pairs are in a state for it.
+    """Send ``command`` to one pair, or atomically to a group, and return the exit status.
 
-    The exit status.
+    Pairs of a group that are already in the target state are skipped. If the state of any other pair does not allow
+    the command, no pair is changed.
     """
     group = _common_group_name(units)
     units = [
         unit for unit in units if not is_in_target_state(command, unit.status)
-    ] or units  # a group that is partly there
+    ] or units  # if all are in the target state, let the command be rejected
     for unit in units if group else ():
         refusal = _predict_refusal(command, unit.status)
         if refusal is not None:
@@ -84,7 +85,7 @@ async def change_pairs(
 
 
 def _needs_separate_deletes(command: PairControlOut, units: Sequence[PairUnit]) -> bool:
-    """True for a deletion by force of pairs of which the other array can be asked for some: no vote has all."""
+    """Return True for a forced delete of both connected and disconnected pairs, which no single vote can cover."""
     forced = command.service_action is PairOut.DELETE and PairOption.FORCE in command.options
     return forced and len({_is_connected(unit) for unit in units}) > 1
 
@@ -96,7 +97,7 @@ def _is_connected(unit: PairUnit) -> bool:
 async def _delete_one_by_one(
     port: CommandExecutor, units: Sequence[PairUnit], command: PairControlOut, verb: str, timeout: float, tell: Reporter
 ) -> int:
-    """Each as it would be alone; what was done is told of each. The first exit status that is not 0."""
+    """Delete each pair separately and report each result. Returns the first nonzero exit status, or 0."""
     first = OK
     for unit in units:
         name = unit.status.pair_name
@@ -113,7 +114,7 @@ async def _delete_one_by_one(
 
 
 def _common_group_name(units: Sequence[PairUnit]) -> str:
-    """The group that the pairs are; "" if there is but one of them."""
+    """Return the name of the group that all the pairs belong to; "" for a single pair or mixed groups."""
     names = {unit.status.group_name for unit in units}
     return names.pop() if len(units) > 1 and len(names) == 1 else ""
 
@@ -137,9 +138,6 @@ def _report_refusal(
     return number
 
 
-# ------------------------------------------------------------------------------------------------------------ takeover
-
-
 async def take_over(
     port: CommandExecutor,
     units: Sequence[PairUnit],
@@ -150,7 +148,10 @@ async def take_over(
     incomplete: bool = False,
     owner: ITNexus | None = None,
 ) -> dict[str, int]:
-    """The exit status for each pair, by its name; when one of them cannot be taken over, none is."""
+    """Make the local replicas the P-VOLs, and return the exit status of each pair by name.
+
+    All takeovers are planned first. If one is impossible, no pair is changed and only that pair is in the result.
+    """
     plans: list[tuple[PairUnit, TakeoverPlan]] = []
     for unit in units:
         try:
@@ -180,7 +181,7 @@ async def _take_over_pair(
     incomplete: bool,
     owner: ITNexus | None,
 ) -> int:
-    """0, or the exit status of what was refused."""
+    """Execute the takeover plan of one pair. Returns 0 on success, otherwise the exit status."""
     if plan.method is TakeoverMethod.NONE:
         return 0
     if plan.method is TakeoverMethod.FORCE:
@@ -208,12 +209,15 @@ async def _take_over_group(
     incomplete: bool,
     owner: ITNexus | None,
 ) -> dict[str, int]:
-    """All that are not here yet, or none of them: one decision, out of PSUS or PAIR, or by force."""
+    """Take over a group atomically, by one swap resync (from PSUS or PAIR) or one forced takeover.
+
+    Pairs that need no takeover are skipped. Returns the exit status of each pair by name.
+    """
     moving = [(unit, plan) for unit, plan in plans if plan.method is not TakeoverMethod.NONE]
     number = 0
     if moving:
         forced = any(plan.method is TakeoverMethod.FORCE for _, plan in moving)
-        # The owner is that of the quorum volume, so that it is to be the one addressed.
+        # A claim applies to the addressed pair, so address the quorum pair if there is one.
         quorum = [unit for unit, _ in moving if unit.status.flags & StatusFlag.QUORUM]
         options = PairOption.GROUP | (PairOption.FORCE if incomplete else PairOption.NONE)
         command = PairControlOut(PairOut.TAKEOVER if forced else PairOut.SWAP_RESYNC, options)
@@ -245,9 +249,9 @@ async def _send_takeover_step(
     after_split: bool = False,
     name: str = "",
 ) -> int:
-    """One command, on condition that the pair is as it was read. 0, or the exit status of its refusal."""
+    """Send one command, conditional on the epoch read earlier. Returns 0, or the exit status of the refusal."""
     claim = b"" if owner is None else encode_claim(owner)
-    epoch = unit.status.epoch + int(after_split)  # our own split was the one change since
+    epoch = unit.status.epoch + int(after_split)  # the preceding split advanced the epoch by one
     conditional = PairControlOut(command.service_action, command.options, None, epoch, len(claim))
     try:
         await send_pair_control(port, unit.lun, conditional, claim, timeout)

@@ -1,6 +1,6 @@
-"""What ``pairctl watch`` shows: one line for each pair, with how far its copy is and how fast it goes.
+"""Output of ``pairctl watch``: the progress and speed of each pair's copy or verify.
 
-The array that drives a copy tells the speed; of another one it is reckoned from what is left.
+Only the array that drives a copy reports its speed. On the other array it is estimated from the remaining bytes.
 """
 
 from collections.abc import Sequence
@@ -15,20 +15,20 @@ _BAR_WIDTH = 20
 
 
 class CopyProgress:
-    """Remembers what was left the time before, to tell a rate. ``now`` is in seconds."""
+    """A formatter of progress lines that keeps the previous sample of each pair to estimate its copy rate."""
 
     def __init__(self) -> None:
         self._last_samples: dict[str, tuple[float, int]] = {}
         self._rates: dict[str, float] = {}
 
     def format_lines(self, units: Sequence[PairUnit], now: float) -> list[str]:
-        """One for each pair."""
+        """Return one progress line for each pair. ``now`` is a monotonic time in seconds."""
         return [
             self._format_line(unit, unit.status.bytes_per_second or self._estimate_rate(unit, now)) for unit in units
         ]
 
     def _estimate_rate(self, unit: PairUnit, now: float) -> float:
-        """Bytes per second, smoothed; 0 while nothing is known."""
+        """Return the copy rate in bytes per second, as an exponential moving average; 0 before the second sample."""
         name, left = unit.status.pair_name, unit.status.differing_bytes
         then, left_then = self._last_samples.get(name, (now, left))
         if now > then:
@@ -67,7 +67,7 @@ def _format_rate_and_eta(status: PairStatus) -> str:
 
 
 def format_copy_details(units: Sequence[PairUnit]) -> str:
-    """What ``display -v`` says of each pair's copy and comparison, under way or of late, and of their limit."""
+    """Return the lines of ``display -v`` with each pair's rate limit, running copy, and running or last verify."""
     lines = []
     for unit in units:
         status = unit.status
@@ -84,17 +84,17 @@ def format_copy_details(units: Sequence[PairUnit]) -> str:
 
 
 def is_copying_or_verifying(units: Sequence[PairUnit]) -> bool:
-    """True while there is any progress to wait for."""
+    """Return True if any of the pairs is being copied or verified."""
     return any(unit.status.state is PairState.COPY or unit.status.verify is VerifyState.RUNNING for unit in units)
 
 
 def fit_to_terminal(lines: Sequence[str], columns: int, rows: int, what: str = "pairs") -> list[str]:
-    """What a terminal of this size can show: a line that it wraps or scrolls away could not be drawn over."""
+    """Truncate ``lines`` to the terminal size, because wrapped or scrolled lines cannot be redrawn in place."""
     shown = list(lines) if len(lines) < rows else [*lines[: max(0, rows - 2)], f"({len(lines)} {what})"]
     return [line[: max(1, columns - 1)] for line in shown]
 
 
 def redraw(lines: Sequence[str], lines_before: int) -> str:
-    """Terminal output that puts ``lines`` in the place of the ones drawn before."""
+    """Return the terminal output that replaces the last ``lines_before`` lines with ``lines``."""
     up = f"\x1b[{lines_before}A" if lines_before else ""
     return up + "\r\x1b[J" + "".join(f"{line}\n" for line in lines)

@@ -1,7 +1,7 @@
-"""``pairctl takeover``: which way leads to a P-VOL at this array (horctakeover).
+"""Planning for ``pairctl takeover`` (CCI's horctakeover): the steps that make the local replica the P-VOL.
 
-The plan is made from what the array reports; each step of it is conditional on the epoch that was read, so that a
-pair that moves on meanwhile is refused and not taken over twice.
+The plan is based on the reported status. Each step is conditional on the epoch in that status, so a concurrent change
+of the pair makes the step fail instead of causing a second takeover.
 """
 
 from dataclasses import dataclass
@@ -14,24 +14,24 @@ from storage_model.protocol.pair_status import PairStatus, StatusFlag
 
 
 class TakeoverResult(IntEnum):
-    """CCI's result codes, which are exit statuses."""
+    """CCI's takeover result codes, used as exit statuses."""
 
     NOP = 0
     """The volume is the P-VOL already."""
     SWAP = 1
-    """P-VOL and S-VOL have changed places."""
+    """The P-VOL and the S-VOL swapped roles."""
     SVOL = 2
-    """The S-VOL was made the P-VOL by force, without the other array."""
+    """The S-VOL was promoted by a forced takeover, without the peer."""
     PVOL_SMPL = 3
-    """CCI's P-VOL that leaves its pair. Never the result here: the pair remembers what differs."""
+    """In CCI, the P-VOL left its pair. pairvol never returns this, because the pair keeps tracking dirty regions."""
     PVOL_PSUE = 4
-    """The P-VOL takes writes again, by force, without the other array."""
+    """The P-VOL accepts writes again after a forced takeover, without the peer."""
     SVOL_SSUS = 5
-    """The pair was suspended, but the places could not be changed: the S-VOL stays suspended."""
+    """The split succeeded but the swap failed, so the S-VOL stays suspended."""
 
 
 class TakeoverMethod(Enum):
-    """How a pair gets there."""
+    """The commands that a takeover needs."""
 
     NONE = "nothing to do"
     SWAP = "swap resync"
@@ -46,7 +46,7 @@ class TakeoverPlan:
 
 
 class TakeoverImpossible(Exception):
-    """``number`` is the exit status, the text a sentence for the operator."""
+    """The pair cannot be taken over. ``exit_code`` is the exit status, and the message is for the operator."""
 
     def __init__(self, number: int, text: str) -> None:
         super().__init__(text)
@@ -59,11 +59,11 @@ _NEEDS_FORCE_MESSAGE = (
 
 
 def plan_takeover(status: PairStatus, *, force: bool) -> TakeoverPlan:
-    """For one pair; raises TakeoverImpossible. ``force``: the operator has confirmed it."""
+    """Plan the takeover of one pair. ``force`` allows a forced takeover. Raises TakeoverImpossible."""
     linked = bool(status.flags & StatusFlag.LINK_UP)
     if status.role is PairRole.SMPL:
         raise _refusal_error(EX_INVSTP, Refusal.NOT_PAIRED, status)
-    # The P-VOL of a stretched pair that waits for its witness, or has lost the vote, serves no more than an S-VOL does.
+    # A stretched P-VOL that waits for the witness, or has lost the tiebreak, blocks I/O and needs a takeover too.
     stopped = not linked and (status.arbiter or StatusFlag.STALE in status.flags)
     if status.role is PairRole.P_VOL and not stopped:
         if status.state is not PairState.PSUE or status.fence is FenceLevel.NEVER:
@@ -84,7 +84,7 @@ def plan_takeover(status: PairStatus, *, force: bool) -> TakeoverPlan:
     if status.state is PairState.PSUS:
         return TakeoverPlan(TakeoverMethod.SWAP, TakeoverResult.SWAP)
     if status.state is PairState.PAIR:
-        if status.owner is not None:  # a split would be all that came of it
+        if status.owner is not None:  # the split would succeed, but the swap would be rejected
             raise TakeoverImpossible(
                 EX_INVSTP,
                 f"{Refusal.OWNED.text}, {status.owner.initiator_port_name} at array {status.owner_serial}: its P-VOL"
@@ -100,7 +100,7 @@ def _refusal_error(number: int, refusal: Refusal, status: PairStatus) -> Takeove
 
 
 def takeover_exit_code(refusal: Refusal | None) -> int:
-    """The exit status for a step that the array refused."""
+    """Return the exit status for a takeover step that the array rejected."""
     if refusal is Refusal.BOTH_WRITTEN:
         return EX_VOLCRE
     return EX_VOLCUR if refusal is Refusal.OUTDATED else refusal_exit_code(refusal)

@@ -1,4 +1,4 @@
-"""What ``pairctl verify`` and ``pairctl rate`` do at an array, and what they tell. [C]"""
+"""The operations and result messages of ``pairctl verify`` and ``pairctl rate``. [C]"""
 
 from collections.abc import Callable, Sequence
 
@@ -13,11 +13,14 @@ from storage_model.protocol.pair_cdb import RATE_LENGTH, PairControlOut, PairOut
 from storage_model.protocol.pair_status import PairStatus, VerifyState
 
 Reporter = Callable[[str], None]
-"""Takes a sentence for the operator."""
+"""A callback that prints one message for the operator."""
 
 
 async def start_verify(port: CommandExecutor, units: Sequence[PairUnit], timeout: float, tell: Reporter) -> int:
-    """Have each pair compared; none of a group unless all are in a state for it. One that is compared goes on."""
+    """Start a verify of each pair that is not already being verified, and return the exit status.
+
+    In a group, no verify is started unless every such pair is a P-VOL in PAIR.
+    """
     units = [unit for unit in units if unit.status.verify is not VerifyState.RUNNING]
     for unit in units if len(units) > 1 else ():
         if unit.status.role is not PairRole.P_VOL or unit.status.state is not PairState.PAIR:
@@ -30,7 +33,7 @@ async def start_verify(port: CommandExecutor, units: Sequence[PairUnit], timeout
 async def set_copy_rate(
     port: CommandExecutor, units: Sequence[PairUnit], rate: int, timeout: float, tell: Reporter
 ) -> int:
-    """``rate`` in bytes per second; 0: unlimited."""
+    """Set each pair's copy rate, in bytes per second (0: unlimited), and return the exit status."""
     command = PairControlOut(PairOut.SET_COPY_RATE, parameter_list_length=RATE_LENGTH)
     number = await _send_to_each(port, units, command, encode_copy_rate(rate), "rate", timeout, tell)
     for unit in units if number == OK else ():
@@ -60,12 +63,12 @@ async def _send_to_each(
 
 
 def is_verifying(units: Sequence[PairUnit]) -> bool:
-    """True while any pair is being compared."""
+    """Return True if any of the pairs is being verified."""
     return any(unit.status.verify is VerifyState.RUNNING for unit in units)
 
 
 def verify_outcome(status: PairStatus) -> tuple[int, str]:
-    """The exit status that stands for the comparison, and a line about it."""
+    """Return the exit status and the summary line of a verify that is no longer running."""
     name, total = status.pair_name, format_bytes(status.size_bytes)
     compared = format_bytes(status.verified_bytes)
     if status.verify is not VerifyState.ENDED:

@@ -1,10 +1,10 @@
-"""One host connection with its array connection: the sockets around a ``relay.Relay``. [IO]
+"""The socket layer around ``relay.Relay``: one host connection and its connection to the array. [IO]
 
-Backpressure goes both ways: the side that reads is paused while the side that writes is full.
+Backpressure works in both directions: reading from one side pauses while the other side's write buffer is full.
 
-All connections receive into the same memory, and what goes on is written from there at once: no byte is copied between
-two sockets that keep up, and the memory stays in the processor's cache. Only what a socket does not take is copied,
-into its transport's buffer. Of a long data segment only the beginning is received: the rest stays in the kernel.
+All connections receive into one shared buffer and forward from it immediately. This avoids copies while both sockets
+keep up, and keeps the buffer in the CPU cache. Only bytes that a socket does not accept are copied, into its
+transport's buffer. Only the start of a long data segment is received; the rest is spliced inside the kernel.
 """
 
 import asyncio
@@ -24,16 +24,16 @@ from storage_model.standards.iscsi_codes import LoginStatus
 from storage_model.volume import Buffer
 
 _LOGIN_TIMEOUT_SECONDS = 15.0
-_CLOSE_TIMEOUT_SECONDS = 5.0  # for what was written before a close
+_CLOSE_TIMEOUT_SECONDS = 5.0  # time to flush buffered output after a close
 _MAX_NAME_LENGTH = 223  # RFC 7143 §4.2.7.1
-_MIN_SPLICE_BYTES = 32 << 10  # from here on a system call more costs less than to receive and to write
+_MIN_SPLICE_BYTES = 32 << 10  # from this size on, an extra system call is cheaper than a read and a write
 _LARGE_RECEIVE_BYTES = 64 << 10
-_HEADER_READ_BYTES = 512  # a header with its digest, or some: nothing is known of what comes behind
+_HEADER_READ_BYTES = 512  # enough for a few headers with digests; little of the following payload is read
 _log = logging.getLogger(__name__)
 
 
 class ConnectionOwner(Protocol):
-    """The portal, as a connection sees it. ``receive_buffer`` is for one receive, and free again behind it."""
+    """The portal's interface to its connections. ``receive_buffer`` is shared, and valid for only one receive."""
 
     receive_buffer: memoryview
 
@@ -41,24 +41,24 @@ class ConnectionOwner(Protocol):
     def splice_pipe(self) -> SplicePipe: ...
 
     def admit(self, connection: "RelayedConnection") -> None:
-        """A host has connected; another connection may have to go for it."""
+        """Register a new host connection. Another connection may be evicted to stay within the limit."""
         ...
 
     def handle(self, connection: "RelayedConnection", event: Event) -> None: ...
 
     def admit_session(self, connection: "RelayedConnection") -> str:
-        """The array has let it in. Takes the session in and answers "", or says why there is no place for it."""
+        """Register the session of a login that the array accepted. Returns "", or the reason for rejecting it."""
         ...
 
     def may_log(self, connection: "RelayedConnection") -> bool:
-        """Whether a line about the connection goes into the log."""
+        """Return True if the log rate limit allows a line about the connection."""
         ...
 
     def connection_closed(self, connection: "RelayedConnection") -> None: ...
 
 
 class _Side(asyncio.BufferedProtocol):
-    """One socket. ``full`` while its write buffer is above the high-water mark."""
+    """The socket to the host or to the array. ``is_full`` is True while its write buffer holds unsent data."""
 
     def __init__(self, owner: "RelayedConnection", name: str, buffer: memoryview) -> None:
         self.owner = owner
@@ -67,17 +67,17 @@ class _Side(asyncio.BufferedProtocol):
         self.is_full = False
         self.descriptor = -1
         self._buffer = buffer
-        self._is_splicing = False  # what comes is: then no more is received than up to the next header
+        self._is_splicing = False  # long segments are arriving: receive only up to the next header
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         self.transport = transport
         self.descriptor = transport.get_extra_info("socket").fileno()
-        transport.set_write_buffer_limits(0)  # what is left over is a copy: no more of it than there is
+        transport.set_write_buffer_limits(0)  # unsent data has to be copied, so pause as soon as there is any
         self.owner.on_side_connected(self)
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        """Long data segments are on their way before this is received, which is then a header, or nothing yet."""
+        """Return the receive buffer. While splicing, first forward the pending payload, then limit the read size."""
         if not self._is_splicing:
             return self._buffer
         unseen = self.owner.splice_payload(self)
@@ -86,14 +86,15 @@ class _Side(asyncio.BufferedProtocol):
     def buffer_updated(self, nbytes: int) -> None:
         self.owner.on_data(self, self._buffer[:nbytes])
         if self._is_splicing or nbytes >= _LARGE_RECEIVE_BYTES:
-            # After much at once, the next header is looked for; it tells whether long segments come.
+            # After a large read, receive only the next header, to find out whether long segments follow.
             unseen = self.owner.relay.passthrough_bytes(from_host=self is self.owner.host_side)
             self._is_splicing = unseen >= _MIN_SPLICE_BYTES or nbytes >= _LARGE_RECEIVE_BYTES
 
     def write(self, outgoing: Sequence[Buffer]) -> None:
-        """The memory of ``outgoing`` may be used again when this returns.
+        """Send ``outgoing``. The caller may reuse its memory as soon as this returns.
 
-        That is why the first attempt is our own: a transport may refer to what it is given until all of it is sent.
+        The data is written to the socket directly, and any remainder is copied, because an asyncio transport may keep
+        a reference to its argument until all of it is sent.
         """
         transport = self.transport
         assert transport is not None
@@ -102,7 +103,7 @@ class _Side(asyncio.BufferedProtocol):
         run = outgoing[0] if len(outgoing) == 1 else b"".join(outgoing)
         sent = 0
         if not transport.get_write_buffer_size():
-            with suppress(OSError):  # it is full, or lost: the transport finds out, and tells
+            with suppress(OSError):  # full or disconnected: transport.write below handles both
                 sent = os.write(self.descriptor, run)
         if sent < len(run):
             transport.write(bytes(run[sent:]))
@@ -127,7 +128,7 @@ class _Side(asyncio.BufferedProtocol):
             self.transport.pause_reading()
 
     def close(self) -> None:
-        """Lets out what was written, but not for ever."""
+        """Close the socket after flushing buffered output, or abort it after _CLOSE_TIMEOUT_SECONDS."""
         transport = self.transport
         if transport is not None and not transport.is_closing():
             transport.close()
@@ -135,9 +136,9 @@ class _Side(asyncio.BufferedProtocol):
 
 
 class RelayedConnection:
-    """Made for each connection that the portal accepts. ``host`` is the address that it comes from.
+    """An accepted host connection and its connection to the array. ``host`` is the host's IP address.
 
-    ``advertise`` is the shim's address as the host is told it; None: the one that the host has reached.
+    ``advertise`` is the shim address given to the host; if it is None, the connection's local address is used.
     """
 
     def __init__(self, owner: ConnectionOwner, advertise: Address | None = None) -> None:
@@ -156,14 +157,14 @@ class RelayedConnection:
         assert side.transport is not None
         if side is self.host_side:
             address = self._advertise or Address(*side.transport.get_extra_info("sockname")[:2])
-            if peer := side.transport.get_extra_info("peername"):  # not of a host that is gone again already
+            if peer := side.transport.get_extra_info("peername"):  # None if the host has already disconnected
                 self.host = peer[0]
                 self._host_address = str(Address(*peer[:2]))
             self.relay = Relay(str(address))
             self._login_timer = self._loop.call_later(_LOGIN_TIMEOUT_SECONDS, self._on_login_timeout)
             self._owner.admit(self)
             return
-        if self.relay.is_closed:  # the host left while we were connecting
+        if self.relay.is_closed:  # the host disconnected during the connect
             side.transport.abort()
             return
         self._is_connecting = False
@@ -172,7 +173,7 @@ class RelayedConnection:
         self.update_flow_control()
 
     async def connect_array(self, address: Address, timeout: float) -> None:
-        """Raises OSError or TimeoutError."""
+        """Connect to the array within ``timeout`` seconds. Raises OSError or TimeoutError."""
         if self.relay.is_closed:
             return
         async with asyncio.timeout(timeout):
@@ -202,7 +203,7 @@ class RelayedConnection:
             self.host_side.write(relay.data_to_host())
 
     def splice_payload(self, side: _Side) -> int:
-        """What nobody here has to see goes on inside the kernel; answers how much of it is still to come."""
+        """Splice pass-through payload from ``side`` to the other socket. Returns the number of such bytes left."""
         from_host = side is self.host_side
         other = self._array_side if from_host else self.host_side
         relay, transport = self.relay, other.transport
@@ -212,7 +213,7 @@ class RelayedConnection:
                 break
             try:
                 passage = self._owner.splice_pipe
-            except OSError:  # no descriptor is left for it: then all is received
+            except OSError:  # out of file descriptors: fall back to read and write
                 break
             moved = passage.splice(side.descriptor, other.descriptor, unseen, transport.write)
             if not moved:
@@ -222,7 +223,7 @@ class RelayedConnection:
         return unseen
 
     def on_decision(self, itt: int, decision: Decision) -> None:
-        """Lets the held response out."""
+        """Release the held RESERVE response with the status that ``decision`` calls for."""
         if self.relay.is_closed:
             return
         try:
@@ -230,7 +231,7 @@ class RelayedConnection:
                 events = self.relay.release_unchanged(itt)
             else:
                 events = self.relay.release_arbitrated(itt, decision.has_won)
-        except RemoteProtocolError as error:  # in what came behind it
+        except RemoteProtocolError as error:  # in the PDUs queued behind the response
             self._on_protocol_error(self._array_side.name, error)
             return
         self._process_events(events)
@@ -240,19 +241,19 @@ class RelayedConnection:
         self.close(f"the {name} broke the protocol: {error}")
 
     def update_flow_control(self) -> None:
-        """Reads from each side only what the other can take."""
+        """Pause or resume reading on each side, depending on whether its data can be forwarded."""
         self.host_side.set_reading(not self._is_connecting and not self._array_side.is_full)
         self._array_side.set_reading(not self.host_side.is_full and self.relay.wants_array_data)
 
     @property
     def _host_label(self) -> str:
-        """The host's name, once it has said it, and address."""
-        # Nobody has checked the name yet when a login fails: it must not write lines of its own into the log.
+        """The host's initiator name (once it is known) and address, for log lines."""
+        # The name is untrusted until the login succeeds. Replace control characters to prevent log injection.
         name = "".join(char if char.isprintable() else "?" for char in self.relay.initiator_name[:_MAX_NAME_LENGTH])
         return f"{name or 'a host'} at {self._host_address}"
 
     def on_side_lost(self, side: str, error: Exception | None) -> None:
-        """``side`` has closed its connection, in good order or not; behind a logout it may do so as it likes."""
+        """Close both connections after ``side`` has disconnected, and log why. After a logout this is no error."""
         if self.relay.is_logged_out:
             self._close("logged out")
             return
@@ -267,18 +268,18 @@ class RelayedConnection:
         self._close(f"connection closed by the {side}: {reason}")
 
     def close(self, reason: str) -> None:
-        """The shim ends it."""
+        """Close both connections on the shim's initiative, and log ``reason``."""
         self._close(f"connection closed by the shim: {reason}")
 
     def evict(self, reason: str) -> None:
-        """The shim ends it at once, since another needs its sockets: what was written may wait for who never reads."""
+        """Abort both connections without flushing, because a new connection needs their file descriptors now."""
         self.close(reason)
         for side in (self.host_side, self._array_side):
             if side.transport is not None:
                 side.transport.abort()
 
     def _close(self, words: str) -> None:
-        """Either side is gone or must go: both go. The array then drops the nexus, and what it reserved."""
+        """Close both connections and log the message. The array then drops the I_T nexus and its RESERVE."""
         if self.relay.is_closed:
             return
         if self._owner.may_log(self):
@@ -300,7 +301,10 @@ class RelayedConnection:
             self._owner.handle(self, event)
 
     def _finish_login(self, timer: asyncio.TimerHandle) -> bool:
-        """The array has let the host in, which has not heard of it yet. False: there is no place, and it is told so."""
+        """Apply the session limits before the final Login Response is forwarded to the host.
+
+        Returns False if a limit is reached; the login then fails with status Out of Resources.
+        """
         if refusal := self._owner.admit_session(self):
             self.relay.reject_login(LoginStatus.OUT_OF_RESOURCES)
             self.host_side.write(self.relay.data_to_host())
@@ -314,7 +318,7 @@ class RelayedConnection:
         return True
 
     def _flush(self) -> None:
-        """Towards the array only once it is connected: until then the relay keeps the first Login Request."""
+        """Write pending output. Until the array is connected, the relay keeps the first Login Request queued."""
         self.host_side.write(self.relay.data_to_host())
         if self._array_side.transport is not None:
             self._array_side.write(self.relay.data_to_array())

@@ -1,18 +1,18 @@
-"""Finds, in one direction of a connection, the few PDUs that the relay must see; all else goes on as it came.
+"""A scanner that picks the few PDUs that the relay must inspect out of a byte stream, and passes the rest unchanged.
 
-After login nearly every byte is none of the relay's business. A scan therefore reads 33 bytes of each Basic Header
-Segment and skips the rest, which need not have arrived yet; what lies between two PDUs of interest is handed on in one
-run, neither copied nor collected nor encoded again. Cutting every PDU out and rebuilding it cost 29 µs per 4 KiB
-command, most of it in objects and copies.
+After login the relay ignores almost all traffic. The scanner therefore reads 33 bytes of each Basic Header Segment and
+skips the rest of the PDU, which need not have arrived yet. The bytes between two intercepted PDUs are forwarded as one
+slice, without copying, reassembly or re-encoding. Parsing and rebuilding every PDU cost 29 µs per 4 KiB command,
+mostly in object creation and copies.
 
-Digests pass from end to end with the bytes that they cover: the receiver checks them, and nothing that this machine
-does to the bytes in between can get a good digest. Only the PDUs that are taken out have theirs checked here.
+Digests pass end to end with the bytes that they cover, so the receiver also detects corruption on this machine. Only
+the digests of intercepted PDUs are checked here.
 
-The lengths that the scan follows come from headers that it has not checked. That is sound because the receiver does
-check: a damaged header reaches it in front of everything that the scan, having lost its place, may misread later, and
-all that it can do is end the connection, since nothing says where the next PDU begins (RFC 7143 §7.8). It will not
-believe a GOOD behind it. What the scan misreads as a PDU of interest would still have to pass a header digest before
-the relay acts upon it. Checking every header here would cost a CRC per PDU and prevent nothing.
+The scanner trusts the lengths in headers that it has not checked. This is safe because the receiver checks them. A
+damaged header reaches the receiver before anything that the desynchronized scanner might misread, and the receiver
+must then close the connection, because it cannot find the next PDU (RFC 7143 §7.8). It will not accept a later GOOD.
+Bytes that the scanner mistakes for a PDU to intercept would still have to pass the header digest check before the
+relay acts on them. Checking every header here would cost one CRC per PDU and prevent no error.
 """
 
 from collections.abc import Container, Mapping
@@ -30,25 +30,24 @@ _PEEK = Struct(">B3xI8xI12xB")
 
 
 class InterceptRule(IntEnum):
-    """When a PDU with some opcode is of interest."""
+    """The condition under which PDUs with a given opcode are intercepted."""
 
     NEVER = 0
     ALWAYS = 1
     TAG = 2
-    """When its Initiator Task Tag is a watched one."""
+    """Intercept the PDU if its Initiator Task Tag is watched."""
     TAG_OR_OPERATION = 3
-    """A SCSI Command: then, too, when its operation code is a watched one."""
+    """Intercept a SCSI Command if its Initiator Task Tag or its CDB operation code is watched."""
 
 
 _ALWAYS, _COMMAND = int(InterceptRule.ALWAYS), int(InterceptRule.TAG_OR_OPERATION)
 
 
 class PduScanner:
-    """One direction of a connection, from its first byte on.
+    """The scanner for one direction of a connection, starting at its first byte.
 
-    ``login_segment_length``: the DataSegmentLength that no PDU may exceed as long as login lasts. Until
-    :meth:`begin_full_feature_phase` every PDU is taken out. Memory is bounded by one PDU that is being taken out, or
-    one header.
+    ``login_segment_length`` is the maximum DataSegmentLength during login. Every PDU is intercepted until
+    :meth:`begin_full_feature_phase` is called. The scanner buffers at most one intercepted PDU or one header.
     """
 
     def __init__(self, login_segment_length: int) -> None:
@@ -58,9 +57,9 @@ class PduScanner:
         self._operations: Container[int] = ()
         self._max_data_segment_length = login_segment_length
         self._header_length, self._data_digest = BHS_LENGTH, 0  # in bytes, the header with its digest but without AHS
-        self._partial_header = b""  # of a header that is not whole yet
-        self._bytes_to_skip = 0  # the rest of a PDU whose beginning went on
-        self._bytes_to_capture = 0  # the rest of a PDU whose beginning is in the stream
+        self._partial_header = b""  # the start of a header that has not fully arrived
+        self._bytes_to_skip = 0  # the rest of a PDU that is being passed through
+        self._bytes_to_capture = 0  # the rest of a PDU that is being intercepted
 
     def begin_full_feature_phase(
         self,
@@ -72,7 +71,10 @@ class PduScanner:
         data_digest: bool,
         max_data_segment_length: int,
     ) -> None:
-        """From the next PDU on. ``interests`` has the opcodes that matter; ``tags`` may change at any time."""
+        """Apply the negotiated parameters and intercept rules from the next PDU on.
+
+        ``interests`` maps opcodes to rules. ``tags`` (watched task tags) is not copied, and may change at any time.
+        """
         self._rules = bytes(interests.get(byte & 0x3F, InterceptRule.NEVER) for byte in range(_FIRST_BYTE_VALUES))
         self._tags, self._operations = tags, operations
         self._header_length = BHS_LENGTH + (DIGEST_LENGTH if header_digest else 0)
@@ -80,12 +82,11 @@ class PduScanner:
         self._max_data_segment_length = max_data_segment_length
 
     def advance(self, data: memoryview, position: int, passed: list[Buffer]) -> tuple[int, RawPdu | None]:
-        """Goes through ``data`` from ``position`` to its end, or to the end of the first PDU of interest.
+        """Scan ``data`` from ``position`` to its end, or to the end of the first intercepted PDU.
 
-        Answers how far it got, and that PDU. What goes on unseen is appended to ``passed``, in order: parts of
-        ``data`` itself. What must be kept for the next call is copied, so that the memory may be used again then.
-        Raises RemoteProtocolError (reason: a RejectReason) for a data segment that is longer than it may be, or for a
-        damaged header of a PDU that is taken out.
+        Returns the new position and that PDU, or None. Pass-through bytes are appended to ``passed`` in order, as
+        slices of ``data``. State for the next call is copied, so ``data`` may be reused by then. Raises
+        RemoteProtocolError (reason: a RejectReason) if a data segment is too long or an intercepted header is damaged.
         """
         if self._partial_header:
             wanted = BHS_LENGTH - len(self._partial_header)
@@ -101,22 +102,22 @@ class PduScanner:
 
     @property
     def passthrough_bytes(self) -> int:
-        """How many of the bytes that come next go on whatever they are: the rest of a PDU of no interest."""
+        """The number of upcoming bytes that need no inspection: the rest of a PDU that is being passed through."""
         return self._bytes_to_skip
 
     def record_spliced(self, count: int) -> None:
-        """So many of them went on without :meth:`advance`."""
+        """Record that ``count`` pass-through bytes were forwarded without :meth:`advance`."""
         self._bytes_to_skip -= count
 
     def _scan(self, data: memoryview, position: int, passed: list[Buffer]) -> tuple[int, RawPdu | None]:
-        """The hot loop, 0.4 µs for a PDU: what it needs of ``self`` is in local names."""
+        """Run the scan loop. It is the hot path (0.4 µs per PDU), so attributes are cached in local variables."""
         if self._bytes_to_capture:
             return self._capture(data, position)
         start, end = position, len(data)
         interests, tags, operations, peek = self._rules, self._tags, self._operations, _PEEK.unpack_from
         longest, header_length, data_digest = self._max_data_segment_length, self._header_length, self._data_digest
         position += self._bytes_to_skip
-        last = end - BHS_LENGTH  # where a whole header may begin
+        last = end - BHS_LENGTH  # the last offset at which a complete header fits
         while position <= last:
             first, lengths, itt, operation = peek(data, position)
             interest = interests[first]
@@ -126,7 +127,7 @@ class PduScanner:
                 self._bytes_to_skip = 0
                 self._begin_capture(lengths)
                 return self._capture(data, position)
-            if lengths > longest:  # too long, or there is an AHS, whose length stands in the upper byte
+            if lengths > longest:  # too long, or has an AHS (its length is the top byte)
                 if position > start:
                     passed.append(data[start:position])
                     start = position
@@ -145,7 +146,7 @@ class PduScanner:
         return len(data), None
 
     def _pdu_length(self, lengths: int) -> int:
-        """With AHS, padding and digests; ``lengths`` are the BHS's bytes 4 to 7 (RFC 7143 §11.2.1)."""
+        """Return the PDU's length with AHS, padding and digests. ``lengths`` is BHS bytes 4-7 (RFC 7143 §11.2.1)."""
         length = lengths & 0xFFFFFF
         if length > self._max_data_segment_length:
             raise RemoteProtocolError(
@@ -156,7 +157,10 @@ class PduScanner:
         return self._header_length + (lengths >> 24) * 4 + segment_length
 
     def _begin_capture(self, lengths: int) -> None:
-        """The stream gets its rules here, so that a PDU that the end of login catches half-way keeps its own."""
+        """Start intercepting a PDU.
+
+        The stream's digest settings are updated here, so that a PDU that straddles the end of login keeps the old ones.
+        """
         self._bytes_to_capture = self._pdu_length(lengths)
         stream = self._stream
         stream.header_digest, stream.data_digest = self._header_length > BHS_LENGTH, self._data_digest > 0

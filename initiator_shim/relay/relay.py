@@ -1,17 +1,18 @@
-"""The inline filter: iSCSI PDUs between one host connection and one array connection, sans-IO.
+"""The sans-IO core of the shim: relays iSCSI PDUs between one host connection and one array connection.
 
-Everything passes through unchanged (Figure 6), but for three things. Login text is watched, and what a relay cannot
-honour is negotiated down. Addresses that would lead the host past the shim become the shim's own. And a RESERVE that
-the array answered with GOOD is not answered to the host until it has been arbitrated (Figure 5): the direction from
-array to host stands still, the GOOD with it, until :meth:`Relay.release_arbitrated` lets it out as GOOD or as
-RESERVATION CONFLICT.
+PDUs pass through unchanged (Figure 6), with three exceptions:
 
-After login the relay sees only the PDUs that this takes (:class:`PduScanner`); all others go on in the memory that they
-arrived in, digests and all, even before they have arrived whole.
+- Login keys that a proxy cannot support are negotiated down.
+- Target addresses that would let the host bypass the shim are replaced by the shim's address.
+- A GOOD response to RESERVE is held until it has been arbitrated (Figure 5). All traffic from array to host queues
+  behind it until :meth:`Relay.release_arbitrated` releases it as GOOD or as RESERVATION CONFLICT.
 
-A RESERVE that the host has aborted (or whose logical unit or target it resets, or whose session it logs out) while it
-was under way or held never ends with GOOD: the order of StatSN puts its response before that of the abort, an initiator
-may believe it, and by then the claim is withdrawn.
+After login the relay parses only the PDUs needed for this (:class:`PduScanner`). All others are forwarded from the
+receive buffer with their digests, even before they have fully arrived.
+
+An arbitrated RESERVE never completes with GOOD if the host aborts it, resets its logical unit or target, or logs out
+while it is in flight or held. StatSN order puts its response before the abort's, so the initiator could trust a GOOD
+for a claim that has already been withdrawn.
 """
 
 from dataclasses import dataclass, replace
@@ -25,7 +26,7 @@ from storage_model.standards.iscsi_stream import RawPdu, encode_pdu
 from storage_model.standards.scsi_cdb import OperationCode
 from storage_model.volume import Buffer
 
-MAX_BACKLOG_BYTES = 1 << 20  # from the array, behind a held response; then its socket is not read
+MAX_BACKLOG_BYTES = 1 << 20  # array data queued behind a held response; above this, reading pauses
 MAX_PENDING_RESERVES = 256
 _LOGIN_SEGMENT_LENGTH = 8192
 _PROTOCOL_ERROR = RejectReason.PROTOCOL_ERROR
@@ -53,7 +54,7 @@ _ARRAY_INTERCEPTS: dict[int, InterceptRule] = {
 
 @dataclass(frozen=True, slots=True)
 class LoginStarted:
-    """The host has named itself: time to connect to the array. ``target_name`` is None for discovery."""
+    """The first Login Request arrived, so the shim must connect to the array. ``target_name`` is None for discovery."""
 
     initiator_name: str
     isid: bytes
@@ -62,7 +63,7 @@ class LoginStarted:
 
 @dataclass(frozen=True, slots=True)
 class Redirected:
-    """The array sends the host to ``address`` (``host:port``); the host was told to come back here."""
+    """The array redirected the login to ``address`` (``host:port``); the host was redirected to the shim instead."""
 
     initiator_name: str
     address: str
@@ -70,7 +71,10 @@ class Redirected:
 
 @dataclass(frozen=True, slots=True)
 class ArbitrationNeeded:
-    """The array answered a RESERVE with GOOD (112); the answer is held. Ask :meth:`Relay.is_reserve_pending` before deciding."""
+    """The array completed a RESERVE with GOOD (step 112 of Figure 5), and the response is held for arbitration.
+
+    Check :meth:`Relay.is_reserve_pending` before deciding.
+    """
 
     nexus: ITNexus
     lun: int
@@ -88,11 +92,10 @@ class _PendingReserve:
 
 
 class Relay:
-    """One host connection and its array connection.
+    """The protocol state of one host connection and its array connection.
 
-    ``own_address`` is the shim's, as the host reaches it: ``host:port``. The ``receive`` methods raise
-    RemoteProtocolError (reason: a RejectReason) when one side cannot be followed any further: both connections must
-    then be closed.
+    ``own_address`` is the shim's ``host:port`` as the host sees it. The ``receive`` methods raise RemoteProtocolError
+    (reason: a RejectReason) on an unrecoverable protocol error; the caller must then close both connections.
     """
 
     def __init__(self, own_address: str, target_port: int = 1) -> None:
@@ -101,9 +104,9 @@ class Relay:
         self._isid = bytes(6)
         self.in_login = True
         self.login_status = int(LoginStatus.SUCCESS)
-        """What the array has answered the host's login last."""
+        """The status of the array's latest Login Response."""
         self._has_login_started = False
-        self._login_response_bhs = b""  # the header of the Login Response that ended it
+        self._login_response_bhs = b""  # the header of the final Login Response
         self._host_scanner = PduScanner(_LOGIN_SEGMENT_LENGTH)
         self._array_scanner = PduScanner(_LOGIN_SEGMENT_LENGTH)
         self._host_text = TextStream(self._login.rewrite_from_host)
@@ -113,17 +116,17 @@ class Relay:
         self._reserves: dict[int, _PendingReserve] = {}  # sent to the array, not answered yet
         self._held_reserve: _PendingReserve | None = None
         self._held_response: RawPdu | None = None
-        self._backlog = bytearray()  # what the array has sent behind it, unread
+        self._backlog = bytearray()  # unparsed array data queued behind the held response
         self._logout_itt: int | None = None
         self.is_logged_out = False
-        """The array has confirmed the host's logout: that the connection ends is in good order."""
+        """True once the array has confirmed the host's logout, after which a disconnect is expected."""
         self.is_closed = False
 
     @property
     def initiator_name(self) -> str:
-        """The initiator name that the host gives, as it spells it; empty before.
+        """The initiator name exactly as the host sent it; empty until then.
 
-        Until the array accepts it, it is unchecked.
+        The name is untrusted until the array has accepted the login.
         """
         return self._login.initiator_name
 
@@ -138,55 +141,55 @@ class Relay:
 
     @property
     def is_discovery(self) -> bool:
-        """The host has asked for a discovery session (RFC 7143 §13.21)."""
+        """Whether the host requested a discovery session (RFC 7143 §13.21)."""
         return self._login.is_discovery
 
     @property
     def chap_user(self) -> str:
-        """The CHAP user that the host has said it is, "" without CHAP. Once the array has let it in, it is proved."""
+        """The CHAP user name that the host sent, or "". It is authenticated once the array has accepted the login."""
         return self._login.chap_user
 
     def set_array_address(self, address: str) -> None:
-        """``address``, ``host:port``, is where the array was reached: the host is told that portal's group."""
+        """Record the ``host:port`` of the array portal in use, whose portal group tag is then given to the host."""
         self._login.array_address = address
 
     @property
     def wants_array_data(self) -> bool:
-        """False: leave the array's socket unread, so that the array stops sending."""
+        """Whether to keep reading from the array. False applies backpressure while the backlog is over its limit."""
         return len(self._backlog) <= MAX_BACKLOG_BYTES
 
     @property
     def is_holding(self) -> bool:
-        """A response is held, and what the array sends is held back."""
+        """Whether a RESERVE response is held, with all later array data queued behind it."""
         return self._held_reserve is not None
 
     def data_to_host(self) -> list[Buffer]:
-        """What to write next; parts of what was received, so that it must be written before that memory is reused."""
+        """Take the buffers to send to the host. They may alias the receive buffer, so send them before it is reused."""
         outgoing, self._to_host = self._to_host, []
         return outgoing
 
     def data_to_array(self) -> list[Buffer]:
-        """What to write to the array next; it refers to what was received, like :meth:`data_to_host`."""
+        """Take the buffers to send to the array. They may alias the receive buffer, like :meth:`data_to_host`."""
         outgoing, self._to_array = self._to_array, []
         return outgoing
 
     def passthrough_bytes(self, *, from_host: bool) -> int:
-        """How many of the bytes that come next from one side may go to the other without having been received here."""
+        """Return how many upcoming bytes from one side may be spliced to the other without inspection."""
         if self.is_closed or (self._held_reserve is not None and not from_host):
             return 0
         return (self._host_scanner if from_host else self._array_scanner).passthrough_bytes
 
     def record_spliced(self, count: int, *, from_host: bool) -> None:
-        """So many did."""
+        """Record that ``count`` pass-through bytes were spliced."""
         (self._host_scanner if from_host else self._array_scanner).record_spliced(count)
 
     def connection_lost(self) -> None:
-        """Either connection is gone, and with it the nexus: what is held must never come out."""
+        """Mark the relay closed after either connection is lost, so that a held response is never released."""
         self.is_closed = True
         self._backlog = bytearray()
         self._reserves.clear()
 
-    # ------------------------------------------------------------------------------------------------ host to array
+    # Host to array
 
     def receive_from_host(self, data: Buffer) -> list[Event]:
         events: list[Event] = []
@@ -216,7 +219,7 @@ class Relay:
         self._to_array += self._encode(raw)
 
     def _track_command(self, raw: RawPdu) -> None:
-        """Marks RESERVE(6) and RESERVE(10) by ITT (110, 111)."""
+        """Track RESERVE(6) and RESERVE(10) commands by task tag (steps 110 and 111 of Figure 5)."""
         if raw.bhs[32] in _RESERVE_OPCODES:
             if len(self._reserves) >= MAX_PENDING_RESERVES:
                 raise RemoteProtocolError("too many RESERVE commands at once", RejectReason.TASK_IN_PROGRESS)
@@ -252,7 +255,7 @@ class Relay:
             events.append(LoginStarted(self._login.initiator_name, self._isid, target_name))
         return relayed
 
-    # ------------------------------------------------------------------------------------------------ array to host
+    # Array to host
 
     def receive_from_array(self, data: Buffer) -> list[Event]:
         events: list[Event] = []
@@ -260,7 +263,7 @@ class Relay:
         return events
 
     def _read_from_array(self, view: memoryview, events: list[Event]) -> None:
-        """Up to the next response that must be held; the rest is held back behind it."""
+        """Relay array data until a response must be held, and queue the rest in the backlog."""
         position = 0
         while position < len(view):
             if self._held_reserve is not None:
@@ -278,7 +281,7 @@ class Relay:
                 if self._hold_if_good(raw, events):
                     return
             case Opcode.DATA_IN if raw.bhs[1] & 1 and raw.itt in self._reserves:
-                # A status that travels with data would slip past the arbitration, and RESERVE has no data.
+                # Status in a Data-In PDU would bypass arbitration, and RESERVE transfers no data.
                 raise RemoteProtocolError("the array answers a RESERVE with data", _PROTOCOL_ERROR)
             case Opcode.LOGIN_RESPONSE if self.in_login:
                 raw, login_ends = self._relay_login_response(raw, events)
@@ -296,7 +299,7 @@ class Relay:
             self._enter_full_feature()
 
     def _hold_if_good(self, raw: RawPdu, events: list[Event]) -> bool:
-        """112: on GOOD the response is held, and whatever comes behind it; any other end is the host's at once."""
+        """Hold a RESERVE response and return True if its status is GOOD (step 112). Other responses are not held."""
         reserve = self._reserves.pop(raw.itt)
         response, status = raw.bhs[2], raw.bhs[3]
         if response != 0 or status != _GOOD:
@@ -306,7 +309,7 @@ class Relay:
         return True
 
     def is_reserve_pending(self, itt: int) -> bool:
-        """False: the host has aborted the held RESERVE or is gone, so the decision can only be RESERVATION CONFLICT."""
+        """Return True if the RESERVE ``itt`` is held and the host has neither aborted it nor disconnected."""
         return (
             not self.is_closed
             and self._held_reserve is not None
@@ -315,14 +318,14 @@ class Relay:
         )
 
     def release_unchanged(self, itt: int) -> list[Event]:
-        """There was nothing to arbitrate: the held response goes out as it came (Figure 6)."""
+        """Release the held response unchanged, for a volume that needs no arbitration (Figure 6)."""
         return self._release(itt, good=True)
 
     def release_arbitrated(self, itt: int, won: bool) -> list[Event]:
-        """Lets the held response out, GOOD (117) or RESERVATION CONFLICT (116), and what waited behind it.
+        """Release the held response as GOOD (step 117) or RESERVATION CONFLICT (116), followed by the backlog.
 
-        ``won`` for a RESERVE that :meth:`is_reserve_pending` denies is RESERVATION CONFLICT all the same. Call it with False
-        only after the local reservation was given back.
+        If :meth:`is_reserve_pending` is False, the status is RESERVATION CONFLICT even with ``won``. Pass ``won=False``
+        only after withdrawing the local reservation.
         """
         return self._release(itt, good=won and self.is_reserve_pending(itt))
 
@@ -347,7 +350,7 @@ class Relay:
         return relayed, bool(transit) and next_stage == Stage.FULL_FEATURE_PHASE and status == LoginStatus.SUCCESS
 
     def _enter_full_feature(self) -> None:
-        """From the next PDU on: digests as negotiated, segments as long as we let the sides declare (§13.1, §13.12)."""
+        """Apply the negotiated digests and the relay's segment limit from the next PDU on (RFC 7143 §13.1, §13.12)."""
         self.in_login = False
         self._login.end_negotiation()
         self._login.is_complete = True
@@ -362,27 +365,27 @@ class Relay:
             )
 
     def reject_login(self, status: LoginStatus) -> None:
-        """The array has let the host in, and the host has not heard of it yet: instead it hears ``status``.
+        """Replace the array's successful Login Response, which has not been sent yet, by a failure with ``status``.
 
-        Both connections must then be closed.
+        The caller must then close both connections.
         """
         assert not self.in_login and self._login_response_bhs
         self.in_login = True
         bhs = self._login_response_bhs
-        # No transit and no TSIH, as there is no session; the text that came with them is void (RFC 7143 §11.13).
+        # Clear the transit bit and TSIH and drop the text, because there is no session (RFC 7143 §11.13).
         refusal = bhs[:1] + b"\0" + bhs[2:14] + b"\0\0" + bhs[16:36] + status.to_bytes(2) + bhs[38:]
         self._to_host = encode_pdu(RawPdu(refusal))
 
-    # ------------------------------------------------------------------------------------------------ both directions
+    # Both directions
 
     def _begin_negotiation(self) -> None:
-        """A Text Request without the array's tag: whatever went on before is given up (RFC 7143 §6.4)."""
+        """Discard any unfinished negotiation, as a Text Request with no Target Transfer Tag asks (RFC 7143 §6.4)."""
         self._login.begin_negotiation()
         self._host_text.reset()
         self._array_text.reset()
 
     def _rewrite_text(self, raw: RawPdu, text: TextStream, limit: int) -> RawPdu:
-        """The PDU with its text passed through ``text``; C set or F clear means that a pair may go on in the next."""
+        """Return the PDU with its text rewritten. With C set or F clear, a key=value pair may continue in the next."""
         more_follows = bool(raw.bhs[1] & 0x40)
         if raw.opcode in (Opcode.TEXT_REQUEST, Opcode.TEXT_RESPONSE):
             more_follows = more_follows or not raw.bhs[1] & 0x80
@@ -394,12 +397,12 @@ class Relay:
         return encode_pdu(raw, self._login.header_digest, self._login.data_digest)
 
     def _check_digest(self, raw: RawPdu) -> None:
-        """A damaged segment must not go on under a digest that we compute; without recovery the session ends."""
+        """Raise RemoteProtocolError on a data digest error, because re-encoding would give bad data a valid digest."""
         if raw.data_digest_failed:
             raise RemoteProtocolError("data digest does not match", RejectReason.DATA_DIGEST_ERROR)
 
 
 def _to_reservation_conflict(response: RawPdu) -> RawPdu:
-    """The held SCSI Response with another status: same StatSN, same window (RFC 7143 §11.4)."""
+    """Return the SCSI Response with status RESERVATION CONFLICT and the same StatSN and window (RFC 7143 §11.4)."""
     bhs = response.bhs
     return replace(response, bhs=bhs[:3] + bytes((_RESERVATION_CONFLICT,)) + bhs[4:])

@@ -1,7 +1,7 @@
-"""Bytes from one socket to another that never come to user space: ``splice`` through a pipe. [IO]
+"""Zero-copy forwarding between two sockets, with ``splice(2)`` through a pipe. [IO]
 
-What lies in a socket's receive queue is handed on page by page, so that a long data segment through the shim costs no
-copy at all where it cost two.
+The kernel moves pages from one socket's receive queue to the other socket, so a long data segment passes through the
+shim without the two copies of a read and a write.
 """
 
 import fcntl
@@ -14,14 +14,14 @@ _MAX_SPLICE_BYTES = 512 << 10
 
 
 class SplicePipe:
-    """One pipe for all connections: it is empty whenever nothing is being passed."""
+    """The pipe that all connections share for splicing. It is empty between calls to :meth:`splice`."""
 
     def __init__(self) -> None:
         self._open()
 
     def _open(self) -> None:
         self._read_end, self._write_end = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-        with suppress(OSError):  # more than this user may have: then it goes on in smaller pieces
+        with suppress(OSError):  # above the user's pipe size limit: splice in smaller pieces
             fcntl.fcntl(self._write_end, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
 
     def close(self) -> None:
@@ -29,10 +29,10 @@ class SplicePipe:
         os.close(self._read_end)
 
     def splice(self, source: int, target: int, count: int, left_over: Callable[[bytes], None]) -> int:
-        """At most ``count`` bytes from one descriptor to the other, neither of which it waits for.
+        """Move at most ``count`` bytes from descriptor ``source`` to ``target`` without blocking.
 
-        Answers how many left ``source``; what ``target`` would not take of them goes to ``left_over``. 0: there is
-        nothing now, or never again; whoever reads the socket next will find out.
+        Returns the number of bytes taken from ``source``. Bytes that ``target`` does not accept are passed to
+        ``left_over``. Returns 0 on no data, end of file or an error; the next read of the socket distinguishes them.
         """
         try:
             moved = os.splice(
@@ -42,14 +42,14 @@ class SplicePipe:
             return 0
         try:
             self._drain(target, moved, left_over)
-        except BaseException:  # what is left in the pipe must not reach another connection
+        except BaseException:  # data left in the pipe must not reach another connection
             self.close()
             self._open()
             raise
         return moved
 
     def _drain(self, target: int, count: int, left_over: Callable[[bytes], None]) -> None:
-        with suppress(OSError):  # it is full, or lost
+        with suppress(OSError):  # the target socket is full or disconnected
             while count:
                 count -= os.splice(self._read_end, target, count, flags=os.SPLICE_F_NONBLOCK | os.SPLICE_F_MOVE)
         while count:

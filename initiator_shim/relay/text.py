@@ -1,6 +1,6 @@
-"""The text of Login and Text PDUs on its way through the relay: read always, changed where a relay must.
+"""Tracking and rewriting of the key=value text in relayed Login and Text PDUs.
 
-A pair that needs no change keeps its bytes, so that authentication passes through untouched.
+Pairs that need no change are forwarded byte for byte, so authentication passes through untouched.
 """
 
 from collections.abc import Callable
@@ -12,13 +12,13 @@ from storage_model.standards.iscsi_text import parse_in_range
 from storage_model.volume import Buffer
 
 MAX_RECV_DATA_SEGMENT_LENGTH = 1 << 20
-_LOGIN_SEGMENT_LENGTH = 8192  # RFC 7143 §13.12: holds for both sides as long as login lasts
+_LOGIN_SEGMENT_LENGTH = 8192  # RFC 7143 §13.12: applies to both sides during login
 
 KEY_LIMITS = {
-    # One connection of the host is one connection to the array, and a relay recovers no connection (§13.2, §13.20).
+    # The relay maps connections one to one and does not support connection recovery (§13.2, §13.20).
     "MaxConnections": 1,
     "ErrorRecoveryLevel": 0,
-    # A PDU that the relay takes out is relayed when it is whole: this bounds what it can be made to hold (§13.12).
+    # An intercepted PDU is buffered until it is complete, so this bounds the relay's memory use (§13.12).
     "MaxRecvDataSegmentLength": MAX_RECV_DATA_SEGMENT_LENGTH,
 }
 
@@ -26,7 +26,7 @@ KeyValue = tuple[bytes, bytes]
 
 
 def clamp_value(key: str, value: str) -> str:
-    """``value``, or what a relay can honour when that is less."""
+    """Return ``value``, lowered to the relay's limit for ``key`` if it exceeds that limit."""
     cap = KEY_LIMITS.get(key)
     number = None if cap is None else parse_in_range(key, value)
     return value if cap is None or number is None or number <= cap else str(cap)
@@ -34,22 +34,22 @@ def clamp_value(key: str, value: str) -> str:
 
 @dataclass(slots=True)
 class TextStream:
-    """One direction's text. ``rewrite`` gets the whole pairs of one PDU and answers those that go on.
+    """The text stream of one direction. ``rewrite`` maps the complete pairs of one PDU to the pairs to forward.
 
-    A pair may be cut anywhere between two PDUs (RFC 7143 §6.2, C bit): its beginning waits here for its end.
+    A pair may be split anywhere across two PDUs (RFC 7143 §6.2, C bit), so an incomplete pair is buffered.
     """
 
     rewrite: Callable[[list[KeyValue]], list[KeyValue]]
     _partial_pair: bytes = b""
 
     def reset(self) -> None:
-        """Another negotiation: the pair that the last one broke off in has no end."""
+        """Discard any incomplete pair, because a new negotiation begins."""
         self._partial_pair = b""
 
     def rewrite_segment(self, segment: Buffer, more_follows: bool, limit: int) -> bytes:
-        """The segment to relay instead of ``segment``, at most ``limit`` bytes.
+        """Return the rewritten data segment, at most ``limit`` bytes long.
 
-        Raises RemoteProtocolError (reason: a RejectReason) when it does not fit any more.
+        Raises RemoteProtocolError (reason: a RejectReason) if the rewritten text does not fit.
         """
         text = self._partial_pair + bytes(segment)
         self._partial_pair = b""
@@ -58,10 +58,10 @@ class TextStream:
             text = whole + b"\0" if whole else b""
         items = [item for item in text.split(b"\0") if item]
         if any(b"=" not in item for item in items):
-            return text  # malformed, for the receiver to refuse
+            return text  # malformed: let the receiver reject it
         rewritten = b"".join(_encode_pair(pair) for pair in self.rewrite([item.partition(b"=")[::2] for item in items]))
         if text and text[-1] != 0:
-            rewritten = rewritten[:-1]  # a missing last NUL, too, is the receiver's to judge
+            rewritten = rewritten[:-1]  # preserve a missing final NUL, for the receiver to handle
         if len(rewritten) > limit and more_follows:
             cut = rewritten.rfind(b"\0", 0, limit) + 1
             rewritten, self._partial_pair = rewritten[:cut], rewritten[cut:] + self._partial_pair
@@ -80,9 +80,9 @@ def _encode_pair(pair: KeyValue) -> bytes:
 
 @dataclass(slots=True)
 class LoginTracker:
-    """What the relay learns from the texts of both sides. Addresses are ``host:port``.
+    """The session parameters that the relay learns from both sides' text keys. Addresses are ``host:port``.
 
-    A segment limit that a side declares is in force from :meth:`end_negotiation` on (RFC 7143 §6.4).
+    A declared MaxRecvDataSegmentLength takes effect at :meth:`end_negotiation` (RFC 7143 §6.4).
     """
 
     own_address: str
@@ -95,9 +95,9 @@ class LoginTracker:
     host_segment_limit: int = _LOGIN_SEGMENT_LENGTH
     array_segment_limit: int = _LOGIN_SEGMENT_LENGTH
     is_complete: bool = False
-    """The login has ended: who the host is and which digests hold cannot change any more, whatever a text says."""
+    """True once login has ended. Later text keys cannot change the host's identity or the digests."""
     _digests: dict[str, str] = field(default_factory=dict)
-    _declared_limits: dict[bool, int] = field(default_factory=dict)  # by whether it is the host's
+    _declared_limits: dict[bool, int] = field(default_factory=dict)  # key: True for the host, False for the array
 
     @property
     def header_digest(self) -> bool:
@@ -111,9 +111,12 @@ class LoginTracker:
         return [self._track_and_clamp(pair, host=True) for pair in pairs]
 
     def rewrite_from_array(self, pairs: list[KeyValue]) -> list[KeyValue]:
-        """Also makes every TargetAddress the shim's, once for each target (SendTargets answers, redirections)."""
+        """Track and clamp the array's keys, and replace each target's addresses by the shim's address.
+
+        TargetAddress occurs in SendTargets responses and login redirects.
+        """
         kept: list[KeyValue] = []
-        target: list[bytes] = []  # the addresses of the target named last
+        target: list[bytes] = []  # the addresses of the current target
         for key, value in pairs:
             if key == b"TargetAddress":
                 target.append(value)
@@ -124,11 +127,11 @@ class LoginTracker:
         return kept + self._rewrite_addresses(target)
 
     def _track_and_clamp(self, pair: KeyValue, host: bool) -> KeyValue:
-        """Notes the pair, and caps it."""
+        """Record the key's value if the relay needs it, and return the pair clamped to the relay's limits."""
         try:
             key, value = pair[0].decode(), pair[1].decode()
         except UnicodeDecodeError:
-            return pair  # for the receiver to refuse
+            return pair  # let the receiver reject it
         changed = clamp_value(key, value)
         match key:
             case "MaxRecvDataSegmentLength":
@@ -144,7 +147,7 @@ class LoginTracker:
             case "CHAP_N" if host:
                 self.chap_user = value
             case "HeaderDigest" | "DataDigest":
-                # The side that spoke last has answered the other's offer, and its answer is the outcome (§6.2.1).
+                # The later value is the response to the offer, and so the negotiated result (§6.2.1).
                 self._digests[key] = value
         return pair if changed == value else (pair[0], changed.encode())
 
@@ -154,7 +157,7 @@ class LoginTracker:
             self._declared_limits[host] = limit
 
     def begin_negotiation(self) -> None:
-        """What was declared in one that did not end has never been in force."""
+        """Start a negotiation, discarding the limits declared in an unfinished one."""
         self._declared_limits.clear()
 
     def end_negotiation(self) -> None:
@@ -163,7 +166,7 @@ class LoginTracker:
         self._declared_limits.clear()
 
     def _rewrite_addresses(self, addresses: list[bytes]) -> list[KeyValue]:
-        """One address for a target's several: the shim's, with the portal group of the portal that the shim dials."""
+        """Replace a target's addresses by the shim's, with the portal group tag of the array portal in use."""
         if not addresses:
             return []
         self.redirected_to = addresses[0].partition(b",")[0].decode(errors="replace")

@@ -1,4 +1,4 @@
-"""REPORT ARRAY data: what an array tells of itself, its volumes and its sessions, as JSON in UTF-8."""
+"""REPORT ARRAY parameter data: an array's identity, volumes and sessions, as UTF-8 JSON."""
 
 import json
 from dataclasses import asdict, dataclass, fields
@@ -7,16 +7,18 @@ from typing import Any, TypeVar
 from storage_model.volume import Buffer
 
 MAX_REPORT_BYTES = 8 << 20
-"""That of 4096 volumes and as many sessions is shorter."""
+"""Size limit of a report; enough for 4096 volumes and 4096 sessions."""
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
 class UnitReport:
-    """One volume. ``backing_store`` is its file or device, "memory" for none; ``pair`` "" without one.
+    """One volume in the report.
 
-    ``reserved`` says by whom and how, "" for nobody. Commands and bytes are counted from the first report on.
+    ``backing_store`` is the file, device or URL, or "memory". ``pair`` is the pair name, "" if none is configured.
+    ``reserved`` describes the reservation and its holder, "" if there is none. The I/O counters start at the first
+    report.
     """
 
     lun: int
@@ -34,7 +36,7 @@ class UnitReport:
 
 @dataclass(frozen=True, slots=True)
 class SessionReport:
-    """One login of a host; ``since`` in seconds since 1970."""
+    """One iSCSI session of a host. ``since`` is the login time, in Unix seconds."""
 
     initiator: str
     isid: str
@@ -45,7 +47,7 @@ class SessionReport:
 
 @dataclass(frozen=True, slots=True)
 class ArrayReport:
-    """``now`` and ``since``, when it has started, in seconds since 1970."""
+    """An array's identity, volumes and sessions. ``since`` (start time) and ``now`` are in Unix seconds."""
 
     name: str
     serial: str
@@ -55,18 +57,18 @@ class ArrayReport:
     units: tuple[UnitReport, ...]
     sessions: tuple[SessionReport, ...]
     problems: tuple[str, ...] = ()
-    """What keeps its pairs from their other halves, a sentence each."""
+    """Problems with the connection to the peer or the witness, one sentence each."""
 
     def encode(self) -> bytes:
         return json.dumps(self.as_json()).encode()
 
     def as_json(self) -> dict[str, Any]:
-        """For ``pairctl array --json`` as well."""
+        """Return the report as a JSON object, in the form that ``pairctl array --json`` prints."""
         return asdict(self)
 
     @classmethod
     def decode(cls, data: Buffer) -> "ArrayReport":
-        """Raises ValueError. What a later version has added is left out."""
+        """Parse a report, ignoring keys added by later versions. Raises ValueError if it is malformed."""
         try:
             values = json.loads(bytes(data))
             units = tuple(_from_known_fields(UnitReport, unit) for unit in values.pop("units"))

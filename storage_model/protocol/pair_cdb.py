@@ -1,4 +1,4 @@
-"""The vendor pair-control commands, as they travel in-band in CDBs.
+"""CDBs and parameter lists of the vendor-specific pair-control commands.
 
 Two 16-byte CDBs from the vendor-specific range (SPC-4 4.2.5.1, operation codes C0h-FFh), shaped like PERSISTENT RESERVE
 IN and OUT: the service action is in byte 1, bits 4-0, big-endian fields, the control byte last.
@@ -7,14 +7,14 @@ PAIR CONTROL IN (C0h)                           PAIR CONTROL OUT (C1h)
   byte 1     service action                       byte 1     service action
   2-9        reserved                             2          options, see :class:`PairOption`
   10-13      ALLOCATION LENGTH                    3          fence level of a CREATE; 0: as configured
-  14         reserved                             4-7        EXPECTED EPOCH; 0: whatever it is
+  14         reserved                             4-7        EXPECTED EPOCH; 0: unconditional
   15         CONTROL                              8-9        reserved
                                                   10-13      PARAMETER LIST LENGTH (claim, rate, faults, or 0)
                                                   14, 15     reserved, CONTROL
 
-EXPECTED EPOCH makes a verb conditional: it fails with EPOCH_MOVED if the pair has changed since the caller read it.
-The parameter list of RESYNC, SWAP RESYNC, TAKEOVER and WITHDRAW is a claim: the I_T nexus for whom ownership of the
-quorum volume is asked or given back. That of SET COPY RATE is the rate; that of SET FAULTS has lines of UTF-8.
+EXPECTED EPOCH makes the command a compare-and-set: it fails with EPOCH_MOVED if the pair has changed since the caller
+read its status. The parameter list of RESYNC, SWAP RESYNC, TAKEOVER and WITHDRAW is a claim: the I_T nexus that
+requests or gives up ownership of the quorum volume. SET COPY RATE takes the rate, and SET FAULTS lines of UTF-8 text.
 """
 
 from dataclasses import dataclass
@@ -40,7 +40,7 @@ class PairIn(IntEnum):
 
     REPORT_STATUS = 0x00
     REPORT_ARRAY = 0x01
-    """The array, its volumes and sessions (``array_report``); whichever unit is asked."""
+    """Report the array, its volumes and its sessions (``array_report``). May be sent to any logical unit."""
 
 
 class PairOut(IntEnum):
@@ -52,19 +52,19 @@ class PairOut(IntEnum):
     SWAP_RESYNC = 0x03
     DELETE = 0x04
     WITHDRAW = 0x05
-    """Give back the reservation, and any undecided or decided claim, of the nexus in the parameter list."""
+    """Release the reservation, and any in-doubt or committed claim, of the I_T nexus in the parameter list."""
     TAKEOVER = 0x06
-    """An operator's word in place of the other array's vote: this half becomes the P-VOL, the other one is outdated.
+    """Forced takeover: make this replica the P-VOL without the peer's vote, and supersede the peer's replica.
 
-    Only while the other array cannot be reached."""
+    Accepted only while the peer is unreachable."""
     VERIFY = 0x07
-    """At the P-VOL in PAIR: compare both copies in the background; what differs is copied by the next resync."""
+    """Compare both replicas in the background (P-VOL in PAIR only). The next resync copies the regions that differ."""
     SET_COPY_RATE = 0x08
-    """How fast this array copies and compares the pair; until it ends, or its configuration gives another rate."""
+    """Throttle this array's copies and verifies of the pair, until it exits or its configured rate changes."""
     SET_FAULTS = 0x09
-    """The faults that commands of the unit meet from now on (``storage_model.fault``), whether it has a pair or not."""
+    """Replace the injected faults of the logical unit (``storage_model.fault``). The unit need not have a pair."""
     ACTIVATE = 0x0A
-    """Make this array the active gateway of a volume on Ceph. Unlike SET TARGET PORT GROUPS it passes reservations."""
+    """Make this array the active gateway of a Ceph volume. Unlike SET TARGET PORT GROUPS, it ignores reservations."""
 
 
 class PairOption(IntFlag):
@@ -74,21 +74,21 @@ class PairOption(IntFlag):
     S_VOL_WRITABLE = 0x01
     """SPLIT: open the S-VOL for writes (pairsplit -rw)."""
     REMOTE_P_VOL = 0x02
-    """CREATE: the volume of the *other* array becomes the P-VOL (paircreate -vr)."""
+    """CREATE: the peer's volume becomes the P-VOL (paircreate -vr)."""
     GOOD_P_VOL = 0x04
-    """RESYNC, SWAP RESYNC: the P-VOL's data is good, discard what the S-VOL has of its own."""
+    """RESYNC, SWAP RESYNC: the P-VOL is the resync source; writes that only the S-VOL has are discarded."""
     GOOD_S_VOL = 0x08
-    """RESYNC, SWAP RESYNC: the S-VOL's data is good, discard what the P-VOL has of its own."""
+    """RESYNC, SWAP RESYNC: the S-VOL is the resync source; writes that only the P-VOL has are discarded."""
     NO_COPY = 0x10
-    """CREATE: the caller vouches that both volumes are equal already (paircreate -nocopy)."""
+    """CREATE: skip the initial copy, because the caller knows that both volumes are identical (paircreate -nocopy)."""
     FORCE = 0x20
-    """DELETE: forget the pair at this array alone, when the other cannot be reached. RESYNC, SWAP RESYNC, TAKEOVER: the
-    side named good, or promoted, may be one that is outdated or was never complete."""
+    """DELETE: delete the pair on this array only, if the peer is unreachable. RESYNC, SWAP RESYNC, TAKEOVER: accept a
+    superseded or inconsistent replica as the resync source, or for promotion."""
     GROUP = 0x40
-    """SPLIT, RESYNC, SWAP RESYNC, TAKEOVER: every pair of the consistency group, as one decision.
+    """SPLIT, RESYNC, SWAP RESYNC, TAKEOVER: apply the command atomically to every pair of the consistency group.
 
-    The expected epoch and the claim are those of the addressed pair. A pair that is where the verb leads already is
-    left out; SWAP RESYNC takes pairs in PAIR, too."""
+    The expected epoch and the claim apply to the addressed pair. Pairs that are already in the target state are
+    skipped. With this option, SWAP RESYNC also accepts pairs in PAIR."""
 
 
 _OUT_CDB = c.Struct(
@@ -124,7 +124,7 @@ class PairControlOut:
     parameter_list_length: int = 0
 
     def encode(self) -> bytes:
-        """The 16 bytes of the CDB."""
+        """Return the 16-byte CDB."""
         return bytes(
             _OUT_CDB.build(
                 {
@@ -139,7 +139,7 @@ class PairControlOut:
 
     @classmethod
     def decode(cls, cdb: bytes) -> "PairControlOut":
-        """From a 16-byte CDB; raises CheckCondition (INVALID FIELD IN CDB) with the field pointer."""
+        """Parse a 16-byte CDB. Raises CheckCondition (INVALID FIELD IN CDB) with a field pointer."""
         service_action = cdb[1] & 0x1F
         if service_action not in PairOut._value2member_map_:
             raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.INVALID_FIELD_IN_CDB, field_pointer=1)
@@ -157,24 +157,24 @@ class PairControlOut:
 
     @property
     def good_side(self) -> Side:
-        """The side named as good, if any."""
+        """The resync source that the options select; ``Side.NONE`` if they select none."""
         if self.options & PairOption.GOOD_P_VOL:
             return Side.P_VOL
         return Side.S_VOL if self.options & PairOption.GOOD_S_VOL else Side.NONE
 
 
 def encode_report_status(allocation_length: int = 4096) -> bytes:
-    """The CDB of PAIR CONTROL IN, REPORT PAIR STATUS."""
+    """Return the CDB of PAIR CONTROL IN, REPORT PAIR STATUS."""
     return encode_pair_control_in(PairIn.REPORT_STATUS, allocation_length)
 
 
 def encode_pair_control_in(service_action: PairIn, allocation_length: int) -> bytes:
-    """The 16 bytes of the CDB."""
+    """Return the 16-byte PAIR CONTROL IN CDB."""
     return bytes(_IN_CDB.build({"service_action": service_action, "allocation_length": allocation_length}))
 
 
 def decode_pair_control_in(cdb: bytes) -> tuple[PairIn, int]:
-    """Service action and allocation length; raises CheckCondition (INVALID FIELD IN CDB)."""
+    """Return the CDB's service action and allocation length. Raises CheckCondition (INVALID FIELD IN CDB)."""
     service_action = cdb[1] & 0x1F
     if service_action not in PairIn._value2member_map_:
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.INVALID_FIELD_IN_CDB, field_pointer=1)
@@ -194,7 +194,7 @@ _CLAIM_HEADER_LENGTH = 12
 
 
 def encode_claim(nexus: ITNexus) -> bytes:
-    """The parameter list that names the nexus a claim is made for."""
+    """Return the parameter list that claims the quorum volume for ``nexus``."""
     name = nexus.initiator_name.encode()
     return bytes(
         _CLAIM.build(
@@ -210,7 +210,10 @@ def encode_claim(nexus: ITNexus) -> bytes:
 
 
 def decode_claim(parameter_list: Buffer) -> ITNexus:
-    """From a parameter list; raises CheckCondition (PARAMETER LIST LENGTH ERROR, INVALID FIELD IN PARAMETER LIST)."""
+    """Return the I_T nexus in a claim parameter list.
+
+    Raises CheckCondition (PARAMETER LIST LENGTH ERROR or INVALID FIELD IN PARAMETER LIST).
+    """
     data = bytes(parameter_list)
     if len(data) < _CLAIM_HEADER_LENGTH:
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.PARAMETER_LIST_LENGTH_ERROR)
@@ -233,12 +236,15 @@ RATE_LENGTH = 8
 
 
 def encode_copy_rate(bytes_per_second: int) -> bytes:
-    """The parameter list of SET COPY RATE; 0: as fast as it goes."""
+    """Return the parameter list of SET COPY RATE. A rate of 0 means unlimited."""
     return bytes_per_second.to_bytes(RATE_LENGTH, "big")
 
 
 def decode_copy_rate(parameter_list: Buffer) -> int:
-    """Bytes per second; raises CheckCondition (PARAMETER LIST LENGTH ERROR, INVALID FIELD IN PARAMETER LIST)."""
+    """Return the rate in a SET COPY RATE parameter list, in bytes per second (0: unlimited).
+
+    Raises CheckCondition (PARAMETER LIST LENGTH ERROR or INVALID FIELD IN PARAMETER LIST).
+    """
     data = bytes(parameter_list)
     if len(data) != RATE_LENGTH:
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.PARAMETER_LIST_LENGTH_ERROR)

@@ -1,4 +1,4 @@
-"""A pair's half in JSON, as ``pairctl --json`` and an array's pages give it."""
+"""JSON form of a replica's status, used by ``pairctl --json`` and the web UI."""
 
 from typing import Final
 
@@ -7,11 +7,11 @@ from storage_model.protocol.pair_status import PairStatus, StatusFlag, VerifySta
 
 OTHER_SIDE: Final = {"p": "s", "s": "p"}
 INCONSISTENT_SIDES: Final = {StatusFlag.P_VOL_INCONSISTENT: "p", StatusFlag.S_VOL_INCONSISTENT: "s"}
-"""Which side a flag is about."""
+"""The side (``p`` or ``s``) that each flag marks as inconsistent."""
 
 
 def pair_as_json(status: PairStatus) -> dict[str, object]:
-    """The keys stay what they are; ``initiator_shim/README.md`` tells what they mean."""
+    """Return the status as a JSON object. The keys are a stable public interface."""
     owner = None
     if status.owner is not None:
         owner = {
@@ -72,7 +72,7 @@ def _verify_as_json(status: PairStatus) -> dict[str, object] | None:
 
 
 def seconds_left(status: PairStatus) -> int | None:
-    """Estimate how long the running copy or comparison still takes; None: nothing runs, or it stands still."""
+    """Estimate the remaining seconds of the running copy or verify. Returns None if none is making progress."""
     if not status.bytes_per_second:
         return None
     left = status.differing_bytes
@@ -82,13 +82,16 @@ def seconds_left(status: PairStatus) -> int | None:
 
 
 def good_side(status: PairStatus) -> str:
-    """The side that a resync takes without force, ``p`` or ``s``; "" if it may be either, or neither."""
+    """Return the only side (``p`` or ``s``) that can be the resync source without force; "" if both or neither can."""
     refused = sides_needing_force(status)
     return OTHER_SIDE[refused.pop()] if len(refused) == 1 else ""
 
 
 def sides_needing_force(status: PairStatus) -> set[str]:
-    """The sides that a resync takes with force only."""
+    """Return the sides (``p``, ``s``) that can be the resync source only with force.
+
+    These are inconsistent replicas, replicas whose disk failed, and a rolled-back replica whose peer is not.
+    """
     flags, own = status.flags, "p" if status.role is PairRole.P_VOL else "s"
     sides = {side for flag, side in INCONSISTENT_SIDES.items() if flag & flags}
     back = flags & (StatusFlag.ROLLED_BACK | StatusFlag.PEER_ROLLED_BACK)

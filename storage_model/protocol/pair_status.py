@@ -1,4 +1,4 @@
-"""REPORT PAIR STATUS data: what an array says of its half of a pair, in the answer to PAIR CONTROL IN."""
+"""REPORT PAIR STATUS parameter data: the status of an array's replica, returned by PAIR CONTROL IN."""
 
 from dataclasses import dataclass
 from enum import IntEnum, IntFlag
@@ -15,53 +15,53 @@ class StatusFlag(IntFlag):
 
     NONE = 0
     QUORUM = 0x01
-    """The volume is arbitrated: RESERVE on it is decided by an epoch."""
+    """The volume is a quorum disk: a RESERVE must win an epoch to succeed."""
     LINK_UP = 0x02
     S_VOL_WRITABLE = 0x04
     IN_DOUBT = 0x08
-    """An epoch was voted for here and is not known to be decided."""
+    """This array has voted for an epoch and does not know whether it was committed."""
     CONFIGURED = 0x10
     """A pair is configured for the volume (names and the peer are valid even in SMPL)."""
     SUPERSEDED = 0x20
-    """The other array went on without this half: it is not promotable until a resync names a good side."""
+    """The peer took over without this replica, which cannot be promoted until a resync names the source."""
     PEER_SUPERSEDED = 0x40
-    """This array went on without the other half, by a forced takeover or by its arbiter's word."""
+    """This array took over without the peer's replica, by a forced takeover or by winning the tiebreak."""
     SPLIT_BRAIN = 0x80
-    """After a forced takeover, the half left behind has (or, after its restart, may have) data of its own; or both
-    halves were changed by force, so that they do not agree any more."""
+    """The replicas have diverged. Either the superseded replica has writes of its own (or may have, after a restart),
+    or both replicas were changed by force."""
     ROLLED_BACK = 0x100
-    """This half's array came back with an earlier state, from a backup or a snapshot: it serves nobody until a resync
-    names the good side."""
+    """This array was restored to an earlier state from a backup or snapshot. The replica rejects host I/O until a
+    resync names the source."""
     PEER_ROLLED_BACK = 0x200
     P_VOL_INCONSISTENT = 0x400
-    """A copy broke off before the P-VOL had everything: only the S-VOL has."""
+    """A copy to the P-VOL was interrupted, so only the S-VOL has complete data."""
     S_VOL_INCONSISTENT = 0x800
     DISK_FAILED = 0x1000
-    """The disk of this half could not keep acknowledged writes: not good until it has been copied to."""
+    """This replica's disk lost acknowledged writes. The replica is invalid until it has been resynchronized."""
     PEER_DISK_FAILED = 0x2000
-    """That of the other half."""
+    """The peer's disk lost acknowledged writes."""
     STALE = 0x4000
-    """A fault has stopped the mirror, and this half is known to lack writes that were acknowledged since."""
+    """A failure suspended replication, and this replica is known to lack writes acknowledged since then."""
     PEER_STALE = 0x8000
-    """The other half does."""
+    """The peer's replica is stale."""
 
 
 class VerifyState(IntEnum):
-    """How the comparison of both copies stands: the one under way, or the last since the array's start."""
+    """State of the running verify, or of the last one since the array started."""
 
     NONE = 0
     RUNNING = 1
     ENDED = 2
     ABORTED = 3
-    """The pair changed, the link went down or a medium failed before the end."""
+    """The verify ended early because the pair changed state, the link went down or a disk failed."""
 
 
 class Arbiter(IntEnum):
-    """Who says which array goes on when those of a stretched pair cannot reach each other while it mirrors."""
+    """The arbiter that selects the surviving array if a stretched pair is partitioned while it is in PAIR."""
 
     NONE = 0
     P_VOL = 1
-    """The P-VOL's array does: the witness was lost before."""
+    """The P-VOL's array survives, because the witness was lost before the partition."""
     WITNESS = 2
 
 
@@ -102,14 +102,16 @@ _STATUS = c.Struct(
 
 @dataclass(frozen=True, slots=True)
 class PairStatus:
-    """REPORT PAIR STATUS data: the local half of the pair as its array knows it.
+    """REPORT PAIR STATUS data: the status of the local replica.
 
-    ``owner`` is the nexus that owns a quorum volume, ``owner_serial`` the array at which it does; both are None and ""
-    when nobody owns it. ``copy_percent`` is how much of the pair is equal, 0-100; ``differing_bytes`` what is left.
-    ``copy_rate`` limits the copies and comparisons that this array drives (0: no limit), ``bytes_per_second`` is how
-    fast the one under way goes, in bytes of the volume; ``verify_busy_bytes`` were being written whenever it looked.
-    ``suspended_at``: when a fault stopped the mirror, in seconds since 1970 (0: it did not, or nobody knows).
-    ``stale_lun_sessions``: so many take it for the disk that was there before, and are refused until they have looked.
+    - ``owner``, ``owner_serial``: the I_T nexus that owns a quorum volume, and its array; None and "" without an owner.
+    - ``copy_percent``: the share of the volume that is in sync, 0-100. ``differing_bytes``: the amount left to copy.
+    - ``copy_rate``: the limit on copies and verifies that this array drives, in bytes per second; 0 is unlimited.
+    - ``bytes_per_second``: the speed of the running copy or verify, in bytes of the volume.
+    - ``verify_busy_bytes``: the size of the regions that verify skipped because hosts kept writing to them.
+    - ``suspended_at``: when a failure suspended replication, in Unix seconds; 0 if none did or the time is unknown.
+    - ``stale_lun_sessions``: the number of sessions that still know the LUN by its previous WWID. Their commands are
+      rejected until they rescan.
     """
 
     role: PairRole
@@ -140,7 +142,7 @@ class PairStatus:
     arbiter: Arbiter = Arbiter.NONE
 
     def encode(self) -> bytes:
-        """The parameter data, its length field first."""
+        """Return the parameter data, including its leading length field."""
         owner = self.owner or ITNexus("", bytes(6), 0)
         fields = {name: getattr(self, name) for name in self.__slots__ if name != "owner"}
         fields.update(owner_isid=owner.isid, owner_target_port=owner.target_port, owner_name=owner.initiator_name)
@@ -149,7 +151,7 @@ class PairStatus:
 
     @classmethod
     def decode(cls, data: Buffer) -> "PairStatus":
-        """From parameter data; raises ValueError when it is cut short or of another version."""
+        """Parse the parameter data. Raises ValueError if it is truncated or has an unsupported version."""
         try:
             fields = _STATUS.parse(bytes(data))
             owner = (
@@ -168,7 +170,7 @@ class PairStatus:
                 owner=owner,
                 **plain,
             )
-        except (c.ConstructError, UnicodeDecodeError):  # their text may have several lines
+        except (c.ConstructError, UnicodeDecodeError):  # their messages may span several lines
             raise ValueError("pair status data cannot be read: it is cut short, or of another version") from None
 
 
