@@ -68,7 +68,7 @@ def test_relative_imports_are_resolved() -> None:
     nested = SourceFile("target/scsi/a.py", "from ..iscsi import portal\nfrom . import task\n")
     assert [imported.candidates[-1] for imported in nested.imports] == ["target.iscsi.portal", "target.scsi.task"]
     package = SourceFile("target/scsi/__init__.py", "from . import task\nfrom .. import array\n")
-    assert [imported.candidates[-1] for imported in package.imports] == ["target.scsi.unit.task", "target.array"]
+    assert [imported.candidates[-1] for imported in package.imports] == ["target.scsi.task", "target.array"]
 
 
 @pytest.mark.parametrize("statement", ["import aiomqtt", "from pyscsi.pyscsi import scsi", "import yaml"])

@@ -29,7 +29,7 @@ class Array:
 @pytest.mark.parametrize(("hangs", "patience"), [(True, STALLED_SAVE_TIMEOUT_TICKS), (False, SAVE_TIMEOUT_TICKS)])
 def test_it_comes_back_with_its_disk(hangs: bool, patience: int) -> None:
     array = Array(Generation(1))
-    watch = array.watch(is_stalled=hangs)
+    watch = array.watch(hangs=hangs)
     for _ in range(patience):
         watch.tick()
         assert not array.told
@@ -43,7 +43,7 @@ def test_it_comes_back_with_its_disk(hangs: bool, patience: int) -> None:
 
 def test_it_stays_where_the_other_one_could_not_go_on() -> None:
     array = Array(Generation(1))
-    watch = array.watch(is_failover_ready=False, is_stalled=True)
+    watch = array.watch(armed=False, hangs=True)
     for _ in range(2 * SAVE_TIMEOUT_TICKS):
         watch.tick()
     assert not array.told
@@ -51,7 +51,7 @@ def test_it_stays_where_the_other_one_could_not_go_on() -> None:
 
 def test_it_stays_while_its_saves_end_however_slowly() -> None:
     array = Array()
-    watch = array.watch(is_stalled=True)
+    watch = array.watch(hangs=True)
     for number in range(2 * SAVE_TIMEOUT_TICKS):
         array.pending_save = Generation(number)
         watch.tick()
