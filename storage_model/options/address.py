@@ -1,4 +1,4 @@
-"""Addresses: ``host:port`` as people and iSCSI write it, and what the address of a socket says about its peer."""
+"""Parsing, formatting and classification of ``host:port`` addresses."""
 
 import re
 from functools import lru_cache
@@ -6,11 +6,11 @@ from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from typing import NamedTuple
 
 ISCSI_PORT = 3260
-"""Where a target listens that does not say (RFC 7143 §13.8)."""
+"""The default TCP port of an iSCSI target (RFC 7143 §13.8)."""
 
 
 class Address(NamedTuple):
-    """Where to listen or to connect; port 0 is any free one."""
+    """A TCP address to listen on or connect to. Port 0 selects any free port."""
 
     host: str
     port: int
@@ -20,15 +20,15 @@ class Address(NamedTuple):
 
 
 def format_address(address: tuple[str, int]) -> str:
-    """``host:port``, IPv6 in brackets (RFC 7143 §13.8)."""
+    """Format an address as ``host:port``, with an IPv6 host in brackets (RFC 7143 §13.8)."""
     host, port = address
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def split_address(text: str, default_port: int | None = None, *, brackets: bool = False) -> Address:
-    """``host:port``, or the host alone if there is a default port. Raises ValueError that says what is wrong.
+    """Parse ``host:port``, or a bare host if ``default_port`` is given. Raises ValueError with the reason.
 
-    ``brackets`` insists on them around an IPv6 address.
+    If ``brackets`` is true, an IPv6 address must be in brackets.
     """
     host, colon, port = text.rpartition(":")
     if not colon or text.endswith("]"):
@@ -42,7 +42,7 @@ def split_address(text: str, default_port: int | None = None, *, brackets: bool 
 
 
 def is_host(text: str) -> bool:
-    """Whether the resolver can be asked for it: it wants labels of 1 to 63 characters (RFC 1034 §3.1)."""
+    """Return whether ``text`` is valid input for the resolver: labels of 1 to 63 characters (RFC 1034 §3.1)."""
     try:
         return bool(text.encode("idna")) and not set("\0, ") & set(text)
     except UnicodeError:
@@ -50,7 +50,7 @@ def is_host(text: str) -> bool:
 
 
 def is_wildcard_address(host: str) -> bool:
-    """Whether ``host`` means every address of a machine: one can listen there, and nobody can log in to it."""
+    """Return whether ``host`` is 0.0.0.0 or ::, which a server can listen on but a client cannot connect to."""
     try:
         return ip_address(host).is_unspecified
     except ValueError:
@@ -58,17 +58,17 @@ def is_wildcard_address(host: str) -> bool:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether ``host`` is an address, and one that cannot leave this machine."""
+    """Return whether ``host`` is a literal loopback address. Host names are not resolved."""
     try:
         return ip_address(host).is_loopback
-    except ValueError:  # a name
+    except ValueError:  # a host name
         return False
 
 
 def peer_address(host: str) -> IPv4Address | IPv6Address | None:
-    """The address of a socket's peer; an IPv4 one that came in through an IPv6 socket is what it was (RFC 4291 §2.5.5).
+    """Parse the IP address of a socket's peer, converting IPv4-mapped IPv6 addresses to IPv4 (RFC 4291 §2.5.5).
 
-    None for what is no address, which no rule with addresses matches.
+    Returns None if ``host`` is not an IP address; such a peer matches no address-based rule.
     """
     try:
         address = ip_address(host)
@@ -79,9 +79,9 @@ def peer_address(host: str) -> IPv4Address | IPv6Address | None:
     return address
 
 
-@lru_cache(maxsize=1024)  # asked several times for each connection; a name of an address takes 5 µs to read
+@lru_cache(maxsize=1024)  # called several times per connection; parsing an address takes 5 µs
 def address_group(host: str) -> str:
-    """What counts as one address: an IPv4 address, or the /64 that an IPv6 host picks its addresses from."""
+    """Return the key for per-client limits: the IPv4 address, or the /64 prefix of an IPv6 address."""
     address = peer_address(host)
     if isinstance(address, IPv6Address):
         return str(ip_network((int(address), 64), strict=False))

@@ -1,4 +1,4 @@
-"""An MQTT broker as users write it: ``mqtt://host``, or ``mqtts://user@host:8883`` with files for the rest."""
+"""MQTT broker settings: a URL (``mqtt://host``, ``mqtts://user@host:8883``), password source and TLS files."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -15,20 +15,23 @@ BROKER_KEYS = {
     "certificate_file": ("FILE", "and our own certificate, where it wants one, PEM,"),
     "private_key_file": ("FILE", "with its key, which only its owner can read"),
 }
-"""What may be said beside the address, with a placeholder and a text for ``--help``."""
+"""The optional settings besides the URL, each with its metavar and ``--help`` text."""
 FORBIDDEN_KEY = "password"
-"""Taken only to be refused: whoever tries it must not find the password in an error message."""
+"""An inline password. The key is parsed only to reject it with an error message that does not echo the value."""
 _DEFAULT_PORTS = {"mqtt": 1883, "mqtts": 8883}
 
 
 def broker_flag(key: str) -> str:
-    """The option of a command line that stands for a key; ``broker`` is the address."""
+    """Return the command-line option for a configuration key. The key ``broker`` is the URL."""
     return "--broker" if key == "broker" else "--broker-" + key.replace("_", "-")
 
 
 @dataclass(frozen=True, slots=True)
 class Broker:
-    """Where it is, and where that lies which it takes to log in. ``where`` names the place of a key in an error."""
+    """The address of an MQTT broker and the locations of its credentials.
+
+    ``key_label`` maps a key to the option or configuration key to show in error messages.
+    """
 
     host: str
     port: int
@@ -46,14 +49,14 @@ class Broker:
 
 
 def parse_broker(url: str, values: Mapping[str, str | None], where: Callable[[str], str] = broker_flag) -> Broker:
-    """``values`` are of the keys beside it. Raises UserError, which never shows a password."""
+    """Validate a broker URL and its settings (``values``). Raises UserError, which never contains a password."""
     if values.get(FORBIDDEN_KEY) is not None:
         raise _inline_password_error(where(FORBIDDEN_KEY), where)
     tls, user, host, port = _parse_url(url, where)
     given = {key: value for key, value in values.items() if value is not None}
     if "password_file" in given and "password_env" in given:
         raise UserError(f"{where('password_file')} or {where('password_env')} must say where the password is, not both")
-    if not is_env_var_name(given.get("password_env", "A")):  # not shown: it may be the password itself
+    if not is_env_var_name(given.get("password_env", "A")):  # do not echo the value: it may be the password
         raise UserError(f"{where('password_env')} must be the name of an environment variable")
     for key in given:
         if key.startswith(FORBIDDEN_KEY) and user is None:
@@ -66,7 +69,7 @@ def parse_broker(url: str, values: Mapping[str, str | None], where: Callable[[st
 
 
 def broker_from_arguments(options: Mapping[str, str | None]) -> Broker | None:
-    """What the options of :func:`broker_flag` say, by their names in the parsed arguments. Raises UserError."""
+    """Build a Broker from parsed ``--broker*`` options; return None without ``--broker``. Raises UserError."""
     values = {key: options[f"broker_{key}"] for key in (*BROKER_KEYS, FORBIDDEN_KEY)}
     url = options["broker"]
     if url is not None:

@@ -1,4 +1,4 @@
-"""A secret: its bytes, hidden from every text that is made of it, and the rules for where it may come from."""
+"""The Secret type, which keeps its value out of logs, and validation of secrets and their files."""
 
 import re
 import shlex
@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from storage_model.errors import UserError
 
 MIN_SECRET_BYTES = 12
-"""96 bits: a shorter one is too weak without IPsec (RFC 7143 §9.2.1)."""
+"""96 bits. A shorter CHAP secret is too weak without IPsec (RFC 7143 §9.2.1)."""
 MAX_SECRET_BYTES = 255
 
 # The extended attribute system.posix_acl_access (linux/posix_acl_xattr.h): a version, then tag, permissions and ID.
@@ -19,7 +19,7 @@ _ACL_USER, _ACL_GROUP_OBJ, _ACL_GROUP = 0x02, 0x04, 0x08
 
 
 class Secret:
-    """``value`` are the bytes; repr, str and format never show them, so that no log line or traceback can."""
+    """A secret byte string (``value``). repr, str and format hide it, so it cannot leak into logs or tracebacks."""
 
     __slots__ = ("value",)
 
@@ -41,9 +41,10 @@ class Secret:
 
 @dataclass(frozen=True, slots=True)
 class SecretSource:
-    """Where a secret is: in a file, or in a variable of the environment. ``where`` is the key or option that says so.
+    """The file or environment variable that holds a secret.
 
-    ``separator`` stands between the two in an error: a key is ``KEY: FILE``, an option may be as it was typed.
+    ``key_label`` is the configuration key or option that names the source. In error messages, ``separator`` joins the
+    label and the source: ``KEY: FILE`` for a key, or as typed for an option.
     """
 
     file: str | None = None
@@ -53,12 +54,15 @@ class SecretSource:
 
     @property
     def location(self) -> str:
-        """The file or the variable, for an error about what is in it."""
+        """The key label and the file or variable name, as a prefix for error messages."""
         return f"{self.key_label}{self.separator}{self.file if self.variable is None else self.variable}"
 
 
 def make_secret(data: bytes, where: str, what: str = "CHAP secret", minimum: int = MIN_SECRET_BYTES) -> Secret:
-    """What a file or a variable holds, without its last line end. ``where`` names it in the UserError."""
+    """Strip the final line ending from ``data`` and return it as a Secret.
+
+    Raises UserError, prefixed with ``where``, if the length is out of range.
+    """
     value = data.removesuffix(b"\n").removesuffix(b"\r")
     if not minimum <= len(value) <= MAX_SECRET_BYTES:
         raise UserError(
@@ -69,7 +73,7 @@ def make_secret(data: bytes, where: str, what: str = "CHAP secret", minimum: int
 
 
 def is_env_var_name(text: str) -> bool:
-    """Whether an environment variable can have this name. If not, it may be the secret itself, in the wrong place."""
+    """Return whether ``text`` is a valid environment variable name. Invalid text may be a misplaced secret."""
     return re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]{0,254}", text) is not None
 
 

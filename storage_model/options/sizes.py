@@ -1,4 +1,4 @@
-"""Sizes and rates as people write them, in configurations and on command lines."""
+"""Parsing and formatting of sizes and rates in configuration files and on command lines."""
 
 import re
 
@@ -8,13 +8,13 @@ MAX_SIZE_BYTES = 1 << 60
 MINIMUM_COPY_RATE = 64 << 10
 _UNITS = {"": 1, "B": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "TiB": 1 << 40, "PiB": 1 << 50}
 _UNIT_ABBREVIATIONS = {unit[0]: unit for unit in _UNITS if len(unit) == 3}
-"""As ``truncate`` and ``qemu-img`` take them."""
+"""Single-letter binary units, as in ``truncate`` and ``qemu-img``."""
 _READABLE_UNITS = ("B", "KiB", "MiB", "GiB", "TiB")
 _SIZE = re.compile(r"([0-9]{1,19})\s*([A-Za-z]*)")
 
 
 def parse_size(text: str, where: str) -> int:
-    """``256MiB``, ``256M`` and the like to bytes; ``where`` names the place in an error."""
+    """Convert a size such as ``256MiB`` or ``256M`` to bytes. Raises UserError, prefixed with ``where``."""
     match = _SIZE.fullmatch(text.strip())
     unit = "" if match is None else _UNIT_ABBREVIATIONS.get(match[2], match[2])
     if match is None or unit not in _UNITS:
@@ -27,7 +27,10 @@ def parse_size(text: str, where: str) -> int:
 
 
 def parse_copy_rate(text: str, where: str) -> int:
-    """Bytes per second; 0 for ``unlimited``. Below the minimum a region would take longer than the link waits for."""
+    """Convert a copy rate to bytes per second; ``unlimited`` is 0. Raises UserError, prefixed with ``where``.
+
+    Rates below MINIMUM_COPY_RATE are rejected because copying one region would exceed the link timeout.
+    """
     if text.strip() == "unlimited":
         return 0
     rate = parse_size(text, where)
@@ -37,7 +40,7 @@ def parse_copy_rate(text: str, where: str) -> int:
 
 
 def format_bytes(number: float) -> str:
-    """With a binary unit: 1536 is 1.5 KiB."""
+    """Format a byte count with a binary unit, such as 1536 as ``1.5 KiB``."""
     for unit in _READABLE_UNITS[:-1]:
         if number < 1024:
             return f"{number:.0f} {unit}" if unit == "B" else f"{number:.1f} {unit}"

@@ -1,1 +1,1 @@
-"""What every program of ours does as a process: the array, the shim and pairctl. [IO]"""
+"""Process-level infrastructure shared by the array, the shim and pairctl. [IO]"""

@@ -1,9 +1,7 @@
-"""Servers that go on where the system has no descriptor or memory for one more connection. [IO]
+"""TCP listeners that tolerate running out of file descriptors or memory in accept(2). [IO]
 
-asyncio tries again every second by itself, but it logs a traceback for each attempt, and makes as many attempts at a
-time as its backlog says, each of which starts further ones.
-
-Why no connection could be accepted: the system has no descriptor, or no memory, for one more.
+asyncio retries a failed accept every second, but it logs a traceback per attempt, makes ``backlog`` attempts at a time,
+and schedules a further retry for each of them. This module limits both the attempts and the log lines.
 """
 
 import asyncio
@@ -16,13 +14,13 @@ from storage_model.process.log_rate_limit import LogRateLimit
 from storage_model.process.loopback_tcp import disable_loopback_pacing
 
 ACCEPT_BATCH_SIZE = 1
-"""The ``backlog`` for ``create_server``."""
+"""The ``backlog`` argument for ``create_server``, which asyncio also uses as the number of accepts per wake-up."""
 _LISTEN_BACKLOG = 1024
 _LOG_LINES_PER_SECOND = 1 / 600
 
 
 async def listen(new_protocol: Callable[[], asyncio.BaseProtocol], host: str, port: int) -> asyncio.Server:
-    """A server that accepts, at every address of ``host``. Raises OSError."""
+    """Listen on every address of ``host`` and return the running server. Raises OSError."""
     loop = asyncio.get_running_loop()
     server = await loop.create_server(new_protocol, host, port, backlog=ACCEPT_BATCH_SIZE, start_serving=False)
     try:
@@ -35,7 +33,7 @@ async def listen(new_protocol: Callable[[], asyncio.BaseProtocol], host: str, po
 
 
 async def start_accepting(server: asyncio.Server) -> None:
-    """Serve, with a queue for those who come at once."""
+    """Start serving, and enlarge the kernel's listen backlog to absorb bursts of connections."""
     await server.start_serving()
     for sock in server.sockets:
         with sock.dup() as listening:
@@ -43,7 +41,7 @@ async def start_accepting(server: asyncio.Server) -> None:
 
 
 def log_accept_failures(log: logging.Logger) -> None:
-    """The running loop says in one line that it cannot accept; what else asyncio has to tell stays as it is."""
+    """Make the running loop log accept failures as one rate-limited line. Other errors go to the default handler."""
     budget = LogRateLimit(1, _LOG_LINES_PER_SECOND)
 
     def handle(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
@@ -60,7 +58,7 @@ _EXHAUSTION_ERRNOS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
 
 def accept_failure_reason(context: Mapping[str, object]) -> str | None:
-    """The system's words, out of what asyncio tells its exception handler; None: that is about something else."""
+    """Return the error text if an asyncio exception context reports descriptor or memory exhaustion, else None."""
     error = context.get("exception")
     if "socket" in context and isinstance(error, OSError) and error.errno in _EXHAUSTION_ERRNOS:
         return error.strerror or str(error)

@@ -1,18 +1,13 @@
-"""The places of a portal: for connections that have yet to log in, for discovery sessions, and for sessions.
+"""Connection limits of a portal, with separate pools for pending logins, discovery sessions and normal sessions.
 
-Places for sessions that are logged in: how many there may be, and that no client takes them all.
+Pending logins and discovery sessions are unauthenticated, so an attacker can open them at no cost. They are counted per
+source address, and a new connection evicts an old one. An initiator with valid credentials can therefore always log in.
+Users of one machine share its address, so among them only arrival order can be fair. A real initiator sends its name
+immediately after connecting, and connections that have done so are evicted last.
 
-A session that works is never ended for the sake of another, so that what a client may have is limited when it comes.
-It may invent names where an access rule has a pattern for them. What it cannot invent is the address that it comes
-from, and the CHAP account that it has proved itself with: these two are the client.
-
-Connections that prove nothing: how many there may be, and which one makes room for the next.
-
-These are the ones that have not logged in, and in a pool of their own the discovery sessions, which need no secret.
-Silent connections cost an attacker nothing. So they are counted apart from those that have logged in, by the address
-they come from, and a newer one takes the place of an older one: whoever has the secret can always get in. Users of one
-machine share its address, and no socket tells them apart: there it is the order alone that is fair. An initiator says
-its name as soon as it is connected, and is then the last to go.
+Normal sessions are never evicted, so their limits are enforced at login. They apply per client, which is the
+combination of source address and authenticated CHAP account. The initiator name is not part of that identity, because a
+client can invent names that match a pattern in an access rule.
 """
 
 from collections import Counter
@@ -27,10 +22,10 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class PortalLimits:
-    """``sessions`` are those with commands; how many of them a client may have, ``SessionLimits`` knows.
+    """The connection limits of a portal.
 
-    ``logins`` are connections that have yet to log in. These and discovery sessions have two limits, for all addresses
-    and for one, and the oldest makes room for the next.
+    ``sessions`` limits normal sessions; :class:`SessionLimits` divides them among clients. ``logins`` (connections that
+    have not logged in yet) and ``discovery_sessions`` are each (total limit, limit per address).
     """
 
     sessions: int
@@ -39,9 +34,10 @@ class PortalLimits:
 
 
 class ConnectionLimits(Generic[T]):
-    """``T`` is a connection. ``is_silent`` says whether it has yet to tell its name: then it is the first to go.
+    """The three connection pools of a portal. ``T`` is the connection type.
 
-    ``evict`` ends a connection for the sake of another; it gets the reason.
+    The constructor takes two callbacks: a predicate that is true for connections that have not sent an initiator name,
+    which are evicted first, and a function that closes an evicted connection, given the reason.
     """
 
     def __init__(
@@ -53,16 +49,16 @@ class ConnectionLimits(Generic[T]):
         self._evict = make_room
 
     def admit(self, host: str, connection: T) -> None:
-        """It has connected. Of too many that have not logged in one goes; a session never does."""
+        """Add a new connection to the pending logins, and evict another pending login if the pool is full."""
         leaving = self.pending_logins.add(host, connection)
         if leaving is not None:
             self._evict(leaving, "more connections that have not logged in than we allow")
 
     def admit_session(self, host: str, connection: T, account: str, name: str | None) -> str:
-        """Takes the session in and answers "", or says why there is no place for it.
+        """Move a connection from the pending logins to a session pool. Return "", or the reason for rejecting it.
 
-        ``account`` is the CHAP user that the initiator has proved to be, "" without CHAP; ``name`` is a normalised one,
-        and None for discovery.
+        ``account`` is the authenticated CHAP user, or "" without CHAP. ``name`` is the normalised initiator name, or
+        None for a discovery session.
         """
         if name is None:
             leaving = self._discovery_sessions.add(host, connection)
@@ -74,7 +70,7 @@ class ConnectionLimits(Generic[T]):
         return ""
 
     def release(self, host: str, connection: T) -> None:
-        """It has ended; a second time does no harm."""
+        """Remove a closed connection from all pools. Idempotent."""
         self._sessions.release(connection)
         self._discovery_sessions.discard(host, connection)
         self.pending_logins.discard(host, connection)
@@ -84,12 +80,12 @@ _Client = tuple[str, str]
 
 
 class SessionLimits(Generic[T]):
-    """``T`` is a session; there are at most ``limit``.
+    """Fair sharing of at most ``limit`` normal sessions among clients. ``T`` is the session type.
 
-    A client may have as many as it leaves free: one alone gets half of them, a second one half of the rest. So neither
-    one client nor a few can take all, and one machine with many initiators is not held to a small number. One initiator
-    name gets a quarter: hosts behind one address leave each other room. Multipath takes a session for each path, a load
-    generator one for each job.
+    A client may hold as many sessions as remain free: the first client gets up to half, the second half of the rest. A
+    few clients therefore cannot exhaust the pool, yet a machine with many initiators has no small fixed limit. Within a
+    client, one initiator name gets a quarter of ``limit``, so that hosts behind one address cannot starve each other.
+    Multipath needs one session per path, and a load generator one per job.
     """
 
     def __init__(self, limit: int) -> None:
@@ -103,9 +99,9 @@ class SessionLimits(Generic[T]):
         return len(self._owners)
 
     def admit(self, session: T, host: str, account: str, name: str) -> str:
-        """Takes the session in and answers "", or says why there is no place for it.
+        """Count a new session. Return "" if it is admitted, or the reason for rejecting it.
 
-        ``account`` is the CHAP user that the initiator has proved to be, "" without CHAP; ``name`` is a normalised one.
+        ``account`` is the authenticated CHAP user, or "" without CHAP. ``name`` is the normalised initiator name.
         """
         client = (address_group(host), account)
         free, taken = self._limit - len(self._owners), self._count_by_client[client]
@@ -122,7 +118,7 @@ class SessionLimits(Generic[T]):
         return ""
 
     def release(self, session: T) -> None:
-        """It has ended; of one that has no place this does no harm."""
+        """Stop counting a session. Does nothing if the session was not admitted."""
         owner = self._owners.pop(session, None)
         if owner is None:
             return
@@ -135,10 +131,10 @@ class SessionLimits(Generic[T]):
 
 
 class EvictingPool(Generic[T]):
-    """``T`` is a connection; at most ``limit`` wait, and ``limit_per_address`` of one address.
+    """A pool of at most ``limit`` connections, and ``limit_per_address`` per address, that evicts when full.
 
-    ``silent`` says whether a connection has told its name yet: those that have not go first. By default all count as
-    such, and the oldest goes.
+    The victim is the oldest anonymous connection (one that has not sent its name) of the affected address, or else its
+    oldest connection. By default, all connections count as anonymous.
     """
 
     def __init__(self, limit: int, limit_per_address: int, silent: Callable[[T], bool] = lambda _: True) -> None:
@@ -152,7 +148,7 @@ class EvictingPool(Generic[T]):
         return self._count
 
     def add(self, host: str, connection: T) -> T | None:
-        """Takes it in; the connection that must go for it, if one must. That one has left already."""
+        """Add a connection. Return the connection that was evicted from the pool, if any; the caller must close it."""
         group = address_group(host)
         leaving: T | None = None
         if len(self._by_address.get(group, ())) >= self._limit_per_address:
@@ -167,7 +163,7 @@ class EvictingPool(Generic[T]):
         return leaving
 
     def discard(self, host: str, connection: T) -> None:
-        """It is no longer one of these, or gone; a second time does no harm."""
+        """Remove a connection if it is in the pool."""
         group = address_group(host)
         if connection in self._by_address.get(group, ()):
             self._remove(group, connection)

@@ -1,27 +1,24 @@
-"""Lines about clients in a log, as many as ``storage_model.process.log_rate_limit`` allows. [IO]
-
-How many lines about clients go into the log: neither a flood of them nor one that returns for ever fills a disk.
-"""
+"""Token-bucket rate limits for log lines, so that floods and endlessly retrying clients cannot fill a disk. [IO]"""
 
 import asyncio
 import logging
 
 from storage_model.options.address import address_group
 
-# At once, of one address and of all: a probe that returns every second is as good as silent after a minute or two, and
-# a site that starts is still written of host by host.
+# Burst sizes (per address, total). A probe that connects every second is almost silenced after a minute or two,
+# but every host of a site that is starting up is still logged.
 PRE_LOGIN_LOG_BURSTS, SESSION_LOG_BURSTS = (100, 200), (1000, 4000)
 
 
 class RateLimitedLog:
-    """Lines in ``log``: ``burst`` at once about one client, ``burst_of_all`` about all together."""
+    """A rate limit for ``log``, with bursts of ``burst`` lines per client and ``burst_of_all`` lines in total."""
 
     def __init__(self, log: logging.Logger, burst: int, burst_of_all: int) -> None:
         self._log = log
         self._limit = ClientLogRateLimit(burst, burst_of_all)
 
     def should_log(self, client: str) -> bool:
-        """Whether the line that is due may be written; says before it how many were left out."""
+        """Return whether a line about ``client`` may be logged. If so, first log the number of suppressed lines."""
         left_out = self._limit.try_acquire(asyncio.get_running_loop().time(), client)
         if left_out:
             self._log.warning("%d lines such as the next were left out", left_out)
@@ -32,7 +29,7 @@ MAX_TRACKED_CLIENTS = 1024
 
 
 class LogRateLimit:
-    """``burst`` lines at once, and ``per_second`` in the long run. ``now`` is monotonic seconds."""
+    """A token bucket that allows bursts of ``burst`` log lines and a sustained rate of ``per_second``."""
 
     def __init__(self, burst: int = 200, per_second: float = 20.0) -> None:
         self._burst = burst
@@ -42,7 +39,10 @@ class LogRateLimit:
         self._suppressed = 0
 
     def try_acquire(self, now: float) -> int | None:
-        """None: leave the line out. Else write it; the number is of lines that were left out since the last one."""
+        """Take a token at monotonic time ``now`` (seconds).
+
+        Returns None if the line must be suppressed, else the number of lines suppressed since the last logged one.
+        """
         self._tokens = min(self._burst, self._tokens + max(0.0, now - self._refilled_at) * self._per_second)
         self._refilled_at = now
         if self._tokens < 1:
@@ -54,22 +54,23 @@ class LogRateLimit:
 
 
 class ClientLogRateLimit:
-    """A budget for each address, within one for all of them.
+    """One token bucket per client address, plus a global one.
 
-    Whoever returns every second is written of ``burst`` times, and then twice a minute. Of many addresses those that
-    were quiet longest are forgotten; the budget for all holds.
+    A client that retries every second is logged ``burst`` times and then twice a minute. Beyond MAX_TRACKED_CLIENTS,
+    the least recently seen address is dropped; the global limit still applies.
     """
 
     def __init__(self, burst: int, burst_of_all: int) -> None:
         self._burst = burst
-        self._clients: dict[str, LogRateLimit] = {}  # the latest is the last
+        self._clients: dict[str, LogRateLimit] = {}  # in LRU order
         self._global_limit = LogRateLimit(burst_of_all, per_second=2.0)
         self._suppressed = 0
 
     def try_acquire(self, now: float, host: str) -> int | None:
-        """Answer like :meth:`LogRateLimit.spend`, for the client at ``host``.
+        """Take a token for the client at ``host``, at monotonic time ``now`` (seconds).
 
-        Lines left out are counted for all clients together.
+        Returns None if the line must be suppressed, else the number of lines suppressed, for any client, since the last
+        logged one.
         """
         client = address_group(host)
         budget = self._clients.pop(client, None) or LogRateLimit(self._burst, per_second=1 / 30)

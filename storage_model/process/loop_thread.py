@@ -1,4 +1,4 @@
-"""An event loop in a thread of its own, for callers that are not coroutines. [IO]"""
+"""An event loop in a background thread, for synchronous callers. [IO]"""
 
 import asyncio
 import threading
@@ -9,7 +9,7 @@ _Result = TypeVar("_Result")
 
 
 class LoopThread:
-    """Runs from the beginning until :meth:`stop`. ``name`` is the thread's."""
+    """A daemon thread called ``name`` that runs an event loop from construction until :meth:`stop`."""
 
     def __init__(self, name: str, new_event_loop: Callable[[], asyncio.AbstractEventLoop] = asyncio.new_event_loop):
         self._loop = new_event_loop()
@@ -17,11 +17,11 @@ class LoopThread:
         self._thread.start()
 
     def run(self, coroutine: Coroutine[Any, Any, _Result]) -> _Result:
-        """Wait for it in the caller's thread, for its result or whatever it raises."""
+        """Run a coroutine on the loop, and block until it returns or raises."""
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
 
     def call(self, function: Callable[[], _Result]) -> _Result:
-        """The same of a function that has to run where the loop does."""
+        """Call a function in the loop's thread, and block until it returns or raises."""
 
         async def called() -> _Result:
             return function()
@@ -29,7 +29,7 @@ class LoopThread:
         return self.run(called())
 
     def stop(self) -> None:
-        """What has not ended never does."""
+        """Stop and close the loop. Unfinished tasks are abandoned."""
         self.run(self._loop.shutdown_default_executor())
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()

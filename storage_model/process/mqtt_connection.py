@@ -1,4 +1,4 @@
-"""A connection to an MQTT broker that is tried again for ever, and in nobody's way. [IO]"""
+"""A background connection to an MQTT broker that reconnects indefinitely. [IO]"""
 
 import asyncio
 import ssl
@@ -21,7 +21,10 @@ _LOG_BURST_LINES, _LOG_LINES_PER_SECOND = 10, 1 / 300
 
 
 class MqttConnection:
-    """Reads password and certificates when it is made. Raises UserError, which names places and never a secret."""
+    """A self-reconnecting MQTT client.
+
+    The constructor reads the password and certificates. It raises UserError, which never contains a secret.
+    """
 
     def __init__(self, broker: Broker, log: Logger) -> None:
         self._broker = broker
@@ -41,7 +44,7 @@ class MqttConnection:
         keepalive: int,
         identifier: str | None = None,
     ) -> None:
-        """Until cancelled: connect, and ``serve`` until that breaks. Each cause of a failure is told once."""
+        """Connect, run ``serve``, and reconnect on failure, until cancelled. Repeats of an error are not logged."""
         told = ""
         while True:
             try:
@@ -50,7 +53,7 @@ class MqttConnection:
                     self._log_limited(INFO, "connected to the MQTT broker at %s", self._broker)
                     await serve(client)
             except aiomqtt.MqttError as error:
-                if is_cancelled():  # the goodbye failed, and its error took the place of the cancellation
+                if is_cancelled():  # DISCONNECT failed, and its error replaced the CancelledError
                     raise asyncio.CancelledError from None
                 if str(error) != told:
                     told = str(error)
@@ -79,7 +82,10 @@ class MqttConnection:
 
 
 def is_cancelled() -> bool:
-    """Until Python 3.12 asyncio.wait_for, which aiomqtt uses, may lose a cancellation of the running task."""
+    """Return whether the current task has a pending cancellation.
+
+    Before Python 3.12, ``asyncio.wait_for``, which aiomqtt uses, can swallow the CancelledError.
+    """
     task = asyncio.current_task()
     return task is not None and task.cancelling() > 0
 
@@ -104,9 +110,9 @@ def _make_tls_context(broker: Broker) -> ssl.SSLContext:
         if broker.certificate_file is not None and broker.private_key_file is not None:
             check_private_key(broker.private_key_file, broker.key_label("private_key_file"))
             key = "certificate_file"
-            # Whatever else it finds, OpenSSL must not ask for a passphrase at the terminal.
+            # The empty passphrase keeps OpenSSL from prompting on the terminal.
             context.load_cert_chain(broker.certificate_file, broker.private_key_file, lambda: "")
-    except OSError as error:  # ssl.SSLError is one
+    except OSError as error:  # includes ssl.SSLError
         reason = getattr(error, "reason", None) or error.strerror or error
         raise UserError(f"{broker.key_label(key)}: {getattr(broker, key)}: {reason}") from None
     return context

@@ -1,6 +1,6 @@
 """Secrets from the environment, or from files that only their owner and this process's user can access. [IO]
 
-Every error is a UserError, which names places and never a secret.
+Every error is a UserError that names the key and the file or variable, and never contains the secret.
 """
 
 import os
@@ -20,9 +20,9 @@ _MAX_PRIVATE_KEY_BYTES = 64 << 10
 
 
 def read_secret(source: SecretSource, what: str = "CHAP secret", minimum: int = MIN_SECRET_BYTES) -> Secret:
-    """``what`` it is called in an error, ``minimum`` is in bytes."""
+    """Read a secret of at least ``minimum`` bytes. Raises UserError, which calls the secret ``what``."""
     if source.variable is None:
-        value = read_secret_file(source, MAX_SECRET_BYTES + 3)  # a line end, and one byte that is too many
+        value = read_secret_file(source, MAX_SECRET_BYTES + 3)  # CR LF, plus one byte to detect excess length
     elif (found := os.environb.get(os.fsencode(source.variable))) is not None:
         value = found
     else:
@@ -35,7 +35,7 @@ def read_secret_file(source: SecretSource, limit: int) -> bytes:
     path = source.file
     assert path is not None
     try:
-        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)  # a FIFO must not stop us
+        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)  # do not block on a FIFO
         try:
             status = os.fstat(descriptor)
             check_secret_file(

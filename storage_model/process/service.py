@@ -1,4 +1,4 @@
-"""A program as a service of systemd: it says when it serves, and what kind of log it has. [IO]"""
+"""systemd integration: readiness notification and journal-aware logging. [IO]"""
 
 import logging
 import os
@@ -7,11 +7,11 @@ import socket
 from storage_model.errors import UserError
 
 _SYSLOG_PRIORITIES = {logging.DEBUG: 7, logging.INFO: 6, logging.WARNING: 4, logging.ERROR: 3, logging.CRITICAL: 2}
-"""syslog's, which the journal reads at the beginning of a line (sd-daemon(3))."""
+"""The syslog priorities, which the journal parses from a ``<N>`` line prefix (sd-daemon(3))."""
 
 
 def sd_notify(state: str) -> None:
-    """Tell the service manager, if there is one: ``READY=1``, ``STOPPING=1`` (sd_notify(3)). Raises UserError."""
+    """Send a state such as ``READY=1`` to the service manager, if any (sd_notify(3)). Raises UserError."""
     address = os.environ.get("NOTIFY_SOCKET", "")
     if not address:
         return
@@ -23,7 +23,7 @@ def sd_notify(state: str) -> None:
 
 
 def configure_logging(level: str) -> None:
-    """All that the program logs goes to standard error. The journal knows the time and the program by itself."""
+    """Log to standard error, with a timestamp, or with a priority prefix instead if it is the journal."""
     handler = logging.StreamHandler()
     plain = "%(levelname)s %(name)s: %(message)s"
     handler.setFormatter(_JournalFormatter(plain) if _is_journal(2) else logging.Formatter(f"%(asctime)s {plain}"))
@@ -31,7 +31,7 @@ def configure_logging(level: str) -> None:
 
 
 def _is_journal(descriptor: int) -> bool:
-    """systemd.exec(5), $JOURNAL_STREAM: whoever redirects a service's output has another file there."""
+    """Return whether the descriptor is connected to the journal ($JOURNAL_STREAM in systemd.exec(5))."""
     try:
         status = os.fstat(descriptor)
     except OSError:

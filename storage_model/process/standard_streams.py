@@ -1,9 +1,7 @@
-"""Standard output and error that nobody has to read: a thread writes them out. [IO]
+"""Non-blocking standard output and error, each with a bounded queue and a writer thread. [IO]
 
-A pipe, a terminal that was stopped with Ctrl-S, or a journal that hangs would otherwise stop all I/O, with the first
-line that it does not take. The descriptors stay as they are, since other processes share them.
-
-What a program has said and nobody has taken yet: whole lines, in their order, and not without limit.
+Without them, a full pipe, a terminal stopped with Ctrl-S or a hung journal would block the event loop, and with it all
+I/O. The descriptors are not set to O_NONBLOCK, because other processes share them.
 """
 
 import io
@@ -19,14 +17,17 @@ from contextlib import contextmanager
 from storage_model.errors import UserError
 
 EXIT_FLUSH_TIMEOUT_SECONDS = 1.0
-"""What the reader has for the rest when the program ends."""
+"""Time limit for flushing queued output at exit."""
 WRITE_TIMEOUT_SECONDS = 0.1
-"""A line is out before what follows it can be seen, as long as the reader keeps up. Once it does not, nobody waits any
-more until all is read."""
+"""Time limit for one write to drain.
+
+While the reader keeps up, writes are synchronous, so a line appears before the program's next action. After one
+timeout, writes stop waiting until the queue is empty again.
+"""
 
 
 class NonBlockingStream(io.RawIOBase):
-    """Takes everything at once, and writes it to ``descriptor`` as that can be done."""
+    """A raw stream that queues its output for a thread, which writes it to ``descriptor``."""
 
     def __init__(self, descriptor: int) -> None:
         super().__init__()
@@ -37,11 +38,11 @@ class NonBlockingStream(io.RawIOBase):
         threading.Thread(target=self._run_writer, name=f"output {descriptor}", daemon=True).start()
 
     def writable(self) -> bool:
-        """Always."""
+        """Return True."""
         return True
 
     def write(self, lines: "bytes | memoryview", /) -> int:  # type: ignore[override]
-        """All of it, whatever becomes of it."""
+        """Queue the data and wait up to WRITE_TIMEOUT_SECONDS for it to drain. Always returns the full length."""
         with self._changed:
             self._queue.add(bytes(lines))
             self._changed.notify_all()
@@ -50,17 +51,17 @@ class NonBlockingStream(io.RawIOBase):
         return len(lines)
 
     def wait_drained(self, seconds: float) -> bool:
-        """Waits so long for what is left; what could not be written is not."""
+        """Wait up to ``seconds`` for the queue to drain, and return whether it has. Failed writes count as drained."""
         with self._changed:
             return self._changed.wait_for(lambda: self._queue.is_idle, seconds)
 
     @property
     def error(self) -> OSError | None:
-        """What kept the last lines from being written."""
+        """The error of the most recent write, or None."""
         return self._queue.error
 
     def _run_writer(self) -> None:
-        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # they are for others
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # leave signals to other threads
         while True:
             with self._changed:
                 while not (lines := self._queue.begin_write()):
@@ -69,7 +70,7 @@ class NonBlockingStream(io.RawIOBase):
             while written < len(lines) and error is None:
                 try:
                     written += os.write(self._descriptor, lines[written:])
-                except BlockingIOError:  # somebody else who has the descriptor made it so
+                except BlockingIOError:  # another process has set O_NONBLOCK on the shared descriptor
                     time.sleep(0.05)
                 except OSError as failure:
                     error = failure
@@ -81,12 +82,12 @@ class NonBlockingStream(io.RawIOBase):
 
 @contextmanager
 def non_blocking_streams() -> Iterator[None]:
-    """``print`` and ``logging`` use them meanwhile, and at the end their reader has a second for the rest."""
+    """Make ``sys.stdout`` and ``sys.stderr`` non-blocking. On exit, wait up to a second for queued output."""
     own = sys.stdout, sys.stderr
-    if own != (sys.__stdout__, sys.__stderr__):  # the program around us has others, and reads them itself
+    if own != (sys.__stdout__, sys.__stderr__):  # an embedding program has redirected the streams
         yield
         return
-    while (free := os.open(os.devnull, os.O_RDWR)) <= 2:  # it was closed: no file of ours must get its number
+    while (free := os.open(os.devnull, os.O_RDWR)) <= 2:  # fill closed descriptors 0-2, so that no data file gets one
         pass
     os.close(free)
     streams = NonBlockingStream(1), NonBlockingStream(2)
@@ -100,11 +101,11 @@ def non_blocking_streams() -> Iterator[None]:
         end = time.monotonic() + EXIT_FLUSH_TIMEOUT_SECONDS
         written = [stream.wait_drained(end - time.monotonic()) and stream.error is None for stream in streams]
         if all(written):
-            sys.stdout, sys.stderr = own  # else the interpreter, too, would wait for the reader
+            sys.stdout, sys.stderr = own  # only if drained: the final flush at exit could block otherwise
 
 
 def print_checked(*lines: str) -> None:
-    """Print them. Raises UserError if they cannot be written; whether anybody reads them does not matter."""
+    """Print lines. Raises UserError if the write fails; a reader that is merely slow is not an error."""
     try:
         sys.stdout.write("\n".join(lines) + "\n")
         stream = getattr(sys.stdout, "buffer", None)
@@ -122,38 +123,38 @@ MAX_QUEUED_BYTES = 1 << 20
 
 
 class OutputQueue:
-    """One thread writes out what others :meth:`add`: it takes it with :meth:`next`, and tells :meth:`ended` what came
-    of it. None of the three may be called while another one runs.
+    """A bounded FIFO of output lines. Not thread-safe: the caller holds a lock.
 
-    Of too much the oldest lines are left out, since the last words matter most. How many, a line in their place says.
+    Producers call :meth:`add`; the writer calls :meth:`begin_write` and :meth:`end_write`. On overflow, the oldest
+    lines are dropped, because the latest matter most, and a line with their count replaces them.
     """
 
     def __init__(self, limit: int = MAX_QUEUED_BYTES) -> None:
         self.error: OSError | None = None
-        """What kept the latest lines from being written."""
+        """The error of the most recent write, or None."""
         self._limit = limit
         self._queue: deque[bytes] = deque()
         self._bytes = 0
         self._in_flight = b""
         self._dropped = 0
         self._drop_reason = ""
-        self._drops_reported = 0  # of those left out, by the line that is leaving
-        self._has_partial_line = False  # the last line that was written has no end
+        self._drops_reported = 0  # dropped lines that the write in flight reports
+        self._has_partial_line = False  # the last write ended in the middle of a line
 
     @property
     def is_idle(self) -> bool:
-        """Nothing waits, and nothing is being written."""
+        """True if no output is queued or in flight."""
         return not self._queue and not self._in_flight
 
     def add(self, lines: bytes) -> None:
-        """What was printed at once stays together, however long it is."""
+        """Queue a chunk of lines. A chunk is never split, and the newest is kept even if it exceeds the limit."""
         self._queue.append(lines)
         self._bytes += len(lines)
         while self._bytes > self._limit and len(self._queue) > 1:
             self._record_drop(self._pop().count(b"\n"), "nobody has read them")
 
     def begin_write(self) -> bytes:
-        """What to write now; empty: nothing waits."""
+        """Return the next bytes to write, preceded by a note about any dropped lines, or b"" if the queue is empty."""
         if not self._queue:
             return b""
         self._in_flight = self._pop()
@@ -166,7 +167,7 @@ class OutputQueue:
         return (b"\n" if self._has_partial_line else b"") + note + self._in_flight
 
     def end_write(self, written: int, error: OSError | None = None) -> None:
-        """So many bytes of :meth:`next` were written: all, unless there is an ``error``."""
+        """Record the result of writing the bytes from :meth:`begin_write`. After an ``error``, they are dropped."""
         self.error = error
         if error is None:
             self._has_partial_line = False

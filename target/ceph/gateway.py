@@ -1,7 +1,7 @@
-"""This array as a gateway of one image: it stands by, or has the lock and serves. [IO]
+"""The active/standby state machine of this array as a gateway for one RBD image. [IO]
 
-The record says who is to serve; Ceph's lock makes sure that nobody else can. The one who is named waits for a member to
-give the lock back, and breaks that of a former member, whose writes Ceph then refuses.
+The gateway record names the active gateway, and Ceph's exclusive lock keeps all others from writing. The new active
+gateway waits for a current member to release the lock. It breaks the lock of a former member, which Ceph then fences.
 """
 
 import asyncio
@@ -28,41 +28,44 @@ _SIZE_POLL_SECONDS = 1.0
 
 
 class GatewayListener(Protocol):
-    """The logical unit, as its gateway sees it."""
+    """The callbacks from a gateway to its logical unit."""
 
     def apply_record(self, record: GatewayRecord) -> Awaitable[object]:
-        """See :class:`Membership`."""
+        """Apply a new version of the record. The returned awaitable completes when all its effects are done."""
         ...
 
     async def set_serving(self, serves: bool) -> None:
-        """The gate of the volume is about to open, or has closed."""
+        """Handle promotion (True, before the volume's gate opens) or demotion (False, after it has closed)."""
         ...
 
     def on_resized(self) -> None:
-        """The volume has."""
+        """Handle growth of the volume."""
         ...
 
 
 class Gateway:
-    """Made by :meth:`open`. A ``paired`` image has no other gateway: its requests wait while Ceph is lost."""
+    """This array's gateway for one image, created by :meth:`open`.
+
+    A ``paired`` image has no other gateway, so its requests wait instead of failing while Ceph is unreachable.
+    """
 
     def __init__(self, image: RbdImage, member: Member, block_length: int, *, paired: bool) -> None:
         self.member = member
         self.volume = RbdVolume(image, block_length, self._close)
         self.membership = Membership(image, self._apply_record)
-        # Ceph's fence cannot stop a read of a hole that librbd answers out of its object map.
+        # Blocklisting cannot stop reads of holes, which librbd serves from its object map, so reads need a lease.
         self.volume.has_lease = lambda: self.membership.has_lease
         self.listener: GatewayListener | None = None
         self.error: VolumeError | None = None
-        """Why it has no part in the record now."""
+        """The error that ended this gateway's membership, or None."""
         self._is_paired = paired
-        self._previous_client = ""  # the client that it was before
+        self._previous_client = ""  # the Ceph client address before the last reconnect
         self._started: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._task = asyncio.create_task(self._run())
 
     @classmethod
     async def open(cls, name: ImageName, member: Member, block_length: int, *, paired: bool) -> "Gateway":
-        """Returns when it serves, or stands by. Raises UserError, and then the image was not written."""
+        """Open the image and wait until the gateway is active or standby. On UserError, the image is unmodified."""
         try:
             async with asyncio.timeout(_START_TIMEOUT_SECONDS):
                 gateway = cls(await _open_image(name), member, block_length, paired=paired)
@@ -81,7 +84,7 @@ class Gateway:
 
     @property
     def access_error(self) -> type[VolumeError] | None:
-        """What a command ends with that wants the medium now; None: it is served, or waits for the lock."""
+        """The error type for media access commands, or None if they are served or wait for the lock."""
         membership = self.membership
         if isinstance(self.error, ImageUnusable):
             return MediumFailure
@@ -97,12 +100,13 @@ class Gateway:
         return asyncio.gather() if self.listener is None else self.listener.apply_record(record)
 
     def _close_gate(self) -> None:
-        """What has waited while another gateway served must never be written: its host has gone on there."""
+        """Close the volume's gate. If another gateway may take over, fail held requests instead of delaying them.
+
+        The host continues on the other gateway, so a delayed write could overwrite newer data.
+        """
         waits = self.error is None and self.membership.is_active
         waits |= self._is_paired and not isinstance(self.error, ImageUnusable)
         self.volume.close_gate(None if waits else self.access_error)
-
-    # ------------------------------------------------------------------------------------ one client after the other
 
     async def _run(self) -> None:
         while True:
@@ -149,7 +153,7 @@ class Gateway:
         await _close_with_timeout(self._leave())
 
     async def _leave(self) -> None:
-        """Another gateway goes on at once."""
+        """Release the lock and leave the record, so that another gateway can take over immediately."""
         self._task.cancel()
         await asyncio.wait([self._task])
         membership, self.listener = self.membership, None
@@ -173,8 +177,6 @@ class Gateway:
                 await volume.grow(volume.backing_bytes)
                 self.listener.on_resized()
             await asyncio.sleep(_SIZE_POLL_SECONDS)
-
-    # ------------------------------------------------------------------------------------------- member, and active
 
     async def _run_member(self) -> None:
         membership = self.membership
@@ -203,7 +205,7 @@ class Gateway:
         return replace(record, active=record.active or client) if client in record.members else record
 
     async def _join(self) -> None:
-        """Who is in the way may be this array itself before a crash: there is time for it to be struck out."""
+        """Join the record. Retry long enough for a conflicting member, maybe this array before a crash, to time out."""
         membership, volume = self.membership, self.volume
         await self._find_lock_owner()
         for _ in range(round(2 * MEMBER_TIMEOUT_SECONDS / HEARTBEAT_SECONDS)):
@@ -219,7 +221,7 @@ class Gateway:
         volume, member = self.volume, self.member
         record = replace(
             record.without_gateway(self._previous_client), reservation_update=record.reservation_update
-        )  # its sessions are still there
+        )  # keep any RESERVE: the iSCSI sessions have survived the reconnect
         if objection := record.image_mismatch(member, volume.image.size_bytes, volume.block_length):
             raise ImageUnusable(f"{volume.name}: {objection}")
         if record.member_conflict(member, paired=self._is_paired):
@@ -230,13 +232,14 @@ class Gateway:
             size_bytes=max(record.size_bytes, volume.size_bytes),
             block_length=volume.block_length,
             paired_at=member.serial if self._is_paired else "",
-            parameters=record.parameters if record.members or self._started.done() else "{}",  # a power on
+            parameters=record.parameters if record.members or self._started.done() else "{}",  # reset at power on
         )
 
     async def _find_lock_owner(self) -> str:
-        """The gateway that has the lock, if any. Raises ImageUnfit where it is no gateway, at the start.
+        """Return the client address of the gateway that holds the lock, or "" if the lock is free.
 
-        Later that is waited for: ``rbd snap create`` has the lock for a moment, if it comes between two gateways.
+        If the holder is not a gateway, raise ImageUnusable at startup. Later, wait for the release instead, because
+        ``rbd snap create`` can take the lock briefly during a switchover.
         """
         told = ""
         while True:
@@ -275,7 +278,10 @@ class Gateway:
             log.info("%s: this gateway is the active one", image.name)
 
     async def _demote(self) -> None:
-        """Where a request does not end this gateway falls silent, so that the next one shuts it out."""
+        """Drain requests and release the lock.
+
+        On timeout, raise ServerLost, so that the next gateway fences this one.
+        """
         try:
             async with asyncio.timeout(_DEMOTE_TIMEOUT_SECONDS):
                 await self._stop_serving()
@@ -286,7 +292,7 @@ class Gateway:
         log.info("%s: this gateway stands by", self.volume.name)
 
     async def _stop_serving(self) -> bool:
-        """Returns when Ceph has no request of this gateway. True if it had the lock."""
+        """Close the gate and wait for all requests in flight. Return whether this gateway holds the lock."""
         self._close_gate()
         if self.listener is not None:
             await self.listener.set_serving(False)
@@ -307,5 +313,5 @@ async def _open_image(name: ImageName, identity: str = "") -> RbdImage:
 
 
 async def _close_with_timeout(closing: Coroutine[None, None, None]) -> None:
-    """All that was acknowledged is durable, and the next gateway breaks the lock: a silent Ceph is not waited for."""
+    """Run ``closing`` with a time limit. This is safe: acknowledged writes are durable, and the lock can be broken."""
     await asyncio.wait([asyncio.create_task(closing)], timeout=_DEMOTE_TIMEOUT_SECONDS)

@@ -1,6 +1,6 @@
-"""The logical unit that all gateways of an image show as one: reservations, resets, mode pages, access states. [IO]
+"""Logical unit state shared by all gateways of an image: reservations, resets, mode pages and ALUA states. [IO]
 
-What a host changes at one gateway goes into the record, and is answered when it is in force at all of them.
+A change is written to the gateway record, and its command completes once every gateway has applied it.
 """
 
 import asyncio
@@ -41,7 +41,7 @@ _NOT_READY_ASC: dict[type[VolumeError], AscAscq] = {
 
 
 class GatewayUnit:
-    """Implements ``GatewayCoordinator`` and ``OperationStore`` for the unit, and ``GatewayListener`` for the gateway."""
+    """The link between a logical unit and its gateway: ``GatewayCoordinator``, ``OperationStore`` and listener."""
 
     replicates_reserve = True
 
@@ -59,31 +59,29 @@ class GatewayUnit:
         if gateway.membership.is_serving:
             lu.operation = self._load_operation()
 
-    # ---------------------------------------------------------------------------------------------- who is served
-
     def access_status(self, nexus: ITNexus, *, writes: bool) -> ScsiStatus:
-        """See ``UnitCoordinator``."""
+        """Return GOOD if this gateway is active. Otherwise raise CheckCondition with NOT READY."""
         self._check_active()
         return ScsiStatus.GOOD
 
     async def check_ready(self) -> None:
-        """See ``UnitCoordinator``."""
+        """Raise CheckCondition with NOT READY unless this gateway is active."""
         self._check_active()
 
     def _check_active(self) -> None:
         refusal = self._gateway.access_error
         if refusal is None and self._record.operation and not self._gateway.membership.is_serving:
-            refusal = InTransition  # what waited for the lock would pass a SANITIZE by
+            refusal = InTransition  # a command waiting for the lock would bypass the pending SANITIZE
         if refusal is not None:
             raise CheckCondition(SenseKey.NOT_READY, _NOT_READY_ASC[refusal])
 
     def check_membership(self) -> None:
-        """See ``GatewayCoordinator``."""
+        """Raise CheckCondition with NOT READY if this gateway has lost its membership or its lease."""
         if self._gateway.error is not None or not self._gateway.membership.has_lease:
             raise CheckCondition(SenseKey.NOT_READY, _NOT_READY_ASC[self._gateway.access_error or InTransition])
 
     def group_states(self) -> dict[int, AccessState]:
-        """See ``GatewayCoordinator``. A gateway that is out of touch speaks for itself alone."""
+        """Return the ALUA state of each target port group. Without a lease, only local groups are reported."""
         gateway, record = self._gateway, self._record
         active, standby = AccessState.ACTIVE_OPTIMIZED, AccessState.STANDBY
         members = record.members.items() if gateway.error is None and gateway.membership.has_lease else ()
@@ -93,7 +91,7 @@ class GatewayUnit:
         return states | dict.fromkeys(gateway.member.groups, standby if gateway.access_error is InStandby else active)
 
     async def activate(self, group: int) -> None:
-        """See ``GatewayCoordinator``."""
+        """Make the gateway with this target port group active. If that is this gateway, wait until it has the lock."""
 
         def named(record: GatewayRecord) -> GatewayRecord:
             clients = (client for client, member in record.members.items() if group in member.groups)
@@ -106,17 +104,15 @@ class GatewayUnit:
 
     @property
     def role(self) -> str:
-        """See ``GatewayCoordinator``."""
+        """The role for status reports: "active", "standby", or "out of touch" after an error."""
         if self._gateway.error is not None:
             return "out of touch"
         return "active" if self._gateway.membership.is_active else "standby"
 
-    # ------------------------------------------------------------------------------------- what hosts change here
-
     @asynccontextmanager
     async def _membership_with_timeout(self) -> AsyncIterator[Membership]:
-        """Raises CheckCondition where Ceph does not answer in time: hosts try again."""
-        await asyncio.sleep(0)  # a command has no task before it first waits, and a time limit needs one
+        """Yield the membership under a time limit. A timeout or Ceph error becomes a retryable CheckCondition."""
+        await asyncio.sleep(0)  # asyncio.timeout needs a task, which a command gets only when it first suspends
         if self._gateway.error is not None:
             self._check_active()
         try:
@@ -126,14 +122,17 @@ class GatewayUnit:
             raise CheckCondition(SenseKey.NOT_READY, _NOT_READY_ASC[InTransition]) from None
 
     async def _commit(self, how: Callable[[GatewayRecord], GatewayRecord], aborted: Callable[[], bool] = bool) -> None:
-        """A command that is ``aborted`` waits no longer: what aborts it waits for its end."""
+        """Update the record and wait until all gateways have applied it.
+
+        The wait ends early if ``aborted()`` is true, because the aborting command is waiting for this one to end.
+        """
         async with self._membership_with_timeout() as membership:
             version = await membership.update(how)
             while not self._gateway.membership.is_applied_by_all(version) and not aborted():
                 await self._gateway.membership.wait_for_refresh()
 
     async def persistent_reserve_out(self, order: PrOutRequest, aborted: Callable[[], bool]) -> bool:
-        """See ``UnitCoordinator``."""
+        """Commit a reservation request to the record. Return False for RESERVATION CONFLICT or if it was aborted."""
         action, good = order.service_action, False
 
         def changed(record: GatewayRecord) -> GatewayRecord:
@@ -155,19 +154,19 @@ class GatewayUnit:
         return good
 
     async def wait_reservations_settled(self) -> None:
-        """See ``UnitCoordinator``."""
+        """Reread the record, so that the local reservation state is current."""
         async with self._membership_with_timeout() as membership:
             await membership.refresh()
 
     def is_releasing_reserve(self) -> bool:
-        """See ``UnitCoordinator``."""
+        """Return whether the RESERVE holder's local nexus is lost. If so, start releasing the reservation."""
         lost = self._has_lost_holder(self._record)
         if lost and (self._release_task is None or self._release_task.done()):
             self._release_task = asyncio.create_task(self._release_lost_reserve())
         return lost
 
     async def wait_reserve_released(self) -> None:
-        """See ``UnitCoordinator``."""
+        """Wait for the release that :meth:`is_releasing_reserve` started, if any."""
         if self._release_task is not None:
             await asyncio.wait([self._release_task])
 
@@ -178,11 +177,11 @@ class GatewayUnit:
         )
 
     async def _release_lost_reserve(self) -> None:
-        with suppress(CheckCondition):  # tried again with the next record, or for who is kept out
+        with suppress(CheckCondition):  # retried at the next record version or conflicting command
             await self._commit(lambda record: record.without_reserve() if self._has_lost_holder(record) else record)
 
     async def replicate_unit_change(self, change: UnitChange) -> None:
-        """See ``UnitCoordinator``."""
+        """Commit the unit's parameters, and any reset, to the record. On failure, restore the recorded parameters."""
         parameters = UnitChange(self._unit.parameters()).encode().decode()
 
         def changed(record: GatewayRecord) -> GatewayRecord:
@@ -201,7 +200,7 @@ class GatewayUnit:
             raise
 
     async def save(self, operation: MediumOperation | None) -> None:
-        """See ``OperationStore``: the next active gateway goes on with it."""
+        """Store the SANITIZE or FORMAT UNIT state in the record, so that the next active gateway can resume it."""
         membership = self._gateway.membership
 
         def noted(record: GatewayRecord) -> GatewayRecord:
@@ -211,10 +210,8 @@ class GatewayUnit:
 
         await membership.update(noted)
 
-    # ------------------------------------------------------------------------------------------- what comes of it
-
     def apply_record(self, record: GatewayRecord) -> Awaitable[object]:
-        """See ``GatewayListener``."""
+        """Apply a new record to the logical unit. The returned awaitable completes when aborts and resets are done."""
         before, self._record = self._record, record
         ends: list[Callable[[], Awaitable[object]]] = []
         if record.active not in ("", before.active):
@@ -251,7 +248,7 @@ class GatewayUnit:
         self._unit.set_parameters(recorded if recorded.pages else self._default_parameters, tell=True)
 
     async def set_serving(self, serves: bool) -> None:
-        """See ``GatewayListener``."""
+        """Resume any recorded SANITIZE or FORMAT UNIT on promotion, and stop it on demotion."""
         lu = self._lu
         if serves and (operation := self._load_operation()) is not None:
             operation.resume()
@@ -266,6 +263,6 @@ class GatewayUnit:
         return BackgroundOperation(self._lu, MediumOperation.decode(noted)) if noted else None
 
     def on_resized(self) -> None:
-        """See ``GatewayListener``."""
+        """Notify the logical unit that its capacity has changed."""
         self._lu.on_capacity_changed()
         log.info("%s has grown to %d bytes", self._gateway.volume.name, self._gateway.volume.size_bytes)

@@ -1,4 +1,4 @@
-"""One client's part in the record of an image: it beats, follows and changes it, and strikes out who is silent. [IO]"""
+"""Gateway membership for one image: heartbeats, a lease, record updates and eviction of failed gateways. [IO]"""
 
 import asyncio
 import logging
@@ -15,11 +15,14 @@ log = logging.getLogger("pairvol.array")
 
 HEARTBEAT_SECONDS = 0.3
 MEMBER_TIMEOUT_SECONDS = 2.0
-"""A gateway that has not beaten for so long is taken for lost."""
+"""The time without a heartbeat after which a gateway is evicted."""
 _CEPH_TIMEOUT_SECONDS = 7.0
 _CLOCK_DRIFT_FACTOR = 0.9
 _MAX_TIMEOUT_EXTENSIONS = 3
-"""While Ceph is slow nobody can beat. That holds for so many slow beats of this client: the other one may be dead."""
+"""The number of slow heartbeat rounds that may extend another member's timeout.
+
+While Ceph is slow, no gateway can send heartbeats. The limit ensures that a dead member is still evicted.
+"""
 
 
 def _now() -> float:
@@ -27,9 +30,9 @@ def _now() -> float:
 
 
 class Membership:
-    """``adopt`` puts a newer record into force here; what it returns ends when all that follows from that has.
+    """One Ceph client's membership in the gateway record. Methods raise VolumeError.
 
-    Methods raise VolumeError.
+    The constructor's callback applies each newer record, and returns an awaitable that completes with its effects.
     """
 
     def __init__(self, image: RbdImage, adopt: Callable[[GatewayRecord], Awaitable[object]]) -> None:
@@ -40,7 +43,7 @@ class Membership:
         self._apply_record = adopt
         self._heartbeats: dict[str, GatewayHeartbeat] = {}
         self._last_seen_at: dict[str, float] = {}
-        self._timeout_extensions: Counter[str] = Counter()  # how often since it was heard
+        self._timeout_extensions: Counter[str] = Counter()  # per client, since its last heartbeat
         self._last_heartbeat, self._last_heartbeat_at = GatewayHeartbeat(0, -1, False), 0.0
         self._applied_version = -1
         self._lease_expires_at = self._last_reply_at = _now()
@@ -51,37 +54,37 @@ class Membership:
 
     @property
     def is_active(self) -> bool:
-        """True if the record names this client; it may not have the lock yet."""
+        """True if the record names this client as active. It may not hold the lock yet."""
         return self.record.active == self.client
 
     @property
     def has_lease(self) -> bool:
-        """False when its last beat is so old that others may have taken it for lost."""
+        """False if this client's last heartbeat is so old that other gateways may have evicted it."""
         return _now() < self._lease_expires_at
 
     @property
     def is_ceph_unreachable(self) -> bool:
-        """True when Ceph has not answered for longer than the death of an OSD takes."""
+        """True if Ceph has been unresponsive for longer than an OSD failover takes."""
         return _now() > self._last_reply_at + _CEPH_TIMEOUT_SECONDS
 
     def is_applied_by_all(self, version: int) -> bool:
-        """True when all gateways act on that version of the record, the one with the image's lock among them."""
+        """Return whether all members have applied this record version and one of them holds the image's lock."""
         beats = [self._heartbeats.get(client) for client in self.record.members]
         return all(beat and beat.version >= version for beat in beats) and any(
             beat and beat.is_serving for beat in beats
         )
 
     def set_serving(self, serves: bool) -> None:
-        """Tell the others whether this client has the lock."""
+        """Set whether this client holds the lock, and announce it in an immediate heartbeat."""
         self.is_serving = serves
         self._wakeup.set()
 
     async def wait_for_refresh(self) -> None:
-        """Returns when the record has been read again, or should have been."""
+        """Wait for the next read of the record, for at most one heartbeat interval."""
         await _wait_for_event(self._refreshed, HEARTBEAT_SECONDS)
 
     async def refresh(self) -> None:
-        """Read the record."""
+        """Read the record and the heartbeats, and apply the record if it is newer."""
         record, beats = await self._image.read_record()
         self._record_reply()
         clients = beats.keys() | record.members.keys()
@@ -106,7 +109,10 @@ class Membership:
             self._pending_effects.put_nowait((record.version, self._apply_record(record)))
 
     async def update(self, how: Callable[[GatewayRecord], GatewayRecord]) -> int:
-        """Make of the newest record what ``how`` does, which may be asked several times. The version that has it."""
+        """Update the record in a compare-and-swap loop, and return the resulting version.
+
+        The callback may run repeatedly.
+        """
         async with self._update_lock:
             await self.refresh()
             while (changed := how(self.record)) != self.record and not await self._compare_and_swap(changed):
@@ -119,13 +125,13 @@ class Membership:
         if written:
             self._apply_if_newer(
                 changed
-            )  # the look may find a later one, which does not tell what this one did to whom
+            )  # before the refresh, which may find a later version that lacks this one's effects
             self._image.notify()
         await self.refresh()
         return written
 
     async def confirm_applied(self) -> None:
-        """Until it is cancelled: a version is told as in force when the commands have ended that it aborts."""
+        """Report each record version as applied once the commands that it aborts have ended. Runs until cancelled."""
         while True:
             version, effects = await self._pending_effects.get()
             await asyncio.shield(effects)
@@ -133,7 +139,7 @@ class Membership:
             self._wakeup.set()
 
     async def run_heartbeat(self) -> None:
-        """Until it is cancelled."""
+        """Send heartbeats, refresh the record, renew the lease and evict timed-out members. Runs until cancelled."""
         while True:
             self._wakeup.clear()
             began = _now()
@@ -151,7 +157,7 @@ class Membership:
                     for client in self._last_seen_at
                     if self._timeout_extensions[client] <= _MAX_TIMEOUT_EXTENSIONS
                 }
-                self._wakeup.set()  # hosts wait for a fresh beat
+                self._wakeup.set()  # host I/O may be waiting for the lease
             await self._evict_timed_out(began - MEMBER_TIMEOUT_SECONDS)
             await _wait_for_event(self._wakeup, HEARTBEAT_SECONDS)
 

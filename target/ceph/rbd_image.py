@@ -1,6 +1,6 @@
-"""One connection with Ceph, for one image and the objects beside it: all that touches librados and librbd. [IO]
+"""A Ceph connection for one RBD image and its metadata objects. All librados and librbd calls are here. [IO]
 
-Each image has a connection of its own, as a gateway whose lock is broken loses all that it has opened by that one.
+Each image has its own connection, because breaking a gateway's lock blocklists the whole connection.
 """
 
 import asyncio
@@ -26,35 +26,37 @@ T = TypeVar("T")
 
 MONITOR_TIMEOUT_SECONDS = 10
 _REQUIRED_SETTINGS = {
-    "rbd_cache": "false",  # with it a write to a full cluster succeeds, and is lost
-    "rbd_blocklist_on_break_lock": "true",  # which is the fence
-    "rbd_blocklist_expire_seconds": "0",  # with any other number librbd 16 breaks no lock
-    "rados_osd_op_timeout": "0",  # a write that has timed out may land all the same
+    "rbd_cache": "false",  # with the cache, a write to a full cluster succeeds and is then lost
+    "rbd_blocklist_on_break_lock": "true",  # fences the previous lock holder
+    "rbd_blocklist_expire_seconds": "0",  # with any other value, librbd 16 fails to break locks
+    "rados_osd_op_timeout": "0",  # a write that has timed out could still be applied later
     "client_mount_timeout": str(MONITOR_TIMEOUT_SECONDS),  # instead of 300 s
 }
 _PREFERRED_SETTINGS = {
     "err_to_stderr": "false",
-    "ms_async_op_threads": "1",  # more than one interpreter can keep busy only wake each other
+    "ms_async_op_threads": "1",  # one interpreter cannot keep more threads busy; they only add wake-ups
 }
-_HEARTBEAT_PREFIX = "~beat."  # behind the record, however many there are
+_HEARTBEAT_PREFIX = "~beat."  # sorts after the record's keys, so that these are always within _MAX_OMAP_KEYS
 _MAX_OMAP_KEYS = 256
 _BLOCKLIST_SECONDS = 365 * 86400.0
-"""Ceph's own hour may be over when a paused machine wakes up, with writes under way."""
+"""The blocklist duration. Ceph's default of one hour could expire before a paused machine resumes its writes."""
 _NOTIFY_TIMEOUT_MS = 1000
-"""Ceph counts whole seconds, and takes less than one for its default of 30."""
+"""The notify timeout. Ceph rounds down to whole seconds and treats 0 as its default of 30 s."""
 _MAX_UNDO_BYTES = 2 << 20
 _COALESCE_DIVISOR, _COALESCE_SECONDS = 3, 0.002
-"""The loop is woken when a third of the requests have ended, or after this time. To wake it, and the host after it,
-costs more than a request does."""
+"""Completion coalescing: wake the loop when a third of the requests have completed, or after 2 ms.
+
+Waking the loop and then the host costs more than a request does.
+"""
 
 
 class _LibrbdThreadState(threading.local):
-    """One of librbd's. For each call back Python would make its state anew, with a mapping of memory, and end it."""
+    """The Python state of a librbd thread. Unless pinned, it is created and destroyed, with an mmap, per callback."""
 
     is_pinned = False
 
     def pin(self) -> None:
-        """For good: some 20 KiB stay when the thread ends."""
+        """Keep the calling thread's Python state permanently. This leaks about 20 KiB when the thread exits."""
         ctypes.pythonapi.PyGILState_Ensure()
         self.is_pinned = True
 
@@ -63,7 +65,7 @@ _THREAD = _LibrbdThreadState()
 
 
 class ImageName(NamedTuple):
-    """``spec`` is ``POOL/IMAGE`` or ``POOL/NAMESPACE/IMAGE``. ``conf`` and ``user`` None: as Ceph's own tools."""
+    """An image, ``POOL/IMAGE`` or ``POOL/NAMESPACE/IMAGE``. If ``conf`` or ``user`` is None, Ceph's default applies."""
 
     spec: str
     conf: str | None = None
@@ -74,11 +76,14 @@ class ImageName(NamedTuple):
 
 
 class ImageUnusable(MediumFailure):
-    """The image is not there, or not what it has to be: waiting does not help."""
+    """The image is missing or unsuitable, and retrying will not help."""
 
 
 class RbdImage:
-    """Raises UserError without the bindings. Its methods raise VolumeError, and wait as long as Ceph does."""
+    """An RBD image with its own cluster connection. The constructor raises UserError if the bindings are missing.
+
+    Methods raise VolumeError and have no timeout of their own.
+    """
 
     def __init__(self, name: ImageName) -> None:
         self.name = name
@@ -86,11 +91,11 @@ class RbdImage:
             import_system_module(each, str(name), "python3-rbd and python3-rados") for each in ("rados", "rbd")
         )
         self.on_notify: Callable[[], None] = lambda: None
-        """Called when a gateway has something new in the record, most of the time."""
+        """Called when a gateway announces a change of the record. Notifications can be lost."""
         self._loop = asyncio.get_running_loop()
         self._exit_stack = ExitStack()
         self._closing: asyncio.Future[None] | None = None
-        # Apart, so that a beat never waits behind an image that does not answer, or a gateway that does not listen.
+        # Separate pools, so that a heartbeat never queues behind stalled image I/O or an unacknowledged notify.
         self._record_threads, self._image_threads = WorkerThreads(1, "record"), WorkerThreads(4, "rbd")
         self._notify_threads = WorkerThreads(1, "notify")
         self._is_notify_pending = self._is_wakeup_pending = False
@@ -99,7 +104,7 @@ class RbdImage:
         self._completions: deque[tuple[DoneCallback, bytes | VolumeError | None]] = deque()
 
     async def open(self) -> None:
-        """Nothing is written. From now on it has ``client``, ``identity`` and ``size_bytes``."""
+        """Connect and open the image without writing to it. Sets ``client``, ``volume_id`` and ``size_bytes``."""
         NATIVE_CALLBACK_SOURCES.add(self)
         await self._image_threads.run(self._open)
 
@@ -121,7 +126,7 @@ class RbdImage:
         with self._translate_errors({errno.ENOENT: f"there is no pool {pool}"}):
             self._pool = self._exit_stack.enter_context(cluster.open_ioctx(pool))
         self._pool.set_namespace("".join(namespace))
-        self._pool.set_osdmap_full_try()  # else writes to a full cluster wait for ever
+        self._pool.set_osdmap_full_try()  # otherwise writes to a full cluster block forever
         rights = f"{user} needs mon 'profile rbd' and osd 'profile rbd pool={pool}'"
         with self._translate_errors({errno.ENOENT: "it is not there (rbd create makes one)", errno.EPERM: rights}):
             self._image = self._rbd.Image(self._pool, image)
@@ -134,7 +139,7 @@ class RbdImage:
             self._record_object = f"pairvol.{self._image.id()}"
 
     def _check_settings(self) -> None:
-        """Those of an image or its pool win over a client's own."""
+        """Raise ImageUnusable without exclusive-lock, or if the image or pool overrides a required client setting."""
         if not self._image.features() & self._rbd.RBD_FEATURE_EXCLUSIVE_LOCK:
             raise ImageUnusable(f"{self.name}: it cannot be locked: rbd feature enable {self.name.spec} exclusive-lock")
         for setting in self._image.config_list():
@@ -145,7 +150,7 @@ class RbdImage:
 
     @contextmanager
     def _translate_errors(self, causes: Mapping[int, str]) -> Iterator[None]:
-        """Errors of the bindings become ours; ``causes`` by error number."""
+        """Convert librados and librbd errors to VolumeError. ``causes`` maps errnos to ImageUnusable messages."""
         try:
             yield
         except (self._rados.Error, self._rbd.Error) as error:
@@ -169,7 +174,7 @@ class RbdImage:
         return threads.run(self._translate_errors({})(work))
 
     async def close(self) -> None:
-        """Gives the lock back. The caller has waited for all that :meth:`begin` has begun."""
+        """Release the lock and disconnect. All requests from :meth:`submit` must have completed."""
 
         def close() -> None:
             for threads in (self._record_threads, self._image_threads, self._notify_threads):
@@ -179,12 +184,10 @@ class RbdImage:
             NATIVE_CALLBACK_SOURCES.discard(self)
 
         if self._closing is None:
-            closer = WorkerThreads(1, "close")  # unlike asyncio's threads it does not keep the process from ending
+            closer = WorkerThreads(1, "close")  # a daemon thread, so that a hung close cannot block process exit
             self._closing = closer.run(close)
             self._closing.add_done_callback(lambda _: closer.shut_down())
         await asyncio.shield(self._closing)
-
-    # ------------------------------------------------------------------------------------------------------- blocks
 
     def submit(self, command: str, first: int | bytes, second: int, done: DoneCallback) -> None:
         """Send one of librbd's ``aio_`` commands: with offset and length, or with data and offset."""
@@ -195,7 +198,7 @@ class RbdImage:
         self._in_flight += 1
 
     def _on_complete(self, done: DoneCallback, length_bytes: int, completion: Any, data: bytes | None = None) -> None:
-        """In any of librbd's threads."""
+        """Queue a completion for the event loop. Runs in a librbd thread."""
         if not _THREAD.is_pinned:
             _THREAD.pin()
         result: bytes | VolumeError | None = data
@@ -204,13 +207,13 @@ class RbdImage:
         elif data is not None and len(data) != length_bytes:
             result = MediumFailure(f"{self.name} has shrunk")
         self._completions.append((done, result))
-        # Looked at after the append, and set before the queue is emptied: none is left behind.
+        # The flag is read after the append and cleared before the queue is drained, so no completion is missed.
         if not self._is_wakeup_pending and len(self._completions) >= self._coalesce_count:
             self._is_wakeup_pending = True
             self._loop.call_soon_threadsafe(self._deliver_completions)
 
     def _deliver_completions(self) -> None:
-        """While many requests are under way their ends are gathered, as a disk controller gathers interrupts."""
+        """Deliver queued completions, and set the threshold for the next batch (as in interrupt coalescing)."""
         if self._coalesce_timer is not None:
             self._coalesce_timer.cancel()
         self._coalesce_count = (
@@ -226,12 +229,12 @@ class RbdImage:
             done(result)
 
     async def refresh_size(self) -> int:
-        """Ask for ``size_bytes`` anew."""
+        """Reread the image size, update ``size_bytes`` and return it."""
         self.size_bytes = await self._call(self._image_threads, lambda: int(self._image.refresh_size()))
         return self.size_bytes
 
     def read_mapped_ranges(self, offset_bytes: int, length_bytes: int) -> "asyncio.Future[list[tuple[int, int]]]":
-        """Offsets and lengths of what has data in the range. It costs a round trip for each object that is there."""
+        """Return (offset, length) of the allocated parts of a range. Costs one round trip per existing object."""
 
         def ask() -> list[tuple[int, int]]:
             found: list[tuple[int, int]] = []
@@ -241,11 +244,11 @@ class RbdImage:
         return self._call(self._image_threads, ask)
 
     def write_undo(self, note: bytes) -> "asyncio.Future[None]":
-        """Put a note on an atomic write in the place of the one before; an empty one says that none is under way."""
+        """Replace the undo record for atomic writes. An empty record means that no atomic write is in flight."""
         return self._call(self._image_threads, lambda: self._pool.write_full(f"{self._record_object}.undo", note))
 
     def read_undo(self) -> "asyncio.Future[bytes]":
-        """What :meth:`write_undo` was last given, by any gateway."""
+        """Return the undo record last written by any gateway, or b""."""
 
         def read() -> bytes:
             with suppress(self._rados.ObjectNotFound):
@@ -254,35 +257,33 @@ class RbdImage:
 
         return self._call(self._image_threads, read)
 
-    # --------------------------------------------------------------------------------------------------------- lock
-
     async def read_lock_owner(self) -> str:
-        """The client that has the image's lock; "" for nobody. ``list_lockers`` tells who had it earlier."""
+        """Return the address of the lock owner, or "". ``list_lockers`` is not used because its result can be stale."""
         owners = await self._call(self._image_threads, lambda: list(self._image.lock_get_owners()))
         return str(owners[0]["owner"]) if owners else ""
 
     async def break_lock(self, client: str) -> None:
-        """Ceph takes nothing more from that client, and the lock is free, unless it had gone to another one."""
+        """Blocklist a client and break its lock, unless the lock has already passed to another client."""
 
         def break_lock() -> None:
             command = {"prefix": "osd blocklist", "blocklistop": "add", "addr": client, "expire": _BLOCKLIST_SECONDS}
-            self._cluster.mon_command(json.dumps(command), b"")  # before librbd's entry, which could not be prolonged
+            self._cluster.mon_command(
+                json.dumps(command), b""
+            )  # first: librbd's own entry cannot be extended
             with suppress(self._rbd.ImageBusy, self._rbd.ImageNotFound):
                 self._image.lock_break(self._rbd.RBD_LOCK_MODE_EXCLUSIVE, client)
 
         await self._call(self._image_threads, break_lock)
 
     async def lock(self) -> None:
-        """Take the lock, and give it to nobody who asks for it."""
+        """Acquire the exclusive lock, with automatic handover to other clients disabled."""
         await self._call(self._image_threads, lambda: self._image.lock_acquire(self._rbd.RBD_LOCK_MODE_EXCLUSIVE))
 
     async def unlock(self) -> None:
         await self._call(self._image_threads, lambda: self._image.lock_release())
 
-    # ------------------------------------------------------------------------------------------------------- record
-
     async def create_record(self) -> None:
-        """Make an empty one if there is none."""
+        """Create the record object with an empty record, unless it exists."""
 
         def make() -> None:
             with self._rados.WriteOpCtx() as change, suppress(self._rados.ObjectExists):
@@ -293,7 +294,7 @@ class RbdImage:
         await self._call(self._record_threads, make)
 
     async def watch(self) -> None:
-        """Hear of the record's changes from now on."""
+        """Subscribe to notifications on the record object, which call :attr:`on_notify`."""
 
         def watch() -> None:
             watching = self._exit_stack.enter_context(self._pool.watch(self._record_object, heard))
@@ -305,7 +306,7 @@ class RbdImage:
         await self._call(self._record_threads, watch)
 
     async def read_record(self) -> tuple[GatewayRecord, dict[str, GatewayHeartbeat]]:
-        """The record and the gateways' beats, of one moment."""
+        """Read the record and all heartbeats (by client) in one atomic operation."""
 
         def read() -> dict[str, bytes]:
             with self._rados.ReadOpCtx() as reading:
@@ -327,7 +328,10 @@ class RbdImage:
             ) from None
 
     async def write_record(self, record: GatewayRecord, gone: Mapping[str, GatewayHeartbeat | None]) -> bool:
-        """Put it in the place of the version before. False: that is no longer there, or who is ``gone`` has beaten."""
+        """Replace the previous version of the record by compare-and-swap, and delete the evicted clients' heartbeats.
+
+        Returns False if the stored version has changed, or if an evicted client has sent a new heartbeat.
+        """
 
         def write() -> bool:
             with self._rados.WriteOpCtx() as change:
@@ -349,14 +353,16 @@ class RbdImage:
     async def write_heartbeat(self, beat: GatewayHeartbeat) -> None:
         def write() -> None:
             with self._rados.WriteOpCtx() as change:
-                change.omap_cmp("version", "", self._rados.LIBRADOS_CMPXATTR_OP_GT)  # it does not make the object
+                change.omap_cmp(
+                    "version", "", self._rados.LIBRADOS_CMPXATTR_OP_GT
+                )  # do not create the object
                 self._pool.set_omap(change, (_HEARTBEAT_PREFIX + self.client,), (json.dumps(beat).encode(),))
                 self._pool.operate_write_op(change, self._record_object)
 
         await self._call(self._record_threads, write)
 
     def notify(self) -> None:
-        """Have all gateways look at the record now; who does not hear it looks at its next beat."""
+        """Prompt all gateways to reread the record. A gateway that misses this rereads it at its next heartbeat."""
 
         def notify() -> None:
             self._is_notify_pending = False

@@ -1,4 +1,4 @@
-"""The blocks of a Ceph RBD image. Without a cache, all that Ceph has acknowledged is durable. [IO]"""
+"""A volume on a Ceph RBD image. The RBD cache is off, so every acknowledged write is durable. [IO]"""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -11,20 +11,19 @@ from target.ceph.rbd_image import RbdImage
 from target.volumes.network_volume import DoneCallback, NetworkVolume, build_extents
 
 MAX_STATUS_OBJECTS = 64
-"""So many objects one question about holes looks at, which has 256 MiB as a rule. What lies behind counts as mapped."""
+"""The number of objects that one block status query examines, normally 256 MiB. The rest counts as mapped."""
 _OFFSET_BYTES = 8
 
 
 class RbdVolume(NetworkVolume):
-    """Implements ``Volume``, ``CallbackVolume`` and ``AtomicVolume``. Its gateway opens and closes the gate, and
-    replaces ``image``."""
+    """A ``Volume``, ``CallbackVolume`` and ``AtomicVolume`` on RBD. Its Gateway controls the gate and ``image``."""
 
     def __init__(self, image: RbdImage, block_length: int, close: Callable[[], Awaitable[None]]) -> None:
         super().__init__(str(image.name), image.volume_id, image.size_bytes, block_length)
         self.image = image
         self._close = close
         self._atomic_write_lock = asyncio.Lock()
-        self._lock_generation = 0  # times
+        self._lock_generation = 0  # the number of lock acquisitions
 
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
         data: bytes = await self._request(partial(self._submit, "aio_read", offset_bytes, length_bytes))
@@ -40,10 +39,13 @@ class RbdVolume(NetworkVolume):
         await self._request(partial(self._submit, "aio_write", bytes(data), offset_bytes))
 
     async def flush(self) -> None:
-        """Nothing is left to do."""
+        """Do nothing, because acknowledged writes are already durable."""
 
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
-        """By writing zeros, which makes holes where it can: a small discard succeeds, and leaves the data."""
+        """Write zeroes, which deallocates if possible.
+
+        A small RBD discard would succeed but leave the data in place.
+        """
         await self._request(partial(self._submit, "aio_write_zeroes", offset_bytes, length_bytes))
 
     async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
@@ -53,7 +55,7 @@ class RbdVolume(NetworkVolume):
         return build_extents(offset_bytes, offset_bytes + length_bytes, [*mapped, rest], self.block_length)
 
     async def write_atomic(self, offset_bytes: int, data: Buffer) -> None:
-        """The range may lie in several objects: the old data are kept beside the image until all have the new."""
+        """Write atomically, using an undo record with the old data, because the range may span several objects."""
         async with self._atomic_write_lock:
             note = offset_bytes.to_bytes(_OFFSET_BYTES) + await self.read(offset_bytes, len(data))
             locked, new = self._lock_generation, bytes(data)
@@ -64,27 +66,27 @@ class RbdVolume(NetworkVolume):
                 )
                 await self._request_in_thread(lambda: self._checked_image(locked).write_undo(b""))
             except BaseException:
-                self.request_reconnect()  # whoever locks the image next rolls it back
+                self.request_reconnect()  # the next lock holder rolls the write back
                 raise
 
     def _checked_image(self, locked: int) -> RbdImage:
-        """The image, unless its lock was given up and taken again, which has rolled an atomic write back."""
+        """Return the image. Raises InTransition if the lock was reacquired, which rolled the atomic write back."""
         if locked != self._lock_generation:
             raise InTransition(f"{self.name} has changed hands")
         return self.image
 
     async def erase_atomic_journal(self) -> None:
-        """Those that have ended have left nothing."""
+        """Do nothing, because a completed atomic write has already emptied its undo record."""
 
     async def roll_back(self) -> None:
-        """Undo an atomic write that did not end; with the image's lock, before the gate opens."""
+        """Undo an incomplete atomic write. Call with the image's lock held, before opening the gate."""
         self._lock_generation += 1
         note = await self.image.read_undo()
         offset, old = int.from_bytes(note[:_OFFSET_BYTES]), note[_OFFSET_BYTES:]
         if not old:
             return
         now = await self._request_ungated(partial(self._submit, "aio_read", offset, len(old)))
-        changed = _differing_ranges(old, now, self.block_length)  # no more than that: the cluster may be full
+        changed = _differing_ranges(old, now, self.block_length)  # rewrite only these: the cluster may be full
         await asyncio.gather(
             *(self._request_ungated(partial(self._submit, "aio_write", data, offset + at)) for at, data in changed)
         )
@@ -103,7 +105,7 @@ class RbdVolume(NetworkVolume):
 
 
 def _differing_ranges(old: bytes, new: bytes, length: int) -> Iterator[tuple[int, bytes]]:
-    """Offset and old data of each run of blocks that differ."""
+    """Yield (offset, old data) for each run of blocks in which ``old`` and ``new`` differ."""
     for differs, run in groupby(range(0, len(old), length), lambda at: old[at : at + length] != new[at : at + length]):
         if differs:
             offsets = list(run)

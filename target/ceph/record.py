@@ -1,7 +1,7 @@
-"""What the gateways of one Ceph image agree on: one value beside the image, which each compares and sets.
+"""The shared state of all gateways of one Ceph image, stored in a RADOS object and updated by compare-and-swap.
 
-A *gateway* is an array that serves the image. Ceph gives each connection an address, by which a gateway is known as a
-*client*: after a restart it is another one.
+A *gateway* is an array that serves the image. A *client* is the address that Ceph assigns to a gateway's connection; it
+changes at every restart or reconnect.
 """
 
 import json
@@ -21,7 +21,7 @@ _NO_EFFECTS = ReservationEffects(ITNexus("", bytes(6)), 0)
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """A gateway: its array's serial number, its target port groups, and the settings that all must have alike."""
+    """A gateway in the record: its array's serial number, its target port groups, and settings that must match."""
 
     serial: str
     groups: list[int]
@@ -29,7 +29,7 @@ class Member:
 
 
 class GatewayHeartbeat(NamedTuple):
-    """What a gateway says again and again, beside the record. ``version``: the record's that is in force there."""
+    """A gateway's periodic heartbeat. ``version`` is the latest record version that the gateway has applied."""
 
     number: int
     version: int
@@ -38,25 +38,28 @@ class GatewayHeartbeat(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class GatewayRecord:
-    """``members`` by client. The ``active`` one is to have the image's lock; "": whoever comes first."""
+    """The shared gateway state. ``members`` is keyed by client.
+
+    ``active`` is the client that should hold the image's lock. If it is "", any member may claim the role.
+    """
 
     version: int = 0
     members: Mapping[str, Member] = field(default_factory=dict)
     active: str = ""
     lockers: tuple[str, ...] = ()
-    """The clients that may have the lock. That of anybody else is never broken."""
+    """The gateway clients that may hold the lock. A lock held by any other client is never broken."""
     size_bytes: int = 0
     block_length: int = 0
     paired_at: str = ""
-    """The serial number of the array that mirrors the image, and so has it for itself."""
+    """The serial number of the array that replicates the image and so uses it exclusively, or ""."""
     reservation_update: ReservationProposal = field(
         default_factory=lambda: ReservationProposal(ReservationUpdate(), (0, 0), _NO_EFFECTS)
     )
-    """The reservations, and what their latest change does to hosts."""
+    """The reservation state, with the unit attentions and aborts of its latest change."""
     parameters: str = "{}"
-    """What hosts have set of the unit: an encoded ``UnitChange``."""
+    """The logical unit parameters that hosts have set, as an encoded ``UnitChange``."""
     reset: tuple[int, str, int] = (0, "", 0)
-    """The latest one: its version, through which client it came, and its additional sense code."""
+    """The latest reset: its record version, the client that received it, and its additional sense code."""
     operation: str = ""
     """A SANITIZE or FORMAT UNIT that has not succeeded yet: an encoded ``MediumOperation``."""
 
@@ -67,35 +70,35 @@ class GatewayRecord:
     def with_reservation(
         self, state: PersistentReservation, effects: ReservationEffects = _NO_EFFECTS
     ) -> "GatewayRecord":
-        """The record with another table of reservations."""
+        """Return the record with a new reservation state."""
         before = self.reservation_update.update
         entry = ReservationUpdate(0, (before.number + 1) & 0xFFFFFFFF, state)
         return replace(self, reservation_update=ReservationProposal(entry, before.version, effects))
 
     def without_reserve(self, effects: ReservationEffects = _NO_EFFECTS) -> "GatewayRecord":
-        """The record in which nobody holds the unit by RESERVE."""
+        """Return the record with any SCSI-2 RESERVE released."""
         state = self.reservation
         return self if state.scsi2_holder is None else self.with_reservation(replace(state, holder=None), effects)
 
     def without_gateway(self, client: str) -> "GatewayRecord":
-        """The record after a gateway has gone, and with it a RESERVE that came through it (SPC-2 5.5.1)."""
+        """Return the record without a gateway, releasing a RESERVE held through its ports (SPC-2 5.5.1)."""
         if client not in self.members:
             return self
         holder = self.reservation.scsi2_holder
         record = self
         if holder and holder.target_port in self.members[client].groups:
-            reset = ((holder, AscAscq.BUS_DEVICE_RESET_FUNCTION_OCCURRED),)  # its session may have outlasted that
+            reset = ((holder, AscAscq.BUS_DEVICE_RESET_FUNCTION_OCCURRED),)  # the holder's session may still exist
             record = self.without_reserve(replace(_NO_EFFECTS, attentions=reset, aborts=frozenset({holder})))
         members = {each: member for each, member in self.members.items() if each != client}
         return replace(record, members=members, active="" if self.active == client else self.active)
 
     def with_locker(self, client: str) -> "GatewayRecord":
-        """The record before that gateway takes the lock, which it has found free."""
+        """Return the record with ``client`` added to ``lockers``. Store it before the client takes the lock."""
         others = tuple(each for each in self.lockers if each != client)
         return replace(self, lockers=(*others[-2 * MAX_GATEWAYS :], client))
 
     def image_mismatch(self, member: Member, size_bytes: int, block_length: int) -> str:
-        """Why the image is not what this gateway takes it for; "" if it is."""
+        """Return why the image's size, block length or pairing conflicts with the record, or "" if it does not."""
         if size_bytes < self.size_bytes:
             return (
                 f"it has {size_bytes} bytes, and was served with {self.size_bytes}: restore it, or rbd resize it back"
@@ -107,7 +110,7 @@ class GatewayRecord:
         return ""
 
     def member_conflict(self, member: Member, *, paired: bool) -> str:
-        """Why this gateway cannot serve beside those that do; "" if it can."""
+        """Return why a gateway cannot join the current members, or "" if it can."""
         for other in self.members.values():
             there = f"array {other.serial} serves it"
             if paired or self.paired_at:
@@ -120,7 +123,7 @@ class GatewayRecord:
         return f"it has {MAX_GATEWAYS} gateways already" if len(self.members) >= MAX_GATEWAYS else ""
 
     def encode(self) -> str:
-        """One line of JSON."""
+        """Serialize the record as one line of JSON."""
         members = {
             client: {"serial": each.serial, "groups": each.groups, "terms": each.settings}
             for client, each in self.members.items()
@@ -132,7 +135,7 @@ class GatewayRecord:
 
     @classmethod
     def decode(cls, text: str) -> "GatewayRecord":
-        """From :meth:`encode`'s form; raises ValueError on anything else."""
+        """Parse the output of :meth:`encode`. Raises ValueError if it is malformed or has another format version."""
         try:
             values = json.loads(text)
             if values.pop("format") != FORMAT_VERSION:

@@ -1,4 +1,4 @@
-"""Several things at a time: tasks that nobody waits for, and such as somebody waits for together. [C]"""
+"""Helpers for concurrent tasks: fire-and-forget tasks, and gathering that waits for every task. [C]"""
 
 import logging
 from asyncio import Task, gather
@@ -11,26 +11,29 @@ from storage_model.volume import VolumeError
 log = logging.getLogger("pairvol.pair")
 
 COMMIT_TIMEOUT_SECONDS = 2.0
-"""How long a request waits for its decision; shorter than the shim's deadline, longer than a slow fsync."""
+"""Time limit for a request to commit: shorter than the shim's deadline, longer than a slow fsync."""
 
 T = TypeVar("T")
 WaitWithTimeout = Callable[[Task[T], float], Awaitable[T]]
-"""Waits for a task, but not longer than so many seconds: raises TimeoutError and leaves the task running."""
+"""A function that awaits a task for at most the given seconds.
+
+On timeout it raises TimeoutError and leaves the task running.
+"""
 
 
 class BackgroundTasks:
-    """A pair's own tasks: asyncio holds only weak references, and an error must not vanish with its task.
+    """The background tasks of a pair. Holds strong references, which asyncio does not, and logs task failures.
 
-    A handful: requests are refused while one is being decided.
+    The set stays small, because new requests are rejected while one is in progress.
     """
 
     def __init__(self, about: str) -> None:
         self.label = about
-        """The names of the pairs, for the log."""
+        """The pair names to show in log lines."""
         self._tasks: set[Task[Any]] = set()
 
     def add(self, task: Task[Any]) -> None:
-        """Hold the task until it ends; log its error, unless that is a refusal, which its requester has been told."""
+        """Keep the task until it ends, and log its exception. PairRefused is not logged: the requester receives it."""
         self._tasks.add(task)
         task.add_done_callback(self._on_done)
 
@@ -41,7 +44,7 @@ class BackgroundTasks:
             log.error("pair %s: %s", self.label, error if isinstance(error, VolumeError) else repr(error))
 
     async def stop(self) -> None:
-        """Cancel them all, and wait until they have ended."""
+        """Cancel all tasks and wait for them to end."""
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
@@ -49,7 +52,7 @@ class BackgroundTasks:
 
 
 async def gather_all(coroutines: Iterable[Coroutine[Any, Any, None]]) -> None:
-    """Side by side; an error is raised when all have ended."""
+    """Run the coroutines concurrently. After all have ended, raise the first one's exception if any failed."""
     for ended in await gather(*coroutines, return_exceptions=True):
         if ended is not None:
             raise ended

@@ -1,6 +1,6 @@
-"""The result of a command that waits for one answer from outside, and needs no coroutine for that. [C]
+"""A lightweight, callback-based future for commands that wait for a single external response. [C]
 
-Three coroutines and a future cost a mirrored write more than all that is done with its frame.
+For a mirrored write, three coroutines and an asyncio future cost more CPU time than processing its frame.
 """
 
 from asyncio import Future
@@ -11,22 +11,22 @@ T = TypeVar("T")
 
 
 class Completion(Generic[T]):
-    """Ends once, in a callback of the event loop; outside of any task, and with nothing half done."""
+    """A one-shot result. It is completed from an event-loop callback, outside any task, with all state consistent."""
 
     __slots__ = ("callback", "result", "transform")
 
     result: T | Exception | None
-    """What it ended with, if it did before there was a :attr:`callback`."""
+    """The result or exception, stored if completion happened before :attr:`callback` was set."""
     transform: Callable[[T | Exception], T | Exception] | None
-    """What else ends with it: called first, its answer goes to :attr:`callback`."""
+    """An optional hook that runs first on completion. Its return value replaces the result."""
     callback: Callable[[T | Exception], None] | None
-    """Called with the result, or with what went wrong."""
+    """The function to call with the result or exception."""
 
     def __init__(self) -> None:
         self.result = self.transform = self.callback = None
 
     def complete(self, result: T | Exception) -> None:
-        """It is over."""
+        """Apply :attr:`transform`, then pass the result to :attr:`callback`, or store it if there is no callback."""
         if self.transform is not None:
             result = self.transform(result)
         if self.callback is not None:
@@ -35,7 +35,7 @@ class Completion(Generic[T]):
             self.result = result
 
     def __await__(self) -> Generator[Any, None, T]:
-        """For whoever needs a coroutine all the same; one at most. It may give up: what it waits for goes on."""
+        """Await the result. At most one waiter is allowed; cancelling it does not cancel the operation."""
         if self.result is None:
             future: Future[T | Exception] = Future()
             self.callback = lambda result: None if future.done() else future.set_result(result)

@@ -1,6 +1,6 @@
-"""Runs a coroutine up to its first wait without a Task, and only the rest of it, if any, in one. [IO]
+"""Eager coroutine execution: a Task is created only if the coroutine suspends. [IO]
 
-Most SCSI commands never wait; a Task each would cost as much as the command. Python 3.12's eager tasks do the same.
+Most SCSI commands never suspend, and a Task would cost as much as the command. Python 3.12's eager tasks are similar.
 """
 
 import asyncio
@@ -11,7 +11,7 @@ T = TypeVar("T")
 
 
 class _SuspendedCoroutine(Generic[T]):
-    """What is left of a coroutine that has yielded ``waits_for``."""
+    """An awaitable that resumes a coroutine that has already yielded ``waits_for``."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, T], waits_for: Any) -> None:
         self._coroutine = coroutine
@@ -40,9 +40,9 @@ async def _finish(rest: _SuspendedCoroutine[T], done: Callable[[T], None]) -> No
 
 
 def start(coroutine: Coroutine[Any, Any, T], done: Callable[[T], None]) -> asyncio.Task[None] | None:
-    """Calls ``done`` with the result, now if the coroutine does not wait; else answers the Task that will.
+    """Run a coroutine eagerly and pass its result to ``done``. Return its Task if it suspends, else None.
 
-    Whatever the coroutine raises before its first wait is raised here, later it is the Task's exception.
+    An exception before the first suspension propagates to the caller; a later one becomes the Task's exception.
     """
     try:
         waits_for = coroutine.send(None)
@@ -53,5 +53,5 @@ def start(coroutine: Coroutine[Any, Any, T], done: Callable[[T], None]) -> async
 
 
 def resume_in_task(coroutine: Coroutine[Any, Any, T], waits_for: Any, done: Callable[[T], None]) -> asyncio.Task[None]:
-    """The Task for the rest of a coroutine that has yielded ``waits_for`` to ``send(None)``."""
+    """Create a Task that finishes a coroutine that has yielded ``waits_for``, and passes its result to ``done``."""
     return asyncio.get_running_loop().create_task(_finish(_SuspendedCoroutine(coroutine, waits_for), done))

@@ -1,4 +1,4 @@
-"""The array's event loop: asyncio's, but for a moment's patience before it sleeps. [IO]"""
+"""The array's event loop: asyncio with adaptive busy polling before it blocks. [IO]"""
 
 import asyncio
 import logging
@@ -14,15 +14,17 @@ from target.runtime.loop_handoff import HandoffLoop
 log = logging.getLogger("pairvol.array")
 
 BUSY_POLL_SECONDS: Final = 50e-6
-"""How long the loop looks for the next event before it sleeps. To sleep and to be woken costs a virtual machine about
-100 µs of latency, and more processor time than to look: 4 KiB reads at queue depth 1 took half the time with it, and
-0.8 x the CPU time of the array.
+"""How long the loop polls for the next event before it blocks.
+
+On a virtual machine, sleeping and waking up adds about 100 µs of latency and costs more CPU time than polling. With
+polling, 4 KiB reads at queue depth 1 took half the time and 0.8 times the array's CPU time.
 """
 LONG_BUSY_POLL_SECONDS: Final = 200e-6
-"""After a wait that ended soon after the look had: so long take the other array of a pair and the way there. Mirrored
-4 KiB writes at queue depth 1 took half the time with it.
+"""The busy-poll time after a short sleep. It covers a round trip to the peer array.
+
+With it, mirrored 4 KiB writes at queue depth 1 took half the time.
 """
-_SHORT_SLEEP_SECONDS: Final = 2 * LONG_BUSY_POLL_SECONDS  # with what it took to sleep and to be woken
+_SHORT_SLEEP_SECONDS: Final = 2 * LONG_BUSY_POLL_SECONDS  # includes the overhead of sleeping and waking up
 _PREEMPTED_SECONDS: Final = 500e-6
 _MAX_CREDIT: Final = 16
 _CREDIT_PER_HIT: Final = 4
@@ -30,12 +32,13 @@ _PROBE_INTERVAL_WAITS: Final = 32
 
 
 class BusyPollSelector(selectors.EpollSelector):
-    """Looks for ``PATIENCE_SECONDS`` before it blocks, or for ``LONG_BUSY_POLL_SECONDS``, as long as that pays.
+    """An epoll selector that busy-polls for BUSY_POLL_SECONDS or LONG_BUSY_POLL_SECONDS before it blocks.
 
-    An event that came meanwhile earns credit, a look in vain costs some, and all of it and more goes when another
-    process took the processor. Without credit it sleeps, but for one wait in 32, and earns some by sleeps that end so
-    soon that the long look might have been enough: an array with little to do, or on a machine that has much to do,
-    sleeps as any other. Between two looks whoever else is ready has the processor: the initiator may share it with us.
+    A credit counter disables polling when it does not pay off. A successful poll earns credit, a failed poll costs
+    some, and preemption by another process drops the credit to its negative minimum. Without credit, the selector polls
+    in only one wait out of 32, and regains credit from sleeps so short that a long poll might have succeeded. An idle
+    array, or one on a busy machine, therefore blocks like any other process. The selector yields the CPU between polls,
+    because the initiator may be running on the same one.
     """
 
     def __init__(self, clock: Callable[[], float] = perf_counter) -> None:
@@ -46,7 +49,7 @@ class BusyPollSelector(selectors.EpollSelector):
         self._wait_count = 0
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        """Wait for events like ``Selector.select``, but look for them a moment before sleeping."""
+        """Wait for events like ``Selector.select``, but busy-poll briefly before blocking."""
         if timeout is not None and timeout <= 0:
             return super().select(0)
         self._wait_count += 1
@@ -60,11 +63,11 @@ class BusyPollSelector(selectors.EpollSelector):
             os.sched_yield()
             ready = super().select(0)
             passed = self._clock() - begun
-        if passed >= _PREEMPTED_SECONDS:  # who sleeps is woken sooner than one who lets others have their whole slice
+        if passed >= _PREEMPTED_SECONDS:  # under CPU contention, a sleeper is scheduled sooner than a yielder
             self._credit = -_MAX_CREDIT
         elif ready:
             self._credit = min(self._credit + _CREDIT_PER_HIT, _MAX_CREDIT)
-        else:  # a long look in vain is dear: where events come a little later than that, few waits may try it
+        else:  # a failed long poll is expensive, so it costs more credit
             cost = 1 if self._poll_seconds <= BUSY_POLL_SECONDS else _CREDIT_PER_HIT
             self._credit = max(self._credit - cost, -_MAX_CREDIT)
         if ready:

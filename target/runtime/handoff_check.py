@@ -1,4 +1,4 @@
-"""The start-up check of whether this interpreter can run the event-loop handoff of ``relieved_loop``. [IO]"""
+"""The start-up check of whether this interpreter can run the event-loop handoff of ``loop_handoff``. [IO]"""
 
 import asyncio
 import contextvars

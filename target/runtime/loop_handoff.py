@@ -1,13 +1,13 @@
-"""An event loop with which another thread goes on while a disk holds up the one that runs it. [IO]
+"""Event-loop handoff: another thread takes over the loop while a callback is blocked in disk I/O. [IO]
 
-A write into the page cache takes a few microseconds, a thread's round trip several times that: so callbacks of the loop
-write themselves. But a frozen file system, a dead NFS server or a broken disk holds whoever writes to it, for minutes
-or for good, and with the loop all other volumes, sessions and pairs would stand still.
+A write to the page cache takes a few microseconds, and a round trip to a worker thread several times as long, so
+callbacks write inline. But a frozen file system, a dead NFS server or a failed disk can block a write for minutes or
+indefinitely, which would stall all other volumes, sessions and pairs.
 
-So a callback says when it is at a disk. If it is still there a moment later, another thread takes the loop over. What
-was held up goes on in its own thread when the disk has answered and the loop lets it: as ever, one callback runs at a
-time. For its code it is as if it had awaited something there; but Python 3.11 does not undo what ``asyncio.timeout``
-has cancelled meanwhile, so that nobody puts one around a write.
+A callback therefore registers each blocking call. If the call lasts too long, a monitor thread hands the loop to
+another thread. When the call returns, the blocked thread waits to get the loop back, so only one callback runs at a
+time. To the callback, this looks like an ``await``. Do not wrap such a write in ``asyncio.timeout``: Python 3.11 does
+not undo a cancellation that the timeout issues during the handoff.
 
 The handoff uses private names of asyncio, which are looked up only when they are used. ``handoff_check`` decides
 whether this interpreter can run it. On any other event loop, volumes write in worker threads.
@@ -24,13 +24,13 @@ from selectors import BaseSelector
 from typing import Any, Final, TypeAlias
 
 HANDOFF_AFTER_SECONDS: Final = 0.004
-"""Whoever is at a disk for longer is relieved, within twice the time."""
+"""The monitor's poll interval. A call that blocks longer triggers a handoff, within twice this time."""
 _MAX_IDLE_POLLS: Final = 25
-"""After so many without anybody at a disk nobody looks, until somebody is there again."""
+"""The number of polls without a blocking call after which the monitor sleeps until it is woken."""
 
 
 BlockingCall: TypeAlias = tuple[object, float]
-"""Who is at a disk in a callback of the loop, and since when, of the monotonic clock."""
+"""A blocking call in a loop callback: its owner, and its start time on the monotonic clock."""
 
 
 def current_handoff() -> "Handoff | None":
@@ -40,11 +40,11 @@ def current_handoff() -> "Handoff | None":
 
 
 def noop() -> None:
-    """The :attr:`HandoffLoop.rest` of who has none."""
+    """Do nothing. The default for :attr:`HandoffLoop.on_handoff`."""
 
 
 _CURRENT_TASK_IS_PER_LOOP: Final = sys.version_info < (3, 14)
-"""Later ones know the current task of each thread."""
+"""True before Python 3.14, which tracks the current task per thread instead of per loop."""
 
 
 class _ReadyQueue(deque[asyncio.Handle]):
@@ -63,7 +63,7 @@ class _ReadyQueue(deque[asyncio.Handle]):
         A blocked callback stays inside its ``contextvars`` context, which no second thread can enter. Other callbacks
         may have the same one (those of the same transport, or of tasks that share it), and get a copy.
         """
-        if not self:  # a resumed thread finishes its iteration, whose callbacks other threads have run meanwhile
+        if not self:  # a resumed thread finishes its iteration, but other threads have already run its callbacks
             return asyncio.Handle(noop, (), self._loop)
         handle: Any = deque.popleft(self)
         if self.blocked_callbacks:
@@ -75,22 +75,22 @@ class _ReadyQueue(deque[asyncio.Handle]):
 
 
 class _ParkedThread:
-    """One that is in the middle of a turn of the loop, and waits to go on with it."""
+    """A thread that is suspended in the middle of a loop iteration until it is given the loop again."""
 
     __slots__ = ("_loop", "_task", "_wakeup")
 
     def __init__(self, loop: "HandoffLoop", task: asyncio.Task[Any] | None = None) -> None:
         self._loop = loop
-        self._task = task  # in the middle of which it is
+        self._task = task  # the task that the thread was running
         self._wakeup = threading.Lock()
         self._wakeup.acquire()
 
     def wake(self) -> None:
-        """It runs the loop from now on, and nobody else."""
+        """Give the loop to the parked thread. The caller must stop running the loop."""
         self._wakeup.release()
 
     def wait(self) -> None:
-        """Until it is called."""
+        """Block until :meth:`wake` is called, then restore the thread's current task."""
         self._wakeup.acquire()
         if self._task is not None:
             asyncio.tasks._enter_task(self._loop, self._task)
@@ -104,7 +104,7 @@ class Handoff:
         """A callback appends a new entry before a blocking call, and removes it afterwards. If the entry is gone, the
         callback calls :meth:`reacquire_loop`."""
         self.is_monitor_idle = True
-        """True if the callback has to call :meth:`watch` after appending its entry."""
+        """True if the callback has to call :meth:`wake_monitor` after appending its entry."""
         self._loop = loop
         self._handed_off: dict[BlockingCall, asyncio.Task[Any] | None] = {}  # the task of each blocked callback
         self._spare_threads: list[_ParkedThread] = []
@@ -126,7 +126,7 @@ class Handoff:
         while True:
             if in_vain == _MAX_IDLE_POLLS:
                 self.is_monitor_idle = True
-                if not self.blocking_calls:  # else it may have come before it could know
+                if not self.blocking_calls:  # a call may have been registered before the idle flag was set
                     self._monitor_wakeup.wait()
                 self._monitor_wakeup.clear()
                 self.is_monitor_idle, in_vain = False, 0
@@ -143,11 +143,11 @@ class Handoff:
         self._handed_off[visit] = task
         try:
             self.blocking_calls.remove(visit)
-        except ValueError:  # the disk has answered
+        except ValueError:  # the call has returned
             del self._handed_off[visit]
             return
-        # Nobody runs the loop now.
-        if task is not None:  # no other could begin
+        # No thread runs the loop at this point.
+        if task is not None:  # asyncio refuses to enter another task while this one is current
             asyncio.tasks._leave_task(self._loop, task)
         self._loop.prepare_handoff()
         if self._spare_threads:
@@ -164,7 +164,7 @@ class Handoff:
         self._loop.finish_relief()
 
     def _hand_back(self) -> None:
-        """What was held up goes on, and its thread with the loop; this one rests."""
+        """Give the loop back to a thread whose blocking call has returned, and park the calling thread as a spare."""
         if not self._unblocked_threads.empty():
             resting = _ParkedThread(self._loop)
             self._spare_threads.append(resting)
@@ -175,7 +175,7 @@ class Handoff:
         asyncio.events._set_running_loop(self._loop)
         sys.set_asyncgen_hooks(*self._generator_hooks)
         self._loop.run_until_stopped()
-        # It ends in the thread that has begun it, which rests, or comes back when its disk lets it go.
+        # run_forever must return in its original thread, which is either a spare or still blocked in I/O.
         (self._spare_threads.pop() if self._spare_threads else self._unblocked_threads.get()).wake()
 
 
@@ -191,15 +191,15 @@ class HandoffLoop(asyncio.SelectorEventLoop):
         self._ready = _ReadyQueue(self)
         self.handoff = Handoff(self)
         self.on_handoff: Callable[[], None] = noop
-        """What the callback that is at a disk has to do besides. If it is held up, that is done without it."""
+        """The remaining work of the callback that makes a blocking call. Runs first in the thread that takes over."""
 
     @property
     def ready_count(self) -> int:
-        """How many callbacks will be run next."""
+        """The number of callbacks that are ready to run."""
         return len(self._ready)
 
     def prepare_handoff(self) -> None:
-        """In the middle of a callback: let others be called, and :attr:`rest` first, before what came later."""
+        """Count a blocked callback, and schedule :attr:`on_handoff` ahead of all other ready callbacks."""
         self._ready.blocked_callbacks += 1
         self._ready.appendleft(asyncio.Handle(self.on_handoff, (), self))
 
@@ -208,6 +208,6 @@ class HandoffLoop(asyncio.SelectorEventLoop):
         self._ready.blocked_callbacks -= 1
 
     def run_until_stopped(self) -> None:
-        """Go on where another thread was held up."""
+        """Run loop iterations in a takeover thread until the loop is stopped."""
         while not self._stopping:
             self._run_once()

@@ -1,4 +1,4 @@
-"""What tells this machine from others, and lasts. [IO]"""
+"""Identification of this machine and of its current boot. [IO]"""
 
 import socket
 from contextlib import suppress
@@ -11,7 +11,7 @@ _MACHINE_ID_FILES = ("/etc/machine-id", "/var/lib/dbus/machine-id")
 
 
 def read_boot_id() -> str:
-    """Another one after each start of the machine (random(4)); "" where that cannot be told."""
+    """Return the kernel's boot ID, which changes at every boot (random(4)), or "" if it is unavailable."""
     with suppress(OSError, UnicodeDecodeError):
         return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
     return ""
@@ -19,7 +19,7 @@ def read_boot_id() -> str:
 
 @cache
 def machine_identity() -> str:
-    """machine-id(5) and the host's name, as machines that were cloned often share one of them."""
+    """Return the machine-id(5) and host name. Both are used because cloned machines often share one of them."""
     for name in _MACHINE_ID_FILES:
         with suppress(OSError, UnicodeDecodeError):
             if identity := Path(name).read_text(encoding="ascii").strip():
@@ -28,12 +28,12 @@ def machine_identity() -> str:
 
 
 def is_this_machine(host: str) -> bool:
-    """True of its addresses and its own name. No name server is asked, and nothing is sent."""
+    """Return whether ``host`` is a local address or this machine's name. Makes no DNS query and sends no packet."""
     if host in ("localhost", socket.gethostname()) or is_loopback(host):
         return True
     with suppress(OSError, UnicodeError):
         family, kind, *_, address = socket.getaddrinfo(host, 9, type=socket.SOCK_DGRAM, flags=socket.AI_NUMERICHOST)[0]
         with socket.socket(family, kind) as probe:
-            probe.connect(address)  # the kernel chooses the address that it would send from
+            probe.connect(address)  # the kernel selects the source address
             return bool(probe.getsockname()[0] == address[0])
     return False

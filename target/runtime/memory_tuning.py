@@ -1,9 +1,8 @@
-"""What the C library does with freed memory: keep it for the next transfers, give it back when sessions end. [IO]
+"""Tuning of glibc's malloc and Python's garbage collector for large, short-lived I/O buffers. [IO]
 
-Every read and write of 256 KiB needs a buffer. By glibc's own rules most of these are mapped, cleared page by page and
-given back at once, which took a fifth of an array's CPU time. Other C libraries are left alone.
-
-Python frees what nobody refers to by itself, and looks for cycles besides.
+Every 256 KiB read or write needs a buffer. By default, glibc maps, zero-fills and unmaps most of them each time, which
+took a fifth of an array's CPU time. Instead, freed memory is retained for reuse and returned to the system when
+sessions end. Other C libraries are not tuned.
 """
 
 import asyncio
@@ -15,12 +14,14 @@ from typing import Any
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8  # malloc.h
 _TRIM_THRESHOLD_BYTES = 64 << 20
-_MMAP_THRESHOLD_BYTES = 4 << 20  # what is larger goes back at once when it is freed
+_MMAP_THRESHOLD_BYTES = 4 << 20  # larger blocks are returned to the system when freed
 _TRIM_DELAY_SECONDS = 1.0
 _GC_GEN0_THRESHOLD = 5_000
-"""So many objects more than before, and Python looks for cycles among them. By its own rule (700) a few dozen commands
-that wait for another array set it off again and again, which took a fifth of the time of a mirrored write. Not more: a
-TLS connection that was refused is such a cycle, of 50 objects and 256 KiB.
+"""The net number of allocations that triggers a generation-0 garbage collection.
+
+With the default of 700, a few dozen commands waiting for the peer trigger collections constantly, which took a fifth of
+the time of a mirrored write. A higher value would retain too much memory: each rejected TLS connection leaves a
+reference cycle of 50 objects and 256 KiB.
 """
 
 
@@ -30,22 +31,22 @@ def _libc() -> Any:
 
 
 def tune_malloc() -> None:
-    """To be called once, at the start."""
+    """Set glibc's malloc thresholds and arena limit. Call once at startup."""
     mallopt: Callable[[int, int], int] | None = getattr(_libc(), "mallopt", None)
     if mallopt is not None:
         mallopt(_M_TRIM_THRESHOLD, _TRIM_THRESHOLD_BYTES)
         mallopt(_M_MMAP_THRESHOLD, _MMAP_THRESHOLD_BYTES)
-        mallopt(_M_ARENA_MAX, 1)  # the others, of threads, keep nothing
+        mallopt(_M_ARENA_MAX, 1)  # per-thread arenas would retain memory too
 
 
 def tune_gc() -> None:
-    """To be called once, when the array serves: what there is by then stays, and is not looked through again."""
+    """Exempt all existing objects from garbage collection and raise the thresholds. Call once, after startup."""
     gc.freeze()
     gc.set_threshold(_GC_GEN0_THRESHOLD, 20, 100)
 
 
 class MallocTrimmer:
-    """Gives freed memory back a second after the end of a session, once for all that end until then."""
+    """A timer that calls malloc_trim(3) one second after a session ends. Requests within that second are coalesced."""
 
     def __init__(self) -> None:
         self._timer: asyncio.TimerHandle | None = None

@@ -1,4 +1,4 @@
-"""What can leave through a socket: bytes in memory, or a range of a file in their place."""
+"""The type of data that can be sent on a socket: a memory buffer or a file range."""
 
 from typing import TypeAlias
 
@@ -8,5 +8,5 @@ Sendable: TypeAlias = Buffer | FileRange
 
 
 def slice_sendable(data: Sendable, start: int, end: int) -> Sendable:
-    """The bytes from ``start`` to before ``end``, not copied."""
+    """Return the byte range [start, end) of ``data`` without copying."""
     return data.subrange(start, end) if isinstance(data, FileRange) else memoryview(data)[start:end]

@@ -1,7 +1,7 @@
-"""Signals reach the event loop though a disk hangs. [IO]
+"""Signal delivery to the event loop that works even while a disk hangs. [IO]
 
-The system gives a signal to a thread that may sleep in a disk, and leaves it there. So all of them refuse signals but
-one, which does nothing else.
+The kernel may direct a signal at a thread in uninterruptible disk sleep, where it stays pending. All threads therefore
+block the handled signals, and one dedicated thread receives them with sigwait(3).
 """
 
 import asyncio
@@ -13,15 +13,15 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 
 FORCE_EXIT_AFTER_SECONDS = 3.0
-"""Who sends an ending signal again after so long does not want to wait for what hangs."""
+"""A second SIGINT or SIGTERM, this long after the first, exits immediately without waiting for hung I/O."""
 _EXIT_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 _STOP_THREAD_SIGNAL = signal.SIGURG
-"""Nobody sends it; it ends the thread that takes the others."""
+"""An otherwise unused signal that stops the signal thread."""
 
 
 @contextmanager
 def handle_signals(handlers: Mapping[signal.Signals, Callable[[], None]]) -> Iterator[None]:
-    """Call them in the event loop that runs. To be entered by the process's first thread, before it makes others."""
+    """Dispatch signals to ``handlers`` in the running loop. Enter from the main thread before starting others."""
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {*handlers, _STOP_THREAD_SIGNAL})
     loop = asyncio.get_running_loop()
     taker = threading.Thread(target=_wait_for_signals, args=(loop, handlers), name="signals", daemon=True)
@@ -31,7 +31,7 @@ def handle_signals(handlers: Mapping[signal.Signals, Callable[[], None]]) -> Ite
     finally:
         signal.pthread_kill(taker.ident or 0, _STOP_THREAD_SIGNAL)
         taker.join()
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)  # what this process starts would inherit it
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)  # child processes would inherit the mask
 
 
 def _wait_for_signals(loop: asyncio.AbstractEventLoop, handlers: Mapping[signal.Signals, Callable[[], None]]) -> None:

@@ -1,4 +1,4 @@
-"""Buffers and ranges of files into a socket, uncopied; what it does not take is handed back. [IO]"""
+"""Non-blocking scatter-gather and zero-copy sends of buffers and file ranges. [IO]"""
 
 import os
 import socket
@@ -13,22 +13,25 @@ _IOV_MAX = 1024  # IOV_MAX
 
 
 class FileRangeUnreadable(Exception):
-    """A volume's file has less than it had a moment ago: its data is announced, and cannot be sent."""
+    """A file range cannot be sent after its header was, because the file was truncated or the read failed."""
 
 
 def send_now(sock: TransportSocket, descriptor: int, buffers: Sequence[Sendable]) -> list[Buffer]:
-    """What the socket, whose descriptor is given as well, did not take, with ranges read. Raises FileRangeLost."""
+    """Send as much as the socket accepts without blocking, and return the remainder as memory buffers.
+
+    ``descriptor`` is the file descriptor of ``sock``. Raises FileRangeUnreadable.
+    """
     try:
         sent = os.writev(descriptor, cast("list[Buffer]", buffers[:_IOV_MAX]))
-    except TypeError:  # there is a range among them: it is cheaper to learn it so than to look at each
+    except TypeError:  # the list contains a FileRange; catching this is cheaper than checking each item
         return _send_with_ranges(sock, descriptor, buffers)
-    except OSError:  # full, or gone: the transport finds out
+    except OSError:  # buffer full or connection lost: the transport handles both
         sent = 0
     return [] if sent == sum(map(len, buffers)) else read_ranges(_skip_bytes(buffers, sent))
 
 
 def _send_with_ranges(sock: TransportSocket, descriptor: int, buffers: Sequence[Sendable]) -> list[Buffer]:
-    """Corked, so that a PDU's header does not leave in a packet of its own, for which the peer would wake up."""
+    """Send with TCP_CORK, so that a PDU header does not wake the receiver with a packet of its own."""
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)
     try:
         return read_ranges(_send_in_order(descriptor, buffers))
@@ -50,7 +53,7 @@ def _send_in_order(descriptor: int, buffers: Sequence[Sendable]) -> Sequence[Sen
                 end = next((i for i in range(index, count) if isinstance(buffers[i], FileRange)), count)
                 end = min(end, index + _IOV_MAX)
                 sent = os.writev(descriptor, cast("list[Buffer]", buffers[index:end]))
-        except OSError:  # full, or gone
+        except OSError:  # buffer full or connection lost
             return buffers[index:]
         if sent < sum(map(len, buffers[index:end])):
             return _skip_bytes(buffers[index:], sent)
@@ -59,7 +62,7 @@ def _send_in_order(descriptor: int, buffers: Sequence[Sendable]) -> Sequence[Sen
 
 
 def _skip_bytes(buffers: Sequence[Sendable], sent: int) -> list[Sendable]:
-    """What follows the first ``sent`` bytes."""
+    """Return the buffers without their first ``sent`` bytes."""
     for index, buffer in enumerate(buffers):
         length = len(buffer)
         if sent < length:
@@ -69,7 +72,7 @@ def _skip_bytes(buffers: Sequence[Sendable], sent: int) -> list[Sendable]:
 
 
 def read_ranges(buffers: Sequence[Sendable]) -> list[Buffer]:
-    """Replace file ranges by their data, which can wait in memory. Raises FileRangeLost."""
+    """Replace each file range with its data, so that it can be queued. Raises FileRangeUnreadable."""
     return [_read_range(buffer) if isinstance(buffer, FileRange) else buffer for buffer in buffers]
 
 

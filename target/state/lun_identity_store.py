@@ -1,4 +1,4 @@
-"""Keeps which disks hosts have found over a restart of the array, after which they log in again and go on. [IO]"""
+"""Persistence of the LUN-to-WWID mapping that each I_T nexus has seen, across array restarts. [IO]"""
 
 import asyncio
 import logging
@@ -11,11 +11,11 @@ from target.state.metadata_store import MetadataStore
 log = logging.getLogger("pairvol.array")
 
 SAVE_DELAY_SECONDS = 0.1
-"""A host that looks for its disks finds many in a moment: they are written together."""
+"""The delay that batches the changes from one host's LUN scan into one transaction."""
 
 
 class LunIdentityStore:
-    """Writes behind the hosts, which wait for none of it: a crash within GATHERING_SECONDS forgets a new disk."""
+    """A write-behind store for ``LunIdentities``. A crash loses the changes of the last SAVE_DELAY_SECONDS."""
 
     def __init__(self, store: MetadataStore, known_units: LunIdentities) -> None:
         self._store = store
@@ -39,12 +39,12 @@ class LunIdentityStore:
                 await self._store.save_lun_identities({nexus: self._identities.get_wwids(nexus) for nexus in changed})
                 self._has_failed = False
             except MediumFailure as error:
-                if not self._has_failed:  # once, whoever logs in meanwhile
+                if not self._has_failed:  # log once, not at every login
                     log.warning("%s: after a restart, hosts are not kept from disks that have changed", error)
                 self._has_failed = True
         self._save_task = None
 
     async def stop(self) -> None:
-        """Returns when all is written."""
+        """Wait until all pending changes are saved."""
         if self._save_task is not None:
             await self._save_task

@@ -1,7 +1,7 @@
-"""What an array must not forget, in SQLite: pair records with their votes, and persistent reservations. [IO]
+"""The array's persistent metadata in SQLite: pair records, generation numbers and persistent reservations. [IO]
 
-One thread of its own does the work, since a commit waits for the medium. ``synchronous=FULL`` and one transaction per
-change: what a call has returned from survives a crash of the process and of the machine.
+Asynchronous methods commit in a dedicated thread, because a commit waits for the disk. Each change is one transaction
+with ``synchronous=FULL``, so it survives a process crash or power loss once the call has returned.
 """
 
 import json
@@ -31,10 +31,12 @@ from target.volumes.worker_threads import WorkerThreads
 log = logging.getLogger("pairvol.array")
 
 _APPLICATION_ID = 0x70766F6C
-"""In the header of the file (PRAGMA application_id), "pvol" in ASCII: of other databases the array changes nothing."""
+"""The PRAGMA application_id of the database, "pvol" in ASCII. The array never modifies a database with another ID."""
 _MIGRATIONS: tuple[str, ...] = ()
-"""What an older file lacks, tables that are new excepted: the first one makes schema 2 of schema 1, and so on. An array
-opens the state of the version before it, so that sites can be upgraded one at a time."""
+"""SQL scripts that upgrade the schema: the first from version 1 to 2, and so on. New tables need none.
+
+An array can open the previous version's state, so that sites can be upgraded one at a time.
+"""
 _SCHEMA = """
 CREATE TABLE IF NOT EXISTS pair (
     name   TEXT PRIMARY KEY,
@@ -84,15 +86,16 @@ _Statement: TypeAlias = tuple[str, tuple[object, ...]]
 
 
 class MetadataStore:
-    """The metadata of one array; ``path`` None keeps it in memory (an array without pairs).
+    """The metadata database of one array. If ``path`` is None, it is in memory (for an array without pairs).
 
-    ``given`` false: ``serial`` is only for an array that has no serial number yet.
+    A new database stores ``serial``. An existing one must match ``serial`` only if ``given`` is true. The ``load_*``
+    methods block, and are meant for startup and reload.
     """
 
     def __init__(self, path: Path | None, serial: str, *, given: bool = True) -> None:
         self._thread = WorkerThreads(1, "metadata")
         self._transaction_lock = Lock()
-        """Held for each transaction: a reload reads and writes beside the thread, over the same connection."""
+        """Held for each transaction, because a reload uses the connection concurrently with the worker thread."""
         self._path = path
         self._pair_parameters: dict[str, PairParameters] = {}
         self._wwids: dict[str, str] = {}
@@ -115,7 +118,7 @@ class MetadataStore:
             raise self._unusable_error(error) from None
 
     def _unusable_error(self, error: Exception) -> UserError:
-        """What SQLite holds for an error of operation (permissions, a full disk) says by itself what to do."""
+        """Build the error for an unusable database, with recovery advice only if the database is corrupt."""
         damaged = isinstance(error, sqlite3.DatabaseError) and not isinstance(error, sqlite3.OperationalError)
         mend = f"; {_RECOVERY_HINT}" if damaged else ""
         return UserError(f"{self._path}: cannot be used as the array's metadata: {error}{mend}")
@@ -125,7 +128,7 @@ class MetadataStore:
         return UserError(f"{where}{what} cannot be read: {error}; {_RECOVERY_HINT}")
 
     def _fetch_all(self, query: str, *values: object) -> list[Any]:
-        """Called at a start or a reload; raises UserError."""
+        """Run a query and return all rows. Blocks, so use only at startup or reload. Raises UserError."""
         try:
             with self._transaction_lock:
                 return self._database.execute(query, values).fetchall()
@@ -133,7 +136,7 @@ class MetadataStore:
             raise self._unusable_error(error) from None
 
     def _write_blocking(self, statement: str, *values: object) -> None:
-        """Durable on return. Called at a start or a reload; raises UserError."""
+        """Execute and durably commit a statement. Blocks, so use only at startup or reload. Raises UserError."""
         try:
             with self._transaction_lock, self._database:
                 self._database.execute(statement, values)
@@ -145,7 +148,7 @@ class MetadataStore:
 
     def _initialise(self, serial: str, path: Path | None, given: bool) -> None:
         database = self._database
-        # All pages, as a damaged one may be missed only when it is too late. Before anything is written.
+        # Check all pages before the first write, so that corruption does not surface later during operation.
         (found,) = database.execute("PRAGMA quick_check(1)").fetchone()
         if found != "ok":
             raise sqlite3.DatabaseError(" ".join(str(found).split()))
@@ -153,9 +156,9 @@ class MetadataStore:
         database.execute("PRAGMA journal_mode = WAL")
         database.execute("PRAGMA synchronous = FULL")
         header = f"PRAGMA application_id = {_APPLICATION_ID}; PRAGMA user_version = {1 + len(_MIGRATIONS)};"
-        # In one transaction: a crash leaves the old version, or the new one.
+        # Upgrade in one transaction, so that a crash leaves either the old or the new schema.
         database.executescript(f"BEGIN; {upgrades} {_SCHEMA} {header} COMMIT")
-        # What a process before this one could not flush is read from the page cache all the same: it is written anew.
+        # Pages that the previous process failed to flush may exist only in the page cache; a checkpoint rewrites them.
         database.execute("PRAGMA wal_checkpoint(TRUNCATE)")
         with database:
             known = database.execute("SELECT serial, identity FROM array").fetchone()
@@ -169,7 +172,7 @@ class MetadataStore:
         self._wwids.update(database.execute("SELECT medium, disk FROM known_disk"))
 
     def _read_schema_version(self) -> int:
-        """The schema of the file; of a new one, that of today. Raises UserError for what this version cannot read."""
+        """Return the schema version, or the latest for a new file. Raises UserError if the file is incompatible."""
         queries = "PRAGMA application_id", "PRAGMA user_version", "SELECT count(*) FROM sqlite_master"
         application, version, tables = (self._database.execute(query).fetchone()[0] for query in queries)
         latest = 1 + len(_MIGRATIONS)
@@ -185,45 +188,45 @@ class MetadataStore:
         )
 
     def load_peer_identity(self, serial: str) -> str | None:
-        """The identity of the other array when it was last met. Called at a start or a reload."""
+        """Return the peer's identity from the last handshake, or None if there has been none."""
         row = self._fetch_one("SELECT identity FROM peer WHERE serial = ?", serial)
         return None if row is None else str(row[0])
 
     async def save_peer_identity(self, serial: str, identity: str) -> None:
-        """Durable on return; raises MediumFailure. It has told no state count yet."""
+        """Durably store the peer's identity and reset its generation number to 0. Raises MediumFailure."""
         statement = "INSERT OR REPLACE INTO peer (serial, identity) VALUES (?, ?)"
         await self._execute("the other array's identity", statement, (serial, identity))
 
     def load_generation(self, peer_serial: str) -> Generation:
-        """See ``state_exchange.GenerationStore``."""
+        """Return this array's generation number and the highest one that the peer has reported (0 if none)."""
         own = self._fetch_one("SELECT state_count FROM array")
         peer = self._fetch_one("SELECT state_count FROM peer WHERE serial = ?", peer_serial)
         return Generation(own[0], 0 if peer is None else peer[0])
 
     async def save_generation(self, peer_serial: str, counts: Generation) -> None:
-        """See ``state_exchange.GenerationStore``."""
+        """Durably store the generation numbers of this array and the peer. Raises MediumFailure."""
         own: _Statement = ("UPDATE array SET state_count = ?", (counts.own,))
         peer: _Statement = ("UPDATE peer SET state_count = ? WHERE serial = ?", (counts.peer, peer_serial))
         await self._execute_all("the state counts", (own, peer))
 
     def record_startup(self, boot: str) -> bool:
-        """Durable on return. True if the machine has lost its power since, or was reset, while an array ran here."""
+        """Durably record the boot ID. Return True if the machine crashed or lost power during the previous run."""
         before = self._fetch_one("SELECT boot FROM running")
         self._write_blocking("DELETE FROM running")
         self._write_blocking("INSERT INTO running VALUES (?)", boot)
         return before is not None and before[0] != boot
 
     def record_clean_shutdown(self) -> None:
-        """All that was written is on the media."""
+        """Clear the record of :meth:`record_startup`. Call after all volumes have been flushed."""
         self._write_blocking("DELETE FROM running")
 
     def load_witness_generation(self) -> int:
-        """See ``registers.MarkStore``. Called at a start."""
+        """Return the highest generation number that this array may have written to the witness, or 0."""
         row = self._fetch_one("SELECT max(mark) FROM witness_mark")
         return row[0] or 0
 
     async def save_witness_generation(self, mark: int) -> None:
-        """See ``registers.MarkStore``."""
+        """Durably store the witness generation. Raises MediumFailure."""
         works: tuple[_Statement, ...] = (
             ("DELETE FROM witness_mark", ()),
             ("INSERT INTO witness_mark VALUES (?)", (mark,)),
@@ -231,7 +234,7 @@ class MetadataStore:
         await self._execute_all("the mark at the witness", works)
 
     def load_operations(self) -> dict[str, MediumOperation]:
-        """By medium. Called while no operation is running."""
+        """Return the unfinished SANITIZE and FORMAT UNIT operations by volume ID. Raises UserError."""
         rows = self._fetch_all("SELECT medium, record FROM operation")
         try:
             return {str(medium): MediumOperation.decode(record) for medium, record in rows}
@@ -239,7 +242,7 @@ class MetadataStore:
             raise self._unreadable_error("the metadata of an operation", error) from None
 
     async def save_operation(self, medium: str, operation: MediumOperation | None) -> None:
-        """Durable on return; None: nothing is to be done any more. Raises MediumFailure."""
+        """Durably store a volume's unfinished operation, or delete it if None. Raises MediumFailure."""
         what = f"what is done to volume {medium}"
         if operation is None:
             await self._execute(what, "DELETE FROM operation WHERE medium = ?", (medium,))
@@ -248,7 +251,7 @@ class MetadataStore:
             await self._execute(what, "INSERT OR REPLACE INTO operation VALUES (?, ?)", values)
 
     def load_lun_identities(self) -> list[tuple[ITNexus, dict[int, str]]]:
-        """Which disks were found by whom, the oldest first. Called at a start or a reload."""
+        """Return each I_T nexus with the LUN-to-WWID mapping that it has seen, oldest first."""
         rows = self._database.execute("SELECT nexus, units FROM known_units ORDER BY rowid").fetchall()
         try:
             return [
@@ -259,7 +262,7 @@ class MetadataStore:
             raise UserError(f"the metadata of the disks that hosts have found cannot be read: {error}") from None
 
     async def save_lun_identities(self, known: Mapping[ITNexus, Mapping[int, str]]) -> None:
-        """Durable on return; empty: the nexus is forgotten. Raises MediumFailure."""
+        """Durably store LUN-to-WWID mappings. An empty mapping deletes its nexus. Raises MediumFailure."""
         work: list[_Statement] = []
         for nexus, units in known.items():
             key = encode_nexuses((nexus,))
@@ -270,7 +273,7 @@ class MetadataStore:
         await self._execute_all("which disks hosts have found", work)
 
     def load_pair(self, name: str) -> PairRecord:
-        """The record of a pair; of a new one, the empty record. Called at a start or a reload."""
+        """Return the record of a pair, or an empty record if the pair is unknown. Raises UserError."""
         row = self._fetch_one("SELECT record FROM pair WHERE name = ?", name)
         return PairRecord() if row is None else self._decode_record(name, row[0])
 
@@ -281,7 +284,7 @@ class MetadataStore:
             raise self._unreadable_error(f"the metadata of pair {name}", error) from None
 
     def load_known_pairs(self) -> dict[str, StoredPair]:
-        """All that this array has a half of, configured or not. Called at a start or a reload."""
+        """Return all stored pairs that are not SMPL, by name, whether or not they are still configured."""
         known = {}
         for name, record, terms in self._fetch_all("SELECT name, record, terms FROM pair WHERE terms IS NOT NULL"):
             try:
@@ -291,29 +294,34 @@ class MetadataStore:
         return known
 
     def save_pair_parameters(self, name: str, terms: PairParameters, turned_back: tuple[str, ...]) -> None:
-        """What the pair has, or will have been made with: in its record from now on. Called at a start or a reload."""
+        """Set the parameters that are stored with a pair's record from now on. Blocks; raises UserError.
+
+        If the pair already exists, its stored parameters and ``rolled_back`` field are updated immediately.
+        """
         self._pair_parameters[name] = terms
         values = replace(self.load_pair(name), rolled_back=turned_back).encode(), terms.encode()
         statement = "UPDATE pair SET (record, terms) = (?, ?) WHERE name = ? AND terms IS NOT NULL"
         self._write_blocking(f"{statement} AND (record, terms) != (?, ?)", *values, name, *values)
 
     def wwid_for(self, medium: str) -> str:
-        """The identity by which hosts know the volume with this medium while it has no pair.
+        """Return the WWID that hosts see for the volume with this ID while it is unpaired.
 
-        It is the medium's own, or the one that the volume had when its last pair was deleted.
+        This is the WWID that the volume had when its last pair was deleted, or else the volume ID.
         """
         return self._wwids.get(medium, medium)
 
     async def save_pairs(self, records: Mapping[str, PairRecord]) -> None:
-        """All of them, or after a crash none: one transaction. Durable on return; raises MediumFailure: whoever needed
-        the records to be durable must not go on."""
+        """Durably store pair records in one atomic transaction.
+
+        Raises MediumFailure; the caller must then abort any step that depends on the records being durable.
+        """
         work = [statement for name, record in records.items() for statement in self._pair_statements(name, record)]
         await self._execute_all(f"the record of pair {', '.join(records)}", work)
         for name, record in records.items():
             self._wwids |= self._retained_wwids(name, record)
 
     def _retained_wwids(self, name: str, record: PairRecord) -> dict[str, str]:
-        """By medium, if the pair was deleted: what its volume is to hosts from now on."""
+        """Return {volume ID: WWID to keep} if the record is that of a deleted pair, else an empty mapping."""
         if (
             record.state is not PairState.SMPL
             or not record.committed.wwid
@@ -323,7 +331,7 @@ class MetadataStore:
         return {medium: record.committed.wwid_at(self.serial, self.wwid_for(medium))}
 
     def load_pair_reservation(self, name: str) -> ReservationRecord:
-        """The persistent reservation of a pair; of a new one, nothing. Called at a start or a reload."""
+        """Return the replicated reservation state of a pair, or an empty record if there is none."""
         row = self._fetch_one("SELECT decided, accepted FROM pair_reservation WHERE name = ?", name)
         if row is None:
             return ReservationRecord()
@@ -334,29 +342,29 @@ class MetadataStore:
             raise self._unreadable_error(f"the persistent reservation of pair {name}", error) from None
 
     async def save_pair_reservation(self, name: str, record: ReservationRecord) -> None:
-        """Durable on return; raises MediumFailure, and then nothing has changed."""
+        """Durably store the replicated reservation state of a pair. On MediumFailure, it is unchanged."""
         accepted = record.prepared.encode() if record.prepared is not None else None
         row = (name, record.committed.encode(), accepted)
         what = f"the persistent reservation of pair {name}"
         await self._execute(what, "INSERT OR REPLACE INTO pair_reservation VALUES (?, ?, ?)", row)
 
     def load_files(self) -> dict[str, bool]:
-        """The files of all volumes that there ever were; true: of one that was there last. See ``ServedFiles``."""
+        """Return every volume file ever served, mapped to whether the last configuration included it."""
         return {str(file): bool(served) for file, served in self._fetch_all("SELECT file, served FROM volume_file")}
 
     async def save_files(self, served: Mapping[str, bool]) -> None:
-        """Durable on return; raises MediumFailure. Others stay as they are."""
+        """Durably store the served flag of the given files, leaving other files unchanged. Raises MediumFailure."""
         statement = "INSERT OR REPLACE INTO volume_file VALUES (?, ?)"
         if served:
             await self._execute_all("the files of the volumes", [(statement, row) for row in served.items()])
 
     def load_file_stats(self) -> dict[str, tuple[int, int]]:
-        """By pair: its file's size, and when it was written last. See ``OfflineChangeDetector``."""
+        """Return (size in bytes, mtime in ns) of each pair's file at the last clean shutdown, by pair name."""
         rows = self._fetch_all("SELECT pair, size_bytes, written FROM medium_at_rest")
         return {str(pair): (int(size), int(written)) for pair, size, written in rows}
 
     async def save_file_stats(self, media: Mapping[str, tuple[int, int] | None]) -> None:
-        """Durable on return; None: nothing is known. Raises MediumFailure."""
+        """Durably store (size, mtime) by pair name. None deletes the entry. Raises MediumFailure."""
         work: list[_Statement] = [("DELETE FROM medium_at_rest WHERE pair = ?", (pair,)) for pair in media]
         work += [
             ("INSERT INTO medium_at_rest VALUES (?, ?, ?)", (pair, *known)) for pair, known in media.items() if known
@@ -365,7 +373,7 @@ class MetadataStore:
             await self._execute_all("how the files of pairs were left", work)
 
     def load_reservation(self, medium: str) -> PersistentReservation:
-        """What was reserved when the array ended, if APTPL was on; else nothing. Raises UserError."""
+        """Return a volume's persistent reservation state, which is empty unless APTPL was set. Raises UserError."""
         row = self._fetch_one("SELECT state FROM persistent_reservation WHERE medium = ?", medium)
         try:
             return PersistentReservation() if row is None else PersistentReservation.decode(row[0])
@@ -373,7 +381,7 @@ class MetadataStore:
             raise self._unreadable_error(f"the persistent reservation of volume {medium}", error) from None
 
     async def save_reservation(self, medium: str, reservation: PersistentReservation | None) -> None:
-        """Durable on return; None: nothing is kept. Raises MediumFailure, and then nothing has changed."""
+        """Durably store a volume's APTPL reservation state, or delete it if None. On MediumFailure, it is unchanged."""
         what = f"the persistent reservation of volume {medium}"
         if reservation is None:
             await self._execute(what, "DELETE FROM persistent_reservation WHERE medium = ?", (medium,))
@@ -385,7 +393,7 @@ class MetadataStore:
         await self._execute_all(what, [(statement, values)])
 
     async def _execute_all(self, what: str, work: Sequence[_Statement]) -> None:
-        """In one transaction."""
+        """Commit the statements in one transaction. Raises MediumFailure, with ``what`` naming the data."""
         try:
             await self._thread.run(partial(self._commit, work))
         except (sqlite3.Error, OSError) as error:
@@ -399,14 +407,14 @@ class MetadataStore:
     def _pair_statements(self, name: str, record: PairRecord) -> list[_Statement]:
         terms = None if record.state is PairState.SMPL else self._pair_parameters[name].encode()
         work: list[_Statement] = [("INSERT OR REPLACE INTO pair VALUES (?, ?, ?)", (name, record.encode(), terms))]
-        if record.state is PairState.SMPL:  # in one with it: the next pair of this name must not find them
+        if record.state is PairState.SMPL:  # same transaction: a later pair of this name must not inherit them
             work.append(("DELETE FROM pair_reservation WHERE name = ?", (name,)))
             known = self._retained_wwids(name, record).items()
             work += [("INSERT OR REPLACE INTO known_disk VALUES (?, ?)", row) for row in known]
         return work
 
     def close(self) -> None:
-        """Waits for what is under way."""
+        """Wait for transactions in flight, then close the database."""
         self._thread.shut_down()
         self._database.close()
 
@@ -420,16 +428,16 @@ class MetadataStore:
 
 
 class VolumeReservationStore:
-    """Implements ``ReservationStore`` for the medium with this identity, whatever its volume is called."""
+    """The ``ReservationStore`` of one volume, keyed by volume ID so that it survives renaming the volume."""
 
     def __init__(self, store: MetadataStore, medium: str) -> None:
         self._store = store
         self._volume_id = medium
 
     def load(self) -> PersistentReservation:
-        """See :meth:`MetadataStore.load_reservation`."""
+        """Return the volume's APTPL reservation state, or an empty state. Raises UserError."""
         return self._store.load_reservation(self._volume_id)
 
     async def save(self, reservation: PersistentReservation | None) -> None:
-        """See :meth:`MetadataStore.save_reservation`."""
+        """Durably store the reservation state, or delete it if None. Raises MediumFailure."""
         await self._store.save_reservation(self._volume_id, reservation)

@@ -1,7 +1,7 @@
-"""Whether a pair's file is as its array left it: one from a backup has the same identity, and earlier data. [IO]
+"""Detection of pair files that changed while the array was down, such as by a restore from backup. [IO]
 
-Its size and the time of its last write tell. They are noted when an array has ended well, and forgotten before anything
-is written again: after a crash nobody knows what the last write was, and nothing is concluded.
+A restored file has the same volume ID but older data. Its size and mtime are therefore recorded at a clean shutdown and
+compared at startup. The record is cleared before the first write, so no comparison is made after a crash.
 """
 
 import asyncio
@@ -20,28 +20,28 @@ _NS_PER_SECOND = 10**9
 
 
 class OfflineChangeDetector:
-    """Files are given by the names of their pairs."""
+    """A detector that compares each pair's file with its size and mtime at shutdown. Files are keyed by pair name."""
 
     def __init__(self, store: MetadataStore) -> None:
         self._store = store
         self._file_stats = store.load_file_stats()
 
     async def find_changed(self, files: Mapping[str, Path]) -> frozenset[str]:
-        """The pairs whose file is not as it was left. Asked before one is opened: to allocate its space is a write.
+        """Return the pairs whose file has changed. Call before opening the files: preallocation updates the mtime.
 
-        Of those the note stays until ``forget``, when the pairs' records say it.
+        The entries of changed files are kept until :meth:`clear`, by which time the pair records hold the result.
         """
         as_left = {name: _is_unchanged(files[name], noted) for name, noted in self._file_stats.items() if name in files}
         await self._store.save_file_stats(dict.fromkeys(name for name, same in as_left.items() if same))
         return frozenset(name for name, same in as_left.items() if same is False)
 
     async def clear(self) -> None:
-        """Before the first write. Durable on return; raises MediumFailure."""
+        """Durably delete all recorded entries. Call before the first write. Raises MediumFailure."""
         await self._store.save_file_stats(dict.fromkeys(self._file_stats))
         self._file_stats = {}
 
     async def record(self, files: Mapping[str, Path]) -> None:
-        """After the last write. A start that was refused has not opened all: what was noted of the others stays."""
+        """Record size and mtime after the last write. Entries of files that a failed start did not open are kept."""
         states = self._file_stats | await asyncio.to_thread(
             lambda: {name: _sync_and_stat(path) for name, path in files.items()}
         )
@@ -52,20 +52,20 @@ class OfflineChangeDetector:
 
 
 def _is_unchanged(path: Path, noted: tuple[int, int]) -> bool | None:
-    """None: there is no file that could tell."""
+    """Return whether the file has the recorded size and mtime, or None if stat fails."""
     try:
         status = path.stat()
     except OSError:
         return None
     size, written = noted
-    # Some archives and file systems keep whole seconds: a file that was moved is no older one.
+    # Some archives and file systems truncate the mtime to seconds; moving a file is not a change.
     return status.st_size == size and status.st_mtime_ns in (written, written - written % _NS_PER_SECOND)
 
 
 def _sync_and_stat(path: Path) -> tuple[int, int] | None:
-    """Size and time of the last write; None: it cannot be told, as of a block device.
+    """Sync a file and return (size, mtime in ns). Return None for a block device or on error.
 
-    The flush of a volume leaves that time for later (fdatasync), and a loss of power would turn it back.
+    Volumes flush with fdatasync, which does not persist the mtime, so a power loss could otherwise revert it.
     """
     if is_block_device(path):
         return None

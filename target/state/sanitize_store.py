@@ -1,4 +1,4 @@
-"""What SANITIZE and FORMAT UNIT need of the array: a pace, notes that survive a restart, an end in time. [IO]"""
+"""Throttling, persistence and shutdown of background SANITIZE and FORMAT UNIT operations. [IO]"""
 
 import asyncio
 import logging
@@ -13,7 +13,7 @@ log = logging.getLogger("pairvol.array")
 
 
 class SanitizeThrottle:
-    """At most so many bytes per second, of all the operations that share it."""
+    """A bandwidth limit in bytes per second, shared by all operations of an array."""
 
     def __init__(self, bytes_per_second: int) -> None:
         self._seconds_per_byte = 1 / bytes_per_second
@@ -26,7 +26,7 @@ class SanitizeThrottle:
 
 
 class VolumeOperationStore:
-    """The row of the metadata that belongs to the medium with this identity."""
+    """The ``OperationStore`` of one volume, backed by its row in the metadata database."""
 
     def __init__(self, store: MetadataStore, medium: str) -> None:
         self._store = store
@@ -37,22 +37,25 @@ class VolumeOperationStore:
 
 
 class SanitizeStore:
-    """Keeps the operations of one array over a restart; ``bytes_per_second`` bounds what all of them together write."""
+    """The array's SANITIZE and FORMAT UNIT state, kept across restarts.
+
+    ``bytes_per_second`` limits their total rate.
+    """
 
     def __init__(self, store: MetadataStore, bytes_per_second: int) -> None:
         self._store = store
         self._throttle = SanitizeThrottle(bytes_per_second)
-        self._detached: dict[str, MediumOperation] = {}  # of volumes that were removed, which may come back
+        self._detached: dict[str, MediumOperation] = {}  # by volume ID, for removed volumes that may be added again
 
     def attach(self, unit: LogicalUnit, volume_name: str, medium: str, file: str | None) -> None:
-        """Before the unit serves. What was left undone keeps hosts out from now on; ``resume`` goes on with it.
+        """Restore a logical unit's unfinished operation, which blocks host access. Call before the unit is served.
 
-        ``medium`` is its identity: whatever the volume is called now, it is this one that was to be erased. Without a
-        ``file`` it is in memory.
+        Operations are keyed by volume ID, so they follow a renamed volume. ``file`` is None for a volume in memory.
+        :meth:`resume` continues the operation.
         """
         unit.throttle = self._throttle
         if file is None:
-            return  # its data do not survive a restart: neither does what is done to them
+            return  # the data does not survive a restart, so the operation need not either
         unit.operation_store = VolumeOperationStore(self._store, medium)
         operation = self._detached.pop(medium, None) or self._store.load_operations().get(medium)
         if operation is None:
@@ -68,12 +71,12 @@ class SanitizeStore:
         unit.operation = BackgroundOperation(unit, operation)
 
     def resume(self, unit: LogicalUnit) -> None:
-        """Once its volume can be written."""
+        """Continue the unit's unfinished operation, if any. Call once the volume is writable."""
         if unit.operation is not None and not unit.operation.is_running:
             unit.operation.resume()
 
     async def detach(self, unit: LogicalUnit) -> None:
-        """Before the volume is closed: stop where it is."""
+        """Stop the unit's operation and remember its progress. Call before closing the volume."""
         if unit.operation is not None:
             await unit.operation.stop()
         if unit.operation is not None and isinstance(unit.operation_store, VolumeOperationStore):

@@ -1,4 +1,4 @@
-"""Which files an array has served: one whose file system is missing must not come back as a new, empty one. [IO]"""
+"""A record of served volume files, so that one on an unmounted file system is not recreated empty. [IO]"""
 
 import logging
 import os
@@ -15,7 +15,7 @@ log = logging.getLogger("pairvol.array")
 
 
 class ServedFiles:
-    """Known by their paths: within ``base``, where relative ones begin, they stay known when all of it is moved."""
+    """The files that the array has served. Paths under ``base`` are stored as relative, so ``base`` can be moved."""
 
     def __init__(self, store: MetadataStore, base: Path) -> None:
         self._store = store
@@ -23,8 +23,11 @@ class ServedFiles:
         self._served = store.load_files()
 
     def check(self, volume: VolumeConfig, volumes: Iterable[VolumeConfig]) -> None:
-        """Before the file is opened, or made. ``volumes``: all of the array. Raises ``UserError``."""
-        if volume.file is None or volume.size_bytes is None:  # without a size none is made
+        """Raise UserError if a volume's file has vanished or seems swapped with another. Call before opening it.
+
+        ``volumes`` lists all volumes of the array.
+        """
+        if volume.file is None or volume.size_bytes is None:  # a file is only created if a size is given
             return
         path = self._base / volume.file
         try:
@@ -34,7 +37,7 @@ class ServedFiles:
             if name in self._served and not is_missing_device(path):
                 _report_missing(path, beside_metadata=not os.path.dirname(name))
             return
-        except OSError:  # who opens it says more
+        except OSError:  # opening the file gives a better error
             return
         if size in (0, volume.size_bytes) or is_block_device(path):
             return
@@ -46,7 +49,7 @@ class ServedFiles:
                 )
 
     def _mismatched_files(self, volumes: Iterable[VolumeConfig]) -> Iterator[Path]:
-        """Files without a volume, or with one of another size."""
+        """Yield the known files that belong to no volume, or whose size differs from their volume's."""
         sizes = {self._stored_path(volume.file): volume.size_bytes for volume in volumes if volume.file is not None}
         for name in sorted(self._served.keys() | sizes.keys()):
             path = self._base / name
@@ -54,7 +57,7 @@ class ServedFiles:
                 yield path
 
     async def record(self, volumes: Iterable[VolumeConfig]) -> None:
-        """These are served from now on. A file that no volume has any more is named, once."""
+        """Record the files that are now served, and warn once about each file that no longer belongs to a volume."""
         now = {self._stored_path(volume.file) for volume in volumes if volume.file is not None}
         changes = {name: name in now for name in now | self._served.keys() if self._served.get(name) != (name in now)}
         self._warn_orphaned(sorted(changes.keys() - now))
@@ -65,7 +68,7 @@ class ServedFiles:
             log.warning("%s: should one be missing at the next start, a new one is made", error)
 
     def _warn_orphaned(self, names: Iterable[str]) -> None:
-        """A volume that has another name has another file, too, and nobody may have meant that."""
+        """Warn about files without a volume. Renaming a volume changes its default file name, often unintentionally."""
         for name in names:
             path = os.path.abspath(self._base / name)
             if os.path.exists(path):
@@ -77,7 +80,7 @@ class ServedFiles:
 
 
 def _report_missing(path: Path, *, beside_metadata: bool) -> None:
-    """Raises ``UserError``, unless the metadata are there and the file is not: then somebody has removed it."""
+    """Raise UserError for a missing file, or only warn if it was beside the metadata and so must have been deleted."""
     if not beside_metadata:
         raise UserError(
             f"volume file {path} is missing: is its file system mounted? To serve a new, empty one: touch {path}"

@@ -1,4 +1,4 @@
-"""The directory of what an array must not forget: its own, checked, and for one array at a time. [IO]"""
+"""Creation, permission checks and locking of an array's state directory. [IO]"""
 
 import fcntl
 import os
@@ -11,14 +11,14 @@ from typing import NoReturn
 from storage_model.errors import UserError
 
 _LOCK_FILE = "lock"
-"""A file of its own, as NFS locks no directories."""
+"""A separate lock file, because NFS cannot lock directories."""
 
 
 class StateDirectory:
-    """Checked and locked until ``close``, or until the process ends, however it does."""
+    """A state directory, locked exclusively until ``close`` or until the process exits for any reason."""
 
     def __init__(self, path: Path) -> None:
-        """Make it, if it is not there. Raises ``UserError``, one line that names it and says the mend."""
+        """Create the directory if needed, check it and lock it. Raises UserError with the path and the fix."""
         self.path = path
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -40,8 +40,8 @@ class StateDirectory:
 
 
 def _check_owners(path: Path) -> None:
-    """Whoever can put files there decides what this array has voted for, and what its hosts read."""
-    _check_owner(path, path, os.lstat(path))  # of a symbolic link, too: who made it says where it leads
+    """Raise UserError if other users can modify the directory: they could forge pair metadata and volume data."""
+    _check_owner(path, path, os.lstat(path))  # the owner of a symbolic link controls its target
     status = os.stat(path)
     if not stat.S_ISDIR(status.st_mode):
         _raise_unusable(path, "not a directory")

@@ -1,7 +1,7 @@
-"""Which disk a volume is to hosts when its pair is over: it stays what it was then, also without its section. [IO]
+"""Retention of a volume's WWID after its pair is deleted, even if the pair is removed from the configuration. [IO]
 
-The last P-VOL goes on as the disk that hosts know, at whichever array it is. The metadata keeps by which identity hosts
-know each volume (``MetadataStore.disk_of``).
+The last P-VOL keeps the WWID that hosts know, on whichever array it is. ``MetadataStore.wwid_for`` returns the stored
+WWID of each volume.
 """
 
 from collections.abc import Iterable
@@ -16,16 +16,17 @@ from target.volumes.volume_identity import check_unique_volume_ids
 
 
 def check_unique_wwids(volumes: Iterable[object], store: MetadataStore) -> None:
-    """Raises UserError for two files that are one disk to hosts. It blames the one whose identity is its file's own."""
+    """Raise UserError if two files have the same WWID. The error blames the file whose WWID is its own volume ID."""
     files = [volume for volume in volumes if isinstance(volume, FileVolume)]
     files.sort(key=lambda volume: store.wwid_for(volume.volume_id) == volume.volume_id)
     check_unique_volume_ids((volume.path, store.wwid_for(volume.volume_id)) for volume in files)
 
 
 def reset_if_other_volume(record: PairRecord, serial: str, disk: str) -> PairRecord:
-    """``record`` of a pair whose volume here is ``disk``, unless it tells of another volume that had the place before.
+    """Return an SMPL pair's record, reset to a new empty epoch if it refers to a volume that has been replaced.
 
-    That one may still be served beside it. So an epoch begins that tells of none, and the other array hears of it.
+    The replaced volume may still be served, so the new one must not inherit its WWID. The new epoch propagates the
+    reset to the peer. Any other record is returned unchanged.
     """
     decided = record.committed
     if record.state is not PairState.SMPL or record.prepared is not None or decided.wwid_at(serial, disk) == disk:
@@ -34,6 +35,6 @@ def reset_if_other_volume(record: PairRecord, serial: str, disk: str) -> PairRec
 
 
 def retain_wwid(replica: Replica) -> None:
-    """To be called when a pair has changed: once it is deleted, its volume is by itself what it is to hosts now."""
+    """Make the pair's WWID the volume's own once the pair is deleted. Call after every pair change."""
     if replica.role is PairRole.SMPL and replica.wwid != replica.identity.volume_id:
         replica.identity = replace(replica.identity, volume_id=replica.wwid)

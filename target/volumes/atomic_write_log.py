@@ -1,8 +1,8 @@
-"""Writes all or nothing in a file that can only be written in place (SBC-4 4.29). [IO]
+"""A write-ahead log that makes in-place file writes atomic (SBC-4 4.29). [IO]
 
-No file system promises that a write survives whole: the kernel stops between two pages when the process is killed, and
-the disk between two sectors when its power fails. So an atomic write goes into a small file beside the volume first,
-and into the volume when it is durable there; a record that is found whole at the next start is written again.
+File systems do not prevent torn writes: the kernel can stop between pages when the process is killed, and the disk
+between sectors on power loss. An atomic write is therefore made durable in a small log beside the volume before it is
+applied. A complete record found at startup is replayed.
 """
 
 import os
@@ -19,22 +19,22 @@ from target.volumes.file_system import sync_parent_directory
 from target.volumes.flagged_io import write_durably
 
 _MAGIC = b"PVATOMIC"
-_HEADER = Struct(">8sQII")  # magic, offset and length of the data in the volume, checksum of both and of the data
+_HEADER = Struct(">8sQII")  # magic, volume offset, data length, CRC-32 of offset, length and data
 _OFFSET_AND_LENGTH = Struct(">QI")
 _EMPTY_HEADER = bytes(_HEADER.size)
 
 
 def log_path(volume: Path) -> Path:
-    """Beside the volume, so that it is on the same disk.
+    """Return the path of the log, which is beside the volume file and so on the same disk.
 
-    The same one by whatever symbolic link the volume is opened: a log that was missed would undo later writes.
+    Symbolic links are resolved, because a log that is missed once and replayed later would undo newer writes.
     """
     volume = volume.resolve()
     return volume.with_name(volume.name + ".atomic-write")
 
 
 class AtomicWriteLog:
-    """Has room for one write, so that its ``executor`` has one thread. The file exists from the first write on."""
+    """A log that holds one write, serialized by its single-threaded ``executor``. The first write creates the file."""
 
     def __init__(self, volume: Path) -> None:
         self._path = log_path(volume)
@@ -42,9 +42,9 @@ class AtomicWriteLog:
         self.executor = ThreadPoolExecutor(1, thread_name_prefix=f"atomic-{volume.name}")
 
     def write(self, volume: int, offset_bytes: int, data: Buffer) -> None:
-        """Durable on return; after an ``OSError`` the volume has what it had before. Runs in ``executor``."""
+        """Log the write, then apply it durably. On OSError the old data is restored. Runs in ``executor``."""
         before = _read_exactly(volume, offset_bytes, len(data))
-        os.posix_fallocate(volume, offset_bytes, len(data))  # a full disk is noticed before anything has changed
+        os.posix_fallocate(volume, offset_bytes, len(data))  # detect ENOSPC before modifying any data
         if self._descriptor < 0:
             flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
             self._descriptor = os.open(self._path, flags, 0o600)
@@ -54,14 +54,14 @@ class AtomicWriteLog:
             try:
                 _write_durably(volume, offset_bytes, data)
             except OSError:
-                with suppress(OSError):  # a disk that takes neither the new nor the old data: a medium error, told so
+                with suppress(OSError):  # if the rollback fails too, the host still gets a medium error
                     _write_durably(volume, offset_bytes, before)
                 raise
         finally:
             self._clear()
 
     def _clear(self) -> None:
-        """Durable too: a later write of the same blocks must not be undone by what is written here."""
+        """Durably invalidate the record, so that a replay cannot undo later writes to the same blocks."""
         try:
             _write_durably(self._descriptor, 0, _EMPTY_HEADER)
         except OSError:
@@ -71,12 +71,12 @@ class AtomicWriteLog:
             self._descriptor = -1
 
     def erase(self) -> None:
-        """Nothing of what was written is left in the file. Runs in ``executor``."""
+        """Overwrite the log file with zeros, so that no user data remains. Runs in ``executor``."""
         if self._descriptor >= 0:
             _write_durably(self._descriptor, 0, bytes(os.fstat(self._descriptor).st_size))
 
     def close(self) -> None:
-        """Waits for the write under way."""
+        """Wait for the write in flight, then delete the log file."""
         self.executor.shutdown()
         if self._descriptor >= 0:
             self._path.unlink(missing_ok=True)
@@ -85,16 +85,16 @@ class AtomicWriteLog:
 
 
 def replay_atomic_write(volume: int, path: Path, size_bytes: int, *, read_only: bool) -> None:
-    """Finish the write that a crash has interrupted, before anybody reads. ``volume`` is open and locked.
+    """Replay an atomic write that a crash interrupted. Call before the first read.
 
-    Raises ``UserError`` with one line that names the volume.
+    ``volume`` is the open, locked descriptor. Raises UserError with the volume's path.
     """
     log = log_path(path)
     try:
         with log.open("rb") as file:
             header = file.read(_HEADER.size)
             if any(byte not in (0, ours) for byte, ours in zip(header, _MAGIC, strict=False)):
-                return  # somebody else's; ours may have been cut short, or half cleared
+                return  # not our file; our magic may be truncated or partly zeroed
             found = _decode_record(header, file)
         if found is not None and found[0] + len(found[1]) <= size_bytes:
             if read_only:
@@ -115,7 +115,7 @@ def _encode_record(offset_bytes: int, data: Buffer) -> bytes:
 
 
 def _decode_record(header: bytes, file: BinaryIO) -> tuple[int, bytes] | None:
-    """Offset and data; None when it was not written to its end: then the volume was not touched."""
+    """Return (offset, data), or None if the record is cleared or incomplete and so needs no replay."""
     if len(header) < _HEADER.size:
         return None
     magic, offset_bytes, length, checksum = _HEADER.unpack(header)

@@ -1,7 +1,7 @@
-"""Where a differential bitmap survives a crash: one file per pair half. [IO]
+"""The on-disk copy of a replica's dirty bitmap (write-intent bitmap), one file per replica. [IO]
 
-Pages are written in place. A page torn by a crash can only lose marks that were being set, whose writes had not been
-started, or that were being cleared lazily; 512-byte pages are sector-sized, so that in practice none is torn.
+Pages are written in place. A torn page can only affect bits that were being set, whose writes had not started, or bits
+that were being cleared lazily. Pages are 512 bytes, one sector, so in practice they are not torn.
 """
 
 import os
@@ -21,7 +21,7 @@ _RECOVERY_HINT = (
 
 
 class BitmapFile:
-    """Implements ``dirty_regions.MarkStore``."""
+    """The file that persists one replica's dirty bitmap for ``DirtyRegions``."""
 
     def __init__(self, path: Path) -> None:
         self._thread = WorkerThreads(1, "bitmap")
@@ -29,15 +29,16 @@ class BitmapFile:
         self._file = -1
 
     def load(self, bitmap: DirtyBitmap, *, paired: bool, new_from: int | None = None) -> bool:
-        """Take over what was saved; False if there was nothing: then every region of a pair counts as different.
+        """Load the file into ``bitmap``. If no bitmap was saved, create the file and return False. Raises UserError.
 
-        That is on the medium before the file has its name: a start that ends here leaves none behind that says less.
-        ``new_from``: the volume has grown since, and its regions from this one on are marked.
+        Without a saved bitmap, all regions of a paired volume are dirty. The new file is synced before it is renamed
+        into place, so a crash cannot leave one with fewer dirty bits. If the volume has grown, ``new_from`` is the
+        first new region; all regions from there on are set dirty.
         """
         try:
             saved = self._path.read_bytes() if self._path.exists() else b""
             if not paired and len(saved) != len(bitmap.to_bytes()):
-                saved = b""  # of a pair that is over
+                saved = b""  # left over from a deleted pair
             if saved and new_from is not None:
                 saved = saved.ljust(len(bitmap.to_bytes()), b"\0")
             if not saved:
@@ -48,8 +49,8 @@ class BitmapFile:
             bitmap.load(saved or bitmap.to_bytes())
             if new_from is not None:
                 bitmap.set_dirty_from(new_from)
-            # A mark that was being saved may be in the page cache only. If its flush has failed, the kernel takes it
-            # for written, and has told only the process before this one. It is trusted from here.
+            # A dirty bit may exist only in the page cache: after a failed flush, the kernel marks the page clean and
+            # reports the error only to the previous process. Rewrite the file before trusting it.
             os.pwrite(self._file, bitmap.to_bytes(), 0)
             os.fdatasync(self._file)
         except OSError as error:
@@ -59,7 +60,7 @@ class BitmapFile:
         return bool(saved)
 
     def _create(self, bits: bytes) -> None:
-        """Written out, not left as a hole: a full disk must not come between a mark and its page."""
+        """Create the file atomically and without holes, so that setting a dirty bit cannot fail with ENOSPC."""
         new = self._path.with_name(self._path.name + ".new")
         file = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         with open(file, "wb") as stream:
@@ -70,7 +71,7 @@ class BitmapFile:
         sync_parent_directory(self._path)
 
     async def save(self, pages: Mapping[int, bytes]) -> None:
-        """Durable on return; raises MediumFailure: a write whose mark cannot be kept must not be made."""
+        """Durably write bitmap pages, keyed by page number. On MediumFailure, the data write must not proceed."""
         if not pages:
             return
         try:
@@ -84,7 +85,7 @@ class BitmapFile:
         os.fdatasync(self._file)
 
     def close(self) -> None:
-        """Waits for what is under way."""
+        """Wait for saves in flight, then close the file."""
         self._thread.shut_down()
         if self._file >= 0:
             os.close(self._file)

@@ -1,7 +1,7 @@
-"""AES-256-XTS, the cipher for storage (IEEE 1619). [IO]
+"""AES-256-XTS block encryption (IEEE 1619). [IO]
 
-Each logical block is one data unit and its number is the tweak: equal blocks differ on the medium, and any block can be
-read alone.
+Each logical block is one data unit, and its LBA is the tweak. Equal blocks therefore have different ciphertexts, and
+each block can be decrypted on its own.
 """
 
 from storage_model.errors import UserError
@@ -12,11 +12,11 @@ KEY_BYTES = 64
 
 
 class BlockCipher:
-    """``key`` has ``KEY_BYTES``, its halves unequal. Raises UserError where the library is missing."""
+    """AES-256-XTS with a key of KEY_BYTES whose halves differ. Raises UserError if ``cryptography`` is missing."""
 
     def __init__(self, key: bytes, block_length: int) -> None:
         assert len(key) == KEY_BYTES
-        try:  # only encrypted volumes need it, and every start would wait for it
+        try:  # imported lazily: the import is slow, and only encrypted volumes need it
             from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
         except ImportError:
             raise UserError(

@@ -1,4 +1,4 @@
-"""Block devices as media of volumes: logical volumes, zvols, partitions, loop devices. [IO]"""
+"""Block devices as backing stores: LVM volumes, zvols, partitions and loop devices. [IO]"""
 
 import fcntl
 import os
@@ -14,16 +14,16 @@ from storage_model.errors import UserError
 from target.runtime.machine_identity import machine_identity
 
 _BLKSSZGET = 0x1268
-"""linux/fs.h: the bytes of a device's logical block."""
+"""The ioctl that returns a device's logical block size in bytes (linux/fs.h)."""
 _GLOBAL_ID_FILES = ("dm/uuid", "md/uuid", "wwid", "device/wwid")
-"""Files in sysfs with a name that no other device has, on any machine. LVM's is in dm/uuid."""
+"""The sysfs files that hold a globally unique device ID. LVM's is in dm/uuid."""
 _LOCAL_ID_FILES = (("loop/backing_file", "loop/offset"), ("dm/name",), ("serial",))
 _PERSISTENT_LINK = re.compile(r"^S:((?:zvol|disk/by-id|drbd/by-res|rbd)/.+)$", re.MULTILINE)
-"""In udev's notes: links that lead to the same device after a restart of the machine. Of a zvol nothing else does."""
+"""The links in udev's database that are stable across reboots. A zvol has no other stable name."""
 
 
 def is_block_device(path: Path) -> bool:
-    """False as well when nothing is there."""
+    """Return whether ``path`` exists and is a block device."""
     try:
         return stat.S_ISBLK(path.stat().st_mode)
     except OSError:
@@ -31,13 +31,16 @@ def is_block_device(path: Path) -> bool:
 
 
 def is_missing_device(path: Path) -> bool:
-    """True: a file made there would lie in memory, under the name that somebody has mistyped."""
+    """Return whether ``path`` is a nonexistent name in /dev: probably a typo, and a file created there is in RAM."""
     place = path.resolve()
     return place.is_relative_to("/dev") and not place.is_relative_to("/dev/shm") and not place.exists()  # noqa: S108
 
 
 def check_device(descriptor: int, path: Path, size_bytes: int | None, block_length: int) -> int:
-    """The size that a volume has on the open device; raises ``UserError``. It may be smaller than the device."""
+    """Check a device's block size and capacity, and return the volume size in bytes. Raises UserError.
+
+    The volume may be smaller than the device. If ``size_bytes`` is None, it covers all whole blocks.
+    """
     device_bytes = os.lseek(descriptor, 0, os.SEEK_END)
     (sector,) = struct.unpack("i", fcntl.ioctl(descriptor, _BLKSSZGET, bytes(4)))
     if block_length % sector:
@@ -50,7 +53,7 @@ def check_device(descriptor: int, path: Path, size_bytes: int | None, block_leng
 
 
 def device_volume_id(descriptor: int) -> str:
-    """32 hexadecimal digits, made of what names the device for as long as it exists."""
+    """Return a device's volume ID: 32 hexadecimal digits hashed from its most stable name."""
     number = os.fstat(descriptor).st_rdev
     node = f"{os.major(number)}:{os.minor(number)}"
     return sha256(_persistent_name(Path("/sys/dev/block", node).resolve(), node).encode()).hexdigest()[:32]

@@ -1,12 +1,13 @@
-"""A volume on a block device offers no atomic writes. [IO]"""
+"""A wrapper for volumes on block devices, which do not support atomic writes. [IO]"""
 
 from target.volumes.file_volume import FileVolume
 
 
 class DeviceVolume:
-    """Implements ``Volume``, ``DirectVolume`` and ``VectoredVolume`` with the methods of ``stored``, which it does not own.
+    """A view of a FileVolume as ``Volume``, ``DirectVolume`` and ``VectoredVolume``, without atomic writes.
 
-    The log of atomic writes needs a place beside the volume, where it survives a loss of power: /dev lies in memory.
+    The atomic write log must be stored durably beside the volume, and /dev is in RAM. The wrapper does not own the
+    FileVolume.
     """
 
     def __init__(self, stored: FileVolume) -> None:

@@ -1,9 +1,10 @@
-"""A filter that encrypts what another volume stores, so that CRYPTOGRAPHIC ERASE has a key to change. [IO]
+"""An encrypting volume filter, which provides the key for SANITIZE CRYPTOGRAPHIC ERASE. [IO]
 
-The key of a volume in a file lies beside it: it keeps nobody out who can read both. What it is for is to be lost: when
-it has been replaced, what was written before is noise, at once and wherever the medium may keep copies of it.
-A block of zeros on the medium is a hole, or was never written, and reads as zeros; no data become one when encrypted,
-but by an accident of one in 2 to the power of 4096.
+The key is stored beside the volume file, so it gives no protection against a user who can read both. Its purpose is
+erasure: replacing the key instantly makes all earlier data unreadable, including copies inside the backing store.
+
+An all-zero backing block is a hole or was never written, and reads as zeros. Real data encrypts to all zeros with a
+probability of only 2 ** -4096.
 """
 
 import asyncio
@@ -21,16 +22,16 @@ from target.volumes.block_cipher import KEY_BYTES, BlockCipher
 from target.volumes.file_system import sync_parent_directory
 
 _MAX_INLINE_BYTES = 64 << 10
-"""Larger pieces are encrypted in a thread."""
+"""The largest request that is encrypted or decrypted on the event loop. Larger ones use a thread."""
 _MAX_KEY_FILE_BYTES = 64 << 10
 
 
 class EncryptableVolume(Volume, AtomicVolume, Protocol):
-    """What can be encrypted: a volume in a file or in memory."""
+    """A backing volume that supports encryption: a file or memory volume."""
 
 
 class KeyFile:
-    """A key in a file of its own; ``open`` makes it for a volume that is new."""
+    """A volume's encryption key, stored in ``<volume file>.key``."""
 
     def __init__(self, path: Path, key: bytes) -> None:
         self._path = path
@@ -38,7 +39,7 @@ class KeyFile:
 
     @classmethod
     def open(cls, volume: Path) -> "KeyFile":
-        """The key of the volume in the file ``volume``; raises UserError."""
+        """Load the key of a volume file, or generate one if the file is missing or empty. Raises UserError."""
         path = _key_path(volume)
         try:
             if volume.exists() and volume.stat().st_size and not path.exists():
@@ -56,7 +57,7 @@ class KeyFile:
         return cls(path, key)
 
     def replace(self) -> bytes:
-        """Overwrite the key in place, durable on return; raises OSError, and then either key may be there."""
+        """Durably overwrite the key in place and return the new key. After an OSError, either key may be on disk."""
         key = os.urandom(KEY_BYTES)
         _write_key(self._path, key)
         self.key = key
@@ -64,7 +65,7 @@ class KeyFile:
 
 
 class MemoryKey:
-    """For a volume in memory."""
+    """The encryption key of a volume in memory."""
 
     def __init__(self) -> None:
         self.key = os.urandom(KEY_BYTES)
@@ -75,12 +76,12 @@ class MemoryKey:
 
 
 def check_has_no_key(volume: Path) -> None:
-    """Raises UserError for a volume that is to be served as it lies there, though a key beside it says it is encrypted.
+    """Raise UserError if a volume that is configured as unencrypted has a key file.
 
-    A host would take the ciphertext for an empty disk, and write over it.
+    A host would mistake the ciphertext for a blank disk and overwrite it.
     """
     path = _key_path(volume)
-    if os.path.exists(path):  # unlike Path.exists without an error of its own: opening the volume will tell
+    if os.path.exists(path):  # unlike Path.exists, never raises; opening the volume reports any error
         raise UserError(
             f"volume file {volume}: its key {path} is there, so that it is encrypted: say so with the word encrypted"
             " (encrypted = true), or move the key away"
@@ -92,12 +93,12 @@ def _key_path(volume: Path) -> Path:
 
 
 def _create_key_file(path: Path) -> None:
-    """A new key under a name of its own first: after a crash there is a whole key or none."""
-    descriptor, name = tempfile.mkstemp(prefix=f"{path.name}.", dir=path.parent)  # only its owner can read it
+    """Create a key file atomically, through a temporary file, so that a crash cannot leave a partial key."""
+    descriptor, name = tempfile.mkstemp(prefix=f"{path.name}.", dir=path.parent)  # mode 0600
     os.close(descriptor)
     try:
         _write_key(Path(name), os.urandom(KEY_BYTES))
-        os.link(name, path)  # not renamed: a key that another process has made since stays
+        os.link(name, path)  # link, not rename: do not replace a key that another process just created
     finally:
         os.unlink(name)
     sync_parent_directory(path)
@@ -113,7 +114,7 @@ def _write_key(path: Path, key: bytes) -> None:
 
 
 class EncryptedVolume:
-    """Implements ``Volume``, ``AtomicVolume`` and ``EncryptingVolume`` over ``stored``, which it does not own."""
+    """A ``Volume``, ``AtomicVolume`` and ``EncryptingVolume`` over a backing volume that it does not own."""
 
     def __init__(self, stored: EncryptableVolume, key: KeyFile | MemoryKey) -> None:
         self._backing = stored

@@ -1,4 +1,4 @@
-"""Which parts of a file are data and which are holes. [IO]"""
+"""Mapping of a file's data and holes with SEEK_DATA and SEEK_HOLE. [IO]"""
 
 import errno
 import os
@@ -10,14 +10,14 @@ from threading import Lock
 from storage_model.volume import Extent
 
 MAX_EXTENTS = 4096
-"""An answer stops after this many: one that ends early is continued by asking from its end."""
+"""The maximum number of extents per query. The caller continues a truncated result from its end."""
 
 
 class FileExtents:
-    """For threads. Whoever makes holes says so (:meth:`changing`).
+    """Thread-safe extent queries on one file. Hole punching must be wrapped in :meth:`punching_hole`.
 
-    To say where data ends, the kernel looks at all of it, which may be the whole file. Whoever asks for a long run part
-    by part has it looked at once.
+    SEEK_HOLE scans to the end of the data, possibly the whole file. The last data range is therefore cached, so that
+    piecewise queries of a long extent scan it only once.
     """
 
     def __init__(self, descriptor: int, block_length: int) -> None:
@@ -25,16 +25,16 @@ class FileExtents:
         self._block_length = block_length
         self._lock = Lock()
         self._generation = 0
-        self._cached_data_range = range(0)  # found to be data, with no hole made since
+        self._cached_data_range = range(0)  # known to be data; invalidated by hole punching
 
     @contextmanager
     def punching_hole(self) -> Iterator[None]:
-        """A hole is made inside."""
+        """Invalidate the cached data range before and after the caller punches a hole."""
         self._invalidate()
         try:
             yield
         finally:
-            self._invalidate()  # what was found meanwhile may be from before
+            self._invalidate()  # a concurrent query may have cached the old state
 
     def _invalidate(self) -> None:
         with self._lock:
@@ -42,12 +42,12 @@ class FileExtents:
             self._cached_data_range = range(0)
 
     def query(self, offset_bytes: int, length_bytes: int) -> list[Extent]:
-        """In order, without gaps, as far as they are told."""
+        """Return contiguous, ascending, block-aligned extents of the range, at most MAX_EXTENTS of them."""
         extents: list[Extent] = []
         position, end = offset_bytes, offset_bytes + length_bytes
         while position < end and len(extents) < MAX_EXTENTS:
             data = min(self._next_data(position), end)
-            # A block that is partly allocated counts as mapped: a hole is only what is a hole from end to end.
+            # A partly allocated block counts as mapped.
             data -= data % self._block_length
             if data > position:
                 extents.append(Extent(position, data - position, is_mapped=False))
@@ -78,12 +78,12 @@ class FileExtents:
         return hole
 
     def _seek(self, position: int, whence: int) -> int:
-        """The descriptor's own position is otherwise unused."""
+        """Call lseek, returning sys.maxsize if there is no match. No other I/O depends on the file position."""
         try:
             return os.lseek(self._descriptor, position, whence)
         except OSError as error:
             if error.errno == errno.ENXIO:  # no data after this
                 return sys.maxsize
-            if error.errno == errno.EINVAL:  # a block device, which does not tell: all of it may be data
+            if error.errno == errno.EINVAL:  # a block device reports no holes: treat all of it as data
                 return position if whence == os.SEEK_DATA else sys.maxsize
             raise

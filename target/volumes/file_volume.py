@@ -1,17 +1,16 @@
-"""A volume in a file or block device, on the page cache: thin with real holes, or allocated from end to end. [IO]
+"""A volume on a file or block device, using buffered I/O. Thin (sparse) or fully allocated. [IO]
 
-What may block goes to threads. A read is first tried with RWF_NOWAIT, which succeeds exactly when the page cache has
-all of it. An aligned write is done on the event loop: it is a copy into the page cache, of which a thread's round trip
-would cost several times over. An unaligned one may have to read the rest of its page first, and takes a thread; so do
-all while the disk is slower than what is written, which is when the kernel makes a writer wait. A file in memory has
-no device to wait for. The file is never mapped: a full disk must be an ENOSPC that becomes a sense code, not a SIGBUS.
-On an event loop without the handoff (``relieved_loop``) a hung disk would stall everything, so all writes take threads.
+I/O that may block runs in worker threads. Reads are first tried with RWF_NOWAIT, which succeeds if all data is cached.
+Page-aligned writes run inline on the event loop, because a thread round trip costs several times as much as the copy
+into the page cache. Unaligned writes may need a read-modify-write and use a thread, as do all writes while the kernel
+throttles writers. Files on tmpfs never wait for a device. On an event loop without the handoff (``loop_handoff``), a
+hung disk would stall the whole array, so all writes use threads.
 
-When the kernel cannot write back what it has taken, it says so once, and drops it. Here every flush and every write
-with FUA fails from then on, until all that may be lost has been written anew (``unflushed_writes``).
+The file is never memory-mapped: a full disk must cause ENOSPC, which becomes a sense code, and not SIGBUS.
 
-A process that was killed has left what it wrote to the kernel, and which of it was flushed only that process knew. So
-an error that is heard by the first flush after the start is about the whole volume.
+Linux reports a writeback error only once and then discards the data. After such an error, every flush and FUA write
+fails until all possibly lost ranges have been rewritten (``unflushed_writes``). The ranges that a killed predecessor
+process left unflushed are unknown, so an error in the first flush after startup affects the whole volume.
 """
 
 import asyncio
@@ -47,21 +46,21 @@ log = logging.getLogger("pairvol.array")
 
 _MAX_THREADS = 4
 _MAX_INLINE_BYTES: Final = 256 << 10
-"""Reads and writes of up to so many bytes are made on the event loop.
+"""The largest read or write that runs on the event loop.
 
-At 256 KiB that costs 25 to 50 % less CPU per command than a thread. One command alone takes half the time. At 1 MiB
-threads cost no more, and others on the loop would notice the copy.
+At 256 KiB, inline I/O costs 25 to 50 % less CPU time per command than a thread, and halves the latency of a single
+command. At 1 MiB, threads cost no more, and the copy would noticeably delay other work on the loop.
 """
 _MAX_ZERO_COPY_BYTES: Final = 1 << 20
-"""The kernel sends reads of up to so many bytes from the page cache: the loop copies what the socket refuses."""
+"""The largest zero-copy read from the page cache. The loop has to copy any part that the socket does not accept."""
 _MIN_CACHESTAT_BYTES: Final = 32 << 10
-"""A read of so many bytes is worth the question whether it is cached.
+"""The smallest read for which a cachestat(2) call pays off.
 
-A cached one needs no memory that was filled with zeros before, and its data digest no copy. At 256 KiB that is 25 µs
+A read known to be cached needs no zero-filled buffer, and its data digest needs no copy. At 256 KiB it takes 25 µs
 instead of 33.
 """
 _STALL_SECONDS: Final = 0.02
-"""A copy into the page cache that takes longer has waited for the disk: the kernel throttles who writes too fast."""
+"""A buffered write that takes longer than this has probably been throttled by the kernel to the disk's speed."""
 _STALL_BACKOFF_SECONDS = 1.0
 _HUNG_SECONDS = 1.0
 """A write that a worker thread has been executing for longer counts as hung."""
@@ -78,10 +77,9 @@ _T = TypeVar("_T")
 
 
 class FileVolume:
-    """Made by :meth:`open`. Errors of the host arrive as ``VolumeError``; ``OSError`` never leaves.
+    """A volume on a file or block device, created by :meth:`open`. I/O methods raise VolumeError, never OSError.
 
-    A thin one gives the space of an unmapped range back; one that is not keeps it, so that no write of it can ever
-    meet a full disk.
+    A thin volume deallocates unmapped ranges. A thick volume keeps them allocated, so that writes cannot hit ENOSPC.
     """
 
     def __init__(
@@ -97,7 +95,7 @@ class FileVolume:
         self._descriptor = descriptor
         self.path = path
         self.volume_id: Final = identity
-        """Which medium it is, 32 hexadecimal digits: lasting, and the same by whatever path it is opened."""
+        """The persistent ID of the backing store: 32 hexadecimal digits, independent of the path used to open it."""
         self.read_only = read_only
         self._is_thin = thin
         self._unmap_mode = _FALLOC_FL_KEEP_SIZE | (_FALLOC_FL_PUNCH_HOLE if thin else _FALLOC_FL_ZERO_RANGE)
@@ -106,20 +104,20 @@ class FileVolume:
         self._workers = WorkerThreads(_MAX_THREADS, f"volume-{path.name}")
         self._is_in_memory = is_on_memory_fs(descriptor)
         self._cache = PageCache(descriptor)
-        self._supports_nowait = not self._is_in_memory  # by RWF_NOWAIT, as far as is known
-        self._write_in_threads_until = self._detect_stalls_until = 0.0  # of the monotonic clock
-        self._is_writing_inline = False  # on the event loop: others find it so when the disk hangs
-        self._inline_write_done: asyncio.Event | None = None  # of who waits for that
-        self._changing_since: dict[int, float] = {}  # by worker thread, of the monotonic clock
+        self._supports_nowait = not self._is_in_memory  # until RWF_NOWAIT fails with EOPNOTSUPP
+        self._write_in_threads_until = self._detect_stalls_until = 0.0  # monotonic time
+        self._is_writing_inline = False  # other callbacks see True only after a handoff
+        self._inline_write_done: asyncio.Event | None = None  # created by close() to wait for an inline write
+        self._changing_since: dict[int, float] = {}  # monotonic start time, by worker thread ID
         self._extents = FileExtents(descriptor, block_length)
         self._can_unmap = True
         self._atomic_log: AtomicWriteLog | None = None
         self._errors = WriteBackErrors(descriptor)
         self._errors_seen = 0
         self.unflushed = UnflushedWrites()
-        """Set anew by who opens a file again that had lost something."""
+        """The unflushed and lost ranges. Replaced by the caller when it reopens a file that had lost writes."""
         self.needs_first_flush = False
-        """True until a flush has told whether the disk keeps what a process before this one has written."""
+        """True until a flush has shown whether the previous process's writes have reached the disk."""
 
     @classmethod
     def open(
@@ -131,11 +129,11 @@ class FileVolume:
         read_only: bool = False,
         thin: bool = True,
     ) -> "FileVolume":
-        """Open, or with ``create`` make, the file at ``path`` and lock it against other arrays.
+        """Open the file at ``path``, creating it if ``create`` is set, and lock it against other arrays.
 
-        ``size_bytes`` None takes the size that the file has; ``thin`` false allocates what is not allocated yet, which
-        keeps the data. A read-only file is served as it is, together with other readers. Raises ``UserError`` with one
-        line that names the path.
+        If ``size_bytes`` is None, the file's size is used. If ``thin`` is false, holes are allocated and the data is
+        preserved. A read-only file is not modified and can be shared with other readers. Raises UserError with the
+        path.
         """
         path = Path(path)
         if size_bytes is not None and (size_bytes <= 0 or size_bytes % block_length):
@@ -148,7 +146,7 @@ class FileVolume:
             size_bytes = _check_file(descriptor, path, size_bytes, block_length, create and not read_only, read_only)
             if not thin and not read_only and not is_block_device(path):
                 _allocate(descriptor, path, size_bytes, new)
-            # A log beside a file that is new is that of one which was there before: it does not belong into this one.
+            # A log beside a new file belongs to an earlier file of that name and must not be replayed.
             replay_atomic_write(descriptor, path, 0 if new else size_bytes, read_only=read_only)
             identity = ensure_volume_id(descriptor, path, new=new)
         except BaseException:
@@ -160,11 +158,11 @@ class FileVolume:
         return volume
 
     def _track_inherited_writes(self) -> None:
-        """Most often all is on the disk, and the kernel knows it: then nothing has to be flushed."""
+        """Treat the whole volume as unflushed, unless the kernel confirms that it is clean, as it usually is."""
         if self._is_in_memory:
             return
         errors = self._errors
-        errors.run_and_check(lambda: None)  # one that nobody was told of yet: its pages count as written
+        errors.run_and_check(lambda: None)  # collect an unreported writeback error, whose pages look clean
         if errors.count or not errors.has_probe or not self._cache.is_clean(self._size_bytes):
             self.unflushed.record_write(0, self._size_bytes)
             self.needs_first_flush = True
@@ -192,27 +190,27 @@ class FileVolume:
 
     @property
     def has_lost_writes(self) -> bool:
-        """``CachedVolume``: something was written and could not be written back."""
+        """True if a writeback has failed and the affected ranges have not been rewritten (``CachedVolume``)."""
         return bool(self.unflushed.lost_ranges)
 
     def clear_lost_writes(self) -> None:
-        """``CachedVolume``: somebody else sees to it."""
+        """Discard the lost ranges and pending writeback errors; the caller takes over recovery (``CachedVolume``)."""
         self._errors.drain()
         self._errors_seen = self._errors.count
         self.unflushed.clear_lost()
 
     def file_bytes(self) -> int:
-        """What the file has now: more than the volume when somebody has made it larger."""
+        """Return the current file size in bytes. It exceeds the volume size if the file was extended externally."""
         return _file_size(self._descriptor)
 
     async def grow(self, size_bytes: int) -> None:
-        """To a larger size, the file with it if that is smaller. Raises UserError; then nothing has changed."""
+        """Grow the volume, extending the file if necessary. On UserError, the size is unchanged."""
         assert size_bytes > self._size_bytes and not size_bytes % self._block_length
         await self._workers.run(lambda: self._grow_file(size_bytes))
         self._size_bytes = size_bytes
 
     def read_now(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
-        """``DirectVolume``: when the page cache has all of it."""
+        """Read without blocking if the whole range is cached, else return None (``DirectVolume``)."""
         if length_bytes > _MAX_ZERO_COPY_BYTES or not (self._supports_nowait or self._is_in_memory):
             return None
         if self._is_in_memory or (
@@ -228,11 +226,11 @@ class FileVolume:
             if read_cached(self._descriptor, (buffer,), offset_bytes) == length_bytes:
                 return buffer
         except OSError:
-            pass  # whatever it is: ``read`` meets it again
+            pass  # the caller falls back to read(), which reports any real error
         return None
 
     def readv_now(self, offset_bytes: int, places: list[memoryview]) -> bool:
-        """``VectoredVolume``: when the page cache has all of it."""
+        """Fill the buffers without blocking if the whole range is cached; return success (``VectoredVolume``)."""
         try:
             done = (os.preadv if self._is_in_memory else read_cached)(self._descriptor, places, offset_bytes)
         except OSError:
@@ -240,7 +238,7 @@ class FileVolume:
         return done == (len(places[0]) if len(places) == 1 else sum(map(len, places)))
 
     def writev_now(self, offset_bytes: int, parts: list[memoryview]) -> bool:
-        """``VectoredVolume``: whole pages, while the disk makes nobody wait."""
+        """Write inline if page-aligned and the disk is not stalled; return success (``VectoredVolume``)."""
         length = len(parts[0]) if len(parts) == 1 else sum(map(len, parts))
         if (offset_bytes | length) & _PAGE_OFFSET_MASK or self._is_writing_inline or self._handoff is None:
             return False
@@ -252,7 +250,7 @@ class FileVolume:
             return False
 
     def file_range_now(self, offset_bytes: int, length_bytes: int) -> FileRange | None:
-        """``DirectVolume``: as ``read_now``, but with nothing copied."""
+        """Return a FileRange for a zero-copy send if the whole range is cached, else None (``DirectVolume``)."""
         if length_bytes > _MAX_ZERO_COPY_BYTES or not (
             self._is_in_memory or self._cache.is_cached(offset_bytes, length_bytes)
         ):
@@ -260,7 +258,7 @@ class FileVolume:
         return FileRange(self._descriptor, offset_bytes, length_bytes)
 
     def can_write_now(self, offset_bytes: int, data: Buffer) -> bool:
-        """``DirectVolume``: whole pages, while the disk makes nobody wait."""
+        """Return whether :meth:`write_now` is allowed: a small, page-aligned write while the disk is not stalled."""
         length = len(data)
         if (
             length > _MAX_INLINE_BYTES
@@ -274,7 +272,7 @@ class FileVolume:
         return not self._write_in_threads_until or monotonic() >= self._write_in_threads_until
 
     def write_now(self, offset_bytes: int, data: Buffer) -> None:
-        """To the page cache: on the event loop until the kernel makes that wait, then in threads until it does not."""
+        """Write to the page cache on the event loop. Check :meth:`can_write_now` first. Raises VolumeError."""
         length = len(data)
         try:
             done = self._write_inline(os.pwrite, data, offset_bytes, length)
@@ -286,7 +284,7 @@ class FileVolume:
     def _write_inline(
         self, write: Callable[[int, Any, int], int], data: Any, offset_bytes: int, length_bytes: int
     ) -> int:
-        """``write`` to the file in a callback of the event loop, with which others go on if the disk hangs."""
+        """Call ``write`` on the event loop, registered as a blocking call so that a hung disk triggers a handoff."""
         recent = self.unflushed.recent
         recent.append((offset_bytes, length_bytes))
         if len(recent) > MAX_EXACT_RANGES:
@@ -312,12 +310,12 @@ class FileVolume:
                 relief.reacquire_loop(visit)
                 if self._inline_write_done is not None:
                     self._inline_write_done.set()
-                if self.unflushed.loss_count == losses:  # a flush may have begun and ended before this was written
+                if self.unflushed.loss_count == losses:  # a flush may have completed before this write did
                     self.unflushed.record_write(offset_bytes, length_bytes)
             self._is_writing_inline = False
 
     def _write_buffered(self, offset_bytes: int, data: Buffer) -> None:
-        """In a thread."""
+        """Write to the page cache in a worker thread, and record a stall if the write is slow."""
         started = monotonic()
         sleeps = _voluntary_switches() if started < self._detect_stalls_until else None
         self._write_all(data, offset_bytes)
@@ -326,7 +324,11 @@ class FileVolume:
             self._record_stall(ended, sleeps)
 
     def _record_stall(self, ended: float, sleeps: int | None) -> None:
-        """It may only have lost the processor to others, which a thread would not help: the next one is watched."""
+        """Record a slow write. If the thread slept in it, send writes to worker threads for the backoff period.
+
+        The write may only have been preempted, in which case threads would not help. The first slow write therefore
+        only turns on the counting of voluntary context switches.
+        """
         self._detect_stalls_until = ended + _STALL_BACKOFF_SECONDS
         if sleeps is not None and _voluntary_switches() > sleeps:
             self._write_in_threads_until = ended + _STALL_BACKOFF_SECONDS
@@ -339,9 +341,9 @@ class FileVolume:
                     done = read_cached(self._descriptor, (buffer,), offset_bytes)
                     if done == length_bytes:
                         return buffer
-                except OSError as error:  # EAGAIN: nothing of it is cached. Whatever else: the thread finds it again.
+                except OSError as error:  # EAGAIN: not cached. The worker thread reports any other error.
                     done = 0
-                    if error.errno == errno.EOPNOTSUPP:  # it cannot tell: then it is not asked for every read
+                    if error.errno == errno.EOPNOTSUPP:  # stop trying RWF_NOWAIT on this file
                         self._supports_nowait = False
                 rest = partial(self._read_all, memoryview(buffer)[done:], offset_bytes + done)
                 await self._run_in_thread(rest, writes=False)
@@ -369,12 +371,12 @@ class FileVolume:
             await self._modify(offset_bytes, length, partial(self._write_all, data, offset_bytes))
 
     async def write_atomic(self, offset_bytes: int, data: Buffer) -> None:
-        """Written twice, durable each time (see ``atomic_write_log``)."""
+        """Write atomically and durably: first to the atomic write log, then to the volume."""
         if self._atomic_log is None:
             self._atomic_log = AtomicWriteLog(self.path)
         journal, length = self._atomic_log, len(data)
         work = partial(journal.write, self._descriptor, offset_bytes, data)
-        # What it raises may be about the log, and no loss of the volume: of that the kernel is asked afterwards.
+        # An exception may concern only the log, so only the kernel's writeback error counts as data loss.
         await self._modify_durably(offset_bytes, length, partial(self._errors.run_and_check, work), journal.executor)
 
     async def erase_atomic_journal(self) -> None:
@@ -383,7 +385,7 @@ class FileVolume:
             await self._run_in_thread(journal.erase, writes=True, executor=journal.executor)
 
     async def flush(self) -> None:
-        if self._is_in_memory:  # nothing to do, and no need of a thread for that
+        if self._is_in_memory:  # tmpfs has no backing disk
             return
         if not self.read_only:
             number = self.unflushed.begin_flush()
@@ -407,7 +409,7 @@ class FileVolume:
         return await self._run_in_thread(lambda: self._extents.query(offset_bytes, length_bytes), writes=False)
 
     async def close(self) -> None:
-        """Flush and close; a second time does nothing. Waits for what is under way."""
+        """Wait for I/O in flight, flush, and close the file. Idempotent."""
         if self._descriptor < 0:
             return
         if self._is_writing_inline:
@@ -416,7 +418,7 @@ class FileVolume:
         try:
             await self.flush()
         finally:
-            # Threads are idle now but for commands that nobody waits for any more; they end by themselves.
+            # Only abandoned commands can still be running in the threads.
             await asyncio.to_thread(self._workers.shut_down)
             if self._atomic_log is not None:
                 await asyncio.to_thread(self._atomic_log.close)
@@ -425,18 +427,18 @@ class FileVolume:
             os.close(descriptor)
 
     async def _modify(self, offset_bytes: int, length_bytes: int, work: Callable[[], None]) -> None:
-        """In a thread, so that a flush may begin before it and end after it: then it was not flushed."""
+        """Run a write or unmap in a thread. The range is recorded again afterwards, in case a flush overtook it."""
         unflushed = self.unflushed
         unflushed.record_write(offset_bytes, length_bytes)
         losses = unflushed.loss_count
         await self._run_in_thread(partial(self._run_change, work), writes=True)
-        if unflushed.loss_count == losses:  # else it may be among what was lost, and stays there
+        if unflushed.loss_count == losses:  # otherwise the write may be among the lost ranges and must stay there
             unflushed.record_write(offset_bytes, length_bytes)
 
     async def _modify_durably(
         self, offset_bytes: int, length_bytes: int, work: Callable[[], None], executor: ThreadPoolExecutor | None = None
     ) -> None:
-        """Make a change that is durable on return. Like a flush, it fails as well while anything else is lost."""
+        """Run a durable write in a thread. Like a flush, it raises MediumFailure while any range is lost."""
         unflushed = self.unflushed
         unflushed.record_write(offset_bytes, length_bytes)
         losses = unflushed.loss_count
@@ -490,7 +492,7 @@ class FileVolume:
         except OSError as error:
             raise _to_volume_error(error, self.path, writes=writes) from error
 
-    # --- in threads
+    # The following methods block and normally run in worker threads.
 
     def _run_change(self, work: Callable[[], None]) -> None:
         """Call ``work``, and record its start for :attr:`is_stalled`."""
@@ -525,7 +527,7 @@ class FileVolume:
             raise
 
     def _read_bytes(self, offset_bytes: int, length_bytes: int) -> Buffer:
-        """One system call into memory that nobody has filled with zeros before, when it gives everything at once."""
+        """Read a range. The usual case is one pread, which avoids zero-filling a buffer."""
         try:
             data = os.pread(self._descriptor, length_bytes, offset_bytes)
         except OSError as error:
@@ -544,7 +546,7 @@ class FileVolume:
                 count = os.preadv(self._descriptor, [view[done:]], offset_bytes + done)
             except OSError as error:
                 raise MediumFailure(f"{self.path}: {error.strerror}", offset_bytes=offset_bytes + done) from error
-            if count == 0:  # somebody has cut the file short: blocks that were there are gone
+            if count == 0:  # the file was truncated externally
                 raise MediumFailure(f"{self.path} is shorter than the volume", offset_bytes=offset_bytes + done)
             done += count
 
@@ -581,9 +583,9 @@ def _to_volume_error(error: OSError, path: Path, *, writes: bool, offset_bytes: 
 
 
 def _file_size(descriptor: int) -> int:
-    """The length of a file or a block device, whose length fstat(2) does not tell.
+    """Return the size in bytes of a file or block device. fstat(2) reports 0 for block devices.
 
-    Nothing else uses the descriptor's position.
+    No other I/O depends on the file position.
     """
     return os.lseek(descriptor, 0, os.SEEK_END)
 
@@ -591,7 +593,7 @@ def _file_size(descriptor: int) -> int:
 def _open_descriptor(path: Path, create: bool, read_only: bool) -> int:
     flags = os.O_CLOEXEC | os.O_NONBLOCK | (os.O_RDONLY if read_only else os.O_RDWR) | (os.O_CREAT if create else 0)
     if is_block_device(path):
-        flags = flags & ~os.O_CREAT | os.O_EXCL  # nobody mounts it now, or has mounted it (open(2))
+        flags = flags & ~os.O_CREAT | os.O_EXCL  # fails if the device is mounted, and prevents mounting (open(2))
     elif create and is_missing_device(path):
         raise UserError(f"block device {path}: no such device")
     try:
@@ -620,13 +622,13 @@ def _open_descriptor(path: Path, create: bool, read_only: bool) -> int:
 def _check_file(
     descriptor: int, path: Path, size_bytes: int | None, block_length: int, create: bool, read_only: bool
 ) -> int:
-    """Lock the file and settle its size, in that order: a file that another array serves is not touched."""
+    """Lock the file, then set or validate its size and return it. Locking first protects another array's file."""
     status = os.fstat(descriptor)
     if stat.S_ISBLK(status.st_mode):
         return check_device(descriptor, path, size_bytes, block_length)
     if not stat.S_ISREG(status.st_mode):
         raise UserError(f"volume file {path}: not a regular file")
-    if not read_only and not status.st_mode & 0o222:  # root could write it; its owner said that nobody should
+    if not read_only and not status.st_mode & 0o222:  # honour the mode bits even when running as root
         raise UserError(f"volume file {path}: it is read-only; a write-protected volume can serve it")
     try:
         fcntl.flock(descriptor, (fcntl.LOCK_SH if read_only else fcntl.LOCK_EX) | fcntl.LOCK_NB)
@@ -648,10 +650,10 @@ def _check_file(
 
 
 def _allocate(descriptor: int, path: Path, size_bytes: int, new: bool) -> None:
-    """Take all the space that the volume will ever need, so that a full disk is met now and not by a write."""
+    """Preallocate the whole volume, so that ENOSPC occurs now instead of during a write. Raises UserError."""
     try:
         os.posix_fallocate(descriptor, 0, size_bytes)
     except OSError as error:
         if new:
-            os.ftruncate(descriptor, 0)  # gives back what was taken; with a size, it would pass for a good file later
+            os.ftruncate(descriptor, 0)  # free the space; a non-empty file would be accepted at the next start
         raise UserError(f"volume file {path}: cannot allocate its {size_bytes} bytes: {error.strerror}") from error

@@ -1,4 +1,4 @@
-"""A volume in memory: sparse, so that a large one costs nothing until it is written. [C]"""
+"""A sparse in-memory volume, which allocates memory only for written chunks. [C]"""
 
 from collections.abc import Sequence
 
@@ -8,7 +8,7 @@ CHUNK_BYTES = 64 << 10
 
 
 class _Chunk:
-    """Storage of one chunk, and a bit for each of its blocks that has been written."""
+    """The data of one chunk, and a bitmap of its mapped blocks."""
 
     __slots__ = ("data", "mapped")
 
@@ -22,9 +22,9 @@ def _bit_mask(first: int, count: int) -> int:
 
 
 class MemoryVolume:
-    """``size_bytes`` is a multiple of ``block_length``, which divides 64 KiB. Contents end with the process.
+    """A volume in memory. ``size_bytes`` must be a multiple of ``block_length``, which must divide 64 KiB.
 
-    Nothing here waits, and nothing is lost but with everything else: flush and FUA have nothing to do.
+    The contents are lost when the process exits. No method suspends, and flush and FUA are no-ops.
     """
 
     def __init__(self, size_bytes: int, block_length: int = 512) -> None:
@@ -43,7 +43,7 @@ class MemoryVolume:
         return self._block_length
 
     async def grow(self, size_bytes: int) -> None:
-        """To a larger size; the new blocks read as zeros."""
+        """Grow the volume. The new blocks read as zeros."""
         assert size_bytes > self._size_bytes and not size_bytes % self._block_length
         self._size_bytes = size_bytes
 
@@ -79,7 +79,7 @@ class MemoryVolume:
             chunk.mapped |= _bit_mask(start // self._block_length, count // self._block_length)
 
     async def write_atomic(self, offset_bytes: int, data: Buffer) -> None:
-        """Write in one piece: nobody else runs meanwhile, and nothing could be found after the process."""
+        """Write the data. Every write is atomic here, because it never suspends and no data survives a crash."""
         await self.write(offset_bytes, data)
 
     async def erase_atomic_journal(self) -> None:
@@ -90,7 +90,7 @@ class MemoryVolume:
 
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         first, end = offset_bytes // CHUNK_BYTES, -(-(offset_bytes + length_bytes) // CHUNK_BYTES)
-        # Of a range far larger than what is written, only what is written is visited.
+        # If the range has more chunks than are allocated, iterate over the allocated ones instead.
         touched = range(first, end) if end - first <= len(self._chunks) else list(self._chunks)
         for index in touched:
             chunk = self._chunks.get(index)
@@ -122,7 +122,7 @@ class MemoryVolume:
         return _build_extents(offset_bytes, end, runs)
 
     def _mapped_ranges(self, mapped: int) -> list[tuple[int, int]]:
-        """Runs of set bits, as byte ranges inside a chunk."""
+        """Convert a chunk's bitmap to (start, end) byte ranges within the chunk."""
         runs = []
         position = 0
         while mapped:
@@ -140,7 +140,7 @@ class MemoryVolume:
 
 
 def _split_into_chunks(offset_bytes: int, length_bytes: int) -> list[tuple[int, int, int, int]]:
-    """(chunk index, start in the chunk, start in the transfer, length) for each chunk of a range."""
+    """Split a range into (chunk index, offset in the chunk, offset in the transfer, length) tuples."""
     pieces = []
     done = 0
     while done < length_bytes:

@@ -1,4 +1,4 @@
-"""One connection with an NBD server: libnbd's state machine, driven by the event loop. [IO]"""
+"""A connection to an NBD server: libnbd's state machine, driven by the event loop. [IO]"""
 
 import asyncio
 import errno
@@ -12,11 +12,15 @@ from target.volumes.network_volume import DoneCallback, ServerLost, error_from_e
 
 CONNECT_TIMEOUT_SECONDS = 10.0
 _KEEPALIVE = {socket.TCP_KEEPIDLE: 10, socket.TCP_KEEPINTVL: 5, socket.TCP_KEEPCNT: 120}
-"""A machine that was restarted says so at the first probe. A silent one is waited for long: it may still write."""
+"""TCP keepalive settings.
+
+A rebooted server resets the connection at the first probe. An unresponsive one gets ten minutes, because it may still
+be executing writes.
+"""
 
 
 class NbdConnection:
-    """``nbd`` is libnbd's module. ``lost`` is called when the server has hung up."""
+    """One NBD connection. ``nbd`` is the libnbd module. ``on_disconnect`` is called when the connection is lost."""
 
     def __init__(self, nbd: Any, uri: str) -> None:
         self.nbd = nbd
@@ -24,7 +28,7 @@ class NbdConnection:
         self.handle = nbd.NBD()
         self.on_disconnect: Callable[[], None] = lambda: None
         self._loop = asyncio.get_running_loop()
-        self._socket: socket.socket | None = None  # our own descriptor: libnbd closes its one without a word
+        self._socket: socket.socket | None = None  # a duplicate, because libnbd closes its descriptor without notice
         self._is_sending = False
 
     @property
@@ -32,7 +36,7 @@ class NbdConnection:
         return self._socket is not None
 
     async def connect(self) -> None:
-        """Raises ServerLost."""
+        """Connect and complete the NBD handshake. Raises ServerLost."""
         await asyncio.to_thread(self._handshake)
         self._socket = socket.socket(fileno=os.dup(self.handle.aio_get_fd()))
         if self._socket.family in (socket.AF_INET, socket.AF_INET6):
@@ -45,7 +49,7 @@ class NbdConnection:
         handle = self.handle
         try:
             handle.add_meta_context(self.nbd.CONTEXT_BASE_ALLOCATION)
-            handle.set_uri_allow_local_file(True)  # keys for TLS: the URI is the operator's own
+            handle.set_uri_allow_local_file(True)  # for TLS keys; the URI comes from the operator and is trusted
             handle.aio_connect_uri(self.uri)
             while handle.aio_is_connecting() and handle.poll(int(CONNECT_TIMEOUT_SECONDS * 1000)):
                 pass
@@ -71,7 +75,7 @@ class NbdConnection:
             self._update_polling()
 
     def _on_socket_ready(self, notify: Callable[[], None]) -> None:
-        with suppress(self.nbd.Error):  # it has ended all commands then
+        with suppress(self.nbd.Error):  # on error, libnbd has already failed all commands
             notify()
         self._update_polling()
 
@@ -89,7 +93,7 @@ class NbdConnection:
                 self._loop.remove_writer(self._socket)
 
     def close(self) -> None:
-        """Hang up. More than once does no harm."""
+        """Disconnect. Idempotent."""
         if self._socket is not None:
             self._loop.remove_reader(self._socket)
             self._loop.remove_writer(self._socket)

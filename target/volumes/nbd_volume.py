@@ -1,7 +1,7 @@
-"""A volume on an NBD server: qemu-nbd for qcow2, nbdkit for ssh and all its plugins. [IO]
+"""A volume on an NBD server, such as qemu-nbd (qcow2) or nbdkit (ssh and other plugins). [IO]
 
-A server that dies takes with it what it had not flushed, and hosts, who see no power failure, would never know. So all
-that was written since the last flush is kept here, and written again before the next server gets anything else.
+A server crash loses unflushed writes, and hosts would not notice because they see no power failure. All writes since
+the last flush are therefore retained in memory and replayed after a reconnect, before any other request.
 """
 
 import asyncio
@@ -21,16 +21,16 @@ from target.volumes.system_modules import import_system_module
 log = logging.getLogger("pairvol.array")
 
 MAX_UNFLUSHED_BYTES = 32 << 20
-"""With so much kept, the next write waits for a flush."""
+"""The amount of retained write data at which the next write waits for a flush."""
 _ENTRY_OVERHEAD_BYTES = 256
 _MAX_REQUEST_BYTES = 32 << 20
-"""What every server takes that names no limit (NBD protocol, "Size constraints")."""
+"""The request size that a server must accept if it advertises no limit (NBD protocol, "Size constraints")."""
 _MAX_STATUS_BYTES = 1 << 30
 _RECONNECT_DELAY_SECONDS = 0.5
 
 
 class _Write(NamedTuple):
-    """A write; without ``data`` one of zeros."""
+    """A write retained for replay. Empty ``data`` means write zeroes."""
 
     offset_bytes: int
     length_bytes: int
@@ -38,21 +38,24 @@ class _Write(NamedTuple):
 
 
 class NbdVolume(NetworkVolume):
-    """Implements ``Volume``. Made by :meth:`open`."""
+    """A ``Volume`` on an NBD export, created by :meth:`open`."""
 
     def __init__(self, connection: NbdConnection, identity: str, block_length: int) -> None:
         super().__init__(connection.uri, identity, connection.handle.get_size(), block_length)
         self._use_connection(connection)
         self._unflushed: deque[_Write] = deque()
         self._unflushed_bytes = 0
-        self._flushed_count = 0  # how many changes are
+        self._flushed_count = 0  # total number of writes flushed
         self._flush_lock = asyncio.Lock()
         self._reconnect_task = asyncio.create_task(self._keep_connected())
         self.open_gate()
 
     @classmethod
     async def open(cls, uri: str, block_length: int, serial: str, *, read_only: bool) -> "NbdVolume":
-        """NBD has no name for a disk: the identity comes of ``uri`` and the array's ``serial``. Raises UserError."""
+        """Connect to the export.
+
+        NBD has no disk ID, so the volume ID hashes ``serial`` and ``uri``. Raises UserError.
+        """
         connection = NbdConnection(import_system_module("nbd", uri, "python3-libnbd"), uri)
         try:
             await connection.connect()
@@ -82,23 +85,23 @@ class NbdVolume(NetworkVolume):
         data = bytes(data)
         for at, length in self._split_request(len(data)):
             await self._write_and_retain(_Write(offset_bytes + at, length, data[at : at + length]))
-        if fua:  # not NBD's own FUA: older writes of the same blocks must not be made again either
+        if fua:  # flush instead of NBD's FUA, so that older writes to these blocks are not replayed over this one
             await self.flush()
 
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
-        """By writing zeros, which makes holes where it can: a server may take a trim, and do nothing."""
+        """Write zeroes, which punches holes if possible. NBD trim is not used because a server may ignore it."""
         for at, length in self._split_request(length_bytes):
             await self._write_and_retain(_Write(offset_bytes + at, length))
 
     async def flush(self) -> None:
-        """One at a time: of two, the one that succeeds may owe it to the other, which was told of the error."""
+        """Flush all completed writes. Flushes are serialized, because only one of two would see a writeback error."""
         wanted, until = self._flushed_count + len(self._unflushed), self._deadline()
         async with self._flush_lock:
             if self._flushed_count < wanted:
                 await self._request(self._submit_flush, until)
 
     async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
-        """One request; what the server does not tell in it counts as mapped."""
+        """Return the extents of a range from one NBD request. Any part that the reply omits counts as mapped."""
         end, entries = offset_bytes + length_bytes, list[int]()
 
         def found(context: str, offset: int, told: list[int], error: object) -> None:
@@ -109,7 +112,7 @@ class NbdVolume(NetworkVolume):
             await self._request(partial(self._submit, "aio_block_status", arguments))
         mapped, at, nbd = [], offset_bytes, self._connection.nbd
         for length, flags in zip(entries[::2], entries[1::2], strict=True):
-            if not flags & nbd.STATE_ZERO:  # a hole that does not say so has a backing file's data
+            if not flags & nbd.STATE_ZERO:  # a hole without the zero flag has data in a backing file
                 mapped.append((at, length))
             at += length
         return build_extents(offset_bytes, end, [*mapped, (at, max(0, end - at))], self.block_length)
@@ -135,12 +138,10 @@ class NbdVolume(NetworkVolume):
     def _submit(self, command: str, arguments: tuple[object, ...], done: DoneCallback) -> None:
         self._connection.submit(command, *arguments, done=done)
 
-    # ------------------------------------------------------------------------------------------ what is not flushed
-
     async def _write_and_retain(self, change: _Write) -> None:
         def keep(
             done: DoneCallback, error: VolumeError | None
-        ) -> None:  # as the answer comes: the server's end may follow it
+        ) -> None:  # runs in the reply callback, because a disconnect may follow at once
             if error is None:
                 self._unflushed.append(change)
                 self._unflushed_bytes += _ENTRY_OVERHEAD_BYTES + len(change.data)
@@ -161,7 +162,7 @@ class NbdVolume(NetworkVolume):
 
         def forget(error: VolumeError | None) -> None:
             if error is not None:
-                self.request_reconnect()  # a disk tells only once what it could not keep: all is written again
+                self.request_reconnect()  # a writeback error is reported only once, so replay all retained writes
             while error is None and self._flushed_count < covered:
                 self._flushed_count += 1
                 self._unflushed_bytes -= _ENTRY_OVERHEAD_BYTES + len(self._unflushed.popleft().data)
@@ -200,7 +201,7 @@ class NbdVolume(NetworkVolume):
 
 
 def _check_export(connection: NbdConnection, size_bytes: int, block_length: int) -> None:
-    """Raises MediumFailure for an export that cannot have such a volume."""
+    """Raise MediumFailure if the export is too small or its minimum block size is too large for the volume."""
     size, block = connection.handle.get_size(), connection.handle.get_block_size(connection.nbd.SIZE_MINIMUM)
     if size < size_bytes:
         raise MediumFailure(f"{connection.uri} has {size} bytes, fewer than the {size_bytes} of the volume")

@@ -1,7 +1,7 @@
-"""What volumes on other machines have in common: their server may be silent for long, or lost and found again. [IO]
+"""The base class of NBD and RBD volumes: request timeouts, and retries after a reconnect. [IO]
 
-A request cannot be taken back. Where one takes too long its host is told to try again, and nothing new is begun until
-it has ended: so what lands late never lands on something newer.
+A request cannot be cancelled at the server. After a timeout, the command fails with a retryable status, and no new
+request starts until the abandoned one has completed. A late write therefore never overwrites newer data.
 """
 
 import asyncio
@@ -19,26 +19,26 @@ from storage_model.volume import Extent, InTransition, MediumFailure, SpaceExhau
 log = logging.getLogger("pairvol.array")
 
 REQUEST_TIMEOUT_SECONDS = 20.0
-"""Linux gives a command 30 s, and then resets what it can."""
+"""The request timeout. It is below the 30 s after which Linux starts SCSI error recovery."""
 
 DoneCallback: TypeAlias = Callable[[Any], None]
-"""Takes the result of a request, or its VolumeError; once, on the event loop."""
+"""A callback that receives a request's result or VolumeError. It is called once, on the event loop."""
 
 
 class ServerLost(VolumeError):
-    """The connection is of no use any more."""
+    """The connection to the storage server is lost or unusable."""
 
 
 def error_from_errno(name: str, number: int) -> VolumeError:
-    """What a server's error number means to hosts."""
+    """Convert a server's errno to a VolumeError for the volume ``name``."""
     kinds = {errno.ENOSPC: SpaceExhausted, errno.EDQUOT: SpaceExhausted}
     lost = number in (errno.ESHUTDOWN, errno.ENOTCONN)
     return (ServerLost if lost else kinds.get(number, MediumFailure))(f"{name}: {os.strerror(number)}")
 
 
 def build_extents(start: int, end: int, mapped: Iterable[tuple[int, int]], block_length: int) -> list[Extent]:
-    """All from byte ``start`` to ``end`` in whole blocks, out of the offsets and lengths of what has data."""
-    edges = [start]  # of a hole, of data, of a hole …
+    """Build block-aligned extents for bytes ``start`` to ``end`` from the (offset, length) of the mapped ranges."""
+    edges = [start]  # alternating starts of holes and data
     for offset, length in sorted(mapped):
         first = min(end, max(start, offset - offset % block_length))
         last = min(end, max(start, -(-(offset + length) // block_length) * block_length))
@@ -51,59 +51,59 @@ def build_extents(start: int, end: int, mapped: Iterable[tuple[int, int]], block
 
 
 class NetworkVolume:
-    """The gate of such a volume's requests: open, holding them, or refusing. It holds at first."""
+    """A remote volume with a request gate that passes, holds or rejects requests. Initially it holds them."""
 
     def __init__(self, name: str, identity: str, size_bytes: int, block_length: int) -> None:
         self.name = name
         self.volume_id = identity
         self.size_bytes = self.backing_bytes = size_bytes - size_bytes % block_length
-        """What is served, and what the server had when it was last asked."""
+        """The size served to hosts, and the size that the server last reported, in bytes."""
         self.block_length = block_length
         self.timeout_seconds: float | None = REQUEST_TIMEOUT_SECONDS
-        """None for the half of a pair, which has its own rules for a disk that hangs."""
+        """The request timeout. None for a replica, which has its own handling of stalled disks."""
         self.has_lease: Callable[[], bool] = lambda: True
-        """False while somebody else may have taken it over: requests wait."""
+        """A callback that returns False while another gateway may have taken over. Requests wait until it is True."""
         self.disconnected = asyncio.Event()
-        """Set when the server is; who connects anew clears it."""
+        """Set when the connection is lost. The code that reconnects clears it."""
         self.idle = asyncio.Event()
-        """Set while the server has no request."""
+        """Set while no request is in flight, including abandoned ones."""
         self.idle.set()
         self.is_open = self._has_logged_timeout = False
         self._gate_error: type[VolumeError] | None = None
         self._loop = asyncio.get_running_loop()
         self._gate_changed: asyncio.Future[None] = self._loop.create_future()
-        self._in_flight: dict[DoneCallback, float] = {}  # each with the time at which it is given up
+        self._in_flight: dict[DoneCallback, float] = {}  # the deadline of each request
         self._abandoned: set[DoneCallback] = set()
-        self._timer_at = inf  # one timer for all of them
+        self._timer_at = inf  # one timer serves all requests
         self._retry_tasks: set[asyncio.Task[None]] = set()
 
     @property
     def is_stalled(self) -> bool:
-        """True while requests would wait."""
+        """True while new requests would wait at the gate."""
         return self._gate_error is None and (not self.is_open or bool(self._abandoned) or not self.has_lease())
 
     async def grow(self, size_bytes: int) -> None:
-        """Serve more of what the server has."""
+        """Grow the volume, up to ``backing_bytes``."""
         assert self.size_bytes <= size_bytes <= self.backing_bytes
         self.size_bytes = size_bytes
 
     def open_gate(self) -> None:
-        """Requests go to the server."""
+        """Let requests pass to the server."""
         self.is_open, self._gate_error = True, None
         self.wake_waiters()
 
     def close_gate(self, refusal: type[VolumeError] | None = None) -> None:
-        """Requests wait; with a ``refusal`` they end with it, those that wait as well."""
+        """Hold requests, or if an error type is given, fail new and waiting requests with it."""
         self.is_open, self._gate_error = False, refusal
         self.wake_waiters()
 
     def request_reconnect(self) -> None:
-        """Have it connected anew before the next request."""
+        """Close the gate and signal that the connection must be re-established."""
         self.is_open = False
         self.disconnected.set()
 
     def wake_waiters(self) -> None:
-        """Have the requests that wait look at the gate again."""
+        """Make waiting requests check the gate again."""
         self._gate_changed.set_result(None)
         self._gate_changed = self._loop.create_future()
 
@@ -111,9 +111,9 @@ class NetworkVolume:
         return inf if self.timeout_seconds is None else self._loop.time() + self.timeout_seconds
 
     async def _request(self, begin: Callable[[DoneCallback], object], until: float | None = None) -> Any:
-        """Make a request once the gate is open, and again where the server was lost over it. Raises VolumeError.
+        """Wait for the gate, send a request and return its result, retrying after ServerLost. Raises VolumeError.
 
-        Not with ``asyncio.timeout``: a command begins outside of any task.
+        ``asyncio.timeout`` cannot be used, because commands start eagerly, outside any task.
         """
         until = until or self._deadline()
         while True:
@@ -127,7 +127,10 @@ class NetworkVolume:
                 return await self._request_ungated(begin, until)
 
     def _try_request(self, begin: Callable[[DoneCallback], object], done: DoneCallback) -> bool:
-        """The same without a task, a future and a timer, which cost as much as the rest. False: the gate is shut."""
+        """Send a request with a callback, avoiding the cost of a task, future and timer.
+
+        False if the gate is closed.
+        """
         if not self.is_open or self._abandoned or not self.has_lease():
             return False
         until = self._deadline()
@@ -144,11 +147,11 @@ class NetworkVolume:
 
     def _on_retry_done(self, done: DoneCallback, task: asyncio.Task[Any]) -> None:
         self._retry_tasks.remove(task)
-        if not task.cancelled():  # as the array ends
+        if not task.cancelled():  # cancelled only at shutdown
             done(task.exception() or task.result())
 
     async def _request_ungated(self, begin: Callable[[DoneCallback], object], until: float = inf) -> Any:
-        """Make a request, whatever the gate says. Raises VolumeError."""
+        """Send a request regardless of the gate, and return its result. Raises VolumeError."""
         answer: asyncio.Future[Any] = self._loop.create_future()
 
         def answered(result: Any) -> None:
@@ -181,7 +184,7 @@ class NetworkVolume:
 
     def _on_timer(self, at: float) -> None:
         if at != self._timer_at:
-            return  # an earlier one has taken its place
+            return  # superseded by an earlier timer
         late = [done for done, until in self._in_flight.items() if until <= at]
         for done in late:
             self._abandon(done)

@@ -1,4 +1,4 @@
-"""The volumes of an array that stops, and what is left to flush of one that begins. [IO]"""
+"""Parallel closing of volumes at shutdown, and flushing of inherited writes at startup. [IO]"""
 
 import asyncio
 import logging
@@ -10,16 +10,16 @@ from storage_model.volume import Volume, VolumeError
 log = logging.getLogger("pairvol.array")
 
 _MAX_PARALLEL_CLOSES = 16
-"""A thousand flushes one after the other would take seconds."""
+"""The number of volumes closed in parallel. A thousand sequential flushes would take seconds."""
 _SLOW_CLOSE_SECONDS = 2.0
 
 
 async def close_volumes(volumes: Mapping[str, Volume]) -> set[str]:
-    """The names of those that have all that was written. Waits for disks that hang, and says so."""
+    """Close all volumes and return the names of those closed without error. Warns about hung disks and waits."""
     gate, closed = asyncio.Semaphore(_MAX_PARALLEL_CLOSES), set[str]()
 
     async def close(name: str, volume: Volume) -> None:
-        async with gate:  # which who hangs leaves soon
+        async with gate:  # a hung volume gives up its slot after the timeout
             closing = asyncio.create_task(volume.close())
             await asyncio.wait([closing], timeout=_SLOW_CLOSE_SECONDS)
         try:
@@ -37,9 +37,12 @@ async def close_volumes(volumes: Mapping[str, Volume]) -> set[str]:
 
 
 async def flush_all(flushes: Sequence[Callable[[], Coroutine[None, None, None]]], seconds: float) -> None:
-    """What fails is logged, and of a pair saved and told, where it is met. A disk that hangs is not awaited longer."""
+    """Run the flushes concurrently and wait at most ``seconds``.
 
-    async def one(flush: Callable[[], Coroutine[None, None, None]]) -> None:  # begun here: its task may never run
+    Errors are ignored here, because each flush logs its own and, for a pair, persists it and notifies the peer.
+    """
+
+    async def one(flush: Callable[[], Coroutine[None, None, None]]) -> None:  # call flush late: the task may never run
         with suppress(VolumeError):
             await flush()
 

@@ -1,4 +1,4 @@
-"""Bindings that only the distribution has, also for a virtual environment that does not see its packages. [IO]"""
+"""Import of bindings that only the distribution packages, even from an isolated virtual environment. [IO]"""
 
 import importlib
 import sys
@@ -12,11 +12,14 @@ _SYSTEM_PACKAGE_DIRS = [
 ]
 
 NATIVE_CALLBACK_SOURCES: set[object] = set()
-"""What has threads of such a library that may call Python. One that does so while the interpreter ends aborts it."""
+"""The objects whose native threads may call into Python. Such a call during interpreter shutdown aborts the process."""
 
 
 def import_system_module(name: str, where: str, packages: str) -> Any:
-    """Import it. Raises UserError, which begins with ``where``, and names the ``packages`` to install."""
+    """Import a module, also searching the system's packages.
+
+    Raises UserError that names the ``packages`` to install.
+    """
     before = list(sys.path)
     sys.path += _SYSTEM_PACKAGE_DIRS
     try:

@@ -1,7 +1,7 @@
-"""What a failing write-back may have taken of a volume: everything that was written and not flushed since.
+"""Tracking of unflushed byte ranges, which a writeback error may have lost.
 
-The kernel tells such an error once, and takes the pages for written all the same: the next flush succeeds without them.
-So it is remembered here, until the same blocks have been written anew and flushed.
+Linux reports such an error once and marks the pages clean, so the next flush succeeds without them. The ranges are
+therefore remembered as lost until they have been rewritten and flushed.
 """
 
 from collections.abc import Iterable
@@ -11,16 +11,16 @@ Range: TypeAlias = tuple[int, int]
 """Offset and length in bytes."""
 
 MAX_EXACT_RANGES: Final = 2048
-"""Ranges that are known as they were written. What is more between two flushes is known by granules only."""
+"""The number of writes between flushes that are tracked exactly. Further ones are rounded to granules."""
 MAX_GRANULES: Final = 4096
 GRANULE_SHIFT: Final = 20
-"""A granule has 1 MiB, or so much more that :data:`MAX_GRANULES` of them are enough."""
+"""The log2 of the initial granule size, 1 MiB. The size doubles until :data:`MAX_GRANULES` are enough."""
 MAX_LOST_RANGES: Final = 16384
-"""Ranges that are remembered as lost; where writing anew would leave more of them, it does not count."""
+"""The limit on lost ranges. A rewrite that would split them into more ranges than this is ignored."""
 
 
 class _WriteSet:
-    """What was written from one flush to the next."""
+    """The ranges written between two flushes."""
 
     __slots__ = ("exact", "granules", "rewritten", "shift")
 
@@ -28,10 +28,10 @@ class _WriteSet:
         self.exact: list[Range] = []
         self.granules: set[int] = set()
         self.shift = GRANULE_SHIFT
-        self.rewritten: list[Range] = []  # exactly too, for what is lost; of a long run of writes it is one range
+        self.rewritten: list[Range] = []  # exact, merged ranges, kept to clear lost ranges after the flush
 
     def compact(self, *, heals: bool) -> None:
-        """The list is long: maybe of the same blocks again and again, else they cannot all be known exactly."""
+        """Shrink the exact list: remove duplicates if that is enough, else convert it to granules."""
         exact = self.exact
         if len({offset for offset, _ in exact}) <= MAX_EXACT_RANGES // 4:
             distinct = set(exact)
@@ -58,42 +58,42 @@ class _WriteSet:
         self.granules = {granule >> 1 for granule in self.granules}
 
     def ranges(self) -> list[Range]:
-        """All of it, and maybe more."""
+        """Return ranges that cover every write, and possibly more."""
         return [*self.exact, *((granule << self.shift, 1 << self.shift) for granule in self.granules)]
 
 
 class UnflushedWrites:
-    """Used on the event loop. Flushes may overlap: each has a number."""
+    """The unflushed and lost ranges of a volume. Flushes are numbered and may overlap. Use on the event loop only."""
 
     def __init__(self) -> None:
         self._written = _WriteSet()
         self.recent = self._written.exact
-        """To be added to, where a call of :meth:`write` costs too much."""
+        """The current list of exact ranges. Hot paths append to it directly instead of calling :meth:`record_write`."""
         self._flushing: dict[int, _WriteSet] = {}
         self._flush_count = 0
         self._lost_ranges: list[Range] = []
         self.loss_count = 0
-        """How many times something was lost."""
+        """The number of writeback failures so far."""
 
     @property
     def lost_ranges(self) -> list[Range]:
-        """In order, and apart from each other."""
+        """The possibly lost ranges, sorted and disjoint."""
         return self._lost_ranges
 
     def record_write(self, offset_bytes: int, length_bytes: int) -> None:
-        """Before the medium's cache has it; once more after that, if a flush may have begun and ended meanwhile."""
+        """Record a write before it starts. Call again after it completes if a flush may have overtaken it."""
         recent = self.recent
         recent.append((offset_bytes, length_bytes))
         if len(recent) > MAX_EXACT_RANGES:
             self.compact()
 
     def compact(self) -> None:
-        """To be called when :attr:`recent` is longer than :data:`MAX_EXACT_RANGES`."""
+        """Shrink :attr:`recent`. Call when it is longer than :data:`MAX_EXACT_RANGES`."""
         self._written.compact(heals=bool(self._lost_ranges))
         self.recent = self._written.exact
 
     def begin_flush(self) -> int:
-        """Its number."""
+        """Record the start of a flush and return its number for :meth:`end_flush`."""
         self._flush_count += 1
         if self._written.exact or self._written.granules:
             self._flushing[self._flush_count] = self._written
@@ -101,14 +101,14 @@ class UnflushedWrites:
         return self._flush_count
 
     def end_flush(self, number: int) -> None:
-        """It has succeeded: everything written before it began is on the medium."""
+        """Record a successful flush: all writes that preceded its start are durable and no longer lost."""
         for earlier in [flush for flush in self._flushing if flush <= number]:
             written = self._flushing.pop(earlier)
             if self._lost_ranges:
                 self._clear_rewritten([*written.rewritten, *written.exact])
 
     def record_durable_write(self, offset_bytes: int, length_bytes: int) -> None:
-        """One write is on the medium, of which nothing was lost since it began."""
+        """Remove a durably written range from the lost ranges. No loss may have occurred since the write began."""
         if self._lost_ranges:
             self._clear_rewritten([(offset_bytes, length_bytes)])
 
@@ -118,7 +118,7 @@ class UnflushedWrites:
             self._lost_ranges = left
 
     def mark_all_lost(self, size_bytes: int) -> None:
-        """A write-back has failed, in a volume of so many bytes: nobody says of what."""
+        """Mark all unflushed ranges as lost, clipped to ``size_bytes``. The kernel does not report which one failed."""
         unflushed = (written.ranges() for written in (self._written, *self._flushing.values()))
         everything = merge_ranges([*self._lost_ranges, *(each for ranges in unflushed for each in ranges)])
         self._lost_ranges = [(offset, min(length, size_bytes - offset)) for offset, length in everything]
@@ -131,12 +131,12 @@ class UnflushedWrites:
         self.recent = self._written.exact
 
     def clear_lost(self) -> None:
-        """Somebody else remembers it from now on."""
+        """Discard the lost ranges, once the caller has taken over their recovery."""
         self._lost_ranges = []
 
 
 def merge_ranges(ranges: Iterable[Range]) -> list[Range]:
-    """In order, with none that overlap or adjoin."""
+    """Return the ranges sorted, with overlapping and adjacent ones merged."""
     result: list[Range] = []
     for offset, length in sorted(ranges):
         if result and offset <= sum(result[-1]):
@@ -148,7 +148,7 @@ def merge_ranges(ranges: Iterable[Range]) -> list[Range]:
 
 
 def subtract_ranges(ranges: list[Range], taken: list[Range]) -> list[Range]:
-    """What is left of ``ranges``; both are as from :func:`merge_ranges`."""
+    """Return the parts of ``ranges`` that ``taken`` does not cover. Both lists must be sorted and merged."""
     result: list[Range] = []
     at = 0
     for offset, length in ranges:

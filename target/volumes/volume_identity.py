@@ -1,8 +1,8 @@
-"""Which medium a volume has: drawn once at random, and kept with its file. [IO]
+"""The volume ID: a random identifier that is generated once and stored with the volume file. [IO]
 
-An extended attribute stays with the file, however its path is spelled, and when it is renamed or moved. A plain copy is
-another medium; ``cp -a``, ``rsync -X`` and ``tar --xattrs`` take the identity along to another machine. Where a file
-system keeps no attributes, the identity lies beside the file. What can keep neither is known by its place.
+The ID is an extended attribute, so it is independent of the path and survives renames and moves. A plain copy gets a
+new ID; ``cp -a``, ``rsync -X`` and ``tar --xattrs`` preserve it. Without extended attributes, the ID is stored in a
+sidecar file. If neither can be written, it is derived from the machine and the path.
 """
 
 import errno
@@ -25,21 +25,20 @@ _VOLUME_ID_PATTERN = re.compile(rb"[0-9a-f]{32}")
 
 
 def sidecar_path(volume: Path) -> Path:
-    """Where the identity lies when the file system keeps no attributes: the same by whatever link it is opened."""
+    """Return the path of the sidecar file that holds the ID without extended attributes. Resolves symbolic links."""
     volume = volume.resolve()
     return volume.with_name(volume.name + ".identity")
 
 
 def generate_volume_id() -> str:
-    """A new one, 32 hexadecimal digits."""
+    """Return a new random volume ID of 32 hexadecimal digits."""
     return secrets.token_hex(16)
 
 
 def ensure_volume_id(descriptor: int, path: Path, *, new: bool) -> str:
-    """The lasting identity of the open volume file ``path``, 32 hexadecimal digits; drawn if it has none.
+    """Return the volume ID of an open file, generating and storing one if necessary. Raises UserError.
 
-    ``new``: the file has just been made, so that an identity which is found belongs to one that was there before.
-    Raises ``UserError``.
+    If ``new`` is true, the file has just been created, and any existing ID belongs to an earlier file and is replaced.
     """
     if is_block_device(path):
         return device_volume_id(descriptor)
@@ -49,22 +48,22 @@ def ensure_volume_id(descriptor: int, path: Path, *, new: bool) -> str:
     drawn = generate_volume_id()
     try:
         os.setxattr(descriptor, VOLUME_ID_XATTR, drawn.encode(), 0 if new else os.XATTR_CREATE)
-        if not new:  # the first flush of a new file takes the attribute along; one with data may have none to come
+        if not new:  # a new file's first flush persists the attribute; an existing file may never be flushed
             os.fsync(descriptor)
         return drawn
-    except FileExistsError:  # several arrays may serve a write-protected file, and another one was faster
+    except FileExistsError:  # another array that serves this write-protected file won the race
         return _read_xattr(descriptor, path) or drawn
-    except OSError:  # no attributes here, or none that we may write
+    except OSError:  # extended attributes are unsupported or not writable
         return _write_sidecar(path, drawn, new=new)
 
 
 def read_volume_id(path: Path, descriptor: int | None = None) -> str | None:
-    """What was drawn for the file, which need not be open; None: nothing is kept. Raises ``UserError``."""
+    """Return the stored volume ID of a file, which need not be open, or None. Raises UserError."""
     return _read_xattr(path if descriptor is None else descriptor, path) or _read_sidecar(sidecar_path(path), path)
 
 
 def check_unique_volume_ids(files: Iterable[tuple[Path, str]]) -> None:
-    """Raises ``UserError`` for two files with one identity: hosts would take them for two paths to one disk."""
+    """Raise UserError if two files have the same ID, because hosts would treat them as two paths to one disk."""
     found: dict[str, Path] = {}
     for path, identity in files:
         other = found.setdefault(identity, path)
@@ -78,7 +77,7 @@ def check_unique_volume_ids(files: Iterable[tuple[Path, str]]) -> None:
 
 
 def _reset_id_command(path: Path) -> str:
-    """The command after which a new identity is drawn for the file."""
+    """Return the shell command that deletes the file's ID, so that a new one is generated."""
     beside = sidecar_path(path)
     return f"rm {beside}" if beside.exists() else f"setfattr -x {VOLUME_ID_XATTR} {path}"
 
@@ -114,7 +113,7 @@ def _parse_volume_id(identity: bytes, path: Path) -> str:
 
 
 def _write_sidecar(path: Path, drawn: str, *, new: bool) -> str:
-    """Under a name of its own first: after a crash there is a whole identity or none."""
+    """Store the ID atomically in the sidecar file, and return the ID that is in effect. Raises UserError."""
     beside = sidecar_path(path)
     try:
         descriptor, name = tempfile.mkstemp(prefix=f"{beside.name}.", dir=beside.parent)
@@ -123,11 +122,11 @@ def _write_sidecar(path: Path, drawn: str, *, new: bool) -> str:
                 file.write(f"{drawn}\n")
                 file.flush()
                 os.fsync(descriptor)
-                os.fchmod(descriptor, 0o644)  # no secret: whoever may read the volume may know which one it is
+                os.fchmod(descriptor, 0o644)  # the ID is not secret, and every reader of the volume needs it
             if new:
                 os.replace(name, beside)
             else:
-                os.link(name, beside)  # not renamed: one that another array has drawn since stays
+                os.link(name, beside)  # link, not rename: do not replace an ID that another array just stored
         finally:
             with suppress(FileNotFoundError):
                 os.unlink(name)
@@ -136,6 +135,6 @@ def _write_sidecar(path: Path, drawn: str, *, new: bool) -> str:
     except FileExistsError:
         return _read_sidecar(beside, path) or drawn
     except OSError as error:
-        if error.errno in (errno.EROFS, errno.EACCES, errno.EPERM):  # an image on a medium that nobody can write
+        if error.errno in (errno.EROFS, errno.EACCES, errno.EPERM):  # an image in a read-only location
             return sha256(f"{machine_identity()} {path.resolve()}".encode()).hexdigest()[:32]
         raise UserError(f"volume file {path}: cannot keep its identity in {beside}: {error.strerror}") from None

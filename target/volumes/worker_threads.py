@@ -1,7 +1,7 @@
-"""Threads for system calls that may wait, with the results on the event loop. [IO]
+"""A lightweight thread pool for blocking system calls, with results delivered on the event loop. [IO]
 
-``ThreadPoolExecutor`` with ``run_in_executor`` takes a lock, a condition and two futures for each call. Measured at 32
-calls at a time it costs 27 µs of CPU a call, this 7; one at a time 74 µs and 34.
+``ThreadPoolExecutor`` with ``run_in_executor`` needs a lock, a condition and two futures per call. With 32 concurrent
+calls it costs 27 µs of CPU time per call, and this pool 7 µs. With one call at a time, the costs are 74 and 34 µs.
 """
 
 import asyncio
@@ -18,10 +18,9 @@ _Work: TypeAlias = tuple[Callable[[], Any], "asyncio.Future[Any]", Callable[...,
 
 
 class WorkerThreads:
-    """At most ``limit`` threads, begun when there is work for them. Used from one event loop at a time.
+    """A pool of at most ``limit`` threads, started on demand. Use from one event loop at a time.
 
-    They are daemons: one that hangs in a dead disk does not keep the process from ending, and :meth:`shut_down` waits
-    for what is under way.
+    They are daemon threads, so one that hangs on a dead disk does not prevent the process from exiting.
     """
 
     def __init__(self, limit: int, name: str) -> None:
@@ -36,7 +35,7 @@ class WorkerThreads:
         return len(self._threads)
 
     def run(self, work: Callable[[], _T]) -> "asyncio.Future[_T]":
-        """``work`` in a thread. After :meth:`shut_down` it raises OSError."""
+        """Run ``work`` in a thread and return a future for its result. Raises OSError after :meth:`shut_down`."""
         if self._is_closed:
             raise OSError(errno.EBADF, os.strerror(errno.EBADF))
         loop = asyncio.get_running_loop()
@@ -52,7 +51,7 @@ class WorkerThreads:
 
     def _on_finished(self, future: "asyncio.Future[Any]", result: Any, error: BaseException | None) -> None:
         self._in_flight -= 1
-        if future.done():  # cancelled: nobody waits for it any more
+        if future.done():  # cancelled
             return
         if error is None:
             future.set_result(result)
@@ -60,7 +59,7 @@ class WorkerThreads:
             future.set_exception(error)
 
     def shut_down(self) -> None:
-        """Waits, without an event loop, until all the work that was handed over is done."""
+        """Block until all submitted work is done, and stop the threads. Needs no event loop."""
         self._is_closed = True
         for _ in self._threads:
             self._queue.put(None)
@@ -74,8 +73,8 @@ def _run_worker(queue: "SimpleQueue[_Work | None]") -> None:
         result, error = None, None
         try:
             result = work()
-        except BaseException as raised:  # whatever it is, whoever waits must hear of it
+        except BaseException as raised:  # pass every exception on to the waiter
             error = raised
-        with suppress(RuntimeError):  # the loop is closed: nobody waits
+        with suppress(RuntimeError):  # the loop is closed
             future.get_loop().call_soon_threadsafe(finished, future, result, error)
-        del item, work, future, finished, result, error  # what they refer to must not live until the next one comes
+        del item, work, future, finished, result, error  # do not keep buffers alive while waiting for more work

@@ -1,8 +1,8 @@
-"""Whether the kernel has failed to write back some of a file. [IO]
+"""Reliable detection of writeback errors on a file. [IO]
 
-Linux tells that once to each open file description (``errseq_t``). Of commands that flush at the same time one would
-hear it, and the others succeed. So there is a second description, which nobody flushes: whoever has flushed asks there
-as well, one after the other.
+Linux reports an error once per open file description (``errseq_t``), so only one of several concurrent flushes would
+fail. A second description, the probe, is never flushed. Every flush polls it afterwards under a lock, and errors are
+recorded in a shared counter.
 """
 
 import ctypes
@@ -15,7 +15,7 @@ from typing import Final, TypeVar
 
 _SYNC_FILE_RANGE_WAIT_BEFORE: Final = 1
 _OFFSET_PAST_EOF: Final = 1 << 62
-"""An offset that no file has data at: there is nothing to wait for, and the answer is about all of the file."""
+"""An offset beyond any data, so that sync_file_range(2) does not wait but still reports errors for the whole file."""
 _DATA_LOSS_ERRNOS: Final = (errno.EIO, errno.ENOSPC, errno.EDQUOT)
 _LIBC = ctypes.CDLL(None, use_errno=True)
 
@@ -23,25 +23,26 @@ _T = TypeVar("_T")
 
 
 class WriteBackErrors:
-    """Counts the write-back errors of one open file; threads may share it."""
+    """A thread-safe counter of the writeback errors of one open file."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
         self._probe_descriptor = -1
         self._lock = threading.Lock()
         self.count = 0
-        """How many there were, as far as anybody has asked."""
+        """The number of errors detected so far."""
         self._open_probe()
 
     @property
     def has_probe(self) -> bool:
-        """False where only who flushes can be told."""
+        """False if the probe could not be opened, in which case only the flush that hits an error sees it."""
         return self._probe_descriptor >= 0
 
     def run_and_check(self, work: Callable[[], _T], *losses: type[Exception]) -> _T:
-        """``work`` makes data durable. It has, if it raises nothing and :attr:`count` has not changed since it began.
+        """Run ``work``, a flush or durable write, then poll for writeback errors. Return the result of ``work``.
 
-        ``losses`` are the errors that count by themselves; others may come before there is anything to lose.
+        The data is durable if ``work`` does not raise and :attr:`count` is unchanged. Exceptions of the types
+        ``losses`` count as writeback errors; others may occur before any data is at risk.
         """
         self._open_probe()
         try:
@@ -54,13 +55,13 @@ class WriteBackErrors:
             self._poll()
 
     def _open_probe(self) -> None:
-        """Before anybody is told anything, and again if it failed. The same file, whatever has become of its name."""
-        with self._lock, suppress(OSError):  # without /proc: then only commands at the same time may miss an error
+        """Open the probe, if not yet open, before any flush consumes an error. /proc finds even a renamed file."""
+        with self._lock, suppress(OSError):  # without /proc, only concurrent flushes can miss an error
             if self._probe_descriptor < 0:
                 self._probe_descriptor = os.open(f"/proc/self/fd/{self._descriptor}", os.O_RDONLY | os.O_CLOEXEC)
 
     def drain(self) -> None:
-        """Whoever flushes next is told of no error that there has been until now. Waits for no disk."""
+        """Consume all pending errors, so that the next flush does not report them. Does not wait for the disk."""
         self._open_probe()
         _consume_error(self._descriptor)
         self._poll()
@@ -71,14 +72,14 @@ class WriteBackErrors:
                 self.count += 1
 
     def close(self) -> None:
-        """Nobody asks any more."""
+        """Close the probe descriptor."""
         if self._probe_descriptor >= 0:
             os.close(self._probe_descriptor)
             self._probe_descriptor = -1
 
 
 def _consume_error(descriptor: int) -> bool:
-    """The kernel tells it once to each open file description."""
+    """Return whether the open file description has an unreported writeback error, and clear it."""
     arguments = ctypes.c_longlong(_OFFSET_PAST_EOF), ctypes.c_longlong(1), ctypes.c_uint(_SYNC_FILE_RANGE_WAIT_BEFORE)
     failed: int = _LIBC.sync_file_range(ctypes.c_int(descriptor), *arguments)
     return failed != 0 and ctypes.get_errno() in _DATA_LOSS_ERRNOS

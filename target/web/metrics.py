@@ -1,4 +1,4 @@
-"""An array's status as metrics, by the conventions of Prometheus. [IO]"""
+"""Prometheus metrics for an array. [IO]"""
 
 from collections.abc import Callable, Iterator, Mapping
 from itertools import accumulate
@@ -34,11 +34,11 @@ _PAIR_GAUGES: tuple[tuple[str, str, Callable[[Mapping[str, Any]], float]], ...] 
     ("standalone", "Whether this half went on alone.", lambda pair: pair["peer_superseded"] or pair["peer_stale"]),
 )
 _PROBLEM_KINDS = "in_doubt", "superseded", "stale", "split_brain", "rolled_back", "disk_failed"
-"""Of this half of a pair; see ``initiator_shim/README.md``."""
+"""The values of the ``kind`` label of ``pairvol_pair_trouble``; each is a key of ``pairctl --json``."""
 
 
 def render_metrics(status: Mapping[str, Any], units: Mapping[int, LogicalUnit]) -> bytes:
-    """What ``/metrics`` answers, in the text format."""
+    """Return the body of ``/metrics`` in the Prometheus text format."""
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_Collector(status, units))
     return generate_latest(registry)

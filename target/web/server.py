@@ -1,4 +1,4 @@
-"""An array's own pages, which can change nothing: ``/``, ``/status.json``, and ``/metrics`` for Prometheus. [IO]"""
+"""The array's read-only web server: ``/``, ``/status.json``, and ``/metrics`` for Prometheus. [IO]"""
 
 import base64
 import hmac
@@ -20,7 +20,7 @@ from target.web.status import build_status, start_event_log, stop_event_log
 log = logging.getLogger("pairvol.web")
 
 _PEER_TIMEOUT_SECONDS = 1.0
-"""For the other array's status: without it the page shows what this one knows."""
+"""Time limit for fetching the peer's status. After a timeout, the page shows local information only."""
 _HEADERS = {
     "Cache-Control": "no-store",
     "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline';"
@@ -32,7 +32,7 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 class WebServer:
-    """``token`` None: whoever reaches the address may look. ``other`` is the base URL of the other array's pages."""
+    """The web UI of an array. A ``token`` of None disables authentication. The last argument is the peer's base URL."""
 
     def __init__(self, array: Array, token: Secret | None = None, other: str = "") -> None:
         self._array = array
@@ -43,8 +43,8 @@ class WebServer:
         self._runner: web.AppRunner | None = None
 
     async def start(self, address: Address) -> str:
-        """The URL of the page. Raises UserError."""
-        build_status(self._array, self._event_log)  # the array counts from when it is first asked
+        """Start listening and return the URL of the web UI. Raises UserError."""
+        build_status(self._array, self._event_log)  # the first report turns on I/O statistics
         app = web.Application(middlewares=[self._authenticate])
         app.add_routes(
             [
@@ -80,7 +80,7 @@ class WebServer:
         return response
 
     def _is_authorized(self, authorization: str) -> bool:
-        """As a bearer token, or as the password of any user, for which browsers ask."""
+        """Return whether the header has the token, as a bearer token or as the Basic password of any user."""
         if self._token is None:
             return True
         scheme, _, given = authorization.partition(" ")
@@ -101,7 +101,7 @@ class WebServer:
         )
 
     async def _get_status(self, request: web.Request) -> web.Response:
-        """With that of the other array, unless it asks itself."""
+        """Serve the status, including the peer's unless the query has ``alone``, which the peer's own requests set."""
         told = build_status(self._array, self._event_log)
         if "alone" not in request.query:
             told["other"] = await self._fetch_peer_status()

@@ -1,4 +1,4 @@
-"""All that an array's pages and metrics tell, as one JSON object. [IO]"""
+"""The status document behind the web UI and the metrics. [IO]"""
 
 import logging
 import time
@@ -11,11 +11,11 @@ from target.array import Array
 
 MAX_EVENTS = 200
 _UNRESTRICTED_NEXUS = ITNexus("", bytes(6))
-"""No access rule is about it: it sees everything."""
+"""A nexus that no access rule applies to, so that the report includes every logical unit."""
 
 
 class EventLog(logging.Handler):
-    """The latest lines of the log about pairs, the link and the array, for whoever looks at them later."""
+    """A log handler that keeps the latest MAX_EVENTS lines for the web UI."""
 
     def __init__(self) -> None:
         super().__init__(logging.INFO)
@@ -30,7 +30,7 @@ _CAPTURED_LOGGERS = "pairvol.array", "pairvol.link", "pairvol.pair"
 
 
 def start_event_log() -> EventLog:
-    """From now on."""
+    """Start capturing the array, link and pair loggers, and return the handler."""
     timeline = EventLog()
     for name in _CAPTURED_LOGGERS:
         logging.getLogger(name).addHandler(timeline)
@@ -43,7 +43,10 @@ def stop_event_log(timeline: EventLog) -> None:
 
 
 def build_status(array: Array, timeline: EventLog) -> dict[str, Any]:
-    """``link`` is null without another array. The keys of a pair are those of ``pairctl --json``."""
+    """Return the status as a JSON object.
+
+    ``link`` is null without a peer; pairs have the keys of ``pairctl --json``.
+    """
     pairs = [
         {"lun": lun, **pair_as_json(unit.pair.status())}
         for lun, unit in sorted(array.units.items())

@@ -1,10 +1,10 @@
-"""Where a member of the witness's etcd cluster is."""
+"""The address of a member of the witness's etcd cluster."""
 
 from typing import NamedTuple
 
 
 class Endpoint(NamedTuple):
-    """``tls``: by https."""
+    """The host and port of an etcd member. ``tls`` selects HTTPS."""
 
     host: str
     port: int

@@ -1,7 +1,7 @@
-"""etcd 3.4 or 3.5 as the witness's store, through its JSON gateway. [IO]
+"""A client for etcd 3.4 or 3.5 as the witness's store, using the JSON gateway. [IO]
 
-Each request goes to all members at once, and the first answer counts: so one that is frozen costs nothing. Each changes
-only what is as it expects, and reads the outcome in the same transaction, whoever has changed it.
+Each request is sent to all members in parallel and the first success wins, so a hung member adds no delay. Duplicates
+are harmless: every write is conditional, and reads the resulting value in the same transaction.
 """
 
 import asyncio
@@ -20,13 +20,13 @@ from target.witness.registers import GuardedResult, StoreUnreachable
 
 REQUEST_TIMEOUT_SECONDS = 1.0
 _MAX_RESPONSE_BYTES = 64 << 10
-"""No answer to what is asked here is nearly as long."""
+"""The response size limit, far above any expected response."""
 _NOT_ETCD_MESSAGE = "it does not answer as etcd 3.4 and later do"
 _Document = dict[str, Any]
 
 
 class Etcd:
-    """Implements ``KeyValueStore``."""
+    """A ``KeyValueStore`` on an etcd cluster."""
 
     def __init__(
         self,
@@ -42,17 +42,17 @@ class Etcd:
         self._token = ""
 
     async def read(self, key: str) -> str | None:
-        """See ``KeyValueStore``; linearizable, which is etcd's default."""
+        """Return the key's value, or None. The read is linearizable, which is etcd's default."""
         return _parse_value(await self.request("kv/range", _range_op(key)["request_range"]))
 
     async def compare_and_swap(self, key: str, old: str | None, new: str) -> str | None:
-        """See ``KeyValueStore``."""
+        """Set the key to ``new`` if its value is ``old`` (None: absent). Return the resulting value."""
         compare = _compare_missing(key) if old is None else _compare_value(key, old)
         (*_, found) = await self._transact(compare, [_put_op(key, new)], [_range_op(key)])
         return _parse_value(found)
 
     async def create_guarded(self, key: str, value: str, guard: str, expected: str) -> GuardedResult:
-        """See ``KeyValueStore``."""
+        """Create the key if it is absent and ``guard`` has the value ``expected``. Return both resulting values."""
         unless_there = {"request_txn": {"compare": [_compare_missing(key)], "success": [_put_op(key, value)]}}
         *_, guarding, found = await self._transact(
             _compare_value(guard, expected), [unless_there], [_range_op(guard), _range_op(key)]
@@ -62,7 +62,7 @@ class Etcd:
     async def _transact(
         self, compare: _Document, changes: Sequence[_Document], reads: Sequence[_Document]
     ) -> list[_Document]:
-        """What the reads find, whether the comparison held or not."""
+        """Apply ``changes`` if ``compare`` holds. Return the results of ``reads`` in either case."""
         request = {"compare": [compare], "success": [*changes, *reads], "failure": reads}
         answer = await self.request("kv/txn", request)
         try:
@@ -71,7 +71,7 @@ class Etcd:
             raise StoreUnreachable(_NOT_ETCD_MESSAGE) from None
 
     async def request(self, path: str, request: _Document) -> _Document:
-        """One request of the JSON gateway, such as ``kv/range``; raises StoreUnreachable."""
+        """Send a JSON gateway request such as ``kv/range``, authenticating first if needed. Raises StoreUnreachable."""
         try:
             async with asyncio.timeout(REQUEST_TIMEOUT_SECONDS):
                 if self._password is not None and not self._token:
@@ -82,7 +82,7 @@ class Etcd:
             self._token = ""
             raise StoreUnreachable(f"no answer within {REQUEST_TIMEOUT_SECONDS:g} s") from None
         except (OSError, ValueError, KeyError, EOFError) as error:
-            self._token = ""  # it may have expired: the next request logs in again
+            self._token = ""  # the token may have expired, so authenticate again next time
             raise StoreUnreachable(str(error) or type(error).__name__) from None
 
     async def _first_response(self, path: str, request: _Document) -> _Document:
@@ -132,7 +132,7 @@ class Etcd:
 
 
 def _parse_response(answer: bytes) -> _Document:
-    """Raises OSError, with what etcd says of an error."""
+    """Return the JSON body of an HTTP 200 response. Otherwise raise OSError, with etcd's message if there is one."""
     head, _, text = answer.partition(b"\r\n\r\n")
     status = head.partition(b"\r\n")[0][:80].decode(errors="replace")
     with suppress(ValueError):
@@ -157,7 +157,7 @@ def _put_op(key: str, value: str) -> _Document:
 
 
 def _compare_value(key: str, value: str) -> _Document:
-    """False of a missing key, too."""
+    """Build a comparison that holds if the key exists and has this value."""
     return {"key": _to_base64(key), "target": "VALUE", "result": "EQUAL", "value": _to_base64(value)}
 
 

@@ -1,11 +1,12 @@
-"""The witness as its array uses it: registers that take one name, and a mark by which its memory is judged. [C]
+"""The array's view of the witness: write-once registers for tiebreaks, and rollback detection. [C]
 
-A store that was restored from a backup has forgotten names, and says so nowhere. So each array has a mark there, a
-number that it counts on. Whoever finds less than it had written does not believe the store; who finds more has itself
-been turned back. Neither counts as reached until the other array has said that it goes on alone with nothing of what
-this one would ask about, and the mark is written anew.
+A witness restored from a backup silently loses registers. Each array therefore keeps a counter there, its witness
+generation, and increments it periodically. A value lower than the array has written means that the witness was rolled
+back; a higher one means that the array was. In both cases the witness is not used until the peer confirms that it has
+not taken over any of the mirroring pairs, and the array has written a new generation.
 
-The arrays tell each other their marks. Who does not find the other's asks another witness, and neither counts.
+The arrays exchange their generations in heartbeats. If the peer's generation is not found at the witness, the arrays
+are using different witnesses, and neither witness is used.
 """
 
 import logging
@@ -20,69 +21,69 @@ log = logging.getLogger("pairvol.witness")
 POLL_INTERVAL_SECONDS = 1.0
 POLLS_PER_GENERATION = 10
 MAX_FAILED_POLLS = 2
-"""After so many looks in vain the witness counts as lost."""
+"""The number of failed polls after which the witness counts as unreachable."""
 _UNTRUSTED_MESSAGE = "the witness %s; it does not count until all stretched pairs are connected"
 _MISMATCH_MESSAGE = "the other array has another witness: both must name the same endpoints"
 
 
 class StoreUnreachable(Exception):
-    """What was asked for may yet be done."""
+    """A witness request failed or timed out. It may still take effect later."""
 
 
 class GuardedResult(NamedTuple):
-    """What two keys have after a request."""
+    """The values of the guard key and the target key after ``create_guarded``; None if absent."""
 
     guard: str | None
     value: str | None
 
 
 class KeyValueStore(Protocol):
-    """What is needed of the witness. Every request may be carried out twice, or late. Each raises StoreUnreachable."""
+    """The store behind the witness. Requests may be executed twice or late. All methods raise StoreUnreachable."""
 
     async def read(self, key: str) -> str | None:
-        """What it has now: of a cluster, not what one member remembers."""
+        """Return the key's value, or None. The read must be linearizable, not from one member's stale copy."""
         ...
 
     async def compare_and_swap(self, key: str, old: str | None, new: str) -> str | None:
-        """Put ``new`` if the key has ``old`` (None: if there is none); returns what it has afterwards."""
+        """Set the key to ``new`` if its value is ``old`` (None: absent). Return the resulting value."""
         ...
 
     async def create_guarded(self, key: str, value: str, guard: str, expected: str) -> GuardedResult:
-        """Put ``value`` unless the key is there, if ``guard`` has ``expected``."""
+        """Create the key if it is absent and ``guard`` has the value ``expected``. Return both resulting values."""
         ...
 
 
 class NoWitness:
-    """Nobody has named one, or one that is of use."""
+    """A ``KeyValueStore`` that always fails, for an array without a usable witness configuration."""
 
     def __init__(self, why: str = "the configuration has no [witness]") -> None:
         self._reason = why
 
     async def read(self, key: str) -> str | None:
-        """Never."""
+        """Raise StoreUnreachable."""
         raise StoreUnreachable(self._reason)
 
     async def compare_and_swap(self, key: str, old: str | None, new: str) -> str | None:
-        """Never."""
+        """Raise StoreUnreachable."""
         return await self.read(key)
 
     async def create_guarded(self, key: str, value: str, guard: str, expected: str) -> GuardedResult:
-        """Never."""
+        """Raise StoreUnreachable."""
         return GuardedResult(None, await self.read(key))
 
 
 class WitnessGenerationStore(Protocol):
-    """Where the array keeps its mark."""
+    """Local persistent storage for the array's witness generation."""
 
     def load_witness_generation(self) -> int: ...
 
     async def save_witness_generation(self, mark: int) -> None:
-        """Durable on return; raises VolumeError."""
+        """Durably store the witness generation. Raises VolumeError."""
         ...
 
 
 class WitnessTrust(Enum):
-    """What the mark says of the witness."""
+    """The result of comparing the generation at the witness with the locally stored one."""
 
     UNKNOWN = "not reached yet"
     TRUSTED = "has all that this array has written"
@@ -91,10 +92,13 @@ class WitnessTrust(Enum):
 
 
 class WitnessRegisters:
-    """``serials``: this array and the other one. ``together`` asks that one whether all pairs that mirror here do so
-    there: a link that merely seems to be up may have been cut before the witness forgot who went on.
+    """Write-once registers at the witness, guarded by this array's witness generation.
 
-    ``here`` and ``there`` say whether this array reaches the witness, and whether the other one has said so of itself.
+    ``serials`` is (this array, peer). The last argument is a callback that confirms with the peer that all pairs
+    mirroring here are also mirroring there. The link state is not enough, because a link that seems up may have failed
+    before the witness lost the record of a takeover.
+
+    ``is_usable`` is whether this array can use the witness; ``is_usable_by_peer`` is the peer's report of the same.
     """
 
     def __init__(
@@ -114,29 +118,29 @@ class WitnessRegisters:
         self._sleep = sleep
         self._confirm_mirroring = together
         self._max_generation = marks.load_witness_generation()
-        """The highest that may be at the witness; the last one may not have arrived."""
+        """The highest generation that may be at the witness. The last write may not have arrived."""
         self._min_generation = max(1, self._max_generation - 1)
-        """What is there, unless the witness has forgotten."""
+        """The lowest generation that the witness can have unless it was rolled back."""
         self._last_read = ""
         self._failed_polls = 0
-        self._last_error = ""  # with the last of them
+        self._last_error = ""  # of the most recent failed poll
         self._trust = WitnessTrust.UNKNOWN
         self._peer_generation = 0
-        """What the other array has at its witness, by its own word; 0: it reaches none."""
+        """The witness generation that the peer last reported; 0 if it has no trusted witness."""
         self._is_same_witness = True
-        """False where it is not known that both arrays ask one witness, and both reach theirs."""
+        """False if the peer reports a generation that has not been found at this array's witness."""
         self._has_logged_mismatch = self._has_logged_distrust = self._is_enrolling = False
         self.is_usable = False
         self.is_usable_by_peer = False
 
     @property
     def generation(self) -> int:
-        """What this array has at the witness, for :meth:`hear` there; 0: it does not count."""
+        """This array's witness generation, to send in heartbeats; 0 if the witness is not trusted."""
         return int(self._last_read) if self._trust is WitnessTrust.TRUSTED else 0
 
     @property
     def unusable_reason(self) -> str:
-        """Why it does not count, for an operator; "" where it does, or has yet to be asked."""
+        """The reason why the witness is unusable, for operators; "" if it is usable or has not been polled yet."""
         if self._failed_polls >= MAX_FAILED_POLLS:
             return f"the witness cannot be used: {self._last_error}"
         if self._trust in (WitnessTrust.WITNESS_ROLLED_BACK, WitnessTrust.ARRAY_ROLLED_BACK):
@@ -144,27 +148,27 @@ class WitnessRegisters:
         return _MISMATCH_MESSAGE if self._has_logged_mismatch else ""
 
     def on_peer_heartbeat(self, mark: int, *, there: bool) -> None:
-        """The other array tells :attr:`mark` and :attr:`here`."""
+        """Record the peer's :attr:`generation` and :attr:`is_usable` from its heartbeat."""
         if mark and not self._peer_generation:
-            self._is_same_witness = False  # until the next look nobody is named; it may well be the same witness
+            self._is_same_witness = False  # unverified, and so unusable, until the next poll
         self._peer_generation, self.is_usable_by_peer = mark, there
 
     def new_register(self) -> str:
-        """See ``WitnessHealth``."""
+        """Return a random name for a new register."""
         return self._random_name()
 
     async def read(self, register: str) -> str | None:
-        """See ``operators_word.TakeoverRegisters``."""
+        """Return the register's value, "" if it is unset, or None if the witness is unreachable or untrusted."""
         try:
             return await self._store.read(self._key(register)) or "" if await self._check_trusted() else None
         except StoreUnreachable:
             return None
 
     async def set_if_absent(self, register: str, value: str) -> str | None:
-        """See ``arbitration.Witness`` and ``operators_word.TakeoverRegisters``."""
+        """Set the register unless it is set, and return the winning value. None means that the outcome is unknown."""
         if not await self._check_trusted():
             return None
-        expected = str(self._min_generation)  # while it is asked the mark may be counted on
+        expected = str(self._min_generation)  # copy: the generation may advance during the request
         try:
             found = await self._store.create_guarded(self._key(register), value, self._generation_key, expected)
         except StoreUnreachable as error:
@@ -172,7 +176,7 @@ class WitnessRegisters:
             return None
         if found.guard == expected:
             return found.value
-        self._update_trust(found.guard)  # a mark of this array may have arrived late
+        self._update_trust(found.guard)  # a delayed generation write of this array may have arrived
         return None
 
     def _key(self, register: str) -> str:
@@ -184,12 +188,12 @@ class WitnessRegisters:
         return self._trust is WitnessTrust.TRUSTED and self._is_same_witness
 
     async def poll_forever(self) -> None:
-        """For as long as the array runs."""
+        """Poll the witness, and periodically advance the generation. Runs until cancelled."""
         looks = 0
         while True:
             await self._poll(
                 count=looks % POLLS_PER_GENERATION == 0 or self._failed_polls > 0
-            )  # one that is full can be read
+            )  # after a failure, test a write: a full etcd still serves reads
             looks += 1
             await self._sleep(POLL_INTERVAL_SECONDS)
 
@@ -219,14 +223,18 @@ class WitnessRegisters:
         self._has_logged_mismatch = not self._is_same_witness
 
     async def _advance_generation(self, *, anew: bool) -> None:
-        """``rewritten``: whatever it has; both arrays are connected, and what they agree on from here on it will know."""
+        """Write the next generation to the witness.
+
+        When enrolling, overwrite an untrusted value. That is safe because both arrays are connected, and the witness
+        will record everything that they agree on from now on.
+        """
         found = _parse_generation(self._last_read)
         mark = max(
             self._max_generation + (anew and not self._is_enrolling), found + 1
-        )  # the same again, if it has not arrived
+        )  # reuse the number if the last write did not arrive
         await self._generation_store.save_witness_generation(
             mark
-        )  # first: it may arrive, and this array stop before it hears so
+        )  # persist first: the array may crash after the witness has applied the write
         self._max_generation, self._is_enrolling = mark, anew
         self._update_trust(await self._store.compare_and_swap(self._generation_key, self._last_read or None, str(mark)))
         if anew and self._trust is WitnessTrust.TRUSTED:
