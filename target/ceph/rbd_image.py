@@ -132,7 +132,7 @@ class RbdImage:
             self._image = self._rbd.Image(self._pool, image)
             self._exit_stack.callback(self._image.close)
             self._check_settings()
-            self.client, self.size_bytes = str(cluster.get_addrs()), int(self._image.refresh_size())
+            self.client, self.size_bytes = str(cluster.get_addrs()), int(self._image.size())
             self.object_bytes = int(self._image.stat()["obj_size"])
             known_as = f"{cluster.get_fsid()} {self._pool.get_pool_id()} {self._image.id()}"
             self.volume_id = hashlib.sha256(known_as.encode()).hexdigest()[:32]
@@ -230,7 +230,7 @@ class RbdImage:
 
     async def refresh_size(self) -> int:
         """Reread the image size, update ``size_bytes`` and return it."""
-        self.size_bytes = await self._call(self._image_threads, lambda: int(self._image.refresh_size()))
+        self.size_bytes = await self._call(self._image_threads, lambda: int(self._image.size()))
         return self.size_bytes
 
     def read_mapped_ranges(self, offset_bytes: int, length_bytes: int) -> "asyncio.Future[list[tuple[int, int]]]":
