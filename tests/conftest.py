@@ -4,6 +4,7 @@ The default suite needs only Python. ``--system`` selects the other suite: tests
 tests that use one of the ``require_*`` fixtures. No test is ever skipped: a missing requirement is a failure.
 """
 
+import gc
 import importlib
 import os
 import shutil
@@ -64,6 +65,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items[:] = suites.pop(config.getoption("system"))
     (others,) = suites.values()
     config.hook.pytest_deselected(items=others)
+
+
+def pytest_collection_finish() -> None:
+    """Exempt the collected tests from garbage collection, and from the heap scans of the leak tests."""
+    gc.collect()
+    gc.freeze()
 
 
 def _is_system_test(item: pytest.Item) -> bool:

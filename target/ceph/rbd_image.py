@@ -267,9 +267,7 @@ class RbdImage:
 
         def break_lock() -> None:
             command = {"prefix": "osd blocklist", "blocklistop": "add", "addr": client, "expire": _BLOCKLIST_SECONDS}
-            self._cluster.mon_command(
-                json.dumps(command), b""
-            )  # first: librbd's own entry cannot be extended
+            self._cluster.mon_command(json.dumps(command), b"")  # first: librbd's own entry cannot be extended
             with suppress(self._rbd.ImageBusy, self._rbd.ImageNotFound):
                 self._image.lock_break(self._rbd.RBD_LOCK_MODE_EXCLUSIVE, client)
 
@@ -353,9 +351,7 @@ class RbdImage:
     async def write_heartbeat(self, beat: GatewayHeartbeat) -> None:
         def write() -> None:
             with self._rados.WriteOpCtx() as change:
-                change.omap_cmp(
-                    "version", "", self._rados.LIBRADOS_CMPXATTR_OP_GT
-                )  # do not create the object
+                change.omap_cmp("version", "", self._rados.LIBRADOS_CMPXATTR_OP_GT)  # do not create the object
                 self._pool.set_omap(change, (_HEARTBEAT_PREFIX + self.client,), (json.dumps(beat).encode(),))
                 self._pool.operate_write_op(change, self._record_object)
 

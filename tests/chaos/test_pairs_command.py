@@ -88,6 +88,7 @@ async def test_interrupted(tmp_path: Path, moment: str) -> None:
         (("--directory", "/dev/null/x"), "--directory /dev/null/x: Not a directory"),
     ],
 )
+@pytest.mark.slow
 async def test_wrong_arguments(words: tuple[str, ...], told: str) -> None:
     status, output = await run_torture(*words)
     assert status == 2 and told in output and "Traceback" not in output

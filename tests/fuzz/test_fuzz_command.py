@@ -26,6 +26,7 @@ async def test_a_short_campaign() -> None:
     assert "Login Response 0000h" in output and "status 00h" in output and "sense 5h" in output
 
 
+@pytest.mark.slow
 async def test_interrupted() -> None:
     """The summary of what was done so far, and the status that a shell gives to an interrupted command."""
     status, output = await run_fuzz("--minutes", "5", "--seed", "2", "--progress", "1", interrupt_after="episodes,")

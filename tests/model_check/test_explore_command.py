@@ -49,12 +49,14 @@ def test_list_names_scopes_and_variants() -> None:
         ["--scope", "start", "--variants"],
     ],
 )
+@pytest.mark.slow
 def test_wrong_arguments_are_told_and_end_with_2(arguments: list[str]) -> None:
     run = explore(*arguments)
     assert (run.returncode, run.stdout) == (2, "")
     assert run.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_interrupt_ends_with_130_and_leaves_no_process(number: signal.Signals) -> None:
     command = [*COMMAND, "--scope", "group-stray", "--scope", "three-hosts"]  # for a minute, if nobody interrupts

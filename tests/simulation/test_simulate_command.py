@@ -17,6 +17,7 @@ def simulate(*arguments: str) -> "subprocess.CompletedProcess[str]":
     return subprocess.run([*COMMAND, *arguments], cwd=ROOT, capture_output=True, text=True, timeout=60)
 
 
+@pytest.mark.slow
 def test_seeds_are_told_with_the_first_one_and_figures() -> None:
     run = simulate("--seeds", "2", "--seed", "110", "--jobs", "2")
     assert (run.returncode, run.stderr) == (0, "")
@@ -78,6 +79,7 @@ def test_wrong_arguments_end_with_2() -> None:
     assert (run.returncode, run.stdout, run.stderr) == (2, "", "scripts/simulate: --seeds must be 1 or more\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("number", "jobs"), [(signal.SIGINT, "1"), (signal.SIGINT, "2"), (signal.SIGTERM, "2")])
 def test_interrupt_ends_with_130_and_leaves_no_process(number: signal.Signals, jobs: str) -> None:
     command = [*COMMAND, "--seeds", "10000", "--jobs", jobs]

@@ -528,7 +528,9 @@ async def test_each_host_is_told_of_what_it_may_see(tmp_path: Path) -> None:
         after = json.loads((await pairctl(array, "array", "--json")).stdout)
         counts = [[unit[key] for key in ("reads", "read_bytes", "writes", "written_bytes")] for unit in after["units"]]
         assert counts == [[2, 8192, 2, 8192], [0, 0, 0, 0]]
-        assert before["units"][0]["backing_store"] == f"{tmp_path}/a" and before["units"][1]["backing_store"] == "memory"
+        assert (
+            before["units"][0]["backing_store"] == f"{tmp_path}/a" and before["units"][1]["backing_store"] == "memory"
+        )
         assert {each["initiator"] for each in after["sessions"]} == {HOST, "iqn.2026-11.org.pairvol:pairctl"}
         await session.logout()
     async with running_array(tmp_path, *words, "--access", f"{operator},lun=1", "--access", "lun=0") as array:

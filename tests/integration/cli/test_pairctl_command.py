@@ -8,6 +8,8 @@ import signal
 import sys
 from pathlib import Path
 
+import pytest
+
 from scripts.failover_drill.processes import ROOT
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME, PairOut
@@ -62,6 +64,7 @@ async def test_the_life_of_a_pair(tmp_path: Path) -> None:
         assert (status, error) == (3, "pairctl: wait data0: data0 is not paired; pairctl create makes it one\n")
 
 
+@pytest.mark.slow
 async def test_the_words_of_cci(tmp_path: Path) -> None:
     pairs = (PairSpec("data0", group="g"), PairSpec("data1", group="g"), PairSpec("other"))
     async with pair_of_arrays(tmp_path, *pairs) as arrays:
@@ -106,6 +109,7 @@ async def test_the_words_of_cci(tmp_path: Path) -> None:
         assert (await pairctl(a, "volchk", "-g", "g", "-ss"))[0] == 11
 
 
+@pytest.mark.slow
 async def test_verify(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, PairSpec("data0", group="g"), PairSpec("data1", group="g")) as arrays:
         a, b = arrays.a.port, arrays.b.port
@@ -139,6 +143,7 @@ async def test_verify(tmp_path: Path) -> None:
         assert (await pairctl(a, "verify", "data0", "--wait"))[0] == 0
 
 
+@pytest.mark.slow
 async def test_rate_and_progress(tmp_path: Path) -> None:
     slow = PairSpec("data0", size="16MiB", copy_rate="64KiB")
     async with pair_of_arrays(tmp_path, slow) as arrays:
@@ -206,6 +211,7 @@ async def test_takeover(tmp_path: Path) -> None:
         assert arrays.b.file("data0")[900 * 512 : 901 * 512] == bytes(512)
 
 
+@pytest.mark.slow
 async def test_a_group_is_ordered_and_taken_over_as_one(tmp_path: Path) -> None:
     pairs = (PairSpec("data0", group="g"), PairSpec("data1", group="g"), PairSpec("other"))
     async with pair_of_arrays(tmp_path, *pairs) as arrays:
@@ -269,6 +275,7 @@ async def test_watch_until_ctrl_c_and_a_link_by_the_name_of_a_verb(tmp_path: Pat
             assert await process.wait() == 130
 
 
+@pytest.mark.slow
 async def test_what_cannot_be_done(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, PairSpec("data0")) as arrays:
         assert (await pairctl(arrays.a.port, "split", "nope"))[::2] == (

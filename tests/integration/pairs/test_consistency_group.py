@@ -213,6 +213,7 @@ async def test_reserve_of_the_quorum_volume_takes_the_group_over(tmp_path: Path)
         assert (await arrays.b.read(2, 5)).data_in == b"data".ljust(BLOCK, b"\0")
 
 
+@pytest.mark.slow
 async def test_takeover_of_16_pairs_is_one_decision(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, *sixteen()) as arrays:
         await create(arrays)
@@ -229,6 +230,7 @@ async def test_takeover_of_16_pairs_is_one_decision(tmp_path: Path) -> None:
         print(f"\ntakeover of 16 pairs: {milliseconds[5]:.1f} ms (median), {milliseconds[-1]:.1f} ms (longest)")
 
 
+@pytest.mark.slow
 async def test_deletion_by_force_of_a_group_of_which_one_pair_is_a_split_brain(tmp_path: Path) -> None:
     """Each pair is deleted as it would be alone, and how is told of each."""
     pairs = [PairSpec(name, fence="data", group="g") for name in ("data0", "data1")]

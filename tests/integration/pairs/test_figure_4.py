@@ -69,6 +69,7 @@ async def hold_in_copy(arrays: PairOfArrays) -> None:
     arrays.cable.cut(CutMode.SILENT)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("role", "state", "command", "answer"), FIGURE_4)
 async def test_figure_4(
     tmp_path: Path, role: str, state: str, command: PairOut, answer: tuple[int, int] | None

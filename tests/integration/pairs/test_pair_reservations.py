@@ -204,6 +204,7 @@ async def stream(mine: Host, other: Host) -> None:
         return
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victims", ["a", "b", "ab"])
 async def test_kill_9_in_a_stream_of_preempts(arrays: PairOfArrays, victims: str) -> None:
     """Both tables are equal afterwards, no GOOD is missing in PRGENERATION, and nothing was done twice."""

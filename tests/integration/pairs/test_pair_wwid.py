@@ -76,6 +76,7 @@ async def test_who_has_used_a_half_by_itself_looks_again_before_it_writes(tmp_pa
         assert await write(at_b) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("also", ["the state alone", "the volume, too"])
 async def test_an_array_that_knows_of_no_pair_any_more_serves_another_disk(tmp_path: Path, also: str) -> None:
     """Multipath software would join what it has, old or empty, to the disk that the other array serves."""
@@ -122,6 +123,7 @@ async def reload(array: ArrayUnderTest, text: str) -> None:
     assert "refused" not in answer
 
 
+@pytest.mark.slow
 async def test_the_volumes_of_a_deleted_pair_stay_the_disks_that_they_are(tmp_path: Path) -> None:
     """Also without its section: else the known disk would be the former P-VOL's volume again, with old data."""
     async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:

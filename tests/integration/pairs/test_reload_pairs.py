@@ -118,6 +118,7 @@ async def test_a_pair_goes_once_it_is_deleted(arrays: PairOfArrays) -> None:
     assert (await a.status(0)).state is PairState.PAIR
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fence", ["never", "data"])
 @pytest.mark.parametrize("a_first", [True, False])
 async def test_a_mirrored_volume_grows_while_it_is_written(arrays: PairOfArrays, *, a_first: bool, fence: str) -> None:

@@ -91,6 +91,7 @@ def refused_start(array: ArrayUnderTest) -> str:
     return lines[0]
 
 
+@pytest.mark.slow
 async def test_edited_configuration_is_refused_at_the_start(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, PairSpec("q", quorum=True), PairSpec("data")) as arrays:
         for lun in (0, 1):
@@ -126,6 +127,7 @@ async def test_restored_copy_of_a_volume_alone_is_not_believed(tmp_path: Path) -
         assert StatusFlag.PEER_ROLLED_BACK in status.flags and status.differing_bytes == status.size_bytes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_place", [False, True])
 async def test_a_volume_from_a_backup_is_not_believed_though_it_has_its_identity(
     tmp_path: Path, in_place: bool
@@ -155,6 +157,7 @@ async def test_a_volume_from_a_backup_is_not_believed_though_it_has_its_identity
         assert "data.vol is not as this array left it" in arrays.b.log
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("killed", [False, True])
 async def test_a_volume_that_was_cut_short_does_not_pass_for_the_copy_when_it_is_longer_again(
     tmp_path: Path, killed: bool

@@ -82,6 +82,7 @@ async def test_a_stretched_pair_comes_and_goes(arrays: PairOfArrays) -> None:
     assert "Traceback" not in a.log + b.log
 
 
+@pytest.mark.slow
 async def test_a_pair_begins_to_be_stretched_and_ends(arrays: PairOfArrays) -> None:
     """Not while it is there: the arrays hear of it one after the other, and the halves would not match meanwhile."""
     a, b = arrays.a, arrays.b

@@ -45,6 +45,7 @@ async def says(array: ArrayUnderTest, words: str) -> None:
     await eventually(said, within=30, what=words)
 
 
+@pytest.mark.slow
 async def test_both_arrays_tell_its_vote(tmp_path: Path) -> None:
     async with WitnessProcess(tmp_path) as witness, stretched(tmp_path, witness.urls, Arbiter.WITNESS) as arrays:
         await arrays.a.kill()

@@ -83,6 +83,7 @@ async def test_volumes_that_are_counted_otherwise_are_refused(tmp_path: Path) ->
     assert f"to make it larger: truncate -s 2097152 {tmp_path}/state/volume0.img" in line, "the other is where it was"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["", ",encrypted"])
 async def test_a_missing_file_is_no_new_volume(tmp_path: Path, kind: str) -> None:
     """Its file system is not mounted, say: an empty disk would be served, and written to, in its place."""

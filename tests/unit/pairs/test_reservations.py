@@ -381,6 +381,7 @@ async def test_an_array_that_cannot_save_its_vote_asks_nobody(at: Setting) -> No
     equal_tables(at.pair)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 async def test_streams_of_preempts_with_losses_and_crashes(at: Setting, seed: int) -> None:
     """Two hosts preempt one another; the link and the arrays come and go. At the end all agree, and the last GOOD
