@@ -15,6 +15,7 @@ from storage_model.options.address import format_address
 from storage_model.pair.dirty_bitmap import DirtyBitmap
 from storage_model.pair.record import PairRecord
 from storage_model.pair.states import PairRole, PairState
+from storage_model.pair.timeouts import RECONNECT_GRACE_SECONDS
 from storage_model.protocol.array_report import ArrayReport
 from storage_model.volume import Volume, VolumeError
 from target.array_report import build_array_report
@@ -88,8 +89,6 @@ log = logging.getLogger("pairvol.array")
 DRAIN_TIMEOUT_SECONDS = 5.0  # seconds that the commands of a volume that goes have to end by themselves
 STOP_FLUSH_TIMEOUT_SECONDS = 2.0  # seconds that the other array waits for what the disks here have to say at the end
 START_FLUSH_TIMEOUT_SECONDS = 2.0  # seconds that a start after a crash waits for the same, before it goes on beside it
-RECONNECT_GRACE_SECONDS = 20.0
-"""For which hosts retry what the fence level stops without the link: they give a command 30 s."""
 
 T = TypeVar("T")
 

@@ -7,13 +7,14 @@ import uuid
 from collections.abc import Collection, Iterator, Mapping
 
 from storage_model.pair.states import PairRole
+from storage_model.pair.timeouts import HEARTBEAT_INTERVAL_SECONDS
 from storage_model.protocol.hello_frames import AdvertisedPair, Hello, decode_pairs
 from storage_model.protocol.link_frames import Answer, Frame, FrameType, HeartbeatFlag
 from target.configuration.credentials import LinkSecurity
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.failover.self_fencing import SelfFencing
 from target.link.generation_exchange import GenerationExchange
-from target.link.heartbeat import HEARTBEAT_INTERVAL_SECONDS, Heartbeat
+from target.link.heartbeat import Heartbeat
 from target.link.transport import LinkTransport
 from target.pairs.alua_sync import AluaSync
 from target.pairs.control import PairControl

@@ -9,15 +9,12 @@ from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.pair.tiebreak import is_p_vol_arbiter, p_vol_arbiter
+from storage_model.pair.timeouts import ARBITER_MAX_FAILED_POLLS, ARBITER_POLL_SECONDS
 from storage_model.volume import VolumeError
 from target.pairs.requests import Requests
 from target.remote_copy.replica_group import ReplicaGroup
 
 log = logging.getLogger("pairvol.pair")
-
-ARBITER_POLL_SECONDS = 0.5
-MAX_FAILED_POLLS = 10
-"""So long arrays that have just met may take to find the witness."""
 
 
 class WitnessHealth(Protocol):
@@ -74,7 +71,7 @@ class ArbiterSelection:
         now = replicas[0].record.committed.arbiter
         alike = all(replica.record.committed.arbiter == now for replica in replicas)
         here, there = self._witness.is_usable, self._witness.is_usable_by_peer
-        if not now and not (here and there) and self._failed_polls < MAX_FAILED_POLLS:
+        if not now and not (here and there) and self._failed_polls < ARBITER_MAX_FAILED_POLLS:
             # Who has not found it yet could not ask it when the other array is lost.
             self._failed_polls += 1
             return ""

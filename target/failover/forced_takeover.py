@@ -11,15 +11,12 @@ from itertools import count
 from typing import Protocol
 
 from storage_model.pair.tiebreak import is_p_vol_arbiter, possible_arbiters
+from storage_model.pair.timeouts import TAKEOVER_PUBLISH_RETRY_SECONDS, TAKEOVER_RETRIES_PER_POLL
 from storage_model.volume import VolumeError
 from target.remote_copy.replica import Replica
 from target.remote_copy.replica_group import ReplicaGroup
 
 log = logging.getLogger("pairvol.pair")
-
-PUBLISH_RETRY_SECONDS = 0.5
-RETRIES_PER_POLL = 10
-"""Every so many times it is looked whether there is a later word."""
 
 
 class TakeoverRegisters(Protocol):
@@ -50,9 +47,9 @@ class ForcedTakeover:
             for replica in list(self._replicas.values()):
                 if replica.is_standalone and not replica.is_rolled_back:
                     await self._publish(replica)
-                    if tries % RETRIES_PER_POLL == 0:
+                    if tries % TAKEOVER_RETRIES_PER_POLL == 0:
                         await self._poll(replica)
-            await self._sleep(PUBLISH_RETRY_SECONDS)
+            await self._sleep(TAKEOVER_PUBLISH_RETRY_SECONDS)
 
     async def _publish(self, replica: Replica) -> None:
         """That an operator has decided the epoch in which this array serves hosts alone; again, until it is there."""

@@ -8,17 +8,13 @@ lost, and asks the witness.
 import logging
 from collections.abc import Mapping
 from math import inf
-from typing import Final, Protocol
+from typing import Protocol
 
 from storage_model.pair.generation import Generation
+from storage_model.pair.timeouts import STALLED_STATE_SAVE_TIMEOUT_TICKS, STATE_SAVE_TIMEOUT_TICKS
 from target.pairs.control import PairControl
 
 log = logging.getLogger("pairvol.pair")
-
-STALLED_SAVE_TIMEOUT_TICKS: Final = 4
-"""So long a save may take where a volume's disk hangs as well, for which hosts have waited by then."""
-SAVE_TIMEOUT_TICKS: Final = 24
-"""And so long where none does: as a flush, for a disk may merely be slow."""
 
 
 class GenerationSaver(Protocol):
@@ -68,4 +64,4 @@ def _timeout_ticks(control: PairControl) -> float:
     if not control.replica.is_failover_ready:
         return inf  # the other array could not go on
     hangs = control.replica.watched_disk.is_stalled or control.pair.s_vol.is_stalled
-    return STALLED_SAVE_TIMEOUT_TICKS if hangs else SAVE_TIMEOUT_TICKS
+    return STALLED_STATE_SAVE_TIMEOUT_TICKS if hangs else STATE_SAVE_TIMEOUT_TICKS

@@ -12,6 +12,14 @@ from typing import Any, Protocol
 from storage_model.pair.record import PairEpoch, PairRefused
 from storage_model.pair.states import PairRole
 from storage_model.pair.tiebreak import is_p_vol_arbiter, make_standalone_epoch, possible_arbiters, registers_to_win
+from storage_model.pair.timeouts import (
+    HANDSHAKE_TIMEOUT_SECONDS,
+    LINK_FLAP_SECONDS,
+    MAX_IO_HOLD_SECONDS,
+    P_VOL_HEAD_START_SECONDS,
+    STARTUP_GRACE_SECONDS,
+    TIEBREAK_RETRY_SECONDS,
+)
 from storage_model.volume import InTransition, VolumeError
 from target.pairs.votes import Votes
 from target.remote_copy.replica import Replica
@@ -19,18 +27,6 @@ from target.remote_copy.replica_group import ReplicaGroup
 from target.runtime.background_tasks import BackgroundTasks, WaitWithTimeout
 
 log = logging.getLogger("pairvol.pair")
-
-LINK_FLAP_SECONDS = 0.4
-"""A link that only blinked is back by then, and nobody need go on alone."""
-P_VOL_HEAD_START_SECONDS = 0.9
-"""So much longer the S-VOL's array waits before it asks."""
-STARTUP_GRACE_SECONDS = 2.5
-"""An array that starts gives its link so much time."""
-HANDSHAKE_TIMEOUT_SECONDS = 5.0
-"""Where the link is up for so long, and the halves have not met, they do not: they differ, or one is not there."""
-TIEBREAK_RETRY_SECONDS = 0.1
-MAX_IO_HOLD_SECONDS = 20.0
-"""So long hosts' commands wait at most: less than the 30 s that Linux gives a command."""
 
 
 class Witness(Protocol):

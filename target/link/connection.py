@@ -10,11 +10,12 @@ from collections.abc import Callable, Iterable, Iterator
 from math import inf
 from typing import TYPE_CHECKING, cast
 
+from storage_model.pair.timeouts import LINK_REQUEST_TIMEOUT_SECONDS, PEER_TIMEOUT_SECONDS
 from storage_model.protocol.link_frames import HEADER_LENGTH, TAG_LENGTH, Frame, FrameType
 from storage_model.volume import Buffer
 from target.link.backpressure import AnswerBacklog
 from target.link.interface import LinkDown
-from target.link.protocol import PEER_TIMEOUT_SECONDS, LinkEvent, LinkOpened, LinkProtocol, RequestsDone
+from target.link.protocol import LinkEvent, LinkOpened, LinkProtocol, RequestsDone
 from target.link.tls import LinkTls, certificate_mismatch
 from target.runtime.loop_handoff import HandoffLoop, noop
 from target.runtime.socket_writing import send_now
@@ -22,8 +23,6 @@ from target.runtime.socket_writing import send_now
 if TYPE_CHECKING:
     from target.link.transport import LinkTransport
 
-REQUEST_TIMEOUT_SECONDS = 12.0
-"""A peer that answers pings but not a request that it has for so long counts as failed."""
 RECEIVE_BUFFER_BYTES = 256 << 10
 _MAX_HANDLERS = 1024
 """Frames of the peer in the making; beyond that the connection is not read."""
@@ -290,8 +289,8 @@ class LinkConnection(asyncio.BufferedProtocol):
             self._restart_timeouts(
                 next(iter(self._in_flight), 0)
             )  # a long answer over a slow link keeps all others waiting
-        if now - min((since for _, since in self._in_flight.values()), default=now) > REQUEST_TIMEOUT_SECONDS:
-            self.disconnect(f"a request was not answered for {REQUEST_TIMEOUT_SECONDS:g} s")
+        if now - min((since for _, since in self._in_flight.values()), default=now) > LINK_REQUEST_TIMEOUT_SECONDS:
+            self.disconnect(f"a request was not answered for {LINK_REQUEST_TIMEOUT_SECONDS:g} s")
 
     def send_request(self, frame: Frame, heard: Callable[[Frame | LinkDown], None], *, at_once: bool = False) -> None:
         """Send a request; ``heard`` is called with what comes of it."""

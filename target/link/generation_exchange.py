@@ -10,15 +10,13 @@ from collections.abc import Awaitable, Callable
 from typing import Protocol
 
 from storage_model.pair.generation import Generation
+from storage_model.pair.timeouts import GENERATION_INTERVAL_SECONDS
 from storage_model.protocol.hello_frames import Hello
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.volume import VolumeError
 from target.runtime.background_tasks import BackgroundTasks
 
 log = logging.getLogger("pairvol.pair")
-
-GENERATION_INTERVAL_SECONDS = 0.25
-"""What an array may have promised in so short a time before its state was kept elsewhere is not found out."""
 
 
 class GenerationStore(Protocol):

@@ -14,12 +14,12 @@ from collections import deque
 from collections.abc import Callable
 from math import inf
 
-HEARTBEAT_INTERVAL_SECONDS = 0.5
-MAX_FORWARD_AGE_SECONDS = 3.0
-"""With the time that the other array keeps a command, less than a host waits before it takes another path (5 s)."""
-LEASE_SECONDS = 2.0
-LEASE_GRANT_SECONDS = 2.5
-"""Longer than a lease, by what clocks may differ in their pace, and a turn of the event loop."""
+from storage_model.pair.timeouts import (
+    LEASE_GRANT_SECONDS,
+    LEASE_SECONDS,
+    MAX_FORWARD_AGE_SECONDS,
+)
+
 _HISTORY_LENGTH = 16
 
 

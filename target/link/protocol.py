@@ -12,6 +12,12 @@ from dataclasses import dataclass
 
 from storage_model.errors import RemoteProtocolError
 from storage_model.options.secret import Secret
+from storage_model.pair.timeouts import (
+    PEER_TIMEOUT_SECONDS,
+    PING_INTERVAL_SECONDS,
+    STRETCHED_PEER_TIMEOUT_SECONDS,
+    STRETCHED_PING_INTERVAL_SECONDS,
+)
 from storage_model.protocol.hello_frames import FEATURES, KEY_FEATURE, MAX_HELLO_LENGTH, STRETCHED_FEATURE, Hello
 from storage_model.protocol.link_frames import (
     MAX_PAYLOAD_LENGTH,
@@ -24,14 +30,6 @@ from storage_model.protocol.link_frames import (
 )
 from storage_model.volume import Buffer
 from target.link.authentication import ConnectionKeys, derive_connection_keys
-
-PING_INTERVAL_SECONDS = 1.0
-"""Seconds of silence after which this side sends a PING."""
-PEER_TIMEOUT_SECONDS = 3.0
-"""Seconds of silence after which the peer counts as gone (a half-open connection gives no other sign)."""
-
-STRETCHED_PING_INTERVAL_SECONDS, STRETCHED_PEER_TIMEOUT_SECONDS = 0.5, 2.0
-"""The same where stretched pairs are: their hosts wait until one array may go on."""
 
 _MAX_REASON_LENGTH = 300
 _FAST_PATH_FRAMES = (FrameType.WRITE, FrameType.WRITES, FrameType.FORWARDED, FrameType.FORWARD_WRITES, FrameType.ANSWER)

@@ -21,6 +21,12 @@ from storage_model.errors import RemoteProtocolError, UserError
 from storage_model.options.address import format_address, is_loopback
 from storage_model.options.secret import Secret
 from storage_model.pair.generation import Generation
+from storage_model.pair.timeouts import (
+    LINK_CONNECT_TIMEOUT_SECONDS,
+    LINK_RECONNECT_BACKOFF_SECONDS,
+    PEER_REQUEST_STALL_SECONDS,
+    STRETCHED_PEER_REQUEST_STALL_SECONDS,
+)
 from storage_model.process.accepting import ACCEPT_BATCH_SIZE, start_accepting
 from storage_model.process.loopback_tcp import disable_loopback_pacing, disable_tcp_pacing
 from storage_model.protocol.hello_frames import KEY_FEATURE, STRETCHED_FEATURE, AdvertisedPair, Hello, pairs_frame
@@ -35,20 +41,11 @@ from target.runtime import eager
 
 log = logging.getLogger("pairvol.link")
 
-_RECONNECT_BACKOFF_SECONDS = (0.1, 0.2, 0.5, 1.0)
-_CONNECT_TIMEOUT_SECONDS = 3.0
 _MAX_UNAUTHENTICATED = 16
 """That have yet to log in, which the link machine gives them a few seconds for; one too many, and an old one goes."""
 _REJECT_LOG_BURST = 64
 _REJECT_LOG_INTERVAL_SECONDS = 10.0
 """What strangers can make the log grow by: so many lines, and then one in so many seconds."""
-
-
-DISK_STALL_SECONDS = 8.0
-"""A medium that does not answer for so long breaks off its own pair, and not the link: soon enough for the other array,
-which waits a little longer."""
-STRETCHED_DISK_STALL_SECONDS = 5.0
-"""The same of a stretched pair, but for a flush: a disk that is merely slow may take so long for that."""
 _FORWARD_INFLIGHT_LIMITS = 512, 32 << 20
 """Commands of hosts at a time that the other array does for this one, and bytes of their data. It reads nothing more
 when it has twice as much to do, nor the answers that it waits for itself."""
@@ -292,11 +289,11 @@ class LinkTransport:
         """Say of what waits for a medium for too long that it does. Its own answer, if one comes, is not sent."""
         for ours, asked in list(self._peer_requests.items()):
             waits = now - asked.received_at
-            if waits < STRETCHED_DISK_STALL_SECONDS:
+            if waits < STRETCHED_PEER_REQUEST_STALL_SECONDS:
                 break
             if asked.connection is not connection or asked.pair is None:
                 continue
-            if waits >= DISK_STALL_SECONDS or (self.is_stretched(asked.pair) and not asked.is_flush):
+            if waits >= PEER_REQUEST_STALL_SECONDS or (self.is_stretched(asked.pair) and not asked.is_flush):
                 del self._peer_requests[ours]
                 self.on_disk_stall(asked.pair)
                 connection.send(Frame(FrameType.ANSWER, request=asked.request, flags=Answer.DISK_STALLED))
@@ -305,7 +302,8 @@ class LinkTransport:
         attempt = 0
         while True:
             try:
-                async with asyncio.timeout(_CONNECT_TIMEOUT_SECONDS):  # wait_for may swallow the cancellation by stop()
+                # Not wait_for, which may swallow the cancellation by stop().
+                async with asyncio.timeout(LINK_CONNECT_TIMEOUT_SECONDS):
                     _, connection = await self._connect(peer)
                 if await asyncio.shield(connection.closed):  # not cancelled with the dialler: it has yet to end
                     attempt = 0
@@ -314,7 +312,7 @@ class LinkTransport:
                 if not attempt:
                     log.warning("array %s at %s", self.hello.peer_serial, self.down_reason)
             # Spread, so that many arrays do not come back in step after a failure of the network.
-            pause = _RECONNECT_BACKOFF_SECONDS[min(attempt, len(_RECONNECT_BACKOFF_SECONDS) - 1)]
+            pause = LINK_RECONNECT_BACKOFF_SECONDS[min(attempt, len(LINK_RECONNECT_BACKOFF_SECONDS) - 1)]
             await asyncio.sleep(pause * random.uniform(0.75, 1.25))  # noqa: S311 - it is no secret
             if self._disconnect_task is not None:
                 await asyncio.wait([self._disconnect_task])

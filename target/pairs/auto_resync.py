@@ -14,6 +14,12 @@ from collections.abc import Awaitable, Callable, Mapping
 from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairState, PairVerb, Refusal, Side
+from storage_model.pair.timeouts import (
+    MAX_RESYNC_ATTEMPTS,
+    RESYNC_MAX_BACKOFF_SECONDS,
+    RESYNC_MIN_BACKOFF_SECONDS,
+    RESYNC_RETRY_SECONDS,
+)
 from storage_model.volume import VolumeError
 from target.pairs.pair import Pair
 from target.pairs.requests import Requests
@@ -21,11 +27,6 @@ from target.remote_copy.replica import Replica
 
 log = logging.getLogger("pairvol.pair")
 
-MAX_RESYNC_ATTEMPTS = 30
-RESYNC_RETRY_SECONDS = 1.0
-"""A volume may have to be flushed first, or another change of the pair comes before."""
-MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 2.0, 60.0
-"""Between tries of a stretched pair; each pause is twice the one before."""
 _TRANSIENT_REFUSALS = (Refusal.BUSY, Refusal.IN_DOUBT, Refusal.NO_VOTE, Refusal.EPOCH_MOVED)
 
 
@@ -45,18 +46,18 @@ class AutoResync:
 
     async def retry_forever(self) -> None:
         """Of stretched pairs, for as long as the array runs."""
-        pause = MIN_BACKOFF_SECONDS
+        pause = RESYNC_MIN_BACKOFF_SECONDS
         while True:
             replicas = [pair.replica for pair in self._pairs.values()]
             if any(map(_needs_resync, replicas)):
                 await self._sleep(pause)
-                pause = min(2 * pause, MAX_BACKOFF_SECONDS)
+                pause = min(2 * pause, RESYNC_MAX_BACKOFF_SECONDS)
                 await self._recover(to_bad_disk=True)
             elif all(
                 replica.state is PairState.PAIR for replica in replicas
             ):  # by and by: it may fail with the next write
-                pause = max(pause - MIN_BACKOFF_SECONDS, MIN_BACKOFF_SECONDS)
-            await self._sleep(MIN_BACKOFF_SECONDS)
+                pause = max(pause - RESYNC_MIN_BACKOFF_SECONDS, RESYNC_MIN_BACKOFF_SECONDS)
+            await self._sleep(RESYNC_MIN_BACKOFF_SECONDS)
 
     async def _recover(self, *, to_bad_disk: bool = False) -> None:
         await self._resync_all(to_bad_disk)

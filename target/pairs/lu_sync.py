@@ -11,12 +11,13 @@ from contextlib import suppress
 from typing import Protocol
 
 from storage_model.pair.states import PairRole
+from storage_model.pair.timeouts import COMMIT_TIMEOUT_SECONDS
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.protocol.unit_frames import UnitChange, UnitParameters, UnitState
 from storage_model.standards.scsi_sense import AscAscq
 from target.link.interface import LinkDown
 from target.remote_copy.replica import Replica
-from target.runtime.background_tasks import COMMIT_TIMEOUT_SECONDS, BackgroundTasks, WaitWithTimeout
+from target.runtime.background_tasks import BackgroundTasks, WaitWithTimeout
 
 
 class SharedUnit(Protocol):

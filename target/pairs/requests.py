@@ -24,6 +24,7 @@ from storage_model.pair.request import (
 )
 from storage_model.pair.states import TRANSITIONS, PairRole, PairState, PairVerb, Refusal
 from storage_model.pair.tiebreak import is_failover_ready, make_forced_epoch
+from storage_model.pair.timeouts import COMMIT_TIMEOUT_SECONDS, FORWARD_MARGIN_SECONDS
 from storage_model.protocol.link_frames import Answer, Frame, FrameType, ReadyFlag
 from storage_model.protocol.proposal_frames import decode_request, encode_request
 from target.link.interface import LinkDown
@@ -32,12 +33,9 @@ from target.pairs.pair import Pair, check_disk_not_stalled, check_not_busy, chec
 from target.pairs.votes import Votes
 from target.remote_copy.replica import Replica
 from target.remote_copy.replica_group import ReplicaGroup
-from target.runtime.background_tasks import COMMIT_TIMEOUT_SECONDS, BackgroundTasks, WaitWithTimeout
+from target.runtime.background_tasks import BackgroundTasks, WaitWithTimeout
 
 log = logging.getLogger("pairvol.pair")
-
-FORWARD_MARGIN_SECONDS = 0.3
-"""How much longer the array waits that only forwards, so that the serialising one gives up first."""
 
 
 @dataclass(frozen=True, slots=True)

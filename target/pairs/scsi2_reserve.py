@@ -11,11 +11,12 @@ from typing import Any
 
 from storage_model.nexus import ITNexus
 from storage_model.pair.record import PairRefused
+from storage_model.pair.timeouts import COMMIT_TIMEOUT_SECONDS
 from storage_model.reservations.replicated import ReservationUpdate
 from storage_model.reservations.request import PrOutRequest, Scsi2Action
 from storage_model.volume import VolumeError
 from target.pairs.reservations import PairReservations
-from target.runtime.background_tasks import COMMIT_TIMEOUT_SECONDS, BackgroundTasks, WaitWithTimeout
+from target.runtime.background_tasks import BackgroundTasks, WaitWithTimeout
 
 log = logging.getLogger("pairvol.pair")
 

@@ -9,18 +9,14 @@ import logging
 from asyncio import Future, Task, create_task
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
+from storage_model.pair.timeouts import DISK_FLUSH_TIMEOUT_TICKS, DISK_IO_TIMEOUT_TICKS
 from storage_model.volume import Buffer, Extent, InTransition, Volume
 from target.runtime.background_tasks import BackgroundTasks
 
 log = logging.getLogger("pairvol.pair")
 
-IO_TIMEOUT_TICKS: Final = 12
-"""A disk that has not answered for so many beats, which are 6 s, hangs. That of the S-VOL has a second less
-(``transport.STRETCHED_DISK_STALL_SECONDS``): where both are slow the mirror stops, and the P-VOL stays where it is."""
-FLUSH_TIMEOUT_TICKS: Final = 24
-"""A disk that is merely slow may flush for 10 s, and hosts wait for a flush longer than for anything else."""
 
 T = TypeVar("T")
 
@@ -78,7 +74,7 @@ class DiskWatchdog:
         if self._timed_out_count:
             raise DiskStalled("the disk does not answer")
 
-    def begin_io(self, give_up: Callable[[DiskStalled], None], patience: int = IO_TIMEOUT_TICKS) -> WatchedIo:
+    def begin_io(self, give_up: Callable[[DiskStalled], None], patience: int = DISK_IO_TIMEOUT_TICKS) -> WatchedIo:
         """Something goes to the disk, which does not hang; :meth:`leave` when it has ended."""
         visit = WatchedIo(self._ticks + patience, give_up)
         self._in_flight.add(visit)
@@ -118,7 +114,7 @@ class DiskWatchdog:
 
     def flush(self) -> Awaitable[None]:
         """See ``Volume``."""
-        return self._run_with_timeout(self._volume.flush(), FLUSH_TIMEOUT_TICKS)
+        return self._run_with_timeout(self._volume.flush(), DISK_FLUSH_TIMEOUT_TICKS)
 
     def unmap(self, offset_bytes: int, length_bytes: int) -> Awaitable[None]:
         """See ``Volume``."""
@@ -128,7 +124,9 @@ class DiskWatchdog:
         """See ``Volume``."""
         return self._run_with_timeout(self._volume.block_status(offset_bytes, length_bytes))
 
-    def _run_with_timeout(self, operation: Coroutine[Any, Any, T], patience: int = IO_TIMEOUT_TICKS) -> Awaitable[T]:
+    def _run_with_timeout(
+        self, operation: Coroutine[Any, Any, T], patience: int = DISK_IO_TIMEOUT_TICKS
+    ) -> Awaitable[T]:
         if not self._is_enabled:
             return operation
         result: Future[T] = Future()

@@ -10,8 +10,6 @@ from storage_model.volume import VolumeError
 
 log = logging.getLogger("pairvol.pair")
 
-COMMIT_TIMEOUT_SECONDS = 2.0
-"""Time limit for a request to commit: shorter than the shim's deadline, longer than a slow fsync."""
 
 T = TypeVar("T")
 WaitWithTimeout = Callable[[Task[T], float], Awaitable[T]]

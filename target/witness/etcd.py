@@ -15,10 +15,10 @@ from typing import Any
 
 from storage_model.options.address import format_address
 from storage_model.options.secret import Secret
+from storage_model.pair.timeouts import WITNESS_REQUEST_TIMEOUT_SECONDS
 from target.witness.endpoint import Endpoint
 from target.witness.registers import GuardedResult, StoreUnreachable
 
-REQUEST_TIMEOUT_SECONDS = 1.0
 _MAX_RESPONSE_BYTES = 64 << 10
 """The response size limit, far above any expected response."""
 _NOT_ETCD_MESSAGE = "it does not answer as etcd 3.4 and later do"
@@ -73,14 +73,14 @@ class Etcd:
     async def request(self, path: str, request: _Document) -> _Document:
         """Send a JSON gateway request such as ``kv/range``, authenticating first if needed. Raises StoreUnreachable."""
         try:
-            async with asyncio.timeout(REQUEST_TIMEOUT_SECONDS):
+            async with asyncio.timeout(WITNESS_REQUEST_TIMEOUT_SECONDS):
                 if self._password is not None and not self._token:
                     login = {"name": self._user, "password": self._password.value.decode()}
                     self._token = str((await self._first_response("auth/authenticate", login))["token"])
                 return await self._first_response(path, request)
         except TimeoutError:
             self._token = ""
-            raise StoreUnreachable(f"no answer within {REQUEST_TIMEOUT_SECONDS:g} s") from None
+            raise StoreUnreachable(f"no answer within {WITNESS_REQUEST_TIMEOUT_SECONDS:g} s") from None
         except (OSError, ValueError, KeyError, EOFError) as error:
             self._token = ""  # the token may have expired, so authenticate again next time
             raise StoreUnreachable(str(error) or type(error).__name__) from None

@@ -14,14 +14,15 @@ from collections.abc import Awaitable, Callable
 from enum import Enum
 from typing import NamedTuple, Protocol
 
+from storage_model.pair.timeouts import (
+    WITNESS_MAX_FAILED_POLLS,
+    WITNESS_POLL_INTERVAL_SECONDS,
+    WITNESS_POLLS_PER_GENERATION,
+)
 from storage_model.volume import VolumeError
 
 log = logging.getLogger("pairvol.witness")
 
-POLL_INTERVAL_SECONDS = 1.0
-POLLS_PER_GENERATION = 10
-MAX_FAILED_POLLS = 2
-"""The number of failed polls after which the witness counts as unreachable."""
 _UNTRUSTED_MESSAGE = "the witness %s; it does not count until all stretched pairs are connected"
 _MISMATCH_MESSAGE = "the other array has another witness: both must name the same endpoints"
 
@@ -141,7 +142,7 @@ class WitnessRegisters:
     @property
     def unusable_reason(self) -> str:
         """The reason why the witness is unusable, for operators; "" if it is usable or has not been polled yet."""
-        if self._failed_polls >= MAX_FAILED_POLLS:
+        if self._failed_polls >= WITNESS_MAX_FAILED_POLLS:
             return f"the witness cannot be used: {self._last_error}"
         if self._trust in (WitnessTrust.WITNESS_ROLLED_BACK, WitnessTrust.ARRAY_ROLLED_BACK):
             return _UNTRUSTED_MESSAGE % str(self._trust.value)
@@ -192,10 +193,10 @@ class WitnessRegisters:
         looks = 0
         while True:
             await self._poll(
-                count=looks % POLLS_PER_GENERATION == 0 or self._failed_polls > 0
+                count=looks % WITNESS_POLLS_PER_GENERATION == 0 or self._failed_polls > 0
             )  # after a failure, test a write: a full etcd still serves reads
             looks += 1
-            await self._sleep(POLL_INTERVAL_SECONDS)
+            await self._sleep(WITNESS_POLL_INTERVAL_SECONDS)
 
     async def _poll(self, *, count: bool) -> None:
         try:
@@ -206,9 +207,9 @@ class WitnessRegisters:
             await self._check_same_witness()
         except (StoreUnreachable, VolumeError) as error:
             self._failed_polls, self._last_error = self._failed_polls + 1, str(error)
-            if self._failed_polls == MAX_FAILED_POLLS:
+            if self._failed_polls == WITNESS_MAX_FAILED_POLLS:
                 log.warning("%s; meanwhile hosts may have to wait for an array that is lost", self.unusable_reason)
-            if self._failed_polls >= MAX_FAILED_POLLS:
+            if self._failed_polls >= WITNESS_MAX_FAILED_POLLS:
                 self._trust = WitnessTrust.UNKNOWN
         else:
             self._failed_polls = 0 if count or anew else self._failed_polls

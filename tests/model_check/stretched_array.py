@@ -64,7 +64,7 @@ def timeless() -> Iterator[None]:
         (tiebreak, "LINK_FLAP_SECONDS", _MOMENT),
         (tiebreak, "STARTUP_GRACE_SECONDS", _MOMENT),
         (tiebreak, "P_VOL_HEAD_START_SECONDS", 0.0),
-        (arbiter_selection, "MAX_FAILED_POLLS", 0),
+        (arbiter_selection, "ARBITER_MAX_FAILED_POLLS", 0),
         (auto_resync, "range", lambda attempts: endless),
         (ForcedTakeover, "watch", _not_needed),
         (auto_resync.AutoResync, "retry_forever", _not_needed),

@@ -11,9 +11,9 @@ from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import FenceLevel, PairVerb
 from storage_model.pair.tiebreak import is_p_vol_arbiter
+from storage_model.pair.timeouts import MAX_IO_HOLD_SECONDS
 from storage_model.standards.scsi_cdb import OperationCode
 from storage_model.standards.scsi_task import ScsiStatus
-from target.failover.tiebreak import MAX_IO_HOLD_SECONDS
 from target.remote_copy.replica import Replica
 from tests.chaos.stretched.history import EMPTY, Kind, Operation, around, first_impossible
 from tests.simulation.arrays import LUNS, PORTAL, SERIALS, SimulatedArray, substituted

@@ -7,14 +7,11 @@ import pytest
 
 from initiator_shim.pairctl.arguments import ALIASES
 from initiator_shim.pairctl.display import PairUnit, as_json
+from storage_model.pair import timeouts
 from storage_model.pair.states import FenceLevel, PairRole, PairState, Refusal
 from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
-from target.failover import tiebreak
-from target.link.heartbeat import HEARTBEAT_INTERVAL_SECONDS
-from target.link.protocol import STRETCHED_PEER_TIMEOUT_SECONDS
-from target.remote_copy import disk_watchdog
 from target.remote_copy.host_access import ACCESS_TABLE
 from tests.model_check.invariants import CHECKED
 from tests.support.architecture_rules import PACKAGES
@@ -77,12 +74,12 @@ def test_what_hosts_may_do_with_a_half() -> None:
 
 def test_times_of_stretched_pairs() -> None:
     rows = [seconds for _, seconds in page(PAIRS).table("what", "seconds")]
-    witness = tiebreak.LINK_FLAP_SECONDS, tiebreak.LINK_FLAP_SECONDS + tiebreak.P_VOL_HEAD_START_SECONDS
+    witness = timeouts.LINK_FLAP_SECONDS, timeouts.LINK_FLAP_SECONDS + timeouts.P_VOL_HEAD_START_SECONDS
     disk = (
-        disk_watchdog.IO_TIMEOUT_TICKS * HEARTBEAT_INTERVAL_SECONDS,
-        disk_watchdog.FLUSH_TIMEOUT_TICKS * HEARTBEAT_INTERVAL_SECONDS,
+        timeouts.DISK_IO_TIMEOUT_TICKS * timeouts.HEARTBEAT_INTERVAL_SECONDS,
+        timeouts.DISK_FLUSH_TIMEOUT_TICKS * timeouts.HEARTBEAT_INTERVAL_SECONDS,
     )
-    times = STRETCHED_PEER_TIMEOUT_SECONDS, *witness, *disk, tiebreak.MAX_IO_HOLD_SECONDS
+    times = timeouts.STRETCHED_PEER_TIMEOUT_SECONDS, *witness, *disk, timeouts.MAX_IO_HOLD_SECONDS
     assert rows[: len(times)] == [f"{seconds:g}" for seconds in times]
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from random import Random
 
 from scripts.failover_drill.processes import ChildProcess
-from target.link.protocol import PEER_TIMEOUT_SECONDS
+from storage_model.pair.timeouts import PEER_TIMEOUT_SECONDS
 from target.link.proxy import CutMode, Direction
 from tests.chaos.pairs.stage import Site, Stage
 from tests.chaos.pairs.volumes import SITES

@@ -13,8 +13,8 @@ from pathlib import Path
 from random import Random
 
 from storage_model.pair.states import PairState
+from storage_model.pair.timeouts import P_VOL_HEAD_START_SECONDS, STARTUP_GRACE_SECONDS
 from storage_model.protocol.pair_status import Arbiter, StatusFlag
-from target.failover.tiebreak import P_VOL_HEAD_START_SECONDS, STARTUP_GRACE_SECONDS
 from target.link.proxy import CutMode
 from tests.chaos.stretched import pausable_array
 from tests.chaos.stretched.history import Operation, around, first_impossible

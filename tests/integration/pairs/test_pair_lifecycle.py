@@ -6,8 +6,8 @@ import pytest
 
 from initiator_shim.pair_client import PairRefused
 from storage_model.pair.states import PairRole, PairState, Refusal
+from storage_model.pair.timeouts import RECONNECT_GRACE_SECONDS
 from storage_model.protocol.pair_cdb import PairOption, PairOut
-from target.array import RECONNECT_GRACE_SECONDS
 from tests.support.eventually import eventually
 from tests.support.pair_of_arrays import BLOCK, PairSpec, pair_of_arrays, sense_of
 

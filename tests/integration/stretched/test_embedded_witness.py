@@ -26,7 +26,7 @@ RANGE = b"POST /v3/kv/range HTTP/1.0\r\n"
 
 @pytest.fixture
 async def witness(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[EmbeddedWitness]:
-    monkeypatch.setattr(etcd, "REQUEST_TIMEOUT_SECONDS", DEADLINE)
+    monkeypatch.setattr(etcd, "WITNESS_REQUEST_TIMEOUT_SECONDS", DEADLINE)
     witness = EmbeddedWitness(tmp_path / "witness")
     await witness.start()
     yield witness

@@ -23,7 +23,7 @@ INVALID_ARGUMENT = 3
 
 @pytest.fixture(autouse=True)
 def generous_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(etcd, "REQUEST_TIMEOUT_SECONDS", 30.0)
+    monkeypatch.setattr(etcd, "WITNESS_REQUEST_TIMEOUT_SECONDS", 30.0)
 
 
 @pytest.fixture

@@ -5,10 +5,11 @@ from dataclasses import replace
 import pytest
 
 from storage_model.options.secret import Secret
+from storage_model.pair.timeouts import PEER_TIMEOUT_SECONDS
 from storage_model.protocol.hello_frames import MAX_HELLO_LENGTH, VERSIONS, AdvertisedPair, Hello
 from storage_model.protocol.link_frames import HEADER_LENGTH, TAG_LENGTH, Frame, FrameType
 from target.link.authentication import derive_connection_keys
-from target.link.protocol import PEER_TIMEOUT_SECONDS, LinkEvent, LinkFailed, LinkOpened, LinkProtocol
+from target.link.protocol import LinkEvent, LinkFailed, LinkOpened, LinkProtocol
 
 KEY = Secret(b"correct horse battery staple")
 WRITE = Frame(FrameType.WRITE, 1, 2, 3, 4, 4, payload=b"data")

@@ -2,7 +2,8 @@
 
 import pytest
 
-from target.link.heartbeat import LEASE_GRANT_SECONDS, LEASE_SECONDS, MAX_FORWARD_AGE_SECONDS, Heartbeat
+from storage_model.pair.timeouts import LEASE_GRANT_SECONDS, LEASE_SECONDS, MAX_FORWARD_AGE_SECONDS
+from target.link.heartbeat import Heartbeat
 
 
 class Clock:

@@ -7,20 +7,19 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from storage_model.pair.timeouts import (
+    PEER_REQUEST_STALL_SECONDS,
+    PEER_TIMEOUT_SECONDS,
+    PING_INTERVAL_SECONDS,
+    STRETCHED_PEER_REQUEST_STALL_SECONDS,
+)
 from storage_model.protocol.hello_frames import AdvertisedPair, Hello
 from storage_model.protocol.link_frames import Answer, Frame, FrameStream, FrameType
 from storage_model.volume import MediumFailure
 from target.link import protocol
 from target.link.interface import LinkDown
-from target.link.protocol import (
-    PEER_TIMEOUT_SECONDS,
-    PING_INTERVAL_SECONDS,
-    LinkFailed,
-    LinkOpened,
-    LinkProtocol,
-    RequestsDone,
-)
-from target.link.transport import DISK_STALL_SECONDS, STRETCHED_DISK_STALL_SECONDS, LinkTransport
+from target.link.protocol import LinkFailed, LinkOpened, LinkProtocol, RequestsDone
+from target.link.transport import LinkTransport
 from tests.support.eventually import eventually
 
 OFFER = AdvertisedPair("quorum0", 10, 1 << 20, 512, True)
@@ -289,9 +288,9 @@ async def test_answer_of_an_old_connection_is_none_on_the_new_one() -> None:
 @pytest.mark.parametrize(
     ("kind", "stretched", "seconds"),
     [
-        (FrameType.WRITE, False, DISK_STALL_SECONDS),
-        (FrameType.WRITE, True, STRETCHED_DISK_STALL_SECONDS),
-        (FrameType.FLUSH, True, DISK_STALL_SECONDS),
+        (FrameType.WRITE, False, PEER_REQUEST_STALL_SECONDS),
+        (FrameType.WRITE, True, STRETCHED_PEER_REQUEST_STALL_SECONDS),
+        (FrameType.FLUSH, True, PEER_REQUEST_STALL_SECONDS),
     ],
 )
 async def test_who_waits_for_a_medium_hears_so(kind: FrameType, stretched: bool, seconds: float) -> None:

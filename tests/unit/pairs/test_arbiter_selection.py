@@ -8,7 +8,8 @@ import pytest
 
 from storage_model.pair.states import PairState
 from storage_model.pair.tiebreak import is_p_vol_arbiter
-from target.failover.arbiter_selection import MAX_FAILED_POLLS, ArbiterSelection
+from storage_model.pair.timeouts import ARBITER_MAX_FAILED_POLLS
+from target.failover.arbiter_selection import ArbiterSelection
 
 
 @dataclass
@@ -52,12 +53,14 @@ def test_the_witness_when_both_have_found_it() -> None:
 @pytest.mark.parametrize("here", [True, False])
 def test_as_without_a_witness_if_one_of_both_does_not_find_it_for_long(here: bool) -> None:
     group = Group(Witness(here, not here))
-    assert [group.look() for _ in range(MAX_FAILED_POLLS + 1)] == [""] * MAX_FAILED_POLLS + ["p-vol:register 1"]
+    assert [group.look() for _ in range(ARBITER_MAX_FAILED_POLLS + 1)] == [""] * ARBITER_MAX_FAILED_POLLS + [
+        "p-vol:register 1"
+    ]
 
 
 def test_the_p_vol_where_nobody_finds_a_witness() -> None:
     group = Group(Witness(is_usable=False, is_usable_by_peer=False))
-    assert [group.look() for _ in range(MAX_FAILED_POLLS)] == [""] * MAX_FAILED_POLLS
+    assert [group.look() for _ in range(ARBITER_MAX_FAILED_POLLS)] == [""] * ARBITER_MAX_FAILED_POLLS
     assert is_p_vol_arbiter(group.look())
     lost = Group(Witness(is_usable=False, is_usable_by_peer=False), arbiter="register 1")
     assert is_p_vol_arbiter(lost.look()), "at once, where it was there before"

@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from storage_model.pair.generation import Generation
-from target.failover.self_fencing import SAVE_TIMEOUT_TICKS, STALLED_SAVE_TIMEOUT_TICKS, SelfFencing
+from storage_model.pair.timeouts import STALLED_STATE_SAVE_TIMEOUT_TICKS, STATE_SAVE_TIMEOUT_TICKS
+from target.failover.self_fencing import SelfFencing
 
 
 @dataclass
@@ -26,7 +27,9 @@ class Array:
         return SelfFencing(self, self, {"data0": control})
 
 
-@pytest.mark.parametrize(("hangs", "patience"), [(True, STALLED_SAVE_TIMEOUT_TICKS), (False, SAVE_TIMEOUT_TICKS)])
+@pytest.mark.parametrize(
+    ("hangs", "patience"), [(True, STALLED_STATE_SAVE_TIMEOUT_TICKS), (False, STATE_SAVE_TIMEOUT_TICKS)]
+)
 def test_it_comes_back_with_its_disk(hangs: bool, patience: int) -> None:
     array = Array(Generation(1))
     watch = array.watch(hangs=hangs)
@@ -44,7 +47,7 @@ def test_it_comes_back_with_its_disk(hangs: bool, patience: int) -> None:
 def test_it_stays_where_the_other_one_could_not_go_on() -> None:
     array = Array(Generation(1))
     watch = array.watch(armed=False, hangs=True)
-    for _ in range(2 * SAVE_TIMEOUT_TICKS):
+    for _ in range(2 * STATE_SAVE_TIMEOUT_TICKS):
         watch.tick()
     assert not array.told
 
@@ -52,7 +55,7 @@ def test_it_stays_where_the_other_one_could_not_go_on() -> None:
 def test_it_stays_while_its_saves_end_however_slowly() -> None:
     array = Array()
     watch = array.watch(hangs=True)
-    for number in range(2 * SAVE_TIMEOUT_TICKS):
+    for number in range(2 * STATE_SAVE_TIMEOUT_TICKS):
         array.pending_save = Generation(number)
         watch.tick()
     assert not array.told

@@ -8,9 +8,9 @@ from functools import partial
 import pytest
 
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
+from storage_model.pair.timeouts import DISK_IO_TIMEOUT_TICKS
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer, MediumFailure, SpaceExhausted
-from target.remote_copy.disk_watchdog import IO_TIMEOUT_TICKS
 from tests.support.eventually import eventually
 from tests.support.pair_in_memory import BLOCK, HeldVolume, Site, block, refusal
 from tests.support.stretched_in_memory import Registers, Stretched, execute, read, stretched_pair, try_on, write
@@ -22,7 +22,7 @@ _READ_1 = "28000000000100000100"
 
 def waits_in_vain(site: Site) -> None:
     """As long as an array waits for a disk."""
-    for _ in range(IO_TIMEOUT_TICKS + 1):
+    for _ in range(DISK_IO_TIMEOUT_TICKS + 1):
         site.replica.watched_disk.tick()
 
 

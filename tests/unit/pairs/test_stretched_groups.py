@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from storage_model.pair.states import PairState, PairVerb
+from storage_model.pair.timeouts import DISK_IO_TIMEOUT_TICKS
 from target.link.heartbeat import Heartbeat
-from target.remote_copy.disk_watchdog import IO_TIMEOUT_TICKS
 from target.volumes.memory_volume import MemoryVolume
 from tests.support.eventually import eventually
 from tests.support.group_in_memory import Group, GroupSite
@@ -77,7 +77,7 @@ async def group() -> AsyncIterator[StretchedGroup]:
 
 def waits_in_vain(site: GroupSite) -> None:
     """As long as an array waits for a disk."""
-    for _ in range(IO_TIMEOUT_TICKS + 1):
+    for _ in range(DISK_IO_TIMEOUT_TICKS + 1):
         for member in site.members.values():
             member.replica.watched_disk.tick()
 

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator
 import pytest_asyncio
 
 from storage_model.pair.states import PairRole, PairState, PairVerb
-from target.pairs.auto_resync import MIN_BACKOFF_SECONDS
+from storage_model.pair.timeouts import RESYNC_MIN_BACKOFF_SECONDS
 from tests.support.eventually import eventually
 from tests.support.pair_in_memory import Site
 from tests.support.stretched_in_memory import Stretched, read, sleep, stretched_pair, write
@@ -85,7 +85,7 @@ async def test_nothing_is_copied_over_a_half_that_has_not_heard_of_it_yet(pair: 
     with pair.wire.slow_from(pair.b):
         await pair.wire.connect()
         assert await write(pair.a, 1, "a")
-        await sleep(10 * MIN_BACKOFF_SECONDS)
+        await sleep(10 * RESYNC_MIN_BACKOFF_SECONDS)
         assert pair.b.replica.is_connected and not pair.b.replica.is_in_doubt
     await eventually(lambda: pair.b.replica.is_split_brain, what="a split brain")
     assert await pair.a.medium(1) == "a"

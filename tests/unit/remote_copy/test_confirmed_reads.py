@@ -8,8 +8,8 @@ from dataclasses import replace
 import pytest
 
 from storage_model.pair.states import PairState
+from storage_model.pair.timeouts import LEASE_GRANT_SECONDS
 from storage_model.protocol.link_frames import FrameType
-from target.link.heartbeat import LEASE_GRANT_SECONDS
 from target.runtime.completion import Completion
 from tests.support.eventually import eventually
 from tests.support.pair_in_memory import BLOCK, Site, block

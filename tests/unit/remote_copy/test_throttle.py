@@ -6,7 +6,7 @@ from collections import deque
 import pytest
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
-from target.link.connection import REQUEST_TIMEOUT_SECONDS
+from storage_model.pair.timeouts import LINK_REQUEST_TIMEOUT_SECONDS
 from target.remote_copy.throttle import (
     MAX_CREDIT_SECONDS,
     RATE_WINDOW_SECONDS,
@@ -129,5 +129,5 @@ async def test_as_much_is_under_way_as_the_link_carries_soon(bytes_per_second: i
         window.on_acked(arrived, with_it, now - began)
         window.release()
     assert largest <= regions and most <= chunks
-    assert longest < REQUEST_TIMEOUT_SECONDS / 2
+    assert longest < LINK_REQUEST_TIMEOUT_SECONDS / 2
     assert (largest, most) == (16, 4) or bytes_per_second < 1 << 30

@@ -12,8 +12,9 @@ from pathlib import Path
 
 import pytest
 
+from storage_model.pair.timeouts import DISK_IO_TIMEOUT_TICKS
 from storage_model.standards.iscsi_pdu import DataInPdu
-from target.remote_copy.disk_watchdog import IO_TIMEOUT_TICKS, DiskStalled, DiskWatchdog
+from target.remote_copy.disk_watchdog import DiskStalled, DiskWatchdog
 from target.runtime import handoff_check, loop_handoff
 from target.runtime.event_loop import new_event_loop
 from target.runtime.handoff_check import find_handoff_obstacle
@@ -132,7 +133,7 @@ def test_disk_watchdog_fails_a_hung_write_without_handoff(disk: Disk, tmp_path: 
             disk.freeze(host.units[0])
             write = medium.write(0, bytes(PAGE))
             await eventually(lambda: volume.is_stalled, what="the report that a reload and a shutdown rely on")
-            for _ in range(IO_TIMEOUT_TICKS + 1):
+            for _ in range(DISK_IO_TIMEOUT_TICKS + 1):
                 medium.tick()
             with pytest.raises(DiskStalled):
                 await write

@@ -1,0 +1,173 @@
+"""Timeouts of replication and failover, and the inequalities that they must satisfy.
+
+None of these values is configurable. The docstrings are the source of the timeout reference in the user documentation.
+A *tick* is one heartbeat interval. Ticks are counted, not measured, so that a paused array does not mistake the pause
+for a stalled disk.
+
+Modules import these constants by name, so a test must patch the importing module, not this one.
+"""
+
+from typing import Final
+
+# Host settings that the arrays assume
+
+HOST_COMMAND_TIMEOUT_SECONDS: Final = 30.0
+"""SCSI command timeout that hosts are assumed to use (the Linux default). The arrays do not enforce it."""
+HOST_PATH_TIMEOUT_SECONDS: Final = 5.0
+"""Minimum time that a host must wait before it retries a command on another path (open-iscsi's
+``replacement_timeout``). With a shorter setting, a delayed write could overwrite a newer one."""
+
+# Replication link
+
+PING_INTERVAL_SECONDS: Final = 1.0
+"""Idle time after which an array sends a keepalive on the replication link."""
+PEER_TIMEOUT_SECONDS: Final = 3.0
+"""Time without any data from the peer after which an array closes the replication link. Also limits the TLS
+handshake."""
+STRETCHED_PING_INTERVAL_SECONDS: Final = 0.5
+"""Idle time after which an array with stretched pairs sends a keepalive on the replication link."""
+STRETCHED_PEER_TIMEOUT_SECONDS: Final = 2.0
+"""Time without any data from the peer after which an array with stretched pairs closes the link and starts a failover.
+Host I/O waits during this time."""
+LINK_CONNECT_TIMEOUT_SECONDS: Final = 3.0
+"""Time limit for one attempt to connect to the peer."""
+LINK_RECONNECT_BACKOFF_SECONDS: Final = (0.1, 0.2, 0.5, 1.0)
+"""Delays between attempts to connect to the peer. The last delay repeats; each varies at random by up to 25 %."""
+LINK_REQUEST_TIMEOUT_SECONDS: Final = 12.0
+"""Time after which an unanswered request closes the replication link, even if the peer still sends keepalives."""
+GENERATION_INTERVAL_SECONDS: Final = 0.25
+"""Interval at which a busy array advances its generation number. A restore from a backup or a machine snapshot may go
+undetected if it rolls the array back by less than this."""
+
+assert 2 * PING_INTERVAL_SECONDS < PEER_TIMEOUT_SECONDS, "one late keepalive must not close the link"
+assert 2 * STRETCHED_PING_INTERVAL_SECONDS < STRETCHED_PEER_TIMEOUT_SECONDS, "one late keepalive must not fail over"
+
+# Pair state changes
+
+COMMIT_TIMEOUT_SECONDS: Final = 2.0
+"""Time that a pair operation, or a RESERVE of a quorum disk, waits for both arrays to commit it. The commit continues
+after the command has failed. It allows for a slow fsync; keep the shim's ``--deadline`` above it."""
+FORWARD_MARGIN_SECONDS: Final = 0.3
+"""Additional time that a pair operation waits if it was forwarded to the peer, so that the peer times out first."""
+
+# Heartbeats and read leases (stretched pairs)
+
+HEARTBEAT_INTERVAL_SECONDS: Final = 0.5
+"""Interval between heartbeats to the peer, and the length of one tick."""
+MAX_FORWARD_AGE_SECONDS: Final = 3.0
+"""Maximum age of a host command that the peer forwards. An older command is rejected, because its host may have retried
+it on another path."""
+LEASE_SECONDS: Final = 2.0
+"""With ``reads = "lease"``: time for which an array may serve reads without contacting the peer, counted from when it
+sent the last heartbeat that the peer acknowledged."""
+LEASE_GRANT_SECONDS: Final = 2.5
+"""With ``reads = "lease"``: time for which an array does not take over after it has acknowledged a heartbeat, or after
+it has started."""
+
+assert LEASE_SECONDS < LEASE_GRANT_SECONDS, "a lease must expire before its grant, despite clock drift and scheduling"
+assert 2 * HEARTBEAT_INTERVAL_SECONDS < LEASE_SECONDS, "renewing a lease takes up to one heartbeat in each direction"
+assert 2 * HEARTBEAT_INTERVAL_SECONDS < MAX_FORWARD_AGE_SECONDS, "a command's age is measured from an earlier heartbeat"
+assert MAX_FORWARD_AGE_SECONDS < HOST_PATH_TIMEOUT_SECONDS, "a forwarded write must expire before its host retries it"
+
+# Witness (stretched pairs)
+
+WITNESS_REQUEST_TIMEOUT_SECONDS: Final = 1.0
+"""Time limit for one request to the witness, including the login."""
+WITNESS_POLL_INTERVAL_SECONDS: Final = 1.0
+"""Interval at which an array checks that the witness is reachable and has not been restored from a backup."""
+WITNESS_MAX_FAILED_POLLS: Final = 2
+"""Number of consecutive failed polls after which an array treats the witness as lost."""
+WITNESS_POLLS_PER_GENERATION: Final = 10
+"""Number of polls between increments of an array's witness generation. A restore of the witness goes undetected if the
+backup was taken after the last increment."""
+ARBITER_POLL_SECONDS: Final = 0.5
+"""Interval at which the P-VOL's array checks whether the arbiter must change between the witness and itself."""
+ARBITER_MAX_FAILED_POLLS: Final = 10
+"""Number of arbiter checks for which a newly synchronized pair waits until both arrays reach the witness. After that,
+the P-VOL's array becomes the arbiter, and the pair does not survive the loss of that array automatically."""
+TAKEOVER_PUBLISH_RETRY_SECONDS: Final = 0.5
+"""Interval between attempts to record a forced takeover at the witness."""
+TAKEOVER_RETRIES_PER_POLL: Final = 10
+"""Number of those intervals between checks by a standalone array for a forced takeover at its peer. Until the next
+check, both arrays may accept writes."""
+
+assert WITNESS_POLL_INTERVAL_SECONDS + HEARTBEAT_INTERVAL_SECONDS < ARBITER_MAX_FAILED_POLLS * ARBITER_POLL_SECONDS, (
+    "the peer must have time to reach the witness and to report that"
+)
+
+# Tiebreak (stretched pairs)
+
+LINK_FLAP_SECONDS: Final = 0.4
+"""Time that an array waits after a link loss before it starts the tiebreak, so that a link flap causes no failover."""
+STARTUP_GRACE_SECONDS: Final = 2.5
+"""Time that a restarted array waits for the replication link before it starts the tiebreak."""
+HANDSHAKE_TIMEOUT_SECONDS: Final = 5.0
+"""Time that an array waits before it starts the tiebreak if the link is up but the pair does not connect, for example
+because the peer's configuration lacks the pair."""
+P_VOL_HEAD_START_SECONDS: Final = 0.9
+"""Additional time that the S-VOL's array waits before the tiebreak, so that the P-VOL's array wins if both are up."""
+TIEBREAK_RETRY_SECONDS: Final = 0.1
+"""Interval between attempts to finish the tiebreak, at the witness or with the reconnected peer."""
+
+assert LINK_RECONNECT_BACKOFF_SECONDS[0] < LINK_FLAP_SECONDS, "a link flap must allow for one reconnection attempt"
+assert LINK_RECONNECT_BACKOFF_SECONDS[-1] < STARTUP_GRACE_SECONDS, (
+    "the peer must have time to reconnect after a restart"
+)
+
+# Host I/O during a failure
+
+MAX_IO_HOLD_SECONDS: Final = 20.0
+"""Maximum time that a host command on a stretched pair waits for the tiebreak. It then fails with NOT READY, ALUA
+transition (2/04/0A), which hosts retry."""
+RECONNECT_GRACE_SECONDS: Final = 20.0
+"""Time after a link loss during which writes that the fence level blocks fail with NOT READY, ALUA transition
+(2/04/0A), which hosts retry. After that they fail with DATA PROTECT, write protected (7/27/00)."""
+
+assert MAX_IO_HOLD_SECONDS < HOST_COMMAND_TIMEOUT_SECONDS, "a held command must end before its host aborts it"
+assert RECONNECT_GRACE_SECONDS < HOST_COMMAND_TIMEOUT_SECONDS, "the grace period must end while hosts still retry"
+assert (
+    max(HANDSHAKE_TIMEOUT_SECONDS + P_VOL_HEAD_START_SECONDS, LEASE_GRANT_SECONDS) + WITNESS_REQUEST_TIMEOUT_SECONDS
+    < MAX_IO_HOLD_SECONDS
+), "with a working witness, the tiebreak must end before held commands fail"
+
+# Stalled disks
+
+PEER_REQUEST_STALL_SECONDS: Final = 8.0
+"""Time that a request from the peer, such as a replicated write, may wait for the local disk. After that its pair is
+suspended; the link and the other pairs are unaffected."""
+STRETCHED_PEER_REQUEST_STALL_SECONDS: Final = 5.0
+"""Time that a request from the peer may wait for the local disk of a stretched pair. A flush keeps the longer limit of
+other pairs, because a slow but healthy disk may need it."""
+DISK_IO_TIMEOUT_TICKS: Final = 12
+"""Time after which the disk watchdog treats a pending read or write on a stretched pair as stalled. The replica is then
+marked as failed, and the peer's replica serves the hosts."""
+DISK_FLUSH_TIMEOUT_TICKS: Final = 24
+"""Time after which the disk watchdog treats a pending flush as stalled. A slow but healthy disk may flush for 10 s, and
+hosts wait longer for a flush than for other commands."""
+STATE_SAVE_TIMEOUT_TICKS: Final = 24
+"""Time that a write to the state directory may take before an array with failover-ready pairs self-fences: it drops the
+replication link so that the peer can take over."""
+STALLED_STATE_SAVE_TIMEOUT_TICKS: Final = 4
+"""Time that a write to the state directory may take before the array self-fences if a volume's disk is stalled too.
+Hosts have already waited for that disk."""
+
+assert PEER_REQUEST_STALL_SECONDS < LINK_REQUEST_TIMEOUT_SECONDS, "a stalled disk must fail its pair, not the link"
+assert STRETCHED_PEER_REQUEST_STALL_SECONDS <= PEER_REQUEST_STALL_SECONDS, "the link checks the shorter limit first"
+assert STRETCHED_PEER_REQUEST_STALL_SECONDS < DISK_IO_TIMEOUT_TICKS * HEARTBEAT_INTERVAL_SECONDS, (
+    "if both disks are slow, the S-VOL must fail first, so that the P-VOL stays where it is"
+)
+assert DISK_FLUSH_TIMEOUT_TICKS <= STATE_SAVE_TIMEOUT_TICKS, "a write to the state directory includes a flush"
+
+# Automatic resync
+
+RESYNC_RETRY_SECONDS: Final = 1.0
+"""Delay before an automatic resync is retried after a transient refusal, for example while a volume is being flushed or
+another pair operation is in progress."""
+MAX_RESYNC_ATTEMPTS: Final = 30
+"""Number of transient refusals after which an automatic resync is abandoned until the arrays next connect. Stretched
+pairs continue to retry, with exponential backoff."""
+RESYNC_MIN_BACKOFF_SECONDS: Final = 2.0
+"""Initial backoff between automatic resyncs of a stretched pair that remains suspended. It doubles after each attempt.
+Also the interval at which the array checks for such pairs."""
+RESYNC_MAX_BACKOFF_SECONDS: Final = 60.0
+"""Maximum backoff between automatic resyncs of a stretched pair."""
