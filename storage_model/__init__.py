@@ -1,4 +1,4 @@
-"""What both ends of a wire have to agree on, and the state machines of pairs: no I/O."""
+"""Definitions shared by the target and the shim: wire formats, pair and reservation state, and process helpers."""
 
 __version__ = "0.1.0"
-"""Of all three packages."""
+"""The version of all three packages: ``target``, ``initiator_shim`` and ``storage_model``."""

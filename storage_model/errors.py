@@ -1,30 +1,30 @@
-"""What can go wrong, kept apart by who is at fault.
+"""The exception hierarchy, classified by the party that caused the error.
 
-A handler raises; one place per layer turns the exception into what the peer sees: ``target.scsi.device_server`` makes
-status and sense from :class:`CheckCondition`, the iSCSI connection makes a Reject or a Login Response from
-:class:`RemoteProtocolError`.
+Handlers raise, and one place per layer converts the exception into a response. ``target.scsi.device_server`` turns
+:class:`CheckCondition` into status and sense data. The iSCSI connection turns :class:`RemoteProtocolError` into a
+Reject or a Login Response.
 """
 
 from storage_model.standards.scsi_sense_codes import format_sense
 
 
 class PairvolError(Exception):
-    """Base of every error that pairvol raises on purpose."""
+    """Base class of the errors in this module."""
 
 
 class UserError(PairvolError):
-    """The configuration or the command line is wrong: one clear line for the user, exit status 2."""
+    """An error in the configuration or command line. Reported as one line, with exit status 2."""
 
 
 class LocalProtocolError(PairvolError):
-    """Our own side used a protocol machine in a way its state does not allow."""
+    """A bug: local code used a protocol state machine in a way that its current state does not allow."""
 
 
 class RemoteProtocolError(PairvolError):
-    """The peer broke the protocol.
+    """A protocol violation by the remote end.
 
-    ``reason`` is the wire code that the peer will see: a Reject reason (RFC 7143 §11.17.1), or a Login status
-    (class << 8 | detail, §11.13.5), whichever the raising layer documents.
+    ``reason`` is the code to send back: a Reject reason (RFC 7143 §11.17.1) or a Login status
+    (class << 8 | detail, §11.13.5), as documented by the layer that raises the error.
     """
 
     def __init__(self, message: str, reason: int) -> None:
@@ -33,12 +33,12 @@ class RemoteProtocolError(PairvolError):
 
 
 class CheckCondition(PairvolError):
-    """A SCSI command ends with CHECK CONDITION.
+    """The failure of a SCSI command with CHECK CONDITION status.
 
-    ``asc_ascq`` is one 16-bit number, ASC in the high byte. ``information`` fills the sense INFORMATION field
-    (an LBA or a count, as the ASC says); ``field_pointer`` is the byte of the CDB or, with ``in_parameter_list``, of
-    the parameter list that is in error (SPC-4 4.5.2.4.2), ``bit_pointer`` the leftmost bit of the field in that byte.
-    ``progress`` is the progress indication of what keeps the unit from being ready, in 65536ths (SPC-4 4.5.2.4.4).
+    ``asc_ascq`` is one 16-bit number with the ASC in the high byte. ``information`` is the INFORMATION field: an LBA or
+    a count, depending on the ASC. ``field_pointer`` is the offset of the invalid byte in the CDB or, with
+    ``in_parameter_list``, in the parameter list (SPC-4 4.5.2.4.2). ``bit_pointer`` is the leftmost bit of the invalid
+    field. ``progress`` is the progress indication of a running operation, in 65536ths (SPC-4 4.5.2.4.4).
     """
 
     def __init__(

@@ -1,6 +1,6 @@
-"""Faults on demand, for those who test initiators: which commands meet one, and what they hear then.
+"""Specifications of injected faults, for testing initiators.
 
-In words, separated by commas, as ``fail,on=read,lba=100``. A file has one fault a line.
+The text form is a comma-separated list such as ``fail,on=read,lba=100``. A fault file has one fault per line.
 """
 
 import re
@@ -15,33 +15,34 @@ MAX_DELAY_SECONDS = 3600.0
 
 
 class FaultKind(Enum):
-    """What a command meets."""
+    """The effect of a fault on a matching command."""
 
     FAIL = "fail"
-    """MEDIUM ERROR, with the first block that it is about."""
+    """The command fails with MEDIUM ERROR. The sense data gives the first affected LBA."""
     FULL = "full"
-    """No space is left for what it writes: DATA PROTECT, 27h/07h."""
+    """The write fails with DATA PROTECT, space allocation failed (7/27/07)."""
     BUSY = "busy"
-    """It ends with BUSY, and nothing was done."""
+    """The command ends with BUSY status without being executed."""
     DELAY = "delay"
-    """It begins later. Task management ends the wait."""
+    """The command starts after a delay. An abort or reset ends the delay."""
 
 
 class Access(Enum):
-    """What a command does with the medium."""
+    """The kind of medium access that a fault applies to."""
 
     READ = "read"
     WRITE = "write"
-    """UNMAP and its like, too."""
+    """Includes UNMAP and other commands that change blocks."""
     FLUSH = "flush"
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One fault of a logical unit.
+    """One injected fault of a logical unit. Invalid combinations raise ``UserError``.
 
-    ``on`` None: reads and writes. ``lba`` None: all blocks. ``times`` None: until it is taken away. ``sense``: key and
-    additional sense code (ASC << 8 | ASCQ) instead of the usual ones of FAIL.
+    ``on`` None matches reads and writes. ``lba`` and ``blocks`` limit a FAIL to a range; ``lba`` None matches all
+    blocks. ``times`` is the number of remaining hits, or None for no limit. ``seconds`` is the length of a DELAY.
+    ``sense`` is a sense key and an additional sense code (ASC << 8 | ASCQ) that replace the default error of FAIL.
     """
 
     kind: FaultKind
@@ -59,26 +60,26 @@ class Fault:
             raise UserError("fault full: it is for writes")
         if self.on is Access.FLUSH and self.lba is not None:
             raise UserError("fault fail: a flush is about no block")
-        if not 0 <= self.seconds <= MAX_DELAY_SECONDS:  # which not-a-number is not, either
+        if not 0 <= self.seconds <= MAX_DELAY_SECONDS:  # also rejects NaN
             raise UserError(f"fault delay: {self.seconds} is not 0 to {MAX_DELAY_SECONDS:.0f} seconds")
         if self.blocks < 1 or (self.times is not None and self.times < 1) or (self.lba is not None and self.lba < 0):
             raise UserError(f"fault {self.kind.value}: lba begins with 0, blocks and times with 1")
 
     def applies_to(self, access: Access) -> bool:
-        """Whether such a command meets it, wherever it reads or writes."""
+        """Return True if the fault applies to this kind of access, regardless of the LBA."""
         if self.kind is FaultKind.FULL:
             return access is Access.WRITE
         return access is self.on or (self.on is None and access is not Access.FLUSH)
 
     def first_block(self, lba: int, blocks: int) -> int | None:
-        """The first of ``blocks`` from ``lba`` on that it is about; None: it is about none of them."""
+        """Return the first LBA of the given range that the fault covers, or None if they do not overlap."""
         if self.lba is None:
             return lba
         first = max(lba, self.lba)
         return first if first < min(lba + blocks, self.lba + self.blocks) else None
 
     def consume_one(self) -> "Fault | None":
-        """What is left of it when one command has met it."""
+        """Return the fault with one hit fewer remaining, or None if this hit was the last."""
         if self.times is None:
             return self
         return replace(self, times=self.times - 1) if self.times > 1 else None
@@ -103,7 +104,10 @@ _KEYS = ("on", "lba", "blocks", "times", "sense")
 
 
 def parse_fault(text: str, where: str) -> Fault:
-    """``KIND[,on=read|write|flush][,lba=N][,blocks=N][,times=N][,sense=KEY/ASC/ASCQ]``; raises UserError."""
+    """Parse ``KIND[,on=read|write|flush][,lba=N][,blocks=N][,times=N][,sense=KEY/ASC/ASCQ]``.
+
+    Raises ``UserError``, with ``where`` as the prefix of the message.
+    """
     kind_word, *words = (word.strip() for word in text.split(","))
     name, equals, seconds = kind_word.partition("=")
     kind = next((kind for kind in FaultKind if kind.value == name), None)
@@ -142,7 +146,7 @@ def _parse_sense(text: str) -> tuple[int, int]:
 
 
 def parse_faults(text: str, where: str) -> tuple[Fault, ...]:
-    """One fault a line; ``#`` begins a comment. Raises UserError."""
+    """Parse one fault per line; ``#`` starts a comment. Raises ``UserError``, prefixed with ``where``."""
     faults = tuple(parse_fault(line, f"{where}:{number}") for number, line in _strip_comments(text.splitlines()))
     if len(faults) > MAX_FAULTS:
         raise UserError(f"{where}: {len(faults)} faults, at most {MAX_FAULTS} are possible")

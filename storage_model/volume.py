@@ -1,8 +1,8 @@
-"""The Volume port: what the SCSI side needs of storage, and the errors storage may answer with.
+"""The ``Volume`` interface between the SCSI layer and storage, its optional extensions and its errors.
 
-Everything that holds blocks (memory, a file, a replicated half of a pair) is a Volume, so that filters stack: the
-SCSI block commands do not know whether a write crosses a link. Offsets and lengths are in bytes and always a multiple
-of ``block_length``; the caller has checked them against ``size_bytes``.
+Every block store (memory, a file, a replica of a pair) is a ``Volume``, so filters can be stacked and the SCSI commands
+are unaware of replication. Offsets and lengths are in bytes and are multiples of ``block_length``. The caller checks
+them against ``size_bytes``.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -15,7 +15,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class FileRange:
-    """Data that lies in a file: whoever wants it reads it from there, or has the kernel send it from there."""
+    """A byte range of an open file. The receiver reads it or sends it without copying."""
 
     descriptor: int
     offset_bytes: int
@@ -25,16 +25,16 @@ class FileRange:
         return self.length_bytes
 
     def subrange(self, start: int, end: int) -> "FileRange":
-        """The bytes from ``start`` to before ``end`` of it."""
+        """Return the part from ``start`` to ``end`` (exclusive), both relative to the start of this range."""
         return FileRange(self.descriptor, self.offset_bytes + start, end - start)
 
 
 class VolumeError(Exception):
-    """Base of what a Volume raises; the device server turns each into its sense code."""
+    """Base class of volume errors. The device server maps each subclass to a sense code."""
 
 
 class MediumFailure(VolumeError):
-    """The medium failed: MEDIUM ERROR. ``offset_bytes`` is where, when it is known: it becomes the LBA in the sense."""
+    """An I/O error of the backing store, reported as MEDIUM ERROR. ``offset_bytes``, if known, gives the failed LBA."""
 
     def __init__(self, *args: object, offset_bytes: int | None = None) -> None:
         super().__init__(*args)
@@ -42,32 +42,38 @@ class MediumFailure(VolumeError):
 
 
 class SpaceExhausted(VolumeError):
-    """The backing store is full: DATA PROTECT, SPACE ALLOCATION FAILED WRITE PROTECT (27h/07h)."""
+    """The backing store is full. Reported as DATA PROTECT, space allocation failed write protect (7/27/07)."""
 
 
 class ReplicationRefused(VolumeError):
-    """A write that the fence level does not allow to go unmirrored: DATA PROTECT / WRITE PROTECTED (27h/00h)."""
+    """The fence level forbids a write that cannot be replicated.
+
+    Reported as DATA PROTECT, write protected (7/27/00).
+    """
 
 
 class InTransition(VolumeError):
-    """The write may be possible again in a moment, as the link comes back: NOT READY (04h/0Ah), which hosts retry."""
+    """A temporary failure, such as a link flap. Reported as NOT READY, ALUA transition (2/04/0A), which hosts retry."""
 
 
 class InStandby(VolumeError):
-    """Another array serves the volume now: NOT READY (04h/0Bh), at which multipath software turns to that one."""
+    """Another array serves the volume. Reported as NOT READY, standby (2/04/0B), so that multipath changes paths."""
 
 
 class NotStarted(VolumeError):
-    """Nothing was done, and this way it cannot be: the command has to be carried out by itself."""
+    """A batched write was not started. Each of its commands must be retried individually."""
 
 
 class NotReady(VolumeError):
-    """The data exists but cannot be had now (a region lives only at an unreachable peer): NOT READY (04h/00h)."""
+    """The data is temporarily unavailable, for example because only an unreachable peer has the region.
+
+    Reported as NOT READY, cause not reportable (2/04/00).
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Extent:
-    """A run of bytes that is either allocated (``mapped``) or a hole that reads as zeros."""
+    """A byte range that is either allocated (``is_mapped``) or a hole that reads as zeros."""
 
     offset_bytes: int
     length_bytes: int
@@ -75,7 +81,7 @@ class Extent:
 
 
 class Volume(Protocol):
-    """Random access to blocks. A write is visible to the next read when it returns; durable after flush or ``fua``."""
+    """Random access to blocks. A completed write is visible to reads, and durable after a flush or with ``fua``."""
 
     @property
     def size_bytes(self) -> int: ...
@@ -90,7 +96,7 @@ class Volume(Protocol):
     async def flush(self) -> None: ...
 
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
-        """Make the range a hole; it reads as zeros afterwards."""
+        """Deallocate the range. It reads as zeros afterwards."""
         ...
 
     async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]: ...
@@ -100,136 +106,145 @@ class Volume(Protocol):
 
 @runtime_checkable
 class DirectVolume(Protocol):
-    """A volume that can often read or write without waiting: then a command needs no coroutine at all."""
+    """A volume that can often read or write synchronously without blocking, so that a command needs no coroutine."""
 
     def read_now(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
-        """Read like ``read``, but at once; None: it would have to wait."""
+        """Read synchronously. Return None if the read would block."""
         ...
 
     def file_range_now(self, offset_bytes: int, length_bytes: int) -> FileRange | None:
-        """Where the data can be read without waiting, to be used at once; None: it would have to wait, or is no file.
+        """Return the file range that holds the data, or None if the volume is not a file or a read would block.
 
-        Who sends it from there sends what the file has when it leaves, which may be later than now.
+        Use the range immediately. A zero-copy send transmits the file contents as of the time of transmission, which
+        may include later writes.
         """
         ...
 
     def can_write_now(self, offset_bytes: int, data: Buffer) -> bool:
-        """False: it would have to wait."""
+        """Return True if :meth:`write_now` can write the data without blocking."""
         ...
 
     def write_now(self, offset_bytes: int, data: Buffer) -> None:
-        """Write like ``write`` without ``fua``, right after :meth:`can_write_now` has said that it can."""
+        """Write synchronously, without FUA. Call only directly after :meth:`can_write_now` has returned True."""
         ...
 
 
 @runtime_checkable
 class VectoredVolume(Protocol):
-    """A volume that takes many commands for neighbouring blocks as one operation."""
+    """A volume with synchronous scatter/gather I/O, which serves commands for adjacent blocks in one operation."""
 
     def readv_now(self, offset_bytes: int, places: list[memoryview]) -> bool:
-        """Read from there on, into one place after the other. False: it would have to wait, or something is wrong.
+        """Read consecutive bytes from ``offset_bytes`` into the buffers, in order.
 
-        The places have anything in them then.
+        Returns False if the read would block or has failed. The buffer contents are then undefined.
         """
         ...
 
     def writev_now(self, offset_bytes: int, parts: list[memoryview]) -> bool:
-        """Write the parts, one behind the other. False: as with :meth:`readv_now`; some may have been written."""
+        """Write the buffers consecutively from ``offset_bytes``.
+
+        Returns False if the write would block or has failed. Part of the data may then have been written.
+        """
         ...
 
 
 @runtime_checkable
 class CachedVolume(Protocol):
-    """A volume whose medium can fail to keep what was written and not flushed."""
+    """A volume with a volatile write cache, which can lose unflushed writes when the backing store fails."""
 
     @property
     def has_lost_writes(self) -> bool:
-        """True after such a failure, until all that may be lost has been written anew and flushed.
+        """True after cached writes may have been lost, until the data has been rewritten and flushed.
 
-        Meanwhile ``flush`` and a write with ``fua`` raise MediumFailure, whoever asks.
+        While this is True, every ``flush`` and every write with ``fua`` raises ``MediumFailure``.
         """
         ...
 
     def clear_lost_writes(self) -> None:
-        """The caller knows what may be lost until now, also what nobody has flushed since, and has it written anew; or
-        nobody wants it any more."""
+        """Acknowledge the lost writes.
+
+        The caller must either rewrite all data that may have been lost, including all unflushed writes, or no longer
+        need that data.
+        """
         ...
 
 
 @runtime_checkable
 class MirroredVolume(Protocol):
-    """A volume of which there is a copy elsewhere, which is often all that a write has to wait for."""
+    """A replicated volume that can start I/O without a coroutine if only the peer's reply has to be awaited."""
 
     @property
     def is_mirroring(self) -> bool | None:
-        """True: writes go to the copy, too; False: there is none; None: what a write has to do is a longer story."""
+        """True if writes are replicated, False if they are local only, and None if they need the general path."""
         ...
 
     @property
     def can_read_locally(self) -> bool:
-        """False while each read has to be confirmed elsewhere."""
+        """False while each read must be confirmed by the peer."""
         ...
 
     def submit_read(self, offset_bytes: int, length_bytes: int, result: Callable[[Buffer], T]) -> Awaitable[T] | None:
-        """Read like ``read``. None: nothing was begun.
+        """Start a read and return an awaitable, or None if the read was not started.
 
-        The caller awaits what is returned, at once and to its end. It gives what ``result`` makes of the data, or
-        raises CheckCondition or VolumeError.
+        The caller must await it immediately and to completion. It returns ``result(data)``, or raises
+        ``CheckCondition`` or ``VolumeError``.
         """
         ...
 
     def submit_write(
         self, offset_bytes: int, data: Buffer, result: T, commands: int = 1, *, more: bool = False
     ) -> Awaitable[T] | None:
-        """Write like ``write`` without ``fua``: every read finds the data from now on. None: nothing was begun.
+        """Start a write without FUA and return an awaitable, or None if the write was not started.
 
-        ``data`` may be those of several ``commands``. ``more``: other writes follow at once.
+        The data is visible to reads immediately. ``commands`` is the number of SCSI commands that ``data`` combines.
+        ``more`` is True if further writes follow immediately.
 
-        The caller awaits what is returned, at once and to its end. It gives ``result``, so that a command needs no
-        coroutine of its own, or raises CheckCondition or VolumeError.
+        The caller must await the awaitable immediately and to completion. It returns ``result``, so that a command
+        needs no coroutine, or raises ``CheckCondition`` or ``VolumeError``.
         """
         ...
 
 
 @runtime_checkable
 class CallbackVolume(Protocol):
-    """A volume of which each read and write waits for one answer of a server, and needs no coroutine for that.
+    """A volume that completes each read or write with one server reply, through a callback instead of a coroutine.
 
-    ``done`` is called once, by a later callback of the event loop. False: nothing was begun.
+    Both methods return False if the operation was not started. Otherwise ``done`` is called exactly once, from a later
+    event loop callback.
     """
 
     def begin_read(self, offset_bytes: int, length_bytes: int, done: Callable[[Buffer | Exception], None]) -> bool:
-        """Read like ``read``."""
+        """Start a read. ``done`` receives the data or the exception."""
         ...
 
     def begin_write(self, offset_bytes: int, data: Buffer, done: Callable[[Exception | None], None]) -> bool:
-        """Write like ``write`` with ``fua``."""
+        """Start a write with FUA semantics. ``done`` receives None or the exception."""
         ...
 
 
 @runtime_checkable
 class AtomicVolume(Protocol):
-    """A volume that can also write all or nothing (SBC-4 4.29): whatever ends it, no mixture is ever found there."""
+    """A volume that supports all-or-nothing writes, even across a crash (SBC-4 4.29)."""
 
     async def write_atomic(self, offset_bytes: int, data: Buffer) -> None:
-        """Durable on return. After an error, or the loss of power or of the process, all of ``data`` is there or none.
+        """Write ``data`` atomically and durably. After an error, crash or power loss, all or none of it is stored.
 
-        The caller keeps every other access to the range out meanwhile.
+        The caller must exclude all other access to the range during the call.
         """
         ...
 
     async def erase_atomic_journal(self) -> None:
-        """Overwrite what past atomic writes left outside the blocks of the volume (SBC-3 4.11: SANITIZE)."""
+        """Overwrite the copies of data that atomic writes have left in the journal, for SANITIZE (SBC-3 4.11)."""
         ...
 
 
 @runtime_checkable
 class EncryptingVolume(Protocol):
-    """A volume whose medium holds its data encrypted."""
+    """A volume that encrypts its data at rest."""
 
     async def replace_key(self) -> None:
-        """Another key for all that is written from now on; what was written before cannot be read by anybody again.
+        """Replace the encryption key durably, which makes all previously written data unrecoverable.
 
-        Durable on return. The caller keeps every other access out meanwhile.
+        The caller must exclude all other access to the volume during the call.
         """
         ...

@@ -1,7 +1,8 @@
-"""Persistent reservations of one unit: who is registered, who holds it, and what each request does (SPC-4 5.13).
+"""The persistent reservation state machine of one logical unit (SPC-4 5.13).
 
-A state is a value: a request makes a new one, or None for RESERVATION CONFLICT, or raises ``CheckCondition``. Whoever
-asks makes the new state durable where it must be, puts it into force, and tells the nexuses that have to hear of it.
+States are immutable. Each request method returns a ``ReservationChange``, returns None for RESERVATION CONFLICT, or
+raises ``CheckCondition``. The caller persists the new state if necessary, applies it and establishes the unit
+attentions.
 """
 
 import json
@@ -15,16 +16,16 @@ from storage_model.nexus import ITNexus
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 
 MAXIMUM_REGISTRATIONS = 1024
-"""One logical unit keeps so many registrations; more end with INSUFFICIENT REGISTRATION RESOURCES (SPC-4 5.13.7)."""
+"""Registration limit per LU. Further ones fail with INSUFFICIENT REGISTRATION RESOURCES (SPC-4 5.13.7)."""
 
 _SERVICE_ACTION_BYTE, _SCOPE_AND_TYPE_BYTE = 1, 2  # of the CDB
 _ACTION_KEY_BYTE = 8  # of the parameter list
 _SPEC_I_PT_BYTE, _SPEC_I_PT_BIT = 20, 3
-_TRANSPORT_ID_BYTE = {True: 24, False: 28}  # by whether the list is that of REGISTER AND MOVE
+_TRANSPORT_ID_BYTE = {True: 24, False: 28}  # True: the parameter list of REGISTER AND MOVE
 
 
 class ReservationType(IntEnum):
-    """SPC-4 table 206."""
+    """The TYPE field of a persistent reservation (SPC-4 table 206)."""
 
     WRITE_EXCLUSIVE = 0x1
     EXCLUSIVE_ACCESS = 0x3
@@ -35,7 +36,7 @@ class ReservationType(IntEnum):
 
     @property
     def is_all_registrants(self) -> bool:
-        """Everybody registered is a holder (SPC-4 5.13.10)."""
+        """True if every registrant is a reservation holder (SPC-4 5.13.10)."""
         return self in _ALL_REGISTRANTS
 
     @property
@@ -44,12 +45,12 @@ class ReservationType(IntEnum):
 
     @property
     def admits_registrants(self) -> bool:
-        """Whoever is registered may use the unit as the holder may: "RR" in SPC-4 table 65."""
+        """True if registrants have the same access as the holder ("RR" in SPC-4 table 65)."""
         return self in _REGISTRANTS_ONLY or self in _ALL_REGISTRANTS
 
     @property
     def is_exclusive_access(self) -> bool:
-        """Reading is excluded, too."""
+        """True if the reservation excludes reads as well as writes."""
         return self in _EXCLUSIVE_ACCESS
 
     def __str__(self) -> str:
@@ -73,7 +74,7 @@ _EXCLUSIVE_ACCESS = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class Registration:
-    """``all_target_ports``: it was made for every target port at once, and is reported in one line with the others."""
+    """The reservation key of one nexus. ``all_target_ports`` is True if it was registered with ALL_TG_PT."""
 
     key: int
     all_target_ports: bool = False
@@ -81,10 +82,10 @@ class Registration:
 
 @dataclass(frozen=True, slots=True)
 class ReservationChange:
-    """What a request made of a state.
+    """The result of a reservation request: the new state and its side effects.
 
     ``attentions`` are the unit attentions to establish, by nexus. ``preempted`` are the nexuses whose reservation or
-    registration was preempted: those whose commands PREEMPT AND ABORT aborts (SPC-4 5.13.11.2.6).
+    registration was preempted; PREEMPT AND ABORT aborts their commands (SPC-4 5.13.11.2.6).
     """
 
     state: "PersistentReservation"
@@ -93,8 +94,10 @@ class ReservationChange:
 
 
 TransportIdResolver: TypeAlias = Callable[[], Collection[ITNexus]]
-"""The nexuses that the TransportIDs of a parameter list name; raises ``CheckCondition``. Called only when the request
-is none that conflicts, as RESERVATION CONFLICT goes before a fault in the list."""
+"""A function that returns the nexuses named by the TransportIDs of a parameter list, or raises ``CheckCondition``.
+
+It is called only after the conflict check, because RESERVATION CONFLICT takes precedence over errors in the list.
+"""
 
 
 def _illegal_request(asc_ascq: AscAscq, byte: int, bit: int | None = None, *, in_list: bool = True) -> CheckCondition:
@@ -104,7 +107,7 @@ def _illegal_request(asc_ascq: AscAscq, byte: int, bit: int | None = None, *, in
 
 
 def _parse_type(scope: int, type_code: int) -> ReservationType:
-    """The scope is always the logical unit (SPC-4 6.15.3.3)."""
+    """Return the reservation type. Raises ``CheckCondition`` for an unknown type or non-LU scope (SPC-4 6.15.3.3)."""
     if scope:
         raise _illegal_request(AscAscq.INVALID_FIELD_IN_CDB, _SCOPE_AND_TYPE_BYTE, 7, in_list=False)
     try:
@@ -115,12 +118,12 @@ def _parse_type(scope: int, type_code: int) -> ReservationType:
 
 @dataclass(frozen=True, slots=True)
 class PersistentReservation:
-    """``registrations`` is never changed in place. ``holder`` is None while nobody, or everybody registered, holds.
+    """The registrations and the persistent reservation of one logical unit, as an immutable value.
 
-    A ``holder`` without a ``reservation_type`` has no key: it holds a stretched pair by RESERVE. Nobody is registered
-    then.
+    ``holder`` is None if there is no reservation or if its type is all registrants. A ``holder`` without a
+    ``reservation_type`` holds a stretched pair by SCSI-2 RESERVE; there are then no registrations.
 
-    ``generation`` is PRGENERATION; ``aptpl`` whether all of this survives a loss of power.
+    ``generation`` is PRGENERATION. ``aptpl`` is True if the state must survive a power loss.
     """
 
     registrations: Mapping[ITNexus, Registration] = field(default_factory=dict)
@@ -136,20 +139,18 @@ class PersistentReservation:
         held = "not reserved" if kind is None else f"{kind} held by {self.holder or 'all of them'}"
         return f"{len(self.registrations)} registered, {held}"
 
-    # --- what holds
-
     @property
     def scsi2_holder(self) -> ITNexus | None:
-        """Who holds it by RESERVE, if anybody does."""
+        """The nexus that holds a replicated SCSI-2 reservation, or None."""
         return self.holder if self.reservation_type is None else None
 
     @property
     def is_in_use(self) -> bool:
-        """True if anybody is registered, or holds it by RESERVE."""
+        """True if there is a registration or a SCSI-2 reservation."""
         return bool(self.registrations) or self.holder is not None
 
     def is_holder(self, nexus: ITNexus) -> bool:
-        """Whether the nexus is a persistent reservation holder (SPC-4 5.13.10). A nexus is, a key is not."""
+        """Return True if the nexus is a reservation holder (SPC-4 5.13.10). Sharing the holder's key is not enough."""
         if self.reservation_type is None:
             return False
         if self.reservation_type.is_all_registrants:
@@ -157,7 +158,10 @@ class PersistentReservation:
         return nexus == self.holder
 
     def grants_access(self, nexus: ITNexus) -> bool:
-        """A holder, or registered where that is as good: no command conflicts but those that SPC-4 table 66 names."""
+        """Return True if the nexus is a holder, or a registrant under a type that admits registrants.
+
+        Such a nexus gets no conflicts, except for those in SPC-4 table 66.
+        """
         if self.is_holder(nexus):
             return True
         return (
@@ -168,18 +172,16 @@ class PersistentReservation:
 
     @property
     def holder_key(self) -> int:
-        """What READ RESERVATION reports: the holder's key; 0 where everybody registered holds (SPC-4 5.13.10)."""
+        """The key that READ RESERVATION reports: the holder's, or 0 for an all registrants type (SPC-4 5.13.10)."""
         return 0 if self.holder is None else self.registrations[self.holder].key
 
     def is_registered_with(self, nexus: ITNexus, key: int) -> bool:
-        """Whether a registered nexus has told its own key (SPC-4 6.16.3)."""
+        """Return True if the nexus is registered and ``key`` is its reservation key (SPC-4 6.16.3)."""
         registration = self.registrations.get(nexus)
         return registration is not None and registration.key == key
 
     def _next_generation(self, **changes: Any) -> "PersistentReservation":
         return replace(self, generation=(self.generation + 1) & 0xFFFFFFFF, **changes)
-
-    # --- REGISTER, REGISTER AND IGNORE EXISTING KEY
 
     def register(
         self,
@@ -192,9 +194,10 @@ class PersistentReservation:
         ports: Collection[int] | None = None,
         named: TransportIdResolver | None = None,
     ) -> ReservationChange | None:
-        """SPC-4 tables 67, 68, 69. ``ports``: with ALL_TG_PT, every target port; ``named``: with SPEC_I_PT.
+        """Execute REGISTER or REGISTER AND IGNORE EXISTING KEY (SPC-4 tables 67 to 69).
 
-        For all target ports it is as if the request had come through each; it is done for all of them, or for none.
+        An ``action_key`` of 0 unregisters. ``ports`` lists all target ports if ALL_TG_PT is set; the request then
+        applies to all of them or to none. ``named`` resolves the TransportIDs if SPEC_I_PT is set.
         """
         mine = [nexus] if ports is None else [replace(nexus, target_port=port) for port in {*ports, nexus.target_port}]
         registered = nexus in self.registrations
@@ -215,7 +218,10 @@ class PersistentReservation:
         )
 
     def _check_unregistered(self, mine: Collection[ITNexus], named: Collection[ITNexus]) -> list[ITNexus]:
-        """The nexuses to register beside one's own: none of them may be registered (SPC-4 table 67, footnote b)."""
+        """Return the additional nexuses named with SPEC_I_PT.
+
+        Raises ``CheckCondition`` if any of them is already registered (SPC-4 table 67, footnote b).
+        """
         others = [other for other in dict.fromkeys(named) if other not in mine]
         if any(other in self.registrations for other in others):
             raise _illegal_request(AscAscq.INVALID_FIELD_IN_PARAMETER_LIST, _TRANSPORT_ID_BYTE[False])
@@ -232,7 +238,7 @@ class PersistentReservation:
         return registrations
 
     def _unregister(self, nexus: ITNexus, leaving: Collection[ITNexus], aptpl: bool) -> ReservationChange:
-        """SPC-4 5.13.11.2.3; where nothing is registered, nothing is done (tables 67 and 68)."""
+        """Unregister the nexuses in ``leaving`` (SPC-4 5.13.11.2.3). An empty list is a no-op (tables 67 and 68)."""
         if not leaving:
             return ReservationChange(self)
         left = self._without_registrations(leaving)
@@ -243,7 +249,10 @@ class PersistentReservation:
         return ReservationChange(left._next_generation(aptpl=aptpl), attentions)
 
     def _without_registrations(self, leaving: Collection[ITNexus]) -> "PersistentReservation":
-        """Registrations removed, and the reservation with its last holder (SPC-4 table 71)."""
+        """Return the state without these registrations, and without the reservation if no holder remains.
+
+        See SPC-4 table 71.
+        """
         kept = {nexus: kept for nexus, kept in self.registrations.items() if nexus not in leaving}
         if self.reservation_type is None:
             stays = False
@@ -255,10 +264,8 @@ class PersistentReservation:
             return replace(self, registrations=kept)
         return replace(self, registrations=kept, reservation_type=None, holder=None)
 
-    # --- RESERVE, RELEASE, CLEAR
-
     def reserve(self, nexus: ITNexus, key: int, scope: int, type_code: int) -> ReservationChange | None:
-        """SPC-4 5.13.9."""
+        """Execute the RESERVE service action (SPC-4 5.13.9)."""
         if not self.is_registered_with(nexus, key):
             return None
         if self.reservation_type is not None:
@@ -271,7 +278,7 @@ class PersistentReservation:
         return replace(self, reservation_type=reservation_type, holder=holder)
 
     def release(self, nexus: ITNexus, key: int, scope: int, type_code: int) -> ReservationChange | None:
-        """SPC-4 5.13.11.2.2."""
+        """Execute the RELEASE service action (SPC-4 5.13.11.2.2)."""
         if not self.is_registered_with(nexus, key):
             return None
         if self.reservation_type is None or not self.is_holder(nexus):
@@ -286,7 +293,7 @@ class PersistentReservation:
         return ReservationChange(replace(self, reservation_type=None, holder=None), attentions)
 
     def clear(self, nexus: ITNexus, key: int) -> ReservationChange | None:
-        """SPC-4 5.13.11.2.7."""
+        """Execute the CLEAR service action: remove the reservation and all registrations (SPC-4 5.13.11.2.7)."""
         if not self.is_registered_with(nexus, key):
             return None
         attentions = _unit_attentions(self.registrations, nexus, AscAscq.RESERVATIONS_PREEMPTED)
@@ -294,12 +301,14 @@ class PersistentReservation:
             self._next_generation(registrations={}, reservation_type=None, holder=None), attentions
         )
 
-    # --- PREEMPT, PREEMPT AND ABORT
-
     def preempt(
         self, nexus: ITNexus, key: int, action_key: int, scope: int, type_code: int
     ) -> ReservationChange | None:
-        """SPC-4 table 72: which of the two it is depends on whose key ``action_key`` is."""
+        """Execute PREEMPT or the state change of PREEMPT AND ABORT (SPC-4 table 72).
+
+        The reservation is replaced if ``action_key`` is the holder's key, or 0 for an all registrants type. Otherwise
+        only the registrations with that key are removed.
+        """
         if not self.is_registered_with(nexus, key):
             return None
         if self.reservation_type is not None:
@@ -320,7 +329,10 @@ class PersistentReservation:
         return frozenset(nexus for nexus, made in self.registrations.items() if made.key == key)
 
     def _replace_reservation(self, nexus: ITNexus, action_key: int, scope: int, type_code: int) -> ReservationChange:
-        """SPC-4 5.13.11.2.4.3. The nexus that preempts keeps its registration, also when its key is the one named."""
+        """Preempt the reservation (SPC-4 5.13.11.2.4.3).
+
+        The requester stays registered even if it names its own key.
+        """
         reservation_type = _parse_type(scope, type_code)
         preempted = self._nexuses_with_key(action_key) if action_key else frozenset(self.registrations)
         kept = {other: made for other, made in self.registrations.items() if other == nexus or other not in preempted}
@@ -330,18 +342,16 @@ class PersistentReservation:
         state = self._next_generation(registrations=kept)._with_holder(nexus, reservation_type)
         return ReservationChange(state, attentions, preempted)
 
-    # --- REGISTER AND MOVE
-
     def move(
         self, nexus: ITNexus, key: int, action_key: int, *, aptpl: bool, unregister: bool, named: TransportIdResolver
     ) -> ReservationChange | None:
-        """SPC-4 5.13.8, table 70. ``named`` is the one nexus that the parameter list names."""
+        """Execute REGISTER AND MOVE (SPC-4 5.13.8, table 70). ``named`` returns the single destination nexus."""
         if not self.is_registered_with(nexus, key):
             return None
         if self.reservation_type is None:
             raise _illegal_request(AscAscq.INVALID_FIELD_IN_CDB, _SERVICE_ACTION_BYTE, 4, in_list=False)
         if self.holder != nexus:
-            return None  # also where everybody registered holds it
+            return None  # includes all registrants types, which cannot be moved
         if not action_key:
             raise _illegal_request(AscAscq.INVALID_FIELD_IN_PARAMETER_LIST, _ACTION_KEY_BYTE)
         (destination,) = named()
@@ -352,27 +362,28 @@ class PersistentReservation:
         )
         return ReservationChange(self._next_generation(registrations=registrations, holder=destination, aptpl=aptpl))
 
-    # --- RESERVE, RELEASE of a stretched pair
-
     def scsi2_reserve(self, nexus: ITNexus) -> ReservationChange | None:
-        """SPC-2 7.21; while anybody is registered as :meth:`Reservation.reserve` has it.
+        """Execute SCSI-2 RESERVE for a stretched pair (SPC-2 7.21).
 
-        Also when it is repeated there is a new state: what was reserved before its array's start is over.
+        If registrations exist, the rules of :meth:`Reservation.reserve` apply. A repeated RESERVE by the holder returns
+        a new state object, so that it is recorded as a new update: a reservation from before the restart of the
+        holder's array expires.
         """
         if self.registrations:
             return ReservationChange(self) if self.grants_access(nexus) else None
         return ReservationChange(replace(self, holder=nexus)) if self.holder in (None, nexus) else None
 
     def scsi2_release(self, nexus: ITNexus) -> ReservationChange | None:
-        """SPC-2 7.18: by another than the holder it has no effect."""
+        """Execute SCSI-2 RELEASE for a stretched pair. It has no effect unless the holder sends it (SPC-2 7.18)."""
         if self.registrations:
             return ReservationChange(self) if self.grants_access(nexus) else None
         return ReservationChange(replace(self, holder=None) if self.holder == nexus else self)
 
-    # --- what survives a loss of power
-
     def encode(self) -> str:
-        """One line of JSON: the form in the metadata store. PRGENERATION begins anew at power on (SPC-4 6.15.2)."""
+        """Encode the state as one line of JSON for the metadata store.
+
+        PRGENERATION is omitted, because it restarts at power on (SPC-4 6.15.2).
+        """
         return json.dumps(
             {
                 "type": self.reservation_type,
@@ -387,7 +398,7 @@ class PersistentReservation:
 
     @classmethod
     def decode(cls, text: str) -> "PersistentReservation":
-        """A state that was kept because of APTPL; raises ValueError when it is none."""
+        """Decode the output of :meth:`encode`, with ``aptpl`` set. Raises ``ValueError`` for invalid input."""
         try:
             record = json.loads(text)
             registrations = {
@@ -403,7 +414,7 @@ class PersistentReservation:
         return state
 
     def validate(self) -> None:
-        """Raises ValueError when the state is one that no sequence of requests leads to."""
+        """Raise ``ValueError`` if no sequence of requests could have produced this state."""
         if len(self.registrations) > MAXIMUM_REGISTRATIONS:
             raise ValueError(f"{len(self.registrations)} registrations")
         if not all(0 < made.key < 1 << 64 for made in self.registrations.values()):
@@ -431,5 +442,5 @@ def encode_nexus(nexus: ITNexus) -> tuple[str, str, int]:
 
 
 def decode_nexus(name: str, isid: str, port: int) -> ITNexus:
-    """From :func:`encode_nexus`'s form; raises TypeError or ValueError on anything else."""
+    """Build a nexus from the output of :func:`encode_nexus`. Raises ``TypeError`` or ``ValueError``."""
     return ITNexus(str(name), bytes.fromhex(isid), int(port))

@@ -1,9 +1,9 @@
-"""The persistent reservation of a pair: one table, the same at both arrays, changed by numbered entries.
+"""The replicated reservation state of a pair, changed by numbered updates with two-phase commit.
 
-The array that serialises the pair makes an entry out of an order and votes for it durably; from then on it lets in
-only whom the tables before and after the entry both let in. The other array's vote, durable as well, decides it, so
-that its own table is never in doubt. An entry that was voted for is never taken back, but where the other array has
-said that it does not vote for it. So what either array lets in, the other one does not contradict, whatever is lost.
+The array that serialises the pair's changes turns a request into an update and prepares it durably. While the update is
+in doubt, that array admits only nexuses that both the old and the new state admit. The peer's durable vote commits the
+update, so the peer is never in doubt. A prepared update is aborted only after the peer has confirmed that it will not
+vote for it. The two arrays therefore never grant contradictory access, even if messages are lost.
 """
 
 import json
@@ -16,20 +16,22 @@ from storage_model.reservations.persistent import PersistentReservation, decode_
 from storage_model.standards.scsi_sense import AscAscq
 
 SECOND_ARRAY_PORT_OFFSET = 0x8000
-"""Added to the relative target ports of the array with the higher serial number, which are below that: in the pair's
-table, equal ports of the two arrays are different ones."""
+"""Offset added to the relative target ports of the array with the higher serial number.
+
+Local port numbers are below this value, so the ports of the two arrays are distinct in the replicated state.
+"""
 
 T = TypeVar("T")
 
 
 def target_port_offset(serial: str, other_serial: str) -> int:
-    """What is added to the relative target ports of the array ``serial`` in the table of a pair."""
+    """Return the offset of the relative target ports of array ``serial`` in the replicated state."""
     return 0 if serial < other_serial else SECOND_ARRAY_PORT_OFFSET
 
 
 @dataclass(frozen=True, slots=True)
 class ReservationUpdate:
-    """The table after a change. ``epoch`` is the pair's when it was made; ``number`` counts the changes of the pair."""
+    """The reservation state after a change. ``epoch`` is the pair epoch at that time; ``number`` counts the changes."""
 
     epoch: int = 0
     number: int = 0
@@ -37,25 +39,25 @@ class ReservationUpdate:
 
     @property
     def version(self) -> tuple[int, int]:
-        """Greater in a later entry, also where an operator let one array go on alone."""
+        """The sort key of updates, (epoch, number). A later update sorts higher, even after a forced takeover."""
         return self.epoch, self.number
 
     def encode(self) -> str:
-        """One line of JSON: the form in the metadata store and on the link."""
+        """Encode the update as one line of JSON, for the metadata store and the replication link."""
         state = self.state
         return json.dumps([self.epoch, self.number, state.generation, state.aptpl, state.encode()])
 
     @classmethod
     def decode(cls, text: str) -> "ReservationUpdate":
-        """From :meth:`encode`'s form; raises ValueError on anything else."""
+        """Decode the output of :meth:`encode`. Raises ``ValueError`` for malformed input."""
         return _decode_json("reservation entry", text, _parse_update)
 
 
 @dataclass(frozen=True, slots=True)
 class ReservationEffects:
-    """What comes of an entry beside the table: unit attentions, and whose commands PREEMPT AND ABORT aborts.
+    """The side effects of an update: unit attentions, and the nexuses whose commands PREEMPT AND ABORT aborts.
 
-    All but the command itself: that of ``requester`` with ``tag``.
+    ``requester`` and ``tag`` identify the requesting command, which is never aborted.
     """
 
     requester: ITNexus
@@ -66,14 +68,14 @@ class ReservationEffects:
 
 @dataclass(frozen=True, slots=True)
 class ReservationProposal:
-    """An entry that its maker has voted for. ``after`` is the order of the entry before it."""
+    """A prepared update with its side effects. ``previous_version`` is the version of the update that it follows."""
 
     update: ReservationUpdate
     previous_version: tuple[int, int]
     effects: ReservationEffects
 
     def encode(self) -> str:
-        """One line of JSON: the form in the metadata store and on the link."""
+        """Encode the proposal as one line of JSON, for the metadata store and the replication link."""
         effects = self.effects
         return json.dumps(
             {
@@ -88,37 +90,37 @@ class ReservationProposal:
 
     @classmethod
     def decode(cls, text: str) -> "ReservationProposal":
-        """From :meth:`encode`'s form; raises ValueError on anything else."""
+        """Decode the output of :meth:`encode`. Raises ``ValueError`` for malformed input."""
         return _decode_json("reservation proposal", text, _parse_proposal)
 
 
 @dataclass(frozen=True, slots=True)
 class ReservationRecord:
-    """What one array durably knows: the table in force, and its own vote for the next entry while that is undecided."""
+    """The durable reservation record of one array: the committed update and the one that is in doubt, if any."""
 
     committed: ReservationUpdate = field(default_factory=ReservationUpdate)
     prepared: ReservationProposal | None = None
 
     @property
     def is_in_use(self) -> bool:
-        """True if anybody is registered, or holds it by RESERVE; or may."""
+        """True if the committed or the prepared state has a registration or a SCSI-2 reservation."""
         return any(entry.state.is_in_use for entry in self.updates)
 
     @property
     def updates(self) -> tuple[ReservationUpdate, ...]:
-        """That in force, and the one that may be; the latest first."""
+        """The prepared update, if any, followed by the committed update."""
         return (self.committed,) if self.prepared is None else (self.prepared.update, self.committed)
 
     @property
     def scsi2_reserve_update(self) -> ReservationUpdate | None:
-        """The entry by which somebody holds the pair by RESERVE, or may."""
+        """The latest of :attr:`updates` that has a SCSI-2 reservation, or None."""
         return next((entry for entry in self.updates if entry.state.scsi2_holder is not None), None)
 
 
 def translate_ports(state: PersistentReservation, base: int) -> PersistentReservation:
-    """The table with the ports of the array whose first port is ``base`` as its hosts know them.
+    """Convert between replicated port numbers and those of the array with port offset ``base``.
 
-    The other array's are above 8000h. The same function leads back.
+    In the local view, the peer's ports are above 8000h. The function is its own inverse.
     """
     if not base:
         return state
@@ -130,15 +132,17 @@ def translate_ports(state: PersistentReservation, base: int) -> PersistentReserv
 
 
 def translate_nexus(nexus: ITNexus, base: int) -> ITNexus:
-    """See :func:`translate_ports`."""
+    """Convert the target port of one nexus in the same way as :func:`translate_ports`."""
     return replace(nexus, target_port=nexus.target_port ^ base)
 
 
 def infer_unit_attentions(
     old: PersistentReservation, new: PersistentReservation
 ) -> tuple[tuple[tuple[ITNexus, AscAscq], ...], frozenset[ITNexus]]:
-    """The unit attentions of changes that are only known by their outcome, and who lost its registration, or what it
-    held by RESERVE, by them."""
+    """Derive the side effects of missed updates from the old and the new state.
+
+    Returns the unit attentions, and the nexuses that lost their registration or their SCSI-2 reservation.
+    """
     lost = frozenset(old.registrations.keys() - new.registrations.keys())
     attentions = [(nexus, AscAscq.REGISTRATIONS_PREEMPTED) for nexus in lost]
     if old.scsi2_holder not in (None, new.scsi2_holder):

@@ -1,7 +1,7 @@
-"""A PERSISTENT RESERVE OUT as it came, and what it asks of a persistent reservation (SPC-4 5.13, 6.16).
+"""A PERSISTENT RESERVE OUT request and its mapping to a reservation state change (SPC-4 5.13, 6.16).
 
-The order is a value: it may be carried out by another array than the one that a host gave it to. Then relative target
-ports have to be told apart, so that each array's are counted from a first one of its own.
+A request is a serialisable value, because the peer may execute it instead of the array that received it. Each array
+adds its own offset to relative target ports to keep them distinct.
 """
 
 import json
@@ -26,7 +26,7 @@ from storage_model.standards.scsi_persistent_reservation import (
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 
 IsidLookup: TypeAlias = Callable[[TransportId], Collection[bytes]]
-"""The ISIDs of the known ports of an initiator device (SPC-4 7.6.4.6)."""
+"""A function that returns the ISIDs of the known ports of an initiator device (SPC-4 7.6.4.6)."""
 
 _Action = PersistentReserveOut
 _FLAGS_BYTE, _MOVE_FLAGS_BYTE = 20, 17
@@ -34,19 +34,20 @@ _TARGET_PORT_BYTE, _MOVE_TRANSPORT_ID_BYTE, _FIRST_TRANSPORT_ID_BYTE = 18, 24, 2
 
 
 class Scsi2Action(IntEnum):
-    """What else changes the table of a stretched pair; the numbers are no service actions of PERSISTENT RESERVE OUT."""
+    """Pseudo service actions for the SCSI-2 reservations of a stretched pair. SPC-4 does not define these values."""
 
     RESERVE = 0x20
     RELEASE = 0x21
     END = 0x22
-    """A reset, or the loss of the holder, ends what the entry ``tag`` reserved, and no later RESERVE."""
+    """Release after a reset or the loss of the holder. Applies only to the RESERVE of update number ``tag``."""
 
 
 @dataclass(frozen=True, slots=True)
 class PrOutRequest:
-    """``nexus`` and ``target_ports`` (all of the array's) in the numbers of the array that the order came to.
+    """One reservation request from a host.
 
-    ``tag`` tells the command from others of its nexus. ``first_port`` is added to every relative target port.
+    ``nexus`` and ``target_ports`` (all ports of the receiving array) use that array's local port numbers.
+    ``port_offset`` is added to them in the reservation state. ``tag`` is the task tag of the command.
     """
 
     nexus: ITNexus
@@ -59,15 +60,16 @@ class PrOutRequest:
 
     @property
     def requester(self) -> ITNexus:
-        """The nexus by which the reservation knows it."""
+        """The requesting nexus as it appears in the reservation state, with ``port_offset`` applied."""
         return self._make_nexus(self.nexus.initiator_name, self.nexus.isid, self.nexus.target_port)
 
     def parse_action(
         self, isids: IsidLookup
     ) -> tuple[Callable[[PersistentReservation], ReservationChange | None], int]:
-        """What it makes of a state, and the byte of its list that has APTPL.
+        """Return a function that applies the request to a state, and the offset of the byte that holds APTPL.
 
-        Raises CheckCondition for a list whose length cannot be; the decision raises it for what else is wrong.
+        Raises ``CheckCondition`` for an invalid parameter list length. The returned function raises it for all other
+        errors, and returns None for RESERVATION CONFLICT.
         """
         if isinstance(self.service_action, Scsi2Action):
             return self._apply_scsi2, 0
@@ -135,7 +137,7 @@ class PrOutRequest:
         )
 
     def _resolve_transport_ids(self, isids: IsidLookup, data: bytes, ports: Collection[int] | None) -> list[ITNexus]:
-        """With SPEC_I_PT: each initiator port, at the port of the command or at all of them (SPC-4 table 69)."""
+        """Return the nexuses named with SPEC_I_PT, at ``ports`` or else at the receiving port (SPC-4 table 69)."""
         nexuses = []
         for name in decode_transport_ids(data, _FIRST_TRANSPORT_ID_BYTE):
             found = _resolve_isids(isids, name)
@@ -146,7 +148,7 @@ class PrOutRequest:
         return nexuses
 
     def _resolve_destination(self, isids: IsidLookup, asked: MoveParameters) -> list[ITNexus]:
-        """A device name does for an initiator port while exactly one of its ports is known."""
+        """Return the destination of REGISTER AND MOVE. A name without an ISID must match exactly one known port."""
         name = decode_move_destination(asked.transport_id)
         if asked.relative_target_port not in self.target_ports:
             raise _invalid_parameter(_TARGET_PORT_BYTE)
@@ -159,7 +161,7 @@ class PrOutRequest:
         return ITNexus(initiator_name, isid, self.port_offset + target_port)
 
     def encode(self) -> str:
-        """One line of JSON for the link between two arrays."""
+        """Encode the request as one line of JSON for the replication link."""
         return json.dumps(
             {
                 "nexus": encode_nexus(self.nexus),
@@ -174,7 +176,7 @@ class PrOutRequest:
 
     @classmethod
     def decode(cls, text: str) -> "PrOutRequest":
-        """From :meth:`encode`'s form; raises ValueError on anything else."""
+        """Decode the output of :meth:`encode`. Raises ``ValueError`` for malformed input."""
         try:
             fields: dict[str, Any] = json.loads(text)
             order = cls(

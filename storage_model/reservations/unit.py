@@ -1,7 +1,7 @@
-"""Who holds a logical unit: by SCSI-2 RESERVE (SPC-2 5.5.1, 7.21, 7.18), or by a persistent reservation (SPC-4 5.13).
+"""The reservation of a logical unit: SCSI-2 RESERVE (SPC-2 5.5.1, 7.21, 7.18) or persistent (SPC-4 5.13).
 
-Either belongs to an I_T nexus, so a second session of the same initiator port through the same target port is the
-holder, and another session of the same host is not. The two exclude one another, so one object answers for both.
+Both kinds belong to an I_T nexus. Another session of the same host is the holder only if it uses the same initiator
+port and target port. The two kinds are mutually exclusive, so one object manages both.
 """
 
 from enum import Enum
@@ -11,7 +11,7 @@ from storage_model.reservations.persistent import PersistentReservation
 
 
 class Exclusion(Enum):
-    """What a reservation keeps a nexus from."""
+    """The access that a reservation denies to a nexus."""
 
     NOTHING = "nothing"
     WRITING = "writing"
@@ -20,11 +20,12 @@ class Exclusion(Enum):
 
 
 class Reservation:
-    """``holder`` by RESERVE, None while there is none; ``persistent`` the registrations and what they hold.
+    """The current SCSI-2 and persistent reservation state of one logical unit.
 
-    ``in_doubt``: what the other array of a pair may have put into force in the place of ``persistent``. Then only those
-    are let in whom both let in, so that of an old holder and a new one neither is. ``held`` is True while anything
-    reserves the unit: all that the data path looks at.
+    ``holder`` is the nexus with a local SCSI-2 reservation, or None. ``persistent`` is the committed persistent state.
+    ``in_doubt`` is a prepared state that the peer may already have committed. While it is set, a nexus needs access
+    under both states, so neither the old nor the new holder is admitted during a change of holder. ``is_reserved`` is
+    True if any of the three has a reservation; the data path checks only this flag.
     """
 
     __slots__ = ("holder", "in_doubt", "is_reserved", "persistent")
@@ -36,16 +37,16 @@ class Reservation:
         self.is_reserved = False
 
     def conflicts(self, nexus: ITNexus) -> bool:
-        """Whether another nexus holds the unit by RESERVE. Whether a command minds is the command table's business."""
+        """Return True if another nexus holds a local SCSI-2 reservation. The command table lists exempt commands."""
         return self.holder is not None and self.holder != nexus
 
     @property
     def scsi2_holder(self) -> ITNexus | None:
-        """Who holds the unit by RESERVE: this one, or a stretched pair at whichever array."""
+        """The holder of a SCSI-2 reservation, local or replicated for a stretched pair, or None."""
         return self.holder or self.persistent.scsi2_holder
 
     def exclusion_for(self, nexus: ITNexus) -> Exclusion:
-        """What the reservation, of whichever kind, keeps ``nexus`` from."""
+        """Return the access that the current reservation, of either kind, denies to ``nexus``."""
         if self.conflicts(nexus):
             return Exclusion.EVERYTHING
         certain = _exclusion_for(self.persistent, nexus)
@@ -55,10 +56,10 @@ class Reservation:
         return certain if doubtful is Exclusion.NOTHING else doubtful
 
     def reserve(self, nexus: ITNexus) -> bool:
-        """RESERVE: false for RESERVATION CONFLICT. The holder may repeat it (SPC-2 7.21.2).
+        """Execute SCSI-2 RESERVE. Return False for RESERVATION CONFLICT. The holder may repeat it (SPC-2 7.21.2).
 
-        While anybody is registered it reserves nothing: it has no effect by whom the persistent reservation takes in,
-        and conflicts by anybody else (SPC-4 5.13.3; SPC-2 5.5.1).
+        If registrations exist, the command has no effect. It then succeeds for a nexus to which the persistent
+        reservation grants access, and conflicts for any other (SPC-4 5.13.3; SPC-2 5.5.1).
         """
         if self._has_registrations:
             return self._grants_access(nexus)
@@ -68,12 +69,12 @@ class Reservation:
         return True
 
     def release_conflicts(self, nexus: ITNexus) -> bool:
-        """RELEASE while anybody is registered: as :meth:`reserve`."""
+        """Return True if a SCSI-2 RELEASE conflicts: registrations exist and ``nexus`` has not been granted access."""
         return self._has_registrations and not self._grants_access(nexus)
 
     @property
     def is_in_use(self) -> bool:
-        """True if anybody holds the unit, or is registered with it."""
+        """True if the LU is reserved or has registrations."""
         return self.is_reserved or self._has_registrations
 
     @property
@@ -84,25 +85,25 @@ class Reservation:
         return self.persistent.grants_access(nexus) and (self.in_doubt is None or self.in_doubt.grants_access(nexus))
 
     def release(self, nexus: ITNexus) -> bool:
-        """RELEASE: true when ``nexus`` held the unit. By another it is no error and does nothing (SPC-2 7.18.2)."""
+        """Execute SCSI-2 RELEASE. Return True if ``nexus`` was the holder; otherwise it is a no-op (SPC-2 7.18.2)."""
         if self.holder != nexus or self.holder is None:
             return False
         self._set_holder(None)
         return True
 
     def drop(self, nexus: ITNexus) -> bool:
-        """Give back what ``nexus`` holds by RESERVE, because it was lost or lost an arbitration; true when it did.
+        """Release the SCSI-2 reservation after nexus loss or a lost arbitration. Return True if ``nexus`` held it.
 
-        Persistent reservations stay (SPC-4 5.13.1).
+        Persistent reservations are not affected (SPC-4 5.13.1).
         """
         return self.release(nexus)
 
     def clear(self) -> None:
-        """A reset: nobody holds the unit by RESERVE any more (SPC-2 5.5.1). Persistent reservations stay."""
+        """Clear the SCSI-2 reservation on a reset (SPC-2 5.5.1). Persistent reservations are not affected."""
         self._set_holder(None)
 
     def apply(self, persistent: PersistentReservation, doubtful: PersistentReservation | None = None) -> None:
-        """The outcome of a PERSISTENT RESERVE OUT, or what was kept over a restart."""
+        """Set the committed and the in-doubt persistent state, after PERSISTENT RESERVE OUT or a restart."""
         assert self.holder is None or not persistent.registrations, "a unit is reserved in one way at a time"
         self.persistent, self.in_doubt = persistent, doubtful
         self._set_holder(self.holder)

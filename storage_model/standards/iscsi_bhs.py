@@ -1,6 +1,6 @@
-"""The BHS fields of the data path, with ``struct`` (RFC 7143 §11.3, §11.4, §11.7).
+"""Fast ``struct`` encoders for the Basic Header Segments (BHS) of the data path (RFC 7143 §11.3, §11.4, §11.7).
 
-Apart from the PDU classes, which use them too, so that a command and its answer need none of their objects.
+They are separate from the PDU classes, which also use them, so that the data path needs no PDU objects.
 """
 
 from struct import Struct
@@ -29,7 +29,7 @@ def data_in_bhs(
     flags: int, length: int, lun: bytes, itt: int, stat_sn: int, exp_cmd_sn: int, max_cmd_sn: int, data_sn: int,
     buffer_offset: int, residual_count: int, status: int = 0, ttt: int = RESERVED_TAG,
 ) -> bytes:  # fmt: skip
-    """The BHS of a Data-In with ``length`` bytes of data; ``flags`` is byte 1 (§11.7)."""
+    """Encode the BHS of a Data-In PDU with ``length`` bytes of data. ``flags`` is byte 1 (§11.7)."""
     return HEADER.pack(
         _DATA_IN, flags, 0, status, length, lun, itt, ttt, stat_sn, exp_cmd_sn, max_cmd_sn, data_sn, buffer_offset,
         residual_count,
@@ -41,7 +41,7 @@ def scsi_response_bhs(
     residual_count: int, response: int = ISCSI_COMPLETED_AT_TARGET, bidirectional_residual_count: int = 0,
     snack_tag: int = 0,
 ) -> bytes:  # fmt: skip
-    """The BHS of a SCSI Response with ``length`` bytes of sense segment; ``flags`` is byte 1 (§11.4)."""
+    """Encode the BHS of a SCSI Response with a sense segment of ``length`` bytes. ``flags`` is byte 1 (§11.4)."""
     return HEADER.pack(
         _SCSI_RESPONSE, flags, response, status, length, NO_LUN, itt, snack_tag, stat_sn, exp_cmd_sn, max_cmd_sn,
         exp_data_sn, bidirectional_residual_count, residual_count,

@@ -34,24 +34,24 @@ _HASHES: dict[ChapAlgorithm, Callable[[bytes], Any]] = {
 
 
 def chap_response(algorithm: ChapAlgorithm, identifier: int, secret: Secret, challenge: bytes) -> bytes:
-    """The hash over identifier, secret and challenge (RFC 1994 §4.1)."""
+    """Return the CHAP response: the hash of identifier, secret and challenge (RFC 1994 §4.1)."""
     digest: bytes = _HASHES[algorithm](bytes((identifier,)) + secret.value + challenge).digest()
     return digest
 
 
 def challenge_length(algorithm: ChapAlgorithm) -> int:
-    """Bytes of a challenge: as many as a response has. Older initiators take no longer ones for MD5."""
+    """Return the challenge length in bytes, which equals the digest size. Older initiators reject more for MD5."""
     return len(chap_response(algorithm, 0, Secret(b""), b""))
 
 
 def choose_algorithm(offered: str) -> ChapAlgorithm | None:
-    """The first of a CHAP_A list that we know: the offerer's order decides (§6.2.1). None: there is none."""
+    """Return the first supported algorithm of a CHAP_A list, in the offered order (§6.2.1), or None."""
     known = {str(int(algorithm)): algorithm for algorithm in ChapAlgorithm}
     return next((known[number] for number in offered.split(",") if number in known), None)
 
 
 def decode_identifier(text: str) -> int:
-    """The value of CHAP_I, one byte (RFC 1994 §4.1). Raises ValueError."""
+    """Parse CHAP_I, a number from 0 to 255 (RFC 1994 §4.1). Raises ``ValueError``."""
     try:
         number = parse_number(text)
     except ValueError:
@@ -62,15 +62,15 @@ def decode_identifier(text: str) -> int:
 
 
 def encode_binary(value: bytes) -> str:
-    """Hexadecimal, which every initiator takes."""
+    """Encode a binary value in hexadecimal, which every initiator accepts."""
     return "0x" + value.hex()
 
 
 def decode_binary(text: str) -> bytes:
-    """A binary value: ``0x`` and hexadecimal digits, or ``0b`` and base64 (§6.1). Raises ValueError.
+    """Decode a binary value: ``0x`` followed by hexadecimal digits, or ``0b`` followed by base64 (§6.1).
 
-    Empty and oversized values are errors. The length is judged first, so that nothing is decoded into a buffer that
-    the text could outgrow, which is how an array was taken over once (CVE-2018-14633).
+    Raises ``ValueError`` for malformed, empty or oversized values. The length is checked before decoding; a missing
+    check caused a buffer overflow in the Linux target (CVE-2018-14633).
     """
     prefix, digits = text[:2], text[2:]
     if prefix in ("0x", "0X"):

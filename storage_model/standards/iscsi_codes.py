@@ -1,4 +1,4 @@
-"""The numbers of RFC 7143 §11 that PDUs carry: opcodes, reasons, statuses, stages, and the LUN field."""
+"""The numeric codes in iSCSI PDUs (opcodes, reasons, statuses, stages) and the LUN field (RFC 7143 §11)."""
 
 from enum import IntEnum
 from typing import Final
@@ -9,7 +9,7 @@ NO_LUN = bytes(8)
 
 
 class Opcode(IntEnum):
-    """RFC 7143 §11.2.1.2."""
+    """The opcode of a PDU (RFC 7143 §11.2.1.2)."""
 
     NOP_OUT = 0x00
     SCSI_COMMAND = 0x01
@@ -32,7 +32,7 @@ class Opcode(IntEnum):
 
 
 class RejectReason(IntEnum):
-    """RFC 7143 §11.17.1."""
+    """The Reason field of a Reject PDU (RFC 7143 §11.17.1)."""
 
     DATA_DIGEST_ERROR = 0x02
     SNACK_REJECT = 0x03
@@ -71,7 +71,7 @@ class LoginStatus(IntEnum):
 
 
 class AsyncEvent(IntEnum):
-    """RFC 7143 §11.9.1."""
+    """The AsyncEvent field of an Asynchronous Message (RFC 7143 §11.9.1)."""
 
     SCSI_EVENT = 0
     LOGOUT_REQUESTED = 1
@@ -81,7 +81,7 @@ class AsyncEvent(IntEnum):
 
 
 class LogoutReason(IntEnum):
-    """RFC 7143 §11.14.1."""
+    """The Reason Code of a Logout Request (RFC 7143 §11.14.1)."""
 
     CLOSE_SESSION = 0
     CLOSE_CONNECTION = 1
@@ -89,7 +89,7 @@ class LogoutReason(IntEnum):
 
 
 class LogoutResponse(IntEnum):
-    """RFC 7143 §11.15.1."""
+    """The Response field of a Logout Response (RFC 7143 §11.15.1)."""
 
     SUCCESS = 0
     CID_NOT_FOUND = 1
@@ -106,7 +106,7 @@ class Stage(IntEnum):
 
 
 def lun_to_bytes(lun: int) -> bytes:
-    """The 8-byte LUN field: peripheral device addressing below 256, else flat space addressing (SAM-5 4.7.7)."""
+    """Encode the 8-byte LUN field: peripheral device addressing below 256, otherwise flat space (SAM-5 4.7.7)."""
     if lun < 0x100:
         return bytes((0, lun, 0, 0, 0, 0, 0, 0))
     if lun < 0x4000:
@@ -115,13 +115,13 @@ def lun_to_bytes(lun: int) -> bytes:
 
 
 def lun_from_bytes(field: bytes) -> int:
-    """The logical unit number of a LUN field, in flat space or peripheral device addressing (SAM-5 4.7.7).
+    """Decode a LUN field in flat space or peripheral device addressing (SAM-5 4.7.7).
 
-    libiscsi, and with it QEMU, puts a number above 255 into the field as it is. That would be a unit of another bus, of
-    which there is none here that it could mean instead.
+    libiscsi, and therefore QEMU, writes LUNs above 255 without the flat space prefix. This formally addresses another
+    bus, but the target has only one, so the value is accepted as the LUN.
 
-    A field that uses an addressing method or a level we do not have comes back as a number of 2**64 or more, which
-    names no unit, so that the command ends with LOGICAL UNIT NOT SUPPORTED like any other unknown LUN.
+    An unsupported addressing method or level yields a number of at least 2**64. No LU has such a number, so the command
+    fails with LOGICAL UNIT NOT SUPPORTED.
     """
     if field[0] & 0x80 == 0 and field[2:] == b"\0\0\0\0\0\0":
         return (field[0] & 0x3F) << 8 | field[1]

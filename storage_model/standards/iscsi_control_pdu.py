@@ -1,8 +1,8 @@
-"""The PDUs that manage sessions and tasks (RFC 7143 §11).
+"""The PDUs for session and task management (RFC 7143 §11).
 
-The rare ones have the layout itself as their codec. Those of a login, a discovery and a logout use ``struct``: a
-thousand hosts come back at once after a power cut, and the layouts took a third of the CPU time of each.
-``iscsi_pdu`` has the PDUs that move commands and data, and is where all of them are imported from.
+Rare PDUs use their ``construct`` layout as the codec. Login, text and logout PDUs use ``struct``, because a thousand
+hosts may log in at once after a power failure and the layouts took a third of the CPU time of a login. ``iscsi_pdu``
+defines the command and data PDUs and re-exports the classes of this module.
 """
 
 from dataclasses import dataclass, fields
@@ -24,7 +24,7 @@ _LOGOUT_RESPONSE = Struct(">BBB13xI4xIII4xHH4x")
 
 
 class LayoutPdu:
-    """A cold PDU: its codec is its layout."""
+    """Base class of rarely used PDUs, which are encoded and decoded by their ``construct`` layout."""
 
     __slots__: tuple[str, ...] = ()
     opcode: ClassVar[Opcode]
@@ -44,7 +44,7 @@ class LayoutPdu:
 
 @dataclass(frozen=True, slots=True)
 class TaskManagementRequestPdu(LayoutPdu):
-    """§11.5."""
+    """Task Management Function Request PDU (§11.5)."""
 
     opcode: ClassVar[Opcode] = Opcode.TASK_MANAGEMENT_REQUEST
     immediate: bool = True
@@ -60,7 +60,7 @@ class TaskManagementRequestPdu(LayoutPdu):
 
 @dataclass(frozen=True, slots=True)
 class TaskManagementResponsePdu(LayoutPdu):
-    """§11.6."""
+    """Task Management Function Response PDU (§11.6)."""
 
     opcode: ClassVar[Opcode] = Opcode.TASK_MANAGEMENT_RESPONSE
     response: int = 0
@@ -72,7 +72,7 @@ class TaskManagementResponsePdu(LayoutPdu):
 
 @dataclass(frozen=True, slots=True)
 class LoginRequestPdu:
-    """§11.12. ``csg`` and ``nsg`` are a :class:`Stage`; ``isid`` is six bytes."""
+    """Login Request PDU (§11.12). ``csg`` and ``nsg`` are :class:`Stage` values; ``isid`` has six bytes."""
 
     opcode: ClassVar[Opcode] = Opcode.LOGIN_REQUEST
     immediate: bool = True
@@ -109,7 +109,7 @@ class LoginRequestPdu:
 
 @dataclass(frozen=True, slots=True)
 class LoginResponsePdu:
-    """§11.13. ``status`` is a :class:`LoginStatus`."""
+    """Login Response PDU (§11.13). ``status`` is a :class:`LoginStatus`."""
 
     opcode: ClassVar[Opcode] = Opcode.LOGIN_RESPONSE
     transit: bool = False
@@ -146,7 +146,7 @@ class LoginResponsePdu:
 
 @dataclass(frozen=True, slots=True)
 class TextRequestPdu:
-    """§11.10."""
+    """Text Request PDU (§11.10)."""
 
     opcode: ClassVar[Opcode] = Opcode.TEXT_REQUEST
     immediate: bool = False
@@ -176,7 +176,7 @@ class TextRequestPdu:
 
 @dataclass(frozen=True, slots=True)
 class TextResponsePdu:
-    """§11.11."""
+    """Text Response PDU (§11.11)."""
 
     opcode: ClassVar[Opcode] = Opcode.TEXT_RESPONSE
     final: bool = True
@@ -203,7 +203,7 @@ class TextResponsePdu:
 
 @dataclass(frozen=True, slots=True)
 class LogoutRequestPdu:
-    """§11.14. ``reason``: 0 closes the session, 1 the connection, 2 removes it for recovery."""
+    """Logout Request PDU (§11.14). ``reason`` 0 closes the session, 1 the connection; 2 removes it for recovery."""
 
     opcode: ClassVar[Opcode] = Opcode.LOGOUT_REQUEST
     immediate: bool = True
@@ -227,7 +227,7 @@ class LogoutRequestPdu:
 
 @dataclass(frozen=True, slots=True)
 class LogoutResponsePdu:
-    """§11.15. Times in seconds."""
+    """Logout Response PDU (§11.15). Times are in seconds."""
 
     opcode: ClassVar[Opcode] = Opcode.LOGOUT_RESPONSE
     response: int = 0
@@ -252,7 +252,7 @@ class LogoutResponsePdu:
 
 @dataclass(frozen=True, slots=True)
 class SnackRequestPdu(LayoutPdu):
-    """§11.16."""
+    """SNACK Request PDU (§11.16)."""
 
     opcode: ClassVar[Opcode] = Opcode.SNACK_REQUEST
     snack_type: int = 0
@@ -266,7 +266,7 @@ class SnackRequestPdu(LayoutPdu):
 
 @dataclass(frozen=True, slots=True)
 class AsyncMessagePdu(LayoutPdu):
-    """§11.9."""
+    """Asynchronous Message PDU (§11.9)."""
 
     opcode: ClassVar[Opcode] = Opcode.ASYNC_MESSAGE
     lun: bytes = NO_LUN
@@ -284,7 +284,7 @@ class AsyncMessagePdu(LayoutPdu):
 
 @dataclass(frozen=True, slots=True)
 class RejectPdu(LayoutPdu):
-    """§11.17. ``data`` is the BHS of the PDU that was rejected."""
+    """Reject PDU (§11.17). ``data`` is the BHS of the rejected PDU."""
 
     opcode: ClassVar[Opcode] = Opcode.REJECT
     reason: int = 0

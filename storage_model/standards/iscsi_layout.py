@@ -1,7 +1,7 @@
-"""Every Basic Header Segment, bit by bit, in the order of RFC 7143 §11's diagrams.
+"""Bit-level ``construct`` layouts of every Basic Header Segment, in the order of the diagrams in RFC 7143 §11.
 
-The layouts are the declaration: cold PDUs are built and parsed with them, and the ``struct`` codecs of the hot ones
-(``iscsi_pdu``) are tested against them. Reserved bits are written as 0 and ignored when read.
+Rare PDUs are built and parsed with these layouts. The ``struct`` codecs of frequent PDUs are tested against them.
+Reserved bits are written as 0 and ignored when read.
 """
 
 from typing import Any
@@ -28,7 +28,7 @@ def _flag(name: str) -> Any:
 
 
 def _reserved(count: int) -> Any:
-    """``count`` bytes that are zero on the wire and ignored when read."""
+    """Return a field of ``count`` reserved bytes, which are written as zeros and ignored when read."""
     return Padding(8 * count)
 
 
@@ -45,8 +45,8 @@ _RESPONSE_NUMBERS: list[Any] = [_word("stat_sn"), _word("exp_cmd_sn"), _word("ma
 
 
 def _layout(opcode: Opcode, bytes_1_to_3: list[Any], bytes_8_to_15: list[Any], from_byte_20: list[Any]) -> Any:
-    """A whole BHS: bytes 0, 4 to 7 and 16 to 19 are the same in every PDU (§11.2.1)."""
-    # Only what takes a CmdSN can be marked for immediate delivery (§11.2.1.1).
+    """Return the layout of a complete BHS. Bytes 0, 4 to 7 and 16 to 19 are common to all PDUs (§11.2.1)."""
+    # Only PDUs that carry a CmdSN can be marked for immediate delivery (§11.2.1.1).
     has_immediate = opcode < Opcode.NOP_IN and opcode not in (Opcode.DATA_OUT, Opcode.SNACK_REQUEST)
     return BitStruct(
         Padding(1),

@@ -85,13 +85,13 @@ __all__ = [
 
 
 def _lengths(ahs: bytes, data: Buffer) -> int:
-    """Bytes 4 to 7: TotalAHSLength in four-byte words, then DataSegmentLength (§11.2.1.5, §11.2.1.6)."""
+    """Return BHS bytes 4 to 7: TotalAHSLength in four-byte words, then DataSegmentLength (§11.2.1.5, §11.2.1.6)."""
     return len(ahs) << 22 | len(data)
 
 
 @dataclass(frozen=True, slots=True)
 class NopOutPdu:
-    """§11.18."""
+    """NOP-Out PDU (§11.18)."""
 
     opcode: ClassVar[Opcode] = Opcode.NOP_OUT
     immediate: bool = False
@@ -116,7 +116,7 @@ class NopOutPdu:
 
 @dataclass(frozen=True, slots=True)
 class NopInPdu:
-    """§11.19."""
+    """NOP-In PDU (§11.19)."""
 
     opcode: ClassVar[Opcode] = Opcode.NOP_IN
     lun: bytes = NO_LUN
@@ -141,7 +141,7 @@ class NopInPdu:
 
 @dataclass(frozen=True, slots=True)
 class ScsiCommandPdu:
-    """§11.3. ``data`` is immediate data; ``ahs`` may hold a longer CDB or a bidirectional read length."""
+    """SCSI Command PDU (§11.3). ``data`` is immediate data; ``ahs`` may hold a long CDB or a bidirectional length."""
 
     opcode: ClassVar[Opcode] = Opcode.SCSI_COMMAND
     immediate: bool = False
@@ -177,7 +177,7 @@ class ScsiCommandPdu:
 
 @dataclass(frozen=True, slots=True)
 class ScsiResponsePdu:
-    """§11.4. ``data`` is SenseLength (two bytes) and sense data, or empty; see :func:`sense_segment`."""
+    """SCSI Response PDU (§11.4). ``data`` is empty or the output of :func:`sense_segment`."""
 
     opcode: ClassVar[Opcode] = Opcode.SCSI_RESPONSE
     itt: int = 0
@@ -216,7 +216,7 @@ class ScsiResponsePdu:
 
 @dataclass(frozen=True, slots=True)
 class DataOutPdu:
-    """§11.7."""
+    """SCSI Data-Out PDU (§11.7)."""
 
     opcode: ClassVar[Opcode] = Opcode.DATA_OUT
     final: bool = True
@@ -242,7 +242,7 @@ class DataOutPdu:
 
 @dataclass(frozen=True, slots=True)
 class DataInPdu:
-    """§11.7. With ``status_present`` it also ends the task, and only then ``stat_sn`` counts."""
+    """SCSI Data-In PDU (§11.7). With ``status_present`` it also completes the task; only then is ``stat_sn`` valid."""
 
     opcode: ClassVar[Opcode] = Opcode.DATA_IN
     final: bool = True
@@ -281,7 +281,7 @@ class DataInPdu:
 
 @dataclass(frozen=True, slots=True)
 class R2TPdu:
-    """§11.8."""
+    """Ready To Transfer PDU (§11.8)."""
 
     opcode: ClassVar[Opcode] = Opcode.R2T
     lun: bytes = NO_LUN
@@ -332,7 +332,10 @@ _DECODERS: dict[int, Callable[[bytes, bytes, Buffer], Pdu]] = {int(pdu.opcode): 
 
 
 def decode_pdu(raw: RawPdu) -> Pdu:
-    """Raises RemoteProtocolError (reason: a RejectReason) for an unknown opcode or a damaged data segment."""
+    """Decode a raw PDU into the class for its opcode.
+
+    Raises ``RemoteProtocolError`` with a ``RejectReason`` for an unknown opcode or a data digest error.
+    """
     if raw.data_digest_failed:
         raise RemoteProtocolError("data digest does not match", RejectReason.DATA_DIGEST_ERROR)
     decoder = _DECODERS.get(raw.opcode)
@@ -342,12 +345,12 @@ def decode_pdu(raw: RawPdu) -> Pdu:
 
 
 def sense_segment(sense: bytes) -> bytes:
-    """The data segment of a SCSI Response that carries ``sense`` (§11.4.7)."""
+    """Build the data segment of a SCSI Response: a two-byte SenseLength followed by ``sense`` (§11.4.7)."""
     return len(sense).to_bytes(2) + sense if sense else b""
 
 
 def sense_from_segment(data: Buffer) -> bytes:
-    """The sense data in the data segment of a SCSI Response; empty when there is none."""
+    """Return the sense data from the data segment of a SCSI Response, or empty bytes if there is none."""
     if len(data) < 2:
         return b""
     return bytes(data[2 : 2 + int.from_bytes(data[:2])])

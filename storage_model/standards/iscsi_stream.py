@@ -1,6 +1,6 @@
-"""Bytes to whole PDUs and back: BHS, AHS, header digest, data segment, padding, data digest (RFC 7143 §11.2).
+"""PDU framing: BHS, AHS, header digest, data segment, padding and data digest (RFC 7143 §11.2).
 
-Pure: give what came off the wire to :meth:`PduStream.receive_data`, take whole PDUs.
+This module does no I/O. Pass received bytes to :meth:`PduStream.receive_data`, which returns complete PDUs.
 """
 
 from collections.abc import Callable
@@ -16,19 +16,19 @@ from storage_model.volume import Buffer
 DIGEST_LENGTH: Final = 4
 _checksum: Final = castagnoli.crc32c
 PADS: Final = (b"", b"\0\0\0", b"\0\0", b"\0")
-"""What fills a data segment up to whole words, by its length modulo 4 (§11.2.3)."""
+"""The padding that aligns a data segment to four bytes, indexed by its length modulo 4 (§11.2.3)."""
 _NO_DATA: Final = memoryview(b"")
 _NO_LENGTHS: Final = b"\0\0\0\0"  # TotalAHSLength and DataSegmentLength
 _LONG_RECEIVE_BYTES: Final = 16 << 10  # a receive of this much may be the beginning of a single PDU
-_MIN_IN_PLACE_BYTES: Final = 4096  # less than this of a data segment is received together with what follows it
+_MIN_IN_PLACE_BYTES: Final = 4096  # a shorter remainder of a data segment is not received in place
 
 
 @dataclass(slots=True)
 class RawPdu:
-    """One PDU as it came: ``bhs`` is 48 bytes; ``data`` is without padding.
+    """One undecoded PDU. ``bhs`` has 48 bytes, and ``data`` excludes the padding.
 
-    ``data_digest_failed``: the data segment arrived damaged. The header is sound, so the receiver can still say which
-    PDU it was (§7.8); the data must not be used.
+    If ``data_digest_failed`` is True, the data must not be used. The header is still valid and identifies the PDU
+    (§7.8).
     """
 
     bhs: bytes
@@ -49,19 +49,19 @@ class RawPdu:
         return int.from_bytes(self.bhs[16:20])
 
     def encode_bhs(self) -> bytes:
-        """The BHS with its lengths made to fit ``ahs`` and ``data``, in case a relay changed them."""
+        """Return the BHS with its length fields updated from ``ahs`` and ``data``, which a relay may have changed."""
         lengths = (len(self.ahs) << 22 | len(self.data)).to_bytes(4)
         return self.bhs if self.bhs[4:8] == lengths else self.bhs[:4] + lengths + self.bhs[8:]
 
 
 class EncodablePdu(Protocol):
-    """Anything that has a BHS: a RawPdu or one of ``iscsi_pdu``'s dataclasses."""
+    """A PDU that can be encoded: a ``RawPdu`` or one of the dataclasses in ``iscsi_pdu``."""
 
     def encode_bhs(self) -> bytes: ...
 
 
 def crc32c(*parts: Buffer) -> bytes:
-    """The CRC32C digest of ``parts`` as it stands on the wire: least significant byte first (§13.1, RFC 3720 B.4)."""
+    """Return the CRC32C of ``parts`` in wire order, least significant byte first (§13.1, RFC 3720 B.4)."""
     crc = 0
     for part in parts:
         if part:
@@ -70,7 +70,7 @@ def crc32c(*parts: Buffer) -> bytes:
 
 
 def encode_pdu(pdu: EncodablePdu, header_digest: bool = False, data_digest: bool = False) -> list[Buffer]:
-    """The buffers to write for one PDU, in order; the data segment is passed on, not copied."""
+    """Return the buffers to send for one PDU, in order. The data segment is not copied."""
     ahs: bytes = getattr(pdu, "ahs", b"")
     data: Buffer = getattr(pdu, "data", b"")
     header = pdu.encode_bhs() + ahs if ahs else pdu.encode_bhs()
@@ -85,15 +85,15 @@ def encode_pdu(pdu: EncodablePdu, header_digest: bool = False, data_digest: bool
 
 
 class PduStream:
-    """Cuts a byte stream into PDUs.
+    """An incremental parser that splits a byte stream into PDUs.
 
-    ``header_digest`` and ``data_digest`` are switched on by the owner when login ends; they and
-    ``max_data_segment_length`` take effect at the next PDU. Memory is bounded by one header, one data segment and what
-    one call was given. ``bytes`` passed in are referred to by the PDUs that come out; any other buffer is copied first,
-    so that the caller may use it again.
+    The owner enables ``header_digest`` and ``data_digest`` at the end of login. Changes to them and to
+    ``max_data_segment_length`` take effect at the next PDU. Memory use is bounded by one header, one data segment and
+    the input of one call. Returned PDUs reference ``bytes`` input directly; other buffer types are copied, so the
+    caller may reuse them.
 
-    A data segment that is longer than one receive need not be copied: ``place``, given its BHS and its length in bytes,
-    may say where it belongs (None: nowhere yet), and :meth:`space` says where the rest of it can be received.
+    A data segment that spans several receives can be received in place. ``find_buffer``, if set, gets its BHS and
+    its length in bytes, and returns the destination buffer or None. :meth:`segment_buffer` returns the unfilled part.
     """
 
     def __init__(self, max_data_segment_length: int) -> None:
@@ -101,19 +101,19 @@ class PduStream:
         self.header_digest = False
         self.data_digest = False
         self.find_buffer: Callable[[bytes, int], memoryview | None] | None = None
-        self._head = bytearray()  # of a PDU whose header is not whole yet
+        self._head = bytearray()  # an incomplete header
         self._bhs = b""
         self._ahs = b""
-        self._segment: memoryview | None = None  # of the data of a PDU that spans receives
+        self._segment: memoryview | None = None  # the data segment of a PDU that spans receives
         self._filled = 0
-        self._tail = bytearray()  # what came of its padding and digest
+        self._tail = bytearray()  # the padding and digest received so far
         self._tail_length = 0
 
     def receive_data(self, data: Buffer) -> list[RawPdu]:
-        """The PDUs that ``data`` completes.
+        """Consume received bytes and return the PDUs that they complete.
 
-        Raises RemoteProtocolError, its reason a :class:`RejectReason`, when the stream cannot be followed any further:
-        a header digest that does not match, or a data segment longer than we declared.
+        Raises ``RemoteProtocolError`` with a :class:`RejectReason` if the stream is unusable: after a header digest
+        error, or a data segment longer than the declared maximum.
         """
         pdus: list[RawPdu] = []
         if not isinstance(data, bytes):
@@ -132,7 +132,7 @@ class PduStream:
             position = self._fill_head(memoryview(data), pdus)
         bare = not self.header_digest
         while end - position >= BHS_LENGTH:
-            if bare and data[position + 4 : position + 8] == _NO_LENGTHS:  # most commands: nothing but a BHS
+            if bare and data[position + 4 : position + 8] == _NO_LENGTHS:  # most commands consist of a BHS only
                 pdus.append(RawPdu(data[position : position + BHS_LENGTH], b"", _NO_DATA))
                 position += BHS_LENGTH
                 continue
@@ -146,11 +146,11 @@ class PduStream:
 
     @property
     def is_at_pdu_boundary(self) -> bool:
-        """True if nothing of a PDU has come whose rest is still to come."""
+        """True if no PDU has been received partially."""
         return self._segment is None and not self._head
 
     def _begin_long(self, view: memoryview) -> bool:
-        """True when ``view`` is the beginning of one long PDU: it is copied once, to where it belongs."""
+        """If ``view`` starts one long PDU, copy its data directly to the destination buffer and return True."""
         header_length = self._header_length(view[4])
         if len(view) < header_length:
             return False
@@ -164,14 +164,14 @@ class PduStream:
         return True
 
     def segment_buffer(self) -> memoryview | None:
-        """Where the rest of a long data segment belongs; tell :meth:`fill` how much of it was received there."""
+        """Return the buffer for the rest of a long data segment, or None. Then call :meth:`receive_in_place`."""
         segment = self._segment
         if segment is None or len(segment) - self._filled < _MIN_IN_PLACE_BYTES:
             return None
         return segment[self._filled :]
 
     def receive_in_place(self, count: int) -> list[RawPdu]:
-        """``count`` bytes, more than none, were received into what :meth:`space` has just answered."""
+        """Account for ``count`` > 0 bytes received into :meth:`segment_buffer`, and return any completed PDU."""
         pdus: list[RawPdu] = []
         self._filled += count
         self._end_segment(pdus)
@@ -181,7 +181,7 @@ class PduStream:
         return BHS_LENGTH + 4 * total_ahs_words + (DIGEST_LENGTH if self.header_digest else 0)
 
     def _segment_lengths(self, bhs: bytes) -> tuple[int, int]:
-        """Bytes that follow the header: data, then padding and digest; both 0 without a data segment (§11.2.3)."""
+        """Return the lengths of the data and of its padding plus digest. Both are 0 without data (§11.2.3)."""
         length = bhs[5] << 16 | bhs[6] << 8 | bhs[7]
         if length > self.max_data_segment_length:
             raise RemoteProtocolError(
@@ -193,7 +193,7 @@ class PduStream:
         return length, (-length & 3) + (DIGEST_LENGTH if self.data_digest else 0)
 
     def _parse_pdu(self, data: bytes, start: int, end: int, pdus: list[RawPdu]) -> int:
-        """Takes the PDU at ``start``; when it is not whole, keeps its beginning and answers 0."""
+        """Parse the PDU at ``start`` into ``pdus``. If it is incomplete, buffer its beginning and return 0."""
         segment_start = start + self._header_length(data[start + 4])
         if end < segment_start:
             self._head += data[start:]
@@ -217,18 +217,18 @@ class PduStream:
         return segment_end + tail_length - start
 
     def _check_header(self, bhs: bytes, rest: bytes) -> bytes:
-        """``rest`` is AHS and digest; answers the AHS."""
+        """Verify the header digest and return the AHS. ``rest`` holds the AHS and the digest."""
         ahs = rest[: 4 * bhs[4]]
         if self.header_digest and crc32c(bhs, ahs) != rest[len(ahs) :]:
             raise RemoteProtocolError("header digest does not match", RejectReason.PROTOCOL_ERROR)
         return ahs
 
     def _has_digest_error(self, segment: memoryview, tail: bytes | bytearray) -> bool:
-        """``tail`` is padding and digest; the digest covers the padding (§11.2.3)."""
+        """Return True if the data digest is wrong. ``tail`` holds the padding, which it covers, and the digest."""
         return crc32c(segment, bytes(tail[:-DIGEST_LENGTH])) != tail[-DIGEST_LENGTH:]
 
     def _fill_head(self, view: memoryview, pdus: list[RawPdu]) -> int:
-        """Goes on with a header that began in an earlier receive; answers how much of ``view`` it took."""
+        """Continue a header that began in an earlier receive. Return the number of bytes consumed from ``view``."""
         position = self._extend_head(view, 0, BHS_LENGTH)
         if len(self._head) < BHS_LENGTH:
             return position
@@ -261,7 +261,7 @@ class PduStream:
         self._tail_length = tail_length
 
     def _fill_segment(self, view: memoryview, pdus: list[RawPdu]) -> int:
-        """Goes on with the data segment, its padding and its digest; answers how much of ``view`` they took."""
+        """Continue the data segment, its padding and its digest. Return the number of bytes consumed from ``view``."""
         segment, filled = self._segment, self._filled
         assert segment is not None
         take = min(len(segment) - filled, len(view))

@@ -1,4 +1,4 @@
-"""Text segments and their negotiation (RFC 7143 §6, §13): one table says how each key is negotiated."""
+"""Text segments and key negotiation, driven by a table with one rule per key (RFC 7143 §6, §13)."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -12,16 +12,16 @@ NONE = "None"
 REJECT = "Reject"
 NOT_UNDERSTOOD = "NotUnderstood"
 IRRELEVANT = "Irrelevant"
-"""Not said by us: discovery sessions have no use for most keys, but initiators take the word for a value (uiscsi)."""
+"""Never sent by pairvol, even in discovery sessions, because some initiators (uiscsi) parse it as a value."""
 YES, NO = "Yes", "No"
 RESERVED_VALUES = (REJECT, NOT_UNDERSTOOD, IRRELEVANT)
 
 MAX_KEY_LENGTH = 63  # §6.1
-MAX_PAIRS = 128  # ours: the standard defines fewer than forty keys
+MAX_PAIRS = 128  # pairvol's limit; the standard defines fewer than forty keys
 
 
 class Kind(Enum):
-    """How the two sides' values make one (§6.2)."""
+    """The result function that combines the values of both sides of a negotiation (§6.2)."""
 
     LIST = auto()  # the first of the offered values that the responder supports
     MINIMUM = auto()
@@ -32,12 +32,12 @@ class Kind(Enum):
     OBSOLETE = auto()  # answered Reject (§13.24)
 
 
-# Reading a member off its class takes longer than the decision made with it, and there are twenty keys in a login.
+# Cached, because an enum member lookup is slower than the comparison that uses it, and a login has twenty keys.
 _LIST, _MINIMUM, _AND, _OR, _OBSOLETE = Kind.LIST, Kind.MINIMUM, Kind.AND, Kind.OR, Kind.OBSOLETE
 
 
 class Use(Flag):
-    """Where a key may appear (§13: IO, LO, FFPO)."""
+    """The phases in which a key may appear (§13: IO, LO, FFPO)."""
 
     LOGIN = auto()
     FULL_FEATURE = auto()
@@ -104,10 +104,10 @@ def _initiator_error(message: str) -> RemoteProtocolError:
 
 
 def parse_pairs(data: Buffer, max_pairs: int = MAX_PAIRS) -> list[tuple[str, str]]:
-    """The key=value pairs of a whole text segment, in order; a key may repeat, as in a SendTargets answer.
+    """Return the key=value pairs of a complete text segment, in order. Keys may repeat, as in SendTargets.
 
-    Raises RemoteProtocolError (reason: LoginStatus.INITIATOR_ERROR) for what §6.1 does not allow. Only the last NUL may
-    be missing: some initiators leave it to the padding of the PDU.
+    Raises ``RemoteProtocolError`` with ``LoginStatus.INITIATOR_ERROR`` for text that violates §6.1. The final NUL may
+    be missing, because some initiators rely on the PDU padding for it.
     """
     raw = bytes(data)
     if not raw.strip(b"\0"):
@@ -129,7 +129,7 @@ def parse_pairs(data: Buffer, max_pairs: int = MAX_PAIRS) -> list[tuple[str, str
 
 
 def _decode_without_alias(raw: bytes) -> str:
-    """Some hosts name themselves in an older encoding; nothing depends on that name (§13.7), so that it is left out."""
+    """Decode the text without its alias, which some hosts send in a legacy encoding and is only informative (§13.7)."""
     items = (item for item in raw.split(b"\0") if not item.startswith(b"InitiatorAlias="))
     try:
         return b"\0".join(items).decode()
@@ -138,7 +138,7 @@ def _decode_without_alias(raw: bytes) -> str:
 
 
 def parse_text(data: Buffer, max_pairs: int = MAX_PAIRS) -> dict[str, str]:
-    """Like :func:`parse_pairs`, for a negotiation: a key that comes twice is an error (§6.3)."""
+    """Parse like :func:`parse_pairs`, but return a dict and reject duplicate keys, as negotiation requires (§6.3)."""
     pairs = parse_pairs(data, max_pairs)
     parsed = dict(pairs)
     if len(parsed) != len(pairs):
@@ -147,13 +147,13 @@ def parse_text(data: Buffer, max_pairs: int = MAX_PAIRS) -> dict[str, str]:
 
 
 def format_text(pairs: Mapping[str, str] | Iterable[tuple[str, str]]) -> bytes:
-    """``key=value`` and a NUL each."""
+    """Encode the pairs as NUL-terminated ``key=value`` items."""
     items = pairs.items() if isinstance(pairs, Mapping) else pairs
     return "".join([f"{key}={value}\0" for key, value in items]).encode()
 
 
 def parse_number(text: str) -> int:
-    """A numerical value, decimal or 0x hexadecimal (§6.1). Raises ValueError."""
+    """Parse a decimal or 0x-prefixed hexadecimal value (§6.1). Raises ``ValueError``."""
     if len(text) > 20:
         raise ValueError("number too long")
     if text[:2] in ("0x", "0X"):
@@ -168,10 +168,10 @@ def _parse_digits(text: str, alphabet: str, base: int) -> int:
 
 
 def negotiate(key: str, offered: str, own: str) -> str:
-    """The responder's answer to ``key=offered``; it is also the outcome, unless it is ``Reject``.
+    """Return the responder's reply to ``key=offered``. Unless it is ``Reject``, it is also the negotiated value.
 
-    ``own`` is the responder's value: a number, Yes or No, or a comma-separated list of what it supports, in any order,
-    for the offerer's order decides (§6.2.1). The key must be in KEYS and not be declarative.
+    ``own`` is the responder's value: a number, Yes or No, or a comma-separated list of supported values. The order of
+    the offered list takes precedence (§6.2.1). The key must be in ``KEYS`` and must not be declarative.
     """
     kind = KEYS[key].kind
     if kind is _OBSOLETE:
@@ -191,7 +191,7 @@ def negotiate(key: str, offered: str, own: str) -> str:
 
 
 def parse_in_range(key: str, text: str) -> int | None:
-    """The number that ``text`` gives for a numeric key, or None when it is not one or out of the key's range."""
+    """Parse the value of a numeric key. Return None if it is not a number or is outside the range of the key."""
     rule = KEYS[key]
     try:
         number = parse_number(text)

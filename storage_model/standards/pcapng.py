@@ -1,7 +1,7 @@
-"""Packet captures that Wireshark reads (the IETF's draft-ietf-opsawg-pcapng): what two ends of a TCP connection said.
+"""Packet captures of TCP connections in pcapng format, for Wireshark (IETF draft-ietf-opsawg-pcapng).
 
-Whoever has only the bytes of a connection gets packets around them: IPv4 or IPv6, and TCP with the right numbers.
-Checksums stay 0.
+The caller supplies only the payload. This module synthesises IPv4 or IPv6 and TCP headers with consistent sequence
+numbers. Checksums are 0.
 """
 
 from collections.abc import Iterator
@@ -24,13 +24,13 @@ _SEGMENT_BYTES: Final = 32 << 10
 
 
 def file_header() -> bytes:
-    """What a file begins with: one section, and one interface with IP packets."""
+    """Return the file header: one section and one interface that carries raw IP packets."""
     section = _SECTION.pack(0x0A0D0D0A, 28, _MAGIC, 1, 0, -1, 28)
     return section + _INTERFACE.pack(1, 20, _RAW_IP, 0, 0, 20)
 
 
 def packet_block(packet: bytes, time: float) -> bytes:
-    """``time`` in seconds since 1970."""
+    """Wrap a packet in a pcapng block. ``time`` is in seconds since the Unix epoch."""
     microseconds = int(time * 1e6)
     padding = -len(packet) % 4
     length = _PACKET.size + len(packet) + padding + 4
@@ -39,14 +39,14 @@ def packet_block(packet: bytes, time: float) -> bytes:
 
 
 class TcpConversation:
-    """The packets of one connection, from whoever opened it to whoever listened. Ends are host and port."""
+    """A generator of synthetic packets for one TCP connection. Client and server are (host, port) pairs."""
 
     def __init__(self, client: tuple[str, int], server: tuple[str, int]) -> None:
         self._endpoints = tuple((ip_address(host), port) for host, port in (client, server))
-        self._next_seq = [1, 1]  # by the client, by the server: what is next
+        self._next_seq = [1, 1]  # next sequence numbers of client and server
 
     def handshake(self) -> Iterator[bytes]:
-        """The handshake."""
+        """Yield the packets of the TCP three-way handshake."""
         self._next_seq = [0, 0]
         yield self._packet(0, _SYN)
         self._next_seq[0] = 1
@@ -55,7 +55,7 @@ class TcpConversation:
         yield self._packet(0, _ACK)
 
     def data(self, data: Buffer, *, by_server: bool) -> Iterator[bytes]:
-        """In as many packets as it takes."""
+        """Yield the packets that carry ``data`` in one direction."""
         side, whole = int(by_server), memoryview(data)
         for start in range(0, len(whole), _SEGMENT_BYTES):
             part = whole[start : start + _SEGMENT_BYTES]
@@ -63,7 +63,7 @@ class TcpConversation:
             self._next_seq[side] = (self._next_seq[side] + len(part)) & 0xFFFFFFFF
 
     def end(self, *, by_server: bool) -> bytes:
-        """One side sends nothing more."""
+        """Return the FIN packet of one side."""
         return self._packet(int(by_server), _ACK | _FIN)
 
     def _packet(self, side: int, flags: int, data: bytes = b"") -> bytes:

@@ -1,7 +1,7 @@
-"""Command descriptor blocks: operation codes, service actions and the fields that block commands share.
+"""Command descriptor blocks (CDBs): operation codes, service actions and the common fields of block commands.
 
-The four sizes of block CDB (SBC-3 5) put the same fields in different places, so one decoder per size yields the
-same three numbers; ``construct`` declares the layouts and is what the struct decoders are tested against.
+Block commands have four CDB sizes with the same fields at different offsets (SBC-3 5). There is one ``struct`` decoder
+per size, which is tested against the ``construct`` layout.
 """
 
 from collections.abc import Callable
@@ -13,9 +13,9 @@ import construct as c
 
 
 class OperationCode(IntEnum):
-    """SPC-4 annex F.3, SBC-3 annex; C0h and C1h are this project's vendor commands (see ``pair_cdb``).
+    """SCSI operation codes (SPC-4 annex F.3, SBC-3). C0h and C1h are pairvol's vendor commands (``pair_cdb``).
 
-    REZERO UNIT and SEEK are SCSI-2's: no standard has them any more, but LIO and tgt do, and legacy guests use them.
+    REZERO UNIT and SEEK are obsolete SCSI-2 commands. LIO and tgt still support them, and legacy guests use them.
     """
 
     TEST_UNIT_READY = 0x00
@@ -97,8 +97,11 @@ class PersistentReserveIn(IntEnum):
 
 
 class PersistentReserveOut(IntEnum):
-    """PERSISTENT RESERVE OUT, byte 1 bits 4:0 (SPC-4 6.16.2). REPLACE LOST RESERVATION (08h) is not there: nothing is
-    ever lost that is not an error of the whole array, so that RLR_C is 0 (SPC-4 6.15.4)."""
+    """Service actions of PERSISTENT RESERVE OUT, in byte 1 bits 4:0 (SPC-4 6.16.2).
+
+    REPLACE LOST RESERVATION (08h) is unsupported (RLR_C 0, SPC-4 6.15.4), because reservation data can be lost only
+    through a failure of the whole array.
+    """
 
     REGISTER = 0x00
     RESERVE = 0x01
@@ -125,13 +128,15 @@ class MaintenanceOut(IntEnum):
 
 
 def cdb_length(operation_code: int) -> int:
-    """Bytes in a CDB by its group code (SPC-4 4.2.5.1); vendor groups are taken as the 16 bytes that iSCSI carries."""
+    """Return the CDB length for an operation code (SPC-4 4.2.5.1). Vendor-specific groups count as 16 bytes."""
     return (6, 10, 10, 16, 16, 12, 16, 16)[operation_code >> 5]
 
 
 BlockFields: TypeAlias = tuple[int, int, int]
-"""(flags, lba, transfer_length): what READ, WRITE, VERIFY and their kin have in common; flags is byte 1 of the CDB, 0
-for six bytes. A plain tuple, as it is made once per read and write."""
+"""The (flags, LBA, transfer length) of a block command. ``flags`` is CDB byte 1, or 0 for a 6-byte CDB.
+
+This is a plain tuple for speed, because one is created for every read and write.
+"""
 BlockDecoder: TypeAlias = Callable[[bytes], BlockFields]
 
 # Byte 1 of the block commands (SBC-3 5.10 and following).
@@ -176,11 +181,11 @@ BLOCK_CDB_16 = c.Struct(
 
 
 def decode_block_6(cdb: bytes) -> BlockFields:
-    """READ(6), WRITE(6): 21-bit LBA, and a length of 0 means 256 blocks (SBC-3 5.9)."""
+    """Decode READ(6) or WRITE(6). The LBA has 21 bits, and a length of 0 means 256 blocks (SBC-3 5.9)."""
     return 0, (cdb[1] & 0x1F) << 16 | cdb[2] << 8 | cdb[3], cdb[4] or 256
 
 
-# The structs yield the three fields as they are wanted: a function around each would double the time.
+# The structs return the three fields directly. A wrapper function would double the decoding time.
 decode_block_10: BlockDecoder = Struct(">xBIxH").unpack_from
 decode_block_12: BlockDecoder = Struct(">xBII").unpack_from
 decode_block_16: BlockDecoder = Struct(">xBQI").unpack_from
@@ -202,12 +207,12 @@ def block_decoder(operation_code: int) -> BlockDecoder:
 
 
 def decode_block_cdb(cdb: bytes) -> BlockFields:
-    """Decode by the group code in bits 7:5 of the operation code."""
+    """Decode a block CDB of any size, selected by the group code in bits 7:5 of the operation code."""
     return _DECODE_BY_GROUP[cdb[0] >> 5](cdb)
 
 
 def encode_block_cdb(operation_code: int, lba: int, transfer_length: int, flags: int = 0) -> bytes:
-    """A block command's CDB in the size that the operation code implies, CONTROL and GROUP NUMBER zero."""
+    """Encode a block CDB in the size that the operation code implies. CONTROL and GROUP NUMBER are zero."""
     length = cdb_length(operation_code)
     if length == 6:
         return bytes((operation_code, lba >> 16 & 0x1F, lba >> 8 & 0xFF, lba & 0xFF, transfer_length & 0xFF, 0))

@@ -37,9 +37,9 @@ MAXIMUM_DESCRIPTOR_LIST_LENGTH = (
     MAXIMUM_CSCD_DESCRIPTORS * _CSCD_DESCRIPTOR_LENGTH + MAXIMUM_SEGMENT_DESCRIPTORS * _SEGMENT_DESCRIPTOR_LENGTH
 )
 MAXIMUM_SEGMENT_BYTES = 256 << 20
-"""More than the 65,535 blocks that one segment descriptor can name have."""
+"""Maximum segment size. It exceeds the 65,535 blocks that one segment descriptor can specify."""
 MAXIMUM_CONCURRENT_COPIES = 16
-"""The copy manager of one logical unit takes so many copies at once."""
+"""Maximum number of concurrent copies per logical unit."""
 HEADER_LENGTH = 16
 
 IDENTIFICATION_CSCD = 0xE4
@@ -49,7 +49,7 @@ THIS_UNIT_CSCD_ID = 0xFFFF
 
 
 class ListIdUsage(IntEnum):
-    """SPC-4 6.4.3.2. The high bit is what SPC-3 calls NRCR, no receive copy results."""
+    """The LIST ID USAGE field (SPC-4 6.4.3.2). Its high bit is NRCR (no receive copy results) in SPC-3."""
 
     HOLD = 0b00
     DISCARD = 0b10
@@ -93,9 +93,9 @@ _NUL = 0x20
 
 @dataclass(frozen=True, slots=True)
 class Cscd:
-    """A copy source or copy destination, named by a designator of its VPD page 83h (SPC-4 6.4.5.4).
+    """A copy source or copy destination (CSCD), identified by a designator of VPD page 83h (SPC-4 6.4.5.4).
 
-    ``block_length`` in bytes; 0: the initiator does not say. ``null`` is SPC-3's NUL bit: a unit that is none.
+    ``block_length`` is in bytes, or 0 if unspecified. ``null`` is the NUL bit of SPC-3: the descriptor names no LU.
     """
 
     designator: Designator
@@ -106,9 +106,9 @@ class Cscd:
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """Copy ``blocks`` blocks of one CSCD to another (SPC-4 6.4.6.5); both are indexes of ``CopyRequest.cscds``.
+    """A block-to-block segment descriptor (SPC-4 6.4.6.5). Source and destination index ``CopyRequest.cscds``.
 
-    ``counts_destination`` is the DC bit: ``blocks`` are the destination's, else the source's.
+    ``counts_destination`` is the DC bit. If set, ``blocks`` counts destination blocks, otherwise source blocks.
     """
 
     source: int
@@ -130,7 +130,7 @@ class CopyRequest:
 
 
 def encode_copy_request(request: CopyRequest) -> bytes:
-    """What an initiator sends."""
+    """Encode the parameter list of EXTENDED COPY(LID1)."""
     cscds, segments = b"".join(map(_encode_cscd, request.cscds)), b"".join(map(_encode_segment, request.segments))
     header = _HEADER.build(
         {
@@ -180,9 +180,9 @@ def _illegal(asc_ascq: int, byte: int | None = None) -> CheckCondition:
 
 
 def parse_copy_request(data: bytes) -> CopyRequest:
-    """Read a parameter list; raises ``CheckCondition`` for what is wrong before any segment is looked at closer.
+    """Parse an EXTENDED COPY(LID1) parameter list. Raises ``CheckCondition`` if it is malformed.
 
-    The caller refuses one that is longer than ``MAXIMUM_DESCRIPTOR_LIST_LENGTH`` and the header.
+    The caller must reject lists longer than the header plus ``MAXIMUM_DESCRIPTOR_LIST_LENGTH``.
     """
     if len(data) < HEADER_LENGTH:
         raise _illegal(AscAscq.PARAMETER_LIST_LENGTH_ERROR)
@@ -215,9 +215,9 @@ def _parse_cscds(data: bytes) -> tuple[Cscd, ...]:
             raise _illegal(AscAscq.UNSUPPORTED_TARGET_DESCRIPTOR_TYPE_CODE, offset)
         if offset + _CSCD_DESCRIPTOR_LENGTH > len(data):  # CSCD DESCRIPTOR LIST LENGTH cuts it off
             raise _illegal(AscAscq.INVALID_FIELD_IN_PARAMETER_LIST, 2)
-        fields = _CSCD.parse(data[offset:])  # whose LU ID TYPE is to be ignored in this descriptor
+        fields = _CSCD.parse(data[offset:])  # LU ID TYPE is ignored in this descriptor type
         association = fields.designator_type >> 4 & 0x03
-        if association:  # not a logical unit's
+        if association:  # the designator does not name a logical unit
             raise _illegal(AscAscq.INVALID_FIELD_IN_PARAMETER_LIST, offset + 5)
         if fields.designator_length > len(fields.designator):
             raise _illegal(AscAscq.INVALID_FIELD_IN_PARAMETER_LIST, offset + 7)
@@ -252,7 +252,7 @@ def _parse_segments(data: bytes, offset: int) -> tuple[Segment, ...]:
     return tuple(segments)
 
 
-# --- RECEIVE COPY RESULTS ----------------------------------------------------------------------------------------
+# RECEIVE COPY RESULTS
 
 
 class CopyCommandStatus(IntEnum):
@@ -287,7 +287,7 @@ IMPLEMENTED_DESCRIPTORS = bytes((BLOCK_TO_BLOCK_SEGMENT, IDENTIFICATION_CSCD))
 
 
 def operating_parameters(block_length: int) -> bytes:
-    """RECEIVE COPY OPERATING PARAMETERS; ``block_length``: less is not copied."""
+    """Encode the RECEIVE COPY OPERATING PARAMETERS data. ``block_length`` is the data segment granularity."""
     fields = {
         "available_data": 40 + len(IMPLEMENTED_DESCRIPTORS),
         "snlid": 1,
@@ -318,7 +318,7 @@ _COPY_STATUS = c.Struct(
 
 
 def copy_status(status: CopyCommandStatus, segments_processed: int, transferred_bytes: int) -> bytes:
-    """RECEIVE COPY STATUS(LID1): the count in the smallest unit in which it fits."""
+    """Encode the RECEIVE COPY STATUS(LID1) data, with the transfer count in the smallest unit in which it fits."""
     units = 0
     while transferred_bytes >> 10 * units > 0xFFFFFFFF:
         units += 1
@@ -333,7 +333,7 @@ def copy_status(status: CopyCommandStatus, segments_processed: int, transferred_
 
 
 def failed_segment_details(sense: bytes) -> bytes:
-    """RECEIVE COPY FAILURE DETAILS(LID1) of a copy that ended with ``sense``; empty: none failed."""
+    """Encode the RECEIVE COPY FAILURE DETAILS(LID1) data. ``sense`` is empty if the copy did not fail."""
     if not sense:
         return bytes(60)
     return (
@@ -345,11 +345,11 @@ def failed_segment_details(sense: bytes) -> bytes:
     )
 
 
-# --- VPD page 8Fh ------------------------------------------------------------------------------------------------
+# Third-party Copy VPD page (8Fh)
 
 
 def _descriptor(kind: int, parameters: bytes) -> bytes:
-    """A third-party copy descriptor: type, length, parameters, in whole four bytes (SPC-4 7.8.17.2)."""
+    """Encode a third-party copy descriptor, padded to a multiple of four bytes (SPC-4 7.8.17.2)."""
     padded = parameters.ljust(-(-len(parameters) // 4) * 4, b"\0")
     return kind.to_bytes(2, "big") + len(padded).to_bytes(2, "big") + padded
 
@@ -360,7 +360,7 @@ def _supported_commands(commands: Sequence[tuple[int, Sequence[int]]]) -> bytes:
 
 
 def third_party_copy_page(commands: Sequence[tuple[int, Sequence[int]]], block_length: int) -> bytes:
-    """The body of the third-party copy VPD page; ``commands``: operation codes with their service actions."""
+    """Encode the body of the Third-party Copy VPD page. ``commands`` lists operation codes with service actions."""
     granularity = block_length.bit_length() - 1
     parameter_data = (
         bytes(4)

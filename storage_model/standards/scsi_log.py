@@ -21,7 +21,7 @@ _SUBPAGE_FORMAT = 0x40
 
 
 class PageControl(IntEnum):
-    """The PC field: which values a log parameter is asked for or set to (SPC-4 table 179)."""
+    """The PC field, which selects threshold or cumulative, and current or default values (SPC-4 table 179)."""
 
     THRESHOLD = 0
     CUMULATIVE = 1
@@ -30,7 +30,7 @@ class PageControl(IntEnum):
 
 
 TOTAL_UNCORRECTED_ERRORS = 0x0006
-"""The parameter of the error counter pages that has a meaning without a medium of our own (SPC-4 table 362)."""
+"""The only error counter parameter that is meaningful for a virtual disk (SPC-4 table 362)."""
 
 BOUNDED_COUNTER = 0x02
 """FORMAT AND LINKING 10b with DU, TSD, ETC and TMC 0: a counter that stops at its highest value (SPC-4 table 353)."""
@@ -50,34 +50,37 @@ _PAGE = c.Struct(
 
 
 def log_parameter(code: int, control: int, value: bytes) -> bytes:
-    """One log parameter (SPC-4 7.3.2.2)."""
+    """Encode one log parameter (SPC-4 7.3.2.2)."""
     return bytes(_PARAMETER.build({"code": code, "control": control, "value": value}))
 
 
 def log_page(page_code: int, body: bytes, *, subpage: int = 0) -> bytes:
-    """A page with its header: SPF when it has a subpage code, DS 1, as nothing is ever saved (SPC-4 7.3.2.1)."""
+    """Encode a log page. SPF is set for a subpage, and DS is always set because saving is unsupported.
+
+    See SPC-4 7.3.2.1.
+    """
     disable_save = 0x80 if page_code != LogPage.SUPPORTED_PAGES else 0
     first = disable_save | (_SUBPAGE_FORMAT if subpage else 0) | page_code
     return bytes(_PAGE.build({"page_code": first, "subpage": subpage, "body": body}))
 
 
 def decode_log_page(data: bytes) -> tuple[int, int, bytes]:
-    """(page code, subpage code, body); raises ``construct.ConstructError`` when it is cut short."""
+    """Return (page code, subpage code, body). Raises ``construct.ConstructError`` for a truncated page."""
     page = _PAGE.parse(data)
     return page.page_code & 0x3F, page.subpage, page.body
 
 
 def decode_log_parameters(body: bytes) -> Sequence[tuple[int, bytes]]:
-    """(parameter code, value) of each parameter of a page's body."""
+    """Return the (parameter code, value) pairs in the body of a log page."""
     return [(parameter.code, parameter.value) for parameter in c.GreedyRange(_PARAMETER).parse(body)]
 
 
 def supported_pages(pages: Iterable[int]) -> bytes:
-    """Page 00h: the codes of the pages (SPC-4 7.3.17)."""
+    """Encode the Supported Log Pages page, 00h (SPC-4 7.3.17)."""
     return log_page(LogPage.SUPPORTED_PAGES, bytes(pages))
 
 
 def supported_subpages(pages: Iterable[tuple[int, int]]) -> bytes:
-    """Page 00h, subpage FFh: (page code, subpage code) of all (SPC-4 7.3.18)."""
+    """Encode the Supported Log Pages and Subpages page, 00h/FFh, from (page, subpage) pairs (SPC-4 7.3.18)."""
     body = b"".join(bytes(pair) for pair in pages)
     return log_page(LogPage.SUPPORTED_PAGES, body, subpage=ALL_SUBPAGES)

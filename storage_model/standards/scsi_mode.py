@@ -1,6 +1,6 @@
-"""Mode pages: what MODE SENSE tells and MODE SELECT may change (SPC-4 7.5, SBC-3 6.5).
+"""Mode pages: their default values and the bits that MODE SELECT may change (SPC-4 7.5, SBC-3 6.5).
 
-A new page is a line of :data:`MODE_PAGES`; ``test_mode_sense_pages_and_subpages.py`` lists what hosts must see.
+To add a page, add a line to :data:`MODE_PAGES` and update ``test_mode_sense_pages_and_subpages.py``.
 """
 
 from collections.abc import Sequence
@@ -20,14 +20,14 @@ class ModePage(IntEnum):
 
 
 NO_PAGE = 0x00
-"""The vendor's own page: we have none, and answer with the header and the block descriptor alone.
+"""The vendor-specific page code. MODE SENSE returns only the header and the block descriptor for it.
 
-Linux asks for it when a disk refuses ALL_PAGES, only to see whether it is write-protected.
+Linux requests it to read the write protection bit if a disk rejects ``ALL_PAGES``.
 """
 ALL_PAGES = 0x3F
 ALL_SUBPAGES = 0xFF
 SUBPAGE_FORMAT = 0x40
-"""SPF, in the first byte of a page: the length has two bytes and the subpage code is told."""
+"""The SPF bit in the first byte of a page: the header has a subpage code and a two-byte length."""
 
 CACHING_WCE = (2, 0x04)
 CONTROL_D_SENSE = (2, 0x04)
@@ -57,7 +57,7 @@ class ModePageLayout:
 
 
 def _layout(page: ModePage, default: str, length: int, *changeable: tuple[int, int]) -> ModePageLayout:
-    """``default`` is hexadecimal and goes on with zeros; PS is 0 everywhere, as nothing is saved."""
+    """Build a page layout. ``default`` is hexadecimal and is padded with zeros. PS is 0: pages cannot be saved."""
     code, subpage = page & 0xFF, page >> 8
     if subpage:
         header = bytes((SUBPAGE_FORMAT | code, subpage)) + (length - 4).to_bytes(2, "big")
@@ -70,19 +70,19 @@ def _layout(page: ModePage, default: str, length: int, *changeable: tuple[int, i
 
 
 MODE_PAGES: Sequence[ModePageLayout] = (
-    # SBC-3 6.5.8: no automatic reallocation, no retries of our own, no recovered errors: the host's storage does that.
+    # SBC-3 6.5.8: no automatic reallocation, retries or recovered errors. The backing store handles those.
     _layout(ModePage.READ_WRITE_ERROR_RECOVERY, "", 12),
-    # SPC-4 7.5.10: no limits here: those of bursts are negotiated at login (RFC 7143 13.13, 13.14).
+    # SPC-4 7.5.10: no limits. Burst lengths are negotiated at login (RFC 7143 13.13, 13.14).
     _layout(ModePage.DISCONNECT_RECONNECT, "", 16),
-    # SBC-3 6.5.6: write-back cache on, which is why SYNCHRONIZE CACHE and FUA mean something.
+    # SBC-3 6.5.6: the write-back cache is enabled, so hosts must use SYNCHRONIZE CACHE or FUA.
     _layout(ModePage.CACHING, "04", 20, CACHING_WCE),
-    # SPC-4 7.5.8: QUEUE ALGORITHM MODIFIER 1 (simple commands may be reordered), QERR 0, busy timeout unlimited. TAS is
-    # 0 and stays so: the others hear of their aborted tasks by a unit attention.
+    # SPC-4 7.5.8: QUEUE ALGORITHM MODIFIER 1 (SIMPLE commands may be reordered), QERR 0, unlimited busy timeout. TAS is
+    # fixed at 0, so a nexus learns of tasks aborted by another through a unit attention.
     _layout(ModePage.CONTROL, "00100000 0000ffff", 12, CONTROL_D_SENSE, CONTROL_SWP),
-    # SPC-4 7.5.9: IALUAE, as a failover changes access states by itself; no priorities, sense data of any length.
+    # SPC-4 7.5.9: IALUAE, because a failover changes ALUA states implicitly. No priorities, no sense length limit.
     _layout(ModePage.CONTROL_EXTENSION, "01", 32),
-    # SPC-4 7.5.11: MRIE 0, no exception conditions are reported, but by log page 2Fh. DEXCPT 0, as smartd leaves out a
-    # disk that has switched them off.
+    # SPC-4 7.5.11: MRIE 0, so exceptions are reported only in log page 2Fh. DEXCPT 0, because smartd skips a disk that
+    # has disabled them.
     _layout(ModePage.INFORMATIONAL_EXCEPTIONS, "", 12),
 )
-"""In ascending order of page and subpage code, as MODE SENSE returns them."""
+"""The supported mode pages, in ascending order of page and subpage code, as MODE SENSE returns them."""

@@ -1,6 +1,6 @@
-"""Parameter data: INQUIRY and its VPD pages, mode pages, capacities, provisioning (SPC-4 6 to 7, SBC-3 5 to 6).
+"""Parameter data for INQUIRY, VPD pages, capacity and provisioning (SPC-4 6 to 7, SBC-3 5 to 6).
 
-None of this is on the data path, so ``construct`` declares it and both ends read and write it through the declaration.
+These formats are not on the data path, so target and initiator share their ``construct`` declarations.
 """
 
 from collections.abc import Iterable
@@ -12,7 +12,7 @@ import construct as c
 
 from storage_model.standards.iscsi_codes import lun_to_bytes
 
-# --- INQUIRY -----------------------------------------------------------------------------------------------------
+# INQUIRY
 
 STANDARD_INQUIRY_LENGTH = 96
 PERIPHERAL_DISK = 0x00
@@ -41,7 +41,7 @@ STANDARD_INQUIRY = c.Struct(
 
 
 def ascii_field(text: str, length: int) -> bytes:
-    """Left-aligned, space-filled ASCII (SPC-4 4.3.1); longer text is cut, a character outside 20h-7Eh becomes ``?``."""
+    """Return left-aligned, space-padded ASCII (SPC-4 4.3.1), truncated to ``length``. Non-printables become ``?``."""
     printable = "".join(ch if " " <= ch <= "~" else "?" for ch in text)
     return printable[:length].ljust(length).encode("ascii")
 
@@ -49,7 +49,10 @@ def ascii_field(text: str, length: int) -> bytes:
 def standard_inquiry(
     vendor: str, product: str, revision: str, *, removable: bool = False, present: bool = True, ports: int = 1
 ) -> bytes:
-    """SPC-4 6.4.2. ``current`` false is the answer of a LUN where no logical unit is; ``ports``: target ports."""
+    """Encode standard INQUIRY data (SPC-4 6.4.2).
+
+    ``present`` is False for a LUN without a logical unit. ``ports`` is the number of target ports.
+    """
     return bytes(
         STANDARD_INQUIRY.build(
             {
@@ -84,12 +87,12 @@ class VpdPage(IntEnum):
 
 
 def vpd_page(page_code: int, body: bytes, *, peripheral: int = PERIPHERAL_DISK) -> bytes:
-    """The four-byte header that every VPD page has, and its body."""
+    """Prefix ``body`` with the four-byte VPD page header."""
     return bytes((peripheral, page_code)) + len(body).to_bytes(2, "big") + body
 
 
 class DesignatorType(IntEnum):
-    """SPC-4 table 589."""
+    """The DESIGNATOR TYPE field (SPC-4 table 589)."""
 
     T10_VENDOR_ID = 1
     NAA = 3
@@ -99,7 +102,7 @@ class DesignatorType(IntEnum):
 
 
 class Association(IntEnum):
-    """What a designator names (SPC-4 table 588)."""
+    """The ASSOCIATION field: the kind of entity that a designator identifies (SPC-4 table 588)."""
 
     LOGICAL_UNIT = 0
     TARGET_PORT = 1
@@ -126,7 +129,7 @@ class Designator:
 
     def encode(self) -> bytes:
         code_set = _CODE_SET.get(DesignatorType(self.designator_type), 1)
-        # PIV says that the protocol identifier counts; it may only be set for ports and devices.
+        # PIV marks the protocol identifier as valid. It may be set only for ports and devices.
         port_or_device = self.association != Association.LOGICAL_UNIT
         return (
             bytes(
@@ -142,7 +145,7 @@ class Designator:
 
 
 def decode_designators(page: bytes) -> list[Designator]:
-    """The designators of a whole VPD page 83h; a truncated last one is left out."""
+    """Decode the designators of a complete VPD page 83h. A truncated last descriptor is ignored."""
     rest = bytes(page[4 : 4 + int.from_bytes(page[2:4], "big")])
     designators = []
     while len(rest) >= 4 and len(rest) >= 4 + rest[3]:
@@ -152,21 +155,21 @@ def decode_designators(page: bytes) -> list[Designator]:
 
 
 def _name_string(name: str) -> bytes:
-    """UTF-8, NUL-terminated, padded to a multiple of four (SPC-4 7.8.6.11)."""
+    """Encode a SCSI name string: UTF-8, NUL-terminated, padded to a multiple of four bytes (SPC-4 7.8.6.11)."""
     encoded = name.encode() + b"\0"
     return encoded.ljust(-(-len(encoded) // 4) * 4, b"\0")
 
 
 _LOCAL_COMPANY_ID = 0x025056
-"""In an NAA 6h designator. The bit 02h of the first byte says "locally administered": no company can own this one."""
+"""The company ID in NAA 6h designators. Its "locally administered" bit (02h) is set, so no company can own it."""
 _NAA_6_VENDOR_DIGITS = 25
 
 
 def unit_designators(unique_name: str, vendor: str = "PAIRVOL") -> tuple[Designator, ...]:
-    """The designators of a logical unit, all derived from one name: equal names give equal designators.
+    """Derive the designators of a logical unit deterministically from ``unique_name``.
 
-    NAA 6h, IEEE Registered Extended (SPC-4 7.8.6.6.5), is the one that udev's scsi_id, multipath-tools and the Linux
-    kernel all prefer, if there is no SCSI name string. Its 100 bits are a hash, so that any name fits.
+    udev's scsi_id, multipath-tools and the Linux kernel all prefer NAA 6h, IEEE Registered Extended (SPC-4 7.8.6.6.5),
+    unless there is a SCSI name string. Its 100 vendor-specific bits are a hash of the name.
     """
     digest = sha256(unique_name.encode()).hexdigest()[:_NAA_6_VENDOR_DIGITS]
     t10 = ascii_field(vendor, 8) + unique_name.encode("ascii", "replace")[:200]
@@ -177,15 +180,15 @@ def unit_designators(unique_name: str, vendor: str = "PAIRVOL") -> tuple[Designa
 
 
 def _port_name(target_iqn: str, relative_target_port: int) -> Designator:
-    """A target port's name has the portal group tag, which here is its relative identifier, too (RFC 7143 §4.4.4)."""
+    """Return the name designator of a target port. Its portal group tag is its relative ID (RFC 7143 §4.4.4)."""
     name = _name_string(f"{target_iqn},t,0x{relative_target_port:04x}")
     return Designator(DesignatorType.SCSI_NAME_STRING, name, Association.TARGET_PORT)
 
 
 def port_designators(target_iqn: str, relative_target_port: int) -> tuple[Designator, ...]:
-    """The target port through which the command came, its group, and the target device (SPC-4 7.8.6).
+    """Return the designators of a target port, its group and the target device (SPC-4 7.8.6).
 
-    Each port is a target port group of its own, of the same number.
+    Each port forms its own target port group with the same number.
     """
     port_number = relative_target_port.to_bytes(4, "big")
     return (
@@ -197,7 +200,7 @@ def port_designators(target_iqn: str, relative_target_port: int) -> tuple[Design
 
 
 def scsi_ports(target_iqn: str, relative_target_ports: Iterable[int]) -> bytes:
-    """The body of VPD page 88h: every target port with its name (SPC-4 7.8.14). Initiator ports are not told."""
+    """Encode the body of VPD page 88h: every target port and its name, without initiator ports (SPC-4 7.8.14)."""
     body = b""
     for port in relative_target_ports:
         name = _port_name(target_iqn, port).encode()
@@ -226,11 +229,14 @@ BLOCK_LIMITS = c.Struct(
     "maximum_atomic_transfer_length_with_atomic_boundary" / c.Int32ub,
     "maximum_atomic_boundary_size" / c.Int32ub,
 )
-"""SBC-4 6.6.4, after the page header; all counts are logical blocks."""
+"""The body of the Block Limits VPD page (SBC-4 6.6.4). Lengths are in logical blocks."""
 
 
 def block_device_characteristics(*, block_erase: bool, cryptographic_erase: bool) -> bytes:
-    """SBC-3 6.6.2: a medium that does not rotate; WABEREQ, WACEREQ 01b: after such a SANITIZE reads are good."""
+    """Encode the body of the Block Device Characteristics VPD page for a non-rotating medium (SBC-3 6.6.2).
+
+    The arguments set WABEREQ and WACEREQ to 01b, which means that reads succeed after that kind of SANITIZE.
+    """
     after_sanitize = (0x40 if block_erase else 0x00) | (0x10 if cryptographic_erase else 0x00)
     return bytes((0x00, 0x01, 0x00, after_sanitize)) + b"\0" * 56
 
@@ -239,9 +245,9 @@ THIN_PROVISIONING_BODY = b"\x00\xe6\x02\x00"
 """SBC-3 6.6.5: no threshold; LBPU, LBPWS, LBPWS10, LBPRZ (unmapped blocks read as zeros), ANC_SUP; thin provisioned."""
 
 FULL_PROVISIONING_BODY = b"\x00\x00\x00\x00"
-"""SBC-3 6.6.5: nothing can be unmapped; PROVISIONING TYPE 0, fully provisioned."""
+"""The Logical Block Provisioning page body for a fully provisioned LU, which cannot unmap (SBC-3 6.6.5)."""
 
-# --- Capacity and provisioning -----------------------------------------------------------------------------------
+# Capacity and provisioning
 
 READ_CAPACITY_10 = c.Struct("last_lba" / c.Int32ub, "block_length" / c.Int32ub)
 READ_CAPACITY_16 = c.Struct(
@@ -262,18 +268,18 @@ UNMAP_DESCRIPTOR = c.Struct("lba" / c.Int64ub, "blocks" / c.Int32ub, c.Padding(4
 
 
 def lba_status(descriptors: Iterable[tuple[int, int, int]]) -> bytes:
-    """GET LBA STATUS parameter data from (lba, blocks, provisioning status) (SBC-3 5.4.2)."""
+    """Encode GET LBA STATUS parameter data from (LBA, blocks, provisioning status) tuples (SBC-3 5.4.2)."""
     body = b"".join(_LBA_STATUS_DESCRIPTOR.build({"lba": a, "blocks": n, "status": s}) for a, n, s in descriptors)
     return (len(body) + 4).to_bytes(4, "big") + b"\0" * 4 + body
 
 
 def unmap_parameter_list(ranges: Iterable[tuple[int, int]]) -> bytes:
-    """UNMAP parameter list from (lba, blocks) (SBC-3 5.28.2)."""
+    """Encode an UNMAP parameter list from (LBA, blocks) tuples (SBC-3 5.28.2)."""
     body = b"".join(UNMAP_DESCRIPTOR.build({"lba": lba, "blocks": blocks}) for lba, blocks in ranges)
     return (len(body) + 6).to_bytes(2, "big") + len(body).to_bytes(2, "big") + b"\0" * 4 + body
 
 
 def report_luns(luns: Iterable[int]) -> bytes:
-    """REPORT LUNS parameter data (SPC-4 6.35)."""
+    """Encode REPORT LUNS parameter data (SPC-4 6.35)."""
     body = b"".join(lun_to_bytes(lun) for lun in luns)
     return len(body).to_bytes(4, "big") + b"\0" * 4 + body

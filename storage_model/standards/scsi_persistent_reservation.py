@@ -1,7 +1,6 @@
 """Parameter data of PERSISTENT RESERVE IN and OUT, and the iSCSI TransportID (SPC-4 6.15, 6.16, 7.6.4.6).
 
-Both ends may use it. What a list announces about itself is checked before anything is read: nothing here depends on
-more bytes than there are, and a wrong list ends as ``CheckCondition``.
+Length fields in a parameter list are validated before use. A malformed list raises ``CheckCondition``.
 """
 
 import re
@@ -16,7 +15,7 @@ from storage_model.standards.scsi_sense import AscAscq, SenseKey
 
 BASIC_LENGTH = 24
 MAXIMUM_LIST_LENGTH = 64 << 10
-"""Bytes of a parameter list; a longer one is refused (SPC-4 6.16.1). Over 250 of the longest TransportIDs."""
+"""Maximum parameter list length in bytes (SPC-4 6.16.1). Enough for over 250 of the longest TransportIDs."""
 
 TRANSPORT_ID_MINIMUM_LENGTH = 24
 _HEADER_LENGTH = 4
@@ -33,7 +32,7 @@ BASIC_PARAMETER_LIST = c.Struct(
     "flags" / c.BitStruct(c.Padding(4), "spec_i_pt" / c.Flag, "all_tg_pt" / c.Flag, c.Padding(1), "aptpl" / c.Flag),
     "reserved" / c.Bytes(3),
 )
-"""SPC-4 table 214, without the TransportIDs that may follow."""
+"""The basic PERSISTENT RESERVE OUT parameter list, without the optional TransportIDs (SPC-4 table 214)."""
 
 MOVE_PARAMETER_LIST = c.Struct(
     "key" / c.Int64ub,
@@ -43,7 +42,7 @@ MOVE_PARAMETER_LIST = c.Struct(
     "relative_target_port" / c.Int16ub,
     "transport_id_length" / c.Int32ub,
 )
-"""SPC-4 table 217, without the TransportID."""
+"""The REGISTER AND MOVE parameter list, without the TransportID (SPC-4 table 217)."""
 
 _FULL_STATUS = c.Struct(
     "key" / c.Int64ub,
@@ -85,13 +84,13 @@ REPORT SUPPORTED OPERATION CODES and TASK MANAGEMENT FUNCTIONS and READ DEFECT D
 
 @dataclass(frozen=True, slots=True)
 class TransportId:
-    """An initiator port, or with ``isid`` None the device of that name: each port of it that is known."""
+    """An iSCSI TransportID. It names one initiator port or, if ``isid`` is None, all known ports of an initiator."""
 
     initiator_name: str
     isid: bytes | None
 
     def encode(self) -> bytes:
-        """NUL-terminated and padded to a multiple of four, at least 24 bytes (SPC-4 tables 505, 506)."""
+        """Encode the TransportID: NUL-terminated, a multiple of 4 and at least 24 bytes (SPC-4 tables 505, 506)."""
         text = self.initiator_name if self.isid is None else f"{self.initiator_name}{_SEPARATOR}{self.isid.hex()}"
         name = text.encode() + b"\0"
         length = max(-(-len(name) // 4) * 4, TRANSPORT_ID_MINIMUM_LENGTH - _HEADER_LENGTH)
@@ -100,7 +99,7 @@ class TransportId:
 
 
 def _invalid_parameter(byte: int) -> CheckCondition:
-    """The pointer has sixteen bits, which every list that is accepted fits."""
+    """Build INVALID FIELD IN PARAMETER LIST. The 16-bit field pointer covers every accepted list length."""
     return CheckCondition(
         SenseKey.ILLEGAL_REQUEST,
         AscAscq.INVALID_FIELD_IN_PARAMETER_LIST,
@@ -119,9 +118,9 @@ def _check_list_length(length: int, least: int) -> None:
 
 
 def decode_transport_ids(data: bytes, offset: int) -> list[TransportId]:
-    """All of a TransportID list that begins at ``offset`` of its parameter list, to its very end.
+    """Decode a list of TransportIDs. ``offset`` is its position in the parameter list, for field pointers.
 
-    Raises CheckCondition: one that is cut off, of another protocol, without a terminator or not an iSCSI name.
+    Raises ``CheckCondition`` if an entry is truncated, unterminated, not for iSCSI or not a valid iSCSI name.
     """
     found = []
     at = 0
@@ -135,7 +134,7 @@ def decode_transport_ids(data: bytes, offset: int) -> list[TransportId]:
 
 
 def _transport_id_length(header: bytes, offset: int) -> int:
-    """Bytes of a TransportID, its header included (SPC-4 7.6.4.1, 7.6.4.6)."""
+    """Return the length of a TransportID in bytes, including its header (SPC-4 7.6.4.1, 7.6.4.6)."""
     if len(header) < _HEADER_LENGTH or header[0] & 0x0F != _PROTOCOL_ISCSI:
         raise _invalid_parameter(offset)
     length = _HEADER_LENGTH + int.from_bytes(header[2:4], "big")
@@ -145,7 +144,7 @@ def _transport_id_length(header: bytes, offset: int) -> int:
 
 
 def _decode_transport_id(data: bytes, offset: int) -> TransportId:
-    """What follows the first NUL does not count (SPC-4 7.6.4.6); without a NUL it is none."""
+    """Decode one TransportID. The NUL terminator is required, and bytes after it are ignored (SPC-4 7.6.4.6)."""
     raw, terminator, _ = data[_HEADER_LENGTH:].partition(b"\0")
     format_code = data[0] >> 6
     if not terminator or format_code not in (_DEVICE_NAME, _INITIATOR_PORT):
@@ -167,7 +166,7 @@ def _decode_transport_id(data: bytes, offset: int) -> TransportId:
 
 @dataclass(frozen=True, slots=True)
 class BasicParameters:
-    """The parameter list of every service action but REGISTER AND MOVE; ``transport_ids`` still as they came."""
+    """The parameter list of every service action except REGISTER AND MOVE. ``transport_ids`` is not yet decoded."""
 
     key: int
     action_key: int = 0
@@ -178,7 +177,7 @@ class BasicParameters:
 
     @classmethod
     def decode(cls, data: bytes) -> "BasicParameters":
-        """Raises CheckCondition for a length that cannot be (SPC-4 6.16.1, 6.16.3)."""
+        """Decode the parameter list. Raises ``CheckCondition`` for an invalid length (SPC-4 6.16.1, 6.16.3)."""
         _check_list_length(len(data), BASIC_LENGTH)
         fields = BASIC_PARAMETER_LIST.parse(data)
         flags = fields.flags
@@ -200,7 +199,7 @@ class BasicParameters:
 
 @dataclass(frozen=True, slots=True)
 class MoveParameters:
-    """The parameter list of REGISTER AND MOVE; ``transport_id`` still as it came."""
+    """The parameter list of REGISTER AND MOVE. ``transport_id`` is not yet decoded."""
 
     key: int
     action_key: int
@@ -211,7 +210,7 @@ class MoveParameters:
 
     @classmethod
     def decode(cls, data: bytes) -> "MoveParameters":
-        """Raises CheckCondition for a length that cannot be (SPC-4 6.16.4)."""
+        """Decode the parameter list. Raises ``CheckCondition`` for an invalid length (SPC-4 6.16.4)."""
         _check_list_length(len(data), BASIC_LENGTH)
         fields = MOVE_PARAMETER_LIST.parse(data)
         _check_list_length(len(data), BASIC_LENGTH + fields.transport_id_length)
@@ -238,7 +237,10 @@ class MoveParameters:
 
 
 def decode_move_destination(data: bytes) -> TransportId:
-    """The TransportID of REGISTER AND MOVE: one, of at least 24 bytes (SPC-4 6.16.4). Raises CheckCondition."""
+    """Decode the single TransportID (at least 24 bytes) of REGISTER AND MOVE.
+
+    Raises ``CheckCondition`` (SPC-4 6.16.4).
+    """
     if len(data) < TRANSPORT_ID_MINIMUM_LENGTH or len(data) % 4:
         raise _invalid_parameter(20)
     found = decode_transport_ids(data, BASIC_LENGTH)
@@ -249,7 +251,7 @@ def decode_move_destination(data: bytes) -> TransportId:
 
 @dataclass(frozen=True, slots=True)
 class FullStatus:
-    """One full status descriptor (SPC-4 table 211); ``type_code`` 0 unless it is one of a holder."""
+    """One full status descriptor (SPC-4 table 211). ``type_code`` is 0 unless the nexus is a reservation holder."""
 
     key: int
     transport_id: TransportId
@@ -273,12 +275,12 @@ class FullStatus:
 
 
 def encode_keys(generation: int, keys: Iterable[int]) -> bytes:
-    """READ KEYS: one for each registered nexus, equal ones too (SPC-4 table 202)."""
+    """Encode READ KEYS data with one key per registered nexus, including duplicates (SPC-4 table 202)."""
     return _report(generation, b"".join(key.to_bytes(8, "big") for key in keys))
 
 
 def encode_reservation(generation: int, held: tuple[int, int] | None) -> bytes:
-    """READ RESERVATION of the key and the type, or of none (SPC-4 tables 203, 204)."""
+    """Encode READ RESERVATION data. ``held`` is (key, type), or None if unreserved (SPC-4 tables 203, 204)."""
     if held is None:
         return _report(generation, b"")
     key, type_code = held
@@ -290,7 +292,7 @@ def encode_full_status(generation: int, descriptors: Sequence[FullStatus]) -> by
 
 
 def decode_full_status(data: bytes) -> list[FullStatus]:
-    """The descriptors of a READ FULL STATUS that was not cut off."""
+    """Decode the descriptors of complete, untruncated READ FULL STATUS data."""
     found = []
     for fields in c.GreedyRange(_FULL_STATUS).parse(_REPORT.parse(data).descriptors):
         (transport_id,) = decode_transport_ids(fields.transport_id, 0)
@@ -312,10 +314,10 @@ def _report(generation: int, descriptors: bytes) -> bytes:
 
 
 def encode_capabilities(*, power_loss: bool, activated: bool, type_mask: int = ALL_TYPES) -> bytes:
-    """REPORT CAPABILITIES (SPC-4 table 207). ``power_loss``: APTPL is possible; ``activated``: it is on.
+    """Encode REPORT CAPABILITIES data (SPC-4 table 207). ``power_loss`` is PTPL_C and ``activated`` is PTPL_A.
 
-    CRH is 1, as with the Linux target: RESERVE and RELEASE by whom the reservation takes in have no effect and no
-    conflict (SPC-4 5.13.3).
+    CRH is 1, as in the Linux target: SCSI-2 RESERVE and RELEASE from a nexus to which the persistent reservation grants
+    access succeed without effect (SPC-4 5.13.3).
     """
     return bytes(
         _CAPABILITIES.build(

@@ -47,7 +47,7 @@ def _length_error() -> CheckCondition:
 
 @dataclass(frozen=True, slots=True)
 class Overwrite:
-    """``passes`` is the OVERWRITE COUNT, 1 to 31; ``pattern`` has 1 byte to one block."""
+    """The parameters of SANITIZE OVERWRITE. ``passes`` is 1 to 31, and ``pattern`` is one byte to one block long."""
 
     pattern: bytes
     passes: int = 1
@@ -60,7 +60,7 @@ class Overwrite:
 
 
 def parse_overwrite(data: bytes, block_length: int) -> Overwrite:
-    """The OVERWRITE parameter list (SBC-3 5.24.2.2), of more than 4 bytes; raises ``CheckCondition``."""
+    """Parse the OVERWRITE parameter list, which must exceed 4 bytes (SBC-3 5.24.2.2). Raises ``CheckCondition``."""
     flags, pattern_length = data[0], data[2] << 8 | data[3]
     if flags & _TEST:
         raise _invalid_parameter(0, 6)
@@ -73,7 +73,7 @@ def parse_overwrite(data: bytes, block_length: int) -> Overwrite:
     return Overwrite(data[4 : 4 + pattern_length], flags & _OVERWRITE_COUNT, bool(flags & _INVERT))
 
 
-# --- FORMAT UNIT -------------------------------------------------------------------------------------------------
+# FORMAT UNIT
 
 FORMAT_LONGLIST = 0x20
 FORMAT_FMTDATA = 0x10
@@ -96,17 +96,17 @@ _DEFAULT_PATTERN, _REPEATED_PATTERN = 0x00, 0x01
 
 @dataclass(frozen=True, slots=True)
 class Format:
-    """What a FORMAT UNIT parameter list asks for; ``pattern`` empty: the device's own, which is zeros."""
+    """The parameters of FORMAT UNIT. An empty ``pattern`` selects the default, which is zeros."""
 
     immediate: bool = False
     pattern: bytes = b""
 
 
 def parse_format(data: bytes, block_length: int, *, long_list: bool) -> Format:
-    """The FORMAT UNIT parameter list (SBC-3 5.3.2); raises ``CheckCondition``.
+    """Parse the FORMAT UNIT parameter list (SBC-3 5.3.2). Raises ``CheckCondition``.
 
-    There are no defects to manage: the options about them (DPRY, DCRT, STPF) may be what they like, lists of defects
-    are refused. So is protection information.
+    A volume has no defects, so the defect options (DPRY, DCRT, STPF) have no effect. Defect lists and protection
+    information are rejected.
     """
     layout = _LONG_HEADER if long_list else _SHORT_HEADER
     size = layout.sizeof()
@@ -126,11 +126,11 @@ def parse_format(data: bytes, block_length: int, *, long_list: bool) -> Format:
 
 
 def _parse_pattern(data: bytes, at: int, block_length: int) -> bytes:
-    """The initialization pattern descriptor (SBC-3 5.3.2.3)."""
+    """Parse the initialization pattern descriptor and return the pattern (SBC-3 5.3.2.3)."""
     if len(data) < at + 4:
         raise _length_error()
     descriptor = _INITIALIZATION_PATTERN.parse(data[at:])
-    if descriptor.flags:  # IP MODIFIER and SI, both obsolete or not done
+    if descriptor.flags:  # IP MODIFIER and SI are obsolete or unsupported
         raise _invalid_parameter(at)
     if descriptor.type not in (_DEFAULT_PATTERN, _REPEATED_PATTERN):
         raise _invalid_parameter(at + 1)

@@ -1,7 +1,7 @@
-"""Sense keys, additional sense codes and the two sense data formats (SPC-4 4.5).
+"""Encoding and decoding of sense data in fixed and descriptor format (SPC-4 4.5).
 
-Both ends use this: the target encodes, the initiator decodes. ASC and ASCQ travel together as one 16-bit number,
-ASC in the high byte, because neither means anything alone.
+ASC and ASCQ are handled as one 16-bit number with the ASC in the high byte. The codes are defined in
+``scsi_sense_codes`` and re-exported here.
 """
 
 from dataclasses import dataclass
@@ -21,7 +21,7 @@ _COMMAND_SPECIFIC_DESCRIPTOR = 0x01
 _SENSE_KEY_SPECIFIC_DESCRIPTOR = 0x02
 _FORWARDED_SENSE_DESCRIPTOR = 0x0C
 _SENSE_DATA_SOURCE = (1, 2)
-"""SPC-4 table 42: the source, the destination of a copy."""
+"""SENSE DATA SOURCE values for the source and the destination of a copy (SPC-4 table 42)."""
 _BPV = 0x08
 """Bit pointer valid: the low three bits name the leftmost bit of the field in error."""
 
@@ -36,9 +36,10 @@ _DESCRIPTOR_SENSE_KEY_SPECIFIC = Struct(">BB2xBHx")  # SPC-4 table 35
 
 @dataclass(frozen=True, slots=True)
 class SegmentError:
-    """What sense data with COPY ABORTED adds (SPC-4 6.4.3.3): the segment, counted from 0, and who refused.
+    """The extra sense information of COPY ABORTED: the failed segment, counted from 0 (SPC-4 6.4.3.3).
 
-    ``status`` and ``sense`` are those of the source's or the destination's answer, where it gave one.
+    ``status`` and ``sense`` are the response of the copy source or, with ``at_destination``, of the destination.
+    ``status`` is None if the error did not come from either device.
     """
 
     number: int
@@ -48,9 +49,10 @@ class SegmentError:
 
 
 class CopyAborted(CheckCondition):
-    """EXTENDED COPY ends inside a segment.
+    """The failure of an EXTENDED COPY within a segment.
 
-    ``information``: the destination's blocks of it that were not written; ``field_pointer``: a byte of its descriptor.
+    ``information`` is the number of destination blocks of the segment that were not written. ``field_pointer`` is a
+    byte offset in the segment descriptor.
     """
 
     def __init__(
@@ -67,7 +69,7 @@ class CopyAborted(CheckCondition):
 
 @dataclass(frozen=True, slots=True)
 class SenseData:
-    """What sense data says, whichever format carried it; the arguments of ``CheckCondition`` on the wire."""
+    """Decoded sense data, independent of its format. The fields match the arguments of ``CheckCondition``."""
 
     sense_key: int
     asc_ascq: int
@@ -92,7 +94,7 @@ class SenseData:
 
 
 def to_sense_data(error: CheckCondition) -> SenseData:
-    """The sense data that tells what a handler raised."""
+    """Return the sense data for a ``CheckCondition``."""
     return SenseData(
         error.sense_key,
         error.asc_ascq,
@@ -106,12 +108,12 @@ def to_sense_data(error: CheckCondition) -> SenseData:
 
 
 def encode_sense(sense: SenseData, *, descriptor_format: bool = False) -> bytes:
-    """Sense data in fixed format, or in descriptor format when the control mode page's D_SENSE bit asks for it."""
+    """Encode sense data in fixed format, or in descriptor format if ``descriptor_format`` (the D_SENSE bit) is set."""
     return _encode_descriptor(sense) if descriptor_format else _encode_fixed(sense)
 
 
 def decode_sense(data: bytes) -> SenseData:
-    """Read sense data of either format; raises ``ValueError`` when it is neither or too short to hold a sense key."""
+    """Decode sense data of either format. Raises ``ValueError`` for another format or fewer than 8 bytes."""
     if len(data) >= 8:
         response_code = data[0] & 0x7F
         if response_code in (FIXED_CURRENT, FIXED_CURRENT + 1):
@@ -122,7 +124,7 @@ def decode_sense(data: bytes) -> SenseData:
 
 
 def _field_pointer_bytes(sense: SenseData) -> tuple[int, int]:
-    """SKSV, C/D, BPV and BIT POINTER with the field pointer (SPC-4 4.5.2.4.2); zeros when there is none."""
+    """Return the flags byte and the progress or field pointer of the sense-key-specific field (SPC-4 4.5.2.4.2)."""
     if sense.progress is not None:
         return 0x80, sense.progress
     if sense.field_pointer is None:
@@ -161,14 +163,14 @@ def _encode_fixed(sense: SenseData) -> bytes:
 
 
 def _encode_forwarded(sense: SenseData) -> bytes:
-    """The status and the sense data of a copy's source or destination, as the copy manager got them."""
+    """Encode the status and sense data that the copy manager received from the copy source or destination."""
     if sense.segment is None or sense.segment.status is None:
         return b""
     return bytes((sense.segment.status,)) + sense.segment.sense
 
 
 def _command_specific(sense: SenseData) -> int:
-    """SPC-4 6.4.3.3: where the source's status is in these sense data, where the destination's, and the segment."""
+    """Return COMMAND-SPECIFIC INFORMATION: the offset of the forwarded status, and the segment (SPC-4 6.4.3.3)."""
     if sense.segment is None:
         return 0
     offset = 0 if sense.segment.status is None else FIXED_LENGTH

@@ -38,16 +38,16 @@ SETTABLE_STATES = (
     AccessState.STANDBY,
     AccessState.UNAVAILABLE,
 )
-"""What a group of ours can be in. A change takes no time, so nothing is ever transitioning."""
+"""The states that a local group can have. State changes are instantaneous, so transitioning is excluded."""
 
 
 def parse_access_state(name: str) -> AccessState | None:
-    """The settable state of that name, as configurations write it; None when there is none."""
+    """Return the settable state with the given configuration name, or None if there is none."""
     return next((state for state in SETTABLE_STATES if str(state) == name), None)
 
 
 class StatusCode(IntEnum):
-    """Why a group is in its state (SPC-4 table 314)."""
+    """The STATUS CODE field: the cause of a group's current state (SPC-4 table 314)."""
 
     NONE = 0x00
     ALTERED_BY_COMMAND = 0x01
@@ -90,7 +90,7 @@ class TargetPortGroup:
 
 
 def encode_target_port_groups(groups: Iterable[TargetPortGroup], *, extended_header: bool = False) -> bytes:
-    """REPORT TARGET PORT GROUPS parameter data, whole (SPC-4 tables 308 and 309)."""
+    """Encode complete REPORT TARGET PORT GROUPS parameter data (SPC-4 tables 308 and 309)."""
     body = b"".join(
         _GROUP.build(
             {
@@ -104,13 +104,13 @@ def encode_target_port_groups(groups: Iterable[TargetPortGroup], *, extended_hea
         for group in groups
     )
     if extended_header:
-        # IMPLICIT TRANSITION TIME 0: we name none.
+        # IMPLICIT TRANSITION TIME is 0 (not specified).
         body = _EXTENSION.build({"format_type": _EXTENDED_FORMAT_TYPE, "implicit_transition_time": 0}) + body
     return bytes(_HEADER.build({"return_data_length": len(body)}) + body)
 
 
 def decode_target_port_groups(data: bytes, *, extended_header: bool = False) -> list[TargetPortGroup]:
-    """The other way round; raises ``ValueError`` for data that is cut short or breaks the format."""
+    """Decode REPORT TARGET PORT GROUPS parameter data. Raises ``ValueError`` if it is truncated or malformed."""
     try:
         length = _HEADER.parse(data).return_data_length
         rest = bytes(data[_HEADER.sizeof() : _HEADER.sizeof() + length])
@@ -127,7 +127,7 @@ def decode_target_port_groups(data: bytes, *, extended_header: bool = False) -> 
             )
             for item in found
         ]
-    except c.ConstructError:  # its text has several lines, which a log must not have
+    except c.ConstructError:  # its message has several lines and is unsuitable for a log
         raise ValueError("target port groups are cut short") from None
     whole = sum(8 + 4 * len(group.relative_target_ports) for group in groups) == len(rest)
     if not whole or len(data) < _HEADER.sizeof() + length:
@@ -136,14 +136,14 @@ def decode_target_port_groups(data: bytes, *, extended_header: bool = False) -> 
 
 
 def set_target_port_groups(states: Mapping[int, int]) -> bytes:
-    """SET TARGET PORT GROUPS parameter list: the state for each group by its number (SPC-4 table 349)."""
+    """Encode a SET TARGET PORT GROUPS parameter list from states by group number (SPC-4 table 349)."""
     return bytes(SET_HEADER_LENGTH) + b"".join(
         _SET_DESCRIPTOR.build({"state": state, "group": group}) for group, state in states.items()
     )
 
 
 def decode_set_descriptors(parameter_list: bytes) -> list[tuple[int, int]]:
-    """(group, state) of each whole Set target port group descriptor (SPC-4 table 350)."""
+    """Return (group, state) for each complete descriptor of a SET TARGET PORT GROUPS list (SPC-4 table 350)."""
     count = max(len(parameter_list) - SET_HEADER_LENGTH, 0) // SET_DESCRIPTOR_LENGTH
     items = [
         _SET_DESCRIPTOR.parse(parameter_list[SET_HEADER_LENGTH + index * SET_DESCRIPTOR_LENGTH :])

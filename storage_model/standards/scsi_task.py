@@ -1,4 +1,4 @@
-"""Status codes, task attributes and task management functions: what SAM-5 and iSCSI number alike at both ends."""
+"""SCSI status codes, task attributes and task management functions, as numbered by SAM-5 and iSCSI."""
 
 from enum import IntEnum
 
@@ -14,7 +14,7 @@ class TaskAttribute(IntEnum):
 
 
 class ScsiStatus(IntEnum):
-    """SAM-5 5.3.1."""
+    """The status of a completed command (SAM-5 5.3.1)."""
 
     GOOD = 0x00
     CHECK_CONDITION = 0x02
@@ -39,7 +39,7 @@ class TaskFunction(IntEnum):
 
 
 class TaskFunctionResponse(IntEnum):
-    """RFC 7143 §11.6.1."""
+    """The Response field of a Task Management Function Response (RFC 7143 §11.6.1)."""
 
     COMPLETE = 0
     TASK_DOES_NOT_EXIST = 1

@@ -1,4 +1,4 @@
-"""How a command ends that went wrong: CHECK CONDITION, and the sense data for each reason (SPC-4 4.5)."""
+"""Conversion of errors to CHECK CONDITION status and sense data (SPC-4 4.5)."""
 
 from storage_model.errors import CheckCondition
 from storage_model.standards.scsi_cdb import OperationCode
@@ -19,11 +19,11 @@ from target.scsi.unit.logical_unit import LogicalUnit
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 
 _FLUSH_OPCODES = (OperationCode.SYNCHRONIZE_CACHE_10, OperationCode.SYNCHRONIZE_CACHE_16, OperationCode.START_STOP_UNIT)
-"""What fails in these is a write of earlier commands."""
+"""Commands that flush the cache. Their medium errors are reported as write errors."""
 
 
 def map_volume_error(error: VolumeError, task: ScsiTask, lu: LogicalUnit) -> CheckCondition:
-    """What a command hears of a volume that could not do its part."""
+    """Return the ``CheckCondition`` for a volume error. Medium errors are also added to the LU's error counters."""
     match error:
         case SpaceExhausted():
             return CheckCondition(SenseKey.DATA_PROTECT, AscAscq.SPACE_ALLOCATION_FAILED_WRITE_PROTECT)
@@ -43,7 +43,7 @@ def map_volume_error(error: VolumeError, task: ScsiTask, lu: LogicalUnit) -> Che
             return CheckCondition(
                 SenseKey.MEDIUM_ERROR,
                 AscAscq.WRITE_ERROR if writes else AscAscq.UNRECOVERED_READ_ERROR,
-                # The first block that could not be read or written, where that is known (SBC-3 4.18.1).
+                # The first block that could not be read or written, if known (SBC-3 4.18.1).
                 information=None if error.offset_bytes is None else error.offset_bytes // lu.block_length,
             )
         case _:
@@ -51,7 +51,7 @@ def map_volume_error(error: VolumeError, task: ScsiTask, lu: LogicalUnit) -> Che
 
 
 def build_check_condition(error: CheckCondition, lu: LogicalUnit | None) -> TaskOutcome:
-    """Where sense data is made, in the format that the control mode page asks for (SPC-4 7.5.8, D_SENSE)."""
+    """Build a CHECK CONDITION outcome, with sense data in the format that D_SENSE selects (SPC-4 7.5.8)."""
     return TaskOutcome(
         ScsiStatus.CHECK_CONDITION,
         sense=encode_sense(to_sense_data(error), descriptor_format=lu is not None and lu.uses_descriptor_sense),

@@ -1,20 +1,19 @@
-"""The one gate that every command and task management function passes (SAM-5 5 to 7). [C]
+"""The SCSI device server: admission checks, command dispatch and task management (SAM-5 5 to 7). [C]
 
-Order of the checks, from the precedence of SAM-5 5.3.3 and the commands each standard exempts:
- 1. the logical unit exists (SAM-5 4.7; INQUIRY, REPORT LUNS and REQUEST SENSE have an answer of their own: SPC-4 6.4.1)
-    and, what is known later, the nexus does not take it for another one that had its LUN before
- 2. the task set has room, and older ordered tasks have ended (SAM-5 8)
- 3. the command exists (SPC-4 4.2.5); its row says how it is treated from here on
- 4. unit attention after a reset (before RESERVATION CONFLICT)
- 5. reservation, by RESERVE or persistent (before every other CHECK CONDITION)
- 6. other unit attentions (MODE SENSE is not kept from telling the parameters that have changed)
- 7. the access state of the target port (SPC-4 5.15.2)
- 8. the bits of the CDB that the row refuses
- 9. the medium: ready, not write protected
-10. the pair that the unit belongs to, or its gateway
-11. the handler
-An unknown operation code is told after a reset's unit attention and before the reservation: it has no row that could
-say whether it conflicts.
+The order of the checks follows the status precedence of SAM-5 5.3.3 and the exemptions in each standard:
+
+ 1. The LU exists (SAM-5 4.7). INQUIRY, REPORT LUNS and REQUEST SENSE also work without one (SPC-4 6.4.1).
+ 2. The task set is not full, older ORDERED tasks have ended (SAM-5 8), and the LUN mapping of the nexus is not stale.
+ 3. No reset unit attention is pending. It takes precedence over RESERVATION CONFLICT.
+ 4. The command has a row in the command table (SPC-4 4.2.5). The row controls the remaining checks.
+ 5. No SCSI-2 or persistent reservation conflicts. A conflict takes precedence over all remaining errors.
+ 6. No other unit attention is pending. MODE PARAMETERS CHANGED does not block MODE SENSE.
+ 7. The ALUA state of the target port allows the command (SPC-4 5.15.2).
+ 8. No forbidden CDB bit is set.
+ 9. The medium is ready and, for a write, not write-protected.
+10. The pair or gateway of the LU allows the access.
+
+The handler runs if all checks pass.
 """
 
 import logging
@@ -67,34 +66,34 @@ _ALLOWED_WITH_STALE_LUN = (
     OperationCode.PAIR_CONTROL_IN,
     OperationCode.PAIR_CONTROL_OUT,
 )
-"""Open to who takes the unit for another: they tell what is there, or are a shim's, which speaks for its hosts."""
+"""Commands allowed despite a stale LUN mapping: discovery, and the pair control that a shim sends for its hosts."""
 _PARAMETERS_CHANGED = AscAscq.MODE_PARAMETERS_CHANGED
 _MODE_SENSE = (OperationCode.MODE_SENSE_6, OperationCode.MODE_SENSE_10)
-"""They tell what has changed; the next other command reports that something has."""
+"""These return the changed parameters and leave MODE PARAMETERS CHANGED pending for the next other command."""
 
-# Python 3.11 runs a function for each access to a member of an enumeration: a tenth of a microsecond.
+# Cached, because each access to an enum member costs a function call (0.1 µs) in Python 3.11.
 _GOOD, _SIMPLE, _TEST_UNIT_READY = ScsiStatus.GOOD, TaskAttribute.SIMPLE, OperationCode.TEST_UNIT_READY
 
 log = logging.getLogger("pairvol.scsi")
 
 
 class ScsiTransport(Protocol):
-    """A transport that hands over commands, and may hold some back until it has their data."""
+    """A transport that delivers commands to the device server and may queue them until their Data-Out arrives."""
 
     def abort_queued(self, nexuses: Collection[ITNexus], lun: int) -> None:
-        """Drop the commands of these nexuses for the unit that have not been handed over."""
+        """Drop the queued commands from ``nexuses`` for ``lun`` that have not been delivered yet."""
         ...
 
     def probe_nexus(self, nexus: ITNexus) -> None:
-        """Its session, if it has one here, ends unless the initiator answers soon."""
+        """Ping the initiator if the nexus has a session on this transport, and end the session on timeout."""
         ...
 
 
 class DeviceServer:
-    """Serves one array's logical units to every nexus.
+    """The device server for all logical units and I_T nexuses of one array.
 
-    ``logical_units`` maps LUN to unit and may change while serving. ``target_iqn`` names the target device in VPD page
-    83h; ``port_groups`` has its target ports, by default one.
+    ``logical_units`` maps LUN to LU and may change at run time. ``target_iqn`` names the target device in VPD page 83h.
+    ``port_groups`` lists the target ports; the default is one port.
     """
 
     def __init__(
@@ -108,9 +107,9 @@ class DeviceServer:
         self.transports: list[ScsiTransport] = []
         self.port_groups = port_groups or TargetPortGroups()
         self.peer_port_groups = TargetPortGroups(())
-        """The target port groups that the array with the other halves of pairs has told."""
+        """The target port groups that the peer array has reported."""
         self.target_iqn = target_iqn
-        self._masks: dict[ITNexus, LunMask] = {}  # of the nexuses that do not see, or may not write, everything
+        self._masks: dict[ITNexus, LunMask] = {}  # a nexus without an entry has full access
         self._inaccessible_groups = self.port_groups.inaccessible
         self._nexuses: set[ITNexus] = set()
         self.lun_identities = LunIdentities()
@@ -124,7 +123,7 @@ class DeviceServer:
         return COMMAND_ROWS
 
     def visible_units(self, nexus: ITNexus) -> Mapping[int, LogicalUnit]:
-        """The units that the nexus may see, by LUN: the one place that says so."""
+        """Return the logical units that the LUN mask of the nexus allows, by LUN."""
         if self._masks:
             mask = self._masks.get(nexus)
             if mask is not None and mask.luns is not None:
@@ -132,18 +131,18 @@ class DeviceServer:
         return self.logical_units
 
     def hidden_units(self, nexus: ITNexus) -> Iterable[LogicalUnit]:
-        """The units that the nexus may not see."""
+        """Return the logical units that the LUN mask hides from the nexus."""
         visible = self.visible_units(nexus)
         if visible is self.logical_units:
             return ()
         return [unit for lun, unit in self.logical_units.items() if lun not in visible]
 
     def is_read_only(self, nexus: ITNexus) -> bool:
-        """True: every unit is write-protected for this nexus."""
+        """Return True if every logical unit is write-protected for this nexus."""
         return nexus in self._masks and self._masks[nexus].read_only
 
     def is_local_host(self, nexus: ITNexus) -> bool | None:
-        """Whether its host is at this array's site; None: nobody has said."""
+        """Return whether the host of the nexus is at this array's site, or None if that is not configured."""
         return self._masks[nexus].is_local_host if nexus in self._masks else None
 
     def port_designators(self, relative_target_port: int) -> tuple[pages.Designator, ...]:
@@ -153,9 +152,13 @@ class DeviceServer:
         return pages.scsi_ports(self.target_iqn, self.port_groups.numbers)
 
     def set_access_states(self, states: Mapping[int, AccessState], *, by: ITNexus | None = None) -> None:
-        """SPC-4 5.15.2.6, 5.15.2.7: explicit when a nexus asks for it, which then needs no unit attention."""
+        """Set ALUA states, and establish a unit attention for every nexus except ``by`` (SPC-4 5.15.2.6, 5.15.2.7).
+
+        The transition is explicit if the nexus ``by`` requested it, otherwise implicit. Raises ``CheckCondition`` if
+        ``by`` has a restrictive LUN mask.
+        """
         if by is not None and by in self._masks and self._masks[by].is_restrictive:
-            # It may not change what those see and write whose units it must not even see.
+            # ALUA states apply to all LUs, including those that this nexus may not see or write.
             raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS)
         status = StatusCode.ALTERED_IMPLICITLY if by is None else StatusCode.ALTERED_BY_COMMAND
         changed = self.port_groups.change(states, status)
@@ -167,15 +170,18 @@ class DeviceServer:
             lu.unit_attentions.establish(AscAscq.ASYMMETRIC_ACCESS_STATE_CHANGED, but=by)
 
     def abort_in_transports(self, nexuses: Collection[ITNexus], lun: int) -> None:
-        """Abort the commands of some nexuses for a unit that still wait for their data, or for room."""
+        """Abort the commands from ``nexuses`` for ``lun`` that still wait in a transport for data or buffer space."""
         for transport in self.transports:
             transport.abort_queued(nexuses, lun)
 
     def report_conflict(self, lu: LogicalUnit, task: ScsiTask) -> TaskOutcome:
-        """The command ends with RESERVATION CONFLICT; with BUSY where a former session of the same host is in its way.
+        """Return RESERVATION CONFLICT, or BUSY if the SCSI-2 reservation of an ended session is being released.
 
-        That one may be a session that the host had before it lost its power: nobody ends it but we. Raises
-        CheckCondition where the reservation may be over: hosts try no other path after a conflict.
+        If the holder is another session of the same initiator, that session is pinged. It may be left over from before
+        a host power loss, and only the target can end it.
+
+        Raises ``CheckCondition`` if this gateway's reservation state may be stale, because hosts do not try another
+        path after a conflict.
         """
         if lu.gateway is not None:
             lu.gateway.check_membership()
@@ -184,7 +190,7 @@ class DeviceServer:
             return TaskOutcome(ScsiStatus.BUSY)
         if holder is not None and holder != nexus and holder.initiator_name == nexus.initiator_name:
             if holder is lu.reservation.holder and not self.is_logged_in(holder):
-                return TaskOutcome(ScsiStatus.BUSY)  # its commands are about to end, and its reservation with them
+                return TaskOutcome(ScsiStatus.BUSY)  # the reservation ends when the holder's commands have drained
             self.probe_nexus(holder)
         lu.conflict_log.log_conflict(task.lun, nexus)
         return TaskOutcome(ScsiStatus.RESERVATION_CONFLICT)
@@ -193,22 +199,22 @@ class DeviceServer:
         return nexus in self._nexuses
 
     def probe_nexus(self, nexus: ITNexus) -> None:
-        """A session whose initiator does not answer ends soon, and with it what the nexus holds."""
+        """Ping the initiator of the nexus. Without a timely reply, its session and SCSI-2 reservations end."""
         for transport in self.transports:
             transport.probe_nexus(nexus)
 
-    # --- commands
+    # Commands
 
     async def execute(self, task: ScsiTask) -> TaskOutcome:
-        """Run one command to its end; never raises for what an initiator or a volume did."""
+        """Execute a command to completion. Initiator and volume errors are returned in the outcome, not raised."""
         begun = self.begin(task)
         return begun if isinstance(begun, TaskOutcome) else await begun
 
     def begin(self, task: ScsiTask) -> TaskResult:
-        """The outcome, when nothing has to be waited for; else what has to be awaited for it.
+        """Start a command. Return its outcome if it completed synchronously, otherwise an awaitable.
 
-        Most reads and writes end here, without a coroutine: those cost as much as all the checks. A command that does
-        so has been in no task set, since nobody could have seen it there.
+        Most reads and writes complete synchronously, which avoids a coroutine that would cost as much as all the
+        checks. Such commands skip the task set, because no other code could observe them there.
         """
         lu = self.visible_units(task.nexus).get(task.lun)
         if lu is None:
@@ -238,9 +244,9 @@ class DeviceServer:
         return self._finish(lu, task, outcome)
 
     def fast_path_unit(self, nexus: ITNexus, lun: int) -> FastPathUnit | None:
-        """What :meth:`begin` and :meth:`_admit` look at for a READ or WRITE, once for a run of them.
+        """Run the READ and WRITE admission checks of :meth:`begin` and :meth:`_admit` once for a whole batch.
 
-        None: the unit has more to say to this nexus than data.
+        Returns None if commands from this nexus must take the general path.
         """
         lu = self.visible_units(nexus).get(lun)
         if (
@@ -261,7 +267,7 @@ class DeviceServer:
         if lu.pair is not None and not lu.pair.allows_all_access:
             if not _allows_read(lu.pair, nexus):
                 return None
-            writable = False  # a write may make its host the owner
+            writable = False  # a write may make its host the owner of the pair
         mirror, readable = None, lu.mirrored_volume is None or lu.mirrored_volume.can_read_locally
         if lu.mirrored_volume is not None and writable:
             mirrors = lu.mirrored_volume.is_mirroring
@@ -273,7 +279,7 @@ class DeviceServer:
     def _mirror_batch(
         self, lu: LogicalUnit, volume: MirroredVolume, offset_bytes: int, data: Buffer, run: TaskBatch, more: bool
     ) -> bool:
-        """See :attr:`FastPathUnit.mirror`."""
+        """Start a batch of replicated writes. Implements :attr:`FastPathUnit.mirror_batch`."""
         beat = None if lu.pair is None else lu.pair.peer_heartbeat
         soon = volume.submit_write(offset_bytes, data, None, len(run), more=more)
         if soon is None:
@@ -285,7 +291,10 @@ class DeviceServer:
         return True
 
     def add_batch(self, lu: LogicalUnit, run: TaskBatch, soon: Completion[None], beat: int | None = None) -> None:
-        """Its writes have been begun, and are the unit's tasks until ``soon`` ends. ``beat``: as in ``ScsiTask``."""
+        """Keep a started batch of writes in the task set until it completes.
+
+        ``beat`` is the ``ScsiTask.peer_heartbeat`` for writes that have to be retried individually.
+        """
         lu.tasks.add_batch(run)
         soon.callback = partial(self._on_batch_done, lu, run, beat)
 
@@ -310,10 +319,13 @@ class DeviceServer:
             run.complete_each([None] * len(tasks))
 
     def register_stalled(self, tasks: Sequence[ScsiTask]) -> Callable[[], None]:
-        """See ``ScsiTarget``. Who wants to abort them finds them; who needs the unit's blocks for himself waits."""
+        """Track synchronous commands that are blocked in disk I/O, and return a function that ends the tracking.
+
+        Task management can then find the commands, and exclusive range locks on the LU wait for them.
+        """
         lu = self.logical_units[tasks[0].lun]
         held = lu.tasks.add_stalled(tasks)
-        if held:  # all others have entered both by themselves
+        if held:  # the other tasks are already in the task set and manage their own range locks
             written = lu.range_lock.acquire_shared_nowait(0, lu.block_count)
             lu.tasks.call_when_ended(held, partial(lu.range_lock.release, written))
 
@@ -344,7 +356,7 @@ class DeviceServer:
             lu.end_task(task)
 
     def _begin_ordered(self, lu: LogicalUnit, task: ScsiTask) -> Coroutine[Any, Any, TaskOutcome]:
-        """A task that may have to wait for older ones. It enters the set now: others may have to wait for it."""
+        """Start a task that may have to wait for older ones. Add it to the task set now, so that later ones wait."""
         if lu.pair is not None and task.peer_heartbeat is None:
             task.peer_heartbeat = lu.pair.peer_heartbeat
         lu.tasks.add(task)
@@ -375,17 +387,17 @@ class DeviceServer:
         return outcome
 
     async def _forward(self, context: CommandContext, pair: PairCoordinator) -> TaskOutcome:
-        """The other array does it."""
+        """Forward a command to the peer, or execute it locally if forwarding is no longer required."""
         lu, task, writes = context.lu, context.task, context.row.writes
         command = ForwardedCommand(context.cdb, task.data_out, task.data_in_length)
         while pair.must_forward(writes=writes):
             outcome = await pair.forward(command, writes=writes, beat=task.peer_heartbeat)
             if outcome is not None:
                 return TaskOutcome(outcome.status, outcome.data_in, outcome.sense, outcome.transfer_length_bytes)
-        return await self._execute_in_order(lu, task)  # it belongs here now
+        return await self._execute_in_order(lu, task)  # the pair has changed; repeat the checks locally
 
     async def execute_forwarded(self, lu: LogicalUnit, task: ScsiTask) -> TaskOutcome:
-        """A command that touches the medium, of a host at the other array, which has let it through."""
+        """Execute a medium access command that the peer has admitted and forwarded."""
         if lu.tasks.is_full:
             return TaskOutcome(ScsiStatus.TASK_SET_FULL)
         lu.tasks.add(task)
@@ -397,20 +409,23 @@ class DeviceServer:
         if row is None or not row.touches_medium:
             raise _unsupported_command(entry is not None)
         _check_accessible(lu, row)
-        if row.writes and lu.is_write_protected:  # that array may have yet to hear of it
+        if row.writes and lu.is_write_protected:  # the peer may not have received this setting yet
             raise CheckCondition(SenseKey.DATA_PROTECT, lu.write_protect_code)
         outcome = row.handler(CommandContext(self, lu, task, task.cdb, row))
         outcome = outcome if isinstance(outcome, TaskOutcome) else await outcome
         return TaskOutcome(ScsiStatus.BUSY) if task.is_aborted else outcome
 
     def _admit(self, lu: LogicalUnit, task: ScsiTask) -> CommandContext | TaskOutcome:
-        """The checks from 3 to 10: what the handler gets, or the status of a command that ends here."""
+        """Run the admission checks from the stale LUN mapping onward, in the order of the module docstring.
+
+        Returns the context for the handler, or the outcome of a command that ends here. Raises ``CheckCondition``.
+        """
         nexus, cdb = task.nexus, task.cdb
         if len(cdb) < _CDB_LENGTH:
             cdb = cdb.ljust(_CDB_LENGTH, b"\0")
         entry = ROWS_BY_OPCODE[cdb[0]]
         row = entry if isinstance(entry, CommandRow) else None if entry is None else entry.get(cdb[1] & 0x1F)
-        # An empty dict, a unit not held: the data path passes these by at the cost of one test each.
+        # Each rare condition is guarded by one cheap test, to keep the data path fast.
         if lu.stale_nexuses and nexus in lu.stale_nexuses and cdb[0] not in _ALLOWED_WITH_STALE_LUN:
             lu.stale_nexuses[nexus] = None
             return self._execute_without_unit(task)
@@ -449,17 +464,24 @@ class DeviceServer:
         return CommandContext(self, lu, task, cdb, row)
 
     def _take_unit_attention(self, lu: LogicalUnit, task: ScsiTask) -> CheckCondition:
-        """Whoever uses a unit hears a unit attention first: so it is noted here who does."""
+        """Remove the oldest unit attention of the nexus and return it as an error.
+
+        Every nexus gets a unit attention on first use of an LU, so this is also the place to record the WWID it uses.
+        """
         self.lun_identities.record_use(task.nexus, lu)
         condition = lu.unit_attentions.take(task.nexus)
         assert condition is not None
         return CheckCondition(SenseKey.UNIT_ATTENTION, condition)
 
     def _execute_without_unit(self, task: ScsiTask) -> TaskOutcome:
-        """A LUN where no unit is (SPC-4 6.4.1, 6.35.1, 6.39.1): these three answer, anything else is 25h/00h."""
+        """Execute a command for a LUN without a logical unit (SPC-4 6.4.1, 6.35.1, 6.39.1).
+
+        Standard INQUIRY, REPORT LUNS and REQUEST SENSE succeed. Other commands fail with ILLEGAL REQUEST, logical unit
+        not supported (5/25/00).
+        """
         cdb = task.cdb.ljust(_CDB_LENGTH, b"\0")
         not_supported = CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.LOGICAL_UNIT_NOT_SUPPORTED)
-        if cdb[0] == OperationCode.INQUIRY and not cdb[1] & 0x1F and not cdb[2]:  # above: the LUN (SCSI-2)
+        if cdb[0] == OperationCode.INQUIRY and not cdb[1] & 0x1F and not cdb[2]:  # bits 7:5: SCSI-2 LUN
             data = pages.standard_inquiry("PAIRVOL", "", "", present=False)[: cdb[3] << 8 | cdb[4]]
         elif cdb[0] == OperationCode.REPORT_LUNS and cdb[2] <= 0x02 and int.from_bytes(cdb[6:10], "big") >= 16:
             luns = [] if cdb[2] == 0x01 else sorted(self.visible_units(task.nexus))
@@ -472,7 +494,10 @@ class DeviceServer:
         return TaskOutcome(data_in=data, transfer_length_bytes=len(data))
 
     async def _wait_until_enabled(self, lu: LogicalUnit, task: ScsiTask) -> None:
-        """SAM-5 8.7. ACA does not exist here (NORMACA 0), so that a task of that attribute is an error."""
+        """Wait until the task attributes allow the task to start (SAM-5 8.7).
+
+        Raises ``CheckCondition`` if the task was aborted or has the ACA attribute, which is unsupported (NORMACA 0).
+        """
         if task.attribute is TaskAttribute.ACA:
             raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.INVALID_MESSAGE_ERROR)
         blockers = lu.tasks.find_blockers(task)
@@ -485,17 +510,17 @@ class DeviceServer:
             finally:
                 lu.tasks.dormant = [other for other in lu.tasks.dormant if other is not task]
         if task.is_aborted:
-            raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)  # not sent: it was aborted
+            raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)  # never sent to the initiator
 
-    # --- task management
+    # Task management
 
     async def manage_tasks(
         self, nexus: ITNexus, function: TaskFunction, lun: int, referenced_tag: int
     ) -> TaskFunctionResponse:
-        """Answers when the function has done its work: no aborted task writes after COMPLETE (SAM-5 7)."""
+        """Execute a task management function. No aborted task writes after this returns COMPLETE (SAM-5 7)."""
         if function in (TaskFunction.TARGET_WARM_RESET, TaskFunction.TARGET_COLD_RESET):
             if function is TaskFunction.TARGET_COLD_RESET and self.visible_units(nexus) is not self.logical_units:
-                # It would end the sessions of those whose units this nexus must not even see (RFC 7143 §11.5.1).
+                # A cold reset would also end sessions that use LUs hidden from this nexus (RFC 7143 §11.5.1).
                 return TaskFunctionResponse.AUTHORIZATION_FAILED
             units = list(self.visible_units(nexus).values())
             return await self._reset_with_peers(units, AscAscq.SCSI_BUS_RESET_OCCURRED)
@@ -517,12 +542,12 @@ class DeviceServer:
             await _abort_and_wait(unit, unit.tasks.find_by_nexus(nexus))
         elif function is TaskFunction.CLEAR_TASK_SET:
             for other in await _abort_and_wait(unit, unit.tasks.all()) - {nexus}:
-                # TAS is 0: the others' tasks end without a status, so that they are told this way (SAM-5 5.6).
+                # With TAS 0, aborted tasks get no status, so other nexuses get a unit attention (SAM-5 5.6).
                 unit.unit_attentions.establish(AscAscq.COMMANDS_CLEARED_BY_ANOTHER_INITIATOR, only=other)
         return TaskFunctionResponse.COMPLETE
 
     def affected_luns(self, nexus: ITNexus, function: TaskFunction, lun: int) -> Collection[int]:
-        """The units where ``manage`` aborts the commands of every nexus: of those, the ones that ``nexus`` may see."""
+        """Return the LUNs at which :meth:`manage_tasks` aborts the commands of all nexuses for this function."""
         visible = self.visible_units(nexus)
         if function is TaskFunction.TARGET_WARM_RESET:
             return set(visible)
@@ -532,11 +557,11 @@ class DeviceServer:
         return {lun} if one_unit and lun in visible and nexus not in visible[lun].stale_nexuses else ()
 
     async def _reset_with_peers(self, units: Sequence[LogicalUnit], condition: AscAscq) -> TaskFunctionResponse:
-        """The unit of a pair is one at two arrays."""
+        """Reset logical units locally and at the other arrays that export them. Return REJECTED if that fails."""
         elsewhere = []
         for lu in units:
             await self.reset(lu, condition)
-            if lu.coordinator is not None:  # before the next unit: a RESERVE from here on is a new one
+            if lu.coordinator is not None:  # start before the next LU, so that a later RESERVE is not cleared
                 elsewhere.append(create_task(lu.coordinator.replicate_unit_change(UnitChange(reset=condition))))
         try:
             await gather(*elsewhere)
@@ -545,14 +570,14 @@ class DeviceServer:
         return TaskFunctionResponse.COMPLETE
 
     async def reset(self, lu: LogicalUnit, condition: AscAscq) -> None:
-        """At this array. The reservation falls after the last write under it has ended, not before."""
+        """Reset an LU at this array only. The SCSI-2 reservation is cleared after the aborted tasks have ended."""
         await _abort_and_wait(lu, lu.tasks.all())
         lu.reset(condition)
 
-    # --- nexuses
+    # I_T nexuses
 
     def nexus_established(self, nexus: ITNexus, mask: LunMask | None = None) -> None:
-        """``mask`` holds until the nexus is lost; None: it sees everything."""
+        """Attach a new nexus to the LUs that ``mask`` allows. A ``mask`` of None grants full access."""
         if mask is not None:
             self._masks[nexus] = mask
         self._nexuses.add(nexus)
@@ -561,7 +586,11 @@ class DeviceServer:
             self._attach_nexus(lu, nexus)
 
     def set_lun_mask(self, nexus: ITNexus, mask: LunMask | None) -> None:
-        """Another ``mask`` holds from now on: the nexus hears of it at the units that it saw before (SPC-4 6.35)."""
+        """Replace the LUN mask of a logged-in nexus.
+
+        If the number of visible LUs grows, those that were already visible report the unit attention REPORTED LUNS DATA
+        HAS CHANGED (SPC-4 6.35).
+        """
         before = set(self.visible_units(nexus))
         self._masks.pop(nexus, None)
         if mask is not None:
@@ -580,7 +609,7 @@ class DeviceServer:
         self._check_lun_identity(lu, nexus)
 
     def set_identity(self, lu: LogicalUnit, identity: UnitIdentity) -> None:
-        """The unit is another disk from now on: whoever has used it does not know that yet."""
+        """Change the identity of an LU, and flag the nexuses that know its old WWID as stale."""
         lu.identity = identity
         for nexus in self._nexuses:
             if lu.lun in self.visible_units(nexus):
@@ -601,11 +630,12 @@ class DeviceServer:
         lu.omits_lun_in_cdb.discard(nexus)
 
     async def nexus_lost(self, nexus: ITNexus, *, logged_out: bool = False) -> None:
-        """SAM-5 6.3.4: its tasks end, then its reservations and its prevention of removal (SPC-2 5.5.1).
+        """Handle I_T nexus loss: abort its tasks, then clear its SCSI-2 reservations and other per-nexus state.
 
-        ``logged_out``: the initiator has given its disks up; else it may come back and go on.
+        See SAM-5 6.3.4 and SPC-2 5.5.1. The WWIDs that the nexus has seen are discarded if ``logged_out`` is True;
+        otherwise they are kept for a reconnect.
         """
-        self._nexuses.discard(nexus)  # first: a unit that comes meanwhile must not take it for one that is there
+        self._nexuses.discard(nexus)  # first, so that an LU added during the waits does not attach the nexus
         units = list(self.logical_units.values())
         for lu in units:
             await _abort_and_wait(lu, lu.tasks.find_by_nexus(nexus))
@@ -624,12 +654,13 @@ class DeviceServer:
         self._masks.pop(nexus, None)
         self.lun_identities.on_nexus_lost(nexus, logged_out=logged_out)
 
-    # --- units that come and go
+    # Adding and removing logical units
 
     def on_inventory_changed(self, lun: int) -> None:
-        """A unit was put into ``logical_units`` or taken out: who may see it hears so at every other one it sees.
+        """Notify the nexuses that may see ``lun`` after its LU was added to or removed from ``logical_units``.
 
-        SPC-4 6.35: REPORTED LUNS DATA HAS CHANGED. At the new unit itself they hear of its power on.
+        Their other LUs report the unit attention REPORTED LUNS DATA HAS CHANGED (SPC-4 6.35). A new LU reports a power
+        on.
         """
         new = self.logical_units.get(lun)
         for nexus in self._nexuses:
@@ -643,18 +674,18 @@ class DeviceServer:
                     lu.unit_attentions.establish(AscAscq.REPORTED_LUNS_DATA_HAS_CHANGED, only=nexus)
 
     async def drain(self, lu: LogicalUnit) -> None:
-        """Returns when every command that the unit has now has ended."""
+        """Wait until all commands currently in the task set of the LU have ended."""
         ended = Event()
         lu.tasks.call_when_ended(lu.tasks.all(), ended.set)
         await ended.wait()
 
     async def abort_all(self, lu: LogicalUnit) -> None:
-        """Abort every command that the unit has now, and return when all have ended."""
+        """Abort all commands currently in the task set of the LU, and wait until they have ended."""
         await _abort_and_wait(lu, lu.tasks.all())
 
 
 async def _abort_and_wait(lu: LogicalUnit, tasks: list[ScsiTask]) -> set[ITNexus]:
-    """Abort, wait until all have ended, and return the nexuses they belonged to."""
+    """Abort the tasks, wait until they have ended, and return their nexuses."""
     nexuses = abort(tasks)
     if tasks:
         ended = Event()
@@ -664,7 +695,7 @@ async def _abort_and_wait(lu: LogicalUnit, tasks: list[ScsiTask]) -> set[ITNexus
 
 
 def _peek_unit_attention(lu: LogicalUnit, task: ScsiTask) -> AscAscq | None:
-    """The condition that the command has to report."""
+    """Return the unit attention that the command must report, or None. Copy manager tasks report none."""
     return None if isinstance(task, CopyManagerTask) else lu.unit_attentions.peek(task.nexus)
 
 
@@ -683,7 +714,7 @@ def _check_accessible(lu: LogicalUnit, row: CommandRow) -> None:
 
 
 def _unsupported_command(operation_code_known: bool) -> CheckCondition:
-    """SPC-4 4.2.5.2: an unknown service action is a bad field of a known command."""
+    """Build the error for an unknown operation code, or for an unknown service action (SPC-4 4.2.5.2)."""
     if operation_code_known:
         return invalid_field(1, 4)
     return CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.INVALID_COMMAND_OPERATION_CODE, field_pointer=0)

@@ -1,4 +1,4 @@
-"""The logical unit of a pair's half, as hosts at the other array change it. [C]"""
+"""Execution of the commands, resets and parameter changes that the peer sends for a paired logical unit. [C]"""
 
 from collections.abc import Sequence
 from functools import cached_property
@@ -16,14 +16,14 @@ from target.scsi.unit.task import ScsiTask, TaskOutcome
 from target.scsi.unit.task_set import abort
 
 _PEER_NEXUS = ITNexus("iqn.2026-11.org.pairvol:other-array", bytes(6), 0)
-"""Whose command it is, and whether he may, is the other array's business."""
+"""The placeholder nexus of forwarded commands. The peer has already checked the rights of the real sender."""
 _GOOD_OUTCOME = ForwardedOutcome(ScsiStatus.GOOD)
 
 
 class PeerCommands:
-    """Implements ``SharedUnit`` and ``ForwardingUnit``.
+    """Implementation of ``SharedUnit`` and ``ForwardingUnit`` for one logical unit.
 
-    A unit of a pair is not removable: it has no medium that could be ejected.
+    Eject and load are not replicated, because a paired LU is never removable.
     """
 
     def __init__(self, server: DeviceServer, lu: LogicalUnit) -> None:
@@ -31,12 +31,15 @@ class PeerCommands:
         self._lu = lu
 
     def parameters(self) -> UnitParameters:
-        """All of them, as they are."""
+        """Return all current mode pages and the started state."""
         lu = self._lu
         return UnitParameters({int(code): bytes(page) for code, page in lu.mode_pages.items()}, lu.is_started)
 
     def set_parameters(self, parameters: UnitParameters, *, tell: bool) -> None:
-        """Only what MODE SELECT may change; a page that is not known here, of a later version, is passed over."""
+        """Apply replicated parameters. Only changeable mode page bits are taken, and unknown pages are ignored.
+
+        If ``tell`` is True, a changed page establishes the unit attention MODE PARAMETERS CHANGED.
+        """
         lu = self._lu
         if parameters.is_started is not None:
             lu.is_started = parameters.is_started
@@ -52,33 +55,33 @@ class PeerCommands:
                 lu.unit_attentions.establish(AscAscq.MODE_PARAMETERS_CHANGED)
 
     async def execute(self, command: ForwardedCommand) -> ForwardedOutcome:
-        """See ``ForwardingUnit``."""
+        """Execute a forwarded command on the general path."""
         return _to_forwarded_outcome(await self._server.execute_forwarded(self._lu, _build_task(self._lu.lun, command)))
 
     @property
     def is_fast_path_eligible(self) -> bool:
-        """See ``ForwardingUnit``."""
+        """True if a forwarded write may go directly to the replicated volume, bypassing the device server."""
         unit = self._server.fast_path_unit(_PEER_NEXUS, self._lu.lun)
         return unit is not None and unit.is_writable and unit.mirror_batch is not None
 
     def track_write(self, soon: Completion[None], command: ForwardedCommand) -> Completion[ForwardedOutcome]:
-        """See ``ForwardingUnit``."""
+        """Keep a forwarded fast-path write in the task set until it completes, and return its completion."""
         run = _ForwardedBatch(self._lu.lun, command)
         self._server.add_batch(self._lu, run, soon)
         return run.outcome
 
     def abort_forwarded(self) -> None:
-        """See ``ForwardingUnit``."""
+        """Abort all forwarded commands in flight, without waiting for them to end."""
         abort(self._lu.tasks.find_by_nexus(_PEER_NEXUS))
 
     async def reset(self, condition: AscAscq) -> None:
-        """Commands that still wait for their data end as well: no transport has handed them over."""
+        """Reset the LU at this array, and also abort commands that still wait for Data-Out in a transport."""
         self._server.abort_in_transports(self._lu.unit_attentions.nexuses, self._lu.lun)
         await self._server.reset(self._lu, condition)
 
 
 class _ForwardedBatch:
-    """Implements ``TaskBatch`` for one write, whose ``outcome`` the other array awaits."""
+    """A ``TaskBatch`` with a single forwarded write. ``outcome`` completes with the result for the peer."""
 
     is_split = False
 

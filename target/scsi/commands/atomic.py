@@ -1,8 +1,8 @@
-"""WRITE ATOMIC(16) (SBC-4 5.48, 4.29) and ORWRITE(16) (SBC-3 5.6): steps that nothing comes between. [C]
+"""WRITE ATOMIC(16) (SBC-4 5.48, 4.29) and ORWRITE(16) (SBC-3 5.6). [C]
 
-WRITE ATOMIC keeps reads and writes of its blocks out while it runs (SBC-4 4.29.3.2), and leaves all of its data or none
-behind, whatever ends it: that is the volume's work, and only of a volume that can do it. The half of a pair cannot:
-its other half writes in pieces of its own.
+Both commands lock their blocks exclusively. WRITE ATOMIC also excludes reads (SBC-4 4.29.3.2), and writes all of its
+data or none, even after a crash. That guarantee requires an ``AtomicVolume``. A paired volume is not one, because the
+peer may split the write.
 """
 
 from asyncio import Event
@@ -17,20 +17,23 @@ from target.scsi.unit.task import ScsiTask, TaskOutcome
 
 _NON_READING_OPCODES = (
     OperationCode.WRITE_ATOMIC_16,
-    OperationCode.EXTENDED_COPY,  # the reads of a copy are commands of their own
+    OperationCode.EXTENDED_COPY,  # the reads of a copy are separate tasks
     OperationCode.PERSISTENT_RESERVE_OUT,
     OperationCode.SANITIZE,
     OperationCode.FORMAT_UNIT,
 )
-"""No need to wait for these, of which some wait for others: PREEMPT AND ABORT for the commands that it aborts."""
+"""Commands that :func:`_enable_read_locking` does not wait for. Some wait for other tasks and could deadlock."""
 
 
 async def write_atomic(context: CommandContext) -> TaskOutcome:
-    """ATOMIC BOUNDARY has been refused by the usage mask; alignment and granularity are those of a physical block."""
+    """Execute WRITE ATOMIC(16). LBA and length must be multiples of the physical block size.
+
+    The CDB usage mask has already rejected a non-zero ATOMIC BOUNDARY.
+    """
     lu, task, cdb = context.lu, context.task, context.cdb
     check_supported(context.row, lu)
     volume = lu.volume
-    assert isinstance(volume, AtomicVolume)  # only then it is offered
+    assert isinstance(volume, AtomicVolume)  # check_supported() has checked this
     lba, count = int.from_bytes(cdb[2:10], "big"), cdb[12] << 8 | cdb[13]
     check_range(lu, lba, count)
     length = count * lu.block_length
@@ -41,7 +44,7 @@ async def write_atomic(context: CommandContext) -> TaskOutcome:
     if not count:
         return TaskOutcome()
     if len(task.data_out) != length:
-        # With less than all there is nothing that could be written whole: unlike a WRITE's, this residual is an error.
+        # Unlike WRITE, reject a residual, because partial data cannot be written atomically.
         raise invalid_field(12)
     await _enable_read_locking(lu, task)
     held = await lu.range_lock.acquire_exclusive(lba, lba + count)
@@ -54,7 +57,7 @@ async def write_atomic(context: CommandContext) -> TaskOutcome:
 
 
 def _check_aligned(lu: LogicalUnit, lba: int, count: int) -> None:
-    """ATOMIC ALIGNMENT and ATOMIC TRANSFER LENGTH GRANULARITY of the block limits page (SBC-4 6.6.4)."""
+    """Enforce ATOMIC ALIGNMENT and ATOMIC TRANSFER LENGTH GRANULARITY of the Block Limits page (SBC-4 6.6.4)."""
     unit = lu.physical_block_length // lu.block_length
     if lba % unit:
         raise invalid_field(2)
@@ -63,10 +66,10 @@ def _check_aligned(lu: LogicalUnit, lba: int, count: int) -> None:
 
 
 async def _enable_read_locking(lu: LogicalUnit, task: ScsiTask) -> None:
-    """From the first WRITE ATOMIC of a unit on, its reads enter their ranges, which costs them time.
+    """Make reads of this LU take range locks from now on, and wait for older reads that hold no lock.
 
-    The first one waits for the commands that were here before it and may be reading without; who waits for whom is
-    settled by age, and what reads nothing is left out, so that nobody waits in a ring.
+    Range locks slow reads down, so the first WRITE ATOMIC enables them. To avoid deadlock, it waits only for older
+    tasks that may read.
     """
     ranges = lu.range_lock
     if ranges.read_locking is None:
@@ -75,7 +78,7 @@ async def _enable_read_locking(lu: LogicalUnit, task: ScsiTask) -> None:
         for other in lu.tasks.all():
             if other is task:
                 break
-            # What waits for its turn has not begun, and enters its range when it does.
+            # A dormant task has not started, and will lock its range when it does.
             if other.cdb[0] not in _NON_READING_OPCODES and not lu.tasks.is_dormant(other):
                 older.append(other)
         lu.tasks.call_when_ended(older, ranges.read_locking.set)
@@ -83,13 +86,13 @@ async def _enable_read_locking(lu: LogicalUnit, task: ScsiTask) -> None:
 
 
 async def orwrite(context: CommandContext) -> TaskOutcome:
-    """Each bit of the blocks becomes 1 where the Data-Out has a 1; an uninterrupted series of actions (SBC-3 5.6)."""
+    """Execute ORWRITE(16): OR the Data-Out into the blocks as one uninterrupted operation (SBC-3 5.6)."""
     lu, task = context.lu, context.task
     flags, lba, count = parse_transfer(context)
     length = count * lu.block_length
     data = get_data_out(context, length)
     if len(data) % lu.block_length:
-        data = bytes(data).ljust(-(-len(data) // lu.block_length) * lu.block_length, b"\0")  # no 1: as it was
+        data = bytes(data).ljust(-(-len(data) // lu.block_length) * lu.block_length, b"\0")  # OR with 0: no change
     if data:
         epoch = lu.pair_epoch
         held = await lu.range_lock.acquire_exclusive(lba, lba + len(data) // lu.block_length)

@@ -1,4 +1,4 @@
-"""Commands that move or check blocks (SBC-3 5): READ and WRITE are the data path, few calls and one copy. [C]"""
+"""Block commands (SBC-3 5). READ and WRITE are the data path and minimise calls and copies. [C]"""
 
 from collections.abc import Awaitable
 from functools import partial
@@ -17,10 +17,10 @@ from target.scsi.unit.logical_unit import MAXIMUM_COMPARE_AND_WRITE_BLOCKS, MAXI
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 
 CHUNK_BYTES = 1 << 20
-"""A command without a transfer limit works in pieces of this size, and looks between them whether it was aborted."""
+"""Chunk size for commands that process large ranges. They check for an abort between chunks."""
 
 MAX_VOLUME_WRITE_BYTES: Final = 4 << 20
-"""At most this much in one write of the volume: a mirrored one has to fit a frame of the remote-copy link."""
+"""Maximum size of one volume write. A replicated write must fit into one frame of the replication link."""
 
 _GOOD: Final = ScsiStatus.GOOD
 _PROTECT: Final = 0xE0
@@ -28,7 +28,7 @@ _TRANSFER_LENGTH_BYTE = {6: 4, 10: 7, 12: 6, 16: 10}
 
 
 def check_range(lu: LogicalUnit, lba: int, count: int) -> None:
-    """LOGICAL BLOCK ADDRESS OUT OF RANGE, also for no blocks at an address beyond the last (SBC-3 4.5.2)."""
+    """Raise LOGICAL BLOCK ADDRESS OUT OF RANGE if the range, even an empty one, is beyond the end (SBC-3 4.5.2)."""
     if lba + count > lu.block_count or lba >= lu.block_count:
         raise CheckCondition(
             SenseKey.ILLEGAL_REQUEST, AscAscq.LOGICAL_BLOCK_ADDRESS_OUT_OF_RANGE, information=max(lba, lu.block_count)
@@ -36,13 +36,13 @@ def check_range(lu: LogicalUnit, lba: int, count: int) -> None:
 
 
 def check_medium(lu: LogicalUnit) -> None:
-    """A unit that is stopped still knows its capacity; one without a medium has none (SBC-3 5.15)."""
+    """Raise NOT READY if the medium is ejected. A stopped LU still reports its capacity (SBC-3 5.15)."""
     if not lu.is_loaded:
         raise CheckCondition(SenseKey.NOT_READY, AscAscq.MEDIUM_NOT_PRESENT)
 
 
 def parse_transfer(context: CommandContext) -> tuple[int, int, int]:
-    """Flags, LBA and count of a data transfer, checked against capacity and MAXIMUM TRANSFER LENGTH (SBC-3 6.6.4)."""
+    """Return flags, LBA and block count, checked against capacity and MAXIMUM TRANSFER LENGTH (SBC-3 6.6.4)."""
     lu = context.lu
     fields = context.row.decode_blocks(context.cdb)
     _, lba, count = fields
@@ -55,11 +55,12 @@ def parse_transfer(context: CommandContext) -> tuple[int, int, int]:
 
 
 def get_data_out(context: CommandContext, length: int) -> Buffer:
-    """The Data-Out that the command may use: at most ``length`` bytes, which may end inside a block.
+    """Return at most ``length`` bytes of Data-Out. The data may end inside a block.
 
-    An initiator whose Expected Data Transfer Length is less than the CDB asks for has what it sent written, to the last
-    byte, and reads the difference in the residual count (RFC 7143 §11.4.5.1). One that sends more may have protection
-    information between its blocks: then bits 7:5 of byte 1 are no LUN (see ``CommandRow.find_invalid_bit``).
+    If the Expected Data Transfer Length is smaller than the CDB implies, all received bytes are written and the
+    difference is reported as a residual (RFC 7143 §11.4.5.1). Excess data together with non-zero bits 7:5 of byte 1 is
+    rejected, because the bits then indicate protection information, not a SCSI-2 LUN (see
+    ``CommandRow.find_invalid_bit``).
     """
     data = context.task.data_out
     if len(data) > length and context.cdb[1] & _PROTECT and context.row.length > 6:
@@ -68,7 +69,10 @@ def get_data_out(context: CommandContext, length: int) -> Buffer:
 
 
 def get_compare_data(context: CommandContext, length: int) -> Buffer:
-    """``length`` bytes of Data-Out to compare with: GOOD for fewer would be a promise about blocks never looked at."""
+    """Return exactly ``length`` bytes of Data-Out for a comparison.
+
+    Shorter data raises ``CheckCondition``, because GOOD status would cover blocks that were never compared.
+    """
     data = get_data_out(context, length)
     if len(data) < length:
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.INVALID_FIELD_IN_COMMAND_INFORMATION_UNIT)
@@ -78,9 +82,9 @@ def get_compare_data(context: CommandContext, length: int) -> Buffer:
 async def write_blocks(
     lu: LogicalUnit, task: ScsiTask, lba: int, data: Buffer, transfer_length_bytes: int = 0, *, fua: bool
 ) -> TaskOutcome:
-    """Write whole blocks, outside the range of any COMPARE AND WRITE under way; nothing once the task is aborted.
+    """Write whole blocks under a shared range lock. Skip the remaining data if the task is aborted.
 
-    The outcome is that of a command that does nothing else, so that a WRITE needs no coroutine of its own.
+    Returns a GOOD outcome with ``transfer_length_bytes``, so that WRITE needs no additional coroutine.
     """
     if data:
         length, block_length, ranges = len(data), lu.block_length, lu.range_lock
@@ -107,7 +111,7 @@ async def write_blocks(
 async def write_bytes(
     lu: LogicalUnit, task: ScsiTask, lba: int, data: Buffer, transfer_length_bytes: int = 0, *, fua: bool
 ) -> TaskOutcome:
-    """Write like :func:`write_blocks`, but data may end inside a block, whose other bytes stay as they are."""
+    """Write like :func:`write_blocks`, but handle a partial last block by read-modify-write."""
     block_length, epoch = lu.block_length, lu.pair_epoch
     last = len(data) // block_length
     outcome = await write_blocks(lu, task, lba, memoryview(data)[: last * block_length], transfer_length_bytes, fua=fua)
@@ -133,7 +137,7 @@ async def _write_chunks(lu: LogicalUnit, task: ScsiTask, offset_bytes: int, data
 
 
 def read(context: CommandContext) -> Awaitable[TaskOutcome] | TaskOutcome:
-    """READ 6, 10, 12, 16 (SBC-3 5.9 to 5.12). FUA: what the cache holds of it reaches the medium first."""
+    """Execute READ(6/10/12/16) (SBC-3 5.9 to 5.12). With FUA, the write cache is flushed first."""
     flags, lba, count = parse_transfer(context)
     if not count:
         return TaskOutcome()
@@ -180,7 +184,7 @@ async def _read(lu: LogicalUnit, flags: int, lba: int, count: int) -> TaskOutcom
 
 
 async def read_blocks(lu: LogicalUnit, lba: int, count: int) -> Buffer:
-    """Read whole blocks; of what a WRITE ATOMIC writes meanwhile, all or nothing (SBC-4 4.29.3.2)."""
+    """Read whole blocks. A concurrent WRITE ATOMIC is seen completely or not at all (SBC-4 4.29.3.2)."""
     ranges, block_length = lu.range_lock, lu.block_length
     if ranges.read_locking is None:
         return await lu.volume.read(lba * block_length, count * block_length)
@@ -192,7 +196,7 @@ async def read_blocks(lu: LogicalUnit, lba: int, count: int) -> Buffer:
 
 
 def write(context: CommandContext) -> Awaitable[TaskOutcome] | TaskOutcome:
-    """WRITE 6, 10, 12, 16 (SBC-3 5.30 to 5.33)."""
+    """Execute WRITE(6/10/12/16) (SBC-3 5.30 to 5.33)."""
     flags, lba, count = parse_transfer(context)
     lu, data = context.lu, context.task.data_out
     direct, offset, length = lu.direct_volume, lba * lu.block_length, count * lu.block_length
@@ -200,8 +204,8 @@ def write(context: CommandContext) -> Awaitable[TaskOutcome] | TaskOutcome:
         return write_bytes(lu, context.task, lba, get_data_out(context, length), length, fua=flags & FUA != 0)
     if direct is not None and data and not (flags & FUA or lu.is_write_through or lu.range_lock.exclusive):
         outcome = TaskOutcome(_GOOD, b"", b"", length)
-        # In no range of the unit: for those who come later it has been made, as READ shows it. COMPARE AND WRITE finds
-        # it, too, and miscompares with what the other array may not have yet; what it writes waits for this one.
+        # No range lock is needed, because the data is visible to later commands immediately. A COMPARE AND WRITE may
+        # compare against data that the peer does not have yet, but its own write is ordered after this one.
         if (
             lu.mirrored_volume is not None
             and (soon := lu.mirrored_volume.submit_write(offset, data, outcome)) is not None
@@ -231,7 +235,7 @@ def _on_write_done(
 
 
 async def write_and_verify(context: CommandContext) -> TaskOutcome:
-    """WRITE AND VERIFY 10, 12, 16 (SBC-3 5.34): on the medium, then with BYTCHK 01b read back and compared."""
+    """Execute WRITE AND VERIFY(10/12/16): write with FUA and, if BYTCHK is 01b, compare (SBC-3 5.34)."""
     flags, lba, count = parse_transfer(context)
     byte_check = flags >> 1 & 0x03
     if byte_check > 1:
@@ -245,7 +249,11 @@ async def write_and_verify(context: CommandContext) -> TaskOutcome:
 
 
 async def verify(context: CommandContext) -> TaskOutcome:
-    """VERIFY 10, 12, 16 (SBC-3 5.29). BYTCHK: 0 can it be read, 1 equal to the data, 3 each block equal to the one."""
+    """Execute VERIFY(10/12/16) (SBC-3 5.29).
+
+    BYTCHK 0 checks that the blocks are readable, 1 compares them with the Data-Out, and 3 compares each block with a
+    single Data-Out block.
+    """
     lu, task = context.lu, context.task
     flags, lba, count = decode_block_cdb(context.cdb)
     byte_check = flags >> 1 & 0x03
@@ -266,7 +274,7 @@ async def verify(context: CommandContext) -> TaskOutcome:
         blocks = min(step, lba + count - first)
         if pattern:
             await _compare(lu, first, pattern * blocks, wrap=lu.block_length)
-        elif await _is_allocated(lu, first, blocks):  # a hole has no medium that could be bad
+        elif await _is_allocated(lu, first, blocks):  # a hole cannot have a medium error
             await read_blocks(lu, first, blocks)
     return TaskOutcome(transfer_length_bytes=lu.block_length if byte_check == 3 and count else 0)
 
@@ -277,7 +285,10 @@ async def _is_allocated(lu: LogicalUnit, lba: int, count: int) -> bool:
 
 
 async def _compare(lu: LogicalUnit, lba: int, expected: Buffer, *, wrap: int = 0) -> None:
-    """MISCOMPARE with the offset of the first unequal byte in the Data-Out (SBC-3 5.29); ``wrap``: of its one block."""
+    """Compare the blocks at ``lba`` with ``expected``, and raise MISCOMPARE if they differ (SBC-3 5.29).
+
+    The INFORMATION field is the offset of the first differing byte, modulo ``wrap`` if that is not 0.
+    """
     length = len(expected)
     actual = await read_blocks(lu, lba, -(-length // lu.block_length))
     _check_equal(actual if len(actual) == length else memoryview(actual)[:length], expected, wrap)
@@ -295,10 +306,10 @@ def _check_equal(actual: Buffer, expected: Buffer, wrap: int = 0) -> None:
 
 
 def find_first_difference(one: Buffer, other: Buffer) -> int:
-    """Index of the first unequal byte of two buffers of one length that are not equal."""
+    """Return the index of the first differing byte. The buffers must have equal lengths and must differ."""
     low, high = 0, len(one)
     one, other = memoryview(one), memoryview(other)
-    while high - low > 1:  # halve towards it: comparing slices is far quicker than bytes
+    while high - low > 1:  # binary search: comparing slices is much faster than a loop over bytes
         middle = (low + high) // 2
         if one[low:middle] == other[low:middle]:
             low = middle
@@ -308,7 +319,10 @@ def find_first_difference(one: Buffer, other: Buffer) -> int:
 
 
 async def compare_and_write(context: CommandContext) -> TaskOutcome:
-    """SBC-3 5.2: one indivisible step over at most 255 blocks; the Data-Out is what is expected, then what to write."""
+    """Execute COMPARE AND WRITE atomically on up to 255 blocks (SBC-3 5.2).
+
+    The Data-Out holds the expected data, followed by the new data.
+    """
     lu, task, cdb = context.lu, context.task, context.cdb
     lba, count = int.from_bytes(cdb[2:10], "big"), cdb[13]
     if count > MAXIMUM_COMPARE_AND_WRITE_BLOCKS:
@@ -316,8 +330,7 @@ async def compare_and_write(context: CommandContext) -> TaskOutcome:
     check_range(lu, lba, count)
     length = count * lu.block_length
     if len(task.data_out) != 2 * length:
-        # What is to be compared ends where what is to be written begins: with less or more data than the count says, it
-        # is not known where. Unlike a WRITE with a residual, this is refused.
+        # Unlike WRITE, reject a residual, because the boundary between compare data and write data would be unknown.
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.INVALID_FIELD_IN_CDB, field_pointer=13)
     if not count:
         return TaskOutcome()
@@ -336,16 +349,16 @@ async def compare_and_write(context: CommandContext) -> TaskOutcome:
 
 
 def check_same_epoch(lu: LogicalUnit, epoch: int) -> None:
-    """After a wait, before a write: the command was let through in ``epoch``, by the owner and with the data of then.
+    """Raise ABORTED COMMAND, which initiators retry, if the pair epoch is no longer ``epoch``.
 
-    In another one the initiator has to ask again.
+    Call this between a wait and a write. The command was admitted for the owner and the data of that epoch.
     """
     if lu.pair_epoch != epoch:
         raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)
 
 
 async def synchronize_cache(context: CommandContext) -> TaskOutcome:
-    """SBC-3 5.26: the whole cache, whatever the range. IMMED may be answered late; nothing is promised by it."""
+    """Execute SYNCHRONIZE CACHE (SBC-3 5.26). Always flushes the whole cache and waits, even with IMMED."""
     lu = context.lu
     _, lba, count = decode_block_cdb(context.cdb)
     check_range(lu, lba, count)
@@ -354,26 +367,29 @@ async def synchronize_cache(context: CommandContext) -> TaskOutcome:
 
 
 async def pre_fetch(context: CommandContext) -> TaskOutcome:
-    """SBC-3 5.7: GOOD says that the cache may not hold all of it; the host's page cache decides that better."""
+    """Execute PRE-FETCH as a range check only (SBC-3 5.7).
+
+    GOOD status means that the blocks may not be cached. Caching is left to the page cache.
+    """
     _, lba, count = decode_block_cdb(context.cdb)
     check_range(context.lu, lba, count)
     return TaskOutcome()
 
 
 async def rezero_unit(context: CommandContext) -> TaskOutcome:
-    """SCSI-2: a file has no heads to move back."""
+    """Execute the SCSI-2 command REZERO UNIT as a no-op."""
     return TaskOutcome()
 
 
 async def seek(context: CommandContext) -> TaskOutcome:
-    """SEEK 6 and 10 (SCSI-2): nothing moves, but an address beyond the last block is told."""
-    _, lba, _ = decode_block_cdb(context.cdb)  # there is no length: what lies in its place is reserved
+    """Execute the SCSI-2 commands SEEK(6) and SEEK(10) as a range check only."""
+    _, lba, _ = decode_block_cdb(context.cdb)  # the length field is reserved in SEEK
     check_range(context.lu, lba, 0)
     return TaskOutcome()
 
 
 async def read_capacity_10(context: CommandContext) -> TaskOutcome:
-    """SBC-3 5.15: FFFFFFFFh sends the initiator to READ CAPACITY(16)."""
+    """Execute READ CAPACITY(10). A last LBA of FFFFFFFFh directs the initiator to READ CAPACITY(16) (SBC-3 5.15)."""
     lu = context.lu
     check_medium(lu)
     last = min(lu.block_count - 1, 0xFFFFFFFF)
@@ -381,7 +397,7 @@ async def read_capacity_10(context: CommandContext) -> TaskOutcome:
 
 
 async def read_capacity_16(context: CommandContext) -> TaskOutcome:
-    """SBC-3 5.16: no protection information; when thin provisioned, unmapped blocks read as zeros."""
+    """Execute READ CAPACITY(16). Reports no protection information; a thin LU sets LBPME and LBPRZ (SBC-3 5.16)."""
     lu = context.lu
     check_medium(lu)
     data = pages.READ_CAPACITY_16.build(
@@ -397,12 +413,12 @@ async def read_capacity_16(context: CommandContext) -> TaskOutcome:
 
 
 async def read_defect_data_10(context: CommandContext) -> TaskOutcome:
-    """SBC-3 5.17: the lists asked for, both empty: a file has no defects."""
+    """Execute READ DEFECT DATA(10). The requested defect lists are always empty (SBC-3 5.17)."""
     cdb = context.cdb
     return context.data_in(bytes((0, cdb[2] & 0x1F, 0, 0)), cdb[7] << 8 | cdb[8])
 
 
 async def read_defect_data_12(context: CommandContext) -> TaskOutcome:
-    """SBC-3 5.18."""
+    """Execute READ DEFECT DATA(12). The requested defect lists are always empty (SBC-3 5.18)."""
     cdb = context.cdb
     return context.data_in(bytes((0, cdb[1] & 0x1F)) + b"\0" * 6, int.from_bytes(cdb[6:10], "big"))

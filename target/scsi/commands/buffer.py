@@ -1,4 +1,4 @@
-"""READ BUFFER and WRITE BUFFER (SPC-4 6.18, 6.49): they test the way of the data. No microcode is taken. [C]"""
+"""READ BUFFER and WRITE BUFFER for data path diagnostics, without microcode download (SPC-4 6.18, 6.49). [C]"""
 
 from enum import IntEnum
 
@@ -19,7 +19,7 @@ class BufferMode(IntEnum):
 
 
 _ECHO_SUPPORTED_EBOS = 0x01
-"""EBOS 1: what another nexus overwrites is told, never handed out (SPC-4 6.18.8)."""
+"""The EBOS bit: an overwritten echo buffer is reported, and another nexus's data is never returned (SPC-4 6.18.8)."""
 
 
 async def read_buffer(context: CommandContext) -> TaskOutcome:
@@ -30,7 +30,7 @@ async def read_buffer(context: CommandContext) -> TaskOutcome:
             offset = _parse_offset(context)
             return context.data_in(buffers.read_data(offset, allocation_length), allocation_length)
         case BufferMode.DESCRIPTOR:
-            # A buffer that is not there has a descriptor of zeros, which is no error (SPC-4 6.18.5).
+            # A nonexistent buffer has an all-zero descriptor and is not an error (SPC-4 6.18.5).
             descriptor = b"\0" + DATA_BUFFER_BYTES.to_bytes(3, "big") if cdb[2] == 0 else bytes(4)
             return context.data_in(descriptor, allocation_length)
         case BufferMode.ECHO:
@@ -55,7 +55,7 @@ async def write_buffer(context: CommandContext) -> TaskOutcome:
             if offset + length > DATA_BUFFER_BYTES:
                 raise invalid_field(6)
             buffers.write_data(offset, bytes(context.parameter_list(length)))
-        case BufferMode.ECHO:  # BUFFER ID and BUFFER OFFSET say nothing here (SPC-4 6.49.9)
+        case BufferMode.ECHO:  # BUFFER ID and BUFFER OFFSET are ignored in this mode (SPC-4 6.49.9)
             if length > ECHO_BUFFER_BYTES:
                 raise invalid_field(6)
             buffers.write_echo(context.task.nexus, bytes(context.parameter_list(length)))
@@ -65,7 +65,7 @@ async def write_buffer(context: CommandContext) -> TaskOutcome:
 
 
 def _parse_offset(context: CommandContext) -> int:
-    """BUFFER OFFSET into buffer 0, the only one; every byte is a boundary."""
+    """Validate and return the BUFFER OFFSET. Only buffer 0 exists, and no alignment is required."""
     cdb = context.cdb
     if cdb[2]:
         raise invalid_field(2)

@@ -1,8 +1,8 @@
-"""EXTENDED COPY(LID1) and RECEIVE COPY RESULTS (SPC-4 6.4): blocks from one unit of the array to another. [C]
+"""EXTENDED COPY(LID1) and RECEIVE COPY RESULTS, for copies between LUs of one array (SPC-4 6.4). [C]
 
-The copy manager is an initiator to the units it copies between: it sends READ and WRITE commands through the device
-server, for the I_T nexus that asked for the copy. So a copy can do nothing that this nexus could not do itself:
-LUN masks, reservations, write protection, pairs and access states hold for it, and hold anew for every piece.
+The copy manager issues READ and WRITE commands through the device server on behalf of the requesting I_T nexus. A copy
+therefore has exactly the rights of that nexus: LUN masks, reservations, write protection, pair states and ALUA states
+are checked for every chunk.
 """
 
 import logging
@@ -36,12 +36,12 @@ from target.scsi.unit.task import CopyManagerTask, TaskOutcome
 log = logging.getLogger("pairvol.scsi")
 
 _NO_TAG = -1
-"""No ABORT TASK can name the copy manager's own commands: they end with the copy."""
+"""The task tag of the copy manager's own commands. No ABORT TASK can reference it."""
 
 
 @dataclass(slots=True)
 class _SegmentCopy:
-    """A segment that is being copied, and how many bytes of it have been."""
+    """A segment that is being copied, with its progress in bytes."""
 
     number: int
     source: LogicalUnit
@@ -51,9 +51,9 @@ class _SegmentCopy:
     done_bytes: int = 0
 
     def next_chunk(self) -> tuple[int, int]:
-        """Where in the segment the next piece is, and its length; in bytes.
+        """Return the offset within the segment and the length of the next chunk, both in bytes.
 
-        From the end when the destination overlaps what of the source is yet to be read.
+        A copy to a higher LBA of the same LU runs backwards, so that it cannot overwrite unread source blocks.
         """
         length = min(CHUNK_BYTES, self.length_bytes - self.done_bytes)
         segment = self.segment
@@ -64,7 +64,7 @@ class _SegmentCopy:
 
 
 async def extended_copy(context: CommandContext) -> TaskOutcome:
-    """SPC-4 6.4. One piece of at most 1 MiB is in memory at a time."""
+    """Execute EXTENDED COPY(LID1), with at most one 1 MiB chunk in memory at a time (SPC-4 6.4)."""
     length = int.from_bytes(context.cdb[10:14], "big")
     if not length:
         return TaskOutcome()
@@ -102,17 +102,17 @@ async def _copy_segment(context: CommandContext, copy: CopyOperation, request: C
     destination = _resolve_cscd(context, request, segment.destination, error, 6)
     length = segment.blocks * (destination if segment.counts_destination else source).block_length
     if length % source.block_length or length % destination.block_length:
-        # Neither padding nor concatenation is done: what does not come out even is refused, whatever PAD and CAT say.
+        # Padding and concatenation are unsupported, so partial blocks are rejected regardless of PAD and CAT.
         raise CopyAborted(AscAscq.UNEXPECTED_INEXACT_SEGMENT, error)
     for unit, lba, pointer in ((source, segment.source_lba, 12), (destination, segment.destination_lba, 20)):
         if lba + length // unit.block_length > unit.block_count:
-            # Seen before anything is copied, by the copy manager itself: no failure of a device, so not 0Dh/01h.
+            # The copy manager detects this before any I/O, so it is not a THIRD PARTY DEVICE FAILURE (0D/01).
             raise CopyAborted(AscAscq.NO_ADDITIONAL_SENSE, error, field_pointer=pointer)
     piece = _SegmentCopy(number, source, destination, segment, length)
     while piece.done_bytes < length:
         offset, size = piece.next_chunk()
         data = await _read(context, piece, offset, size)
-        if context.task.is_aborted:  # nothing is written once the abort is confirmed, and that waits for this task
+        if context.task.is_aborted:  # the abort waits for this task, so no write follows its response
             return
         await _write(context, piece, offset, data)
         piece.done_bytes += size
@@ -122,7 +122,10 @@ async def _copy_segment(context: CommandContext, copy: CopyOperation, request: C
 def _resolve_cscd(
     context: CommandContext, request: CopyRequest, index: int, error: SegmentError, byte: int
 ) -> LogicalUnit:
-    """The unit that a CSCD descriptor ID of a segment means; only one that the nexus may see (SPC-4 6.4.6.1)."""
+    """Return the LU for a CSCD descriptor ID (SPC-4 6.4.6.1).
+
+    Raises ``CopyAborted`` if the LU is not visible to the nexus or does not match the descriptor.
+    """
     if index == THIS_UNIT_CSCD_ID:
         return context.lu
     if index >= len(request.cscds):
@@ -158,21 +161,21 @@ async def _write(context: CommandContext, piece: _SegmentCopy, offset: int, data
 async def _send(
     context: CommandContext, piece: _SegmentCopy, unit: LogicalUnit, cdb: bytes, data_out: Buffer | None = None
 ) -> TaskOutcome:
-    """One command of the copy manager; raises ``CopyAborted`` with its answer when that is not GOOD.
+    """Execute one READ or WRITE for the copy manager. Raises ``CopyAborted`` with its status unless that is GOOD.
 
-    HEAD OF QUEUE: behind an ORDERED command that waits for this very copy it would wait for ever.
+    The command is HEAD OF QUEUE, because it would deadlock behind an ORDERED command that waits for this copy.
     """
     nexus, length = context.task.nexus, 0 if data_out is not None else CHUNK_BYTES
     units = context.server.visible_units(nexus)
     if units.get(unit.lun) is not unit or units.get(context.lu.lun) is not context.lu:
-        # It went while the copy was under way. Its LUN may be another unit's by now, which nobody has named here.
+        # An LU was removed or hidden during the copy. Its LUN may now belong to a different LU.
         error = SegmentError(piece.number, data_out is not None)
         pointer = 6 if data_out is not None else 4
         raise CopyAborted(AscAscq.COPY_TARGET_DEVICE_NOT_REACHABLE, error, field_pointer=pointer)
     task = CopyManagerTask(nexus, unit.lun, _NO_TAG, cdb, data_out or b"", length, TaskAttribute.HEAD_OF_QUEUE)
     outcome = await context.server.execute(task)
     status, sense = outcome.status, bytes(outcome.sense)
-    if task.is_aborted:  # a reset of that unit, or another's PREEMPT AND ABORT
+    if task.is_aborted:  # by a reset of that LU or by a PREEMPT AND ABORT
         status, sense = ScsiStatus.TASK_ABORTED, b""
     if status is not ScsiStatus.GOOD:
         remaining = (piece.length_bytes - piece.done_bytes) // piece.destination.block_length
@@ -181,7 +184,7 @@ async def _send(
     return outcome
 
 
-# --- what became of it
+# RECEIVE COPY RESULTS
 
 
 def _find_copy(context: CommandContext) -> CopyOperation:
@@ -192,27 +195,27 @@ def _find_copy(context: CommandContext) -> CopyOperation:
 
 
 async def receive_copy_status(context: CommandContext) -> TaskOutcome:
-    """RECEIVE COPY STATUS(LID1): how far a copy of this nexus is, or how it ended."""
+    """Execute RECEIVE COPY STATUS(LID1): report the progress or result of a copy from this nexus."""
     copy = _find_copy(context)
     data = copy_status(copy.status, copy.segments_processed, copy.transferred_bytes)
     return context.data_in(data, int.from_bytes(context.cdb[10:14], "big"))
 
 
 async def receive_copy_data(context: CommandContext) -> TaskOutcome:
-    """RECEIVE COPY DATA(LID1): no segment descriptor that is supported holds data, so there is none."""
+    """Execute RECEIVE COPY DATA(LID1). The result is empty, because no supported segment type holds data."""
     if _find_copy(context).status is CopyCommandStatus.IN_PROGRESS:
         raise invalid_field(2)
     return context.data_in(bytes(4), int.from_bytes(context.cdb[10:14], "big"))
 
 
 async def receive_copy_operating_parameters(context: CommandContext) -> TaskOutcome:
-    """RECEIVE COPY OPERATING PARAMETERS: the limits, all of which are enforced."""
+    """Execute RECEIVE COPY OPERATING PARAMETERS: report the limits of the copy manager, which are all enforced."""
     data = operating_parameters(context.lu.block_length)
     return context.data_in(data, int.from_bytes(context.cdb[10:14], "big"))
 
 
 async def receive_copy_failure_details(context: CommandContext) -> TaskOutcome:
-    """RECEIVE COPY FAILURE DETAILS(LID1): told once, then the copy is forgotten."""
+    """Execute RECEIVE COPY FAILURE DETAILS(LID1), and discard the record of the copy."""
     copy = _find_copy(context)
     if copy.status is CopyCommandStatus.IN_PROGRESS:
         raise invalid_field(2)

@@ -1,7 +1,7 @@
 """LOG SENSE and LOG SELECT (SPC-4 6.7, 6.8). [C]
 
-Only what is known is told: errors that the host's storage could not correct, and that no informational exception
-exists. Temperature, self tests, background scans and media wear are the business of the disks underneath.
+The log pages report uncorrected errors of the backing store and the absence of informational exceptions. Temperature,
+self-tests, background scans and media wear belong to the underlying disks and are not reported.
 """
 
 from storage_model.standards import scsi_log as log_pages
@@ -14,11 +14,11 @@ from target.scsi.unit.task import TaskOutcome
 _PCR = 0x02
 _TEMPERATURE_UNKNOWN = 0xFF
 _NO_EXCEPTION = bytes((0x00, 0x00, _TEMPERATURE_UNKNOWN, _TEMPERATURE_UNKNOWN))
-"""ASC and ASCQ 0; the temperature and, in the vendor's byte, as initiators read it, its limit (SPC-4 7.3.9)."""
+"""ASC and ASCQ 0, unknown temperature, and an unknown temperature limit in the vendor byte (SPC-4 7.3.9)."""
 
 
 async def log_sense(context: CommandContext) -> TaskOutcome:
-    """One page. SP has been refused by the usage mask: nothing can be saved."""
+    """Execute LOG SENSE. The CDB usage mask has already rejected SP, because parameters cannot be saved."""
     cdb = context.cdb
     page_control, page_code, subpage = PageControl(cdb[2] >> 6), cdb[2] & 0x3F, cdb[3]
     pointer, allocation_length = cdb[5] << 8 | cdb[6], cdb[7] << 8 | cdb[8]
@@ -39,7 +39,7 @@ async def log_sense(context: CommandContext) -> TaskOutcome:
 
 def _build_supported_pages(subpage: int, pointer: int) -> bytes:
     if pointer:
-        raise invalid_field(5)  # a list has no parameters to start from
+        raise invalid_field(5)  # this page has no parameters to point to
     if subpage == 0:
         return log_pages.supported_pages(sorted(LogPage))
     if subpage == log_pages.ALL_SUBPAGES:
@@ -50,7 +50,7 @@ def _build_supported_pages(subpage: int, pointer: int) -> bytes:
 
 
 def _build_parameters(lu: LogicalUnit, page: LogPage, page_control: PageControl) -> list[tuple[int, bytes]]:
-    """(parameter code, whole parameter), in the order of their codes; at least one."""
+    """Return the (parameter code, encoded parameter) pairs of a page, sorted by code. The list is never empty."""
     if page is LogPage.INFORMATIONAL_EXCEPTIONS:
         return [(0, log_pages.log_parameter(0, log_pages.BINARY_LIST, _NO_EXCEPTION))]
     count = 0 if page_control is PageControl.DEFAULT_CUMULATIVE else lu.error_counters.uncorrected[page]
@@ -59,12 +59,15 @@ def _build_parameters(lu: LogicalUnit, page: LogPage, page_control: PageControl)
 
 
 async def log_select(context: CommandContext) -> TaskOutcome:
-    """PCR: the counters start from zero, and the others hear 2Ah/02h. Nothing else can be set (SPC-4 6.7)."""
+    """Execute LOG SELECT, which can only reset the error counters (SPC-4 6.7).
+
+    After a reset, other nexuses get the unit attention LOG PARAMETERS CHANGED (6/2A/02).
+    """
     lu, cdb = context.lu, context.cdb
     page_control, page_code, subpage = cdb[2] >> 6, cdb[2] & 0x3F, cdb[3]
     if cdb[7] or cdb[8]:
-        raise invalid_field(7)  # a list of values: errors are counted here, not made up
-    # SPC-4 table 180: with PCR the fields name which parameters to reset; without it 11b asks for the default values.
+        raise invalid_field(7)  # counters cannot be set from a parameter list
+    # SPC-4 table 180: PCR, or a PC field of 11b (default values), resets the parameters of the selected page.
     reset = bool(cdb[1] & _PCR) or page_control == PageControl.DEFAULT_CUMULATIVE
     if page_code or subpage:
         if page_code not in lu.error_counters.uncorrected:

@@ -22,7 +22,7 @@ _DBD = 0x08
 _LLBAA = 0x10
 
 _CHANGEABLE, _DEFAULT, _SAVED = 1, 2, 3
-"""PAGE CONTROL; 0 is the current values."""
+"""Values of the PAGE CONTROL field. 0 selects the current values."""
 
 
 async def mode_sense(context: CommandContext) -> TaskOutcome:
@@ -50,7 +50,7 @@ async def mode_sense(context: CommandContext) -> TaskOutcome:
 
 
 def _select_layouts(page_code: int, subpage: int) -> list[ModePageLayout]:
-    """The pages that PAGE CODE and SUBPAGE CODE ask for (SPC-4 table 189)."""
+    """Return the mode pages that PAGE CODE and SUBPAGE CODE select (SPC-4 table 189)."""
     if (page_code, subpage) == (NO_PAGE, 0):
         return []
     of_page = [layout for layout in MODE_PAGES if page_code in (ALL_PAGES, layout.page_code)]
@@ -65,7 +65,7 @@ def _select_layouts(page_code: int, subpage: int) -> list[ModePageLayout]:
 
 
 def _block_descriptor(lu: LogicalUnit, long_lba: bool) -> bytes:
-    """SBC-3 6.5.2: a count that does not fit is all ones."""
+    """Encode the block descriptor. A block count that does not fit is reported as all ones (SBC-3 6.5.2)."""
     if long_lba:
         return lu.block_count.to_bytes(8, "big") + b"\0" * 4 + lu.block_length.to_bytes(4, "big")
     return min(lu.block_count, 0xFFFFFFFF).to_bytes(4, "big") + lu.block_length.to_bytes(4, "big")
@@ -80,11 +80,14 @@ def _get_page(lu: LogicalUnit, layout: ModePageLayout, page_control: int) -> byt
 
 
 async def mode_select(context: CommandContext) -> TaskOutcome:
-    """All pages are checked before any takes effect; other nexuses hear 2Ah/01h (SPC-4 6.9)."""
+    """Execute MODE SELECT(6/10). All pages are validated before any takes effect (SPC-4 6.9).
+
+    After a change, other nexuses get the unit attention MODE PARAMETERS CHANGED (6/2A/01).
+    """
     lu, cdb = context.lu, context.cdb
     six = cdb[0] == OperationCode.MODE_SELECT_6
     length = cdb[4] if six else cdb[7] << 8 | cdb[8]
-    if not cdb[1] & 0x10:  # PF 0: pages of the vendor's own format, of which there are none
+    if not cdb[1] & 0x10:  # PF 0 selects vendor-specific pages, which are unsupported
         raise invalid_field(1)
     if length == 0:
         return TaskOutcome()
@@ -102,7 +105,10 @@ async def mode_select(context: CommandContext) -> TaskOutcome:
 
 
 def _skip_block_descriptor(lu: LogicalUnit, parameters: bytes, six: bool) -> int:
-    """Where the pages start. A block descriptor may repeat what is, or say 0 for "as it is"; nothing can be changed."""
+    """Validate the header and block descriptor, and return the offset of the first mode page.
+
+    The descriptor cannot change the LU. Its fields must hold the current values or 0; the count may also be all ones.
+    """
     header_length = 4 if six else 8
     if len(parameters) < header_length:
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.PARAMETER_LIST_LENGTH_ERROR)
@@ -127,7 +133,7 @@ def _skip_block_descriptor(lu: LogicalUnit, parameters: bytes, six: bool) -> int
 
 
 def _parse_pages(lu: LogicalUnit, parameters: bytes, offset: int) -> dict[int, bytearray]:
-    """New bytes by page. A bit that is not changeable has to be as it is (SPC-4 6.9.1)."""
+    """Return the new contents of each changed page. Non-changeable bits must keep their values (SPC-4 6.9.1)."""
     changed: dict[int, bytearray] = {}
     while offset < len(parameters):
         layout = _find_layout(parameters, offset)
@@ -138,7 +144,7 @@ def _parse_pages(lu: LogicalUnit, parameters: bytes, offset: int) -> dict[int, b
             raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.PARAMETER_LIST_LENGTH_ERROR)
         if not same:  # PAGE LENGTH
             raise invalid_parameter(offset + header // 2)
-        page[0] &= 0x7F  # PS is reserved in MODE SELECT, and initiators send back what they have read
+        page[0] &= 0x7F  # PS is reserved in MODE SELECT, but initiators echo it from MODE SENSE
         current = lu.mode_pages[layout.page]
         for index in range(header, len(page)):
             if (page[index] ^ current[index]) & ~layout.changeable[index]:
@@ -150,7 +156,7 @@ def _parse_pages(lu: LogicalUnit, parameters: bytes, offset: int) -> dict[int, b
 
 
 def _find_layout(parameters: bytes, offset: int) -> ModePageLayout:
-    """The layout of the page that begins at ``offset``."""
+    """Return the layout of the mode page at ``offset``. Raises ``CheckCondition`` for an unknown page."""
     page_code, subpage = parameters[offset] & 0x3F, 0
     if parameters[offset] & SUBPAGE_FORMAT:
         if offset + 1 == len(parameters):

@@ -1,6 +1,6 @@
-"""PAIR CONTROL IN and OUT: the vendor commands that a shim and ``pairctl`` speak (¶31, Figure 4). [C]
+"""PAIR CONTROL IN and OUT: the vendor commands of the shim and ``pairctl`` (patent ¶31, Figure 4). [C]
 
-An abnormal end is CHECK CONDITION with a sense code of its own per reason, see ``storage_model.pair.states.Refusal``.
+A rejected request ends with CHECK CONDITION. ``storage_model.pair.states.Refusal`` has a sense code for each reason.
 """
 
 from dataclasses import replace
@@ -43,7 +43,7 @@ _RECOVERY_VERBS = {PairVerb.RESYNC: PairVerb.RECOVER, PairVerb.SWAP_RESYNC: Pair
 
 
 async def pair_control_in(context: CommandContext) -> TaskOutcome:
-    """REPORT PAIR STATUS: 113 of Figure 5; and REPORT ARRAY."""
+    """Execute REPORT PAIR STATUS (step 113 of patent Figure 5) or REPORT ARRAY."""
     action, allocation_length = decode_pair_control_in(context.cdb)
     if action is PairIn.REPORT_ARRAY:
         return context.data_in(context.server.build_report(context.task.nexus).encode(), allocation_length)
@@ -54,11 +54,11 @@ async def pair_control_in(context: CommandContext) -> TaskOutcome:
 
 
 async def pair_control_out(context: CommandContext) -> TaskOutcome:
-    """The verbs; 114 and 115 of Figure 5 when they carry a claim."""
+    """Execute PAIR CONTROL OUT. Requests with an ownership claim are steps 114 and 115 of patent Figure 5."""
     command = PairControlOut.decode(context.cdb)
     lu = context.lu
     if context.server.is_read_only(context.task.nexus):
-        # A pair's verbs replace what is on the volume; who may not write may not do that either.
+        # Pair operations can overwrite the volume, so they require write permission.
         raise CheckCondition(SenseKey.DATA_PROTECT, AscAscq.WRITE_PROTECTED)
     if command.service_action in _LOCAL_ACTIONS:
         return await _execute_local_action(context, command)
@@ -81,21 +81,23 @@ async def pair_control_out(context: CommandContext) -> TaskOutcome:
     except PairRefused as refused:
         taken = request.verb is PairVerb.TAKEOVER and hold is _ClaimReservation.ACQUIRED
         if claim is not None and taken and lu.reservation.holder is claim:
-            # Nobody would give it back. Of a RESERVE that has come since, the holder is another object; a RESYNC's
-            # claim stands for its host's RESERVE, and WITHDRAW gives that back.
+            # Release the reservation of a failed TAKEOVER, because no other command would. The identity test spares a
+            # later RESERVE, whose holder is a different object. The reservation of a RESYNC claim represents its host's
+            # RESERVE and is released by WITHDRAW.
             lu.reservation.drop(claim)
         raise _map_refusal(refused.refusal) from None
     if claim is not None and lu.io_stats is not None:
         lu.io_stats.claims_won += 1
-    # Who asked for the change needs no unit attention (SPC-4 5.15.2.7).
+    # The requester of the change needs no unit attention (SPC-4 5.15.2.7).
     lu.unit_attentions.clear(context.task.nexus, AscAscq.ASYMMETRIC_ACCESS_STATE_CHANGED)
     return TaskOutcome(transfer_length_bytes=command.parameter_list_length)
 
 
 def _check_group_visible(context: CommandContext, pair: PairCoordinator) -> None:
-    """Who asks for the whole group must see all of it: nobody changes a unit that is hidden from him.
+    """Reject a group operation if any LU of the consistency group is hidden from the requester.
 
-    A claim without the option still takes the group along: that is what a quorum volume is configured for.
+    A claim without the GROUP option is not checked. It still affects the whole group, which is the purpose of a quorum
+    volume.
     """
     group = pair.group_name
     for unit in context.server.hidden_units(context.task.nexus):
@@ -104,7 +106,7 @@ def _check_group_visible(context: CommandContext, pair: PairCoordinator) -> None
 
 
 async def _execute_local_action(context: CommandContext, command: PairControlOut) -> TaskOutcome:
-    """VERIFY, SET COPY RATE, SET FAULTS and ACTIVATE: nothing that both arrays would have to agree upon."""
+    """Execute VERIFY, SET COPY RATE, SET FAULTS or ACTIVATE, which need no agreement with the peer."""
     if command.options or command.fence is not None:
         raise invalid_field(2 if command.options else 3)
     if command.expected_epoch:
@@ -149,9 +151,9 @@ def _set_faults(context: CommandContext, parameter_list: Buffer) -> None:
 
 
 async def _withdraw(lu: LogicalUnit, claim: ITNexus | None) -> None:
-    """116 of Figure 5: the loser's local reservation is given back, and its claim with it."""
+    """Release the local reservation and the claim of a host that lost the arbitration (step 116 of patent Figure 5)."""
     if claim is None:
-        raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.PARAMETER_LIST_LENGTH_ERROR)  # it is about a claim
+        raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.PARAMETER_LIST_LENGTH_ERROR)  # WITHDRAW requires a claim
     lu.reservation.drop(claim)
     if lu.io_stats is not None:
         lu.io_stats.claims_withdrawn += 1
@@ -160,7 +162,7 @@ async def _withdraw(lu: LogicalUnit, claim: ITNexus | None) -> None:
 
 
 class _ClaimReservation(Enum):
-    """How the unit comes to be reserved for a claimant."""
+    """The result of reserving the logical unit for the nexus named in a claim."""
 
     CONFLICT = "another nexus holds it"
     UNCHANGED = "it was, or nothing can be held"
@@ -168,15 +170,16 @@ class _ClaimReservation(Enum):
 
 
 async def _reserve_for_claim(lu: LogicalUnit, claim: ITNexus) -> _ClaimReservation:
-    """The claimant's RESERVE was GOOD here (112), unless another nexus holds the unit by now.
+    """Ensure that the claimant holds the SCSI-2 reservation, unless another nexus has taken it.
 
-    The WITHDRAW of an older attempt may have come late, after that RESERVE, and have given back what is still wanted:
-    a host that is told GOOD must find the unit reserved. What the claimant's own session sends later comes after this.
+    The claimant's RESERVE has already succeeded here (step 112 of patent Figure 5), but a late WITHDRAW from an earlier
+    attempt may have released it. A host that gets GOOD status must find the LU reserved. Later commands from the
+    claimant's own session are ordered after this step.
     """
     if claim not in lu.unit_attentions.nexuses:
         return (
             _ClaimReservation.UNCHANGED
-        )  # not logged in: nothing could be held for it, and nobody would ever give it back
+        )  # not logged in: a reservation would never be released
     async with lu.aptpl.lock:
         held = lu.reservation.holder == claim
         if not lu.reservation.reserve(claim):

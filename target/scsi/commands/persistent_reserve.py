@@ -1,4 +1,4 @@
-"""PERSISTENT RESERVE IN and OUT (SPC-4 5.13, 6.15, 6.16): what is asked of the state, and what a change entails. [C]"""
+"""PERSISTENT RESERVE IN and OUT (SPC-4 5.13, 6.15, 6.16). [C]"""
 
 import logging
 from collections.abc import Sequence
@@ -34,11 +34,8 @@ from target.scsi.unit.task import TaskOutcome
 log = logging.getLogger("pairvol.scsi")
 
 
-# --- PERSISTENT RESERVE IN
-
-
 async def persistent_reserve_in(context: CommandContext) -> TaskOutcome:
-    """While the unit is reserved by RESERVE it conflicts whoever asks, the holder too (SPC-2 5.5.1)."""
+    """Execute PERSISTENT RESERVE IN. Under a SCSI-2 reservation it conflicts, even for the holder (SPC-2 5.5.1)."""
     lu, cdb = context.lu, context.cdb
     if lu.reservation.scsi2_holder is not None:
         return reservation_conflict(context)
@@ -65,14 +62,14 @@ def _build_report(context: CommandContext, action: PersistentReserveIn) -> bytes
 
 
 def _build_capabilities(context: CommandContext) -> bytes:
-    """A pair keeps its table at both arrays, whatever an initiator asks for."""
+    """Build the REPORT CAPABILITIES data. An LU with a pair or gateway coordinator always supports APTPL."""
     lu = context.lu
     survives = lu.coordinator is not None or lu.aptpl.is_supported
     return encode_capabilities(power_loss=survives, activated=lu.reservation.persistent.aptpl)
 
 
 def _build_full_status(state: PersistentReservation, target_ports: Sequence[int]) -> list[FullStatus]:
-    """One descriptor for each nexus, or one for all target ports where that says the same (SPC-4 6.15.5)."""
+    """Build one descriptor per nexus, merging ALL_TG_PT registrations that match on all ports (SPC-4 6.15.5)."""
     found: dict[tuple[str, bytes, int | None], FullStatus] = {}
     for nexus, made in state.registrations.items():
         everywhere = made.all_target_ports and _is_same_on_all_ports(state, nexus, made, target_ports)
@@ -99,13 +96,12 @@ def _is_same_on_all_ports(
     )
 
 
-# --- PERSISTENT RESERVE OUT
-
-
 async def persistent_reserve_out(context: CommandContext) -> TaskOutcome:
-    """Decide, make durable, put into force, tell, abort: the first four are one indivisible event (SPC-4 5.13.1).
+    """Execute PERSISTENT RESERVE OUT, through the coordinator if the LU has one.
 
-    The wait for aborted commands is outside of the lock, as they may be waiting for it themselves.
+    Computing, persisting and applying the change and establishing its unit attentions form one atomic step under the
+    reservation lock (SPC-4 5.13.1). Aborted commands are awaited after the lock is released, because they may be
+    waiting for it.
     """
     lu, task = context.lu, context.task
     order = _parse_request(context)
@@ -115,9 +111,9 @@ async def persistent_reserve_out(context: CommandContext) -> TaskOutcome:
     decide, aptpl_byte = order.parse_action(unit.find_isids)
     async with unit.lock:
         if task.is_aborted:
-            return TaskOutcome()  # not sent: it was aborted before it did anything
+            return TaskOutcome()  # never sent to the initiator; the state is unchanged
         if unit.is_reserved:
-            return reservation_conflict(context)  # SPC-2 5.5.1, whoever it comes from
+            return reservation_conflict(context)  # even for the holder (SPC-2 5.5.1)
         change = decide(lu.reservation.persistent)
         if change is None:
             return reservation_conflict(context)

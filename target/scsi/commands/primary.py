@@ -1,4 +1,4 @@
-"""Commands that every device type has (SPC-4 6), and START STOP UNIT with PREVENT ALLOW (SBC-3 5.23, 5.13). [C]"""
+"""SCSI primary commands (SPC-4 6), START STOP UNIT and PREVENT ALLOW MEDIUM REMOVAL (SBC-3 5.23, 5.13). [C]"""
 
 from storage_model.errors import CheckCondition
 from storage_model.protocol.unit_frames import UnitChange, UnitParameters
@@ -22,11 +22,11 @@ from target.scsi.unit.logical_unit import (
 from target.scsi.unit.task import TaskOutcome
 
 _UNMAP_GRANULARITY_BYTES = 4096
-"""What file systems punch holes in; a smaller range is zeroed and stays allocated."""
+"""The granularity at which file systems punch holes. A smaller range is zeroed but stays allocated."""
 
 
 def check_ready(lu: LogicalUnit) -> None:
-    """NOT READY while the medium is out or stopped (SBC-3 4.4)."""
+    """Raise NOT READY if the medium is ejected or the LU is stopped (SBC-3 4.4)."""
     if not lu.is_loaded:
         raise CheckCondition(SenseKey.NOT_READY, AscAscq.MEDIUM_NOT_PRESENT)
     if not lu.is_started:
@@ -42,20 +42,20 @@ async def _check_usable(lu: LogicalUnit) -> None:
 
 
 async def test_unit_ready(context: CommandContext) -> TaskOutcome:
-    """GOOD only where a READ would be (SPC-4 6.47): by this multipath software decides which paths work."""
+    """Execute TEST UNIT READY (SPC-4 6.47). It fails if a READ would, because multipath uses it as a path check."""
     await _check_usable(context.lu)
     return TaskOutcome()
 
 
 async def request_sense(context: CommandContext) -> TaskOutcome:
-    """A pending unit attention is reported here as data, and cleared (SPC-4 6.39)."""
+    """Execute REQUEST SENSE. A pending unit attention is returned as data and cleared (SPC-4 6.39)."""
     lu, cdb = context.lu, context.cdb
     context.server.lun_identities.record_use(context.task.nexus, lu)
     condition = lu.unit_attentions.take(context.task.nexus)
     if condition is not None:
         sense = SenseData(SenseKey.UNIT_ATTENTION, condition)
     else:
-        try:  # what TEST UNIT READY would end with
+        try:  # report the error that TEST UNIT READY would return
             context.server.port_groups.check_accessible(context.task.nexus.target_port)
             await _check_usable(lu)
             sense = SenseData(SenseKey.NO_SENSE, AscAscq.NO_ADDITIONAL_SENSE)
@@ -65,7 +65,7 @@ async def request_sense(context: CommandContext) -> TaskOutcome:
 
 
 async def inquiry(context: CommandContext) -> TaskOutcome:
-    """Standard data, or one vital product data page when EVPD is 1 (SPC-4 6.4)."""
+    """Execute INQUIRY: return standard data, or one VPD page if EVPD is set (SPC-4 6.4)."""
     lu, cdb, nexus = context.lu, context.cdb, context.task.nexus
     allocation_length = cdb[3] << 8 | cdb[4]
     if not cdb[1] & 0x01:
@@ -121,10 +121,10 @@ def _copy_commands(context: CommandContext) -> list[tuple[int, list[int]]]:
 
 
 def _block_limits(lu: LogicalUnit) -> bytes:
-    """SBC-3 6.6.4. A fully provisioned unit has no UNMAP, and hence no limits of it."""
+    """Build the body of the Block Limits VPD page (SBC-3 6.6.4). The UNMAP limits are 0 unless the LU is thin."""
     block_length = lu.block_length
     atomic = isinstance(lu.volume, AtomicVolume)
-    # With physical blocks of several logical ones, atomic writes are of whole ones; 0 is no restriction (SBC-4 6.6.4).
+    # Atomic writes cover whole physical blocks. 0 means no restriction (SBC-4 6.6.4).
     alignment = lu.physical_block_length // block_length if lu.physical_block_length > block_length else 0
     unmap = {
         "maximum_unmap_lba_count": MAXIMUM_UNMAP_BYTES // block_length,
@@ -137,15 +137,15 @@ def _block_limits(lu: LogicalUnit) -> bytes:
             {
                 "wsnz": int(lu.is_thin),
                 "maximum_compare_and_write_length": MAXIMUM_COMPARE_AND_WRITE_BLOCKS,
-                # Linux makes io_min and io_opt of these two, and mkfs a RAID of those: stripe unit and stripe width. A
-                # volume has no stripes: a unit of the physical block and no width (0: not reported) say so to both.
+                # Linux derives io_min and io_opt from the two optimal values, and mkfs treats those as RAID stripe unit
+                # and width. A volume has no stripes, so report one physical block and 0 (not reported).
                 "optimal_transfer_length_granularity": lu.physical_block_length // block_length,
                 "maximum_transfer_length": MAXIMUM_TRANSFER_BYTES // block_length,
                 "optimal_transfer_length": 0,
                 "maximum_prefetch_length": MAXIMUM_TRANSFER_BYTES // block_length,
                 **(unmap if lu.is_thin else dict.fromkeys(unmap, 0)),
                 "maximum_write_same_length": MAXIMUM_WRITE_SAME_BYTES // block_length,
-                # Any length up to this one, from any block on, is written whole (SBC-4 4.29); no boundaries inside.
+                # Any write up to this length is atomic (SBC-4 4.29). Atomic boundaries are unsupported.
                 "maximum_atomic_transfer_length": MAXIMUM_ATOMIC_WRITE_BYTES // block_length if atomic else 0,
                 "atomic_alignment": alignment if atomic else 0,
                 "atomic_transfer_length_granularity": alignment if atomic else 0,
@@ -157,7 +157,7 @@ def _block_limits(lu: LogicalUnit) -> bytes:
 
 
 async def report_luns(context: CommandContext) -> TaskOutcome:
-    """SPC-4 6.35: no well known logical units, so that SELECT REPORT 01h finds none."""
+    """Execute REPORT LUNS (SPC-4 6.35). SELECT REPORT 01h returns an empty list, as no well-known LUs exist."""
     cdb = context.cdb
     allocation_length = int.from_bytes(cdb[6:10], "big")
     if cdb[2] > 0x02:
@@ -170,9 +170,9 @@ async def report_luns(context: CommandContext) -> TaskOutcome:
 
 
 async def start_stop_unit(context: CommandContext) -> TaskOutcome:
-    """SBC-3 5.23. A POWER CONDITION other than START_VALID is granted: a file has one power condition.
+    """Execute START STOP UNIT (SBC-3 5.23). A POWER CONDITION other than START_VALID is accepted and ignored.
 
-    A removable unit is taken out of use by an eject, so that a stop only flushes it (as libiscsi's NoLoej test asks).
+    Stopping a removable LU only flushes it, as libiscsi's NoLoej test expects. An eject takes it out of service.
     """
     lu, cdb = context.lu, context.cdb
     if cdb[4] & 0xF0:
@@ -193,9 +193,9 @@ async def start_stop_unit(context: CommandContext) -> TaskOutcome:
 
 
 def _load_or_eject(context: CommandContext, loaded: bool) -> None:
-    """Eject or load, if that changes anything. While removal is prevented the medium stays where it is, in or out.
+    """Load or eject the medium. Both are rejected while medium removal is prevented.
 
-    What is loaded may be another medium: every nexus hears of it but the one that asked for it (SBC-3 4.4).
+    After a load, all other nexuses get the unit attention MEDIUM MAY HAVE CHANGED (SBC-3 4.4).
     """
     lu = context.lu
     if lu.is_loaded == loaded:
@@ -209,7 +209,10 @@ def _load_or_eject(context: CommandContext, loaded: bool) -> None:
 
 
 async def prevent_allow_medium_removal(context: CommandContext) -> TaskOutcome:
-    """SBC-3 5.13: per nexus; removal is allowed when nobody prevents it. 10b and 11b are obsolete."""
+    """Execute PREVENT ALLOW MEDIUM REMOVAL (SBC-3 5.13).
+
+    Removal is allowed only if no nexus prevents it. The obsolete PREVENT values 10b and 11b are rejected.
+    """
     prevent = context.cdb[4] & 0x03
     if prevent > 1:
         raise invalid_field(4)
@@ -221,9 +224,9 @@ async def prevent_allow_medium_removal(context: CommandContext) -> TaskOutcome:
 
 
 async def send_diagnostic(context: CommandContext) -> TaskOutcome:
-    """The default self-test, which a file always passes (SPC-4 6.42); no other tests, and no diagnostic pages."""
+    """Execute SEND DIAGNOSTIC. Only the default self-test is supported, and it always passes (SPC-4 6.42)."""
     cdb = context.cdb
-    self_test = cdb[1] & 0x04  # then there is no SELF-TEST CODE, and what is in its place is the LUN of SCSI-2
+    self_test = cdb[1] & 0x04  # with SELFTEST, bits 7:5 are the SCSI-2 LUN instead of the SELF-TEST CODE
     if cdb[1] & 0xE0 and not self_test:
         raise invalid_field(1, 7)
     if cdb[3] or cdb[4]:
@@ -235,7 +238,7 @@ _RCTD = 0x80
 
 
 async def report_supported_operation_codes(context: CommandContext) -> TaskOutcome:
-    """All commands, or one, as REPORTING OPTIONS says (SPC-4 6.34)."""
+    """Execute REPORT SUPPORTED OPERATION CODES for all commands or one, per REPORTING OPTIONS (SPC-4 6.34)."""
     cdb = context.cdb
     with_timeouts = bool(cdb[2] & _RCTD)
     options, operation_code = cdb[2] & 0x07, cdb[3]
@@ -251,7 +254,7 @@ async def report_supported_operation_codes(context: CommandContext) -> TaskOutco
     has_actions = any(row.service_action is not None for row in same_opcode)
     if (options == 1 and has_actions) or (options == 2 and same_opcode and not has_actions):
         raise invalid_field(2)
-    # Option 3 takes both kinds; without service actions the field has to be 0.
+    # Option 3 accepts commands with and without service actions. For the latter, the field must be 0.
     wanted = None if options == 1 or not has_actions else service_action
     found = next((row for row in same_opcode if row.service_action == wanted), None)
     if options == 3 and not has_actions and service_action:
@@ -260,7 +263,7 @@ async def report_supported_operation_codes(context: CommandContext) -> TaskOutco
 
 
 def _timeouts_descriptor(row: CommandRow) -> bytes:
-    """Command timeouts descriptor (SPC-4 6.34.4): nominal processing time not said, recommended timeout in seconds."""
+    """Encode the command timeouts descriptor, with a recommended timeout but no nominal time (SPC-4 6.34.4)."""
     return (10).to_bytes(2, "big") + b"\0\0" + b"\0\0\0\0" + row.timeout_seconds.to_bytes(4, "big")
 
 
@@ -276,7 +279,10 @@ def _command_descriptor(row: CommandRow, with_timeouts: bool) -> bytes:
 
 
 def _one_command_data(row: CommandRow | None, with_timeouts: bool) -> bytes:
-    """SPC-4 6.34.3: SUPPORT 001b is "not supported", 011b "as the standard says"; no CDB usage data for the former."""
+    """Encode the one_command parameter data (SPC-4 6.34.3).
+
+    SUPPORT is 011b (conforms to the standard), or 001b (unsupported) without CDB usage data if ``row`` is None.
+    """
     if row is None:
         return b"\x00\x01\x00\x00"
     flags = 0x03 | (0x80 if with_timeouts else 0)
@@ -294,7 +300,7 @@ _TASK_MANAGEMENT_FUNCTIONS = 0xDA
 
 
 async def report_supported_task_management_functions(context: CommandContext) -> TaskOutcome:
-    """SPC-4 6.36. The extended form adds the timeouts descriptors, in 100 ms units."""
+    """Execute REPORT SUPPORTED TASK MANAGEMENT FUNCTIONS. The extended form reports no timeouts (SPC-4 6.36)."""
     cdb = context.cdb
     allocation_length = int.from_bytes(cdb[6:10], "big")
     if allocation_length < 4:

@@ -1,7 +1,7 @@
 """Logical block provisioning: UNMAP, WRITE SAME, GET LBA STATUS (SBC-3 4.7, 5.28, 5.40, 5.4). [C]
 
-A fully provisioned unit has no management of provisioning (LBPME 0): no UNMAP at all, no UNMAP bit in WRITE SAME, and
-every block of it is mapped (SBC-3 4.7.2).
+A fully provisioned LU (LBPME 0) rejects UNMAP and the UNMAP bit of WRITE SAME, and reports every block as mapped (SBC-3
+4.7.2).
 """
 
 from collections.abc import Iterable, Iterator
@@ -27,7 +27,7 @@ _MAXIMUM_STATUS_DESCRIPTORS = 1024
 
 
 async def _unmap_blocks(lu: LogicalUnit, task: ScsiTask, lba: int, count: int) -> None:
-    """Like a write of zeros, so that a COMPARE AND WRITE keeps it out too."""
+    """Unmap blocks under a shared range lock, so that COMPARE AND WRITE excludes the unmap like a write."""
     ranges, epoch = lu.range_lock, lu.pair_epoch
     held = await ranges.acquire_shared(lba, lba + count)
     try:
@@ -41,16 +41,16 @@ async def _unmap_blocks(lu: LogicalUnit, task: ScsiTask, lba: int, count: int) -
 
 
 async def _anchor_blocks(lu: LogicalUnit, task: ScsiTask, lba: int, count: int) -> None:
-    """The blocks read as zeros and keep their space, so that a later write cannot find the medium full.
+    """Anchor blocks by writing zeros, so that a later write to them cannot run out of space.
 
-    Blocks that shall be anchored may as well be mapped (SBC-3 4.7.3.2), which is what a file can promise: an extent
-    that is allocated and yet unwritten looks like a hole to whoever asks for the state of a block.
+    SBC-3 4.7.3.2 allows anchored blocks to be mapped. Preallocation would not work, because a file system reports an
+    allocated but unwritten extent as a hole.
     """
     await _fill(lu, task, lba, count, bytes(lu.block_length))
 
 
 async def unmap(context: CommandContext) -> TaskOutcome:
-    """All descriptors are checked before the first takes effect (SBC-3 5.28)."""
+    """Execute UNMAP. All descriptors are validated before the first takes effect (SBC-3 5.28)."""
     lu, cdb = context.lu, context.cdb
     check_supported(context.row, lu)
     length = cdb[7] << 8 | cdb[8]
@@ -65,7 +65,7 @@ async def unmap(context: CommandContext) -> TaskOutcome:
         raise invalid_parameter(2)
     ranges = list(_UNMAP_DESCRIPTOR.iter_unpack(parameters[8 : 8 + whole * _UNMAP_DESCRIPTOR.size]))
     for lba, blocks in ranges:
-        if blocks or lba > lu.block_count:  # none at the very end is none (SBC-3 5.28.2)
+        if blocks or lba > lu.block_count:  # an empty range may start at the end of the LU (SBC-3 5.28.2)
             check_range(lu, lba, blocks)
     if sum(blocks for _, blocks in ranges) * lu.block_length > MAXIMUM_UNMAP_BYTES:
         raise invalid_parameter(8)
@@ -78,7 +78,7 @@ async def unmap(context: CommandContext) -> TaskOutcome:
 
 
 def _merge_adjacent(ranges: Iterable[tuple[int, int]]) -> Iterator[tuple[int, int]]:
-    """Ranges that follow each other as one: each is a call of the file system, which can only free whole pages."""
+    """Merge consecutive (LBA, count) ranges. This saves system calls and frees pages that span two ranges."""
     lba, count = 0, 0
     for next_lba, next_count in ranges:
         if next_lba == lba + count:
@@ -92,12 +92,12 @@ def _merge_adjacent(ranges: Iterable[tuple[int, int]]) -> Iterator[tuple[int, in
 
 
 async def write_same(context: CommandContext) -> TaskOutcome:
-    """WRITE SAME 10, 16 (SBC-3 5.40). With UNMAP, zeros become a hole, which reads the same; other data is written.
+    """Execute WRITE SAME(10/16) (SBC-3 5.40).
 
-    With ANCHOR as well, zeros are written: see ``_anchor_blocks``.
+    A zero pattern with the UNMAP bit and without ANCHOR unmaps the range. In all other cases the pattern is written.
 
-    No blocks mean all to the end, which a thin unit refuses (WSNZ 1): hosts discard with WRITE SAME, and a discard of
-    nothing must not become one of everything.
+    A block count of 0 means "to the end of the LU". A thin LU rejects that (WSNZ 1), because hosts use WRITE SAME for
+    discards and an empty discard must not erase the rest of the disk.
     """
     lu, task = context.lu, context.task
     flags, lba, count = decode_block_cdb(context.cdb)
@@ -113,7 +113,7 @@ async def write_same(context: CommandContext) -> TaskOutcome:
     if (to_the_end and lu.is_thin) or count * lu.block_length > MAXIMUM_WRITE_SAME_BYTES:
         raise invalid_field(7 if context.cdb[0] == OperationCode.WRITE_SAME_10 else 10)
     if not no_data and len(task.data_out) != lu.block_length:
-        # Exactly one block is the pattern: with less or more it is not known what to write (SBC-3 5.40).
+        # The pattern must be exactly one block (SBC-3 5.40).
         raise invalid_field(1)
     pattern = bytes(lu.block_length) if no_data else bytes(task.data_out)
     if flags & UNMAP_BIT and not flags & ANCHOR and not any(pattern):
@@ -134,7 +134,7 @@ async def _fill(lu: LogicalUnit, task: ScsiTask, lba: int, count: int, pattern: 
 
 
 async def get_lba_status(context: CommandContext) -> TaskOutcome:
-    """From the starting LBA on, as far as the allocation length and the volume's answer reach (SBC-3 5.4)."""
+    """Execute GET LBA STATUS. The number of extents is limited by the allocation length, and to 1024 (SBC-3 5.4)."""
     lu, cdb = context.lu, context.cdb
     lba, allocation_length = int.from_bytes(cdb[2:10], "big"), int.from_bytes(cdb[10:14], "big")
     check_range(lu, lba, 1)

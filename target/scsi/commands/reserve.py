@@ -1,4 +1,4 @@
-"""RESERVE and RELEASE, 6 and 10 (SPC-2 7.18, 7.21), and what a pair decides of a reservation of either kind. [C]"""
+"""SCSI-2 RESERVE and RELEASE (SPC-2 7.18, 7.21), and helpers shared with persistent reservations. [C]"""
 
 import logging
 
@@ -16,12 +16,16 @@ log = logging.getLogger("pairvol.scsi")
 
 
 def reservation_conflict(context: CommandContext) -> TaskOutcome:
-    """RESERVATION CONFLICT by a handler's decision."""
+    """Return the outcome for a reservation conflict that a command handler has detected."""
     return context.server.report_conflict(context.lu, context.task)
 
 
 async def replicate_reservation(context: CommandContext, shared: UnitCoordinator, order: PrOutRequest) -> TaskOutcome:
-    """Both arrays have the same table: what this one may not decide alone ends with NOT READY, and why."""
+    """Execute a reservation request through the coordinator, so that all arrays keep the same state.
+
+    Raises ``CheckCondition`` if the pair rejects the request (for example, NOT READY if the peer is needed but
+    unreachable) or the state cannot be persisted.
+    """
     try:
         good = await shared.persistent_reserve_out(order, lambda: context.task.is_aborted)
     except PairRefused as refused:
@@ -34,22 +38,22 @@ async def replicate_reservation(context: CommandContext, shared: UnitCoordinator
 
 
 def map_pair_refusal(refused: PairRefused) -> CheckCondition:
-    """What a host is told that the pair refuses."""
+    """Return the ``CheckCondition`` with the sense code of a pair's refusal."""
     return CheckCondition(refused.refusal.sense_key, refused.refusal.asc_ascq)
 
 
 def report_persist_failure(context: CommandContext, error: MediumFailure) -> CheckCondition:
-    """What a host is told whose reservation is not durable; the log has the cause."""
+    """Log a failure to persist a reservation, and return the HARDWARE ERROR for the host."""
     log.error("LUN %d: a persistent reservation could not be kept: %s", context.task.lun, error)
     return CheckCondition(SenseKey.HARDWARE_ERROR, AscAscq.INTERNAL_TARGET_FAILURE)
 
 
 async def reserve(context: CommandContext) -> TaskOutcome:
-    """Third-party and extent reservations have been refused by the usage mask."""
+    """Execute RESERVE(6/10). The CDB usage mask has already rejected third-party and extent reservations."""
     lu, task = context.lu, context.task
     for other in lu.unit_attentions.nexuses:
         if other.initiator_name == task.nexus.initiator_name and not context.server.is_logged_in(other):
-            # A session of the same host is over, and its commands are not: it would conflict with itself.
+            # An ended session of the same host still has commands in flight. Avoid a conflict with that session.
             return TaskOutcome(ScsiStatus.BUSY)
     if lu.coordinator is not None and lu.coordinator.replicates_reserve:
         return await replicate_reservation(
@@ -62,10 +66,10 @@ async def reserve(context: CommandContext) -> TaskOutcome:
 
 
 async def release(context: CommandContext) -> TaskOutcome:
-    """By the holder: the unit is free. By another nexus: GOOD without effect (SPC-2 7.18.2).
+    """Execute RELEASE(6/10). A RELEASE by a nexus other than the holder succeeds without effect (SPC-2 7.18.2).
 
-    A pair hears of every RELEASE and decides for itself whether the nexus is its owner: a reset may have cleared the
-    owner's reservation, and it still gives up what it owns.
+    The pair is notified of every successful RELEASE and checks ownership itself, because an owner must be able to give
+    up the pair even after a reset has cleared its reservation.
     """
     lu, nexus = context.lu, context.task.nexus
     if lu.coordinator is not None and lu.coordinator.replicates_reserve:

@@ -16,12 +16,12 @@ A handler reports failure by raising ``CheckCondition`` or a ``VolumeError``; th
 """
 
 SHORT_TIMEOUT, IO_TIMEOUT, LONG_TIMEOUT, SANITIZE_TIMEOUT = 10, 30, 120, 24 * 3600
-"""Recommended timeouts, seconds: no medium; the medium, which may be at two sites; up to 1 GiB of it; all of it."""
+"""Recommended timeouts in seconds: no I/O; I/O, possibly replicated; I/O of up to 1 GiB; the whole volume."""
 
-# CDB usage from byte 2 on of the block commands, by CDB length: LBA, TRANSFER LENGTH. READ(6)'s LBA begins in byte 1.
+# CDB usage of LBA and TRANSFER LENGTH from byte 2 on, by CDB length. The LBA of READ(6) starts in byte 1.
 _LBA_AND_LENGTH = {6: "ffff ff", 10: "ffffffff 00 ffff", 12: "ffffffff ffffffff", 16: "ffffffffffffffff ffffffff"}
 GROUP_NUMBER = {6: "", 10: "00000000 3f", 12: "0000000000000000 3f", 16: "000000000000000000000000 3f"}
-"""From byte 2 on, by CDB length; it is ignored, as no grouping function is supported (SBC-3 4.23)."""
+"""Mask of the GROUP NUMBER field from byte 2 on, by CDB length. The field is ignored (SBC-3 4.23)."""
 
 
 def row(
@@ -38,7 +38,10 @@ def row(
     refused: str = "",
     unit_attention: bool = True,
 ) -> CommandRow:
-    """The masks are hexadecimal from byte 1 on, missing bytes are 0; ``action``: the service action."""
+    """Build a table row. ``action`` is the service action, if the operation code has any.
+
+    The masks ``usage``, ``ignored`` and ``refused`` are hexadecimal, start at CDB byte 1 and are padded with zeros.
+    """
     length = cdb_length(code)
     used = bytearray(bytes((code,)) + bytes.fromhex(usage).ljust(length - 1, b"\0"))
     if action is not None:
@@ -71,7 +74,11 @@ def block_row(
     refused: str = "",
     under_reservation: ReservationRule | None = None,
 ) -> CommandRow:
-    """A command on a range of blocks: what it does to the medium also says what a reservation does to it, as a rule."""
+    """Build the row of a command with LBA and TRANSFER LENGTH fields.
+
+    ``flags`` and ``old_flags`` are the supported and the ignored bits of byte 1. By default the reservation rule
+    follows from ``medium``.
+    """
     length = cdb_length(code)
     if under_reservation is None:
         under_reservation = ReservationRule.WRITE if medium is MediumAccess.WRITE else ReservationRule.READ

@@ -1,9 +1,8 @@
-"""SANITIZE and FORMAT UNIT (SBC-3 4.11, 5.24, 5.3): both change the whole medium, in the background. [C]
+"""SANITIZE and FORMAT UNIT, which erase the whole volume in the background (SBC-3 4.11, 5.24, 5.3). [C]
 
-A sanitize operation covers the blocks of the unit. OVERWRITE writes each of them, as often as asked, and flushes after
-each pass; BLOCK ERASE gives their space back, so that thin units have it. What the file system or the disk below keeps
-elsewhere (copies on write, worn flash) is out of reach of both, but not of CRYPTOGRAPHIC ERASE, which encrypted units
-have: it replaces the key.
+OVERWRITE writes every block in each pass and flushes after each pass. BLOCK ERASE unmaps every block and requires a
+thin LU. Neither reaches old data that the file system or disk keeps elsewhere (copy-on-write extents, worn flash).
+CRYPTOGRAPHIC ERASE does, by replacing the key; it requires an encrypted volume.
 """
 
 from asyncio import Event
@@ -35,7 +34,7 @@ from target.scsi.unit.task import ScsiTask, TaskOutcome
 
 
 async def overwrite(context: CommandContext) -> TaskOutcome:
-    """SBC-3 5.24.2.2."""
+    """Execute SANITIZE with the OVERWRITE service action (SBC-3 5.24.2.2)."""
     lu, cdb = context.lu, context.cdb
     length = cdb[7] << 8 | cdb[8]
     if not 4 < length < lu.block_length + 5:
@@ -53,17 +52,17 @@ async def overwrite(context: CommandContext) -> TaskOutcome:
 
 
 async def block_erase(context: CommandContext) -> TaskOutcome:
-    """SBC-3 5.24.2.3."""
+    """Execute SANITIZE with the BLOCK ERASE service action (SBC-3 5.24.2.3)."""
     return await _erase(context, EraseMethod.BLOCK_ERASE)
 
 
 async def cryptographic_erase(context: CommandContext) -> TaskOutcome:
-    """SBC-3 5.24.2.4: what is mapped is noise afterwards, and can be read (WACEREQ 01b)."""
+    """Execute SANITIZE with CRYPTOGRAPHIC ERASE. Mapped blocks then read as noise (WACEREQ 01b, SBC-3 5.24.2.4)."""
     return await _erase(context, EraseMethod.CRYPTOGRAPHIC_ERASE)
 
 
 async def _erase(context: CommandContext, method: EraseMethod) -> TaskOutcome:
-    """Without a parameter list. Not every unit can be erased in every way."""
+    """Execute a SANITIZE service action that has no parameter list, if the LU supports it."""
     lu, cdb = context.lu, context.cdb
     if not is_supported(context.row, lu):
         raise invalid_field(1, 4)
@@ -75,7 +74,10 @@ async def _erase(context: CommandContext, method: EraseMethod) -> TaskOutcome:
 
 
 async def exit_failure_mode(context: CommandContext) -> TaskOutcome:
-    """SBC-3 5.24.2.5: only out of a failure in the unrestricted completion mode; without a failure, nothing to do."""
+    """Execute SANITIZE with EXIT FAILURE MODE (SBC-3 5.24.2.5).
+
+    Clears a failed sanitize operation if it was started with AUSE. Succeeds without effect if there is no failure.
+    """
     lu, cdb = context.lu, context.cdb
     if cdb[7] or cdb[8]:
         raise invalid_field(7)
@@ -84,7 +86,7 @@ async def exit_failure_mode(context: CommandContext) -> TaskOutcome:
         if not failed.operation.allows_unrestricted_exit:
             raise invalid_field(1, 4)
         await _await_metadata_save(lu.operation_store.save(None))
-        if lu.operation is failed:  # a new sanitize operation may have begun meanwhile
+        if lu.operation is failed:  # a new sanitize operation may have started during the save
             lu.operation = None
     return TaskOutcome()
 
@@ -92,13 +94,13 @@ async def exit_failure_mode(context: CommandContext) -> TaskOutcome:
 async def _sanitize(context: CommandContext, operation: MediumOperation, length: int) -> TaskOutcome:
     failed = context.lu.operation
     restricted = failed is not None and failed.operation.is_sanitize and not failed.operation.allows_unrestricted_exit
-    if restricted and operation.allows_unrestricted_exit:  # that failure must not be left this way (SBC-3 4.11.1)
+    if restricted and operation.allows_unrestricted_exit:  # AUSE cannot lift a restricted failure (SBC-3 4.11.1)
         raise invalid_field(1, 5)
     return await _run_operation(context, operation, length, immediate=bool(context.cdb[1] & SANITIZE_IMMED))
 
 
 async def format_unit(context: CommandContext) -> TaskOutcome:
-    """SBC-3 5.3: without an initialization pattern the blocks become zeros, those of a thin unit unmapped."""
+    """Execute FORMAT UNIT (SBC-3 5.3). Without an initialization pattern, all blocks read as zeros afterwards."""
     lu, cdb, data = context.lu, context.cdb, bytes(context.task.data_out)
     request = Format()
     if cdb[1] & FORMAT_FMTDATA:
@@ -112,7 +114,7 @@ async def format_unit(context: CommandContext) -> TaskOutcome:
 async def _run_operation(
     context: CommandContext, operation: MediumOperation, length: int, *, immediate: bool
 ) -> TaskOutcome:
-    """Start it; without IMMED wait for its end, or for that of the command: an abort does not stop the operation."""
+    """Start the operation and, unless ``immediate``, wait for it. An abort ends the wait, not the operation."""
     lu, task = context.lu, context.task
     if lu.pair is not None:
         _check_unpaired(lu.pair)
@@ -123,22 +125,25 @@ async def _run_operation(
         await background.wait_for_progress()
     if not immediate and background.has_failed:
         raise CheckCondition(SenseKey.MEDIUM_ERROR, operation.failure_asc)
-    if not immediate and background.is_stopped:  # another gateway goes on with it
+    if not immediate and background.is_stopped:  # another gateway continues the operation
         raise background.build_sense()
     return TaskOutcome(transfer_length_bytes=length)
 
 
 def _check_unpaired(pair: PairCoordinator) -> None:
-    """With no await before the operation has the unit: from then on the pair does not change."""
+    """Raise ``CheckCondition`` if the volume is paired or a pair change is pending.
+
+    The caller must not await between this check and setting ``lu.operation``, which blocks further pair changes.
+    """
     if pair.status().role is not PairRole.SMPL:
-        # Whether the other half is erased with it depends on the link: neither answer would be true.
+        # Whether the other replica is erased would depend on the link, so no status could be guaranteed.
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.INVALID_COMMAND_OPERATION_CODE, field_pointer=0)
     if pair.is_change_pending:
         raise CheckCondition(Refusal.BUSY.sense_key, Refusal.BUSY.asc_ascq)
 
 
 async def _await_metadata_save(saving: Awaitable[None]) -> None:
-    """The medium is not to blame for metadata that cannot be written."""
+    """Await a metadata write, and report its failure as HARDWARE ERROR instead of MEDIUM ERROR."""
     try:
         await saving
     except VolumeError as error:
@@ -146,10 +151,11 @@ async def _await_metadata_save(saving: Awaitable[None]) -> None:
 
 
 async def _wait_for_other_tasks(lu: LogicalUnit, task: ScsiTask) -> None:
-    """The commands that are at work already may still write, but not behind the back of the operation.
+    """Wait for the commands that may still write to the LU before the operation starts.
 
-    Younger ones that are not HEAD OF QUEUE either have been refused or wait for this one. PERSISTENT RESERVE OUT writes
-    no block, and a PREEMPT AND ABORT may be waiting for this one. What is aborted before it begins does not begin.
+    These are older tasks and HEAD OF QUEUE tasks; other tasks have been rejected or wait for this one. PERSISTENT
+    RESERVE OUT is skipped, because it writes no blocks and a PREEMPT AND ABORT may be waiting for this task. Raises
+    ``CheckCondition`` if the task is aborted during the wait, so that the operation does not start.
     """
     others = []
     older = True
@@ -164,4 +170,4 @@ async def _wait_for_other_tasks(lu: LogicalUnit, task: ScsiTask) -> None:
     lu.tasks.call_when_ended(others, ended.set)
     await ended.wait()
     if task.is_aborted:
-        raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)  # not sent: it was aborted
+        raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)  # never sent to the initiator

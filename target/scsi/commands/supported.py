@@ -1,4 +1,4 @@
-"""Which rows of the command table a unit does not have: the one place that says so."""
+"""The rules that determine which commands of the command table a given logical unit supports."""
 
 from collections.abc import Iterable
 from dataclasses import replace
@@ -13,10 +13,10 @@ from target.scsi.unit.logical_unit import LogicalUnit
 
 
 def is_supported(row: CommandRow, lu: LogicalUnit) -> bool:
-    """A unit that belongs to a pair has no atomic writes: the other half writes in pieces of its own.
+    """Return True if the LU supports the command.
 
-    A fully provisioned unit has nothing to unmap (SBC-3 4.7.2) or to block erase: its blocks stay where they are. Only
-    an encrypted one has a key to change.
+    UNMAP and BLOCK ERASE require a thin LU (SBC-3 4.7.2), and CRYPTOGRAPHIC ERASE an encrypted volume. WRITE ATOMIC
+    requires an ``AtomicVolume``; a paired volume is not one, because the peer may split the write.
     """
     block_erase = (row.operation_code, row.service_action) == (OperationCode.SANITIZE, Sanitize.BLOCK_ERASE)
     if block_erase or row.operation_code == OperationCode.UNMAP:
@@ -29,18 +29,18 @@ def is_supported(row: CommandRow, lu: LogicalUnit) -> bool:
 
 
 def supported_rows(rows: Iterable[CommandRow], lu: LogicalUnit) -> list[CommandRow]:
-    """What REPORT SUPPORTED OPERATION CODES tells of the unit."""
+    """Return the rows that REPORT SUPPORTED OPERATION CODES reports for the LU."""
     return [_clear_unmap_bit(row) if not lu.is_thin else row for row in rows if is_supported(row, lu)]
 
 
 def _clear_unmap_bit(row: CommandRow) -> CommandRow:
-    """WRITE SAME of a fully provisioned unit, which refuses the UNMAP bit."""
+    """Clear the UNMAP bit in the CDB usage data of WRITE SAME, for a fully provisioned LU. Other rows are unchanged."""
     if row.operation_code not in (OperationCode.WRITE_SAME_10, OperationCode.WRITE_SAME_16):
         return row
     return replace(row, usage=bytes((row.usage[0], row.usage[1] & ~UNMAP_BIT, *row.usage[2:])))
 
 
 def check_supported(row: CommandRow, lu: LogicalUnit) -> None:
-    """Raises CheckCondition as for an operation code that is not in the table at all."""
+    """Raise INVALID COMMAND OPERATION CODE if the LU does not support the command."""
     if not is_supported(row, lu):
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.INVALID_COMMAND_OPERATION_CODE, field_pointer=0)

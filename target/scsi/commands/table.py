@@ -1,6 +1,7 @@
-"""One row per operation code and service action: what has no row is refused. [C]
+"""The command table: one row per supported operation code and service action. [C]
 
-A row drives dispatch, the checks of ``device_server`` and REPORT SUPPORTED OPERATION CODES (SPC-4 6.34).
+The rows drive dispatch, the admission checks in ``device_server`` and REPORT SUPPORTED OPERATION CODES (SPC-4 6.34). A
+command without a row is rejected.
 """
 
 from collections.abc import Sequence
@@ -43,9 +44,9 @@ _AS_READ, _AS_WRITE = ReservationRule.READ, ReservationRule.WRITE
 _REPORT_OPCODES = MaintenanceIn.REPORT_SUPPORTED_OPERATION_CODES
 _REPORT_FUNCTIONS = MaintenanceIn.REPORT_SUPPORTED_TASK_MANAGEMENT_FUNCTIONS
 
-# What a host asks when it finds the disk is answered to anybody, also where SPC-4 table 65 lets it conflict: MODE SENSE
-# and REPORT SUPPORTED OPERATION CODES. Linux asks once; a standby host that hears of a conflict takes the disk for one
-# without a write cache, and never flushes it, not even after a takeover.
+# MODE SENSE and REPORT SUPPORTED OPERATION CODES are allowed under every persistent reservation, although SPC-4 table
+# 65 lets them conflict. Linux sends them once, at disk discovery. A standby host that gets a conflict assumes that the
+# disk has no write cache and never flushes it, even after a takeover.
 _PRIMARY = (
     row(_C.TEST_UNIT_READY, primary.test_unit_ready, "", _NO_DATA, _STATUS),
     row(_C.REQUEST_SENSE, primary.request_sense, "01 0000 ff", _IN, _ALLOWED, unit_attention=False),
@@ -84,7 +85,7 @@ _PRIMARY = (
         _ALLOWED,
         action=_REPORT_FUNCTIONS,
     ),
-    # PARAMETER DATA FORMAT: 000b and 001b, so that bits 7:6 must be 0 (SPC-4 table 307).
+    # PARAMETER DATA FORMAT may be 000b or 001b, so bits 7:6 must be 0 (SPC-4 table 307).
     row(
         _C.MAINTENANCE_IN,
         port_groups.report_target_port_groups,
@@ -110,10 +111,10 @@ _WITH_SCOPE_AND_TYPE = (
     PersistentReserveOut.PREEMPT,
     PersistentReserveOut.PREEMPT_AND_ABORT,
 )
-"""The others ignore the SCOPE and TYPE fields (SPC-4 table 216)."""
+"""The service actions that use the SCOPE and TYPE fields. All others ignore them (SPC-4 table 216)."""
 
-# SPC-2 7.18, 7.21: byte 1 has the third-party and extent bits, which are refused; the other fields have a meaning only
-# with them. RESERVE conflicts here as everything does, so that the handler meets free units and the holder.
+# SPC-2 7.18, 7.21: the third-party and extent bits in byte 1 are rejected, and the other fields apply only with them.
+# RESERVE conflicts like a write, so its handler runs only if the LU is free or the sender has access.
 _RESERVATION = (
     row(_C.RESERVE_6, reservation.reserve, "", _NO_DATA, _AS_WRITE, refused="1f"),
     row(_C.RELEASE_6, reservation.release, "", _NO_DATA, _ALLOWED, refused="1f"),
@@ -130,7 +131,7 @@ _RESERVATION = (
         )
         for action in PersistentReserveIn
     ),
-    # What conflicts under a persistent reservation is the handler's decision, by nexus and key (SPC-4 table 66).
+    # The handler detects conflicts with a persistent reservation, by nexus and key (SPC-4 table 66).
     *(
         row(
             _C.PERSISTENT_RESERVE_OUT,
@@ -148,15 +149,16 @@ _RESERVATION = (
 
 
 def _flush_row(code: OperationCode) -> CommandRow:
-    """SYNCHRONIZE CACHE changes nothing that a reader could see: to a pair and to write protection it is a read.
+    """Build the row for SYNCHRONIZE CACHE.
 
-    Under a reservation the standard takes it for a write (SBC-3 table 13).
+    Pairs and write protection treat the command as a read, because it changes no visible data. Reservations treat it as
+    a write (SBC-3 table 13).
     """
     return block_row(code, block.synchronize_cache, "02", _NO_DATA, _READ, LONG_TIMEOUT, under_reservation=_AS_WRITE)
 
 
-# Byte 1 has the flags: those that count, and those that SBC-3 calls obsolete (FUA_NV, RELADR). Bits 7:5 ask for
-# protection information, which is refused.
+# The masks cover byte 1: supported flags, and flags that are obsolete in SBC-3 (FUA_NV, RELADR). Bits 7:5 request
+# protection information and are rejected.
 _BLOCKS = (
     block_row(_C.READ_6, block.read, "1f", _IN, _READ),
     block_row(_C.READ_10, block.read, "18", _IN, _READ, refused="e0"),
@@ -170,7 +172,7 @@ _BLOCKS = (
     block_row(_C.WRITE_AND_VERIFY_12, block.write_and_verify, "16", _OUT, _WRITE, old_flags="01"),
     block_row(_C.WRITE_AND_VERIFY_16, block.write_and_verify, "16", _OUT, _WRITE, old_flags="01"),
     block_row(_C.ORWRITE_16, atomic.orwrite, "18", _OUT, _WRITE, old_flags="02"),
-    # ATOMIC BOUNDARY stays 0: everything is written as one, whatever its length.
+    # ATOMIC BOUNDARY must be 0: the whole transfer is always one atomic write.
     row(
         _C.WRITE_ATOMIC_16,
         atomic.write_atomic,
@@ -186,7 +188,7 @@ _BLOCKS = (
     block_row(_C.VERIFY_16, block.verify, "16", _OUT, _READ, LONG_TIMEOUT, old_flags="01"),
     block_row(_C.PRE_FETCH_10, block.pre_fetch, "02", _NO_DATA, _READ),
     block_row(_C.PRE_FETCH_16, block.pre_fetch, "02", _NO_DATA, _READ),
-    # They change nothing, and conflict as writes do all the same (SPC-2 table B.2).
+    # These change no data but conflict like writes (SPC-2 table B.2).
     row(_C.REZERO_UNIT, block.rezero_unit, "", _NO_DATA, _AS_WRITE, IO_TIMEOUT, medium=_READ),
     row(_C.SEEK_6, block.seek, "1f ffff", _NO_DATA, _AS_WRITE, IO_TIMEOUT, medium=_READ),
     row(_C.SEEK_10, block.seek, "00 ffffffff", _NO_DATA, _AS_WRITE, IO_TIMEOUT, medium=_READ),
@@ -242,7 +244,7 @@ _CAPACITY_AND_PROVISIONING = (
 )
 
 
-# SBC-3 5.3, 5.24. FMTPINFO is refused: there is no protection information; so is SBC-4's ZNR.
+# SBC-3 5.3, 5.24. FMTPINFO is rejected because protection information is unsupported. ZNR (SBC-4) is rejected too.
 _FORMAT_AND_SANITIZE = (
     row(_C.FORMAT_UNIT, sanitize.format_unit, "3f", _OUT, _AS_WRITE, SANITIZE_TIMEOUT, medium=_WRITE),
     *(
@@ -265,7 +267,7 @@ _FORMAT_AND_SANITIZE = (
     ),
 )
 
-# SPC-4 6.3, 6.4. The copy's own reads and writes meet the reservations of the units that they are for.
+# SPC-4 6.3, 6.4. The reads and writes of a copy are checked against the reservations of its source and destination.
 _COPY = (
     row(
         _C.EXTENDED_COPY,
@@ -298,12 +300,12 @@ _COPY = (
 def _pair_row(
     code: OperationCode, handler: Handler, usage: str, direction: DataDirection, action: IntEnum
 ) -> CommandRow:
-    """Pair control passes reservations and unit attentions by.
+    """Build the row of a pair-control command, which bypasses reservations and unit attentions.
 
-    It is how a reservation comes to be decided and given back, and a control session's first command must be answered
-    in the time that an arbitration has. The host's own nexus hears its unit attentions all the same.
+    These commands arbitrate and withdraw reservations, and the first command of a control session must complete within
+    the arbitration timeout. The host's own nexus still gets its unit attentions.
     """
-    unknown = "ff" * 15  # of a later version of ours: it would not be done
+    unknown = "ff" * 15  # reject options of later pairvol versions instead of ignoring them
     return row(
         code, handler, usage, direction, _ALLOWED, IO_TIMEOUT, action=action, refused=unknown, unit_attention=False
     )
@@ -328,7 +330,7 @@ COMMAND_ROWS: Sequence[CommandRow] = tuple(
 )
 
 OpcodeEntry: TypeAlias = CommandRow | dict[int, CommandRow] | None
-"""A row, the rows by service action, or nothing: not supported."""
+"""The table entry of an operation code: one row, rows by service action, or None if unsupported."""
 
 
 def _index_rows(rows: Sequence[CommandRow]) -> tuple[OpcodeEntry, ...]:

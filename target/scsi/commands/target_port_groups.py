@@ -18,7 +18,7 @@ from target.scsi.unit.task import TaskOutcome
 
 
 async def report_target_port_groups(context: CommandContext) -> TaskOutcome:
-    """Every group of the target, whatever state it is in, in the header format that the CDB asks for."""
+    """Execute REPORT TARGET PORT GROUPS, including the groups of the peer or of other gateways."""
     cdb, server, pair = context.cdb, context.server, context.lu.pair
     extended = cdb[1] >> 5 == EXTENDED_HEADER
     groups = server.port_groups.descriptors()
@@ -32,7 +32,7 @@ async def report_target_port_groups(context: CommandContext) -> TaskOutcome:
 
 
 async def set_target_port_groups(context: CommandContext) -> TaskOutcome:
-    """Explicit asymmetric access: all descriptors are checked before the first one changes anything."""
+    """Execute SET TARGET PORT GROUPS (explicit ALUA). All descriptors are validated before any takes effect."""
     length = int.from_bytes(context.cdb[6:10], "big")
     if not length:
         return TaskOutcome()
@@ -41,11 +41,11 @@ async def set_target_port_groups(context: CommandContext) -> TaskOutcome:
     gateway = context.lu.gateway
     groups = context.server.port_groups if gateway is None else gateway.group_states()
     if length > SET_HEADER_LENGTH + len(groups) * SET_DESCRIPTOR_LENGTH:
-        raise invalid_field(6)  # more descriptors than groups: at least one would be there twice
+        raise invalid_field(6)  # more descriptors than groups
     states: dict[int, AccessState] = {}
     for number, (group, state) in enumerate(decode_set_descriptors(bytes(context.parameter_list(length)))):
         offset = SET_HEADER_LENGTH + number * SET_DESCRIPTOR_LENGTH
-        if state not in SETTABLE_STATES:  # offline and transitioning are no states to ask for (SPC-4 table 351)
+        if state not in SETTABLE_STATES:  # offline and transitioning cannot be requested (SPC-4 table 351)
             raise invalid_parameter(offset)
         if group not in groups or group in states:
             raise invalid_parameter(offset + 2)
@@ -58,7 +58,7 @@ async def set_target_port_groups(context: CommandContext) -> TaskOutcome:
 
 
 async def _switch_gateway(context: CommandContext, gateway: GatewayCoordinator, states: dict[int, AccessState]) -> None:
-    """Of a unit's gateways one is active, and so the others stand by. The array's other units stay as they are."""
+    """Activate the gateway of the single group requested as active/optimized. Other LUs are not affected."""
     if context.server.is_read_only(context.task.nexus):
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS)
     active = [group for group, state in states.items() if state is AccessState.ACTIVE_OPTIMIZED]

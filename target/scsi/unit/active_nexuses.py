@@ -1,4 +1,4 @@
-"""The I_T nexuses that one logical unit has now, for the pair that it belongs to. [C]"""
+"""The view that a pair has of the I_T nexuses at its logical unit. [C]"""
 
 from storage_model.nexus import ITNexus
 from target.scsi.unit.command_context import CommandServer
@@ -6,21 +6,27 @@ from target.scsi.unit.logical_unit import LogicalUnit
 
 
 class ActiveNexuses:
-    """Implements ``owner_nexus.UnitNexuses``."""
+    """Implementation of ``owner_nexus.UnitNexuses`` for one logical unit."""
 
     def __init__(self, server: CommandServer, lu: LogicalUnit) -> None:
         self._server = server
         self._lu = lu
 
     def is_active(self, nexus: ITNexus) -> bool:
-        """A copy from another unit may still write here when the nexus is lost to this one."""
+        """Return True if the nexus is attached to the LU or still has tasks in it.
+
+        An EXTENDED COPY sent to another LU may still write to this LU after the nexus was detached from it.
+        """
         return nexus in self._lu.unit_attentions.nexuses or bool(self._lu.tasks.find_by_nexus(nexus))
 
     def is_draining(self, nexus: ITNexus) -> bool:
         return self.is_active(nexus) and not self._server.is_logged_in(nexus)
 
     def reserve_for(self, nexus: ITNexus) -> None:
-        """Not while a change of the reservation is under way, which would take it for free."""
+        """Give the nexus a SCSI-2 reservation, unless the reservation lock is held.
+
+        The holder of the lock is changing the reservation and assumes that the LU stays unreserved.
+        """
         if not self._lu.aptpl.lock.locked():
             self._lu.reservation.reserve(nexus)
 

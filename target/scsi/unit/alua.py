@@ -1,7 +1,7 @@
-"""Asymmetric logical unit access: the states of the target port groups, and what runs in each (SPC-4 5.15.2).
+"""ALUA: the access states of target port groups, and the commands allowed in each state (SPC-4 5.15.2).
 
-Each target port is a group of its own, of the same number, and a group's state holds for every logical unit. What is
-reported of the unit of a pair is also a matter of the pair.
+Each target port forms its own group with the same number, and the state of a group applies to every logical unit. For a
+paired LU, the reported state also depends on the state of the pair.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -21,12 +21,12 @@ _ALLOWED_IN_ANY_STATE: frozenset[tuple[int, int | None]] = frozenset(
         (_C.REQUEST_SENSE, None),
         (_C.MAINTENANCE_IN, MaintenanceIn.REPORT_TARGET_PORT_GROUPS),
         (_C.MAINTENANCE_OUT, MaintenanceOut.SET_TARGET_PORT_GROUPS),
-        # Not in the standard's lists, which say what must run, not what may: they are asked before anything else.
+        # Beyond the minimum that the standard requires, because initiators send these first.
         (_C.MAINTENANCE_IN, MaintenanceIn.REPORT_SUPPORTED_OPERATION_CODES),
         (_C.MAINTENANCE_IN, MaintenanceIn.REPORT_SUPPORTED_TASK_MANAGEMENT_FUNCTIONS),
     }
 )
-"""SPC-4 5.15.2.4.5: what runs in the unavailable state, and so in standby, too."""
+"""Commands allowed in the unavailable state, and therefore also in standby (SPC-4 5.15.2.4.5)."""
 
 _ALLOWED_IN_STANDBY = frozenset(
     {
@@ -41,13 +41,13 @@ _ALLOWED_IN_STANDBY = frozenset(
         _C.SEND_DIAGNOSTIC,
     }
 )
-"""SPC-4 5.15.2.4.4: what runs in standby beside these, with any service action."""
+"""Additional commands allowed in standby, with any service action (SPC-4 5.15.2.4.4)."""
 _CAPACITY_COMMANDS = frozenset(
     {(_C.READ_CAPACITY_10, None), (_C.SERVICE_ACTION_IN_16, ServiceActionIn16.READ_CAPACITY_16)}
 )
-"""Allowed in standby beyond the list: an initiator that cannot size a disk on its standby path drops that path."""
+"""Also allowed in standby, because an initiator drops a path on which it cannot read the disk capacity."""
 _PAIR_CONTROL = frozenset({_C.PAIR_CONTROL_IN, _C.PAIR_CONTROL_OUT})
-"""Ours: who is about to move a pair to the other array comes this way, in every state."""
+"""pairvol's vendor commands. Allowed in every state, because a failover is requested through an inactive port."""
 _BUFFER_OPCODES = frozenset({_C.WRITE_BUFFER, _C.READ_BUFFER_10})
 _ECHO_MODES = frozenset({0x0A, 0x0B})  # echo buffer, and its descriptor
 
@@ -58,15 +58,15 @@ _NOT_ACCESSIBLE = {
 
 
 class TargetPortGroups:
-    """The groups' states by number. All are active/optimized until somebody says otherwise."""
+    """The ALUA states of target port groups, by group number. All groups start as active/optimized."""
 
     def __init__(self, groups: Iterable[int] = (1,)) -> None:
         self._states = dict.fromkeys(sorted(groups), AccessState.ACTIVE_OPTIMIZED)
         self._status = dict.fromkeys(self._states, StatusCode.NONE)
         self.inaccessible: dict[int, AccessState] = {}
-        """The groups in standby or unavailable: usually none, and all that the data path looks at."""
+        """The groups in standby or unavailable. Usually empty; the data path checks only this attribute."""
         self.on_change: Callable[[], None] = lambda: None
-        """Called after :meth:`change` has changed something."""
+        """Callback invoked after :meth:`change` has changed the state of at least one group."""
 
     def __contains__(self, group: int) -> bool:
         return group in self._states
@@ -79,20 +79,20 @@ class TargetPortGroups:
         return tuple(self._states)
 
     def has_groups_outside(self, others: "TargetPortGroups") -> bool:
-        """True if there is a group that is none of the others, and so is told beside them."""
+        """Return True if any of these groups has a number that is not in ``others``."""
         return any(group not in others for group in self._states)
 
     def state(self, group: int) -> AccessState:
         return self._states[group]
 
     def replace(self, states: Mapping[int, AccessState]) -> None:
-        """These are the groups now, and that is how they begin."""
+        """Replace the set of groups and their states, and reset their status codes. Does not call ``on_change``."""
         self._states = dict(sorted(states.items()))
         self._status = dict.fromkeys(self._states, StatusCode.NONE)
         self._update_inaccessible()
 
     def change(self, states: Mapping[int, AccessState], status: StatusCode) -> dict[int, AccessState]:
-        """Put groups into states; those that were in another one. Every group must be there."""
+        """Set the states of existing groups and return the entries of ``states`` that differed from the old state."""
         changed = {group: state for group, state in states.items() if self._states[group] is not state}
         for group, state in changed.items():
             self._states[group], self._status[group] = state, status
@@ -106,17 +106,17 @@ class TargetPortGroups:
         self.inaccessible.update((group, state) for group, state in self._states.items() if state in _NOT_ACCESSIBLE)
 
     def descriptors(self) -> list[TargetPortGroup]:
-        """In the form of REPORT TARGET PORT GROUPS: one port in each group, of the same number."""
+        """Return the descriptors for REPORT TARGET PORT GROUPS. Each group has one port, with the same number."""
         return [TargetPortGroup(group, state, (group,), self._status[group]) for group, state in self._states.items()]
 
     def check_command(self, group: int, row: CommandRow, cdb: bytes) -> None:
-        """Raises CheckCondition for a command that does not run in the state that the group is in."""
+        """Raise ``CheckCondition`` (NOT READY) if the command is not allowed in the current state of the group."""
         state = self.inaccessible.get(group)
         if state is not None and not _is_allowed(state, row, cdb):
             self.check_accessible(group)
 
     def check_accessible(self, group: int) -> None:
-        """Raises CheckCondition while the group is in standby or unavailable."""
+        """Raise ``CheckCondition`` (NOT READY) if the group is in standby or unavailable."""
         state = self.inaccessible.get(group)
         if state is not None:
             raise CheckCondition(SenseKey.NOT_READY, _NOT_ACCESSIBLE[state])
@@ -125,12 +125,13 @@ class TargetPortGroups:
 def merge_pair_groups(
     own: TargetPortGroups, other: TargetPortGroups, here: AccessState, there: AccessState | None
 ) -> list[TargetPortGroup]:
-    """What the unit of a pair reports: the groups of both arrays, in no better states than ``here`` and ``there``.
+    """Return the target port groups of both arrays, as a paired LU reports them.
 
-    Without ``there`` only the own ones: UNAVAILABLE would be a guess, by which hosts give up paths that work.
+    The states of local groups are capped at ``here`` and those of the peer's groups at ``there``. If ``there`` is None,
+    the peer's groups are omitted, because reporting UNAVAILABLE as a guess would make hosts drop working paths.
 
-    Linux keeps one state for all groups of one number that lead to units of one name, at whichever array. So a group of
-    the other array whose number is used here is left out.
+    A peer group whose number is also used locally is omitted, because Linux keeps one state per group number and LU
+    name, across both arrays.
     """
     groups = [_cap_state(group, here) for group in own.descriptors()]
     if there is not None:
@@ -139,7 +140,7 @@ def merge_pair_groups(
 
 
 def merge_gateway_groups(own: TargetPortGroups, states: Mapping[int, AccessState]) -> list[TargetPortGroup]:
-    """What a unit with several gateways reports: the groups of all, the own ones in no better states than they have."""
+    """Return the groups of all gateways of an LU. A local group reports the worse of its own state and ``states``."""
     others = [TargetPortGroup(group, state, (group,)) for group, state in sorted(states.items()) if group not in own]
     return [_cap_state(group, states[group.group]) for group in own.descriptors()] + others
 

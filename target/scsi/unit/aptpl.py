@@ -1,4 +1,4 @@
-"""Changes a unit's persistent reservation: one at a time, and durable before it counts where APTPL asks for it. [C]"""
+"""Serialisation of reservation changes, and their persistence for APTPL (persist through power loss). [C]"""
 
 from asyncio import Lock
 from dataclasses import replace
@@ -9,17 +9,21 @@ from storage_model.reservations.unit import Reservation
 
 
 class ReservationStore(Protocol):
-    """Keeps the persistent reservation of one volume over a restart."""
+    """Storage that keeps the persistent reservation of one volume across restarts."""
 
     async def save(self, reservation: PersistentReservation | None) -> None:
-        """Durable on return; None: nothing is kept. Raises MediumFailure, and then nothing has changed."""
+        """Store the reservation durably, or delete the record if ``reservation`` is None.
+
+        Raises ``MediumFailure``, in which case the stored record is unchanged.
+        """
         ...
 
 
 class Aptpl:
-    """``lock`` is held by whoever reads a unit's reservation to change it, RESERVE included: each is indivisible.
+    """The lock and the durable store for the reservation of one logical unit.
 
-    Without a store nothing survives, and an initiator that asks for APTPL is told so (SPC-4 6.16.3).
+    Every read-modify-write of the reservation, including SCSI-2 RESERVE, must hold ``lock``. Without a store, APTPL is
+    unsupported and a request that sets it is rejected (SPC-4 6.16.3).
     """
 
     def __init__(self, reservation: Reservation, store: ReservationStore | None = None) -> None:
@@ -32,7 +36,10 @@ class Aptpl:
         return self._store is not None
 
     async def apply(self, state: PersistentReservation) -> None:
-        """Put a state into force, with ``lock`` held. Raises MediumFailure, and then the old one is in force."""
+        """Persist ``state`` if APTPL requires it, then make it current. The caller holds ``lock``.
+
+        Raises ``MediumFailure``, in which case the old state remains current.
+        """
         old = self._reservation.persistent
         if self._store is not None and (old.aptpl or state.aptpl) and not _is_same_record(old, state):
             await self._store.save(state if state.aptpl else None)
@@ -40,5 +47,5 @@ class Aptpl:
 
 
 def _is_same_record(old: PersistentReservation, new: PersistentReservation) -> bool:
-    """PRGENERATION is not kept."""
+    """Return True if the states are equal apart from PRGENERATION, which is not persisted."""
     return replace(old, generation=new.generation) == new

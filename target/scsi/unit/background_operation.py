@@ -1,6 +1,7 @@
-"""SANITIZE and FORMAT UNIT at work: a task of the logical unit, not of a command (SBC-3 4.11.2). [C]
+"""Background execution of SANITIZE and FORMAT UNIT (SBC-3 4.11.2). [C]
 
-No abort, reset or lost nexus ends it; a restart of the array continues it from the last checkpoint.
+The operation belongs to the logical unit, not to the command that started it. Aborts, resets and nexus loss do not stop
+it. After a restart of the array it resumes from the last checkpoint.
 """
 
 import asyncio
@@ -18,41 +19,41 @@ from target.scsi.unit.sanitize_state import EraseMethod, MediumOperation
 log = logging.getLogger("pairvol.scsi")
 
 WRITE_CHUNK_BYTES = 1 << 20
-"""One write has so many bytes: other units are served between two."""
+"""Size of each write. Other logical units are served between writes."""
 UNMAP_CHUNK_BYTES = 256 << 20
-"""One unmap covers so many bytes, since it moves no data."""
+"""Size of each unmap. Larger than a write, because an unmap moves no data."""
 CHECKPOINT_BYTES = 256 << 20
-"""How much of the work a restart may have to repeat."""
+"""Interval between checkpoints, and therefore the most work that a restart repeats."""
 _RETRY_THROTTLE_BYTES = 1 << 20
 
 ThrottleFunction: TypeAlias = Callable[[int], Awaitable[None]]
-"""Waits until so many bytes more may be written."""
+"""A rate limiter that waits until the given number of additional bytes may be written."""
 
 
 class OperationStore(Protocol):
-    """Where a unit's operation survives a restart."""
+    """Storage that keeps the SANITIZE or FORMAT UNIT progress of one logical unit across restarts."""
 
     async def save(self, operation: MediumOperation | None) -> None:
-        """Durable on return; None: there is none any more. Raises a ``VolumeError``."""
+        """Store the operation durably, or delete the record if ``operation`` is None. Raises ``VolumeError``."""
         ...
 
 
 class NullOperationStore:
-    """Keeps no notes: the data of the volume do not survive a restart either."""
+    """An ``OperationStore`` that stores no record, for volumes whose data does not survive a restart either."""
 
     async def save(self, operation: MediumOperation | None) -> None:
         return
 
 
 async def no_throttle(length_bytes: int) -> None:
-    """Full speed, but everything else has its turn in between."""
+    """Yield to the event loop without limiting the rate."""
     await asyncio.sleep(0)
 
 
 _C = OperationCode
 # SBC-3 5.3.1
 _ALLOWED_DURING_FORMAT = {(_C.INQUIRY, None), (_C.REPORT_LUNS, None), (_C.REQUEST_SENSE, None)}
-# SBC-3 4.11.2 and what tells nothing of the medium.
+# SBC-3 4.11.2, plus reports that reveal no data from the medium.
 _ALLOWED_DURING_SANITIZE = _ALLOWED_DURING_FORMAT | {
     (_C.MAINTENANCE_IN, MaintenanceIn.REPORT_SUPPORTED_OPERATION_CODES),
     (_C.MAINTENANCE_IN, MaintenanceIn.REPORT_SUPPORTED_TASK_MANAGEMENT_FUNCTIONS),
@@ -72,7 +73,7 @@ class ErasableUnit(Protocol):
 
 
 class BackgroundOperation:
-    """One operation of ``lu``; it is ``lu.operation`` from before its first write until it has succeeded."""
+    """One SANITIZE or FORMAT UNIT operation. It is ``lu.operation`` from before its first write until it succeeds."""
 
     def __init__(self, lu: ErasableUnit, operation: MediumOperation) -> None:
         self._lu = lu
@@ -87,17 +88,19 @@ class BackgroundOperation:
 
     @property
     def is_stopped(self) -> bool:
-        """True after :meth:`stop`, unless it had come to its end."""
+        """True if :meth:`stop` cancelled the operation before it finished."""
         return self._task is not None and self._task.cancelled()
 
     @property
     def has_failed(self) -> bool:
         return self.operation.has_failed
 
-    # --- what commands meet
-
     def build_sense(self) -> CheckCondition:
-        """What a command that has to wait ends with, and what REQUEST SENSE tells (SBC-3 4.11.2, 4.11.3, 5.3.1)."""
+        """Return the error for commands that this operation blocks; REQUEST SENSE reports the same data.
+
+        The error is NOT READY with a progress indication, or MEDIUM ERROR after a failure (SBC-3 4.11.2, 4.11.3,
+        5.3.1).
+        """
         operation = self.operation
         if operation.has_failed:
             return CheckCondition(SenseKey.MEDIUM_ERROR, operation.corrupted_asc)
@@ -105,12 +108,12 @@ class BackgroundOperation:
         return CheckCondition(SenseKey.NOT_READY, operation.in_progress_asc, progress=progress)
 
     def check_command(self, row: CommandRow) -> None:
-        """Raises ``CheckCondition`` for a command that this operation, or its failure, keeps out."""
-        if row.operation_code == _C.PAIR_CONTROL_IN:  # ours: a pair's hosts and its other array always get an answer
+        """Raise ``CheckCondition`` if the command is not allowed during this operation or after its failure."""
+        if row.operation_code == _C.PAIR_CONTROL_IN:  # hosts and the peer must always get the pair status
             return
         operation = self.operation
         if operation.has_failed and row.operation_code in (_C.SANITIZE, _C.FORMAT_UNIT):
-            # After a failed sanitize operation only another one helps, not a format (SBC-3 4.11.3).
+            # Only another SANITIZE clears a failed sanitize operation; FORMAT UNIT does not (SBC-3 4.11.3).
             if row.operation_code == _C.SANITIZE or not operation.is_sanitize:
                 return
         elif operation.has_failed and not operation.is_sanitize:
@@ -123,24 +126,22 @@ class BackgroundOperation:
         raise self.build_sense()
 
     async def wait_for_progress(self) -> None:
-        """Returns when it has come a step further, has ended, or shall be looked at."""
+        """Wait until the operation completes a chunk or ends, or until :meth:`wake_waiters` is called."""
         if self.is_running:
             await self._progress_event.wait()
 
     def wake_waiters(self) -> None:
-        """Let go of whoever waits in :meth:`wait_for_progress`: a step may take long, at a low rate or beside others."""
+        """Wake all callers of :meth:`wait_for_progress`, so that an abort need not wait for a slow chunk."""
         self._progress_event.set()
         self._progress_event = asyncio.Event()
 
-    # --- its life
-
     async def begin(self, blockers: Awaitable[None]) -> None:
-        """Note it, and start it once ``find_blockers`` lets go: the commands that were there before.
+        """Block new commands, await ``blockers`` (the commands in flight), persist the operation and start it.
 
-        Raises a ``VolumeError`` when it cannot be noted; then nothing has begun.
+        Raises ``VolumeError`` if the record cannot be saved, in which case the operation has not started.
         """
         lu, before = self._lu, self._lu.operation
-        lu.operation = self  # first: no command comes in any more
+        lu.operation = self  # first, to block new commands
         try:
             await blockers
             await lu.operation_store.save(self.operation)
@@ -150,7 +151,7 @@ class BackgroundOperation:
         self.resume()
 
     def resume(self) -> None:
-        """Go on where the record is; after a failure, stay there."""
+        """Continue from the recorded progress. A failed operation is not restarted and keeps blocking the LU."""
         self._lu.operation = self
         if self.has_failed:
             log.error("LUN %d: %s has failed before", self._lu.lun, self.operation.method.value)
@@ -159,7 +160,7 @@ class BackgroundOperation:
         self._task = asyncio.create_task(self._run())
 
     async def stop(self) -> None:
-        """The array ends, or serves the volume no longer; the notes say where to go on."""
+        """Cancel the operation because the array stops serving the volume. The stored checkpoint is kept."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
@@ -171,18 +172,18 @@ class BackgroundOperation:
             await lu.operation_store.save(None)
             lu.operation = None
             log.info("LUN %d: %s is done", lu.lun, self.operation.method.value)
-        except Exception as error:  # of the volume, of the pair, or a bug of ours: in none of them is it done
+        except Exception as error:  # a volume error, a pair error or a bug: each leaves the operation incomplete
             await self._fail(error)
         finally:
             self._progress_event.set()
 
     async def _process_with_retry(self) -> None:
-        """What a host would be told to try again is tried again."""
+        """Run the passes, and retry from the last checkpoint after errors that a host would also retry."""
         while True:
             try:
                 return await self._process_passes()
             except (InTransition, InStandby):
-                self._done_bytes = self.operation.done_bytes  # what is flushed
+                self._done_bytes = self.operation.done_bytes  # only flushed progress counts
                 await self._lu.throttle(_RETRY_THROTTLE_BYTES)
 
     async def _fail(self, error: Exception) -> None:
@@ -193,7 +194,7 @@ class BackgroundOperation:
         try:
             await self._lu.operation_store.save(self.operation)
         except VolumeError as again:
-            # The older note is still there: after a restart it is tried once more, which is no less safe.
+            # The last checkpoint is still stored, so a restart retries the operation, which is equally safe.
             log.error("LUN %d: the failure cannot be noted: %s", self._lu.lun, again)
 
     async def _process_passes(self) -> None:
@@ -205,7 +206,7 @@ class BackgroundOperation:
             number_of_pass, position = divmod(self._done_bytes, operation.size_bytes)
             length = await self._process_chunk(number_of_pass, position)
             self._done_bytes += length
-            # Each pass has to be on the medium before the next: a cache would make one of both.
+            # Flush each pass before the next, or the write cache would merge the passes into one.
             end_of_pass = self._done_bytes % operation.size_bytes == 0
             if end_of_pass or self._done_bytes - noted >= CHECKPOINT_BYTES:
                 await lu.volume.flush()
@@ -221,7 +222,7 @@ class BackgroundOperation:
         lu, operation = self._lu, self.operation
         left = operation.size_bytes - position
         if operation.method is EraseMethod.CRYPTOGRAPHIC_ERASE:
-            assert isinstance(lu.volume, EncryptingVolume)  # only then it is offered
+            assert isinstance(lu.volume, EncryptingVolume)  # is_supported() has checked this
             await lu.volume.replace_key()
             return left
         if not operation.pattern:

@@ -1,15 +1,15 @@
-"""Keeps other writes out of the blocks of a COMPARE AND WRITE, ORWRITE or WRITE ATOMIC (SBC-3 5.2, SBC-4 4.29). [C]
+"""Shared/exclusive LBA range lock for COMPARE AND WRITE, ORWRITE and WRITE ATOMIC (SBC-3 5.2, SBC-4 4.29). [C]
 
-Ordinary writes share: they run beside each other whatever they overlap, as simple commands may. Those three are
-exclusive in their range: one waits for the writes under way there, and later ones wait for it. Reads stay outside
-until the unit sees its first WRITE ATOMIC, whose parts nobody may see.
+Ordinary writes lock their range in shared mode, so overlapping writes run concurrently, as SIMPLE tasks may. The three
+commands above lock exclusively: they wait for overlapping writes in flight, and later writes wait for them. Reads take
+no lock until the LU receives its first WRITE ATOMIC, whose partial result must never be visible.
 """
 
 from asyncio import Event
 
 
 class BlockRange:
-    """Blocks ``first`` up to, not including, ``end``, held until :meth:`BlockRangeLock.release`."""
+    """A locked range from block ``first`` to ``end`` (exclusive), held until :meth:`BlockRangeLock.release`."""
 
     __slots__ = ("end", "first", "is_exclusive", "released")
 
@@ -17,33 +17,33 @@ class BlockRange:
         self.first = first
         self.end = end
         self.is_exclusive = exclusive
-        self.released: Event | None = None  # made by the first one who waits: nearly never
+        self.released: Event | None = None  # created by the first waiter, which is rare
 
     def overlaps(self, first: int, end: int) -> bool:
         return first < self.end and self.first < end
 
 
 class BlockRangeLock:
-    """The ranges being written in one logical unit. As many as there are tasks in its task set at most."""
+    """The locked block ranges of one logical unit. Their number is bounded by the size of its task set."""
 
     __slots__ = ("_shared", "exclusive", "read_locking")
 
     def __init__(self) -> None:
         self._shared: set[BlockRange] = set()
         self.exclusive: list[BlockRange] = []
-        """Empty but for the moments of an exclusive command: then :meth:`enter` needs no waiting."""
+        """Exclusive ranges, held or awaited. While this is empty, :meth:`acquire_shared_nowait` may be used."""
         self.read_locking: Event | None = None
-        """Made by the unit's first WRITE ATOMIC: from then on reads enter their ranges too. Set when all of them do."""
+        """None until the first WRITE ATOMIC; reads then lock their ranges. Set once all unlocked reads have ended."""
 
     def acquire_shared_nowait(self, first: int, end: int) -> BlockRange:
-        """Enter a range for an ordinary write, when ``exclusive`` is empty."""
+        """Lock a range in shared mode without waiting. The caller has checked that no exclusive range overlaps it."""
         held = BlockRange(first, end, False)
         self._shared.add(held)
         return held
 
     async def acquire_shared(self, first: int, end: int) -> BlockRange:
-        """Enter a range for an ordinary write, after the exclusive holders of it."""
-        while self.exclusive:  # again after each wait: another may have come
+        """Lock a range in shared mode, after all overlapping exclusive ranges have been released."""
+        while self.exclusive:  # check again after each wait: a new exclusive range may have been added
             holder = next((held for held in self.exclusive if held.overlaps(first, end)), None)
             if holder is None:
                 break
@@ -51,8 +51,8 @@ class BlockRangeLock:
         return self.acquire_shared_nowait(first, end)
 
     async def acquire_exclusive(self, first: int, end: int) -> BlockRange:
-        """Enter a range alone, after everybody who is in it."""
-        # Registered before it waits: later writes queue behind it, so that it cannot starve.
+        """Lock a range exclusively, after all overlapping ranges that were requested earlier have been released."""
+        # Register before waiting, so that later writes queue behind this request and cannot starve it.
         before = self._find_overlapping(first, end)
         mine = BlockRange(first, end, True)
         self.exclusive.append(mine)
@@ -66,7 +66,7 @@ class BlockRangeLock:
         return mine
 
     def try_acquire_exclusive(self, first: int, end: int) -> BlockRange | None:
-        """Take the range like :meth:`acquire_exclusive`, but only if nobody is in it; None: it would have to wait."""
+        """Lock a range exclusively if it is free. Return None if the caller would have to wait."""
         if not self.is_free(first, end):
             return None
         mine = BlockRange(first, end, True)
@@ -74,14 +74,14 @@ class BlockRangeLock:
         return mine
 
     def try_extend(self, held: BlockRange, end: int) -> bool:
-        """Take the blocks behind a range that :meth:`try_acquire_exclusive` gave into it; False: somebody is there."""
+        """Extend a range from :meth:`try_acquire_exclusive` to ``end``. Return False if those blocks are locked."""
         free = self.is_free(held.end, end)
         if free:
             held.end = end
         return free
 
     def is_free(self, first: int, end: int) -> bool:
-        """True if nobody is in the range."""
+        """Return True if no locked range, shared or exclusive, overlaps the given blocks."""
         for held in self.exclusive:
             if first < held.end and held.first < end:
                 return False

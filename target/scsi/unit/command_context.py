@@ -1,4 +1,4 @@
-"""What a command's handler gets."""
+"""The argument of every command handler, and helpers that build ILLEGAL REQUEST errors."""
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Protocol
@@ -19,14 +19,14 @@ from target.scsi.unit.task import ScsiTask, TaskOutcome
 
 
 class CommandServer(Protocol):
-    """What a handler may ask of the device server around its logical unit."""
+    """The part of the device server that command handlers may use."""
 
     def visible_units(self, nexus: ITNexus) -> Mapping[int, LogicalUnit]:
-        """The units that the nexus may see, by LUN."""
+        """Return the logical units that the LUN mask of the nexus allows, by LUN."""
         ...
 
     def hidden_units(self, nexus: ITNexus) -> Iterable[LogicalUnit]:
-        """The units that the nexus may not see."""
+        """Return the logical units that the LUN mask hides from the nexus."""
         ...
 
     @property
@@ -35,52 +35,52 @@ class CommandServer(Protocol):
         ...
 
     def is_read_only(self, nexus: ITNexus) -> bool:
-        """True: every unit is write-protected for this nexus."""
+        """Return True if every logical unit is write-protected for this nexus."""
         ...
 
     def is_local_host(self, nexus: ITNexus) -> bool | None:
-        """Whether its host is at this array's site; None: nobody has said."""
+        """Return whether the host of the nexus is at this array's site, or None if that is not configured."""
         ...
 
     @property
     def build_report(self) -> Callable[[ITNexus], ArrayReport]:
-        """Tells what this nexus may know of the array."""
+        """A function that builds the REPORT ARRAY data, limited to the information that a nexus may see."""
         ...
 
     @property
     def fault_timer(self) -> CallLater | None:
-        """``loop.call_later``, if hosts may ask for faults; None: they may not."""
+        """``loop.call_later`` if hosts may inject faults, otherwise None."""
         ...
 
     @property
     def lun_identities(self) -> LunIdentities:
-        """Which disks the nexuses have found."""
+        """The record of the WWID that each nexus has seen at each LUN."""
         ...
 
     async def execute(self, task: ScsiTask) -> TaskOutcome:
-        """Run a command as if an initiator had sent it; never raises."""
+        """Execute a command as if an initiator had sent it. Errors are returned in the outcome, not raised."""
         ...
 
     def abort_in_transports(self, nexuses: Collection[ITNexus], lun: int) -> None:
-        """Abort the commands of some nexuses for a unit that no transport has handed over yet."""
+        """Abort the commands from ``nexuses`` for ``lun`` that are still queued in a transport."""
         ...
 
     def report_conflict(self, lu: LogicalUnit, task: ScsiTask) -> TaskOutcome:
-        """The command ends with RESERVATION CONFLICT."""
+        """Return the outcome for a command that conflicts with a reservation: RESERVATION CONFLICT or BUSY."""
         ...
 
     def is_logged_in(self, nexus: ITNexus) -> bool:
-        """False as soon as its session is over, which its commands may outlast."""
+        """Return True while the nexus has a session. Its commands may still be in flight after the session ends."""
         ...
 
     def probe_nexus(self, nexus: ITNexus) -> None:
-        """A session whose initiator does not answer ends soon."""
+        """Ping the initiator of the nexus, and end its session if no reply arrives in time."""
         ...
 
     def port_designators(self, relative_target_port: int) -> tuple[Designator, ...]: ...
 
     def scsi_ports(self) -> bytes:
-        """The body of VPD page 88h."""
+        """Return the body of the SCSI Ports VPD page (88h)."""
         ...
 
     @property
@@ -88,16 +88,16 @@ class CommandServer(Protocol):
 
     @property
     def peer_port_groups(self) -> TargetPortGroups:
-        """The target port groups of the array that has the other halves of pairs."""
+        """The target port groups of the peer array."""
         ...
 
     def set_access_states(self, states: Mapping[int, AccessState], *, by: ITNexus | None = None) -> None:
-        """Put target port groups into states and tell every nexus but ``by``, who asked for it."""
+        """Set ALUA states, and establish a unit attention for every nexus except the requester ``by``."""
         ...
 
 
 class CommandContext:
-    """A command that has passed the checks. ``cdb`` has at least as many bytes as its operation code implies."""
+    """A command that has passed the admission checks. ``cdb`` is at least as long as its operation code requires."""
 
     __slots__ = ("cdb", "lu", "row", "server", "task")
 
@@ -109,12 +109,15 @@ class CommandContext:
         self.row = row
 
     def data_in(self, data: bytes, allocation_length: int) -> TaskOutcome:
-        """GOOD with parameter data, cut to the ALLOCATION LENGTH (SPC-4 4.2.5.6)."""
+        """Return GOOD status with ``data``, truncated to the ALLOCATION LENGTH (SPC-4 4.2.5.6)."""
         cut = data[:allocation_length]
         return TaskOutcome(data_in=cut, transfer_length_bytes=len(cut))
 
     def parameter_list(self, length: int) -> Buffer:
-        """The parameter list that the CDB announces; 1Ah/00h when the initiator sent less (SPC-4 4.2.5.5)."""
+        """Return the first ``length`` bytes of the Data-Out buffer.
+
+        Raises ``CheckCondition`` with PARAMETER LIST LENGTH ERROR if the initiator sent fewer (SPC-4 4.2.5.5).
+        """
         data = self.task.data_out
         if len(data) < length:
             raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.PARAMETER_LIST_LENGTH_ERROR)
@@ -122,12 +125,12 @@ class CommandContext:
 
 
 def invalid_field(byte: int, bit: int | None = None) -> CheckCondition:
-    """INVALID FIELD IN CDB, pointing at ``byte`` and, when that is less than the byte, at the field's leftmost bit."""
+    """Build INVALID FIELD IN CDB for the field at ``byte``. ``bit`` is the leftmost bit of a field within a byte."""
     return CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.INVALID_FIELD_IN_CDB, field_pointer=byte, bit_pointer=bit)
 
 
 def invalid_parameter(byte: int) -> CheckCondition:
-    """INVALID FIELD IN PARAMETER LIST, pointing at ``byte`` of the list."""
+    """Build INVALID FIELD IN PARAMETER LIST for the field at offset ``byte`` of the list."""
     return CheckCondition(
         SenseKey.ILLEGAL_REQUEST,
         AscAscq.INVALID_FIELD_IN_PARAMETER_LIST,

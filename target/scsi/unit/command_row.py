@@ -1,4 +1,4 @@
-"""What one row of the command table says, and the two ways to write one. [C]"""
+"""One row of the command table: the handler, CDB masks and access rules of a SCSI command. [C]"""
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
@@ -16,7 +16,7 @@ class DataDirection(Enum):
 
 
 class MediumAccess(Enum):
-    """Whether the command needs the medium, and whether it changes it: what a pair and write protection look at."""
+    """Whether a command reads or writes the medium. Readiness, write protection and pair checks depend on this."""
 
     NONE = "none"
     READ = "read"
@@ -24,11 +24,11 @@ class MediumAccess(Enum):
 
 
 class ReservationRule(Enum):
-    """Who may use a command while the unit is reserved for others.
+    """The conflict rule of a command when another I_T nexus has reserved the logical unit.
 
-    "Others" are nexuses that do not hold the unit: by RESERVE (SPC-2 table 10, SBC-3 table 4), or by a persistent
-    reservation that does not take them in (SPC-4 tables 65 and 66, SBC-3 table 13). The two differ for commands that
-    only ask for the state, so that each member says both.
+    The reservation is either a SCSI-2 RESERVE (SPC-2 table 10, SBC-3 table 4) or a persistent reservation that does not
+    grant access to the sender (SPC-4 tables 65 and 66, SBC-3 table 13). The two kinds differ for commands that only
+    query status, so each member covers both.
     """
 
     ALLOWED = "allowed under both"
@@ -41,24 +41,25 @@ class ReservationRule(Enum):
 
 
 _CONTROL = 0xFF
-"""The last byte of a CDB: NACA, LINK and the vendor's bits (SAM-5 5.2)."""
+"""Mask of the CONTROL byte, the last byte of a CDB: NACA, LINK and vendor-specific bits (SAM-5 5.2)."""
 SCSI_2_LUN = 0xE0
 """The LUN field of SCSI-2 (7.2.2), in byte 1 of every CDB."""
 
 
 @dataclass(frozen=True, slots=True)
 class CommandRow:
-    """One command of the table in ``command_table``.
+    """The description of one command in ``target.scsi.commands.table``.
 
-    ``usage`` is the CDB usage data of SPC-4 6.34.3: a bit that is 1 is looked at, byte 0 is the operation code, byte 1
-    has the service action. A bit that is 0 there is reserved, or of a field that we do not have.
+    ``usage`` is the CDB usage data of SPC-4 6.34.3: byte 0 is the operation code, byte 1 includes the service action,
+    and each other 1 bit is evaluated. A 0 bit is reserved or belongs to an unsupported field.
 
-    Nobody has to check reserved bits (SPC-4 3.5), and initiators set some. A command that changes nothing may have any,
-    but for CONTROL and those in ``refused``, which ask for what we do not do. In any other command they must be 0, as
-    they could ask for another change than the one we would make, unless they are in ``ignored_bits``: fields that older
-    standards had. Bits 7:5 of byte 1 may also be the LUN: see :meth:`find_invalid_bit`.
+    Checking reserved bits is optional (SPC-4 3.5), and some initiators set them. A command that has no Data-Out and
+    does not write is rejected only for unused bits in CONTROL or in ``rejected_bits``, which request unsupported
+    features. Other commands are rejected for any unused bit, because it might request a different change than the one
+    implemented. The exceptions are ``ignored_bits`` (obsolete or harmless fields) and the SCSI-2 LUN in bits 7:5 of
+    byte 1; see :meth:`find_invalid_bit`.
 
-    ``reports_unit_attention`` false: neither reports nor clears unit attentions.
+    If ``reports_unit_attention`` is False, the command neither reports nor clears unit attentions.
     """
 
     operation_code: int
@@ -77,14 +78,14 @@ class CommandRow:
     length: int = field(init=False)
     forbidden_bits: int = field(init=False)
     forbidden_words: tuple[int, int] = field(init=False)
-    """``forbidden_bits`` as it lies in the first 16 bytes: two words are tested in a quarter of the time of a slice."""
+    """``forbidden_bits`` as two 64-bit words of a 16-byte CDB. Testing them is four times as fast as slicing."""
     decode_blocks: BlockDecoder = field(init=False)
-    """For the commands on blocks, whose fields lie where the length of the CDB puts them."""
+    """Decoder for the flags, LBA and transfer length of a block command with this CDB length."""
     writes: bool = field(init=False)
     touches_medium: bool = field(init=False)
 
     def __post_init__(self) -> None:
-        derive = object.__setattr__  # once, so that the data path compares numbers
+        derive = object.__setattr__  # precomputed, so that the data path only compares integers
         length = cdb_length(self.operation_code)
         assert len(self.usage) == len(self.ignored_bits) == len(self.rejected_bits) == length, self.name
         known = int.from_bytes(self.usage, "big") | int.from_bytes(self.ignored_bits, "big") | 0xFF << 8 * (length - 1)

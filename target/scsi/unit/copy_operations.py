@@ -1,4 +1,4 @@
-"""What a logical unit's copy manager remembers of its copies, for RECEIVE COPY RESULTS (SPC-4 6.4.3.2)."""
+"""The EXTENDED COPY operations that a logical unit tracks for RECEIVE COPY RESULTS (SPC-4 6.4.3.2)."""
 
 from dataclasses import dataclass
 
@@ -11,12 +11,12 @@ from storage_model.standards.scsi_copy import (
 )
 
 MAX_RETAINED_COPIES = 256
-"""Copies that have ended and whose list identifier is kept; the oldest is forgotten first."""
+"""Maximum number of copies tracked by list identifier. Above it, the oldest finished copy is discarded."""
 
 
 @dataclass(slots=True)
 class CopyOperation:
-    """One EXTENDED COPY; ``sense`` is what a failed one ended with."""
+    """The progress and result of one EXTENDED COPY. ``sense`` is the sense data of a failed copy."""
 
     nexus: ITNexus
     list_identifier: int
@@ -28,7 +28,7 @@ class CopyOperation:
 
 
 class CopyOperations:
-    """By I_T nexus and list identifier: one initiator never meets the copies of another."""
+    """The copies of one LU, keyed by I_T nexus and list identifier, so that each nexus sees only its own."""
 
     __slots__ = ("_by_list_id", "_running_count")
 
@@ -41,7 +41,7 @@ class CopyOperations:
         return self._running_count >= MAXIMUM_CONCURRENT_COPIES
 
     def begin(self, nexus: ITNexus, request: CopyRequest) -> CopyOperation | None:
-        """None: the nexus has a copy under way by that list identifier."""
+        """Register a new copy. Return None if the nexus already has one in progress with that list identifier."""
         copy = CopyOperation(nexus, request.list_identifier, request.list_id_usage)
         if copy.usage is not ListIdUsage.NO_LIST_ID:
             key = nexus, copy.list_identifier
@@ -67,11 +67,11 @@ class CopyOperations:
         return self._by_list_id.get((nexus, list_identifier))
 
     def remove(self, copy: CopyOperation) -> None:
-        """Its details have been read."""
+        """Discard a copy after the initiator has read its failure details."""
         self._by_list_id.pop((copy.nexus, copy.list_identifier), None)
 
     def clear_finished(self, nexus: ITNexus | None = None) -> None:
-        """The nexus was lost, or the unit reset (None: of every nexus); no copy of theirs is under way any more."""
+        """Discard the finished copies of a lost nexus, or those of all nexuses (``nexus`` None) after a reset."""
         self._by_list_id = {
             key: copy
             for key, copy in self._by_list_id.items()

@@ -1,15 +1,15 @@
-"""The buffers of READ BUFFER and WRITE BUFFER: memory that holds no block of any volume (SPC-4 6.18, 6.49)."""
+"""The in-memory buffers of READ BUFFER and WRITE BUFFER, which hold no volume data (SPC-4 6.18, 6.49)."""
 
 from storage_model.nexus import ITNexus
 
 DATA_BUFFER_BYTES = 64 << 10
 ECHO_BUFFER_BYTES = 4096
 MAX_ECHO_BUFFERS = 64
-"""Nexuses that have an echo buffer at a time: one more takes the place of the oldest."""
+"""Maximum number of echo buffers per logical unit. A further nexus evicts the oldest buffer."""
 
 
 class DiagnosticBuffers:
-    """One data buffer per logical unit, made at its first use, and an echo buffer for each nexus that wrote one."""
+    """The data buffer of one logical unit, allocated on the first write, and one echo buffer per I_T nexus."""
 
     __slots__ = ("_data", "_echoes", "_overwritten")
 
@@ -19,18 +19,18 @@ class DiagnosticBuffers:
         self._overwritten: dict[ITNexus, None] = {}
 
     def write_data(self, offset: int, data: bytes) -> None:
-        """``offset + len(data)`` is at most the buffer's size."""
+        """Write to the data buffer. ``offset + len(data)`` must not exceed ``DATA_BUFFER_BYTES``."""
         if not self._data:
             self._data = bytearray(DATA_BUFFER_BYTES)
         self._data[offset : offset + len(data)] = data
 
     def read_data(self, offset: int, length: int) -> bytes:
-        """Fewer bytes at the end of the buffer; zeros where nothing was written."""
+        """Read from the data buffer, at most to its end. Bytes that were never written are zero."""
         length = min(length, DATA_BUFFER_BYTES - offset)
         return bytes(self._data[offset : offset + length]) if self._data else bytes(length)
 
     def write_echo(self, nexus: ITNexus, data: bytes) -> None:
-        """``data`` is at most the echo buffer's size."""
+        """Replace the echo buffer of the nexus. ``data`` must not be longer than ``ECHO_BUFFER_BYTES``."""
         self._overwritten.pop(nexus, None)
         if nexus not in self._echoes and len(self._echoes) >= MAX_ECHO_BUFFERS:
             oldest = next(iter(self._echoes))
@@ -41,17 +41,17 @@ class DiagnosticBuffers:
         self._echoes[nexus] = data
 
     def read_echo(self, nexus: ITNexus) -> bytes | None:
-        """What the nexus wrote last; None when it wrote nothing."""
+        """Return the echo buffer of the nexus, or None if it was never written or has been evicted."""
         return self._echoes.get(nexus)
 
     def take_overwritten_flag(self, nexus: ITNexus) -> bool:
-        """Whether what the nexus wrote had to make room for another's. Told once, as a status is."""
+        """Return whether the echo buffer of the nexus was evicted, and clear that flag."""
         if nexus not in self._overwritten:
             return False
         del self._overwritten[nexus]
         return True
 
     def remove_nexus(self, nexus: ITNexus) -> None:
-        """The nexus is gone, and what it wrote with it."""
+        """Discard the echo buffer of a lost nexus."""
         self._echoes.pop(nexus, None)
         self._overwritten.pop(nexus, None)

@@ -1,4 +1,4 @@
-"""How often the medium of a logical unit failed: what the error counter log pages tell (SPC-4 7.3.7)."""
+"""Medium error counters of a logical unit, for the error counter log pages (SPC-4 7.3.7)."""
 
 from storage_model.standards.scsi_cdb import OperationCode
 from storage_model.standards.scsi_log import LogPage
@@ -9,9 +9,9 @@ MAXIMUM_COUNT = (1 << 64) - 1
 
 
 class ErrorCounters:
-    """``uncorrected`` has a count for each of the three pages; the error path counts, never the data path.
+    """The number of uncorrected write, read and verify errors, by log page. Updated only on the error path.
 
-    The host's storage corrects errors, if it does, without telling: what is told is what it could not correct.
+    Corrected errors are not counted, because the backing store does not report them.
     """
 
     __slots__ = ("uncorrected",)
@@ -20,7 +20,7 @@ class ErrorCounters:
         self.uncorrected = dict.fromkeys(_COUNTER_PAGES, 0)
 
     def count(self, operation_code: int, *, writes: bool) -> None:
-        """One command ended with MEDIUM ERROR."""
+        """Count one command that failed with MEDIUM ERROR."""
         if writes:
             page = LogPage.WRITE_ERROR_COUNTERS
         elif operation_code in _VERIFY_OPCODES:
@@ -30,6 +30,6 @@ class ErrorCounters:
         self.uncorrected[page] = min(self.uncorrected[page] + 1, MAXIMUM_COUNT)
 
     def reset(self, page: LogPage | None = None) -> None:
-        """LOG SELECT: the counter of one page, or all. A power on does it by making a new unit."""
+        """Reset the counter of one page, or all counters if ``page`` is None (LOG SELECT)."""
         for each in _COUNTER_PAGES if page is None else (page,):
             self.uncorrected[each] = 0

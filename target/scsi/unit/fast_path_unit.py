@@ -1,4 +1,4 @@
-"""A logical unit that has nothing to say to a nexus but data: what lets a transport read and write by itself. [C]"""
+"""The LU state that a transport needs to execute READ and WRITE without the device server. [C]"""
 
 from collections.abc import Callable
 from typing import NamedTuple
@@ -9,16 +9,22 @@ from target.scsi.unit.task import TaskBatch
 
 
 class FastPathUnit(NamedTuple):
-    """It holds until anything else is done; so whoever has one asks again before the next run of commands."""
+    """A snapshot of a logical unit for which the admission checks of one nexus have passed.
+
+    Any other activity may invalidate the snapshot, so the transport fetches a new one for each batch of commands.
+    """
 
     volume: VectoredVolume
     block_length: int
     block_count: int
     is_readable: bool
-    """False: each read waits for the word of another array."""
+    """False if each read must be confirmed by the peer, which the fast path cannot do."""
     is_writable: bool
     mirror_batch: Callable[[int, Buffer, TaskBatch, bool], bool] | None
-    """There is a copy elsewhere, for which writes wait: begins those of a run, from which byte on, and whether more
-    follow at once. False: nothing was begun."""
+    """A function that starts a batch of replicated writes, or None if writes are not replicated.
+
+    The arguments are the byte offset, the data, the batch, and whether more writes follow immediately. Returns False if
+    the writes were not started.
+    """
     io_stats: IoStatistics | None = None
-    """Counts what is done, if anybody wants to know."""
+    """The I/O counters to update, or None if statistics are off."""

@@ -1,7 +1,7 @@
-"""Faults on demand in the way of a unit's commands, for those who test initiators. [C]
+"""Fault injection into the commands of a logical unit, for testing initiators. [C]
 
-FAIL and FULL are met by a filter over the unit's volume, which knows every block that a command touches; BUSY and DELAY
-by the command itself. Without faults a unit has neither.
+FAIL and FULL are injected by a filter on the volume, which sees every block that a command accesses. BUSY and DELAY are
+injected before the command handler runs. An LU without faults has neither hook.
 """
 
 from asyncio import Event
@@ -17,17 +17,17 @@ from target.scsi.unit.task import ScsiTask, TaskOutcome
 
 
 class Timer(Protocol):
-    """As ``asyncio.TimerHandle``."""
+    """A cancellable timer, such as ``asyncio.TimerHandle``."""
 
     def cancel(self) -> None: ...
 
 
 CallLater = Callable[[float, Callable[[], None]], Timer]
-"""``loop.call_later``."""
+"""The signature of ``loop.call_later``."""
 
 
 class FaultInjector:
-    """Those of one unit, in the order in which they are met. ``none_left`` is called after the last one has ended."""
+    """The active faults of one logical unit, in matching order. Calls ``none_left`` when the last one expires."""
 
     def __init__(self, faults: Iterable[Fault], call_later: CallLater, none_left: Callable[[], None]) -> None:
         self.active = list(faults)
@@ -35,13 +35,16 @@ class FaultInjector:
         self._on_exhausted = none_left
 
     def wrap(self, volume: Volume) -> Volume:
-        """The same volume, with faults that its commands meet. It offers whatever else ``volume`` does."""
+        """Wrap ``volume`` in a filter that injects errors. Atomic writes and key replacement remain available."""
         if isinstance(volume, EncryptingVolume):
             return _FaultyKeyedVolume(volume, self)
         return _FaultyAtomicVolume(volume, self) if isinstance(volume, AtomicVolume) else _FaultyVolume(volume, self)
 
     async def inject_delay_or_busy(self, task: ScsiTask, *, writes: bool) -> TaskOutcome | None:
-        """Before a command is carried out. An outcome: it ends here. Raises CheckCondition where it was aborted."""
+        """Apply DELAY and BUSY faults before a command executes. Return the BUSY outcome, or None to continue.
+
+        Raises ``CheckCondition`` if the task is aborted during a delay.
+        """
         access = Access.WRITE if writes else Access.READ
         for fault in [each for each in self.active if each.kind is FaultKind.DELAY and each.applies_to(access)]:
             self._consume(fault)
@@ -61,10 +64,10 @@ class FaultInjector:
             timer.cancel()
             task.on_abort = None
         if task.is_aborted:
-            raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)  # not sent: it was aborted
+            raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)  # never sent to the initiator
 
     def inject_error(self, access: Access, lba: int, blocks: int, block_length: int) -> None:
-        """Raises what a command hears that does so with these blocks."""
+        """Raise the error of the first FAIL or FULL fault that matches this access and block range, if any."""
         for fault in self.active:
             if fault.kind in (FaultKind.FAIL, FaultKind.FULL) and fault.applies_to(access):
                 first = fault.first_block(lba, blocks)
@@ -80,9 +83,9 @@ class FaultInjector:
                 raise MediumFailure("a fault on demand", offset_bytes=offset_bytes)
 
     def _consume(self, fault: Fault) -> None:
-        """Replaced where it stood: the one that is met first stays first."""
+        """Count one hit of the fault and remove it when exhausted. The order of the list is preserved."""
         place = next((at for at, each in enumerate(self.active) if each is fault), None)
-        if place is not None:  # else it was taken away meanwhile
+        if place is not None:  # None: the fault was exhausted during a delay
             rest = fault.consume_one()
             self.active[place : place + 1] = [] if rest is None else [rest]
             if not self.active:
@@ -90,7 +93,7 @@ class FaultInjector:
 
 
 class _FaultyVolume:
-    """Implements ``Volume``. Nothing can be done at once with it, so that all commands come this way."""
+    """A ``Volume`` filter that injects errors. It offers no fast-path interface, so that no command bypasses it."""
 
     def __init__(self, volume: Volume, faults: FaultInjector) -> None:
         self._volume = volume
@@ -132,7 +135,7 @@ class _FaultyVolume:
 
 
 class _FaultyAtomicVolume(_FaultyVolume):
-    """Implements ``AtomicVolume``, too."""
+    """The fault filter for an ``AtomicVolume``."""
 
     async def write_atomic(self, offset_bytes: int, data: Buffer) -> None:
         self._check(Access.WRITE, offset_bytes, len(data))
@@ -145,7 +148,7 @@ class _FaultyAtomicVolume(_FaultyVolume):
 
 
 class _FaultyKeyedVolume(_FaultyAtomicVolume):
-    """Implements ``EncryptingVolume``, too."""
+    """The fault filter for an ``EncryptingVolume``."""
 
     async def replace_key(self) -> None:
         assert isinstance(self._volume, EncryptingVolume)

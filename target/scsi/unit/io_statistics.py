@@ -1,4 +1,4 @@
-"""What hosts ask of a unit and how long it takes, counted from when somebody first wanted to know."""
+"""Command counts, byte counts and latency histograms of a logical unit, collected once they are enabled."""
 
 from bisect import bisect_left
 from collections.abc import Callable
@@ -20,17 +20,17 @@ LATENCY_BUCKETS_SECONDS: Final = (
     5.0,
     30.0,
 )
-"""From the page cache to the time that Linux gives a command."""
+"""Upper bounds of the histogram buckets, from a page cache hit to the default command timeout of Linux."""
 
 
 class IoCounters:
-    """The reads of a unit that have ended, or its writes."""
+    """Totals for the completed reads, or the completed writes, of one logical unit."""
 
     __slots__ = ("buckets", "total_bytes", "total_seconds")
 
     def __init__(self) -> None:
         self.buckets = [0] * (len(LATENCY_BUCKETS_SECONDS) + 1)
-        """Commands by the first bound that they kept; the last one has those that kept none."""
+        """Command counts per latency bucket, not cumulative. The last bucket counts latencies above all bounds."""
         self.total_bytes = 0
         self.total_seconds = 0.0
 
@@ -40,27 +40,27 @@ class IoCounters:
 
 
 class IoStatistics:
-    """The counters of one unit. ``clock`` tells seconds, and is that of the event loop."""
+    """The I/O counters of one logical unit. ``clock`` returns the event loop's time in seconds."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self.reads, self.writes = IoCounters(), IoCounters()
         self.claims_won = self.claims_withdrawn = 0
-        """How the RESERVEs of a quorum volume have ended that shims arbitrated."""
+        """The number of shim-arbitrated RESERVEs of a quorum volume that were won and that were withdrawn."""
         self._clock = clock
         self._in_flight: dict[int, tuple[int, int, bool, float]] = {}
 
     def add(self, commands: int, length_bytes: int, writes: bool, since: float) -> None:
-        """Count commands that began together and end now; ``length_bytes`` is the sum of theirs."""
+        """Count ``commands`` commands that started at ``since`` and end now. ``length_bytes`` is their total size."""
         flow, seconds = self.writes if writes else self.reads, self._clock() - since
         flow.buckets[bisect_left(LATENCY_BUCKETS_SECONDS, seconds)] += commands
         flow.total_bytes += length_bytes
         flow.total_seconds += seconds * commands
 
     def begin(self, work: object, commands: int, length_bytes: int, *, writes: bool) -> None:
-        """Note a task, or a run of them, for :meth:`end`. One that begins again keeps its first time."""
+        """Record the start of a task or batch for :meth:`end`. A retry keeps the original start time."""
         self._in_flight.setdefault(id(work), (commands, length_bytes, writes, self._clock()))
 
     def end(self, work: object) -> None:
-        """Count it, if it was noted."""
+        """Count a task or batch as completed, if :meth:`begin` recorded it."""
         if noted := self._in_flight.pop(id(work), None):
             self.add(*noted)

@@ -1,4 +1,4 @@
-"""One logical unit: its volume, its identity and the state that commands leave behind (SAM-5 4.7.4)."""
+"""A SCSI logical unit (LU): its volume, its identity and its per-LU state (SAM-5 4.7.4)."""
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -38,84 +38,87 @@ from target.scsi.unit.task_set import TaskSet
 from target.scsi.unit.unit_attention import UnitAttentions
 
 MAXIMUM_TRANSFER_BYTES: Final = 32 << 20
-"""Data of one command; what the block limits page tells, and what bounds the memory a command may ask for."""
+"""Maximum data transfer of one command. Reported in the Block Limits VPD page; bounds memory per command."""
 MAXIMUM_COMPARE_AND_WRITE_BLOCKS = 255
 MAXIMUM_ATOMIC_WRITE_BYTES = 1 << 20
-"""One WRITE ATOMIC has at most so much: it is written twice, and kept in memory until then."""
+"""Maximum size of one WRITE ATOMIC. The data is written twice and held in memory until both writes finish."""
 MAXIMUM_UNMAP_BYTES = 512 << 20
 MAXIMUM_UNMAP_DESCRIPTORS = 256
 MAXIMUM_WRITE_SAME_BYTES = 128 << 20
-"""What a WRITE SAME of other data than zeros writes in well under a second."""
+"""Maximum size of one WRITE SAME, chosen so that a non-zero pattern is written in well under a second."""
 
 
 class UnitCoordinator(Protocol):
-    """What a logical unit asks when another array shows it, too."""
+    """The interface through which a logical unit coordinates with other arrays that export the same LU."""
 
     @property
     def replicates_reserve(self) -> bool:
-        """True where RESERVE and RELEASE go to :meth:`persistent_reserve_out`, too: hosts at both arrays write."""
+        """True if hosts write at both arrays, so SCSI-2 RESERVE and RELEASE use :meth:`persistent_reserve_out`."""
         ...
 
     @property
     def epoch(self) -> int:
-        """Moves whenever another array may have written the volume."""
+        """A counter that changes whenever another array may have written to the volume."""
         ...
 
     def access_status(self, nexus: ITNexus, *, writes: bool) -> ScsiStatus:
-        """GOOD, or the status to end with; raises ``CheckCondition``. Asked before a command touches the medium."""
+        """Return GOOD if a command may access the medium, or else its final status. May raise ``CheckCondition``."""
         ...
 
     async def check_ready(self) -> None:
-        """Raises ``CheckCondition`` where a READ may fail because of the other array."""
+        """Raise ``CheckCondition`` if a READ could currently fail because of the state of another array."""
         ...
 
     async def persistent_reserve_out(self, order: PrOutRequest, aborted: Callable[[], bool]) -> bool:
-        """Carry it out at both arrays; False for RESERVATION CONFLICT. Raises ``CheckCondition``, ``PairRefused``."""
+        """Execute a reservation request at both arrays. Return False for RESERVATION CONFLICT.
+
+        Raises ``CheckCondition`` or ``PairRefused``.
+        """
         ...
 
     def is_releasing_reserve(self) -> bool:
-        """True if the session is over through which the unit was reserved by RESERVE: then it is about to be free."""
+        """Return True if the session that holds the SCSI-2 reservation has ended and its release is pending."""
         ...
 
     async def wait_reserve_released(self) -> None:
-        """Returns when it is, or that takes too long."""
+        """Wait until the pending release of the SCSI-2 reservation completes or times out."""
         ...
 
     async def wait_reservations_settled(self) -> None:
-        """Until no change is under way; raises ``PairRefused`` while it is unknown whether one was made."""
+        """Wait until no reservation update is in flight. Raises ``PairRefused`` while an update is in doubt."""
         ...
 
     async def replicate_unit_change(self, change: UnitChange) -> None:
-        """Make the same change at the other array, in bounded time: it has been made here.
+        """Replicate a reset or parameter change, already applied locally, to the other array in bounded time.
 
-        Raises ``CheckCondition`` where it must not count without that.
+        Raises ``CheckCondition`` if the change could not be replicated and must not be acknowledged without that.
         """
         ...
 
 
 class GatewayCoordinator(UnitCoordinator, Protocol):
-    """What a volume adds to its logical unit that several arrays reach, and one serves at a time."""
+    """The coordinator of a logical unit whose volume several gateways share, with one active at a time."""
 
     @property
     def role(self) -> str:
-        """What this array is to it, in a word for operators."""
+        """The role of this array for the volume, as one word for status output."""
         ...
 
     def check_membership(self) -> None:
-        """Raises ``CheckCondition`` where the others may have changed the reservations without this array."""
+        """Raise ``CheckCondition`` if the other gateways may have changed the reservations without this array."""
         ...
 
     def group_states(self) -> dict[int, AccessState]:
-        """The target port groups of all those arrays, by number."""
+        """Return the ALUA states of the target port groups of all gateways, by group number."""
         ...
 
     async def activate(self, group: int) -> None:
-        """Have the array of that group serve it. Raises ``CheckCondition``."""
+        """Make the gateway that owns target port group ``group`` the active one. Raises ``CheckCondition``."""
         ...
 
 
 class PairCoordinator(UnitCoordinator, Protocol):
-    """What a volume that belongs to a pair adds to its logical unit."""
+    """The coordinator of a logical unit whose volume is configured as a replica of a pair."""
 
     @property
     def serial(self) -> str:
@@ -129,66 +132,69 @@ class PairCoordinator(UnitCoordinator, Protocol):
 
     @property
     def allows_all_access(self) -> bool:
-        """True while :meth:`refuse` answers GOOD to everybody."""
+        """True while :meth:`access_status` returns GOOD for every nexus."""
         ...
 
     def must_forward(self, *, writes: bool) -> bool:
-        """True where the other array has to carry out what reads or writes the medium."""
+        """Return True if reads (or writes, if ``writes`` is set) must be forwarded to the peer for execution."""
         ...
 
     @property
     def peer_heartbeat(self) -> int | None:
-        """The newest one heard of the other array (``target/link/heartbeat.py``); None: it sends none."""
+        """The latest heartbeat received from the peer (``target/link/heartbeat.py``), or None if it sends none."""
         ...
 
     async def forward(self, command: ForwardedCommand, *, writes: bool, beat: int | None) -> ForwardedOutcome | None:
-        """Have it do that; None: ask anew. ``beat``: see ``ScsiTask``. Raises ``CheckCondition``, ``VolumeError``."""
+        """Execute a command at the peer. Return its outcome, or None if the caller must route it again.
+
+        ``beat`` is ``ScsiTask.peer_heartbeat``. Raises ``CheckCondition`` or ``VolumeError``.
+        """
         ...
 
     @property
     def is_change_pending(self) -> bool:
-        """True while the pair is about to change: a volume without one may have one in a moment."""
+        """True while a change of the pair is pending. An unpaired (SMPL) volume may then be about to become paired."""
         ...
 
     def access_states(self, near: bool | None) -> tuple[AccessState, AccessState | None]:
-        """The best states in which this array's ports and the other's lead a host to the volume.
+        """Return the best ALUA states to report to a host for the local ports and for the peer's ports.
 
-        ``near``: it is at this array's site, or at the other one; None: nobody has said. As a state None: the other
-        array has no half, or cannot be heard, and its ports may be in any state.
+        ``near`` is True if the host is at this array's site, False if it is at the peer's, and None if unknown. The
+        second state is None if the peer has no replica or is unreachable, so that its port states are unknown.
         """
         ...
 
     async def on_release(self, nexus: ITNexus) -> None:
-        """A RELEASE by ``nexus`` ends with GOOD; whether that nexus owns anything is the pair's knowledge."""
+        """Handle a successful SCSI-2 RELEASE. The pair determines whether ``nexus`` is its owner."""
         ...
 
     def status(self) -> PairStatus:
-        """What REPORT PAIR STATUS answers."""
+        """Return the data for REPORT PAIR STATUS."""
         ...
 
     async def request(self, request: PairRequest) -> int:
-        """Carry out a pair-control command, to the epoch it led to; raises ``PairRefused``."""
+        """Execute a pair-control command and return the resulting epoch. Raises ``PairRefused``."""
         ...
 
     async def withdraw(self, nexus: ITNexus) -> None:
-        """The claim of ``nexus`` lost at its host: it must not own the pair."""
+        """Withdraw the ownership claim of ``nexus``, which lost the arbitration at its host."""
         ...
 
     def verify(self) -> object:
-        """Begin to compare both copies; raises ``PairRefused``."""
+        """Start comparing the two replicas. Raises ``PairRefused``."""
         ...
 
     def set_copy_rate(self, bytes_per_second: int) -> None:
-        """How fast copies and comparisons go that this array drives; 0: no limit."""
+        """Limit the rate of the copy and verify tasks that this array runs. 0 means unlimited."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class UnitIdentity:
-    """What INQUIRY tells of a unit. Two halves of a pair have equal identities, so that a host sees one volume.
+    """The INQUIRY identity of a logical unit. Both replicas of a pair share it, so that a host sees one volume.
 
-    ``serial`` is printable ASCII; ``designators`` those of the logical unit (see ``scsi_pages.unit_designators``); when
-    empty they are derived from vendor, product and serial. Longer texts are cut to their INQUIRY fields.
+    ``serial`` is printable ASCII. ``designators`` are the LU designators of VPD page 83h; if empty, they are derived
+    from vendor, product and serial by ``scsi_pages.unit_designators``. Strings are truncated to their INQUIRY fields.
     """
 
     serial: str
@@ -202,10 +208,10 @@ class UnitIdentity:
 
 
 class LogicalUnit:
-    """State is reached by attribute: handlers are its methods in all but place, one file per command set.
+    """The state of one logical unit. The handlers in ``target.scsi.commands`` access its attributes directly.
 
-    ``identity`` and ``pair`` may be replaced while the unit serves (a pair is created, deleted); ``volume`` too, by a
-    filter over the same blocks.
+    ``identity`` and ``pair`` may be replaced while the LU is in service, when a pair is created or deleted. ``volume``
+    may be replaced by a filter over the same blocks.
     """
 
     def __init__(
@@ -223,17 +229,17 @@ class LogicalUnit:
     ) -> None:
         self.lun = lun
         self.direct_volume: DirectVolume | None
-        """The volume, when commands may ask it to work without waiting."""
+        """The volume, if it supports non-blocking reads and writes; otherwise None."""
         self.batch_volume: VectoredVolume | None
-        """The volume, when transports may carry out runs of commands themselves."""
+        """The volume, if it supports the vectored I/O of the transport's fast path; otherwise None."""
         self.mirrored_volume: MirroredVolume | None
-        """The volume, when commands may ask it to wait for nothing but a copy."""
+        """The volume, if it supports replicated I/O without a coroutine; otherwise None."""
         self.remote_volume: CallbackVolume | None
-        """The volume, when commands may ask it to wait for nothing but its server."""
+        """The volume, if it supports callback-based I/O to a storage server; otherwise None."""
         self.faults: FaultInjector | None = None
-        """Those that its commands meet, for who tests initiators."""
+        """The injected faults, or None if there are none."""
         self.io_stats: IoStatistics | None = None
-        """None until somebody asks: counting costs a little."""
+        """The I/O counters. None until statistics are first requested, because counting costs CPU time."""
         self.volume = volume
         self.identity = identity
         self.pair = pair
@@ -257,14 +263,16 @@ class LogicalUnit:
         and WRITE they are also RDPROTECT and WRPROTECT, which must be rejected even if the value equals the LUN.
         """
         self.stale_nexuses: dict[ITNexus, bool | None] = {}
-        """Nexuses that take it for the unit that had its LUN before: to them it does not exist until they look.
+        """Nexuses with a stale LUN mapping: they still expect the disk that was previously at this LUN.
 
-        True: the INQUIRYs since their last other command are a rescan, which is no look; None: there were none.
+        The LU appears absent to them until they read its identity again. The value describes the INQUIRY commands since
+        the last rejected command: None if there were none, True if they are a Linux rescan of a known disk (which does
+        not compare identities), otherwise False.
         """
         self._is_started = self._is_loaded = True
         self._operation: BackgroundOperation | None = None
         self.is_accessible = True
-        """False while it is stopped, its medium is out, or an operation has it: all that the data path looks at."""
+        """False while the LU is stopped, ejected, or blocked by SANITIZE or FORMAT UNIT. Cached for the data path."""
         self.operation_store: OperationStore = NullOperationStore()
         self.throttle: ThrottleFunction = no_throttle
         self._is_read_only = write_protected
@@ -290,13 +298,13 @@ class LogicalUnit:
         self.mirrored_volume = volume if isinstance(volume, MirroredVolume) else None
 
     def end_task(self, task: ScsiTask) -> None:
-        """One of its tasks has ended."""
+        """Remove a completed task from the task set and count it in the I/O statistics."""
         self.tasks.remove(task)
         if self.io_stats is not None:
             self.io_stats.end(task)
 
     def set_faults(self, faults: Iterable[Fault], call_later: CallLater) -> None:
-        """These hold from the next command on, instead of any others; with none it is as fast as ever again."""
+        """Replace the injected faults, starting with the next command. An empty list restores the fast path."""
         found = FaultInjector(faults, call_later, none_left=lambda: self._set_injector(None))
         self._set_injector(found if found.active else None)
 
@@ -305,12 +313,12 @@ class LogicalUnit:
         self.volume = self._base_volume
 
     def reset_mode_pages(self) -> None:
-        """Back to the defaults: nothing is saved (SPC-4 7.5.1)."""
+        """Restore the default mode pages. Saved pages are not supported (SPC-4 7.5.1)."""
         self.mode_pages = {layout.page: bytearray(layout.default) for layout in MODE_PAGES}
         self.apply_mode_pages()
 
     def apply_mode_pages(self) -> None:
-        """Take over what the pages say, so that the data path reads plain attributes."""
+        """Cache the mode page settings in plain attributes for the data path."""
         caching, control = self.mode_pages[ModePage.CACHING], self.mode_pages[ModePage.CONTROL]
         self.is_write_through = not caching[CACHING_WCE[0]] & CACHING_WCE[1]
         self.uses_descriptor_sense = bool(control[CONTROL_D_SENSE[0]] & CONTROL_D_SENSE[1])
@@ -319,18 +327,20 @@ class LogicalUnit:
 
     @property
     def coordinator(self) -> UnitCoordinator | None:
-        """Its pair or its gateway; it never has both."""
+        """The pair or gateway coordinator, or None. An LU never has both."""
         return self.pair or self.gateway
 
     @property
     def pair_epoch(self) -> int:
-        """What was read in one epoch must not be taken for the volume's in another: both halves may have been the
-        P-VOL meanwhile."""
+        """The epoch of the coordinator, or 0 without one.
+
+        Data read in one epoch is not valid in another, because the other replica may have been the P-VOL in between.
+        """
         return 0 if (shared := self.coordinator) is None else shared.epoch
 
     @property
     def write_protect_code(self) -> AscAscq:
-        """The additional sense code of a refused write (SBC-3 4.12)."""
+        """The additional sense code for a write to this LU while it is write-protected (SBC-3 4.12)."""
         if self._is_read_only:
             return AscAscq.WRITE_PROTECTED
         return AscAscq.LOGICAL_UNIT_SOFTWARE_WRITE_PROTECTED
@@ -355,7 +365,7 @@ class LogicalUnit:
 
     @property
     def operation(self) -> BackgroundOperation | None:
-        """The SANITIZE or FORMAT UNIT that is under way, or that has failed."""
+        """The SANITIZE or FORMAT UNIT operation that is running or has failed, or None."""
         return self._operation
 
     @operation.setter
@@ -367,16 +377,16 @@ class LogicalUnit:
         self.is_accessible = self._is_started and self._is_loaded and self._operation is None
 
     def on_capacity_changed(self) -> None:
-        """The volume has grown: every nexus hears so (SBC-3 4.7)."""
+        """Update the block count after the volume has grown, and notify every nexus by unit attention (SBC-3 4.7)."""
         self.block_count = self.volume.size_bytes // self.block_length
         self.unit_attentions.establish(AscAscq.CAPACITY_DATA_HAS_CHANGED)
 
     def on_access_state_changed(self) -> None:
-        """The ports lead to it in another state: every nexus hears so (SPC-4 5.15.2.6)."""
+        """Establish the unit attention ASYMMETRIC ACCESS STATE CHANGED for every nexus (SPC-4 5.15.2.6)."""
         self.unit_attentions.establish(AscAscq.ASYMMETRIC_ACCESS_STATE_CHANGED)
 
     def reset(self, condition: AscAscq) -> None:
-        """What every kind of reset does to the unit once its tasks have ended (SAM-5 6.3.3)."""
+        """Reset the LU and establish the unit attention ``condition``. Its tasks must have ended (SAM-5 6.3.3)."""
         self.reservation.clear()
         self.removal_preventers.clear()
         self.copies.clear_finished()

@@ -1,7 +1,8 @@
-"""Which disk each I_T nexus takes for the one at a LUN.
+"""Detection of stale LUN mappings: the WWID that each I_T nexus last saw at each LUN.
 
-An initiator looks at a disk once, and then uses its LUN for ever: Linux compares no identity after a unit attention, a
-reset or a new login of its own. Whoever has used a LUN must not write to another disk there before it has looked anew.
+An initiator identifies a disk once and then keeps using its LUN. Linux does not compare the identity after a unit
+attention, a reset or an automatic re-login. If a different disk appears at a LUN, an initiator that used the old disk
+must not write to the new one until it has read the new identity.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -12,14 +13,14 @@ from target.scsi.unit.logical_unit import LogicalUnit
 
 _IDENTITY_PAGES = (VpdPage.UNIT_SERIAL_NUMBER, VpdPage.DEVICE_IDENTIFICATION)
 MAX_LOST_NEXUSES = 4096
-"""Nexuses that were lost without a logout and are remembered; the oldest make room."""
+"""Maximum number of remembered nexuses that were lost without a logout. The oldest is evicted first."""
 
 
 class LunIdentities:
-    """The disks that each nexus has found, by LUN; a disk is the first designator of its VPD page 83h.
+    """The WWIDs that each nexus has seen, by LUN. A WWID is the first designator in VPD page 83h.
 
-    That outlives a lost connection, since the initiator comes back by itself and goes on. One that logs out has given
-    its disks up. ``changed`` hears of each nexus whose knowledge has changed.
+    The record survives connection loss, because the initiator reconnects and continues with the same disks. A logout
+    discards the record. ``on_change`` is called with each nexus whose record has changed.
     """
 
     def __init__(self) -> None:
@@ -28,11 +29,11 @@ class LunIdentities:
         self._lost: dict[ITNexus, dict[int, str]] = {}  # lost without a logout, oldest first
 
     def restore(self, known: Iterable[tuple[ITNexus, Mapping[int, str]]]) -> None:
-        """What nexuses knew when the array ended."""
+        """Load the records that were persisted before the array restarted."""
         self._lost = {nexus: dict(units) for nexus, units in known}
 
     def get_wwids(self, nexus: ITNexus) -> Mapping[int, str]:
-        """Disks by LUN; empty for a nexus that knows none."""
+        """Return the WWIDs that the nexus has seen, by LUN. The mapping is empty for an unknown nexus."""
         return self._active.get(nexus) or self._lost.get(nexus, {})
 
     def on_nexus_established(self, nexus: ITNexus) -> None:
@@ -52,15 +53,17 @@ class LunIdentities:
             self.on_change(oldest)
 
     def record_use(self, nexus: ITNexus, unit: LogicalUnit) -> None:
-        """A command of a nexus that may not have looked: it takes what is there."""
+        """Record the current WWID for a nexus that uses the LU, unless a WWID is already recorded for that LUN."""
         if unit.lun not in self._active.get(nexus, {}):
             self._record_wwid(nexus, unit)
 
     def record_inquiry(self, nexus: ITNexus, unit: LogicalUnit, page: int | None) -> None:
-        """INQUIRY has told a VPD page; None: standard data, which are the same for all disks, and read all the time.
+        """Record an INQUIRY for VPD page ``page``, or for standard data if ``page`` is None.
 
-        A search for disks begins with standard data. Linux' rescan of a disk that it has begins with the list of pages,
-        reads the identity as well, and compares nothing; ``iscsiadm -m session --rescan`` does that to every disk.
+        Reading an identity page clears a stale LUN mapping, unless the read is part of a Linux rescan. Discovery of a
+        new disk starts with standard data, which is the same for all disks and is read frequently. A rescan of a known
+        disk (``iscsiadm -m session --rescan``) starts with the Supported VPD Pages page; it also reads the identity but
+        does not compare it.
         """
         rescan = unit.stale_nexuses.get(nexus)
         if rescan is None and nexus in unit.stale_nexuses:
@@ -78,7 +81,10 @@ class LunIdentities:
             self.on_change(nexus)
 
     def verify(self, nexus: ITNexus, unit: LogicalUnit) -> bool:
-        """They meet for the first time since the login, or the unit has changed. False: the nexus knows another one."""
+        """Return False, and flag the nexus as stale, if it knows a different WWID at this LUN.
+
+        Called when the LU becomes visible to the nexus and when the identity of the LU changes.
+        """
         known = self._active.get(nexus, {}).get(unit.lun)
         if known is None or known == _get_wwid(unit):
             return True
@@ -87,5 +93,5 @@ class LunIdentities:
 
 
 def _get_wwid(unit: LogicalUnit) -> str:
-    """Its first designator, the one that hosts name it by: others may come with a new version."""
+    """Return the first designator in hexadecimal. Hosts name the disk by it; later versions may add others."""
     return unit.identity.unit_designators()[0].value.hex()

@@ -1,4 +1,4 @@
-"""LUN masking: which logical units one I_T nexus may see, and whether it may write; and where its host is."""
+"""LUN masking: the logical units that an I_T nexus may see, its write permission and the site of its host."""
 
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
@@ -8,8 +8,11 @@ from target.scsi.unit.logical_unit import LogicalUnit
 
 @dataclass(frozen=True, slots=True)
 class LunMask:
-    """``luns`` None: all of them, also those that come later. ``near``: the host is at this array's site, or is not;
-    None: nobody has said."""
+    """The access rights of one I_T nexus.
+
+    ``luns`` None allows all LUNs, including those added later. ``is_local_host`` is whether the host is at this array's
+    site, or None if that is not configured.
+    """
 
     luns: frozenset[int] | None = None
     read_only: bool = False
@@ -17,11 +20,11 @@ class LunMask:
 
     @property
     def is_restrictive(self) -> bool:
-        """True unless it lets everything through."""
+        """True if the mask has a LUN list or denies writes."""
         return self.luns is not None or self.read_only
 
     def revokes_access(self, old: "LunMask", luns: Collection[int]) -> bool:
-        """Whether a nexus that had the ``old`` mask may do less with one of ``luns``."""
+        """Return True if this mask becomes read-only, or hides any of ``luns``, compared with the ``old`` mask."""
         if self.read_only and not old.read_only:
             return True
         had = luns if old.luns is None else old.luns.intersection(luns)
@@ -29,7 +32,7 @@ class LunMask:
 
 
 class MaskedUnits(Mapping[int, LogicalUnit]):
-    """The units that ``luns`` lets through, as they are at the moment: units come and go while an array serves."""
+    """A live view of ``units``, restricted to ``luns``. It reflects LUs that are added or removed later."""
 
     __slots__ = ("_luns", "_units")
 

@@ -1,4 +1,4 @@
-"""What a reservation does to a command, and the log line that helps who did not expect it. [C]"""
+"""The reservation conflict check for commands, and a log hint for unexpected conflicts. [C]"""
 
 import logging
 
@@ -12,14 +12,14 @@ from target.scsi.unit.command_row import CommandRow, ReservationRule
 log = logging.getLogger("pairvol.scsi")
 
 MAX_LOGGED_NEXUSES = 256
-"""Nexuses of one unit that are told of in one state of its reservation: a flood of conflicts is no flood of lines."""
+"""Maximum number of nexuses logged per LU and reservation state, so that conflicts cannot flood the log."""
 
 _START_AND_POWER_CONDITION, _START = 0xF1, 0x01
 _PREVENT = 0x03
 
 
 def is_conflict(exclusion: Exclusion, row: CommandRow, cdb: bytes) -> bool:
-    """Whether the command conflicts (SPC-2 table 10; SPC-4 tables 65 and 66, SBC-3 table 13)."""
+    """Return True if the command conflicts (SPC-2 table 10; SPC-4 tables 65 and 66; SBC-3 table 13)."""
     if exclusion is Exclusion.NOTHING:
         return False
     match row.reservation_rule:
@@ -40,19 +40,19 @@ def is_conflict(exclusion: Exclusion, row: CommandRow, cdb: bytes) -> bool:
 
 
 def _requests_all_pages(cdb: bytes) -> bool:
-    """True if MODE SENSE asks for all pages.
+    """Return True if a MODE SENSE requests all pages and has space for more than the header.
 
-    With room for the header alone it asks whether the unit is write-protected, as Linux does.
+    Linux requests only the header to find out whether the LU is write-protected.
     """
     room, header = (cdb[4], 4) if cdb[0] == OperationCode.MODE_SENSE_6 else (cdb[7] << 8 | cdb[8], 8)
     return cdb[2] & 0x3F == ALL_PAGES and room > header
 
 
 class ConflictLog:
-    """Says of a nexus that gets RESERVATION CONFLICT when only its ISID or its target port keeps it out.
+    """A logger for conflicts that occur only because an initiator uses a different ISID or target port.
 
-    One line for each nexus, until the reservation changes. Hosts lose their disk this way: an initiator that draws a
-    new ISID at login is a new nexus (RFC 7143 §4.4.4), and its old registration excludes it.
+    Each nexus is logged once until the reservation changes. Hosts do lose access this way: an initiator that generates
+    a new ISID at login is a new nexus (RFC 7143 §4.4.4), so its old registration does not apply.
     """
 
     def __init__(self, reservation: Reservation) -> None:
@@ -84,7 +84,10 @@ class ConflictLog:
 
 
 def _find_same_initiator(reservation: Reservation, nexus: ITNexus) -> ITNexus | None:
-    """A nexus of the same initiator name that holds the unit or is registered, when ``nexus`` itself is not."""
+    """Return a holder or registrant with the same initiator name as ``nexus``, preferring the same ISID.
+
+    Returns None if there is none, or if ``nexus`` is itself the holder or registered.
+    """
     if nexus in reservation.persistent.registrations or nexus == reservation.holder:
         return None
     candidates = [reservation.persistent.holder, reservation.holder, *reservation.persistent.registrations]

@@ -1,4 +1,4 @@
-"""What a change of persistent reservations does at one unit of this array. [C]"""
+"""The local effects of a reservation change on one logical unit: state, unit attentions and aborts. [C]"""
 
 from asyncio import Event, Lock
 from collections.abc import Collection, Iterable
@@ -13,7 +13,7 @@ from target.scsi.unit.task_set import abort
 
 
 class LocalReservations:
-    """Nexuses are those of this array; of others nothing is known here, and nothing happens."""
+    """Access to the reservation of one LU at this array. Nexuses that belong to other arrays are ignored."""
 
     def __init__(self, server: CommandServer, lu: LogicalUnit) -> None:
         self._server = server
@@ -21,26 +21,30 @@ class LocalReservations:
 
     @property
     def lock(self) -> Lock:
-        """Held by whoever reads the reservation to change it, RESERVE included."""
+        """The lock for every read-modify-write of the reservation, including SCSI-2 RESERVE."""
         return self._lu.aptpl.lock
 
     @property
     def is_reserved(self) -> bool:
-        """By RESERVE: then PERSISTENT RESERVE OUT conflicts, whoever it comes from (SPC-2 5.5.1)."""
+        """True if a local SCSI-2 RESERVE holds the LU. Every PERSISTENT RESERVE OUT then conflicts (SPC-2 5.5.1)."""
         return self._lu.reservation.holder is not None
 
     def is_active(self, nexus: ITNexus) -> bool:
-        """True while it is logged in, or has commands that have not ended."""
+        """Return True if the nexus is logged in or has commands in flight."""
         return self._server.is_logged_in(nexus) or bool(self._lu.tasks.find_by_nexus(nexus))
 
     def find_isids(self, name: TransportId) -> list[bytes]:
-        """All known ports of a device (SPC-4 7.6.4.6)."""
+        """Return the ISIDs of all attached or registered ports of the named initiator (SPC-4 7.6.4.6)."""
         lu, initiator_name = self._lu, normalise_name(name.initiator_name)
         known = {*lu.unit_attentions.nexuses, *lu.reservation.persistent.registrations}
         return sorted({nexus.isid for nexus in known if nexus.initiator_name == initiator_name})
 
     def set_state(self, state: PersistentReservation, doubtful: PersistentReservation | None) -> None:
-        """Put the table of a pair into force. Where it has registrations, a RESERVE ends that should not have been."""
+        """Apply the replicated reservation state, together with the update that is in doubt, if any.
+
+        If ``state`` has registrations, a local SCSI-2 reservation is cleared and its holder gets the unit attention
+        RESERVATIONS PREEMPTED.
+        """
         reservation = self._lu.reservation
         holder = reservation.holder
         if holder is not None and state.registrations:
@@ -49,22 +53,26 @@ class LocalReservations:
         reservation.apply(state, doubtful)
 
     def establish_attentions(self, attentions: Iterable[tuple[ITNexus, AscAscq]]) -> None:
-        """A registered nexus that is not logged in now hears 29h/00h when it comes, which stands for what it missed: of
-        the conditions of a nexus it has the highest precedence (SAM-5 5.14)."""
+        """Establish unit attentions for the given nexuses.
+
+        A nexus that is not logged in is skipped. At its next login it gets POWER ON, RESET, OR BUS DEVICE RESET
+        OCCURRED (6/29/00), which has the highest precedence and covers the missed conditions (SAM-5 5.14).
+        """
         for nexus, condition in attentions:
             self._lu.unit_attentions.establish(condition, only=nexus)
 
     def abort(self, preempted: Collection[ITNexus], requester: ITNexus, tag: int) -> Event:
-        """SPC-4 5.13.11.2.6: the commands of the preempted, but the one that asks, and their prevention of removal.
+        """Abort the commands of the preempted nexuses and clear their PREVENT MEDIUM REMOVAL (SPC-4 5.13.11.2.6).
 
-        The event is set when they have ended. A command that still waits for older ones will not begin, and may be
-        waiting for this very one: no need to wait.
+        The PREEMPT AND ABORT command itself (``requester``, ``tag``) is spared. The returned event is set when the
+        aborted commands have ended. Dormant tasks are not awaited, because they will never start and may be waiting for
+        the PREEMPT AND ABORT.
         """
         lu = self._lu
         lu.removal_preventers -= set(preempted)
         others = [task for task in lu.tasks.all() if (task.nexus, task.tag) != (requester, tag)]
         abort([task for task in others if task.nexus in preempted])
-        doomed = [task for task in others if task.is_aborted]  # somebody else may have aborted theirs before
+        doomed = [task for task in others if task.is_aborted]  # includes tasks that were aborted earlier
         self._server.abort_in_transports(preempted, lu.lun)
         ended = Event()
         lu.tasks.call_when_ended([task for task in doomed if not lu.tasks.is_dormant(task)], ended.set)

@@ -1,7 +1,6 @@
-"""SANITIZE and FORMAT UNIT: what is done to a whole medium, and how far it has come (SBC-3 4.11, 5.3).
+"""The persistent record of a SANITIZE or FORMAT UNIT operation and its progress (SBC-3 4.11, 5.3).
 
-The record is what an array must not forget: a sanitize operation goes on after a restart, and one that has failed
-stays failed (SBC-3 4.11.3).
+The record survives restarts, because a sanitize operation must resume and a failed one must stay failed (SBC-3 4.11.3).
 """
 
 import json
@@ -23,10 +22,11 @@ class EraseMethod(Enum):
 
 @dataclass(frozen=True, slots=True)
 class MediumOperation:
-    """``pattern`` fills each block, repeated as often as it takes; empty: the blocks become zeros, without a write.
+    """The parameters and progress of one SANITIZE or FORMAT UNIT operation.
 
-    ``allows_unrestricted_exit``: a failure may be left by EXIT FAILURE MODE (the AUSE bit). ``done_bytes`` counts over all passes;
-    that much is on the medium.
+    ``pattern`` is repeated to fill each block. If it is empty, the blocks are unmapped (or the key is replaced) instead
+    of written. ``allows_unrestricted_exit`` is the AUSE bit: EXIT FAILURE MODE may clear a failure. ``done_bytes`` is
+    the flushed progress, summed over all passes.
     """
 
     method: EraseMethod
@@ -48,27 +48,27 @@ class MediumOperation:
 
     @property
     def in_progress_asc(self) -> AscAscq:
-        """Commands end with NOT READY and this code while the operation is under way."""
+        """The additional sense code that accompanies NOT READY while the operation runs."""
         if self.is_sanitize:
             return AscAscq.LOGICAL_UNIT_NOT_READY_SANITIZE_IN_PROGRESS
         return AscAscq.LOGICAL_UNIT_NOT_READY_FORMAT_IN_PROGRESS
 
     @property
     def corrupted_asc(self) -> AscAscq:
-        """Commands end with MEDIUM ERROR and this code after the operation has failed."""
+        """The additional sense code that accompanies MEDIUM ERROR for later commands after a failure."""
         return AscAscq.SANITIZE_COMMAND_FAILED if self.is_sanitize else AscAscq.MEDIUM_FORMAT_CORRUPTED
 
     @property
     def failure_asc(self) -> AscAscq:
-        """The failed command itself ends with MEDIUM ERROR and this code."""
+        """The additional sense code that accompanies MEDIUM ERROR for the failed SANITIZE or FORMAT UNIT itself."""
         return AscAscq.SANITIZE_COMMAND_FAILED if self.is_sanitize else AscAscq.FORMAT_COMMAND_FAILED
 
     def progress(self, done_bytes: int) -> int:
-        """The progress indication for so many bytes, over all passes."""
+        """Return the progress indication (0 to 65535) for ``done_bytes``, summed over all passes."""
         return min(done_bytes * PROGRESS_DENOMINATOR // self.total_bytes, PROGRESS_DENOMINATOR - 1)
 
     def pattern_block(self, number_of_pass: int, block_length: int) -> bytes:
-        """What each block holds after a pass, counted from 0; the last one is never inverted (SBC-3 5.24.2.2)."""
+        """Return the block to write in a pass, counted from 0. The last pass is never inverted (SBC-3 5.24.2.2)."""
         data = (self.pattern * -(-block_length // len(self.pattern)))[:block_length]
         if self.invert and (self.passes - number_of_pass) % 2 == 0:
             return bytes(byte ^ 0xFF for byte in data)
@@ -81,7 +81,7 @@ class MediumOperation:
         return replace(self, has_failed=True)
 
     def encode(self) -> str:
-        """JSON, as the array's metadata keep it."""
+        """Encode the record as JSON for the metadata store."""
         return json.dumps(
             {
                 "method": self.method.name,
@@ -97,7 +97,7 @@ class MediumOperation:
 
     @classmethod
     def decode(cls, text: str) -> "MediumOperation":
-        """Raises ValueError for what ``encode`` never writes."""
+        """Decode the output of :meth:`encode`. Raises ``ValueError`` for malformed input."""
         try:
             fields = json.loads(text)
             return cls(

@@ -1,4 +1,4 @@
-"""What crosses between the transport and the SCSI side: a command with its data, and its outcome (SAM-5 5.1)."""
+"""The interface types between transport and device server: a SCSI command and its outcome (SAM-5 5.1)."""
 
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
@@ -12,10 +12,10 @@ from target.runtime.completion import Completion
 
 @dataclass(slots=True)
 class ScsiTask:
-    """One SCSI command as the transport delivers it: the CDB and all the Data-Out that the initiator sends.
+    """One SCSI command as the transport delivers it, with the CDB and the complete Data-Out buffer.
 
-    ``tag`` is the Initiator Task Tag, unique in its nexus while the task lives. ``data_in_length`` is how many bytes
-    the initiator will accept (its Expected Data Transfer Length for a read, 0 when it expects none).
+    ``tag`` is the Initiator Task Tag, which is unique within the nexus while the task exists. ``data_in_length`` is the
+    number of bytes that the initiator accepts: the Expected Data Transfer Length of a read, otherwise 0.
     """
 
     nexus: ITNexus
@@ -27,26 +27,31 @@ class ScsiTask:
     attribute: TaskAttribute = TaskAttribute.SIMPLE
     is_aborted: bool = field(default=False, init=False)
     on_abort: Callable[[], None] | None = field(default=None, init=False)
-    """Called when it is aborted, for a command that waits for something which may take long."""
+    """Callback invoked when the task is aborted, so that a command can interrupt a long wait."""
     peer_heartbeat: int | None = field(default=None, init=False)
-    """Of a command that has waited here: the newest one heard of the other array when it came. So that array knows how
-    old it is, should it be forwarded."""
+    """The latest peer heartbeat at the time the command arrived. Set only for commands that had to wait.
+
+    If the command is forwarded, the peer uses the heartbeat to determine its age.
+    """
     can_zero_copy: bool = field(default=False, init=False)
-    """The transport can send Data-In out of a file, and the initiator waits for it before it relies on any order."""
+    """True if Data-In may be sent directly from a file (zero-copy).
+
+    This requires transport support, and an initiator that waits for the data before it relies on any ordering.
+    """
 
 
 class CopyManagerTask(ScsiTask):
-    """A command that the copy manager sends to a unit for ``nexus``: it hears no unit attention meant for the host."""
+    """A READ or WRITE that the copy manager issues on behalf of ``nexus``. It does not consume unit attentions."""
 
     __slots__ = ()
 
 
 @dataclass(slots=True)
 class TaskOutcome:
-    """How a task ended. The transport cuts ``data_in`` to what the initiator accepts and reports the residual.
+    """The result of a task. The transport truncates ``data_in`` to the expected length and reports the residual.
 
-    ``transfer_length_bytes`` is what the CDB alone would have moved (Data-In bytes before truncation, or Data-Out bytes
-    that the CDB asks for), so that the transport can tell residual overflow from underflow.
+    ``transfer_length_bytes`` is the transfer size that the CDB implies: Data-In before truncation, or the requested
+    Data-Out. The transport uses it to distinguish residual overflow from underflow.
     """
 
     status: ScsiStatus = ScsiStatus.GOOD
@@ -54,36 +59,36 @@ class TaskOutcome:
     sense: bytes = b""
     transfer_length_bytes: int = 0
     file_range: FileRange | None = None
-    """Instead of ``data_in``, for a task that ``can_zero_copy``; to be sent or read before anything else is done."""
+    """Replaces ``data_in`` if the task has ``can_zero_copy``. Must be sent or read before any other work runs."""
 
 
 class TaskBatch(Protocol):
-    """Writes that were begun together and end together. They are one thing until somebody asks for one of them."""
+    """Writes that start and complete together. Per-command ``ScsiTask`` objects are created only on demand."""
 
     def __len__(self) -> int: ...
 
     @property
     def is_split(self) -> bool:
-        """True once :attr:`tasks` was asked for."""
+        """True once :attr:`tasks` has been accessed."""
         ...
 
     @property
     def tasks(self) -> Sequence[ScsiTask]:
-        """Each by itself, and for good."""
+        """The individual tasks. The first access splits the batch permanently."""
         ...
 
     def complete_all(self) -> None:
-        """All of them have ended, well, and none was asked for."""
+        """Complete all writes with GOOD status. Only for a batch that was not split."""
         ...
 
     def retry_individually(self) -> None:
-        """Some of them cannot be written: hand each over by itself, now."""
+        """Resubmit each write immediately as a separate command, because the batch as a whole failed."""
         ...
 
     def complete_each(self, outcomes: Sequence[TaskOutcome | Exception | None]) -> None:
-        """So have :attr:`tasks`, each with an outcome of its own; None: it is written."""
+        """Complete each of :attr:`tasks` with its own outcome. An outcome of None means that the write succeeded."""
         ...
 
 
 TaskResult: TypeAlias = TaskOutcome | Completion[TaskOutcome] | Coroutine[Any, Any, TaskOutcome]
-"""The outcome of a command, when nothing has to be waited for; else what brings it."""
+"""The outcome of a command that completed synchronously, or an awaitable for the outcome."""

@@ -1,4 +1,4 @@
-"""The task set of one logical unit, and what task management does to it (SAM-5 7 and 8)."""
+"""The task set of one logical unit: task ordering and aborts (SAM-5 7 and 8)."""
 
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
@@ -8,33 +8,33 @@ from storage_model.standards.scsi_task import TaskAttribute
 from target.scsi.unit.task import ScsiTask, TaskBatch
 
 MAX_TASKS = 2048
-"""Commands in one task set; the next is answered TASK SET FULL. Well above what the CmdSN windows let in."""
+"""Maximum number of tasks per LU; further commands get TASK SET FULL. Far larger than a CmdSN window."""
 
-# Each access to a member of an enumeration runs a function of Python 3.11.
+# Cached, because each access to an enum member costs a function call in Python 3.11.
 _ORDERED: Final = TaskAttribute.ORDERED
 _SIMPLE: Final = TaskAttribute.SIMPLE
 
 
 class TaskSet:
-    """Commands that have entered the device server and not ended yet.
+    """The commands that have entered the device server and have not completed.
 
-    Aborting marks a task; it ends when its handler returns, since a write that a thread has begun cannot be called
-    back. Whoever must know that nothing is written late waits with :meth:`call_when_ended`.
+    An abort only flags a task. The task ends when its handler returns, because a write that a thread has started cannot
+    be cancelled. Use :meth:`call_when_ended` to be sure that no late write follows.
     """
 
     __slots__ = ("_batched_count", "_batches", "_limit", "_tasks", "_watchers", "dormant", "ordered", "stalled")
 
     def __init__(self) -> None:
-        self._tasks: dict[int, ScsiTask] = {}  # by id(): a task is itself, and tags are unique per nexus only
-        self._batches: dict[TaskBatch, None] = {}  # whose tasks nobody has asked for
-        self._batched_count = 0  # so many tasks
+        self._tasks: dict[int, ScsiTask] = {}  # keyed by id(), because tags are unique only per nexus
+        self._batches: dict[TaskBatch, None] = {}  # batches that have not been split
+        self._batched_count = 0  # number of tasks in those batches
         self._watchers: list[tuple[set[int], Callable[[], None]]] = []
         self._limit = MAX_TASKS
         self.ordered: list[ScsiTask] = []
-        """ORDERED tasks that have not ended: while there is one, later tasks wait (SAM-5 8.7)."""
+        """The ORDERED tasks that have not completed. Later tasks wait for them (SAM-5 8.7)."""
         self.dormant: list[ScsiTask] = []
         self.stalled: dict[int, ScsiTask] = {}
-        """Those that would end at once and need not enter, if no disk held them up."""
+        """Tasks, by id(), that are here only because of stalled disk I/O or a pending retry."""
 
     def __len__(self) -> int:
         return len(self._tasks) + self._batched_count
@@ -44,20 +44,20 @@ class TaskSet:
         return len(self._tasks) + self._batched_count >= self._limit
 
     def close(self) -> None:
-        """Answer every new command with TASK SET FULL, which initiators retry, until :meth:`open`."""
+        """Reject new commands with TASK SET FULL, which initiators retry, until :meth:`open` is called."""
         self._limit = 0
 
     def open(self) -> None:
-        """Let commands in again."""
+        """Accept new commands again after :meth:`close`."""
         self._limit = MAX_TASKS
 
     def add(self, task: ScsiTask) -> None:
-        """Only when the set is not full."""
+        """Add a task. The caller has checked :attr:`is_full`."""
         if task.attribute is not _SIMPLE:
-            self._split_batches()  # those in there are older
+            self._split_batches()  # batched tasks are older and must precede this one
         self._tasks[id(task)] = task
         if self.stalled:
-            self.stalled.pop(id(task), None)  # it does not end at once after all
+            self.stalled.pop(id(task), None)  # it is an ordinary task from now on
         if task.attribute is _ORDERED:
             self.ordered.append(task)
 
@@ -70,8 +70,8 @@ class TaskSet:
             self._notify(key)
 
     def add_batch(self, run: TaskBatch) -> None:
-        """Simple tasks, like :meth:`enter` for each of them."""
-        if run.is_split:  # a disk has held them up
+        """Add a batch of SIMPLE tasks."""
+        if run.is_split:  # split earlier, when disk I/O stalled
             for task in run.tasks:
                 self.add(task)
         else:
@@ -79,7 +79,7 @@ class TaskSet:
             self._batched_count += len(run)
 
     def remove_batch(self, run: TaskBatch) -> bool:
-        """False: its tasks are here, each by itself, and leave so."""
+        """Remove a batch. Return False if it was split, in which case its tasks must be removed individually."""
         if run not in self._batches:
             return False
         del self._batches[run]
@@ -87,22 +87,22 @@ class TaskSet:
         return True
 
     def split_batch(self, run: TaskBatch) -> Sequence[ScsiTask]:
-        """Each by itself, from now on."""
+        """Return the individual tasks of a batch, and track them individually from now on."""
         if run in self._batches:
             self._split_batches()
         return run.tasks
 
     def _split_batches(self) -> None:
-        """Somebody asks for tasks."""
+        """Replace every batch in the set with its individual tasks."""
         runs, self._batches, self._batched_count = self._batches, {}, 0
         for run in runs:
             for task in run.tasks:
                 self.add(task)
 
     def add_stalled(self, tasks: Iterable[ScsiTask]) -> list[ScsiTask]:
-        """A disk holds them up. Until :meth:`let_go` those that are answered are here as if they had entered.
+        """Add synchronous tasks that are blocked in disk I/O, and return those that were not in the set yet.
 
-        All others had.
+        Remove the returned tasks with :meth:`remove_stalled`.
         """
         held = [task for task in tasks if id(task) not in self._tasks]
         for task in held:
@@ -111,18 +111,18 @@ class TaskSet:
         return held
 
     def mark_for_retry(self, tasks: Iterable[ScsiTask]) -> None:
-        """They are here, and stay until they end: once each has been handed over by itself."""
+        """Flag tasks of the set that will be resubmitted individually. They stay in the set until they complete."""
         self.stalled.update({id(task): task for task in tasks})
 
     def remove_stalled(self, task: ScsiTask) -> None:
-        """The disk has answered."""
+        """Remove a task if it was added by :meth:`add_stalled` or flagged by :meth:`mark_for_retry`."""
         if self.stalled.pop(id(task), None) is not None:
             self.remove(task)
 
     def find_blockers(self, task: ScsiTask) -> list[ScsiTask]:
-        """Older tasks that must end before ``task`` starts (SAM-5 8.7.2, 8.7.3).
+        """Return the older tasks that must complete before ``task`` may start (SAM-5 8.7.2, 8.7.3).
 
-        An ORDERED task waits for all older ones; a SIMPLE one for the older ORDERED ones; HEAD OF QUEUE for none.
+        An ORDERED task waits for all older tasks, a SIMPLE task for older ORDERED tasks, and HEAD OF QUEUE for none.
         """
         if task.attribute is TaskAttribute.HEAD_OF_QUEUE:
             return []
@@ -152,7 +152,7 @@ class TaskSet:
         return list(self._tasks.values())
 
     def call_when_ended(self, tasks: list[ScsiTask], notify: Callable[[], None]) -> None:
-        """Call ``notify`` once, when every one of ``tasks`` has left; at once if none is here."""
+        """Call ``notify`` once, when all ``tasks`` have left the set; immediately if none is in the set."""
         waiting = {id(task) for task in tasks if self._tasks.get(id(task)) is task}
         if waiting:
             self._watchers.append((waiting, notify))
@@ -170,7 +170,7 @@ class TaskSet:
 
 
 def abort(tasks: list[ScsiTask]) -> set[ITNexus]:
-    """Mark tasks aborted: they write nothing more and are not answered. Returns the nexuses they belong to."""
+    """Flag tasks as aborted and return their nexuses. Aborted tasks start no more writes and get no response."""
     for task in tasks:
         task.is_aborted = True
         if task.on_abort is not None:

@@ -13,14 +13,13 @@ RESET_CONDITIONS = frozenset(
         AscAscq.I_T_NEXUS_LOSS_OCCURRED,
     }
 )
-"""Reported before RESERVATION CONFLICT; every other condition comes after it (SAM-5 5.3.3)."""
+"""The reset conditions. Only these take precedence over RESERVATION CONFLICT (SAM-5 5.3.3)."""
 
 
 class UnitAttentions:
-    """Pending conditions in the order of their arrival, each at most once, so the queues stay short by themselves.
+    """A FIFO queue of pending unit attentions per I_T nexus. Duplicates are dropped, which bounds each queue.
 
-    ``pending`` has an entry only for a nexus that has something to hear: an empty dict is the usual case and is all
-    that the data path looks at.
+    ``pending`` has entries only for nexuses with a pending condition, so the data path only tests whether it is empty.
     """
 
     __slots__ = ("nexuses", "pending")
@@ -30,9 +29,10 @@ class UnitAttentions:
         self.pending: dict[ITNexus, list[AscAscq]] = {}
 
     def add_nexus(self, nexus: ITNexus) -> None:
-        """A nexus that was not there before hears 29h/00h first: it may have missed a power on, a reset, its own loss.
+        """Add a nexus with the unit attention POWER ON, RESET, OR BUS DEVICE RESET OCCURRED (6/29/00).
 
-        SAM-5 5.14 has a code for each; 29h/00h is the one for a device server that does not tell them apart.
+        The nexus may have missed a power on, a reset or its own loss. SAM-5 5.14 allows this general code if the device
+        server does not distinguish them.
         """
         self.nexuses.add(nexus)
         self.pending[nexus] = [AscAscq.POWER_ON_RESET_OR_BUS_DEVICE_RESET_OCCURRED]
@@ -42,13 +42,13 @@ class UnitAttentions:
         self.pending.pop(nexus, None)
 
     def establish(self, condition: AscAscq, *, only: ITNexus | None = None, but: ITNexus | None = None) -> None:
-        """Raise a condition for every known nexus, for ``only`` one, or for all ``but`` one."""
+        """Queue a condition for all known nexuses, for the nexus ``only``, or for all except ``but``."""
         for nexus in self.nexuses if only is None else self.nexuses & {only}:
             if nexus == but:
                 continue
             queue = self.pending.setdefault(nexus, [])
             if condition in RESET_CONDITIONS:
-                queue.clear()  # a reset makes what was to be told before it meaningless (SAM-5 5.14.2)
+                queue.clear()  # a reset supersedes earlier conditions (SAM-5 5.14.2)
             if condition not in queue:
                 queue.append(condition)
 
@@ -57,7 +57,7 @@ class UnitAttentions:
         return queue[0] if queue else None
 
     def take(self, nexus: ITNexus) -> AscAscq | None:
-        """Report the oldest condition: it is cleared (SAM-5 5.14.5)."""
+        """Remove and return the oldest pending condition of the nexus, or None (SAM-5 5.14.5)."""
         queue = self.pending.get(nexus)
         if not queue:
             return None
@@ -67,7 +67,7 @@ class UnitAttentions:
         return condition
 
     def clear(self, nexus: ITNexus, condition: AscAscq) -> None:
-        """Clear one condition without reporting it: the initiator has just learnt the fact otherwise."""
+        """Clear a pending condition without reporting it, because the initiator already has the information."""
         queue = self.pending.get(nexus, [])
         if condition in queue:
             queue.remove(condition)
