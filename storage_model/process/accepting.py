@@ -17,6 +17,7 @@ ACCEPT_BATCH_SIZE = 1
 """The ``backlog`` argument for ``create_server``, which asyncio also uses as the number of accepts per wake-up."""
 _LISTEN_BACKLOG = 1024
 _LOG_LINES_PER_SECOND = 1 / 600
+_EXHAUSTION_ERRNOS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
 
 async def listen(new_protocol: Callable[[], asyncio.BaseProtocol], host: str, port: int) -> asyncio.Server:
@@ -52,9 +53,6 @@ def log_accept_failures(log: logging.Logger) -> None:
             log.warning("new connections have to wait, those that exist go on: %s", reason)
 
     asyncio.get_running_loop().set_exception_handler(handle)
-
-
-_EXHAUSTION_ERRNOS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
 
 def accept_failure_reason(context: Mapping[str, object]) -> str | None:

@@ -18,6 +18,7 @@ from typing import Generic, TypeVar
 from storage_model.options.address import address_group
 
 T = TypeVar("T")
+_Client = tuple[str, str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +77,54 @@ class ConnectionLimits(Generic[T]):
         self.pending_logins.discard(host, connection)
 
 
-_Client = tuple[str, str]
+class EvictingPool(Generic[T]):
+    """A pool of at most ``limit`` connections, and ``limit_per_address`` per address, that evicts when full.
+
+    The victim is the oldest anonymous connection (one that has not sent its name) of the affected address, or else its
+    oldest connection. By default, all connections count as anonymous.
+    """
+
+    def __init__(self, limit: int, limit_per_address: int, silent: Callable[[T], bool] = lambda _: True) -> None:
+        self._limit = limit
+        self._limit_per_address = limit_per_address
+        self._is_anonymous = silent
+        self._by_address: dict[str, dict[T, None]] = {}  # by address, oldest first
+        self._count = 0
+
+    def __len__(self) -> int:
+        return self._count
+
+    def add(self, host: str, connection: T) -> T | None:
+        """Add a connection. Return the connection that was evicted from the pool, if any; the caller must close it."""
+        group = address_group(host)
+        leaving: T | None = None
+        if len(self._by_address.get(group, ())) >= self._limit_per_address:
+            leaving = self._pick_victim(group)
+            self._remove(group, leaving)
+        elif self._count >= self._limit:
+            crowded = max(self._by_address, key=lambda group: len(self._by_address[group]))
+            leaving = self._pick_victim(crowded)
+            self._remove(crowded, leaving)
+        self._by_address.setdefault(group, {})[connection] = None
+        self._count += 1
+        return leaving
+
+    def discard(self, host: str, connection: T) -> None:
+        """Remove a connection if it is in the pool."""
+        group = address_group(host)
+        if connection in self._by_address.get(group, ()):
+            self._remove(group, connection)
+
+    def _pick_victim(self, group: str) -> T:
+        waiting = self._by_address[group]
+        return next((connection for connection in waiting if self._is_anonymous(connection)), next(iter(waiting)))
+
+    def _remove(self, group: str, connection: T) -> None:
+        waiting = self._by_address[group]
+        del waiting[connection]
+        self._count -= 1
+        if not waiting:
+            del self._by_address[group]
 
 
 class SessionLimits(Generic[T]):
@@ -128,53 +176,3 @@ class SessionLimits(Generic[T]):
             del self._count_by_name[owner]
         if not self._count_by_client[owner[0]]:
             del self._count_by_client[owner[0]]
-
-
-class EvictingPool(Generic[T]):
-    """A pool of at most ``limit`` connections, and ``limit_per_address`` per address, that evicts when full.
-
-    The victim is the oldest anonymous connection (one that has not sent its name) of the affected address, or else its
-    oldest connection. By default, all connections count as anonymous.
-    """
-
-    def __init__(self, limit: int, limit_per_address: int, silent: Callable[[T], bool] = lambda _: True) -> None:
-        self._limit = limit
-        self._limit_per_address = limit_per_address
-        self._is_anonymous = silent
-        self._by_address: dict[str, dict[T, None]] = {}  # by address, oldest first
-        self._count = 0
-
-    def __len__(self) -> int:
-        return self._count
-
-    def add(self, host: str, connection: T) -> T | None:
-        """Add a connection. Return the connection that was evicted from the pool, if any; the caller must close it."""
-        group = address_group(host)
-        leaving: T | None = None
-        if len(self._by_address.get(group, ())) >= self._limit_per_address:
-            leaving = self._pick_victim(group)
-            self._remove(group, leaving)
-        elif self._count >= self._limit:
-            crowded = max(self._by_address, key=lambda group: len(self._by_address[group]))
-            leaving = self._pick_victim(crowded)
-            self._remove(crowded, leaving)
-        self._by_address.setdefault(group, {})[connection] = None
-        self._count += 1
-        return leaving
-
-    def discard(self, host: str, connection: T) -> None:
-        """Remove a connection if it is in the pool."""
-        group = address_group(host)
-        if connection in self._by_address.get(group, ()):
-            self._remove(group, connection)
-
-    def _pick_victim(self, group: str) -> T:
-        waiting = self._by_address[group]
-        return next((connection for connection in waiting if self._is_anonymous(connection)), next(iter(waiting)))
-
-    def _remove(self, group: str, connection: T) -> None:
-        waiting = self._by_address[group]
-        del waiting[connection]
-        self._count -= 1
-        if not waiting:
-            del self._by_address[group]

@@ -8,23 +8,6 @@ from storage_model.options.address import address_group
 # Burst sizes (per address, total). A probe that connects every second is almost silenced after a minute or two,
 # but every host of a site that is starting up is still logged.
 PRE_LOGIN_LOG_BURSTS, SESSION_LOG_BURSTS = (100, 200), (1000, 4000)
-
-
-class RateLimitedLog:
-    """A rate limit for ``log``, with bursts of ``burst`` lines per client and ``burst_of_all`` lines in total."""
-
-    def __init__(self, log: logging.Logger, burst: int, burst_of_all: int) -> None:
-        self._log = log
-        self._limit = ClientLogRateLimit(burst, burst_of_all)
-
-    def should_log(self, client: str) -> bool:
-        """Return whether a line about ``client`` may be logged. If so, first log the number of suppressed lines."""
-        left_out = self._limit.try_acquire(asyncio.get_running_loop().time(), client)
-        if left_out:
-            self._log.warning("%d lines such as the next were left out", left_out)
-        return left_out is not None
-
-
 MAX_TRACKED_CLIENTS = 1024
 
 
@@ -82,3 +65,18 @@ class ClientLogRateLimit:
             return None
         left_out, self._suppressed = self._suppressed, 0
         return left_out
+
+
+class RateLimitedLog:
+    """A rate limit for ``log``, with bursts of ``burst`` lines per client and ``burst_of_all`` lines in total."""
+
+    def __init__(self, log: logging.Logger, burst: int, burst_of_all: int) -> None:
+        self._log = log
+        self._limit = ClientLogRateLimit(burst, burst_of_all)
+
+    def should_log(self, client: str) -> bool:
+        """Return whether a line about ``client`` may be logged. If so, first log the number of suppressed lines."""
+        left_out = self._limit.try_acquire(asyncio.get_running_loop().time(), client)
+        if left_out:
+            self._log.warning("%d lines such as the next were left out", left_out)
+        return left_out is not None

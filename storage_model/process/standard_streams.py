@@ -24,6 +24,71 @@ WRITE_TIMEOUT_SECONDS = 0.1
 While the reader keeps up, writes are synchronous, so a line appears before the program's next action. After one
 timeout, writes stop waiting until the queue is empty again.
 """
+MAX_QUEUED_BYTES = 1 << 20
+
+
+class OutputQueue:
+    """A bounded FIFO of output lines. Not thread-safe: the caller holds a lock.
+
+    Producers call :meth:`add`; the writer calls :meth:`begin_write` and :meth:`end_write`. On overflow, the oldest
+    lines are dropped, because the latest matter most, and a line with their count replaces them.
+    """
+
+    def __init__(self, limit: int = MAX_QUEUED_BYTES) -> None:
+        self.error: OSError | None = None
+        """The error of the most recent write, or None."""
+        self._limit = limit
+        self._queue: deque[bytes] = deque()
+        self._bytes = 0
+        self._in_flight = b""
+        self._dropped = 0
+        self._drop_reason = ""
+        self._drops_reported = 0  # dropped lines that the write in flight reports
+        self._has_partial_line = False  # the last write ended in the middle of a line
+
+    @property
+    def is_idle(self) -> bool:
+        """True if no output is queued or in flight."""
+        return not self._queue and not self._in_flight
+
+    def add(self, lines: bytes) -> None:
+        """Queue a chunk of lines. A chunk is never split, and the newest is kept even if it exceeds the limit."""
+        self._queue.append(lines)
+        self._bytes += len(lines)
+        while self._bytes > self._limit and len(self._queue) > 1:
+            self._record_drop(self._pop().count(b"\n"), "nobody has read them")
+
+    def begin_write(self) -> bytes:
+        """Return the next bytes to write, preceded by a note about any dropped lines, or b"" if the queue is empty."""
+        if not self._queue:
+            return b""
+        self._in_flight = self._pop()
+        self._drops_reported, self._dropped = self._dropped, 0
+        note = (
+            f"({self._drops_reported} lines were left out here: {self._drop_reason})\n".encode()
+            if self._drops_reported
+            else b""
+        )
+        return (b"\n" if self._has_partial_line else b"") + note + self._in_flight
+
+    def end_write(self, written: int, error: OSError | None = None) -> None:
+        """Record the result of writing the bytes from :meth:`begin_write`. After an ``error``, they are dropped."""
+        self.error = error
+        if error is None:
+            self._has_partial_line = False
+        else:
+            self._has_partial_line = self._has_partial_line or written > 0
+            self._record_drop(self._drops_reported + self._in_flight.count(b"\n"), error.strerror or str(error))
+        self._in_flight = b""
+
+    def _pop(self) -> bytes:
+        lines = self._queue.popleft()
+        self._bytes -= len(lines)
+        return lines
+
+    def _record_drop(self, count: int, reason: str) -> None:
+        self._dropped += count
+        self._drop_reason = reason
 
 
 class NonBlockingStream(io.RawIOBase):
@@ -117,70 +182,3 @@ def print_checked(*lines: str) -> None:
             raise stream.error
     except OSError as error:
         raise UserError(f"standard output: {error.strerror}") from None
-
-
-MAX_QUEUED_BYTES = 1 << 20
-
-
-class OutputQueue:
-    """A bounded FIFO of output lines. Not thread-safe: the caller holds a lock.
-
-    Producers call :meth:`add`; the writer calls :meth:`begin_write` and :meth:`end_write`. On overflow, the oldest
-    lines are dropped, because the latest matter most, and a line with their count replaces them.
-    """
-
-    def __init__(self, limit: int = MAX_QUEUED_BYTES) -> None:
-        self.error: OSError | None = None
-        """The error of the most recent write, or None."""
-        self._limit = limit
-        self._queue: deque[bytes] = deque()
-        self._bytes = 0
-        self._in_flight = b""
-        self._dropped = 0
-        self._drop_reason = ""
-        self._drops_reported = 0  # dropped lines that the write in flight reports
-        self._has_partial_line = False  # the last write ended in the middle of a line
-
-    @property
-    def is_idle(self) -> bool:
-        """True if no output is queued or in flight."""
-        return not self._queue and not self._in_flight
-
-    def add(self, lines: bytes) -> None:
-        """Queue a chunk of lines. A chunk is never split, and the newest is kept even if it exceeds the limit."""
-        self._queue.append(lines)
-        self._bytes += len(lines)
-        while self._bytes > self._limit and len(self._queue) > 1:
-            self._record_drop(self._pop().count(b"\n"), "nobody has read them")
-
-    def begin_write(self) -> bytes:
-        """Return the next bytes to write, preceded by a note about any dropped lines, or b"" if the queue is empty."""
-        if not self._queue:
-            return b""
-        self._in_flight = self._pop()
-        self._drops_reported, self._dropped = self._dropped, 0
-        note = (
-            f"({self._drops_reported} lines were left out here: {self._drop_reason})\n".encode()
-            if self._drops_reported
-            else b""
-        )
-        return (b"\n" if self._has_partial_line else b"") + note + self._in_flight
-
-    def end_write(self, written: int, error: OSError | None = None) -> None:
-        """Record the result of writing the bytes from :meth:`begin_write`. After an ``error``, they are dropped."""
-        self.error = error
-        if error is None:
-            self._has_partial_line = False
-        else:
-            self._has_partial_line = self._has_partial_line or written > 0
-            self._record_drop(self._drops_reported + self._in_flight.count(b"\n"), error.strerror or str(error))
-        self._in_flight = b""
-
-    def _pop(self) -> bytes:
-        lines = self._queue.popleft()
-        self._bytes -= len(lines)
-        return lines
-
-    def _record_drop(self, count: int, reason: str) -> None:
-        self._dropped += count
-        self._drop_reason = reason
