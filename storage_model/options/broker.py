@@ -80,24 +80,24 @@ def broker_from_arguments(options: Mapping[str, str | None]) -> Broker | None:
     return None
 
 
-def _inline_password_error(place: str, where: Callable[[str], str]) -> UserError:
-    ways = f"{where('password_file')} or {where('password_env')}"
-    return UserError(f"{place}: no password here, where others can read it: {ways} says where it is")
+def _inline_password_error(label: str, where: Callable[[str], str]) -> UserError:
+    alternatives = f"{where('password_file')} or {where('password_env')}"
+    return UserError(f"{label}: no password here, where others can read it: {alternatives} says where it is")
 
 
 def _parse_url(url: str, where: Callable[[str], str]) -> tuple[bool, str | None, str, int]:
     shown = f"…@{url.rpartition('@')[2]}" if "@" in url else url
-    wrong = UserError(
+    invalid_url = UserError(
         f"{where('broker')}: {shown!r} is not a broker (mqtt://host:port, with TLS mqtts://user@host:port)"
     )
     try:
         parts = urlsplit(url)
         host, port = parts.hostname or "", parts.port
-        known = parts.scheme in _DEFAULT_PORTS and is_host(host) and host.isprintable()
+        is_valid = parts.scheme in _DEFAULT_PORTS and is_host(host) and host.isprintable()
     except ValueError:
-        raise wrong from None
-    if not known or port == 0 or parts.path.strip("/") or parts.query or parts.fragment:
-        raise wrong
+        raise invalid_url from None
+    if not is_valid or port == 0 or parts.path.strip("/") or parts.query or parts.fragment:
+        raise invalid_url
     if parts.password is not None:
         raise _inline_password_error(where("broker"), where)
     user = None if parts.username is None else unquote(parts.username)

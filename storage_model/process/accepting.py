@@ -43,13 +43,13 @@ async def start_accepting(server: asyncio.Server) -> None:
 
 def log_accept_failures(log: logging.Logger) -> None:
     """Make the running loop log accept failures as one rate-limited line. Other errors go to the default handler."""
-    budget = LogRateLimit(1, _LOG_LINES_PER_SECOND)
+    rate_limit = LogRateLimit(1, _LOG_LINES_PER_SECOND)
 
     def handle(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         reason = accept_failure_reason(context)
         if reason is None:
             loop.default_exception_handler(context)
-        elif budget.try_acquire(loop.time()) is not None:
+        elif rate_limit.try_acquire(loop.time()) is not None:
             log.warning("new connections have to wait, those that exist go on: %s", reason)
 
     asyncio.get_running_loop().set_exception_handler(handle)

@@ -42,18 +42,18 @@ class ConnectionLimits(Generic[T]):
     """
 
     def __init__(
-        self, limits: PortalLimits, is_silent: Callable[[T], bool], make_room: Callable[[T, str], None]
+        self, limits: PortalLimits, is_anonymous: Callable[[T], bool], evict: Callable[[T, str], None]
     ) -> None:
-        self.pending_logins: EvictingPool[T] = EvictingPool(*limits.logins, is_silent)
+        self.pending_logins: EvictingPool[T] = EvictingPool(*limits.logins, is_anonymous)
         self._discovery_sessions: EvictingPool[T] = EvictingPool(*limits.discovery_sessions)
         self._sessions: SessionLimits[T] = SessionLimits(limits.sessions)
-        self._evict = make_room
+        self._evict = evict
 
     def admit(self, host: str, connection: T) -> None:
         """Add a new connection to the pending logins, and evict another pending login if the pool is full."""
-        leaving = self.pending_logins.add(host, connection)
-        if leaving is not None:
-            self._evict(leaving, "more connections that have not logged in than we allow")
+        victim = self.pending_logins.add(host, connection)
+        if victim is not None:
+            self._evict(victim, "more connections that have not logged in than we allow")
 
     def admit_session(self, host: str, connection: T, account: str, name: str | None) -> str:
         """Move a connection from the pending logins to a session pool. Return "", or the reason for rejecting it.
@@ -62,11 +62,11 @@ class ConnectionLimits(Generic[T]):
         None for a discovery session.
         """
         if name is None:
-            leaving = self._discovery_sessions.add(host, connection)
-            if leaving is not None:
-                self._evict(leaving, "more discovery sessions than we allow, and this was the oldest")
-        elif refusal := self._sessions.admit(connection, host, account, name):
-            return refusal
+            victim = self._discovery_sessions.add(host, connection)
+            if victim is not None:
+                self._evict(victim, "more discovery sessions than we allow, and this was the oldest")
+        elif rejection := self._sessions.admit(connection, host, account, name):
+            return rejection
         self.pending_logins.discard(host, connection)
         return ""
 
@@ -84,10 +84,10 @@ class EvictingPool(Generic[T]):
     oldest connection. By default, all connections count as anonymous.
     """
 
-    def __init__(self, limit: int, limit_per_address: int, silent: Callable[[T], bool] = lambda _: True) -> None:
+    def __init__(self, limit: int, limit_per_address: int, is_anonymous: Callable[[T], bool] = lambda _: True) -> None:
         self._limit = limit
         self._limit_per_address = limit_per_address
-        self._is_anonymous = silent
+        self._is_anonymous = is_anonymous
         self._by_address: dict[str, dict[T, None]] = {}  # by address, oldest first
         self._count = 0
 
@@ -97,17 +97,17 @@ class EvictingPool(Generic[T]):
     def add(self, host: str, connection: T) -> T | None:
         """Add a connection. Return the connection that was evicted from the pool, if any; the caller must close it."""
         group = address_group(host)
-        leaving: T | None = None
+        victim: T | None = None
         if len(self._by_address.get(group, ())) >= self._limit_per_address:
-            leaving = self._pick_victim(group)
-            self._remove(group, leaving)
+            victim = self._pick_victim(group)
+            self._remove(group, victim)
         elif self._count >= self._limit:
-            crowded = max(self._by_address, key=lambda group: len(self._by_address[group]))
-            leaving = self._pick_victim(crowded)
-            self._remove(crowded, leaving)
+            largest_group = max(self._by_address, key=lambda group: len(self._by_address[group]))
+            victim = self._pick_victim(largest_group)
+            self._remove(largest_group, victim)
         self._by_address.setdefault(group, {})[connection] = None
         self._count += 1
-        return leaving
+        return victim
 
     def discard(self, host: str, connection: T) -> None:
         """Remove a connection if it is in the pool."""
@@ -116,14 +116,16 @@ class EvictingPool(Generic[T]):
             self._remove(group, connection)
 
     def _pick_victim(self, group: str) -> T:
-        waiting = self._by_address[group]
-        return next((connection for connection in waiting if self._is_anonymous(connection)), next(iter(waiting)))
+        connections = self._by_address[group]
+        return next(
+            (connection for connection in connections if self._is_anonymous(connection)), next(iter(connections))
+        )
 
     def _remove(self, group: str, connection: T) -> None:
-        waiting = self._by_address[group]
-        del waiting[connection]
+        connections = self._by_address[group]
+        del connections[connection]
         self._count -= 1
-        if not waiting:
+        if not connections:
             del self._by_address[group]
 
 
@@ -158,8 +160,8 @@ class SessionLimits(Generic[T]):
         if self._count_by_name[client, name] >= self._limit_per_name:
             return f"the initiator has {self._limit_per_name} sessions, the most that one may have: end some of them"
         if taken >= free:
-            whose = f"{client[0]} with the CHAP user {account}" if account else client[0]
-            return f"{whose} has {taken} sessions, and {free} are left for all others: end some of them"
+            client_label = f"{client[0]} with the CHAP user {account}" if account else client[0]
+            return f"{client_label} has {taken} sessions, and {free} are left for all others: end some of them"
         self._owners[session] = (client, name)
         self._count_by_client[client] += 1
         self._count_by_name[client, name] += 1

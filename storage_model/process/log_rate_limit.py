@@ -32,8 +32,8 @@ class LogRateLimit:
             self._suppressed += 1
             return None
         self._tokens -= 1
-        left_out, self._suppressed = self._suppressed, 0
-        return left_out
+        suppressed, self._suppressed = self._suppressed, 0
+        return suppressed
 
 
 class ClientLogRateLimit:
@@ -43,10 +43,10 @@ class ClientLogRateLimit:
     the least recently seen address is dropped; the global limit still applies.
     """
 
-    def __init__(self, burst: int, burst_of_all: int) -> None:
+    def __init__(self, burst: int, total_burst: int) -> None:
         self._burst = burst
         self._clients: dict[str, LogRateLimit] = {}  # in LRU order
-        self._global_limit = LogRateLimit(burst_of_all, per_second=2.0)
+        self._global_limit = LogRateLimit(total_burst, per_second=2.0)
         self._suppressed = 0
 
     def try_acquire(self, now: float, host: str) -> int | None:
@@ -56,27 +56,27 @@ class ClientLogRateLimit:
         logged one.
         """
         client = address_group(host)
-        budget = self._clients.pop(client, None) or LogRateLimit(self._burst, per_second=1 / 30)
-        self._clients[client] = budget
+        client_limit = self._clients.pop(client, None) or LogRateLimit(self._burst, per_second=1 / 30)
+        self._clients[client] = client_limit
         if len(self._clients) > MAX_TRACKED_CLIENTS:
             del self._clients[next(iter(self._clients))]
-        if budget.try_acquire(now) is None or self._global_limit.try_acquire(now) is None:
+        if client_limit.try_acquire(now) is None or self._global_limit.try_acquire(now) is None:
             self._suppressed += 1
             return None
-        left_out, self._suppressed = self._suppressed, 0
-        return left_out
+        suppressed, self._suppressed = self._suppressed, 0
+        return suppressed
 
 
 class RateLimitedLog:
-    """A rate limit for ``log``, with bursts of ``burst`` lines per client and ``burst_of_all`` lines in total."""
+    """A rate limit for ``log``, with bursts of ``burst`` lines per client and ``total_burst`` lines in total."""
 
-    def __init__(self, log: logging.Logger, burst: int, burst_of_all: int) -> None:
+    def __init__(self, log: logging.Logger, burst: int, total_burst: int) -> None:
         self._log = log
-        self._limit = ClientLogRateLimit(burst, burst_of_all)
+        self._limit = ClientLogRateLimit(burst, total_burst)
 
     def should_log(self, client: str) -> bool:
         """Return whether a line about ``client`` may be logged. If so, first log the number of suppressed lines."""
-        left_out = self._limit.try_acquire(asyncio.get_running_loop().time(), client)
-        if left_out:
-            self._log.warning("%d lines such as the next were left out", left_out)
-        return left_out is not None
+        suppressed = self._limit.try_acquire(asyncio.get_running_loop().time(), client)
+        if suppressed:
+            self._log.warning("%d lines such as the next were left out", suppressed)
+        return suppressed is not None

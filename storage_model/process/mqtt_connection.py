@@ -32,8 +32,8 @@ class MqttConnection:
         self._tls = _make_tls_context(broker) if broker.tls else None
         self._log = log
         self._log_limit = LogRateLimit(_LOG_BURST_LINES, _LOG_LINES_PER_SECOND)
-        nearby = broker.host == "localhost" or is_loopback(broker.host)
-        if self._password is not None and not broker.tls and not nearby:
+        is_local = broker.host == "localhost" or is_loopback(broker.host)
+        if self._password is not None and not broker.tls and not is_local:
             log.warning("the password for the MQTT broker at %s goes there unencrypted: mqtts:// hides it", broker)
 
     async def run(
@@ -45,21 +45,21 @@ class MqttConnection:
         identifier: str | None = None,
     ) -> None:
         """Connect, run ``serve``, and reconnect on failure, until cancelled. Repeats of an error are not logged."""
-        told = ""
+        last_error = ""
         while True:
             try:
                 async with self._make_client(will(), keepalive, identifier) as client:
-                    told = ""
+                    last_error = ""
                     self._log_limited(INFO, "connected to the MQTT broker at %s", self._broker)
                     await serve(client)
             except aiomqtt.MqttError as error:
                 if is_cancelled():  # DISCONNECT failed, and its error replaced the CancelledError
                     raise asyncio.CancelledError from None
-                if str(error) != told:
-                    told = str(error)
-                    what = "refuses our login" if isinstance(error, MqttConnectError) else "cannot be reached"
+                if str(error) != last_error:
+                    last_error = str(error)
+                    problem = "refuses our login" if isinstance(error, MqttConnectError) else "cannot be reached"
                     self._log_limited(
-                        WARNING, "the MQTT broker at %s %s: %s; all else goes on", self._broker, what, told
+                        WARNING, "the MQTT broker at %s %s: %s; all else goes on", self._broker, problem, last_error
                     )
             await asyncio.sleep(_RETRY_SECONDS)
 

@@ -148,8 +148,8 @@ class NonBlockingStream(io.RawIOBase):
 @contextmanager
 def non_blocking_streams() -> Iterator[None]:
     """Make ``sys.stdout`` and ``sys.stderr`` non-blocking. On exit, wait up to a second for queued output."""
-    own = sys.stdout, sys.stderr
-    if own != (sys.__stdout__, sys.__stderr__):  # an embedding program has redirected the streams
+    originals = sys.stdout, sys.stderr
+    if originals != (sys.__stdout__, sys.__stderr__):  # an embedding program has redirected the streams
         yield
         return
     while (free := os.open(os.devnull, os.O_RDWR)) <= 2:  # fill closed descriptors 0-2, so that no data file gets one
@@ -166,7 +166,7 @@ def non_blocking_streams() -> Iterator[None]:
         end = time.monotonic() + EXIT_FLUSH_TIMEOUT_SECONDS
         written = [stream.wait_drained(end - time.monotonic()) and stream.error is None for stream in streams]
         if all(written):
-            sys.stdout, sys.stderr = own  # only if drained: the final flush at exit could block otherwise
+            sys.stdout, sys.stderr = originals  # only if drained: the final flush at exit could block otherwise
 
 
 def print_checked(*lines: str) -> None:

@@ -34,7 +34,7 @@ class GatewayListener(Protocol):
         """Apply a new version of the record. The returned awaitable completes when all its effects are done."""
         ...
 
-    async def set_serving(self, serves: bool) -> None:
+    async def set_serving(self, is_serving: bool) -> None:
         """Handle promotion (True, before the volume's gate opens) or demotion (False, after it has closed)."""
         ...
 
@@ -222,8 +222,8 @@ class Gateway:
         record = replace(
             record.without_gateway(self._previous_client), reservation_update=record.reservation_update
         )  # keep any RESERVE: the iSCSI sessions have survived the reconnect
-        if objection := record.image_mismatch(member, volume.image.size_bytes, volume.block_length):
-            raise ImageUnusable(f"{volume.name}: {objection}")
+        if mismatch := record.image_mismatch(member, volume.image.size_bytes, volume.block_length):
+            raise ImageUnusable(f"{volume.name}: {mismatch}")
         if record.member_conflict(member, paired=self._is_paired):
             return record
         return replace(
@@ -241,30 +241,30 @@ class Gateway:
         If the holder is not a gateway, raise ImageUnusable at startup. Later, wait for the release instead, because
         ``rbd snap create`` can take the lock briefly during a switchover.
         """
-        told = ""
+        logged_owner = ""
         while True:
-            locker = await self.volume.image.read_lock_owner()
+            owner = await self.volume.image.read_lock_owner()
             await self.membership.refresh()
-            if not locker or locker in self.membership.record.lockers:
-                return locker
-            if locker != await self.volume.image.read_lock_owner():
+            if not owner or owner in self.membership.record.lockers:
+                return owner
+            if owner != await self.volume.image.read_lock_owner():
                 continue
-            in_use = f"{self.volume.name}: it is in use by a client at {locker} (rbd lock ls)"
+            in_use = f"{self.volume.name}: it is in use by a client at {owner} (rbd lock ls)"
             if not self._started.done():
                 raise ImageUnusable(in_use)
-            if told != (told := locker):
+            if logged_owner != (logged_owner := owner):
                 log.warning("%s; hosts wait", in_use)
             await self.membership.wait_for_refresh()
 
     async def _try_promote(self) -> None:
         membership, image, client = self.membership, self.volume.image, self.membership.client
-        locker = await self._find_lock_owner()
-        if not membership.is_active or locker in membership.record.members:
+        owner = await self._find_lock_owner()
+        if not membership.is_active or owner in membership.record.members:
             await membership.wait_for_refresh()
             return
-        if locker:
-            log.warning("%s: breaking the lock of the gateway that was at %s", image.name, locker)
-            await image.break_lock(locker)
+        if owner:
+            log.warning("%s: breaking the lock of the gateway that was at %s", image.name, owner)
+            await image.break_lock(owner)
             return
         await membership.update(lambda record: record.with_locker(client))
         await image.lock()
@@ -300,11 +300,11 @@ class Gateway:
         return self.membership.is_serving
 
 
-async def _open_image(name: ImageName, identity: str = "") -> RbdImage:
+async def _open_image(name: ImageName, volume_id: str = "") -> RbdImage:
     image = RbdImage(name)
     try:
         await image.open()
-        if identity not in ("", image.volume_id):
+        if volume_id not in ("", image.volume_id):
             raise ImageUnusable(f"{name}: it is another image than hosts know; a restart serves it as a new disk")
     except BaseException:
         await _close_with_timeout(image.close())

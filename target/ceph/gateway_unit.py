@@ -69,11 +69,11 @@ class GatewayUnit:
         self._check_active()
 
     def _check_active(self) -> None:
-        refusal = self._gateway.access_error
-        if refusal is None and self._record.operation and not self._gateway.membership.is_serving:
-            refusal = InTransition  # a command waiting for the lock would bypass the pending SANITIZE
-        if refusal is not None:
-            raise CheckCondition(SenseKey.NOT_READY, _NOT_READY_ASC[refusal])
+        error_type = self._gateway.access_error
+        if error_type is None and self._record.operation and not self._gateway.membership.is_serving:
+            error_type = InTransition  # a command waiting for the lock would bypass the pending SANITIZE
+        if error_type is not None:
+            raise CheckCondition(SenseKey.NOT_READY, _NOT_READY_ASC[error_type])
 
     def check_membership(self) -> None:
         """Raise CheckCondition with NOT READY if this gateway has lost its membership or its lease."""
@@ -93,12 +93,12 @@ class GatewayUnit:
     async def activate(self, group: int) -> None:
         """Make the gateway with this target port group active. If that is this gateway, wait until it has the lock."""
 
-        def named(record: GatewayRecord) -> GatewayRecord:
+        def set_active(record: GatewayRecord) -> GatewayRecord:
             clients = (client for client, member in record.members.items() if group in member.groups)
             return replace(record, active=next(clients, record.active))
 
         async with self._membership_with_timeout() as membership:
-            await membership.update(named)
+            await membership.update(set_active)
             while membership.is_active and not membership.is_serving:
                 await membership.wait_for_refresh()
 
@@ -121,13 +121,15 @@ class GatewayUnit:
         except (TimeoutError, VolumeError):
             raise CheckCondition(SenseKey.NOT_READY, _NOT_READY_ASC[InTransition]) from None
 
-    async def _commit(self, how: Callable[[GatewayRecord], GatewayRecord], aborted: Callable[[], bool] = bool) -> None:
+    async def _commit(
+        self, modify: Callable[[GatewayRecord], GatewayRecord], aborted: Callable[[], bool] = bool
+    ) -> None:
         """Update the record and wait until all gateways have applied it.
 
         The wait ends early if ``aborted()`` is true, because the aborting command is waiting for this one to end.
         """
         async with self._membership_with_timeout() as membership:
-            version = await membership.update(how)
+            version = await membership.update(modify)
             while not self._gateway.membership.is_applied_by_all(version) and not aborted():
                 await self._gateway.membership.wait_for_refresh()
 
@@ -140,8 +142,8 @@ class GatewayUnit:
             state, members = record.reservation, (self._gateway.member, *record.members.values())
             ports = tuple(sorted({group for member in members for group in member.groups}))
             decide, _ = replace(order, target_ports=ports).parse_action(self._reservation.find_isids)
-            kept_out = state.scsi2_holder is not None and not isinstance(action, Scsi2Action)  # SPC-2 5.5.1
-            change = None if kept_out or aborted() else decide(state)
+            is_conflict = state.scsi2_holder is not None and not isinstance(action, Scsi2Action)  # SPC-2 5.5.1
+            change = None if is_conflict or aborted() else decide(state)
             good = change is not None
             if change is None or change.state == state:
                 return record
@@ -203,28 +205,28 @@ class GatewayUnit:
         """Store the SANITIZE or FORMAT UNIT state in the record, so that the next active gateway can resume it."""
         membership = self._gateway.membership
 
-        def noted(record: GatewayRecord) -> GatewayRecord:
+        def set_operation(record: GatewayRecord) -> GatewayRecord:
             if record.active != membership.client or not membership.is_serving:
                 raise InStandby("this gateway does not have the image")
             return replace(record, operation="" if operation is None else operation.encode())
 
-        await membership.update(noted)
+        await membership.update(set_operation)
 
     def apply_record(self, record: GatewayRecord) -> Awaitable[object]:
         """Apply a new record to the logical unit. The returned awaitable completes when aborts and resets are done."""
         before, self._record = self._record, record
-        ends: list[Callable[[], Awaitable[object]]] = []
+        effects: list[Callable[[], Awaitable[object]]] = []
         if record.active not in ("", before.active):
             self._lu.on_access_state_changed()
         if record.reservation_update != before.reservation_update:
-            ends += self._apply_reservation_state(before, record)
-        _, through, condition = record.reset
-        if record.reset != before.reset and through not in ("", self._gateway.membership.client):
-            ends.append(partial(self._reset, AscAscq(condition)))
+            effects += self._apply_reservation_state(before, record)
+        _, origin, condition = record.reset
+        if record.reset != before.reset and origin not in ("", self._gateway.membership.client):
+            effects.append(partial(self._reset, AscAscq(condition)))
         elif record.parameters != before.parameters:
             self._set_parameters()
         self.is_releasing_reserve()
-        return asyncio.gather(*(end() for end in ends))
+        return asyncio.gather(*(effect() for effect in effects))
 
     def _apply_reservation_state(
         self, before: GatewayRecord, record: GatewayRecord
@@ -247,20 +249,20 @@ class GatewayUnit:
         recorded = UnitChange.decode(self._record.parameters.encode()).parameters
         self._unit.set_parameters(recorded if recorded.pages else self._default_parameters, tell=True)
 
-    async def set_serving(self, serves: bool) -> None:
+    async def set_serving(self, is_serving: bool) -> None:
         """Resume any recorded SANITIZE or FORMAT UNIT on promotion, and stop it on demotion."""
         lu = self._lu
-        if serves and (operation := self._load_operation()) is not None:
+        if is_serving and (operation := self._load_operation()) is not None:
             operation.resume()
-        elif not serves:
+        elif not is_serving:
             self.epoch += 1
             if lu.operation is not None:
                 await lu.operation.stop()
                 lu.operation = None
 
     def _load_operation(self) -> BackgroundOperation | None:
-        noted = self._record.operation
-        return BackgroundOperation(self._lu, MediumOperation.decode(noted)) if noted else None
+        encoded = self._record.operation
+        return BackgroundOperation(self._lu, MediumOperation.decode(encoded)) if encoded else None
 
     def on_resized(self) -> None:
         """Notify the logical unit that its capacity has changed."""

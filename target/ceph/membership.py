@@ -32,15 +32,15 @@ def _now() -> float:
 class Membership:
     """One Ceph client's membership in the gateway record. Methods raise VolumeError.
 
-    The constructor's callback applies each newer record, and returns an awaitable that completes with its effects.
+    ``apply_record`` applies each newer record, and returns an awaitable that completes with its effects.
     """
 
-    def __init__(self, image: RbdImage, adopt: Callable[[GatewayRecord], Awaitable[object]]) -> None:
+    def __init__(self, image: RbdImage, apply_record: Callable[[GatewayRecord], Awaitable[object]]) -> None:
         self.client = image.client
         self.record = GatewayRecord(version=-1)
         self.is_serving = False
         self._image = image
-        self._apply_record = adopt
+        self._apply_record = apply_record
         self._heartbeats: dict[str, GatewayHeartbeat] = {}
         self._last_seen_at: dict[str, float] = {}
         self._timeout_extensions: Counter[str] = Counter()  # per client, since its last heartbeat
@@ -69,14 +69,14 @@ class Membership:
 
     def is_applied_by_all(self, version: int) -> bool:
         """Return whether all members have applied this record version and one of them holds the image's lock."""
-        beats = [self._heartbeats.get(client) for client in self.record.members]
-        return all(beat and beat.version >= version for beat in beats) and any(
-            beat and beat.is_serving for beat in beats
+        heartbeats = [self._heartbeats.get(client) for client in self.record.members]
+        return all(heartbeat and heartbeat.version >= version for heartbeat in heartbeats) and any(
+            heartbeat and heartbeat.is_serving for heartbeat in heartbeats
         )
 
-    def set_serving(self, serves: bool) -> None:
+    def set_serving(self, is_serving: bool) -> None:
         """Set whether this client holds the lock, and announce it in an immediate heartbeat."""
-        self.is_serving = serves
+        self.is_serving = is_serving
         self._wakeup.set()
 
     async def wait_for_refresh(self) -> None:
@@ -85,13 +85,15 @@ class Membership:
 
     async def refresh(self) -> None:
         """Read the record and the heartbeats, and apply the record if it is newer."""
-        record, beats = await self._image.read_record()
+        record, heartbeats = await self._image.read_record()
         self._record_reply()
-        clients = beats.keys() | record.members.keys()
+        clients = heartbeats.keys() | record.members.keys()
         same = {
-            client: at for client, at in self._last_seen_at.items() if beats.get(client) == self._heartbeats.get(client)
+            client: at
+            for client, at in self._last_seen_at.items()
+            if heartbeats.get(client) == self._heartbeats.get(client)
         }
-        self._heartbeats, self._last_seen_at = beats, {client: same.get(client, _now()) for client in clients}
+        self._heartbeats, self._last_seen_at = heartbeats, {client: same.get(client, _now()) for client in clients}
         self._timeout_extensions = Counter({client: self._timeout_extensions[client] for client in same})
         self._apply_if_newer(record)
         self._refreshed.set()
@@ -108,20 +110,20 @@ class Membership:
             self.record = record
             self._pending_effects.put_nowait((record.version, self._apply_record(record)))
 
-    async def update(self, how: Callable[[GatewayRecord], GatewayRecord]) -> int:
+    async def update(self, modify: Callable[[GatewayRecord], GatewayRecord]) -> int:
         """Update the record in a compare-and-swap loop, and return the resulting version.
 
         The callback may run repeatedly.
         """
         async with self._update_lock:
             await self.refresh()
-            while (changed := how(self.record)) != self.record and not await self._compare_and_swap(changed):
+            while (changed := modify(self.record)) != self.record and not await self._compare_and_swap(changed):
                 pass
             return self.record.version
 
-    async def _compare_and_swap(self, changed: GatewayRecord, silent: Collection[str] = ()) -> bool:
+    async def _compare_and_swap(self, changed: GatewayRecord, evicted: Collection[str] = ()) -> bool:
         changed = replace(changed, version=changed.version + 1)
-        written = await self._image.write_record(changed, {client: self._heartbeats.get(client) for client in silent})
+        written = await self._image.write_record(changed, {client: self._heartbeats.get(client) for client in evicted})
         if written:
             self._apply_if_newer(
                 changed
@@ -161,18 +163,18 @@ class Membership:
             await self._evict_timed_out(began - MEMBER_TIMEOUT_SECONDS)
             await _wait_for_event(self._wakeup, HEARTBEAT_SECONDS)
 
-    async def _send_heartbeat(self, beat: GatewayHeartbeat) -> None:
-        is_news = beat[1:] != self._last_heartbeat[1:]
-        if is_news or _now() - self._last_heartbeat_at >= HEARTBEAT_SECONDS * _CLOCK_DRIFT_FACTOR:
-            self._last_heartbeat, self._last_heartbeat_at = beat, _now()
-            await self._image.write_heartbeat(beat)
+    async def _send_heartbeat(self, heartbeat: GatewayHeartbeat) -> None:
+        has_changed = heartbeat[1:] != self._last_heartbeat[1:]
+        if has_changed or _now() - self._last_heartbeat_at >= HEARTBEAT_SECONDS * _CLOCK_DRIFT_FACTOR:
+            self._last_heartbeat, self._last_heartbeat_at = heartbeat, _now()
+            await self._image.write_heartbeat(heartbeat)
             self._record_reply()
-        if is_news and len(self.record.members) > 1:
+        if has_changed and len(self.record.members) > 1:
             self._image.notify()
 
-    async def _evict_timed_out(self, silent_since: float) -> None:
+    async def _evict_timed_out(self, cutoff: float) -> None:
         for client, at in self._last_seen_at.items():
-            if at < silent_since and client != self.client:
+            if at < cutoff and client != self.client:
                 member = self.record.members.get(client)
                 if await self._compare_and_swap(self.record.without_gateway(client), {client}) and member:
                     log.warning(

@@ -134,8 +134,8 @@ class RbdImage:
             self._check_settings()
             self.client, self.size_bytes = str(cluster.get_addrs()), int(self._image.size())
             self.object_bytes = int(self._image.stat()["obj_size"])
-            known_as = f"{cluster.get_fsid()} {self._pool.get_pool_id()} {self._image.id()}"
-            self.volume_id = hashlib.sha256(known_as.encode()).hexdigest()[:32]
+            image_key = f"{cluster.get_fsid()} {self._pool.get_pool_id()} {self._image.id()}"
+            self.volume_id = hashlib.sha256(image_key.encode()).hexdigest()[:32]
             self._record_object = f"pairvol.{self._image.id()}"
 
     def _check_settings(self) -> None:
@@ -145,8 +145,8 @@ class RbdImage:
         for setting in self._image.config_list():
             key, value = setting["name"], setting["value"]
             if _REQUIRED_SETTINGS.get(key, value) != value:
-                mend = f"rbd config image set {self.name.spec} {key} {_REQUIRED_SETTINGS[key]}"
-                raise ImageUnusable(f"{self.name}: with {key} = {value} it is not safe: {mend}")
+                fix = f"rbd config image set {self.name.spec} {key} {_REQUIRED_SETTINGS[key]}"
+                raise ImageUnusable(f"{self.name}: with {key} = {value} it is not safe: {fix}")
 
     @contextmanager
     def _translate_errors(self, causes: Mapping[int, str]) -> Iterator[None]:
@@ -236,16 +236,18 @@ class RbdImage:
     def read_mapped_ranges(self, offset_bytes: int, length_bytes: int) -> "asyncio.Future[list[tuple[int, int]]]":
         """Return (offset, length) of the allocated parts of a range. Costs one round trip per existing object."""
 
-        def ask() -> list[tuple[int, int]]:
+        def query() -> list[tuple[int, int]]:
             found: list[tuple[int, int]] = []
             self._image.diff_iterate(offset_bytes, length_bytes, None, lambda at, length, _: found.append((at, length)))
             return found
 
-        return self._call(self._image_threads, ask)
+        return self._call(self._image_threads, query)
 
-    def write_undo(self, note: bytes) -> "asyncio.Future[None]":
+    def write_undo(self, undo_record: bytes) -> "asyncio.Future[None]":
         """Replace the undo record for atomic writes. An empty record means that no atomic write is in flight."""
-        return self._call(self._image_threads, lambda: self._pool.write_full(f"{self._record_object}.undo", note))
+        return self._call(
+            self._image_threads, lambda: self._pool.write_full(f"{self._record_object}.undo", undo_record)
+        )
 
     def read_undo(self) -> "asyncio.Future[bytes]":
         """Return the undo record last written by any gateway, or b""."""
@@ -295,10 +297,10 @@ class RbdImage:
         """Subscribe to notifications on the record object, which call :attr:`on_notify`."""
 
         def watch() -> None:
-            watching = self._exit_stack.enter_context(self._pool.watch(self._record_object, heard))
+            watching = self._exit_stack.enter_context(self._pool.watch(self._record_object, on_notify))
             ctypes.pythonapi.Py_IncRef(ctypes.py_object(watching))  # its finalizer has crashed the process (16.2.15)
 
-        def heard(notice: int, client: object, watch: int, data: bytes) -> None:
+        def on_notify(notice: int, client: object, watch: int, data: bytes) -> None:
             self._loop.call_soon_threadsafe(self.on_notify)
 
         await self._call(self._record_threads, watch)
@@ -314,18 +316,18 @@ class RbdImage:
 
         found = await self._call(self._record_threads, read)
         try:
-            beats = {
+            heartbeats = {
                 key[len(_HEARTBEAT_PREFIX) :]: GatewayHeartbeat(*json.loads(text))
                 for key, text in found.items()
                 if key.startswith(_HEARTBEAT_PREFIX)
             }
-            return GatewayRecord.decode(found["record"].decode()), beats
+            return GatewayRecord.decode(found["record"].decode()), heartbeats
         except (KeyError, TypeError, ValueError) as error:
             raise ImageUnusable(
                 f"{self.name}: object {self._record_object} beside it cannot be read: {error}"
             ) from None
 
-    async def write_record(self, record: GatewayRecord, gone: Mapping[str, GatewayHeartbeat | None]) -> bool:
+    async def write_record(self, record: GatewayRecord, evicted: Mapping[str, GatewayHeartbeat | None]) -> bool:
         """Replace the previous version of the record by compare-and-swap, and delete the evicted clients' heartbeats.
 
         Returns False if the stored version has changed, or if an evicted client has sent a new heartbeat.
@@ -334,8 +336,8 @@ class RbdImage:
         def write() -> bool:
             with self._rados.WriteOpCtx() as change:
                 change.omap_cmp("version", str(record.version - 1))
-                for client, beat in gone.items():
-                    change.omap_cmp(_HEARTBEAT_PREFIX + client, json.dumps(beat) if beat else "")
+                for client, heartbeat in evicted.items():
+                    change.omap_cmp(_HEARTBEAT_PREFIX + client, json.dumps(heartbeat) if heartbeat else "")
                     self._pool.remove_omap_keys(change, (_HEARTBEAT_PREFIX + client,))
                 self._pool.set_omap(change, ("version", "record"), (b"%d" % record.version, record.encode().encode()))
                 try:
@@ -348,11 +350,11 @@ class RbdImage:
 
         return await self._call(self._record_threads, write)
 
-    async def write_heartbeat(self, beat: GatewayHeartbeat) -> None:
+    async def write_heartbeat(self, heartbeat: GatewayHeartbeat) -> None:
         def write() -> None:
             with self._rados.WriteOpCtx() as change:
                 change.omap_cmp("version", "", self._rados.LIBRADOS_CMPXATTR_OP_GT)  # do not create the object
-                self._pool.set_omap(change, (_HEARTBEAT_PREFIX + self.client,), (json.dumps(beat).encode(),))
+                self._pool.set_omap(change, (_HEARTBEAT_PREFIX + self.client,), (json.dumps(heartbeat).encode(),))
                 self._pool.operate_write_op(change, self._record_object)
 
         await self._call(self._record_threads, write)

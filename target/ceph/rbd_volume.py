@@ -49,29 +49,29 @@ class RbdVolume(NetworkVolume):
         await self._request(partial(self._submit, "aio_write_zeroes", offset_bytes, length_bytes))
 
     async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
-        looked_at = min(length_bytes, MAX_STATUS_OBJECTS * self.image.object_bytes)
-        mapped = await self._request_in_thread(lambda: self.image.read_mapped_ranges(offset_bytes, looked_at))
-        rest = offset_bytes + looked_at, length_bytes - looked_at
+        queried_bytes = min(length_bytes, MAX_STATUS_OBJECTS * self.image.object_bytes)
+        mapped = await self._request_in_thread(lambda: self.image.read_mapped_ranges(offset_bytes, queried_bytes))
+        rest = offset_bytes + queried_bytes, length_bytes - queried_bytes
         return build_extents(offset_bytes, offset_bytes + length_bytes, [*mapped, rest], self.block_length)
 
     async def write_atomic(self, offset_bytes: int, data: Buffer) -> None:
         """Write atomically, using an undo record with the old data, because the range may span several objects."""
         async with self._atomic_write_lock:
-            note = offset_bytes.to_bytes(_OFFSET_BYTES) + await self.read(offset_bytes, len(data))
-            locked, new = self._lock_generation, bytes(data)
+            undo_record = offset_bytes.to_bytes(_OFFSET_BYTES) + await self.read(offset_bytes, len(data))
+            lock_generation, new = self._lock_generation, bytes(data)
             try:
-                await self._request_in_thread(lambda: self._checked_image(locked).write_undo(note))
+                await self._request_in_thread(lambda: self._checked_image(lock_generation).write_undo(undo_record))
                 await self._request(
-                    lambda done: self._checked_image(locked).submit("aio_write", new, offset_bytes, done)
+                    lambda done: self._checked_image(lock_generation).submit("aio_write", new, offset_bytes, done)
                 )
-                await self._request_in_thread(lambda: self._checked_image(locked).write_undo(b""))
+                await self._request_in_thread(lambda: self._checked_image(lock_generation).write_undo(b""))
             except BaseException:
                 self.request_reconnect()  # the next lock holder rolls the write back
                 raise
 
-    def _checked_image(self, locked: int) -> RbdImage:
+    def _checked_image(self, lock_generation: int) -> RbdImage:
         """Return the image. Raises InTransition if the lock was reacquired, which rolled the atomic write back."""
-        if locked != self._lock_generation:
+        if lock_generation != self._lock_generation:
             raise InTransition(f"{self.name} has changed hands")
         return self.image
 
@@ -81,8 +81,8 @@ class RbdVolume(NetworkVolume):
     async def roll_back(self) -> None:
         """Undo an incomplete atomic write. Call with the image's lock held, before opening the gate."""
         self._lock_generation += 1
-        note = await self.image.read_undo()
-        offset, old = int.from_bytes(note[:_OFFSET_BYTES]), note[_OFFSET_BYTES:]
+        undo_record = await self.image.read_undo()
+        offset, old = int.from_bytes(undo_record[:_OFFSET_BYTES]), undo_record[_OFFSET_BYTES:]
         if not old:
             return
         now = await self._request_ungated(partial(self._submit, "aio_read", offset, len(old)))

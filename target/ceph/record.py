@@ -112,14 +112,14 @@ class GatewayRecord:
     def member_conflict(self, member: Member, *, paired: bool) -> str:
         """Return why a gateway cannot join the current members, or "" if it can."""
         for other in self.members.values():
-            there = f"array {other.serial} serves it"
+            prefix = f"array {other.serial} serves it"
             if paired or self.paired_at:
-                return f"{there}, and half of a pair has one gateway only"
+                return f"{prefix}, and half of a pair has one gateway only"
             if same := set(other.groups) & set(member.groups):
-                return f"{there} through portal group {min(same)}: give this one another (--portal HOST:PORT,TAG)"
+                return f"{prefix} through portal group {min(same)}: give this one another (--portal HOST:PORT,TAG)"
             for key, value in other.settings.items():
                 if member.settings.get(key) != value:
-                    return f"{there} with {key} = {json.dumps(value)}: all its gateways must"
+                    return f"{prefix} with {key} = {json.dumps(value)}: all its gateways must"
         return f"it has {MAX_GATEWAYS} gateways already" if len(self.members) >= MAX_GATEWAYS else ""
 
     def encode(self) -> str:

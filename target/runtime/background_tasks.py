@@ -25,8 +25,8 @@ class BackgroundTasks:
     The set stays small, because new requests are rejected while one is in progress.
     """
 
-    def __init__(self, about: str) -> None:
-        self.label = about
+    def __init__(self, label: str) -> None:
+        self.label = label
         """The pair names to show in log lines."""
         self._tasks: set[Task[Any]] = set()
 
@@ -51,6 +51,6 @@ class BackgroundTasks:
 
 async def gather_all(coroutines: Iterable[Coroutine[Any, Any, None]]) -> None:
     """Run the coroutines concurrently. After all have ended, raise the first one's exception if any failed."""
-    for ended in await gather(*coroutines, return_exceptions=True):
-        if ended is not None:
-            raise ended
+    for error in await gather(*coroutines, return_exceptions=True):
+        if error is not None:
+            raise error

@@ -53,17 +53,17 @@ class BusyPollSelector(selectors.EpollSelector):
         if timeout is not None and timeout <= 0:
             return super().select(0)
         self._wait_count += 1
-        begun = self._clock()
+        started = self._clock()
         if self._credit <= 0 and self._wait_count % _PROBE_INTERVAL_WAITS:
-            return self._sleep(timeout, begun)
+            return self._sleep(timeout, started)
         if ready := super().select(0):
             return ready
-        passed = 0.0
-        while not ready and passed <= self._poll_seconds:
+        elapsed = 0.0
+        while not ready and elapsed <= self._poll_seconds:
             os.sched_yield()
             ready = super().select(0)
-            passed = self._clock() - begun
-        if passed >= _PREEMPTED_SECONDS:  # under CPU contention, a sleeper is scheduled sooner than a yielder
+            elapsed = self._clock() - started
+        if elapsed >= _PREEMPTED_SECONDS:  # under CPU contention, a sleeper is scheduled sooner than a yielder
             self._credit = -_MAX_CREDIT
         elif ready:
             self._credit = min(self._credit + _CREDIT_PER_HIT, _MAX_CREDIT)
@@ -72,13 +72,13 @@ class BusyPollSelector(selectors.EpollSelector):
             self._credit = max(self._credit - cost, -_MAX_CREDIT)
         if ready:
             return ready
-        return self._sleep(None if timeout is None else max(timeout - passed, 0), begun)
+        return self._sleep(None if timeout is None else max(timeout - elapsed, 0), started)
 
-    def _sleep(self, timeout: float | None, begun: float) -> list[tuple[selectors.SelectorKey, int]]:
+    def _sleep(self, timeout: float | None, started: float) -> list[tuple[selectors.SelectorKey, int]]:
         ready = super().select(timeout)
-        soon = bool(ready) and self._clock() - begun <= _SHORT_SLEEP_SECONDS
-        self._poll_seconds = LONG_BUSY_POLL_SECONDS if soon else BUSY_POLL_SECONDS
-        if soon and self._credit <= 0:
+        was_short = bool(ready) and self._clock() - started <= _SHORT_SLEEP_SECONDS
+        self._poll_seconds = LONG_BUSY_POLL_SECONDS if was_short else BUSY_POLL_SECONDS
+        if was_short and self._credit <= 0:
             self._credit += 1
         return ready
 

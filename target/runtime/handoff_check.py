@@ -60,7 +60,7 @@ class _SelfCheckLoop(HandoffLoop):
     def __init__(self) -> None:
         super().__init__()
         self._context = contextvars.Context()
-        self._visit: BlockingCall = self, 0.0
+        self._call: BlockingCall = self, 0.0
         self._second_task_ran = threading.Event()
         self._failures: SimpleQueue[str] = SimpleQueue()  # an empty string for each stage that has passed
 
@@ -70,7 +70,7 @@ class _SelfCheckLoop(HandoffLoop):
         try:
             if failure := self._failures.get(timeout=_SELF_CHECK_TIMEOUT_SECONDS):
                 return failure
-            self.handoff.hand_off(self._visit)
+            self.handoff.hand_off(self._call)
             return self._failures.get(timeout=_SELF_CHECK_TIMEOUT_SECONDS)
         except Empty:
             return "timeout"
@@ -96,10 +96,10 @@ class _SelfCheckLoop(HandoffLoop):
     async def _block(self) -> None:
         task = asyncio.current_task()
         second = self.create_task(self._release(), context=self._context)
-        self.handoff.blocking_calls.append(self._visit)
+        self.handoff.blocking_calls.append(self._call)
         self._failures.put("")
         self._second_task_ran.wait()
-        self.handoff.reacquire_loop(self._visit)
+        self.handoff.reacquire_loop(self._call)
         if asyncio.current_task() is not task or second.result() is not second:
             self._fail("wrong current task")
 

@@ -122,29 +122,29 @@ class Handoff:
         self._monitor_wakeup.set()
 
     def _run_monitor(self) -> None:
-        in_vain = _MAX_IDLE_POLLS
+        idle_polls = _MAX_IDLE_POLLS
         while True:
-            if in_vain == _MAX_IDLE_POLLS:
+            if idle_polls == _MAX_IDLE_POLLS:
                 self.is_monitor_idle = True
                 if not self.blocking_calls:  # a call may have been registered before the idle flag was set
                     self._monitor_wakeup.wait()
                 self._monitor_wakeup.clear()
-                self.is_monitor_idle, in_vain = False, 0
+                self.is_monitor_idle, idle_polls = False, 0
             time.sleep(HANDOFF_AFTER_SECONDS)
-            in_vain += 1
-            for visit in list(self.blocking_calls):
-                in_vain = 0
-                if time.monotonic() - visit[1] > HANDOFF_AFTER_SECONDS:
-                    self.hand_off(visit)
+            idle_polls += 1
+            for call in list(self.blocking_calls):
+                idle_polls = 0
+                if time.monotonic() - call[1] > HANDOFF_AFTER_SECONDS:
+                    self.hand_off(call)
 
-    def hand_off(self, visit: BlockingCall) -> None:
+    def hand_off(self, call: BlockingCall) -> None:
         """Hand the loop to another thread, unless the blocking call has returned."""
         task = asyncio.current_task(self._loop) if _CURRENT_TASK_IS_PER_LOOP else None
-        self._handed_off[visit] = task
+        self._handed_off[call] = task
         try:
-            self.blocking_calls.remove(visit)
+            self.blocking_calls.remove(call)
         except ValueError:  # the call has returned
-            del self._handed_off[visit]
+            del self._handed_off[call]
             return
         # No thread runs the loop at this point.
         if task is not None:  # asyncio refuses to enter another task while this one is current
@@ -155,21 +155,21 @@ class Handoff:
         else:
             threading.Thread(target=self._run_loop, name="event-loop", daemon=True).start()
 
-    def reacquire_loop(self, visit: BlockingCall) -> None:
+    def reacquire_loop(self, call: BlockingCall) -> None:
         """Wait until the loop is handed back to the calling thread."""
-        held = _ParkedThread(self._loop, self._handed_off.pop(visit))
-        self._unblocked_threads.put(held)
+        parked = _ParkedThread(self._loop, self._handed_off.pop(call))
+        self._unblocked_threads.put(parked)
         self._loop.call_soon_threadsafe(self._hand_back)
-        held.wait()
-        self._loop.finish_relief()
+        parked.wait()
+        self._loop.finish_handoff()
 
     def _hand_back(self) -> None:
         """Give the loop back to a thread whose blocking call has returned, and park the calling thread as a spare."""
         if not self._unblocked_threads.empty():
-            resting = _ParkedThread(self._loop)
-            self._spare_threads.append(resting)
+            spare = _ParkedThread(self._loop)
+            self._spare_threads.append(spare)
             self._unblocked_threads.get().wake()
-            resting.wait()
+            spare.wait()
 
     def _run_loop(self) -> None:
         asyncio.events._set_running_loop(self._loop)
@@ -203,7 +203,7 @@ class HandoffLoop(asyncio.SelectorEventLoop):
         self._ready.blocked_callbacks += 1
         self._ready.appendleft(asyncio.Handle(self.on_handoff, (), self))
 
-    def finish_relief(self) -> None:
+    def finish_handoff(self) -> None:
         """Record that a blocked callback runs again."""
         self._ready.blocked_callbacks -= 1
 

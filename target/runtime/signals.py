@@ -22,23 +22,23 @@ _STOP_THREAD_SIGNAL = signal.SIGURG
 @contextmanager
 def handle_signals(handlers: Mapping[signal.Signals, Callable[[], None]]) -> Iterator[None]:
     """Dispatch signals to ``handlers`` in the running loop. Enter from the main thread before starting others."""
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, {*handlers, _STOP_THREAD_SIGNAL})
+    old_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {*handlers, _STOP_THREAD_SIGNAL})
     loop = asyncio.get_running_loop()
-    taker = threading.Thread(target=_wait_for_signals, args=(loop, handlers), name="signals", daemon=True)
-    taker.start()
+    signal_thread = threading.Thread(target=_wait_for_signals, args=(loop, handlers), name="signals", daemon=True)
+    signal_thread.start()
     try:
         yield
     finally:
-        signal.pthread_kill(taker.ident or 0, _STOP_THREAD_SIGNAL)
-        taker.join()
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)  # child processes would inherit the mask
+        signal.pthread_kill(signal_thread.ident or 0, _STOP_THREAD_SIGNAL)
+        signal_thread.join()
+        signal.pthread_sigmask(signal.SIG_SETMASK, old_mask)  # child processes would inherit the mask
 
 
 def _wait_for_signals(loop: asyncio.AbstractEventLoop, handlers: Mapping[signal.Signals, Callable[[], None]]) -> None:
-    ends_since = float("inf")
+    first_exit_signal_at = float("inf")
     while (number := signal.Signals(signal.sigwait({*handlers, _STOP_THREAD_SIGNAL}))) is not _STOP_THREAD_SIGNAL:
-        if time.monotonic() - ends_since > FORCE_EXIT_AFTER_SECONDS and number in _EXIT_SIGNALS:
+        if time.monotonic() - first_exit_signal_at > FORCE_EXIT_AFTER_SECONDS and number in _EXIT_SIGNALS:
             os._exit(128 + number)
         if number in _EXIT_SIGNALS:
-            ends_since = min(ends_since, time.monotonic())
+            first_exit_signal_at = min(first_exit_signal_at, time.monotonic())
         loop.call_soon_threadsafe(handlers[number])

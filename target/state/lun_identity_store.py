@@ -17,14 +17,14 @@ SAVE_DELAY_SECONDS = 0.1
 class LunIdentityStore:
     """A write-behind store for ``LunIdentities``. A crash loses the changes of the last SAVE_DELAY_SECONDS."""
 
-    def __init__(self, store: MetadataStore, known_units: LunIdentities) -> None:
+    def __init__(self, store: MetadataStore, identities: LunIdentities) -> None:
         self._store = store
-        self._identities = known_units
+        self._identities = identities
         self._changed: set[ITNexus] = set()
         self._save_task: asyncio.Task[None] | None = None
         self._has_failed = False
-        known_units.restore(store.load_lun_identities())
-        known_units.on_change = self._on_changed
+        identities.restore(store.load_lun_identities())
+        identities.on_change = self._on_changed
 
     def _on_changed(self, nexus: ITNexus) -> None:
         self._changed.add(nexus)

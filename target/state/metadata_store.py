@@ -120,8 +120,8 @@ class MetadataStore:
     def _unusable_error(self, error: Exception) -> UserError:
         """Build the error for an unusable database, with recovery advice only if the database is corrupt."""
         damaged = isinstance(error, sqlite3.DatabaseError) and not isinstance(error, sqlite3.OperationalError)
-        mend = f"; {_RECOVERY_HINT}" if damaged else ""
-        return UserError(f"{self._path}: cannot be used as the array's metadata: {error}{mend}")
+        hint = f"; {_RECOVERY_HINT}" if damaged else ""
+        return UserError(f"{self._path}: cannot be used as the array's metadata: {error}{hint}")
 
     def _unreadable_error(self, what: str, error: Exception) -> UserError:
         where = "" if self._path is None else f"{self._path}: "
@@ -203,18 +203,18 @@ class MetadataStore:
         peer = self._fetch_one("SELECT state_count FROM peer WHERE serial = ?", peer_serial)
         return Generation(own[0], 0 if peer is None else peer[0])
 
-    async def save_generation(self, peer_serial: str, counts: Generation) -> None:
+    async def save_generation(self, peer_serial: str, generation: Generation) -> None:
         """Durably store the generation numbers of this array and the peer. Raises MediumFailure."""
-        own: _Statement = ("UPDATE array SET state_count = ?", (counts.own,))
-        peer: _Statement = ("UPDATE peer SET state_count = ? WHERE serial = ?", (counts.peer, peer_serial))
+        own: _Statement = ("UPDATE array SET state_count = ?", (generation.own,))
+        peer: _Statement = ("UPDATE peer SET state_count = ? WHERE serial = ?", (generation.peer, peer_serial))
         await self._execute_all("the state counts", (own, peer))
 
-    def record_startup(self, boot: str) -> bool:
+    def record_startup(self, boot_id: str) -> bool:
         """Durably record the boot ID. Return True if the machine crashed or lost power during the previous run."""
         before = self._fetch_one("SELECT boot FROM running")
         self._write_blocking("DELETE FROM running")
-        self._write_blocking("INSERT INTO running VALUES (?)", boot)
-        return before is not None and before[0] != boot
+        self._write_blocking("INSERT INTO running VALUES (?)", boot_id)
+        return before is not None and before[0] != boot_id
 
     def record_clean_shutdown(self) -> None:
         """Clear the record of :meth:`record_startup`. Call after all volumes have been flushed."""
@@ -225,29 +225,29 @@ class MetadataStore:
         row = self._fetch_one("SELECT max(mark) FROM witness_mark")
         return row[0] or 0
 
-    async def save_witness_generation(self, mark: int) -> None:
+    async def save_witness_generation(self, generation: int) -> None:
         """Durably store the witness generation. Raises MediumFailure."""
-        works: tuple[_Statement, ...] = (
+        statements: tuple[_Statement, ...] = (
             ("DELETE FROM witness_mark", ()),
-            ("INSERT INTO witness_mark VALUES (?)", (mark,)),
+            ("INSERT INTO witness_mark VALUES (?)", (generation,)),
         )
-        await self._execute_all("the mark at the witness", works)
+        await self._execute_all("the mark at the witness", statements)
 
     def load_operations(self) -> dict[str, MediumOperation]:
         """Return the unfinished SANITIZE and FORMAT UNIT operations by volume ID. Raises UserError."""
         rows = self._fetch_all("SELECT medium, record FROM operation")
         try:
-            return {str(medium): MediumOperation.decode(record) for medium, record in rows}
+            return {str(volume_id): MediumOperation.decode(record) for volume_id, record in rows}
         except ValueError as error:
             raise self._unreadable_error("the metadata of an operation", error) from None
 
-    async def save_operation(self, medium: str, operation: MediumOperation | None) -> None:
+    async def save_operation(self, volume_id: str, operation: MediumOperation | None) -> None:
         """Durably store a volume's unfinished operation, or delete it if None. Raises MediumFailure."""
-        what = f"what is done to volume {medium}"
+        what = f"what is done to volume {volume_id}"
         if operation is None:
-            await self._execute(what, "DELETE FROM operation WHERE medium = ?", (medium,))
+            await self._execute(what, "DELETE FROM operation WHERE medium = ?", (volume_id,))
         else:
-            values = medium, operation.encode()
+            values = volume_id, operation.encode()
             await self._execute(what, "INSERT OR REPLACE INTO operation VALUES (?, ?)", values)
 
     def load_lun_identities(self) -> list[tuple[ITNexus, dict[int, str]]]:
@@ -255,7 +255,7 @@ class MetadataStore:
         rows = self._database.execute("SELECT nexus, units FROM known_units ORDER BY rowid").fetchall()
         try:
             return [
-                (decode_nexuses(nexus)[0], {int(lun): str(disk) for lun, disk in json.loads(units).items()})
+                (decode_nexuses(nexus)[0], {int(lun): str(wwid) for lun, wwid in json.loads(units).items()})
                 for nexus, units in rows
             ]
         except (ValueError, AttributeError, IndexError) as error:
@@ -263,14 +263,14 @@ class MetadataStore:
 
     async def save_lun_identities(self, known: Mapping[ITNexus, Mapping[int, str]]) -> None:
         """Durably store LUN-to-WWID mappings. An empty mapping deletes its nexus. Raises MediumFailure."""
-        work: list[_Statement] = []
+        statements: list[_Statement] = []
         for nexus, units in known.items():
             key = encode_nexuses((nexus,))
             if units:
-                work.append(("INSERT OR REPLACE INTO known_units VALUES (?, ?)", (key, json.dumps(units))))
+                statements.append(("INSERT OR REPLACE INTO known_units VALUES (?, ?)", (key, json.dumps(units))))
             else:
-                work.append(("DELETE FROM known_units WHERE nexus = ?", (key,)))
-        await self._execute_all("which disks hosts have found", work)
+                statements.append(("DELETE FROM known_units WHERE nexus = ?", (key,)))
+        await self._execute_all("which disks hosts have found", statements)
 
     def load_pair(self, name: str) -> PairRecord:
         """Return the record of a pair, or an empty record if the pair is unknown. Raises UserError."""
@@ -286,37 +286,41 @@ class MetadataStore:
     def load_known_pairs(self) -> dict[str, StoredPair]:
         """Return all stored pairs that are not SMPL, by name, whether or not they are still configured."""
         known = {}
-        for name, record, terms in self._fetch_all("SELECT name, record, terms FROM pair WHERE terms IS NOT NULL"):
+        for name, record, parameters in self._fetch_all("SELECT name, record, terms FROM pair WHERE terms IS NOT NULL"):
             try:
-                known[str(name)] = StoredPair(self._decode_record(name, record).state, PairParameters.decode(terms))
+                known[str(name)] = StoredPair(
+                    self._decode_record(name, record).state, PairParameters.decode(parameters)
+                )
             except ValueError as error:
                 raise self._unreadable_error(f"the metadata of pair {name}", error) from None
         return known
 
-    def save_pair_parameters(self, name: str, terms: PairParameters, turned_back: tuple[str, ...]) -> None:
+    def save_pair_parameters(self, name: str, parameters: PairParameters, rolled_back: tuple[str, ...]) -> None:
         """Set the parameters that are stored with a pair's record from now on. Blocks; raises UserError.
 
         If the pair already exists, its stored parameters and ``rolled_back`` field are updated immediately.
         """
-        self._pair_parameters[name] = terms
-        values = replace(self.load_pair(name), rolled_back=turned_back).encode(), terms.encode()
+        self._pair_parameters[name] = parameters
+        values = replace(self.load_pair(name), rolled_back=rolled_back).encode(), parameters.encode()
         statement = "UPDATE pair SET (record, terms) = (?, ?) WHERE name = ? AND terms IS NOT NULL"
         self._write_blocking(f"{statement} AND (record, terms) != (?, ?)", *values, name, *values)
 
-    def wwid_for(self, medium: str) -> str:
+    def wwid_for(self, volume_id: str) -> str:
         """Return the WWID that hosts see for the volume with this ID while it is unpaired.
 
         This is the WWID that the volume had when its last pair was deleted, or else the volume ID.
         """
-        return self._wwids.get(medium, medium)
+        return self._wwids.get(volume_id, volume_id)
 
     async def save_pairs(self, records: Mapping[str, PairRecord]) -> None:
         """Durably store pair records in one atomic transaction.
 
         Raises MediumFailure; the caller must then abort any step that depends on the records being durable.
         """
-        work = [statement for name, record in records.items() for statement in self._pair_statements(name, record)]
-        await self._execute_all(f"the record of pair {', '.join(records)}", work)
+        statements = [
+            statement for name, record in records.items() for statement in self._pair_statements(name, record)
+        ]
+        await self._execute_all(f"the record of pair {', '.join(records)}", statements)
         for name, record in records.items():
             self._wwids |= self._retained_wwids(name, record)
 
@@ -325,10 +329,10 @@ class MetadataStore:
         if (
             record.state is not PairState.SMPL
             or not record.committed.wwid
-            or not (medium := self._pair_parameters[name].volume)
+            or not (volume_id := self._pair_parameters[name].volume)
         ):
             return {}
-        return {medium: record.committed.wwid_at(self.serial, self.wwid_for(medium))}
+        return {volume_id: record.committed.wwid_at(self.serial, self.wwid_for(volume_id))}
 
     def load_pair_reservation(self, name: str) -> ReservationRecord:
         """Return the replicated reservation state of a pair, or an empty record if there is none."""
@@ -336,8 +340,8 @@ class MetadataStore:
         if row is None:
             return ReservationRecord()
         try:
-            vote = ReservationProposal.decode(row[1]) if row[1] else None
-            return ReservationRecord(ReservationUpdate.decode(row[0]), vote)
+            prepared = ReservationProposal.decode(row[1]) if row[1] else None
+            return ReservationRecord(ReservationUpdate.decode(row[0]), prepared)
         except ValueError as error:
             raise self._unreadable_error(f"the persistent reservation of pair {name}", error) from None
 
@@ -363,55 +367,59 @@ class MetadataStore:
         rows = self._fetch_all("SELECT pair, size_bytes, written FROM medium_at_rest")
         return {str(pair): (int(size), int(written)) for pair, size, written in rows}
 
-    async def save_file_stats(self, media: Mapping[str, tuple[int, int] | None]) -> None:
+    async def save_file_stats(self, file_stats: Mapping[str, tuple[int, int] | None]) -> None:
         """Durably store (size, mtime) by pair name. None deletes the entry. Raises MediumFailure."""
-        work: list[_Statement] = [("DELETE FROM medium_at_rest WHERE pair = ?", (pair,)) for pair in media]
-        work += [
-            ("INSERT INTO medium_at_rest VALUES (?, ?, ?)", (pair, *known)) for pair, known in media.items() if known
+        statements: list[_Statement] = [("DELETE FROM medium_at_rest WHERE pair = ?", (pair,)) for pair in file_stats]
+        statements += [
+            ("INSERT INTO medium_at_rest VALUES (?, ?, ?)", (pair, *known))
+            for pair, known in file_stats.items()
+            if known
         ]
-        if work:
-            await self._execute_all("how the files of pairs were left", work)
+        if statements:
+            await self._execute_all("how the files of pairs were left", statements)
 
-    def load_reservation(self, medium: str) -> PersistentReservation:
+    def load_reservation(self, volume_id: str) -> PersistentReservation:
         """Return a volume's persistent reservation state, which is empty unless APTPL was set. Raises UserError."""
-        row = self._fetch_one("SELECT state FROM persistent_reservation WHERE medium = ?", medium)
+        row = self._fetch_one("SELECT state FROM persistent_reservation WHERE medium = ?", volume_id)
         try:
             return PersistentReservation() if row is None else PersistentReservation.decode(row[0])
         except ValueError as error:
-            raise self._unreadable_error(f"the persistent reservation of volume {medium}", error) from None
+            raise self._unreadable_error(f"the persistent reservation of volume {volume_id}", error) from None
 
-    async def save_reservation(self, medium: str, reservation: PersistentReservation | None) -> None:
+    async def save_reservation(self, volume_id: str, reservation: PersistentReservation | None) -> None:
         """Durably store a volume's APTPL reservation state, or delete it if None. On MediumFailure, it is unchanged."""
-        what = f"the persistent reservation of volume {medium}"
+        what = f"the persistent reservation of volume {volume_id}"
         if reservation is None:
-            await self._execute(what, "DELETE FROM persistent_reservation WHERE medium = ?", (medium,))
+            await self._execute(what, "DELETE FROM persistent_reservation WHERE medium = ?", (volume_id,))
             return
-        row = (medium, reservation.encode())
+        row = (volume_id, reservation.encode())
         await self._execute(what, "INSERT OR REPLACE INTO persistent_reservation VALUES (?, ?)", row)
 
     async def _execute(self, what: str, statement: str, values: tuple[object, ...]) -> None:
         await self._execute_all(what, [(statement, values)])
 
-    async def _execute_all(self, what: str, work: Sequence[_Statement]) -> None:
+    async def _execute_all(self, what: str, statements: Sequence[_Statement]) -> None:
         """Commit the statements in one transaction. Raises MediumFailure, with ``what`` naming the data."""
         try:
-            await self._thread.run(partial(self._commit, work))
+            await self._thread.run(partial(self._commit, statements))
         except (sqlite3.Error, OSError) as error:
             raise MediumFailure(f"{what} cannot be written to the metadata: {error}") from error
 
-    def _commit(self, work: Sequence[_Statement]) -> None:
+    def _commit(self, statements: Sequence[_Statement]) -> None:
         with self._transaction_lock, self._database:
-            for statement, values in work:
+            for statement, values in statements:
                 self._database.execute(statement, values)
 
     def _pair_statements(self, name: str, record: PairRecord) -> list[_Statement]:
-        terms = None if record.state is PairState.SMPL else self._pair_parameters[name].encode()
-        work: list[_Statement] = [("INSERT OR REPLACE INTO pair VALUES (?, ?, ?)", (name, record.encode(), terms))]
+        parameters = None if record.state is PairState.SMPL else self._pair_parameters[name].encode()
+        statements: list[_Statement] = [
+            ("INSERT OR REPLACE INTO pair VALUES (?, ?, ?)", (name, record.encode(), parameters))
+        ]
         if record.state is PairState.SMPL:  # same transaction: a later pair of this name must not inherit them
-            work.append(("DELETE FROM pair_reservation WHERE name = ?", (name,)))
+            statements.append(("DELETE FROM pair_reservation WHERE name = ?", (name,)))
             known = self._retained_wwids(name, record).items()
-            work += [("INSERT OR REPLACE INTO known_disk VALUES (?, ?)", row) for row in known]
-        return work
+            statements += [("INSERT OR REPLACE INTO known_disk VALUES (?, ?)", row) for row in known]
+        return statements
 
     def close(self) -> None:
         """Wait for transactions in flight, then close the database."""
@@ -430,9 +438,9 @@ class MetadataStore:
 class VolumeReservationStore:
     """The ``ReservationStore`` of one volume, keyed by volume ID so that it survives renaming the volume."""
 
-    def __init__(self, store: MetadataStore, medium: str) -> None:
+    def __init__(self, store: MetadataStore, volume_id: str) -> None:
         self._store = store
-        self._volume_id = medium
+        self._volume_id = volume_id
 
     def load(self) -> PersistentReservation:
         """Return the volume's APTPL reservation state, or an empty state. Raises UserError."""

@@ -31,9 +31,11 @@ class OfflineChangeDetector:
 
         The entries of changed files are kept until :meth:`clear`, by which time the pair records hold the result.
         """
-        as_left = {name: _is_unchanged(files[name], noted) for name, noted in self._file_stats.items() if name in files}
-        await self._store.save_file_stats(dict.fromkeys(name for name, same in as_left.items() if same))
-        return frozenset(name for name, same in as_left.items() if same is False)
+        unchanged = {
+            name: _is_unchanged(files[name], recorded) for name, recorded in self._file_stats.items() if name in files
+        }
+        await self._store.save_file_stats(dict.fromkeys(name for name, same in unchanged.items() if same))
+        return frozenset(name for name, same in unchanged.items() if same is False)
 
     async def clear(self) -> None:
         """Durably delete all recorded entries. Call before the first write. Raises MediumFailure."""
@@ -51,15 +53,15 @@ class OfflineChangeDetector:
             log.warning("%s: a volume file that is exchanged for an older one now will not be found out", error)
 
 
-def _is_unchanged(path: Path, noted: tuple[int, int]) -> bool | None:
+def _is_unchanged(path: Path, recorded: tuple[int, int]) -> bool | None:
     """Return whether the file has the recorded size and mtime, or None if stat fails."""
     try:
         status = path.stat()
     except OSError:
         return None
-    size, written = noted
+    size, mtime_ns = recorded
     # Some archives and file systems truncate the mtime to seconds; moving a file is not a change.
-    return status.st_size == size and status.st_mtime_ns in (written, written - written % _NS_PER_SECOND)
+    return status.st_size == size and status.st_mtime_ns in (mtime_ns, mtime_ns - mtime_ns % _NS_PER_SECOND)
 
 
 def _sync_and_stat(path: Path) -> tuple[int, int] | None:

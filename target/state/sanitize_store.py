@@ -28,9 +28,9 @@ class SanitizeThrottle:
 class VolumeOperationStore:
     """The ``OperationStore`` of one volume, backed by its row in the metadata database."""
 
-    def __init__(self, store: MetadataStore, medium: str) -> None:
+    def __init__(self, store: MetadataStore, volume_id: str) -> None:
         self._store = store
-        self.volume_id = medium
+        self.volume_id = volume_id
 
     async def save(self, operation: MediumOperation | None) -> None:
         await self._store.save_operation(self.volume_id, operation)
@@ -47,7 +47,7 @@ class SanitizeStore:
         self._throttle = SanitizeThrottle(bytes_per_second)
         self._detached: dict[str, MediumOperation] = {}  # by volume ID, for removed volumes that may be added again
 
-    def attach(self, unit: LogicalUnit, volume_name: str, medium: str, file: str | None) -> None:
+    def attach(self, unit: LogicalUnit, volume_name: str, volume_id: str, file: str | None) -> None:
         """Restore a logical unit's unfinished operation, which blocks host access. Call before the unit is served.
 
         Operations are keyed by volume ID, so they follow a renamed volume. ``file`` is None for a volume in memory.
@@ -56,8 +56,8 @@ class SanitizeStore:
         unit.throttle = self._throttle
         if file is None:
             return  # the data does not survive a restart, so the operation need not either
-        unit.operation_store = VolumeOperationStore(self._store, medium)
-        operation = self._detached.pop(medium, None) or self._store.load_operations().get(medium)
+        unit.operation_store = VolumeOperationStore(self._store, volume_id)
+        operation = self._detached.pop(volume_id, None) or self._store.load_operations().get(volume_id)
         if operation is None:
             return
         reason = None

@@ -57,11 +57,13 @@ def _check_owners(path: Path) -> None:
 
 
 def _check_owner(directory: Path, path: Path, status: os.stat_result) -> None:
-    ours = os.geteuid()
-    if status.st_uid not in (ours, 0):
+    own_uid = os.geteuid()
+    if status.st_uid not in (own_uid, 0):
         what = "it" if path == directory else f"{path.name} in it"
-        mend = f"if you trust {what}: chown -h {ours} {path}"
-        _raise_unusable(directory, f"{what} belongs to {_user_name(status.st_uid)}, not to {_user_name(ours)}; {mend}")
+        hint = f"if you trust {what}: chown -h {own_uid} {path}"
+        _raise_unusable(
+            directory, f"{what} belongs to {_user_name(status.st_uid)}, not to {_user_name(own_uid)}; {hint}"
+        )
 
 
 def _user_name(number: int) -> str:

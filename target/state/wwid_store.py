@@ -22,16 +22,16 @@ def check_unique_wwids(volumes: Iterable[object], store: MetadataStore) -> None:
     check_unique_volume_ids((volume.path, store.wwid_for(volume.volume_id)) for volume in files)
 
 
-def reset_if_other_volume(record: PairRecord, serial: str, disk: str) -> PairRecord:
+def reset_if_other_volume(record: PairRecord, serial: str, wwid: str) -> PairRecord:
     """Return an SMPL pair's record, reset to a new empty epoch if it refers to a volume that has been replaced.
 
     The replaced volume may still be served, so the new one must not inherit its WWID. The new epoch propagates the
     reset to the peer. Any other record is returned unchanged.
     """
-    decided = record.committed
-    if record.state is not PairState.SMPL or record.prepared is not None or decided.wwid_at(serial, disk) == disk:
+    committed = record.committed
+    if record.state is not PairState.SMPL or record.prepared is not None or committed.wwid_at(serial, wwid) == wwid:
         return record
-    return PairRecord(PairEpoch(decided.epoch + 1))
+    return PairRecord(PairEpoch(committed.epoch + 1))
 
 
 def retain_wwid(replica: Replica) -> None:

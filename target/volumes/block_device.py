@@ -32,8 +32,8 @@ def is_block_device(path: Path) -> bool:
 
 def is_missing_device(path: Path) -> bool:
     """Return whether ``path`` is a nonexistent name in /dev: probably a typo, and a file created there is in RAM."""
-    place = path.resolve()
-    return place.is_relative_to("/dev") and not place.is_relative_to("/dev/shm") and not place.exists()  # noqa: S108
+    real = path.resolve()
+    return real.is_relative_to("/dev") and not real.is_relative_to("/dev/shm") and not real.exists()  # noqa: S108
 
 
 def check_device(descriptor: int, path: Path, size_bytes: int | None, block_length: int) -> int:
@@ -59,23 +59,23 @@ def device_volume_id(descriptor: int) -> str:
     return sha256(_persistent_name(Path("/sys/dev/block", node).resolve(), node).encode()).hexdigest()[:32]
 
 
-def _persistent_name(system: Path, node: str) -> str:
-    if (system / "partition").exists():
-        whole = _persistent_name(system.parent, _read_sysfs(system.parent / "dev"))
-        return f"{whole} {_read_sysfs(system / 'partition')} {_read_sysfs(system / 'start')}"
+def _persistent_name(sysfs_dir: Path, node: str) -> str:
+    if (sysfs_dir / "partition").exists():
+        whole = _persistent_name(sysfs_dir.parent, _read_sysfs(sysfs_dir.parent / "dev"))
+        return f"{whole} {_read_sysfs(sysfs_dir / 'partition')} {_read_sysfs(sysfs_dir / 'start')}"
     for name in _GLOBAL_ID_FILES:
-        if value := _read_sysfs(system / name):
+        if value := _read_sysfs(sysfs_dir / name):
             return value
-    return f"{machine_identity()} {next(_local_names(system, node))}"
+    return f"{machine_identity()} {next(_local_names(sysfs_dir, node))}"
 
 
-def _local_names(system: Path, node: str) -> Iterator[str]:
+def _local_names(sysfs_dir: Path, node: str) -> Iterator[str]:
     for names in _LOCAL_ID_FILES:
-        if values := [value for name in names if (value := _read_sysfs(system / name))]:
+        if values := [value for name in names if (value := _read_sysfs(sysfs_dir / name))]:
             yield " ".join(values)
     with suppress(OSError):
         yield from sorted(_PERSISTENT_LINK.findall(Path("/run/udev/data", f"b{node}").read_text(errors="replace")))
-    yield system.name
+    yield sysfs_dir.name
 
 
 def _read_sysfs(path: Path) -> str:

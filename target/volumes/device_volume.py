@@ -10,20 +10,20 @@ class DeviceVolume:
     FileVolume.
     """
 
-    def __init__(self, stored: FileVolume) -> None:
-        self._backing = stored
-        self.read = stored.read
-        self.write = stored.write
-        self.flush = stored.flush
-        self.unmap = stored.unmap
-        self.block_status = stored.block_status
-        self.close = stored.close
-        self.read_now = stored.read_now
-        self.file_range_now = stored.file_range_now
-        self.can_write_now = stored.can_write_now
-        self.write_now = stored.write_now
-        self.readv_now = stored.readv_now
-        self.writev_now = stored.writev_now
+    def __init__(self, backing: FileVolume) -> None:
+        self._backing = backing
+        self.read = backing.read
+        self.write = backing.write
+        self.flush = backing.flush
+        self.unmap = backing.unmap
+        self.block_status = backing.block_status
+        self.close = backing.close
+        self.read_now = backing.read_now
+        self.file_range_now = backing.file_range_now
+        self.can_write_now = backing.can_write_now
+        self.write_now = backing.write_now
+        self.readv_now = backing.readv_now
+        self.writev_now = backing.writev_now
 
     @property
     def size_bytes(self) -> int:

@@ -116,10 +116,10 @@ def _write_key(path: Path, key: bytes) -> None:
 class EncryptedVolume:
     """A ``Volume``, ``AtomicVolume`` and ``EncryptingVolume`` over a backing volume that it does not own."""
 
-    def __init__(self, stored: EncryptableVolume, key: KeyFile | MemoryKey) -> None:
-        self._backing = stored
+    def __init__(self, backing: EncryptableVolume, key: KeyFile | MemoryKey) -> None:
+        self._backing = backing
         self._key = key
-        self._cipher = BlockCipher(key.key, stored.block_length)
+        self._cipher = BlockCipher(key.key, backing.block_length)
 
     @property
     def size_bytes(self) -> int:

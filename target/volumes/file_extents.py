@@ -67,13 +67,13 @@ class FileExtents:
         return position if position in self._cached_data_range else self._seek(position, os.SEEK_DATA)
 
     def _next_hole(self, position: int) -> int:
-        known = self._cached_data_range
-        if position in known:
-            return known.stop
-        changes = self._generation
+        cached = self._cached_data_range
+        if position in cached:
+            return cached.stop
+        generation = self._generation
         hole = self._seek(position, os.SEEK_HOLE)
         with self._lock:
-            if changes == self._generation:
+            if generation == self._generation:
                 self._cached_data_range = range(position, hole)
         return hole
 

@@ -90,11 +90,11 @@ class FileVolume:
         block_length: int,
         read_only: bool,
         thin: bool,
-        identity: str,
+        volume_id: str,
     ) -> None:
         self._descriptor = descriptor
         self.path = path
-        self.volume_id: Final = identity
+        self.volume_id: Final = volume_id
         """The persistent ID of the backing store: 32 hexadecimal digits, independent of the path used to open it."""
         self.read_only = read_only
         self._is_thin = thin
@@ -148,11 +148,11 @@ class FileVolume:
                 _allocate(descriptor, path, size_bytes, new)
             # A log beside a new file belongs to an earlier file of that name and must not be replayed.
             replay_atomic_write(descriptor, path, 0 if new else size_bytes, read_only=read_only)
-            identity = ensure_volume_id(descriptor, path, new=new)
+            volume_id = ensure_volume_id(descriptor, path, new=new)
         except BaseException:
             os.close(descriptor)
             raise
-        volume = cls(descriptor, path, size_bytes, block_length, read_only, thin, identity)
+        volume = cls(descriptor, path, size_bytes, block_length, read_only, thin, volume_id)
         if not read_only and (not new or is_block_device(path)):
             volume._track_inherited_writes()
         return volume
@@ -229,13 +229,13 @@ class FileVolume:
             pass  # the caller falls back to read(), which reports any real error
         return None
 
-    def readv_now(self, offset_bytes: int, places: list[memoryview]) -> bool:
+    def readv_now(self, offset_bytes: int, buffers: list[memoryview]) -> bool:
         """Fill the buffers without blocking if the whole range is cached; return success (``VectoredVolume``)."""
         try:
-            done = (os.preadv if self._is_in_memory else read_cached)(self._descriptor, places, offset_bytes)
+            done = (os.preadv if self._is_in_memory else read_cached)(self._descriptor, buffers, offset_bytes)
         except OSError:
             return False
-        return done == (len(places[0]) if len(places) == 1 else sum(map(len, places)))
+        return done == (len(buffers[0]) if len(buffers) == 1 else sum(map(len, buffers)))
 
     def writev_now(self, offset_bytes: int, parts: list[memoryview]) -> bool:
         """Write inline if page-aligned and the disk is not stalled; return success (``VectoredVolume``)."""
@@ -289,25 +289,25 @@ class FileVolume:
         recent.append((offset_bytes, length_bytes))
         if len(recent) > MAX_EXACT_RANGES:
             self.unflushed.compact()
-        relief = self._handoff
-        assert relief is not None, "only a loop with the handoff writes in its callbacks"
-        at_disk, losses = relief.blocking_calls, self.unflushed.loss_count
+        handoff = self._handoff
+        assert handoff is not None, "only a loop with the handoff writes in its callbacks"
+        blocking_calls, losses = handoff.blocking_calls, self.unflushed.loss_count
         self._is_writing_inline, started = True, monotonic()
-        sleeps = _voluntary_switches() if started < self._detect_stalls_until else None
-        visit = self, started
-        at_disk.append(visit)
-        if relief.is_monitor_idle:
-            relief.wake_monitor()
+        switches = _voluntary_switches() if started < self._detect_stalls_until else None
+        call = self, started
+        blocking_calls.append(call)
+        if handoff.is_monitor_idle:
+            handoff.wake_monitor()
         try:
             return write(self._descriptor, data, offset_bytes)
         finally:
             ended = monotonic()
             if ended - started > _STALL_SECONDS:
-                self._record_stall(ended, sleeps)
+                self._record_stall(ended, switches)
             try:
-                at_disk.remove(visit)
+                blocking_calls.remove(call)
             except ValueError:
-                relief.reacquire_loop(visit)
+                handoff.reacquire_loop(call)
                 if self._inline_write_done is not None:
                     self._inline_write_done.set()
                 if self.unflushed.loss_count == losses:  # a flush may have completed before this write did
@@ -317,20 +317,20 @@ class FileVolume:
     def _write_buffered(self, offset_bytes: int, data: Buffer) -> None:
         """Write to the page cache in a worker thread, and record a stall if the write is slow."""
         started = monotonic()
-        sleeps = _voluntary_switches() if started < self._detect_stalls_until else None
+        switches = _voluntary_switches() if started < self._detect_stalls_until else None
         self._write_all(data, offset_bytes)
         ended = monotonic()
         if ended - started > _STALL_SECONDS:
-            self._record_stall(ended, sleeps)
+            self._record_stall(ended, switches)
 
-    def _record_stall(self, ended: float, sleeps: int | None) -> None:
+    def _record_stall(self, ended: float, switches: int | None) -> None:
         """Record a slow write. If the thread slept in it, send writes to worker threads for the backoff period.
 
         The write may only have been preempted, in which case threads would not help. The first slow write therefore
         only turns on the counting of voluntary context switches.
         """
         self._detect_stalls_until = ended + _STALL_BACKOFF_SECONDS
-        if sleeps is not None and _voluntary_switches() > sleeps:
+        if switches is not None and _voluntary_switches() > switches:
             self._write_in_threads_until = ended + _STALL_BACKOFF_SECONDS
 
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
@@ -453,11 +453,11 @@ class FileVolume:
     def _handle_writeback_errors(self) -> None:
         if self._errors_seen != self._errors.count:
             self._errors_seen = self._errors.count
-            known, inherited = self.has_lost_writes, self.needs_first_flush
+            had_lost_writes, inherited = self.has_lost_writes, self.needs_first_flush
             self.unflushed.mark_all_lost(self._size_bytes)
             self.needs_first_flush = False
             lost = self.unflushed.lost_ranges
-            if known or not lost:
+            if had_lost_writes or not lost:
                 return
             if inherited:
                 log.error(
@@ -604,12 +604,12 @@ def _open_descriptor(path: Path, create: bool, read_only: bool) -> int:
     except IsADirectoryError as error:
         raise UserError(f"volume file {path}: not a regular file") from error
     except PermissionError as error:
-        refused = (
+        problem = (
             "no permission to read it"
             if read_only
             else "it is read-only for this user; a write-protected volume can serve it"
         )
-        raise UserError(f"volume file {path}: {refused}") from error
+        raise UserError(f"volume file {path}: {problem}") from error
     except OSError as error:
         if error.errno == errno.EBUSY:
             raise UserError(

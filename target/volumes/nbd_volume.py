@@ -40,8 +40,8 @@ class _Write(NamedTuple):
 class NbdVolume(NetworkVolume):
     """A ``Volume`` on an NBD export, created by :meth:`open`."""
 
-    def __init__(self, connection: NbdConnection, identity: str, block_length: int) -> None:
-        super().__init__(connection.uri, identity, connection.handle.get_size(), block_length)
+    def __init__(self, connection: NbdConnection, volume_id: str, block_length: int) -> None:
+        super().__init__(connection.uri, volume_id, connection.handle.get_size(), block_length)
         self._use_connection(connection)
         self._unflushed: deque[_Write] = deque()
         self._unflushed_bytes = 0
@@ -95,20 +95,20 @@ class NbdVolume(NetworkVolume):
 
     async def flush(self) -> None:
         """Flush all completed writes. Flushes are serialized, because only one of two would see a writeback error."""
-        wanted, until = self._flushed_count + len(self._unflushed), self._deadline()
+        wanted, deadline = self._flushed_count + len(self._unflushed), self._deadline()
         async with self._flush_lock:
             if self._flushed_count < wanted:
-                await self._request(self._submit_flush, until)
+                await self._request(self._submit_flush, deadline)
 
     async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
         """Return the extents of a range from one NBD request. Any part that the reply omits counts as mapped."""
         end, entries = offset_bytes + length_bytes, list[int]()
 
-        def found(context: str, offset: int, told: list[int], error: object) -> None:
-            entries[:] = told
+        def on_extents(context: str, offset: int, reply: list[int], error: object) -> None:
+            entries[:] = reply
 
         if self._has_block_status:
-            arguments = min(length_bytes, _MAX_STATUS_BYTES), offset_bytes, found
+            arguments = min(length_bytes, _MAX_STATUS_BYTES), offset_bytes, on_extents
             await self._request(partial(self._submit, "aio_block_status", arguments))
         mapped, at, nbd = [], offset_bytes, self._connection.nbd
         for length, flags in zip(entries[::2], entries[1::2], strict=True):
@@ -139,7 +139,7 @@ class NbdVolume(NetworkVolume):
         self._connection.submit(command, *arguments, done=done)
 
     async def _write_and_retain(self, change: _Write) -> None:
-        def keep(
+        def retain(
             done: DoneCallback, error: VolumeError | None
         ) -> None:  # runs in the reply callback, because a disconnect may follow at once
             if error is None:
@@ -149,7 +149,7 @@ class NbdVolume(NetworkVolume):
 
         if self._unflushed_bytes >= MAX_UNFLUSHED_BYTES:
             await self.flush()
-        await self._request(lambda done: self._submit_write(change, partial(keep, done)))
+        await self._request(lambda done: self._submit_write(change, partial(retain, done)))
 
     def _submit_write(self, change: _Write, done: DoneCallback) -> None:
         if change.data or not self._can_zero:
@@ -160,7 +160,7 @@ class NbdVolume(NetworkVolume):
     def _submit_flush(self, done: DoneCallback) -> None:
         covered = self._flushed_count + len(self._unflushed)
 
-        def forget(error: VolumeError | None) -> None:
+        def on_flushed(error: VolumeError | None) -> None:
             if error is not None:
                 self.request_reconnect()  # a writeback error is reported only once, so replay all retained writes
             while error is None and self._flushed_count < covered:
@@ -169,24 +169,24 @@ class NbdVolume(NetworkVolume):
             done(error)
 
         if self._can_flush:
-            self._submit("aio_flush", (), forget)
+            self._submit("aio_flush", (), on_flushed)
         else:
-            forget(None)
+            on_flushed(None)
 
     async def _keep_connected(self) -> None:
-        told = ""
+        last_error = ""
         while await self.disconnected.wait():
             await self.idle.wait()
             self._connection.close()
             try:
                 await self._reconnect()
             except VolumeError as error:
-                if told != (told := str(error)):
+                if last_error != (last_error := str(error)):
                     log.warning("%s; hosts wait, and it is tried again", error)
                 self.request_reconnect()
                 await asyncio.sleep(_RECONNECT_DELAY_SECONDS)
             if not self.disconnected.is_set():
-                told = ""
+                last_error = ""
                 log.warning("%s: connected anew, and %d writes were made again", self.name, len(self._unflushed))
                 self.open_gate()
 

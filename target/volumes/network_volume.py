@@ -53,9 +53,9 @@ def build_extents(start: int, end: int, mapped: Iterable[tuple[int, int]], block
 class NetworkVolume:
     """A remote volume with a request gate that passes, holds or rejects requests. Initially it holds them."""
 
-    def __init__(self, name: str, identity: str, size_bytes: int, block_length: int) -> None:
+    def __init__(self, name: str, volume_id: str, size_bytes: int, block_length: int) -> None:
         self.name = name
-        self.volume_id = identity
+        self.volume_id = volume_id
         self.size_bytes = self.backing_bytes = size_bytes - size_bytes % block_length
         """The size served to hosts, and the size that the server last reported, in bytes."""
         self.block_length = block_length
@@ -92,9 +92,9 @@ class NetworkVolume:
         self.is_open, self._gate_error = True, None
         self.wake_waiters()
 
-    def close_gate(self, refusal: type[VolumeError] | None = None) -> None:
+    def close_gate(self, error_type: type[VolumeError] | None = None) -> None:
         """Hold requests, or if an error type is given, fail new and waiting requests with it."""
-        self.is_open, self._gate_error = False, refusal
+        self.is_open, self._gate_error = False, error_type
         self.wake_waiters()
 
     def request_reconnect(self) -> None:
@@ -110,39 +110,39 @@ class NetworkVolume:
     def _deadline(self) -> float:
         return inf if self.timeout_seconds is None else self._loop.time() + self.timeout_seconds
 
-    async def _request(self, begin: Callable[[DoneCallback], object], until: float | None = None) -> Any:
+    async def _request(self, submit: Callable[[DoneCallback], object], deadline: float | None = None) -> Any:
         """Wait for the gate, send a request and return its result, retrying after ServerLost. Raises VolumeError.
 
         ``asyncio.timeout`` cannot be used, because commands start eagerly, outside any task.
         """
-        until = until or self._deadline()
+        deadline = deadline or self._deadline()
         while True:
             while self.is_stalled:
-                changed, _ = await asyncio.wait([self._gate_changed], timeout=until - self._loop.time())
+                changed, _ = await asyncio.wait([self._gate_changed], timeout=deadline - self._loop.time())
                 if not changed:
                     raise self._timeout_error()
             if self._gate_error is not None:
                 raise self._gate_error(f"{self.name} is not served here now")
             with suppress(ServerLost):
-                return await self._request_ungated(begin, until)
+                return await self._request_ungated(submit, deadline)
 
-    def _try_request(self, begin: Callable[[DoneCallback], object], done: DoneCallback) -> bool:
+    def _try_request(self, submit: Callable[[DoneCallback], object], done: DoneCallback) -> bool:
         """Send a request with a callback, avoiding the cost of a task, future and timer.
 
         False if the gate is closed.
         """
         if not self.is_open or self._abandoned or not self.has_lease():
             return False
-        until = self._deadline()
+        deadline = self._deadline()
 
-        def answered(result: Any) -> None:
+        def on_result(result: Any) -> None:
             if not isinstance(result, ServerLost):
                 done(result)
                 return
-            self._retry_tasks.add(task := self._loop.create_task(self._request(begin, until)))
+            self._retry_tasks.add(task := self._loop.create_task(self._request(submit, deadline)))
             task.add_done_callback(partial(self._on_retry_done, done))
 
-        self._send(begin, answered, until)
+        self._send(submit, on_result, deadline)
         return True
 
     def _on_retry_done(self, done: DoneCallback, task: asyncio.Task[Any]) -> None:
@@ -150,30 +150,30 @@ class NetworkVolume:
         if not task.cancelled():  # cancelled only at shutdown
             done(task.exception() or task.result())
 
-    async def _request_ungated(self, begin: Callable[[DoneCallback], object], until: float = inf) -> Any:
+    async def _request_ungated(self, submit: Callable[[DoneCallback], object], deadline: float = inf) -> Any:
         """Send a request regardless of the gate, and return its result. Raises VolumeError."""
-        answer: asyncio.Future[Any] = self._loop.create_future()
+        future: asyncio.Future[Any] = self._loop.create_future()
 
-        def answered(result: Any) -> None:
-            if not answer.cancelled():
-                answer.set_result(result)
+        def on_result(result: Any) -> None:
+            if not future.cancelled():
+                future.set_result(result)
 
-        self._send(begin, answered, until)
+        self._send(submit, on_result, deadline)
         try:
-            result = await answer
+            result = await future
         finally:
-            self._abandon(answered)
+            self._abandon(on_result)
         if isinstance(result, VolumeError):
             raise result
         return result
 
-    def _send(self, begin: Callable[[DoneCallback], object], done: DoneCallback, until: float) -> None:
-        self._in_flight[done] = until
+    def _send(self, submit: Callable[[DoneCallback], object], done: DoneCallback, deadline: float) -> None:
+        self._in_flight[done] = deadline
         self.idle.clear()
-        if until < self._timer_at:
-            self._set_timer(until)
+        if deadline < self._timer_at:
+            self._set_timer(deadline)
         try:
-            begin(partial(self._on_request_done, done))
+            submit(partial(self._on_request_done, done))
         except VolumeError as error:
             self._loop.call_soon(self._on_request_done, done, error)
 
@@ -185,11 +185,11 @@ class NetworkVolume:
     def _on_timer(self, at: float) -> None:
         if at != self._timer_at:
             return  # superseded by an earlier timer
-        late = [done for done, until in self._in_flight.items() if until <= at]
-        for done in late:
+        expired = [done for done, deadline in self._in_flight.items() if deadline <= at]
+        for done in expired:
             self._abandon(done)
         self._set_timer(min(self._in_flight.values(), default=inf))
-        for done in late:
+        for done in expired:
             done(self._timeout_error())
 
     def _abandon(self, done: DoneCallback) -> None:

@@ -16,10 +16,10 @@ _SLOW_CLOSE_SECONDS = 2.0
 
 async def close_volumes(volumes: Mapping[str, Volume]) -> set[str]:
     """Close all volumes and return the names of those closed without error. Warns about hung disks and waits."""
-    gate, closed = asyncio.Semaphore(_MAX_PARALLEL_CLOSES), set[str]()
+    slots, closed = asyncio.Semaphore(_MAX_PARALLEL_CLOSES), set[str]()
 
     async def close(name: str, volume: Volume) -> None:
-        async with gate:  # a hung volume gives up its slot after the timeout
+        async with slots:  # a hung volume gives up its slot after the timeout
             closing = asyncio.create_task(volume.close())
             await asyncio.wait([closing], timeout=_SLOW_CLOSE_SECONDS)
         try:

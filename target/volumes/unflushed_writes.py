@@ -30,7 +30,7 @@ class _WriteSet:
         self.shift = GRANULE_SHIFT
         self.rewritten: list[Range] = []  # exact, merged ranges, kept to clear lost ranges after the flush
 
-    def compact(self, *, heals: bool) -> None:
+    def compact(self, *, keep_rewritten: bool) -> None:
         """Shrink the exact list: remove duplicates if that is enough, else convert it to granules."""
         exact = self.exact
         if len({offset for offset, _ in exact}) <= MAX_EXACT_RANGES // 4:
@@ -38,7 +38,7 @@ class _WriteSet:
             if len(distinct) <= MAX_EXACT_RANGES // 2:
                 self.exact = list(distinct)
                 return
-        if heals:
+        if keep_rewritten:
             self.rewritten = merge_ranges([*self.rewritten, *exact])[:MAX_LOST_RANGES]
         longest = max({length for _, length in exact})
         while longest >> self.shift > MAX_GRANULES:
@@ -89,7 +89,7 @@ class UnflushedWrites:
 
     def compact(self) -> None:
         """Shrink :attr:`recent`. Call when it is longer than :data:`MAX_EXACT_RANGES`."""
-        self._written.compact(heals=bool(self._lost_ranges))
+        self._written.compact(keep_rewritten=bool(self._lost_ranges))
         self.recent = self._written.exact
 
     def begin_flush(self) -> int:
@@ -112,8 +112,8 @@ class UnflushedWrites:
         if self._lost_ranges:
             self._clear_rewritten([(offset_bytes, length_bytes)])
 
-    def _clear_rewritten(self, anew: list[Range]) -> None:
-        left = subtract_ranges(self._lost_ranges, merge_ranges(anew))
+    def _clear_rewritten(self, rewritten: list[Range]) -> None:
+        left = subtract_ranges(self._lost_ranges, merge_ranges(rewritten))
         if len(left) <= max(MAX_LOST_RANGES, len(self._lost_ranges)):
             self._lost_ranges = left
 

@@ -42,19 +42,19 @@ def ensure_volume_id(descriptor: int, path: Path, *, new: bool) -> str:
     """
     if is_block_device(path):
         return device_volume_id(descriptor)
-    known = None if new else read_volume_id(path, descriptor)
-    if known is not None:
-        return known
-    drawn = generate_volume_id()
+    stored_id = None if new else read_volume_id(path, descriptor)
+    if stored_id is not None:
+        return stored_id
+    new_id = generate_volume_id()
     try:
-        os.setxattr(descriptor, VOLUME_ID_XATTR, drawn.encode(), 0 if new else os.XATTR_CREATE)
+        os.setxattr(descriptor, VOLUME_ID_XATTR, new_id.encode(), 0 if new else os.XATTR_CREATE)
         if not new:  # a new file's first flush persists the attribute; an existing file may never be flushed
             os.fsync(descriptor)
-        return drawn
+        return new_id
     except FileExistsError:  # another array that serves this write-protected file won the race
-        return _read_xattr(descriptor, path) or drawn
+        return _read_xattr(descriptor, path) or new_id
     except OSError:  # extended attributes are unsupported or not writable
-        return _write_sidecar(path, drawn, new=new)
+        return _write_sidecar(path, new_id, new=new)
 
 
 def read_volume_id(path: Path, descriptor: int | None = None) -> str | None:
@@ -65,8 +65,8 @@ def read_volume_id(path: Path, descriptor: int | None = None) -> str | None:
 def check_unique_volume_ids(files: Iterable[tuple[Path, str]]) -> None:
     """Raise UserError if two files have the same ID, because hosts would treat them as two paths to one disk."""
     found: dict[str, Path] = {}
-    for path, identity in files:
-        other = found.setdefault(identity, path)
+    for path, volume_id in files:
+        other = found.setdefault(volume_id, path)
         if other is not path:
             if is_block_device(path) or path.samefile(other):
                 raise UserError(f"volume files {other} and {path} are one disk, which an array serves once")
@@ -78,8 +78,8 @@ def check_unique_volume_ids(files: Iterable[tuple[Path, str]]) -> None:
 
 def _reset_id_command(path: Path) -> str:
     """Return the shell command that deletes the file's ID, so that a new one is generated."""
-    beside = sidecar_path(path)
-    return f"rm {beside}" if beside.exists() else f"setfattr -x {VOLUME_ID_XATTR} {path}"
+    sidecar = sidecar_path(path)
+    return f"rm {sidecar}" if sidecar.exists() else f"setfattr -x {VOLUME_ID_XATTR} {path}"
 
 
 def _read_xattr(file: int | Path, path: Path) -> str | None:
@@ -89,52 +89,52 @@ def _read_xattr(file: int | Path, path: Path) -> str | None:
         return None
 
 
-def _read_sidecar(beside: Path, path: Path) -> str | None:
+def _read_sidecar(sidecar: Path, path: Path) -> str | None:
     try:
-        descriptor = os.open(beside, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
+        descriptor = os.open(sidecar, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise UserError(f"volume file {path}: its identity {beside}: {error.strerror}") from None
+        raise UserError(f"volume file {path}: its identity {sidecar}: {error.strerror}") from None
     try:
         return _parse_volume_id(os.read(descriptor, 64).rstrip(b"\n"), path)
     except OSError as error:
-        raise UserError(f"volume file {path}: its identity {beside}: {error.strerror}") from None
+        raise UserError(f"volume file {path}: its identity {sidecar}: {error.strerror}") from None
     finally:
         os.close(descriptor)
 
 
-def _parse_volume_id(identity: bytes, path: Path) -> str:
-    if not _VOLUME_ID_PATTERN.fullmatch(identity):
+def _parse_volume_id(volume_id: bytes, path: Path) -> str:
+    if not _VOLUME_ID_PATTERN.fullmatch(volume_id):
         raise UserError(
             f"volume file {path}: its identity cannot be read; to have a new one drawn: {_reset_id_command(path)}"
         )
-    return identity.decode()
+    return volume_id.decode()
 
 
-def _write_sidecar(path: Path, drawn: str, *, new: bool) -> str:
+def _write_sidecar(path: Path, new_id: str, *, new: bool) -> str:
     """Store the ID atomically in the sidecar file, and return the ID that is in effect. Raises UserError."""
-    beside = sidecar_path(path)
+    sidecar = sidecar_path(path)
     try:
-        descriptor, name = tempfile.mkstemp(prefix=f"{beside.name}.", dir=beside.parent)
+        descriptor, name = tempfile.mkstemp(prefix=f"{sidecar.name}.", dir=sidecar.parent)
         try:
             with open(descriptor, "w", encoding="ascii") as file:
-                file.write(f"{drawn}\n")
+                file.write(f"{new_id}\n")
                 file.flush()
                 os.fsync(descriptor)
                 os.fchmod(descriptor, 0o644)  # the ID is not secret, and every reader of the volume needs it
             if new:
-                os.replace(name, beside)
+                os.replace(name, sidecar)
             else:
-                os.link(name, beside)  # link, not rename: do not replace an ID that another array just stored
+                os.link(name, sidecar)  # link, not rename: do not replace an ID that another array just stored
         finally:
             with suppress(FileNotFoundError):
                 os.unlink(name)
-        sync_parent_directory(beside)
-        return drawn
+        sync_parent_directory(sidecar)
+        return new_id
     except FileExistsError:
-        return _read_sidecar(beside, path) or drawn
+        return _read_sidecar(sidecar, path) or new_id
     except OSError as error:
         if error.errno in (errno.EROFS, errno.EACCES, errno.EPERM):  # an image in a read-only location
             return sha256(f"{machine_identity()} {path.resolve()}".encode()).hexdigest()[:32]
-        raise UserError(f"volume file {path}: cannot keep its identity in {beside}: {error.strerror}") from None
+        raise UserError(f"volume file {path}: cannot keep its identity in {sidecar}: {error.strerror}") from None

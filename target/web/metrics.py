@@ -72,14 +72,14 @@ class _Collector(Collector):
         labels = ["lun", "volume"]
         size = GaugeMetricFamily("pairvol_volume_size_bytes", "Size of the volume.", labels=labels)
         reserved = GaugeMetricFamily("pairvol_volume_reserved", "Whether hosts have reserved it.", labels=labels)
-        traffic = [(key, CounterMetricFamily(name, text, labels=labels)) for name, key, text in _IO_COUNTERS]
+        io_stats = [(key, CounterMetricFamily(name, text, labels=labels)) for name, key, text in _IO_COUNTERS]
         for unit in units:
             values = [str(unit["lun"]), unit["volume"]]
             size.add_metric(values, unit["size_bytes"])
             reserved.add_metric(values, bool(unit["reserved"]))
-            for key, family in traffic:
+            for key, family in io_stats:
                 family.add_metric(values, unit[key])
-        yield from (size, reserved, *(family for _, family in traffic))
+        yield from (size, reserved, *(family for _, family in io_stats))
 
     def _collect_commands(self, units: list[dict[str, Any]]) -> Iterator[Metric]:
         durations = HistogramMetricFamily(
@@ -91,14 +91,14 @@ class _Collector(Collector):
             "pairvol_pair_claims", "RESERVEs that shims arbitrated.", labels=["pair", "outcome"]
         )
         for unit in units:
-            traffic = self._units[unit["lun"]].io_stats
-            assert traffic is not None, "it has been reported"
-            for direction, flow in (("read", traffic.reads), ("write", traffic.writes)):
+            io_stats = self._units[unit["lun"]].io_stats
+            assert io_stats is not None, "it has been reported"
+            for direction, flow in (("read", io_stats.reads), ("write", io_stats.writes)):
                 buckets = list(zip(_BUCKETS, accumulate(flow.buckets), strict=True))
                 durations.add_metric([str(unit["lun"]), unit["volume"], direction], buckets, flow.total_seconds)
             if unit["pair"]:
-                claims.add_metric([unit["pair"], "won"], traffic.claims_won)
-                claims.add_metric([unit["pair"], "withdrawn"], traffic.claims_withdrawn)
+                claims.add_metric([unit["pair"], "won"], io_stats.claims_won)
+                claims.add_metric([unit["pair"], "withdrawn"], io_stats.claims_withdrawn)
         yield from (durations, claims)
 
     def _collect_pairs(self, pairs: list[dict[str, Any]]) -> Iterator[Metric]:

@@ -32,12 +32,12 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 class WebServer:
-    """The web UI of an array. A ``token`` of None disables authentication. The last argument is the peer's base URL."""
+    """The web UI of an array. A ``token`` of None disables authentication. ``peer_url`` is the peer's web UI."""
 
-    def __init__(self, array: Array, token: Secret | None = None, other: str = "") -> None:
+    def __init__(self, array: Array, token: Secret | None = None, peer_url: str = "") -> None:
         self._array = array
         self._token = token
-        self._peer_url = other.rstrip("/")
+        self._peer_url = peer_url.rstrip("/")
         self._event_log = start_event_log()
         self._client: aiohttp.ClientSession | None = None
         self._runner: web.AppRunner | None = None
@@ -102,10 +102,10 @@ class WebServer:
 
     async def _get_status(self, request: web.Request) -> web.Response:
         """Serve the status, including the peer's unless the query has ``alone``, which the peer's own requests set."""
-        told = build_status(self._array, self._event_log)
+        status = build_status(self._array, self._event_log)
         if "alone" not in request.query:
-            told["other"] = await self._fetch_peer_status()
-        return web.json_response(told)
+            status["other"] = await self._fetch_peer_status()
+        return web.json_response(status)
 
     async def _fetch_peer_status(self) -> Any:
         if not self._peer_url or self._client is None:

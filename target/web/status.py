@@ -31,18 +31,18 @@ _CAPTURED_LOGGERS = "pairvol.array", "pairvol.link", "pairvol.pair"
 
 def start_event_log() -> EventLog:
     """Start capturing the array, link and pair loggers, and return the handler."""
-    timeline = EventLog()
+    event_log = EventLog()
     for name in _CAPTURED_LOGGERS:
-        logging.getLogger(name).addHandler(timeline)
-    return timeline
+        logging.getLogger(name).addHandler(event_log)
+    return event_log
 
 
-def stop_event_log(timeline: EventLog) -> None:
+def stop_event_log(event_log: EventLog) -> None:
     for name in _CAPTURED_LOGGERS:
-        logging.getLogger(name).removeHandler(timeline)
+        logging.getLogger(name).removeHandler(event_log)
 
 
-def build_status(array: Array, timeline: EventLog) -> dict[str, Any]:
+def build_status(array: Array, event_log: EventLog) -> dict[str, Any]:
     """Return the status as a JSON object.
 
     ``link`` is null without a peer; pairs have the keys of ``pairctl --json``.
@@ -57,6 +57,6 @@ def build_status(array: Array, timeline: EventLog) -> dict[str, Any]:
         "array": array.report(_UNRESTRICTED_NEXUS).as_json(),
         "link": link,
         "pairs": pairs,
-        "events": list(timeline.events),
+        "events": list(event_log.events),
         "now": time.time(),
     }

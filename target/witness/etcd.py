@@ -53,20 +53,20 @@ class Etcd:
 
     async def create_guarded(self, key: str, value: str, guard: str, expected: str) -> GuardedResult:
         """Create the key if it is absent and ``guard`` has the value ``expected``. Return both resulting values."""
-        unless_there = {"request_txn": {"compare": [_compare_missing(key)], "success": [_put_op(key, value)]}}
-        *_, guarding, found = await self._transact(
-            _compare_value(guard, expected), [unless_there], [_range_op(guard), _range_op(key)]
+        create_if_absent = {"request_txn": {"compare": [_compare_missing(key)], "success": [_put_op(key, value)]}}
+        *_, guard_result, found = await self._transact(
+            _compare_value(guard, expected), [create_if_absent], [_range_op(guard), _range_op(key)]
         )
-        return GuardedResult(_parse_value(guarding), _parse_value(found))
+        return GuardedResult(_parse_value(guard_result), _parse_value(found))
 
     async def _transact(
         self, compare: _Document, changes: Sequence[_Document], reads: Sequence[_Document]
     ) -> list[_Document]:
         """Apply ``changes`` if ``compare`` holds. Return the results of ``reads`` in either case."""
         request = {"compare": [compare], "success": [*changes, *reads], "failure": reads}
-        answer = await self.request("kv/txn", request)
+        response = await self.request("kv/txn", request)
         try:
-            return [each["response_range"] for each in answer["responses"][-len(reads) :]]
+            return [each["response_range"] for each in response["responses"][-len(reads) :]]
         except (KeyError, TypeError):
             raise StoreUnreachable(_NOT_ETCD_MESSAGE) from None
 
@@ -87,61 +87,61 @@ class Etcd:
 
     async def _first_response(self, path: str, request: _Document) -> _Document:
         body = json.dumps(request).encode()
-        asked = {asyncio.create_task(self._post(endpoint, path, body)) for endpoint in self._endpoints}
-        why: BaseException | None = None
+        tasks = {asyncio.create_task(self._post(endpoint, path, body)) for endpoint in self._endpoints}
+        reason: BaseException | None = None
         try:
-            waiting = asked
+            waiting = tasks
             while waiting:
                 done, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
                 for task in done:
-                    why = task.exception()
-                    if why is None:
+                    reason = task.exception()
+                    if reason is None:
                         return task.result()
         finally:
-            for task in asked:
+            for task in tasks:
                 task.cancel()
-            await asyncio.gather(*asked, return_exceptions=True)
-        assert why is not None
-        raise why
+            await asyncio.gather(*tasks, return_exceptions=True)
+        assert reason is not None
+        raise reason
 
     async def _post(self, endpoint: Endpoint, path: str, body: bytes) -> _Document:
-        where = format_address((endpoint.host, endpoint.port))
+        address = format_address((endpoint.host, endpoint.port))
         try:
-            return _parse_response(await self._exchange(endpoint, where, path, body))
+            return _parse_response(await self._exchange(endpoint, address, path, body))
         except ssl.SSLCertVerificationError as error:
-            why = f"its certificate is refused: {error.verify_message} (ca_file in [witness])"
+            reason = f"its certificate is refused: {error.verify_message} (ca_file in [witness])"
         except (ssl.SSLError, ConnectionResetError):
-            why = "it refuses TLS, or wants another certificate_file" if endpoint.tls else "it hung up"
+            reason = "it refuses TLS, or wants another certificate_file" if endpoint.tls else "it hung up"
         except OSError as error:
-            why = os.strerror(error.errno) if error.errno and error.errno > 0 else str(error)
-        raise OSError(f"{where}: {why}")
+            reason = os.strerror(error.errno) if error.errno and error.errno > 0 else str(error)
+        raise OSError(f"{address}: {reason}")
 
-    async def _exchange(self, endpoint: Endpoint, where: str, path: str, body: bytes) -> bytes:
+    async def _exchange(self, endpoint: Endpoint, address: str, path: str, body: bytes) -> bytes:
         tls = self._tls if endpoint.tls else None
         reader, writer = await asyncio.open_connection(endpoint.host, endpoint.port, ssl=tls, limit=_MAX_RESPONSE_BYTES)
         try:
             token = f"Authorization: {self._token}\r\n" if self._token else ""
-            head = f"POST /v3/{path} HTTP/1.0\r\nHost: {where}\r\n{token}Content-Length: {len(body)}\r\n\r\n"
+            head = f"POST /v3/{path} HTTP/1.0\r\nHost: {address}\r\n{token}Content-Length: {len(body)}\r\n\r\n"
             writer.write(head.encode() + body)
-            answer = await reader.read(_MAX_RESPONSE_BYTES)
-            while len(answer) < _MAX_RESPONSE_BYTES and (more := await reader.read(_MAX_RESPONSE_BYTES)):
-                answer += more
+            response = await reader.read(_MAX_RESPONSE_BYTES)
+            while len(response) < _MAX_RESPONSE_BYTES and (more := await reader.read(_MAX_RESPONSE_BYTES)):
+                response += more
         finally:
             writer.close()
-        return answer
+        return response
 
 
-def _parse_response(answer: bytes) -> _Document:
+def _parse_response(response: bytes) -> _Document:
     """Return the JSON body of an HTTP 200 response. Otherwise raise OSError, with etcd's message if there is one."""
-    head, _, text = answer.partition(b"\r\n\r\n")
+    head, _, text = response.partition(b"\r\n\r\n")
     status = head.partition(b"\r\n")[0][:80].decode(errors="replace")
     with suppress(ValueError):
         document = json.loads(text)
         if isinstance(document, dict) and status.split(" ")[1:2] == ["200"]:
             return document
-        if isinstance(document, dict) and (why := document.get("error") or document.get("message")):
-            raise OSError(str(why)[:300])
-    raise OSError(f"{_NOT_ETCD_MESSAGE}, but with {status!r}" if answer else "it hung up")
+        if isinstance(document, dict) and (reason := document.get("error") or document.get("message")):
+            raise OSError(str(reason)[:300])
+    raise OSError(f"{_NOT_ETCD_MESSAGE}, but with {status!r}" if response else "it hung up")
 
 
 def _to_base64(text: str) -> str:

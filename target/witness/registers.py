@@ -57,8 +57,8 @@ class KeyValueStore(Protocol):
 class NoWitness:
     """A ``KeyValueStore`` that always fails, for an array without a usable witness configuration."""
 
-    def __init__(self, why: str = "the configuration has no [witness]") -> None:
-        self._reason = why
+    def __init__(self, reason: str = "the configuration has no [witness]") -> None:
+        self._reason = reason
 
     async def read(self, key: str) -> str | None:
         """Raise StoreUnreachable."""
@@ -78,7 +78,7 @@ class WitnessGenerationStore(Protocol):
 
     def load_witness_generation(self) -> int: ...
 
-    async def save_witness_generation(self, mark: int) -> None:
+    async def save_witness_generation(self, generation: int) -> None:
         """Durably store the witness generation. Raises VolumeError."""
         ...
 
@@ -95,7 +95,7 @@ class WitnessTrust(Enum):
 class WitnessRegisters:
     """Write-once registers at the witness, guarded by this array's witness generation.
 
-    ``serials`` is (this array, peer). The last argument is a callback that confirms with the peer that all pairs
+    ``serials`` is (this array, peer). ``confirm_mirroring`` is a callback that checks with the peer that all pairs
     mirroring here are also mirroring there. The link state is not enough, because a link that seems up may have failed
     before the witness lost the record of a takeover.
 
@@ -105,20 +105,20 @@ class WitnessRegisters:
     def __init__(
         self,
         store: KeyValueStore,
-        marks: WitnessGenerationStore,
+        generation_store: WitnessGenerationStore,
         serials: tuple[str, str],
-        draw: Callable[[], str],
+        random_name: Callable[[], str],
         sleep: Callable[[float], Awaitable[None]],
-        together: Callable[[], Awaitable[bool]],
+        confirm_mirroring: Callable[[], Awaitable[bool]],
     ) -> None:
         self._store = store
-        self._generation_store = marks
+        self._generation_store = generation_store
         self._key_prefix = "pairvol/" + "-".join(sorted(serials))
         self._generation_key, self._peer_key = (f"{self._key_prefix}/mark/{serial}" for serial in serials)
-        self._random_name = draw
+        self._random_name = random_name
         self._sleep = sleep
-        self._confirm_mirroring = together
-        self._max_generation = marks.load_witness_generation()
+        self._confirm_mirroring = confirm_mirroring
+        self._max_generation = generation_store.load_witness_generation()
         """The highest generation that may be at the witness. The last write may not have arrived."""
         self._min_generation = max(1, self._max_generation - 1)
         """The lowest generation that the witness can have unless it was rolled back."""
@@ -148,11 +148,11 @@ class WitnessRegisters:
             return _UNTRUSTED_MESSAGE % str(self._trust.value)
         return _MISMATCH_MESSAGE if self._has_logged_mismatch else ""
 
-    def on_peer_heartbeat(self, mark: int, *, there: bool) -> None:
+    def on_peer_heartbeat(self, generation: int, *, there: bool) -> None:
         """Record the peer's :attr:`generation` and :attr:`is_usable` from its heartbeat."""
-        if mark and not self._peer_generation:
+        if generation and not self._peer_generation:
             self._is_same_witness = False  # unverified, and so unusable, until the next poll
-        self._peer_generation, self.is_usable_by_peer = mark, there
+        self._peer_generation, self.is_usable_by_peer = generation, there
 
     def new_register(self) -> str:
         """Return a random name for a new register."""
@@ -185,25 +185,25 @@ class WitnessRegisters:
 
     async def _check_trusted(self) -> bool:
         if self._trust is not WitnessTrust.TRUSTED:
-            await self._poll(count=False)
+            await self._poll(advance=False)
         return self._trust is WitnessTrust.TRUSTED and self._is_same_witness
 
     async def poll_forever(self) -> None:
         """Poll the witness, and periodically advance the generation. Runs until cancelled."""
-        looks = 0
+        polls = 0
         while True:
             await self._poll(
-                count=looks % WITNESS_POLLS_PER_GENERATION == 0 or self._failed_polls > 0
+                advance=polls % WITNESS_POLLS_PER_GENERATION == 0 or self._failed_polls > 0
             )  # after a failure, test a write: a full etcd still serves reads
-            looks += 1
+            polls += 1
             await self._sleep(WITNESS_POLL_INTERVAL_SECONDS)
 
-    async def _poll(self, *, count: bool) -> None:
+    async def _poll(self, *, advance: bool) -> None:
         try:
             self._update_trust(await self._store.read(self._generation_key))
-            anew = self._trust is not WitnessTrust.TRUSTED and await self._confirm_mirroring()
-            if anew or (count and self._trust is WitnessTrust.TRUSTED):
-                await self._advance_generation(anew=anew)
+            enroll = self._trust is not WitnessTrust.TRUSTED and await self._confirm_mirroring()
+            if enroll or (advance and self._trust is WitnessTrust.TRUSTED):
+                await self._advance_generation(enroll=enroll)
             await self._check_same_witness()
         except (StoreUnreachable, VolumeError) as error:
             self._failed_polls, self._last_error = self._failed_polls + 1, str(error)
@@ -212,33 +212,35 @@ class WitnessRegisters:
             if self._failed_polls >= WITNESS_MAX_FAILED_POLLS:
                 self._trust = WitnessTrust.UNKNOWN
         else:
-            self._failed_polls = 0 if count or anew else self._failed_polls
+            self._failed_polls = 0 if advance or enroll else self._failed_polls
         self.is_usable = self._trust is WitnessTrust.TRUSTED and self._is_same_witness
 
     async def _check_same_witness(self) -> None:
-        told = self._peer_generation
-        found = await self._store.read(self._peer_key) if told else None
-        self._is_same_witness = not told or _parse_generation(found) >= told
+        reported = self._peer_generation
+        found = await self._store.read(self._peer_key) if reported else None
+        self._is_same_witness = not reported or _parse_generation(found) >= reported
         if not self._is_same_witness and not self._has_logged_mismatch:
             log.error(_MISMATCH_MESSAGE)
         self._has_logged_mismatch = not self._is_same_witness
 
-    async def _advance_generation(self, *, anew: bool) -> None:
+    async def _advance_generation(self, *, enroll: bool) -> None:
         """Write the next generation to the witness.
 
         When enrolling, overwrite an untrusted value. That is safe because both arrays are connected, and the witness
         will record everything that they agree on from now on.
         """
         found = _parse_generation(self._last_read)
-        mark = max(
-            self._max_generation + (anew and not self._is_enrolling), found + 1
+        generation = max(
+            self._max_generation + (enroll and not self._is_enrolling), found + 1
         )  # reuse the number if the last write did not arrive
         await self._generation_store.save_witness_generation(
-            mark
+            generation
         )  # persist first: the array may crash after the witness has applied the write
-        self._max_generation, self._is_enrolling = mark, anew
-        self._update_trust(await self._store.compare_and_swap(self._generation_key, self._last_read or None, str(mark)))
-        if anew and self._trust is WitnessTrust.TRUSTED:
+        self._max_generation, self._is_enrolling = generation, enroll
+        self._update_trust(
+            await self._store.compare_and_swap(self._generation_key, self._last_read or None, str(generation))
+        )
+        if enroll and self._trust is WitnessTrust.TRUSTED:
             log.info("witness: enrolled")
 
     def _update_trust(self, found: str | None) -> None:
