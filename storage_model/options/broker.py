@@ -9,11 +9,11 @@ from storage_model.options.address import format_address, is_host
 from storage_model.options.secret import is_env_var_name
 
 BROKER_KEYS = {
-    "password_file": ("FILE", "the password of its user: in a file that only its owner can read,"),
-    "password_env": ("NAME", "or in this variable of the environment"),
-    "ca_file": ("FILE", "with mqtts://, who signed the broker's certificate, PEM (whom the system trusts)"),
-    "certificate_file": ("FILE", "and our own certificate, where it wants one, PEM,"),
-    "private_key_file": ("FILE", "with its key, which only its owner can read"),
+    "password_file": ("FILE", "file with the broker password, readable only by its owner"),
+    "password_env": ("NAME", "environment variable with the broker password"),
+    "ca_file": ("FILE", "CA certificates (PEM) to verify an mqtts:// broker (default: the system's)"),
+    "certificate_file": ("FILE", "client certificate (PEM), if the broker requires one"),
+    "private_key_file": ("FILE", "private key of the client certificate, readable only by its owner"),
 }
 """The optional settings besides the URL, each with its metavar and ``--help`` text."""
 FORBIDDEN_KEY = "password"
@@ -55,16 +55,16 @@ def parse_broker(url: str, values: Mapping[str, str | None], where: Callable[[st
     tls, user, host, port = _parse_url(url, where)
     given = {key: value for key, value in values.items() if value is not None}
     if "password_file" in given and "password_env" in given:
-        raise UserError(f"{where('password_file')} or {where('password_env')} must say where the password is, not both")
+        raise UserError(f"set {where('password_file')} or {where('password_env')}, not both")
     if not is_env_var_name(given.get("password_env", "A")):  # do not echo the value: it may be the password
         raise UserError(f"{where('password_env')} must be the name of an environment variable")
     for key in given:
         if key.startswith(FORBIDDEN_KEY) and user is None:
-            raise UserError(f"{where(key)}: whose password is it? {where('broker')} needs a user: mqtts://USER@HOST")
+            raise UserError(f"{where(key)} requires a user name in {where('broker')}: mqtts://USER@HOST")
         if not key.startswith(FORBIDDEN_KEY) and not tls:
-            raise UserError(f"{where(key)}: certificates are for TLS: {where('broker')} must begin with mqtts://")
+            raise UserError(f"{where(key)} requires TLS: {where('broker')} must begin with mqtts://")
     if ("certificate_file" in given) != ("private_key_file" in given):
-        raise UserError(f"{where('certificate_file')} and {where('private_key_file')} need each other")
+        raise UserError(f"{where('certificate_file')} and {where('private_key_file')} must be set together")
     return Broker(host, port, tls, user, **given, key_label=where)
 
 
@@ -76,19 +76,19 @@ def broker_from_arguments(options: Mapping[str, str | None]) -> Broker | None:
         return parse_broker(url, values)
     for key, value in values.items():
         if value is not None:
-            raise UserError(f"{broker_flag(key)}: --broker is missing")
+            raise UserError(f"{broker_flag(key)} requires --broker")
     return None
 
 
 def _inline_password_error(label: str, where: Callable[[str], str]) -> UserError:
     alternatives = f"{where('password_file')} or {where('password_env')}"
-    return UserError(f"{label}: no password here, where others can read it: {alternatives} says where it is")
+    return UserError(f"{label}: inline passwords are rejected because others can read them; use {alternatives}")
 
 
 def _parse_url(url: str, where: Callable[[str], str]) -> tuple[bool, str | None, str, int]:
     shown = f"…@{url.rpartition('@')[2]}" if "@" in url else url
     invalid_url = UserError(
-        f"{where('broker')}: {shown!r} is not a broker (mqtt://host:port, with TLS mqtts://user@host:port)"
+        f"{where('broker')}: {shown!r} is not a broker URL (mqtt://host:port or mqtts://user@host:port)"
     )
     try:
         parts = urlsplit(url)

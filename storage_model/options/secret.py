@@ -36,7 +36,7 @@ class Secret:
         return hash(self.value)
 
     def __reduce__(self) -> "tuple[object, ...]":
-        raise TypeError("a secret is not written anywhere")
+        raise TypeError("a Secret cannot be pickled or copied")
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +66,7 @@ def make_secret(data: bytes, where: str, what: str = "CHAP secret", minimum: int
     value = data.removesuffix(b"\n").removesuffix(b"\r")
     if not minimum <= len(value) <= MAX_SECRET_BYTES:
         raise UserError(
-            f"{where}: a {what} has {minimum} to {MAX_SECRET_BYTES} bytes (at least {minimum * 8} bits),"
+            f"{where}: a {what} must have {minimum} to {MAX_SECRET_BYTES} bytes (at least {minimum * 8} bits),"
             f" this one has {len(value)}"
         )
     return Secret(value)
@@ -87,7 +87,7 @@ def check_secret_file(
     if not regular:
         raise UserError(f"{where}: {path} is not a regular file")
     if permissions & 0o007 or (permissions >> 3) & _group_class_permissions(acl, trusted_uids):
-        raise UserError(f"{where}: {path} is open to others than its owner: chmod 600 {shlex.quote(path)}")
+        raise UserError(f"{where}: {path} is accessible to other users: chmod 600 {shlex.quote(path)}")
 
 
 def _group_class_permissions(acl: bytes, trusted_uids: Collection[int]) -> int:

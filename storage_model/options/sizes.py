@@ -35,7 +35,7 @@ def parse_copy_rate(text: str, where: str) -> int:
         return 0
     rate = parse_size(text, where)
     if rate < MINIMUM_COPY_RATE:
-        raise UserError(f"{where}: {text} a second is too slow (at least 64KiB, or unlimited)")
+        raise UserError(f"{where}: {text} per second is too slow (use at least 64KiB, or unlimited)")
     return rate
 
 

@@ -50,7 +50,7 @@ def log_accept_failures(log: logging.Logger) -> None:
         if reason is None:
             loop.default_exception_handler(context)
         elif rate_limit.try_acquire(loop.time()) is not None:
-            log.warning("new connections have to wait, those that exist go on: %s", reason)
+            log.warning("cannot accept new connections: %s; existing connections are not affected", reason)
 
     asyncio.get_running_loop().set_exception_handler(handle)
 

@@ -53,7 +53,7 @@ class ConnectionLimits(Generic[T]):
         """Add a new connection to the pending logins, and evict another pending login if the pool is full."""
         victim = self.pending_logins.add(host, connection)
         if victim is not None:
-            self._evict(victim, "more connections that have not logged in than we allow")
+            self._evict(victim, "evicted because too many connections have not logged in")
 
     def admit_session(self, host: str, connection: T, account: str, name: str | None) -> str:
         """Move a connection from the pending logins to a session pool. Return "", or the reason for rejecting it.
@@ -64,7 +64,7 @@ class ConnectionLimits(Generic[T]):
         if name is None:
             victim = self._discovery_sessions.add(host, connection)
             if victim is not None:
-                self._evict(victim, "more discovery sessions than we allow, and this was the oldest")
+                self._evict(victim, "evicted as the oldest of too many discovery sessions")
         elif rejection := self._sessions.admit(connection, host, account, name):
             return rejection
         self.pending_logins.discard(host, connection)
@@ -156,12 +156,12 @@ class SessionLimits(Generic[T]):
         client = (address_group(host), account)
         free, taken = self._limit - len(self._owners), self._count_by_client[client]
         if not free:
-            return f"all {self._limit} sessions are taken"
+            return f"the limit of {self._limit} sessions is reached"
         if self._count_by_name[client, name] >= self._limit_per_name:
-            return f"the initiator has {self._limit_per_name} sessions, the most that one may have: end some of them"
+            return f"the limit of {self._limit_per_name} sessions per initiator is reached; log out of some"
         if taken >= free:
             client_label = f"{client[0]} with the CHAP user {account}" if account else client[0]
-            return f"{client_label} has {taken} sessions, and {free} are left for all others: end some of them"
+            return f"{client_label} has {taken} sessions, and {free} are reserved for other clients; log out of some"
         self._owners[session] = (client, name)
         self._count_by_client[client] += 1
         self._count_by_name[client, name] += 1

@@ -78,5 +78,5 @@ class RateLimitedLog:
         """Return whether a line about ``client`` may be logged. If so, first log the number of suppressed lines."""
         suppressed = self._limit.try_acquire(asyncio.get_running_loop().time(), client)
         if suppressed:
-            self._log.warning("%d lines such as the next were left out", suppressed)
+            self._log.warning("log rate limit: %d messages similar to the next were suppressed", suppressed)
         return suppressed is not None

@@ -34,7 +34,7 @@ class MqttConnection:
         self._log_limit = LogRateLimit(_LOG_BURST_LINES, _LOG_LINES_PER_SECOND)
         is_local = broker.host == "localhost" or is_loopback(broker.host)
         if self._password is not None and not broker.tls and not is_local:
-            log.warning("the password for the MQTT broker at %s goes there unencrypted: mqtts:// hides it", broker)
+            log.warning("MQTT broker %s: the password is sent unencrypted; use mqtts://", broker)
 
     async def run(
         self,
@@ -57,9 +57,13 @@ class MqttConnection:
                     raise asyncio.CancelledError from None
                 if str(error) != last_error:
                     last_error = str(error)
-                    problem = "refuses our login" if isinstance(error, MqttConnectError) else "cannot be reached"
+                    problem = "rejected the login" if isinstance(error, MqttConnectError) else "cannot be reached"
                     self._log_limited(
-                        WARNING, "the MQTT broker at %s %s: %s; all else goes on", self._broker, problem, last_error
+                        WARNING,
+                        "the MQTT broker at %s %s: %s; retrying, I/O is not affected",
+                        self._broker,
+                        problem,
+                        last_error,
                     )
             await asyncio.sleep(_RETRY_SECONDS)
 

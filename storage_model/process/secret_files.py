@@ -26,7 +26,7 @@ def read_secret(source: SecretSource, what: str = "CHAP secret", minimum: int = 
     elif (found := os.environb.get(os.fsencode(source.variable))) is not None:
         value = found
     else:
-        raise UserError(f"{source.key_label}: the environment has no variable {source.variable}")
+        raise UserError(f"{source.key_label}: environment variable {source.variable} is not set")
     return make_secret(value, source.location, what, minimum)
 
 

@@ -56,7 +56,7 @@ class OutputQueue:
         self._queue.append(lines)
         self._bytes += len(lines)
         while self._bytes > self._limit and len(self._queue) > 1:
-            self._record_drop(self._pop().count(b"\n"), "nobody has read them")
+            self._record_drop(self._pop().count(b"\n"), "the reader of this output is too slow")
 
     def begin_write(self) -> bytes:
         """Return the next bytes to write, preceded by a note about any dropped lines, or b"" if the queue is empty."""
@@ -65,9 +65,7 @@ class OutputQueue:
         self._in_flight = self._pop()
         self._drops_reported, self._dropped = self._dropped, 0
         note = (
-            f"({self._drops_reported} lines were left out here: {self._drop_reason})\n".encode()
-            if self._drops_reported
-            else b""
+            f"({self._drops_reported} lines dropped: {self._drop_reason})\n".encode() if self._drops_reported else b""
         )
         return (b"\n" if self._has_partial_line else b"") + note + self._in_flight
 

@@ -76,7 +76,7 @@ class Gateway:
                     raise
         except TimeoutError:
             raise UserError(
-                f"{name}: its OSDs do not answer within {_START_TIMEOUT_SECONDS:g} s (ceph status)"
+                f"{name}: no response from the OSDs within {_START_TIMEOUT_SECONDS:g} s; check ceph status"
             ) from None
         except VolumeError as error:
             raise UserError(str(error)) from None
@@ -133,7 +133,7 @@ class Gateway:
 
     def _record_error(self, error: Exception) -> None:
         if str(error) != str(self.error):
-            log.error("%s; connecting anew", error, exc_info=None if isinstance(error, VolumeError) else error)
+            log.error("%s; reconnecting to Ceph", error, exc_info=None if isinstance(error, VolumeError) else error)
         self.error = error if isinstance(error, VolumeError) else ServerLost(str(error))
         self._close_gate()
 
@@ -185,7 +185,7 @@ class Gateway:
         while True:
             record = membership.record
             if self.volume.disconnected.is_set():
-                raise ServerLost(f"{self.volume.name}: a request was cut off")
+                raise ServerLost(f"{self.volume.name}: a request was interrupted")
             if membership.is_serving and not self.volume.is_open:
                 await self._demote()
             elif membership.client not in record.members:
@@ -253,7 +253,7 @@ class Gateway:
             if not self._started.done():
                 raise ImageUnusable(in_use)
             if logged_owner != (logged_owner := owner):
-                log.warning("%s; hosts wait", in_use)
+                log.warning("%s; host I/O is held until the lock is released", in_use)
             await self.membership.wait_for_refresh()
 
     async def _try_promote(self) -> None:
@@ -263,7 +263,7 @@ class Gateway:
             await membership.wait_for_refresh()
             return
         if owner:
-            log.warning("%s: breaking the lock of the gateway that was at %s", image.name, owner)
+            log.warning("%s: breaking the lock of the former gateway at %s and blocklisting it", image.name, owner)
             await image.break_lock(owner)
             return
         await membership.update(lambda record: record.with_locker(client))
@@ -275,7 +275,7 @@ class Gateway:
             await self.listener.set_serving(True)
         if membership.is_active:
             self.volume.open_gate()
-            log.info("%s: this gateway is the active one", image.name)
+            log.info("%s: gateway standby -> active: acquired the image's lock", image.name)
 
     async def _demote(self) -> None:
         """Drain requests and release the lock.
@@ -286,10 +286,10 @@ class Gateway:
             async with asyncio.timeout(_DEMOTE_TIMEOUT_SECONDS):
                 await self._stop_serving()
         except TimeoutError:
-            raise ServerLost(f"{self.volume.name}: Ceph does not answer, and another gateway is to serve") from None
+            raise ServerLost(f"{self.volume.name}: timed out draining I/O for a gateway switchover") from None
         await self.volume.image.unlock()
         self.membership.set_serving(False)
-        log.info("%s: this gateway stands by", self.volume.name)
+        log.info("%s: gateway active -> standby: released the image's lock", self.volume.name)
 
     async def _stop_serving(self) -> bool:
         """Close the gate and wait for all requests in flight. Return whether this gateway holds the lock."""
@@ -305,7 +305,7 @@ async def _open_image(name: ImageName, volume_id: str = "") -> RbdImage:
     try:
         await image.open()
         if volume_id not in ("", image.volume_id):
-            raise ImageUnusable(f"{name}: it is another image than hosts know; a restart serves it as a new disk")
+            raise ImageUnusable(f"{name}: the image was replaced; restart the array to serve it as a new disk")
     except BaseException:
         await _close_with_timeout(image.close())
         raise

@@ -207,7 +207,7 @@ class GatewayUnit:
 
         def set_operation(record: GatewayRecord) -> GatewayRecord:
             if record.active != membership.client or not membership.is_serving:
-                raise InStandby("this gateway does not have the image")
+                raise InStandby("this gateway is not active")
             return replace(record, operation="" if operation is None else operation.encode())
 
         await membership.update(set_operation)

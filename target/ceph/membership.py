@@ -102,7 +102,7 @@ class Membership:
     def _record_reply(self) -> None:
         if self.is_ceph_unreachable:
             seconds = _now() - self._last_reply_at
-            log.warning("%s: Ceph answers again, after %.0f s without service (ceph health)", self._image.name, seconds)
+            log.warning("%s: Ceph is responding again after %.0f s; check ceph health", self._image.name, seconds)
         self._last_reply_at = _now()
 
     def _apply_if_newer(self, record: GatewayRecord) -> None:
@@ -178,7 +178,7 @@ class Membership:
                 member = self.record.members.get(client)
                 if await self._compare_and_swap(self.record.without_gateway(client), {client}) and member:
                     log.warning(
-                        "%s: array %s has fallen silent, and is no gateway any more", self._image.name, member.serial
+                        "%s: gateway array %s evicted: its heartbeat timed out", self._image.name, member.serial
                     )
                 return
 

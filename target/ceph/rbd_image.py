@@ -128,7 +128,7 @@ class RbdImage:
         self._pool.set_namespace("".join(namespace))
         self._pool.set_osdmap_full_try()  # otherwise writes to a full cluster block forever
         rights = f"{user} needs mon 'profile rbd' and osd 'profile rbd pool={pool}'"
-        with self._translate_errors({errno.ENOENT: "it is not there (rbd create makes one)", errno.EPERM: rights}):
+        with self._translate_errors({errno.ENOENT: "no such image; create it with rbd create", errno.EPERM: rights}):
             self._image = self._rbd.Image(self._pool, image)
             self._exit_stack.callback(self._image.close)
             self._check_settings()
@@ -141,12 +141,14 @@ class RbdImage:
     def _check_settings(self) -> None:
         """Raise ImageUnusable without exclusive-lock, or if the image or pool overrides a required client setting."""
         if not self._image.features() & self._rbd.RBD_FEATURE_EXCLUSIVE_LOCK:
-            raise ImageUnusable(f"{self.name}: it cannot be locked: rbd feature enable {self.name.spec} exclusive-lock")
+            raise ImageUnusable(
+                f"{self.name}: exclusive-lock is off; run rbd feature enable {self.name.spec} exclusive-lock"
+            )
         for setting in self._image.config_list():
             key, value = setting["name"], setting["value"]
             if _REQUIRED_SETTINGS.get(key, value) != value:
                 fix = f"rbd config image set {self.name.spec} {key} {_REQUIRED_SETTINGS[key]}"
-                raise ImageUnusable(f"{self.name}: with {key} = {value} it is not safe: {fix}")
+                raise ImageUnusable(f"{self.name}: {key} = {value} is unsafe; run {fix}")
 
     @contextmanager
     def _translate_errors(self, causes: Mapping[int, str]) -> Iterator[None]:
@@ -159,13 +161,13 @@ class RbdImage:
                 raise ImageUnusable(f"{self.name}: {causes[number]}") from None
             if number == errno.ETIMEDOUT:
                 raise ServerLost(
-                    f"{self.name}: no monitor of Ceph answers within {MONITOR_TIMEOUT_SECONDS} s"
+                    f"{self.name}: no response from any Ceph monitor within {MONITOR_TIMEOUT_SECONDS} s"
                 ) from None
             raise self._to_volume_error(number) from None
 
     def _to_volume_error(self, number: int) -> VolumeError:
         if number in (errno.ESHUTDOWN, errno.EROFS):
-            return ServerLost(f"{self.name}: Ceph has shut this gateway out")
+            return ServerLost(f"{self.name}: Ceph has fenced (blocklisted) this gateway")
         return error_from_errno(str(self.name), number)
 
     def _call(self, threads: WorkerThreads, work: Callable[[], T]) -> "asyncio.Future[T]":
@@ -323,9 +325,7 @@ class RbdImage:
             }
             return GatewayRecord.decode(found["record"].decode()), heartbeats
         except (KeyError, TypeError, ValueError) as error:
-            raise ImageUnusable(
-                f"{self.name}: object {self._record_object} beside it cannot be read: {error}"
-            ) from None
+            raise ImageUnusable(f"{self.name}: cannot read the gateway record {self._record_object}: {error}") from None
 
     async def write_record(self, record: GatewayRecord, evicted: Mapping[str, GatewayHeartbeat | None]) -> bool:
         """Replace the previous version of the record by compare-and-swap, and delete the evicted clients' heartbeats.

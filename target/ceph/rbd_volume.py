@@ -72,7 +72,7 @@ class RbdVolume(NetworkVolume):
     def _checked_image(self, lock_generation: int) -> RbdImage:
         """Return the image. Raises InTransition if the lock was reacquired, which rolled the atomic write back."""
         if lock_generation != self._lock_generation:
-            raise InTransition(f"{self.name} has changed hands")
+            raise InTransition(f"{self.name}: the lock was lost during an atomic write")
         return self.image
 
     async def erase_atomic_journal(self) -> None:

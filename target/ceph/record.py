@@ -104,9 +104,9 @@ class GatewayRecord:
                 f"it has {size_bytes} bytes, and was served with {self.size_bytes}: restore it, or rbd resize it back"
             )
         if self.block_length not in (0, block_length):
-            return f"hosts know it with blocks of {self.block_length} bytes: give the volume block={self.block_length}"
+            return f"it has been served with {self.block_length}-byte blocks; set block={self.block_length}"
         if self.paired_at not in ("", member.serial):
-            return f"it is half of a pair at array {self.paired_at}, and so can have no other gateway"
+            return f"it belongs to a pair at array {self.paired_at}, and a paired image allows one gateway only"
         return ""
 
     def member_conflict(self, member: Member, *, paired: bool) -> str:
@@ -114,12 +114,12 @@ class GatewayRecord:
         for other in self.members.values():
             prefix = f"array {other.serial} serves it"
             if paired or self.paired_at:
-                return f"{prefix}, and half of a pair has one gateway only"
+                return f"{prefix}, and a paired image allows one gateway only"
             if same := set(other.groups) & set(member.groups):
-                return f"{prefix} through portal group {min(same)}: give this one another (--portal HOST:PORT,TAG)"
+                return f"{prefix} through portal group {min(same)}; use another tag here (--portal HOST:PORT,TAG)"
             for key, value in other.settings.items():
                 if member.settings.get(key) != value:
-                    return f"{prefix} with {key} = {json.dumps(value)}: all its gateways must"
+                    return f"{prefix} with {key} = {json.dumps(value)}; all gateways must use the same value"
         return f"it has {MAX_GATEWAYS} gateways already" if len(self.members) >= MAX_GATEWAYS else ""
 
     def encode(self) -> str:

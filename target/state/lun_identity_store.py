@@ -40,7 +40,7 @@ class LunIdentityStore:
                 self._has_failed = False
             except MediumFailure as error:
                 if not self._has_failed:  # log once, not at every login
-                    log.warning("%s: after a restart, hosts are not kept from disks that have changed", error)
+                    log.warning("%s; stale LUN mappings may go undetected after a restart", error)
                 self._has_failed = True
         self._save_task = None
 

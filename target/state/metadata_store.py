@@ -76,10 +76,9 @@ CREATE TABLE IF NOT EXISTS medium_at_rest (
 ) STRICT;
 """
 
-_RECREATE_HINT = "create its pairs anew from the other array (pairctl delete --force, create)"
+_RECREATE_HINT = "recreate the pairs from the peer (pairctl delete --force, then pairctl create)"
 _RECOVERY_HINT = (
-    "nothing was changed. Put a copy of the state directory back; without one begin with an empty one, and "
-    + _RECREATE_HINT
+    "nothing was changed. Restore the state directory from a backup, or start with an empty one and " + _RECREATE_HINT
 )
 
 _Statement: TypeAlias = tuple[str, tuple[object, ...]]
@@ -195,7 +194,7 @@ class MetadataStore:
     async def save_peer_identity(self, serial: str, identity: str) -> None:
         """Durably store the peer's identity and reset its generation number to 0. Raises MediumFailure."""
         statement = "INSERT OR REPLACE INTO peer (serial, identity) VALUES (?, ?)"
-        await self._execute("the other array's identity", statement, (serial, identity))
+        await self._execute("the peer's identity", statement, (serial, identity))
 
     def load_generation(self, peer_serial: str) -> Generation:
         """Return this array's generation number and the highest one that the peer has reported (0 if none)."""
@@ -207,7 +206,7 @@ class MetadataStore:
         """Durably store the generation numbers of this array and the peer. Raises MediumFailure."""
         own: _Statement = ("UPDATE array SET state_count = ?", (generation.own,))
         peer: _Statement = ("UPDATE peer SET state_count = ? WHERE serial = ?", (generation.peer, peer_serial))
-        await self._execute_all("the state counts", (own, peer))
+        await self._execute_all("the generation numbers", (own, peer))
 
     def record_startup(self, boot_id: str) -> bool:
         """Durably record the boot ID. Return True if the machine crashed or lost power during the previous run."""
@@ -231,7 +230,7 @@ class MetadataStore:
             ("DELETE FROM witness_mark", ()),
             ("INSERT INTO witness_mark VALUES (?)", (generation,)),
         )
-        await self._execute_all("the mark at the witness", statements)
+        await self._execute_all("the witness generation", statements)
 
     def load_operations(self) -> dict[str, MediumOperation]:
         """Return the unfinished SANITIZE and FORMAT UNIT operations by volume ID. Raises UserError."""
@@ -239,11 +238,11 @@ class MetadataStore:
         try:
             return {str(volume_id): MediumOperation.decode(record) for volume_id, record in rows}
         except ValueError as error:
-            raise self._unreadable_error("the metadata of an operation", error) from None
+            raise self._unreadable_error("the state of a SANITIZE or FORMAT UNIT", error) from None
 
     async def save_operation(self, volume_id: str, operation: MediumOperation | None) -> None:
         """Durably store a volume's unfinished operation, or delete it if None. Raises MediumFailure."""
-        what = f"what is done to volume {volume_id}"
+        what = f"the SANITIZE or FORMAT UNIT state of volume {volume_id}"
         if operation is None:
             await self._execute(what, "DELETE FROM operation WHERE medium = ?", (volume_id,))
         else:
@@ -259,7 +258,7 @@ class MetadataStore:
                 for nexus, units in rows
             ]
         except (ValueError, AttributeError, IndexError) as error:
-            raise UserError(f"the metadata of the disks that hosts have found cannot be read: {error}") from None
+            raise UserError(f"the stored LUN mappings of hosts cannot be read: {error}") from None
 
     async def save_lun_identities(self, known: Mapping[ITNexus, Mapping[int, str]]) -> None:
         """Durably store LUN-to-WWID mappings. An empty mapping deletes its nexus. Raises MediumFailure."""
@@ -270,7 +269,7 @@ class MetadataStore:
                 statements.append(("INSERT OR REPLACE INTO known_units VALUES (?, ?)", (key, json.dumps(units))))
             else:
                 statements.append(("DELETE FROM known_units WHERE nexus = ?", (key,)))
-        await self._execute_all("which disks hosts have found", statements)
+        await self._execute_all("the LUN mappings of hosts", statements)
 
     def load_pair(self, name: str) -> PairRecord:
         """Return the record of a pair, or an empty record if the pair is unknown. Raises UserError."""
@@ -360,7 +359,7 @@ class MetadataStore:
         """Durably store the served flag of the given files, leaving other files unchanged. Raises MediumFailure."""
         statement = "INSERT OR REPLACE INTO volume_file VALUES (?, ?)"
         if served:
-            await self._execute_all("the files of the volumes", [(statement, row) for row in served.items()])
+            await self._execute_all("the list of volume files", [(statement, row) for row in served.items()])
 
     def load_file_stats(self) -> dict[str, tuple[int, int]]:
         """Return (size in bytes, mtime in ns) of each pair's file at the last clean shutdown, by pair name."""
@@ -376,7 +375,7 @@ class MetadataStore:
             if known
         ]
         if statements:
-            await self._execute_all("how the files of pairs were left", statements)
+            await self._execute_all("the size and mtime of paired volume files", statements)
 
     def load_reservation(self, volume_id: str) -> PersistentReservation:
         """Return a volume's persistent reservation state, which is empty unless APTPL was set. Raises UserError."""

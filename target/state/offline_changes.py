@@ -50,7 +50,7 @@ class OfflineChangeDetector:
         try:
             await self._store.save_file_stats(states)
         except MediumFailure as error:
-            log.warning("%s: a volume file that is exchanged for an older one now will not be found out", error)
+            log.warning("%s; the next start cannot detect a volume file restored from a backup", error)
 
 
 def _is_unchanged(path: Path, recorded: tuple[int, int]) -> bool | None:

@@ -62,11 +62,16 @@ class SanitizeStore:
             return
         reason = None
         if operation.size_bytes > unit.block_count * unit.block_length:
-            reason = f"was begun on {operation.size_bytes} bytes and is not finished: {file}"
+            reason = f"it was started on {operation.size_bytes} bytes, but {file} is now smaller"
         elif unit.pair is not None and unit.pair.status().role is not PairRole.SMPL:
-            reason = "is not finished, and the volume is half of a pair now: it"
+            reason = "the volume is now paired"
         if reason is not None:
-            log.error("volume %s: %s %s is locked away, not written", volume_name, operation.method.value, reason)
+            log.error(
+                "volume %s: cannot resume the unfinished %s: %s; it is marked as failed, and host access is blocked",
+                volume_name,
+                operation.method.value,
+                reason,
+            )
             operation = operation.as_failed()
         unit.operation = BackgroundOperation(unit, operation)
 

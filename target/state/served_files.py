@@ -45,7 +45,7 @@ class ServedFiles:
             if other != path and _file_size(other) == volume.size_bytes:
                 raise UserError(
                     f"volume file {path}: it has {size} bytes, not the {volume.size_bytes} of the volume, but {other}"
-                    " has: were two exchanged, or one left out? With file=FILE each volume keeps its own"
+                    " has that size; if volumes were reordered or removed, assign their files with file=FILE"
                 )
 
     def _mismatched_files(self, volumes: Iterable[VolumeConfig]) -> Iterator[Path]:
@@ -65,14 +65,18 @@ class ServedFiles:
         try:
             await self._store.save_files(changes)
         except MediumFailure as error:
-            log.warning("%s: should one be missing at the next start, a new one is made", error)
+            log.warning("%s; a volume file that is missing at the next start may be recreated empty", error)
 
     def _warn_orphaned(self, names: Iterable[str]) -> None:
         """Warn about files without a volume. Renaming a volume changes its default file name, often unintentionally."""
         for name in names:
             path = os.path.abspath(self._base / name)
             if os.path.exists(path):
-                log.warning("no volume has %s now: it stays as it is. Was one renamed? Give it file=%s", path, path)
+                log.warning(
+                    "volume file %s: no longer used, and left in place; if its volume was renamed, set file=%s",
+                    path,
+                    path,
+                )
 
     def _stored_path(self, file: str) -> str:
         base, path = os.path.abspath(self._base), os.path.abspath(self._base / file)
@@ -85,7 +89,7 @@ def _report_missing(path: Path, *, beside_metadata: bool) -> None:
         raise UserError(
             f"volume file {path} is missing: is its file system mounted? To serve a new, empty one: touch {path}"
         )
-    log.warning("volume file %s was removed: a new, empty one is made", path)
+    log.warning("volume file %s was removed; creating a new, empty file", path)
 
 
 def _file_size(path: Path) -> int | None:

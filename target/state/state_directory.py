@@ -33,7 +33,7 @@ class StateDirectory:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
             os.close(self._lock)
-            _raise_unusable(path, "in use by another array: each needs one of its own")
+            _raise_unusable(path, "in use by another array; give each array its own directory")
 
     def close(self) -> None:
         os.close(self._lock)
@@ -47,13 +47,13 @@ def _check_owners(path: Path) -> None:
         _raise_unusable(path, "not a directory")
     _check_owner(path, path, status)
     if status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
-        _raise_unusable(path, f"others can write it: chmod go-w {path}, or name a new directory in it")
+        _raise_unusable(path, f"writable by other users: chmod go-w {path}, or use a new subdirectory")
     with os.scandir(path) as entries:
         for entry in entries:
             status = entry.stat(follow_symlinks=False)
             _check_owner(path, Path(entry), status)
             if stat.S_ISREG(status.st_mode) and status.st_mode & stat.S_IWOTH:
-                _raise_unusable(path, f"everybody can write {entry.name} in it: chmod o-w {entry.path}")
+                _raise_unusable(path, f"{entry.name} is world-writable: chmod o-w {entry.path}")
 
 
 def _check_owner(directory: Path, path: Path, status: os.stat_result) -> None:

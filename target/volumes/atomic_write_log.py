@@ -98,7 +98,9 @@ def replay_atomic_write(volume: int, path: Path, size_bytes: int, *, read_only: 
             found = _decode_record(header, file)
         if found is not None and found[0] + len(found[1]) <= size_bytes:
             if read_only:
-                raise UserError(f"volume file {path}: {log.name} has a write to finish: serve it writable once")
+                raise UserError(
+                    f"volume file {path}: {log.name} holds an interrupted atomic write; serve it writable once"
+                )
             _write_durably(volume, *found)
         if not read_only:
             log.unlink()
@@ -106,7 +108,9 @@ def replay_atomic_write(volume: int, path: Path, size_bytes: int, *, read_only: 
     except FileNotFoundError:
         return
     except OSError as error:
-        raise UserError(f"volume file {path}: cannot finish the write in {log.name}: {error.strerror}") from error
+        raise UserError(
+            f"volume file {path}: cannot replay the atomic write in {log.name}: {error.strerror}"
+        ) from error
 
 
 def _encode_record(offset_bytes: int, data: Buffer) -> bytes:

@@ -16,7 +16,7 @@ from target.volumes.file_system import sync_parent_directory
 from target.volumes.worker_threads import WorkerThreads
 
 _RECOVERY_HINT = (
-    "nothing was changed. Without this file every region counts as different, and the next resync copies all"
+    "nothing was changed. If you delete this file, all regions become dirty and the next resync is a full copy"
 )
 
 

@@ -43,7 +43,7 @@ class KeyFile:
         path = _key_path(volume)
         try:
             if volume.exists() and volume.stat().st_size and not path.exists():
-                raise UserError(f"volume file {volume}: its key {path} is missing, without which it cannot be read")
+                raise UserError(f"volume file {volume}: its key {path} is missing; restore it to read the volume")
             if not path.exists():
                 _create_key_file(path)
             key = read_secret_file(SecretSource(str(path), key_label="key file", separator=" "), _MAX_KEY_FILE_BYTES)
@@ -51,8 +51,8 @@ class KeyFile:
             raise UserError(f"key file {path}: {error.strerror}") from None
         if len(key) != KEY_BYTES:
             raise UserError(
-                f"key file {path}: {len(key)} bytes are not a key of {KEY_BYTES}: put a copy of it back, as the volume"
-                " cannot be read without"
+                f"key file {path}: it has {len(key)} bytes, not {KEY_BYTES}; restore it, because the volume"
+                " cannot be read without it"
             )
         return cls(path, key)
 
@@ -83,7 +83,7 @@ def check_has_no_key(volume: Path) -> None:
     path = _key_path(volume)
     if os.path.exists(path):  # unlike Path.exists, never raises; opening the volume reports any error
         raise UserError(
-            f"volume file {volume}: its key {path} is there, so that it is encrypted: say so with the word encrypted"
+            f"volume file {volume}: its key {path} exists, so the volume is encrypted; add the option encrypted"
             " (encrypted = true), or move the key away"
         )
 

@@ -461,15 +461,15 @@ class FileVolume:
                 return
             if inherited:
                 log.error(
-                    "%s: the disk could not write what was written before this start, and may have lost it anywhere:"
-                    " every flush fails until all of the volume is written again, by hosts or by FORMAT UNIT, or the"
-                    " array has been started once more",
+                    "%s: writeback of data from before this start failed; any block may be lost, and"
+                    " every flush fails until hosts or FORMAT UNIT rewrite the whole volume, or the"
+                    " array is restarted",
                     self.path,
                 )
                 return
             log.error(
-                "%s: the disk cannot write, %d bytes in %d places may be lost: every flush fails until they are written"
-                " again, by hosts or by FORMAT UNIT",
+                "%s: writeback failed; %d bytes in %d ranges may be lost, and every flush fails until hosts or"
+                " FORMAT UNIT rewrite them",
                 self.path,
                 sum(length for _, length in lost),
                 len(lost),
@@ -478,7 +478,9 @@ class FileVolume:
     def _raise_if_writes_lost(self) -> None:
         lost = self.unflushed.lost_ranges
         if lost:
-            raise MediumFailure(f"{self.path}: the disk has lost what was written", offset_bytes=lost[0][0])
+            raise MediumFailure(
+                f"{self.path}: unflushed writes were lost in a writeback error", offset_bytes=lost[0][0]
+            )
 
     async def _run_in_thread(
         self, work: Callable[[], _T], *, writes: bool, executor: ThreadPoolExecutor | None = None
@@ -509,11 +511,11 @@ class FileVolume:
             return
         if self.read_only:
             raise UserError(
-                f"volume file {self.path}: {before} bytes, and it is read-only: it cannot have {size_bytes}"
+                f"volume file {self.path}: cannot grow from {before} to {size_bytes} bytes: it is read-only"
             )
         if before < size_bytes and is_block_device(self.path):
             raise UserError(
-                f"block device {self.path}: {before} bytes: it cannot have {size_bytes} before it is larger"
+                f"block device {self.path}: cannot grow from {before} to {size_bytes} bytes; extend the device first"
             )
         try:
             if before < size_bytes:
@@ -521,7 +523,9 @@ class FileVolume:
             if not self._is_thin and not is_block_device(self.path):
                 _allocate(self._descriptor, self.path, size_bytes, False)
         except OSError as error:
-            raise UserError(f"volume file {self.path}: cannot make it {size_bytes} bytes: {error.strerror}") from error
+            raise UserError(
+                f"volume file {self.path}: cannot extend it to {size_bytes} bytes: {error.strerror}"
+            ) from error
         except UserError:
             os.ftruncate(self._descriptor, before)
             raise
@@ -607,7 +611,7 @@ def _open_descriptor(path: Path, create: bool, read_only: bool) -> int:
         problem = (
             "no permission to read it"
             if read_only
-            else "it is read-only for this user; a write-protected volume can serve it"
+            else "it is read-only for this user; to serve it, make the volume write-protected"
         )
         raise UserError(f"volume file {path}: {problem}") from error
     except OSError as error:
@@ -629,7 +633,7 @@ def _check_file(
     if not stat.S_ISREG(status.st_mode):
         raise UserError(f"volume file {path}: not a regular file")
     if not read_only and not status.st_mode & 0o222:  # honour the mode bits even when running as root
-        raise UserError(f"volume file {path}: it is read-only; a write-protected volume can serve it")
+        raise UserError(f"volume file {path}: it is read-only; to serve it, make the volume write-protected")
     try:
         fcntl.flock(descriptor, (fcntl.LOCK_SH if read_only else fcntl.LOCK_EX) | fcntl.LOCK_NB)
     except OSError as error:
@@ -639,7 +643,7 @@ def _check_file(
         try:
             os.ftruncate(descriptor, size_bytes)
         except OSError as error:
-            raise UserError(f"volume file {path}: cannot make it {size_bytes} bytes: {error.strerror}") from error
+            raise UserError(f"volume file {path}: cannot extend it to {size_bytes} bytes: {error.strerror}") from error
         return size_bytes
     if size_bytes is not None and current != size_bytes:
         larger = f"; to make it larger: truncate -s {size_bytes} {path}" if current < size_bytes else ""

@@ -56,7 +56,7 @@ class NbdConnection:
         except self.nbd.Error as error:
             raise ServerLost(f"{self.uri}: {error.string.partition(': ')[2]}") from None
         if not handle.aio_is_ready():
-            raise ServerLost(f"{self.uri}: the server does not answer; some take one client at a time")
+            raise ServerLost(f"{self.uri}: the NBD handshake timed out; some servers accept only one client at a time")
 
     def submit(self, command: str, *arguments: object, done: DoneCallback) -> None:
         """Send one of libnbd's ``aio_`` commands. Raises VolumeError."""

@@ -122,7 +122,7 @@ class NbdVolume(NetworkVolume):
         try:
             await self.flush()
         except InTransition as error:
-            raise MediumFailure(f"{error}: {len(self._unflushed)} writes may be lost that nobody has flushed") from None
+            raise MediumFailure(f"{error}; {len(self._unflushed)} unflushed writes may be lost") from None
         finally:
             self.close_gate(MediumFailure)
             self._reconnect_task.cancel()
@@ -182,12 +182,14 @@ class NbdVolume(NetworkVolume):
                 await self._reconnect()
             except VolumeError as error:
                 if last_error != (last_error := str(error)):
-                    log.warning("%s; hosts wait, and it is tried again", error)
+                    log.warning("%s; reconnecting to the NBD server, host I/O is held", error)
                 self.request_reconnect()
                 await asyncio.sleep(_RECONNECT_DELAY_SECONDS)
             if not self.disconnected.is_set():
                 last_error = ""
-                log.warning("%s: connected anew, and %d writes were made again", self.name, len(self._unflushed))
+                log.warning(
+                    "%s: reconnected to the NBD server; replayed %d unflushed writes", self.name, len(self._unflushed)
+                )
                 self.open_gate()
 
     async def _reconnect(self) -> None:
@@ -206,4 +208,4 @@ def _check_export(connection: NbdConnection, size_bytes: int, block_length: int)
     if size < size_bytes:
         raise MediumFailure(f"{connection.uri} has {size} bytes, fewer than the {size_bytes} of the volume")
     if block > block_length:
-        raise MediumFailure(f"{connection.uri} takes no blocks of less than {block} bytes: give the volume block=4096")
+        raise MediumFailure(f"{connection.uri} has a minimum block size of {block} bytes; set block=4096")

@@ -122,7 +122,7 @@ class NetworkVolume:
                 if not changed:
                     raise self._timeout_error()
             if self._gate_error is not None:
-                raise self._gate_error(f"{self.name} is not served here now")
+                raise self._gate_error(f"{self.name} is not currently served by this array")
             with suppress(ServerLost):
                 return await self._request_ungated(submit, deadline)
 
@@ -198,9 +198,13 @@ class NetworkVolume:
 
     def _timeout_error(self) -> InTransition:
         if not self._has_logged_timeout:
-            log.warning("%s has not answered for %g s: hosts are told to try again", self.name, REQUEST_TIMEOUT_SECONDS)
+            log.warning(
+                "%s: no response for %g s; commands fail with NOT READY, ALUA transition (2/04/0A)",
+                self.name,
+                REQUEST_TIMEOUT_SECONDS,
+            )
         self._has_logged_timeout = True
-        return InTransition(f"{self.name} does not answer")
+        return InTransition(f"{self.name}: request timed out")
 
     def _on_request_done(self, done: DoneCallback, result: Any) -> None:
         awaited = self._in_flight.pop(done, None) is not None

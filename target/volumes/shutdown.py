@@ -26,12 +26,12 @@ async def close_volumes(volumes: Mapping[str, Volume]) -> set[str]:
             await closing
             closed.add(name)
         except VolumeError as error:
-            log.error("at the end: %s", error)
+            log.error("volume %s: close failed at shutdown: %s", name, error)
 
     tasks = [asyncio.create_task(close(name, volume)) for name, volume in volumes.items()]
     if tasks and (await asyncio.wait(tasks, timeout=_SLOW_CLOSE_SECONDS))[1]:
         names = ", ".join(name for name in volumes if name not in closed)
-        log.warning("waiting for the disk of volume %s; another signal ends the array without it", names)
+        log.warning("shutdown: waiting for the disk of volume %s; send the signal again to exit without it", names)
     await asyncio.gather(*tasks)
     return closed
 

@@ -69,9 +69,9 @@ def check_unique_volume_ids(files: Iterable[tuple[Path, str]]) -> None:
         other = found.setdefault(volume_id, path)
         if other is not path:
             if is_block_device(path) or path.samefile(other):
-                raise UserError(f"volume files {other} and {path} are one disk, which an array serves once")
+                raise UserError(f"volume files {other} and {path} are the same disk; configure it only once")
             raise UserError(
-                f"volume files {other} and {path} have one identity, as one is a copy of the other;"
+                f"volume files {other} and {path} have the same volume ID because one is a copy;"
                 f" if {path} is the copy: {_reset_id_command(path)}"
             )
 
@@ -95,11 +95,11 @@ def _read_sidecar(sidecar: Path, path: Path) -> str | None:
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise UserError(f"volume file {path}: its identity {sidecar}: {error.strerror}") from None
+        raise UserError(f"volume file {path}: cannot read its volume ID from {sidecar}: {error.strerror}") from None
     try:
         return _parse_volume_id(os.read(descriptor, 64).rstrip(b"\n"), path)
     except OSError as error:
-        raise UserError(f"volume file {path}: its identity {sidecar}: {error.strerror}") from None
+        raise UserError(f"volume file {path}: cannot read its volume ID from {sidecar}: {error.strerror}") from None
     finally:
         os.close(descriptor)
 
@@ -107,7 +107,7 @@ def _read_sidecar(sidecar: Path, path: Path) -> str | None:
 def _parse_volume_id(volume_id: bytes, path: Path) -> str:
     if not _VOLUME_ID_PATTERN.fullmatch(volume_id):
         raise UserError(
-            f"volume file {path}: its identity cannot be read; to have a new one drawn: {_reset_id_command(path)}"
+            f"volume file {path}: its volume ID is corrupt; to generate a new one: {_reset_id_command(path)}"
         )
     return volume_id.decode()
 
@@ -137,4 +137,4 @@ def _write_sidecar(path: Path, new_id: str, *, new: bool) -> str:
     except OSError as error:
         if error.errno in (errno.EROFS, errno.EACCES, errno.EPERM):  # an image in a read-only location
             return sha256(f"{machine_identity()} {path.resolve()}".encode()).hexdigest()[:32]
-        raise UserError(f"volume file {path}: cannot keep its identity in {sidecar}: {error.strerror}") from None
+        raise UserError(f"volume file {path}: cannot store its volume ID in {sidecar}: {error.strerror}") from None

@@ -7,30 +7,30 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "Array {{ $labels.instance }} does not answer"
+          summary: "Array {{ $labels.instance }} is unreachable"
       - alert: PairvolLinkDown
         expr: pairvol_link_up == 0
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "Array {{ $labels.instance }} cannot reach array {{ $labels.peer }}"
-          description: "Hosts write to one copy only, or wait, as the fence level says. pairctl status tells which."
+          summary: "Replication link from {{ $labels.instance }} to array {{ $labels.peer }} is down"
+          description: "Depending on the fence level, writes are not replicated or are blocked. Run pairctl status."
       - alert: PairvolPairSuspended
         expr: pairvol_pair_state{state="PSUE"} == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Pair {{ $labels.pair }} does not mirror since a fault"
-          description: "pairctl status names what mends it."
+          summary: "Pair {{ $labels.pair }} is suspended after an error (PSUE) and is not replicating"
+          description: "Run pairctl status for the cause and the recovery command."
       - alert: PairvolReplicaNeedsOperator
         expr: pairvol_pair_trouble{kind=~"split_brain|rolled_back|disk_failed"} == 1
         labels: {severity: critical}
         annotations:
           summary: "Pair {{ $labels.pair }} at {{ $labels.instance }}: {{ $labels.kind }}"
-          description: "An operator has to name the good side: pairctl status says how."
+          description: "Choose the resync source with pairctl resync --good. pairctl status shows the command."
       - alert: PairvolCopyStandsStill
         expr: pairvol_pair_state{state="COPY"} == 1 and on (instance, pair) delta(pairvol_pair_differing_bytes[10m]) >= 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Pair {{ $labels.pair }} has copied nothing for ten minutes"
+          summary: "Pair {{ $labels.pair }} has made no copy progress for ten minutes"

@@ -19,19 +19,23 @@ from target.scsi.unit.io_statistics import LATENCY_BUCKETS_SECONDS
 from target.scsi.unit.logical_unit import LogicalUnit
 
 _IO_COUNTERS = (
-    ("pairvol_reads", "reads", "Commands of hosts that read the volume."),
+    ("pairvol_reads", "reads", "Read commands from hosts."),
     ("pairvol_read_bytes", "read_bytes", "Bytes that hosts have read."),
-    ("pairvol_writes", "writes", "Commands of hosts that write the volume."),
+    ("pairvol_writes", "writes", "Write commands from hosts."),
     ("pairvol_written_bytes", "written_bytes", "Bytes that hosts have written."),
 )
 _BUCKETS = *map(str, LATENCY_BUCKETS_SECONDS), "+Inf"
 _PAIR_GAUGES: tuple[tuple[str, str, Callable[[Mapping[str, Any]], float]], ...] = (
-    ("p_vol", "Whether the P-VOL is here.", lambda pair: pair["role"] == "P-VOL"),
-    ("differing_bytes", "What has yet to be copied.", lambda pair: pair["differing_bytes"]),
-    ("copied_ratio", "How much of both halves is equal.", lambda pair: pair["copy_percent"] / 100),
-    ("epoch", "The number of its newest decision.", lambda pair: pair["epoch"]),
-    ("witness", "Whether a witness would say which array goes on.", lambda pair: pair["arbiter"] == "witness"),
-    ("standalone", "Whether this half went on alone.", lambda pair: pair["peer_superseded"] or pair["peer_stale"]),
+    ("p_vol", "1 if this array has the P-VOL.", lambda pair: pair["role"] == "P-VOL"),
+    ("differing_bytes", "Out-of-sync bytes that a resync has to copy.", lambda pair: pair["differing_bytes"]),
+    ("copied_ratio", "Fraction of the volume that is in sync.", lambda pair: pair["copy_percent"] / 100),
+    ("epoch", "Epoch of the pair's latest committed state.", lambda pair: pair["epoch"]),
+    ("witness", "1 if the witness is the pair's arbiter.", lambda pair: pair["arbiter"] == "witness"),
+    (
+        "standalone",
+        "1 if this replica runs without its peer.",
+        lambda pair: pair["peer_superseded"] or pair["peer_stale"],
+    ),
 )
 _PROBLEM_KINDS = "in_doubt", "superseded", "stale", "split_brain", "rolled_back", "disk_failed"
 """The values of the ``kind`` label of ``pairvol_pair_trouble``; each is a key of ``pairctl --json``."""
@@ -52,18 +56,20 @@ class _Collector(Collector):
     def collect(self) -> Iterator[Metric]:
         array, link = self._status["array"], self._status["link"]
         yield InfoMetricFamily(
-            "pairvol_array", "The array.", {key: array[key] for key in ("name", "serial", "version")}
+            "pairvol_array",
+            "Name, serial number and version of the array.",
+            {key: array[key] for key in ("name", "serial", "version")},
         )
-        yield GaugeMetricFamily("pairvol_start_time_seconds", "When the array has started.", array["since"])
+        yield GaugeMetricFamily("pairvol_start_time_seconds", "Unix time at which the array started.", array["since"])
         yield from self._collect_volumes(array["units"])
         yield from self._collect_commands(array["units"])
-        sessions = GaugeMetricFamily("pairvol_sessions", "Hosts' logins.", labels=["portal_group"])
+        sessions = GaugeMetricFamily("pairvol_sessions", "Logged-in iSCSI sessions.", labels=["portal_group"])
         groups = [str(session["portal_group"]) for session in array["sessions"]]
         for group in sorted(set(groups)) or ["1"]:
             sessions.add_metric([group], groups.count(group))
         yield sessions
         if link is not None:
-            up = GaugeMetricFamily("pairvol_link_up", "Whether the other array can be reached.", labels=["peer"])
+            up = GaugeMetricFamily("pairvol_link_up", "1 if the replication link is up.", labels=["peer"])
             up.add_metric([link["peer"]], link["up"])
             yield up
             yield from self._collect_pairs(self._status["pairs"])
@@ -71,7 +77,7 @@ class _Collector(Collector):
     def _collect_volumes(self, units: list[dict[str, Any]]) -> Iterator[Metric]:
         labels = ["lun", "volume"]
         size = GaugeMetricFamily("pairvol_volume_size_bytes", "Size of the volume.", labels=labels)
-        reserved = GaugeMetricFamily("pairvol_volume_reserved", "Whether hosts have reserved it.", labels=labels)
+        reserved = GaugeMetricFamily("pairvol_volume_reserved", "1 if a host holds a reservation.", labels=labels)
         io_stats = [(key, CounterMetricFamily(name, text, labels=labels)) for name, key, text in _IO_COUNTERS]
         for unit in units:
             values = [str(unit["lun"]), unit["volume"]]
@@ -84,11 +90,11 @@ class _Collector(Collector):
     def _collect_commands(self, units: list[dict[str, Any]]) -> Iterator[Metric]:
         durations = HistogramMetricFamily(
             "pairvol_command_duration_seconds",
-            "From when a command has all its data until its answer is made.",
+            "Command latency, from receipt of all its data until its response is ready.",
             labels=["lun", "volume", "direction"],
         )
         claims = CounterMetricFamily(
-            "pairvol_pair_claims", "RESERVEs that shims arbitrated.", labels=["pair", "outcome"]
+            "pairvol_pair_claims", "RESERVE commands arbitrated by shims, by outcome.", labels=["pair", "outcome"]
         )
         for unit in units:
             io_stats = self._units[unit["lun"]].io_stats
@@ -102,8 +108,10 @@ class _Collector(Collector):
         yield from (durations, claims)
 
     def _collect_pairs(self, pairs: list[dict[str, Any]]) -> Iterator[Metric]:
-        state = GaugeMetricFamily("pairvol_pair_state", "1 for the state it is in.", labels=["pair", "state"])
-        trouble = GaugeMetricFamily("pairvol_pair_trouble", "What is wrong with this half.", labels=["pair", "kind"])
+        state = GaugeMetricFamily("pairvol_pair_state", "1 for the pair's current state.", labels=["pair", "state"])
+        trouble = GaugeMetricFamily(
+            "pairvol_pair_trouble", "1 if this replica has the problem named by kind.", labels=["pair", "kind"]
+        )
         for pair in pairs:
             for each in PairState:
                 state.add_metric([pair["pair"], each.name], pair["state"] == each.name)

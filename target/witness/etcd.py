@@ -21,7 +21,7 @@ from target.witness.registers import GuardedResult, StoreUnreachable
 
 _MAX_RESPONSE_BYTES = 64 << 10
 """The response size limit, far above any expected response."""
-_NOT_ETCD_MESSAGE = "it does not answer as etcd 3.4 and later do"
+_NOT_ETCD_MESSAGE = "the response is not from etcd 3.4 or later"
 _Document = dict[str, Any]
 
 
@@ -80,7 +80,7 @@ class Etcd:
                 return await self._first_response(path, request)
         except TimeoutError:
             self._token = ""
-            raise StoreUnreachable(f"no answer within {WITNESS_REQUEST_TIMEOUT_SECONDS:g} s") from None
+            raise StoreUnreachable(f"no response within {WITNESS_REQUEST_TIMEOUT_SECONDS:g} s") from None
         except (OSError, ValueError, KeyError, EOFError) as error:
             self._token = ""  # the token may have expired, so authenticate again next time
             raise StoreUnreachable(str(error) or type(error).__name__) from None
@@ -109,9 +109,11 @@ class Etcd:
         try:
             return _parse_response(await self._exchange(endpoint, address, path, body))
         except ssl.SSLCertVerificationError as error:
-            reason = f"its certificate is refused: {error.verify_message} (ca_file in [witness])"
+            reason = f"certificate verification failed: {error.verify_message} (check ca_file in [witness])"
         except (ssl.SSLError, ConnectionResetError):
-            reason = "it refuses TLS, or wants another certificate_file" if endpoint.tls else "it hung up"
+            reason = (
+                "TLS failed; check the URL and certificate_file" if endpoint.tls else "connection closed by the server"
+            )
         except OSError as error:
             reason = os.strerror(error.errno) if error.errno and error.errno > 0 else str(error)
         raise OSError(f"{address}: {reason}")
@@ -141,7 +143,7 @@ def _parse_response(response: bytes) -> _Document:
             return document
         if isinstance(document, dict) and (reason := document.get("error") or document.get("message")):
             raise OSError(str(reason)[:300])
-    raise OSError(f"{_NOT_ETCD_MESSAGE}, but with {status!r}" if response else "it hung up")
+    raise OSError(f"{_NOT_ETCD_MESSAGE}: {status!r}" if response else "connection closed by the server")
 
 
 def _to_base64(text: str) -> str:

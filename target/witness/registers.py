@@ -23,8 +23,8 @@ from storage_model.volume import VolumeError
 
 log = logging.getLogger("pairvol.witness")
 
-_UNTRUSTED_MESSAGE = "the witness %s; it does not count until all stretched pairs are connected"
-_MISMATCH_MESSAGE = "the other array has another witness: both must name the same endpoints"
+_UNTRUSTED_MESSAGE = "witness: %s; it is not used until all stretched pairs are connected"
+_MISMATCH_MESSAGE = "witness: the peer uses a different witness; configure the same endpoints on both arrays"
 
 
 class StoreUnreachable(Exception):
@@ -87,9 +87,9 @@ class WitnessTrust(Enum):
     """The result of comparing the generation at the witness with the locally stored one."""
 
     UNKNOWN = "not reached yet"
-    TRUSTED = "has all that this array has written"
-    WITNESS_ROLLED_BACK = "has forgotten: it was restored from a backup, or is another one"
-    ARRAY_ROLLED_BACK = "knows more of this array than it does itself: this array was turned back"
+    TRUSTED = "trusted"
+    WITNESS_ROLLED_BACK = "data lost: it was restored from a backup or replaced"
+    ARRAY_ROLLED_BACK = "generation is ahead of the local state: this array was rolled back"
 
 
 class WitnessRegisters:
@@ -208,7 +208,7 @@ class WitnessRegisters:
         except (StoreUnreachable, VolumeError) as error:
             self._failed_polls, self._last_error = self._failed_polls + 1, str(error)
             if self._failed_polls == WITNESS_MAX_FAILED_POLLS:
-                log.warning("%s; meanwhile hosts may have to wait for an array that is lost", self.unusable_reason)
+                log.warning("%s; if an array fails now, host I/O may block", self.unusable_reason)
             if self._failed_polls >= WITNESS_MAX_FAILED_POLLS:
                 self._trust = WitnessTrust.UNKNOWN
         else:
@@ -241,7 +241,7 @@ class WitnessRegisters:
             await self._store.compare_and_swap(self._generation_key, self._last_read or None, str(generation))
         )
         if enroll and self._trust is WitnessTrust.TRUSTED:
-            log.info("witness: enrolled")
+            log.info("witness: enrolled; it can now decide tiebreaks")
 
     def _update_trust(self, found: str | None) -> None:
         self._last_read = found or ""

@@ -49,8 +49,8 @@ def _directory(state: Path) -> None:
 @pytest.mark.parametrize(
     ("damage", "file", "mend"),
     [
-        (_no_database, "metadata.sqlite", "Put a copy of the state directory back"),
-        (_directory, "p0.bitmap", "Without this file every region counts as different"),
+        (_no_database, "metadata.sqlite", "Restore the state directory from a backup"),
+        (_directory, "p0.bitmap", "If you delete this file, all regions become dirty"),
     ],
 )
 def test_damaged_file_is_named_with_its_mend(

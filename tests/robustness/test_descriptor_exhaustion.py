@@ -10,7 +10,7 @@ from tests.support.array_process import running_array
 from tests.support.eventually import eventually
 from tests.support.shims import plain_array, shim
 
-COMPLAINT = "new connections have to wait, those that exist go on: Too many open files"
+COMPLAINT = "cannot accept new connections: Too many open files; existing connections are not affected"
 
 
 async def overrun(pid: int, port: int, log: Path, stack: AsyncExitStack) -> None:

@@ -293,7 +293,7 @@ async def test_a_crowd_at_a_live_array(tmp_path: Path) -> None:
                 await stack.enter_async_context(RawInitiator.connection(array.process.address))
             assert (await session.execute(0, bytes(6))).status == 0
             await array.log_in_and_out()
-        assert "more connections that have not logged in than we allow" in array.process.log
+        assert "evicted because too many connections have not logged in" in array.process.log
         assert _resident(status) - resident < 16 << 20
         await session.logout()
 

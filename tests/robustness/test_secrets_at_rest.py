@@ -68,7 +68,7 @@ COMMANDS = pytest.mark.parametrize("command", [ARRAY, SHIM, PAIRCTL], ids=["pair
 async def test_a_file_that_others_can_read_is_refused(command: Sequence[str], tmp_path: Path) -> None:
     file = secret_file(tmp_path / "the secret", SECRET, 0o644)
     line = await fails(chap_words(command, f"secret-file={file}"))
-    assert line.endswith(f"{file} is open to others than its owner: chmod 600 '{file}'")
+    assert line.endswith(f"{file} is accessible to other users: chmod 600 '{file}'")
 
 
 @COMMANDS
@@ -82,7 +82,7 @@ def test_a_file_or_a_variable_that_is_not_there(command: Sequence[str], tmp_path
     line = refusal(chap_words(command, f"secret-file={tmp_path / 'nothing'}"))
     assert line.endswith("No such file or directory")
     line = refusal(chap_words(command, "secret-env=PAIRVOL_NO_SUCH_SECRET"))
-    assert line.endswith("the environment has no variable PAIRVOL_NO_SUCH_SECRET")
+    assert line.endswith("environment variable PAIRVOL_NO_SUCH_SECRET is not set")
 
 
 @COMMANDS

@@ -109,7 +109,9 @@ async def test_a_guest_that_invents_names_does_not_take_all_sessions(tmp_path: P
         name = "iqn.2026-11.org.example:host"
         session = await IscsiSession.connect("127.0.0.1", running.port, running.target_name, name, chap=host)
         await session.logout()
-        assert "127.0.0.1 with the CHAP user guest has 128 sessions, and 128 are left for all others" in running.log
+        assert (
+            "127.0.0.1 with the CHAP user guest has 128 sessions, and 128 are reserved for other clients" in running.log
+        )
 
 
 async def test_a_probe_that_returns_for_ever_does_not_fill_the_log(tmp_path: Path) -> None:

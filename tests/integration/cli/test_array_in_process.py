@@ -74,12 +74,12 @@ async def test_an_encrypted_volume_is_not_served_as_it_lies_there(tmp_path: Path
     array = Array(encrypted)
     await array.start()
     await array.stop()
-    with pytest.raises(UserError, match=r"v0\.img: its key .*v0\.img\.key is there, .* the word encrypted"):
+    with pytest.raises(UserError, match=r"v0\.img: its key .*v0\.img\.key exists, .* the option encrypted"):
         await Array(config(tmp_path, VOLUME.format(0))).start()
     array = Array(config(tmp_path, VOLUME.format(1)))
     await array.start()
     try:
-        with pytest.raises(UserError, match=r"v0\.img\.key is there"):
+        with pytest.raises(UserError, match=r"v0\.img\.key exists"):
             await array.reload(config(tmp_path, VOLUME.format(0), VOLUME.format(1)))
     finally:
         await array.stop()

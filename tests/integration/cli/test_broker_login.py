@@ -145,7 +145,7 @@ async def test_a_broker_that_dies_and_comes_back(broker: GuardedBroker, tmp_path
 @pytest.mark.parametrize("side", ["array", "shim"])
 async def test_a_refused_login_is_one_line_and_stops_nothing(side: str, broker: GuardedBroker, tmp_path: Path) -> None:
     (broker.directory / "secret").write_text("wrong " + SECRET)
-    refused = f"the MQTT broker at 127.0.0.1:{broker.port} refuses our login"
+    refused = f"the MQTT broker at 127.0.0.1:{broker.port} rejected the login"
 
     async def check(log: Path) -> None:
         await eventually(lambda: refused in log.read_text(), within=20, what="the refusal")

@@ -218,12 +218,16 @@ async def test_the_page_in_a_browser(tmp_path: Path, require_tool: Callable[[str
             told.update(a, other=b)
             told["pairs"][0]["in_doubt"] = True  # a vote under way is no trouble
             text = await look()
-            for words in ("Both arrays serve; 2 of 2 pairs mirror.", "Array 30095 (this one)", "owned by host-30095"):
+            for words in (
+                "Both arrays are online; 2 of 2 pairs are in sync.",
+                "Array 30095 (local)",
+                "owned by host-30095",
+            ):
                 assert words in text, text
             pair.cut_link()
             told.update(pair.a.thread.call(partial(build_status, pair.a.array, EventLog())), other=None)
             text = await look("--force-dark-mode", "--window-size=400,900")
-            for words in ("Array 30096 cannot be reached.", "data: suspended by a fault", "link is down"):
+            for words in ("Array 30096 cannot be reached.", "data: suspended (error)", "link is down"):
                 assert words in text, text
     finally:
         await runner.cleanup()

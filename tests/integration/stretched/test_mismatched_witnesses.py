@@ -27,7 +27,7 @@ async def test_each_has_its_own(tmp_path: Path) -> None:
         await arrays.cut()
         assert (await arrays.a.write(0, 1, b"a" * BLOCK)).status == 0
         assert (await arrays.b.write(0, 1, b"b" * BLOCK)).status != 0
-        assert "another witness" in arrays.a.log
+        assert "uses a different witness" in arrays.a.log
     finally:
         await arrays.stop()
         for witness in witnesses:

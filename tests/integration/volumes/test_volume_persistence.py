@@ -75,7 +75,7 @@ async def test_volumes_that_are_counted_otherwise_are_refused(tmp_path: Path) ->
     (tmp_path / "state" / "volume0.img").write_bytes(bytes(1 << 20))
     exchanged = (
         f"{tmp_path}/state/volume0.img: it has 1048576 bytes, not the 2097152 of the volume,"
-        f" but {tmp_path}/state/volume1.img has: were two exchanged, or one left out?"
+        f" but {tmp_path}/state/volume1.img has that size; if volumes were reordered or removed"
     )
     assert exchanged in refusal(*state, "--volume", "2MiB", "--volume", "1MiB", directory=tmp_path)
     assert exchanged in refusal(*state, "--volume", "2MiB", directory=tmp_path)
@@ -112,7 +112,7 @@ async def test_the_file_of_a_renamed_volume_is_named_once(tmp_path: Path) -> Non
     state = tmp_path / "state"
     words = ("--state-dir", str(state), "--volume")
     await written(tmp_path, *words, "1MiB,name=data", data=b"k")
-    told = f"no volume has {state}/data.img now: it stays as it is. Was one renamed? Give it file={state}/data.img"
+    told = f"{state}/data.img: no longer used, and left in place; if its volume was renamed, set file={state}/data.img"
     for _ in range(2):
         async with running_array(tmp_path, *ANY, *words, "1MiB,name=daten") as array:
             assert array.log.count(told) == 1, "the log goes on from start to start"

@@ -83,7 +83,7 @@ async def test_all_target_ports_are_those_of_all_gateways_also_after_a_silence(g
     gateways.send(2, signal.SIGSTOP)
     register = struct.pack(">BB3xIx", 0x5F, REGISTER, 24), struct.pack(">QQ4xB3x", 0, 7, 4)
     registered = asyncio.create_task(two.do(*register))
-    await eventually(lambda: "fallen silent" in gateways.arrays[1].log, within=SECONDS, what="the silence")
+    await eventually(lambda: "its heartbeat timed out" in gateways.arrays[1].log, within=SECONDS, what="the silence")
     gateways.send(2, signal.SIGCONT)
     assert (await registered, await two.keys()) == (GOOD, [7, 7])
 

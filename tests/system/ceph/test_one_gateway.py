@@ -99,7 +99,7 @@ async def test_what_cannot_be_served_is_told_in_a_line_and_not_written(gateways:
         (tmp_path / "other.conf").write_text(ceph.conf.read_text().replace(old, new))
         return f"rbd={gateways.image},ceph-conf={tmp_path}/other.conf"
 
-    assert "it is not there" in refused(volume.replace("disk-", "dusk-"))
+    assert "no such image" in refused(volume.replace("disk-", "dusk-"))
     assert "there is no pool rdb" in refused(volume.replace("rbd/", "rdb/"))
     assert "cannot be read" in refused(volume + ".old")
     ceph.run("ceph", "auth", "get-or-create", "client.guest", "mon", "profile rbd", "-o", tmp_path / "keyring")
@@ -107,7 +107,7 @@ async def test_what_cannot_be_served_is_told_in_a_line_and_not_written(gateways:
     other_keys = with_conf(str(ceph.keyring), f"{tmp_path}/keyring")
     assert "does not accept the key of client.admin" in refused(other_keys)
     assert "osd 'profile rbd pool=rbd'" in refused(other_keys + ",ceph-user=guest")
-    assert "no monitor of Ceph answers" in refused(
+    assert "no response from any Ceph monitor" in refused(
         with_conf("mon_host =", f"mon_host = [v2:127.0.0.1:{free_port()}] #")
     )
     stranger = RbdImage(ImageName(gateways.image, str(ceph.conf)))
@@ -116,14 +116,14 @@ async def test_what_cannot_be_served_is_told_in_a_line_and_not_written(gateways:
     assert f"in use by a client at {stranger.client}" in refused()
     await stranger.close()
     await gateways.start(1)
-    assert "through portal group 1: give this one another" in refused()
-    assert "give the volume block=512" in refused(volume + ",block=4096", 2)
+    assert "through portal group 1; use another tag here" in refused()
+    assert "set block=512" in refused(volume + ",block=4096", 2)
     assert "write_protected = false" in refused(volume + ",write-protected", 2)
     await gateways.arrays[1].end_by(signal.SIGTERM)
     ceph.run("rbd", "resize", "--allow-shrink", "--size", "32M", gateways.image)
     assert f"was served with {64 << 20}" in refused()
     ceph.run("rbd", "config", "image", "set", gateways.image, "rbd_cache", "true")
-    assert "with rbd_cache = true it is not safe" in refused()
+    assert "rbd_cache = true is unsafe" in refused()
     assert ceph.run("rbd", "diff", gateways.image) == ""
 
 
@@ -164,7 +164,7 @@ async def test_hosts_try_again_while_ceph_is_silent_and_other_volumes_go_on(gate
         await stopping.stop()
         gateways.ceph.mend()
     assert await host.write(0, Y) == GOOD and await host.read(0, 8) == Y
-    assert "Ceph answers again" in gateways.arrays[1].log
+    assert "Ceph is responding again" in gateways.arrays[1].log
 
 
 async def test_a_removed_image_fails_for_good(gateways: Gateways) -> None:
@@ -175,7 +175,7 @@ async def test_a_removed_image_fails_for_good(gateways: Gateways) -> None:
     ceph.run("rbd", "create", "--size", "64M", gateways.image)
     gateways.send(1, signal.SIGCONT)
     await host.until(NO_MEDIUM)
-    assert await host.write(0, X) == NO_MEDIUM and "another image than hosts know" in gateways.arrays[1].log
+    assert await host.write(0, X) == NO_MEDIUM and "the image was replaced" in gateways.arrays[1].log
     assert await host.do(b"\x1b" + bytes(5)) == NO_MEDIUM, "a STOP that other gateways cannot hear of"
 
 
@@ -248,6 +248,6 @@ async def test_a_pair_over_images(sites: str, gateways: Gateways, tmp_path: Path
         await b.until(0, PairState.PSUE)
         assert (await pairctl(b.port, "takeover", "data", "--force", "--yes-i-know", "data"))[0] == 2
         assert await content() == data + data + X
-        assert "half of a pair at array 30096" in await asyncio.to_thread(refusal, *gateways.words(2))
+        assert "belongs to a pair at array 30096" in await asyncio.to_thread(refusal, *gateways.words(2))
     finally:
         await arrays.stop()

@@ -101,7 +101,7 @@ async def test_a_gateway_that_wakes_up_neither_writes_nor_reads_what_was(gateway
     await eventually(is_back, within=SECONDS, what="it stands by")
     await set_active(one, 1)
     assert await one.read(0) == Y
-    client = gateways.arrays[2].log.split("that was at ")[1].split()[0]
+    client = gateways.arrays[2].log.split("former gateway at ")[1].split()[0]
     until = gateways.ceph.run("ceph", "osd", "blocklist", "ls").split(client)[1].split()[0]
     assert datetime.fromisoformat(until).timestamp() > time.time() + 86400
 

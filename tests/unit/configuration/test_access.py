@@ -197,7 +197,7 @@ def test_secret_from_a_file(secret_file: Path) -> None:
 def test_secret_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOST_SECRET", "correct horse battery")
     assert read_secret(SecretSource(variable="HOST_SECRET")) == Secret(b"correct horse battery")
-    with pytest.raises(UserError, match=r"^a: the environment has no variable HOST_SECRETS$"):
+    with pytest.raises(UserError, match=r"^a: environment variable HOST_SECRETS is not set$"):
         read_secret(SecretSource(variable="HOST_SECRETS", key_label="a"))
 
 
@@ -206,9 +206,7 @@ def test_a_file_that_others_may_read_or_change(secret_file: Path, mode: int) -> 
     secret_file.chmod(mode)
     with pytest.raises(UserError) as raised:
         read_secret(source(secret_file))
-    assert str(raised.value) == (
-        f"a.toml: key: {secret_file} is open to others than its owner: chmod 600 {secret_file}"
-    )
+    assert str(raised.value) == (f"a.toml: key: {secret_file} is accessible to other users: chmod 600 {secret_file}")
     secret_file.chmod(0o600)  # what the line says helps
     read_secret(source(secret_file))
 

@@ -185,7 +185,7 @@ WRONG = [
     ('fence = "data"', 'fence = "always"', "f.toml: pairs[0].fence = 'always' must be never, data or status"),
     ('fence = "data"', "fence = 2", "f.toml: pairs[0].fence = 2 must be text"),
     ("mqtt://127.0.0.1:1883", "http://127.0.0.1:1883",
-     "f.toml: events.broker: 'http://127.0.0.1:1883' is not a broker (mqtt://host:port, with TLS mqtts://user@host:port)"),
+     "f.toml: events.broker: 'http://127.0.0.1:1883' is not a broker URL (mqtt://host:port or mqtts://user@host:port)"),
     ("broker =", "brocker =", "f.toml: events.brocker is not a known key: did you mean broker?"),
 ]  # fmt: skip
 

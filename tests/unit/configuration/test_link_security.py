@@ -58,7 +58,7 @@ def test_key_from_the_environment_and_its_length(monkeypatch: pytest.MonkeyPatch
     key = load_link_security(parse(key_env="LINK_KEY")).key
     assert key is not None and key.value == b"0123456789abcdef"
     monkeypatch.setenv("LINK_KEY", "0123456789abcde")
-    with pytest.raises(UserError, match="LINK_KEY: a link key has 16 to 255 bytes") as error:
+    with pytest.raises(UserError, match="LINK_KEY: a link key must have 16 to 255 bytes") as error:
         load_link_security(parse(key_env="LINK_KEY"))
     assert "0123456789" not in str(error.value)
 
@@ -72,12 +72,12 @@ def test_files_that_others_can_read_are_refused(tmp_path: Path) -> None:
     files = {"certificate_file": certificate, "private_key_file": private_key, "ca_file": ca}
     assert load_link_security(secured(tmp_path, **files)).tls is not None
     Path(private_key).chmod(0o644)
-    with pytest.raises(UserError, match=r"remote_copy.private_key_file: .* is open to others"):
+    with pytest.raises(UserError, match=r"remote_copy.private_key_file: .* is accessible to other users"):
         load_link_security(secured(tmp_path, **files))
     key_file = tmp_path / "link.key"
     key_file.write_text("correct horse battery staple\n")
     key_file.chmod(0o640)
-    with pytest.raises(UserError, match=r"remote_copy.key_file: .* is open to others"):
+    with pytest.raises(UserError, match=r"remote_copy.key_file: .* is accessible to other users"):
         load_link_security(secured(tmp_path, key_file="link.key"))
 
 

@@ -266,7 +266,7 @@ async def test_a_client_may_have_as_many_sessions_as_it_leaves_free(
     another = await connect()
     assert (await another.login(isid=bytes(5) + b"\xff")).status == LoginStatus.OUT_OF_RESOURCES
     assert await another.closed_after_the_rest()
-    assert "status 0302h: 127.0.0.1 has 4 sessions, and 4 are left for all others" in caplog.text
+    assert "status 0302h: 127.0.0.1 has 4 sessions, and 4 are reserved for other clients" in caplog.text
     clients[0].send(read_command(1, 1))
     assert isinstance(await clients[0].receive(), DataInPdu)
 

@@ -139,7 +139,9 @@ async def test_every_damaged_page_is_told_in_one_line_and_nothing_is_overwritten
         except UserError as error:
             said = str(error)
         refused += bool(said)
-        assert not said or (str(path) in said and "Put a copy of the state directory back" in said and "\n" not in said)
+        assert not said or (
+            str(path) in said and "Restore the state directory from a backup" in said and "\n" not in said
+        )
         assert not said or path.read_bytes() == damaged
     assert refused > len(whole) // 4096 // 2
 

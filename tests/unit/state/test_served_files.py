@@ -44,7 +44,7 @@ async def test_one_that_lay_beside_the_metadata_was_removed(
     files = ServedFiles(store, tmp_path)
     await files.record([volume("v.img")])
     files.check(volume("./v.img"), [])
-    assert "v.img was removed: a new, empty one is made" in caplog.text
+    assert "v.img was removed; creating a new, empty file" in caplog.text
 
 
 async def test_nobody_is_told_to_make_a_device(store: MetadataStore, tmp_path: Path) -> None:
@@ -60,5 +60,7 @@ async def test_a_file_grows_unless_another_one_may_be_meant(store: MetadataStore
     files, larger = ServedFiles(store, tmp_path), volume("a.img", 2 * MIB)
     for fitting in (2 * MIB, None):
         files.check(larger, [larger, volume("b.img", fitting)])
-    with pytest.raises(UserError, match=r"a\.img: it has 1048576 bytes.* but \S*/b\.img has: were two exchanged"):
+    with pytest.raises(
+        UserError, match=r"a\.img: it has 1048576 bytes.* but \S*/b\.img has that size; if volumes were reordered"
+    ):
         files.check(larger, [larger, volume("b.img", MIB)])

@@ -124,7 +124,7 @@ def test_start_that_ended_before_the_file_was_whole_leaves_none(path: Path, monk
 def test_file_of_a_volume_of_another_size(path: Path, size_bytes: int) -> None:
     loaded(path)
     saved = path.read_bytes()
-    with pytest.raises(UserError, match=r"quorum0\.bitmap: damaged, .* Without this file every region counts as"):
+    with pytest.raises(UserError, match=r"quorum0\.bitmap: damaged, .* If you delete this file, all regions become"):
         loaded(path, size_bytes, paired=True)
     assert path.read_bytes() == saved
     assert len(loaded(path, size_bytes)) == 0, "the pair of that file is over"

@@ -63,7 +63,7 @@ async def test_its_size_is_the_devices_or_less(attach_loop: AttachLoop) -> None:
         FileVolume.open(device, 2 * SIZE, create=True)
     volume = FileVolume.open(device, SIZE // 2, create=True)
     assert volume.size_bytes == SIZE // 2 and volume.file_bytes() == SIZE
-    with pytest.raises(UserError, match=f"{device}: {SIZE} bytes: it cannot have {2 * SIZE}"):
+    with pytest.raises(UserError, match=f"{device}: cannot grow from {SIZE} to {2 * SIZE} bytes"):
         await volume.grow(2 * SIZE)
     await volume.grow(SIZE)
     assert await volume.read(SIZE - 512, 512) == bytes(512)
@@ -72,7 +72,7 @@ async def test_its_size_is_the_devices_or_less(attach_loop: AttachLoop) -> None:
 
 async def test_its_blocks_are_not_smaller_than_the_devices(attach_loop: AttachLoop) -> None:
     device = attach_loop("--sector-size", "4096")
-    with pytest.raises(UserError, match=f"{device}: its blocks have 4096 bytes, not 512: block=4096"):
+    with pytest.raises(UserError, match=f"{device}: its block size is 4096, not 512; set block=4096"):
         FileVolume.open(device)
     volume = FileVolume.open(device, block_length=4096)
     await volume.unmap(4096, 4096)

@@ -133,14 +133,14 @@ def test_a_volume_without_its_key_is_left_alone(tmp_path: Path) -> None:
 def test_a_key_that_others_can_read(tmp_path: Path) -> None:
     KeyFile.open(tmp_path / "data.img")
     (tmp_path / "data.img.key").chmod(0o640)
-    with pytest.raises(UserError, match="is open to others than its owner: chmod 600"):
+    with pytest.raises(UserError, match="is accessible to other users: chmod 600"):
         KeyFile.open(tmp_path / "data.img")
 
 
 def test_a_key_of_another_length(tmp_path: Path) -> None:
     KeyFile.open(tmp_path / "data.img")
     (tmp_path / "data.img.key").write_bytes(bytes(63))
-    with pytest.raises(UserError, match="63 bytes are not a key"):
+    with pytest.raises(UserError, match="it has 63 bytes, not 64"):
         KeyFile.open(tmp_path / "data.img")
 
 

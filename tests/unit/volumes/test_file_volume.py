@@ -171,7 +171,7 @@ async def test_a_read_only_file(tmp_path):
     path = tmp_path / "v.img"
     path.write_bytes(bytes(4096))
     path.chmod(0o400)
-    refused("; a write-protected volume can serve it", path)
+    refused("; to serve it, make the volume write-protected", path)
     refused("no such file", tmp_path / "none.img", 4096, create=True, read_only=True)
     await FileVolume.open(path, read_only=True, thin=False).close()
     assert path.read_bytes() == bytes(4096)

@@ -102,7 +102,7 @@ async def test_one_file_is_not_served_twice(tmp_path):
     """A write-protected one could be."""
     identity = await identity_of(tmp_path / "a.img")
     (tmp_path / "link.img").symlink_to("a.img")
-    with pytest.raises(UserError, match="are one disk"):
+    with pytest.raises(UserError, match="are the same disk"):
         kept.check_unique_volume_ids((tmp_path / name, identity) for name in ("a.img", "link.img"))
 
 

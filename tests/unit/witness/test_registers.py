@@ -184,7 +184,7 @@ async def test_one_that_comes_back_empty_is_told_of_once(caplog: pytest.LogCaptu
     await array.look(3)
     array.store.lost, array.store.data = False, {}
     await array.look(3)
-    assert [text[:25] for text in caplog.messages] == ["the witness cannot be use", "the witness has forgotten"]
+    assert [text[:25] for text in caplog.messages] == ["the witness cannot be use", "witness: data lost: it wa"]
 
 
 async def test_one_look_in_vain_is_no_loss() -> None:

@@ -594,7 +594,7 @@ def test_every_flag_has_help(capsys: pytest.CaptureFixture[str]) -> None:
         (["takeover", "p", "--yes-i-know", "p"], "belong to --force"),
         (["takeover", "p", "--owner", "iqn.x,i,0x8"], "not an initiator name"),
         (["rate", "p", "20MBit"], "RATE: '20MBit' is not a size"),
-        (["rate", "p", "1KiB"], "RATE: 1KiB a second is too slow (at least 64KiB, or unlimited)"),
+        (["rate", "p", "1KiB"], "RATE: 1KiB per second is too slow (use at least 64KiB, or unlimited)"),
     ],
 )
 def test_user_errors_are_one_line(arguments: list[str], message: str, capsys: pytest.CaptureFixture[str]) -> None:

@@ -30,7 +30,7 @@ def test_addresses(url: str, broker: Broker) -> None:
     ],
 )
 def test_what_is_no_broker(url: str) -> None:
-    with pytest.raises(UserError, match=r"^--broker: .* is not a broker \(mqtt://host:port"):
+    with pytest.raises(UserError, match=r"^--broker: .* is not a broker URL \(mqtt://host:port"):
         parse_broker(url, {})
 
 
@@ -54,12 +54,12 @@ def test_a_password_in_an_address_is_refused_and_not_shown(url: str) -> None:
 @pytest.mark.parametrize(
     ("url", "values", "words"),
     [
-        ("mqtt://h", {"password_file": "f"}, "--broker-password-file: whose password"),
+        ("mqtt://h", {"password_file": "f"}, "--broker-password-file requires a user name"),
         ("mqtt://u@h", {"password_file": "f", "password_env": "E"}, "not both"),
         ("mqtt://u@h", {"password_env": f"{SECRET}!"}, "--broker-password-env must be the name"),
-        ("mqtt://u@h", {"password": SECRET}, "--broker-password: no password here"),
-        ("mqtt://h", {"ca_file": "f"}, "--broker-ca-file: certificates are for TLS"),
-        ("mqtts://h", {"certificate_file": "f"}, "need each other"),
+        ("mqtt://u@h", {"password": SECRET}, "--broker-password: inline passwords are rejected"),
+        ("mqtt://h", {"ca_file": "f"}, "--broker-ca-file requires TLS"),
+        ("mqtts://h", {"certificate_file": "f"}, "must be set together"),
     ],
 )
 def test_keys_that_do_not_fit(url: str, values: dict[str, str], words: str) -> None:
@@ -74,6 +74,6 @@ def test_arguments_without_an_address() -> None:
         broker_private_key_file broker_password""".split()
     )
     assert broker_from_arguments(nothing) is None
-    with pytest.raises(UserError, match=r"^--broker-ca-file: --broker is missing$"):
+    with pytest.raises(UserError, match=r"^--broker-ca-file requires --broker$"):
         broker_from_arguments({**nothing, "broker_ca_file": "f"})
     assert broker_flag("private_key_file") == "--broker-private-key-file"

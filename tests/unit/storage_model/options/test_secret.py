@@ -35,7 +35,7 @@ def test_no_text_shows_it(holder: object) -> None:
 
 def test_it_is_not_written_anywhere() -> None:
     for write in (pickle.dumps, copy.copy, copy.deepcopy):
-        with pytest.raises(TypeError, match="not written"):
+        with pytest.raises(TypeError, match="cannot be pickled"):
             write(SECRET)
 
 
@@ -68,7 +68,7 @@ def test_lengths_that_are_taken(length: int) -> None:
 
 @pytest.mark.parametrize("permissions", [0o604, 0o640, 0o620, 0o602, 0o610, 0o601, 0o777])
 def test_a_file_that_is_open_to_others(permissions: int) -> None:
-    with pytest.raises(UserError, match=r"^key: a file is open to others than its owner: chmod 600 'a file'$"):
+    with pytest.raises(UserError, match=r"^key: a file is accessible to other users: chmod 600 'a file'$"):
         check_secret_file(regular=True, permissions=permissions, path="a file", where="key")
 
 

@@ -34,16 +34,18 @@ def refusal(url: str, **values: str) -> str:
 
 def test_passwords(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
     readable = write(tmp_path / "readable", SECRET.encode(), 0o644)
-    assert f"--broker-password-file: {readable} is open to others" in refusal("mqtt://u@h", password_file=readable)
+    assert f"--broker-password-file: {readable} is accessible to other users" in refusal(
+        "mqtt://u@h", password_file=readable
+    )
     assert "No such file" in refusal("mqtt://u@h", password_file="nowhere")
     assert "1 to 255 bytes" in refusal("mqtt://u@h", password_file=write(tmp_path / "empty", b"\n"))
     assert "not UTF-8" in refusal("mqtt://u@h", password_file=write(tmp_path / "latin", b"gr\xfcn"))
-    assert "no variable NOWHERE" in refusal("mqtt://u@h", password_env="NOWHERE")
+    assert "variable NOWHERE is not set" in refusal("mqtt://u@h", password_env="NOWHERE")
     monkeypatch.setenv("BROKER", SECRET)
     MqttConnection(parse_broker("mqtt://u@h", {"password_env": "BROKER"}), log)
     MqttConnection(parse_broker("mqtt://u@127.0.0.1", {"password_env": "BROKER"}), log)
     assert [record.getMessage() for record in caplog.records] == [
-        "the password for the MQTT broker at h:1883 goes there unencrypted: mqtts:// hides it"
+        "MQTT broker h:1883: the password is sent unencrypted; use mqtts://"
     ]
 
 

@@ -72,7 +72,7 @@ def test_acl_entry_that_the_mask_disables_is_accepted() -> None:
     ],
 )
 def test_acl_that_admits_others_or_is_invalid_is_refused(permissions: int, value: bytes) -> None:
-    with pytest.raises(UserError, match="open to others"):
+    with pytest.raises(UserError, match="accessible to other users"):
         check(permissions, value)
 
 
@@ -115,7 +115,7 @@ def test_mode_0440_is_accepted_only_with_the_acl_of_a_credential(
 ) -> None:
     path, load = prepare(tmp_path)
     path.chmod(0o440)
-    with pytest.raises(UserError, match="open to others"):
+    with pytest.raises(UserError, match="accessible to other users"):
         load()
     set_acl(path, acl(uid=os.geteuid()), monkeypatch)
     load()

@@ -38,7 +38,7 @@ def test_accounts_at_one_address_are_clients_of_their_own() -> None:
 def test_each_place_can_be_a_clients_of_its_own() -> None:
     places = SessionLimits[object](8)
     assert [places.admit(number, f"192.0.2.{number}", "", "host") for number in range(8)] == [""] * 8
-    assert places.admit(8, "192.0.2.8", "", "host") == "all 8 sessions are taken"
+    assert places.admit(8, "192.0.2.8", "", "host") == "the limit of 8 sessions is reached"
 
 
 def test_who_has_left_takes_no_place_and_nothing_is_kept_of_it() -> None:

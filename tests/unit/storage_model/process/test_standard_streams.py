@@ -28,7 +28,9 @@ def test_of_too_many_lines_the_last_ones_are_kept_and_the_rest_is_counted() -> N
     output = OutputQueue(limit=30)
     for number in range(1000):
         output.add(f"{number:09}\n".encode())
-    assert taken(output) == ("(997 lines were left out here: nobody has read them)\n000000997\n000000998\n000000999\n")
+    assert taken(output) == (
+        "(997 lines dropped: the reader of this output is too slow)\n000000997\n000000998\n000000999\n"
+    )
     output.add(b"later\n")
     assert taken(output) == "later\n"
 
@@ -56,7 +58,7 @@ def test_lines_that_a_full_disk_did_not_take_are_told_when_it_does() -> None:
         output.end_write(0, FULL)
     assert output.begin_write() == b"" and output.error is FULL
     output.add(b"three\n")
-    assert taken(output) == "(2 lines were left out here: No space left on device)\nthree\n"
+    assert taken(output) == "(2 lines dropped: No space left on device)\nthree\n"
 
 
 def test_the_count_survives_when_its_own_line_is_lost() -> None:
@@ -76,7 +78,7 @@ def test_what_is_left_out_during_a_write_is_counted_too() -> None:
     for _ in range(4):
         output.add(b"123456789\n")
     output.end_write(2)
-    assert taken(output) == "(3 lines were left out here: nobody has read them)\n123456789\n"
+    assert taken(output) == "(3 lines dropped: the reader of this output is too slow)\n123456789\n"
 
 
 def test_a_line_that_broke_off_does_not_spoil_the_next_one() -> None:
@@ -85,4 +87,4 @@ def test_a_line_that_broke_off_does_not_spoil_the_next_one() -> None:
     output.begin_write()
     output.end_write(6, FULL)
     output.add(b"next\n")
-    assert taken(output) == "\n(1 lines were left out here: No space left on device)\nnext\n"
+    assert taken(output) == "\n(1 lines dropped: No space left on device)\nnext\n"
