@@ -41,8 +41,9 @@ from target.configuration.table import parse_address
 from target.configuration.volume_files import make_paths_absolute
 from target.configuration.volumes import parse_volume_option
 from target.configuration.web import WebConfig, override_web
-from target.control_socket import Command, send_command, serving_commands
+from target.control_socket import send_command, serving_commands
 from target.fault_files import FaultFileWatcher, read_fault_files
+from target.reload import Reloader
 from target.runtime.event_loop import new_event_loop
 from target.runtime.memory_tuning import tune_gc, tune_malloc
 from target.runtime.signals import handle_signals
@@ -305,11 +306,11 @@ async def _serve(config: ArrayConfig, reread: Callable[[], ArrayConfig], control
         await array.start()
         tune_gc()
         faults = FaultFileWatcher(array)
-        reload = partial(_reload, array, faults, reread, asyncio.Lock())
-        reloading = asyncio.create_task(_reload_on_sighup(hang_up, reload))
+        reloader = Reloader(array, faults, reread)
+        reloading = asyncio.create_task(reloader.reload_on(hang_up))
         try:
             faults.watch(config)
-            async with _serve_web_ui(array, config.web), serving_commands(control_socket, {"reload": reload}):
+            async with _serve_web_ui(array, config.web), serving_commands(control_socket, {"reload": reloader.reload}):
                 print_checked(*array.urls, "ready")
                 sd_notify("READY=1")
                 await stopped
@@ -339,35 +340,6 @@ async def _serve_web_ui(array: Array, config: WebConfig | None) -> AsyncIterator
         yield
     finally:
         await server.stop()
-
-
-async def _reload_on_sighup(hang_up: asyncio.Event, reload: Command) -> None:
-    """Each SIGHUP is one reload, after the one that is under way; several that wait are one."""
-    while await hang_up.wait():
-        hang_up.clear()
-        await reload()
-
-
-async def _reload(
-    array: Array, faults: FaultFileWatcher, reread: Callable[[], ArrayConfig], lock: asyncio.Lock
-) -> str | None:
-    """Read the configuration again and apply it, holding ``lock``. Log the result; return None or the error."""
-    async with lock:
-        try:
-            config = reread()
-            read_fault_files(config)
-            await array.reload(config)
-            faults.watch(config)
-        except (UserError, VolumeError) as error:
-            failure = f"configuration not reloaded, the old one holds: {error}"
-        except Exception as error:  # a bug of ours must not end the array
-            failure = f"configuration not reloaded: internal error: {type(error).__name__}: {error}"
-            log.debug("reload", exc_info=error)
-        else:
-            log.info("configuration reloaded")
-            return None
-        log.error("%s", failure)
-        return failure
 
 
 def _request_reload(options: argparse.Namespace) -> int:

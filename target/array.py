@@ -4,10 +4,11 @@ import asyncio
 import logging
 import os
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
@@ -22,7 +23,6 @@ from target.array_report import build_array_report
 from target.backends import (
     Backends,
     BackingStore,
-    backing_size_bytes,
     get_volume_id,
     is_stalled,
     persistent_volume_id,
@@ -42,16 +42,12 @@ from target.configuration.pair_parameters import (
 from target.configuration.pairs import PairConfig, consistency_groups
 from target.configuration.portals import all_portal_groups
 from target.configuration.reload import (
-    PairChanges,
     access_state_changes,
     changed_copy_rates,
-    check_new_size,
-    pair_changes,
-    volume_changes,
 )
-from target.configuration.volume_files import base_directory, check_no_misplaced_files, keep_equivalent_paths
+from target.configuration.volume_files import base_directory, check_no_misplaced_files
 from target.configuration.volumes import VolumeConfig
-from target.iscsi.access import AccessControl
+from target.iscsi.access import AccessControl, AccessRule
 from target.iscsi.events import TargetDescription
 from target.iscsi.portal import IscsiPortal
 from target.pairs.control import PairControl
@@ -63,7 +59,6 @@ from target.remote_copy.paired_volume import PairedVolume
 from target.remote_copy.replica import PairIdentity, Replica
 from target.remote_copy.status_report import build_pair_status
 from target.remote_copy.throttle import Throttle
-from target.runtime.background_tasks import gather_all
 from target.scsi.device_server import DeviceServer
 from target.scsi.peer_commands import PeerCommands
 from target.scsi.unit.active_nexuses import ActiveNexuses
@@ -119,6 +114,14 @@ def _may_have_lost_writes(replica: Replica) -> bool:
     return replica.state is PairState.PSUE and isinstance(volume, FileVolume) and volume.needs_first_flush
 
 
+class StagedVolume(NamedTuple):
+    """A volume that a reload has opened but that hosts cannot see yet."""
+
+    config: VolumeConfig
+    unit: LogicalUnit
+    volume_id: str
+
+
 class Array:
     """One storage array: volumes, pairs, the link to the other array, and the iSCSI portals.
 
@@ -134,7 +137,7 @@ class Array:
         self._volumes: dict[str, BackingStore] = {}
         self._backends = Backends()
         self._bitmaps: dict[str, BitmapFile] = {}
-        self._reloading_pairs: frozenset[str] = frozenset()
+        self.reloading_pairs: frozenset[str] = frozenset()
         """Names the pairs that a reload is changing: they are busy, and none of them is created meanwhile."""
         self._store: MetadataStore | None = None
         self._lun_identity_store: LunIdentityStore | None = None
@@ -183,7 +186,7 @@ class Array:
             await self._served_files.record(config.volumes)
             await self._offline_changes.clear()
             check_sizes(config, {name: volume.size_bytes for name, volume in self._volumes.items()})
-            await self._start_pairs(config.pairs)
+            await self.start_pairs(config.pairs)
             await self._flush_after_crash()
             if self.peer is not None:
                 await self.peer.start()
@@ -262,7 +265,7 @@ class Array:
         unit.pair, unit.identity = control, UnitIdentity(replica.wwid)
         unit.volume = PairedVolume(replica, control.pair.p_vol, control.pair.s_vol)
         replica.is_busy = lambda: (
-            unit.operation is not None or _may_have_lost_writes(replica) or pair.name in self._reloading_pairs
+            unit.operation is not None or _may_have_lost_writes(replica) or pair.name in self.reloading_pairs
         )
         replica.on_access_changed = unit.on_access_state_changed
         replica.on_wwid_changed = lambda: self._server.set_identity(unit, UnitIdentity(replica.wwid))
@@ -272,7 +275,7 @@ class Array:
         control.attach(PeerCommands(self._server, unit))
         self.peer.add(control)
 
-    def _detach_pair(self, unit: LogicalUnit, pair: PairConfig) -> None:
+    def detach_pair(self, unit: LogicalUnit, pair: PairConfig) -> None:
         """The reverse, when nobody uses its half any more."""
         assert self.peer is not None
         volume = self.peer.remove(pair.name).replica.volume
@@ -282,7 +285,7 @@ class Array:
         if self._events is not None:
             self._events.remove_pair(pair.name)
 
-    async def _start_pairs(self, pairs: Iterable[PairConfig]) -> None:
+    async def start_pairs(self, pairs: Iterable[PairConfig]) -> None:
         if self.peer is not None:
             await self.peer.enable_failover()
         for pair in pairs:
@@ -433,53 +436,87 @@ class Array:
             config, base_directory(config), self._started_at, self._server, self.portal, troubles, nexus
         )
 
-    async def reload(self, config: ArrayConfig) -> None:
-        """Take over what may change while the array runs: volumes, pairs, access, copy rates, groups' states.
+    # Operations for target.reload
 
-        Raises UserError when anything else has changed or cannot be had; then all is as before, but for volumes that
-        had grown already.
+    @property
+    def config(self) -> ArrayConfig:
+        """The configuration in effect."""
+        return self._config
+
+    @property
+    def volumes(self) -> Mapping[str, BackingStore]:
+        """The open backing stores, by volume name."""
+        return self._volumes
+
+    def set_config(self, config: ArrayConfig) -> None:
+        """Make ``config`` the configuration in effect, without applying any of it."""
+        self._config = config
+
+    def check_stored_pairs(self, config: ArrayConfig) -> None:
+        """Raise UserError if ``config`` contradicts the pairs in the metadata store."""
+        assert self._store is not None
+        check_stored_pairs(config, self._store.load_known_pairs())
+
+    @asynccontextmanager
+    async def stage_volumes(
+        self, config: ArrayConfig, added: Sequence[VolumeConfig], retained_sizes: Mapping[str, int]
+    ) -> AsyncIterator[list[StagedVolume]]:
+        """Open and validate the ``added`` volumes of ``config``, and close them again if the body raises.
+
+        ``retained_sizes`` gives the new size in bytes of every other volume, by name. Raises UserError.
         """
-        assert self.portal is not None and self._store is not None
-        old = self._config
-        config = replace(config, iqn=config.iqn or old.iqn, serial=config.serial or old.serial)
-        config = keep_equivalent_paths(old, config)
-        check_no_misplaced_files(config)
-        self._stored_pairs, self._changed_offline = self._store.load_known_pairs(), frozenset()
-        check_stored_pairs(config, self._stored_pairs)
-        changes = volume_changes(old, config)
-        sizes = {volume.name: self._new_size_bytes(volume, config) for volume in changes.retained}
-        growing = [volume for volume in changes.retained if sizes[volume.name] != self._volumes[volume.name].size_bytes]
-        pairs = pair_changes(old, config, {volume.name for volume in growing})
-        access = load_access_rules(config.access, config.discovery)
+        assert self._store is not None
         opened: dict[str, BackingStore] = {}
         try:
-            for volume in changes.added:
+            for volume in added:
                 opened[volume.name] = await self._open_volume(volume, config)
             check_unique_wwids((*self._volumes.values(), *opened.values()), self._store)
-            check_sizes(config, sizes | {name: volume.size_bytes for name, volume in opened.items()})
-            media = {name: get_volume_id(volume) for name, volume in opened.items()}
-            units = {
-                volume.name: self._make_unit(volume, opened[volume.name], media[volume.name])
-                for volume in changes.added
-            }
-            units |= {volume.name: self.units[volume.lun] for volume in old.volumes}
+            check_sizes(config, {**retained_sizes, **{name: volume.size_bytes for name, volume in opened.items()}})
+            ids = {name: get_volume_id(volume) for name, volume in opened.items()}
+            staged = [
+                StagedVolume(volume, self._make_unit(volume, opened[volume.name], ids[volume.name]), ids[volume.name])
+                for volume in added
+            ]
             self._volumes |= opened
-            await self._change_pairs(config, pairs, units, {volume: sizes[volume.name] for volume in growing})
+            yield staged
         except BaseException:
             for name, stored in opened.items():
                 self._volumes.pop(name, None)
                 await stored.close()
             raise
-        for volume in changes.removed:
-            await self._remove_volume(volume)
-        for volume in changes.added:
-            unit = self.units[volume.lun] = units[volume.name]
-            self._attach_unit(unit, volume, media[volume.name])
-            self._sanitize_store.resume(unit)
-            self._server.on_inventory_changed(volume.lun)
-            log.info("volume %s is there: LUN %d", volume.name, volume.lun)
-        self._access.rules, self._access.discovery = access
-        self.portal.recheck_access({volume.lun for volume in changes.retained})
+
+    def add_volume(self, staged: StagedVolume) -> None:
+        """Start serving a staged volume, and notify hosts of the new LUN."""
+        config, unit, volume_id = staged
+        self.units[config.lun] = unit
+        self._attach_unit(unit, config, volume_id)
+        self._sanitize_store.resume(unit)
+        self._server.on_inventory_changed(config.lun)
+        log.info("volume %s is there: LUN %d", config.name, config.lun)
+
+    def attach_pairs(self, pairs: Sequence[PairConfig], units: Mapping[str, LogicalUnit]) -> None:
+        """Attach all of ``pairs`` to their ``units`` (by volume name), or none. Raises UserError."""
+        assert self._store is not None
+        self._stored_pairs, self._changed_offline = self._store.load_known_pairs(), frozenset()
+        volumes = {volume.name: volume for volume in self._config.volumes}
+        attached: list[PairConfig] = []
+        try:
+            for pair in pairs:
+                self._attach_pair(units[pair.volume], volumes[pair.volume], pair)
+                attached.append(pair)
+        except BaseException:
+            for pair in attached:
+                self.detach_pair(units[pair.volume], pair)
+            raise
+
+    async def apply_settings(
+        self, old: ArrayConfig, rules: tuple[AccessRule, ...], discovery: AccessRule, retained_luns: set[int]
+    ) -> None:
+        """Apply the access rules, and the copy rates and portal group settings of the configuration in effect."""
+        assert self.portal is not None
+        config = self._config
+        self._access.rules, self._access.discovery = rules, discovery
+        self.portal.recheck_access(retained_luns)
         self._server.set_access_states(access_state_changes(old, config))
         self._shared_throttle.bytes_per_second = config.copy_rate
         for name, rate in changed_copy_rates(old, config).items():
@@ -490,125 +527,12 @@ class Array:
             self.portal.advertise(group.tag, group.advertise)
         await self._served_files.record(config.volumes)
 
-    async def _change_pairs(
-        self, new: ArrayConfig, pairs: PairChanges, units: Mapping[str, LogicalUnit], sizes: Mapping[VolumeConfig, int]
-    ) -> None:
-        """Put the new configuration's pairs in the place of the old ones; in between, volumes grow to ``sizes``.
-
-        ``units`` by the names of their volumes: what hosts ask of them meanwhile they ask again, as their task sets are
-        closed. Raises UserError or VolumeError, and then the old pairs are back.
-        """
-        old = self._config
-        changed = {pair.name: units[pair.volume] for pair in (*pairs.removed, *pairs.added)}
-        self._reloading_pairs = frozenset(changed)
-        gone: list[PairControl] = []
-        joined: Sequence[PairConfig] = ()
-        for unit in changed.values():
-            unit.tasks.close()
-        try:
-            await gather_all(self._drain_or_raise(unit, new.source) for unit in changed.values())
-            self._check_pairs_can_change(pairs, units, new.source)
-            if hung := [pair.volume for pair in pairs.removed if is_stalled(self._volumes[pair.volume])]:
-                raise UserError(f"{new.source}: the disk of volume {hung[0]} does not answer: reload again later")
-            if self.peer is not None:
-                gone = [self.peer.controls[pair.name] for pair in pairs.removed]
-            await gather_all(control.retire() for control in gone)
-            for pair in pairs.removed:
-                self._detach_pair(units[pair.volume], pair)
-            try:
-                for volume, size in sizes.items():
-                    await self._grow_volume(volume, size)
-                joined = self._attach_pairs(new, pairs.added, units)
-            except BaseException:
-                joined = self._restore_pairs(old, pairs.removed, units)
-                raise
-        finally:
-            await self._start_pairs(joined)
-            for control in gone:
-                if self.peer is not None and (successor := self.peer.controls.get(control.replica.identity.name)):
-                    successor.inherit_from(control)
-            self._reloading_pairs = frozenset()
-            for unit in changed.values():
-                unit.tasks.open()
-            if self.peer is not None and (gone or joined):
-                self.peer.advertise(changed.keys())
-
-    async def _drain_or_raise(self, unit: LogicalUnit, source: str) -> None:
-        """The commands that it has now have ended. Raises UserError: they take too long."""
-        if not await self._try_drain(unit):
-            raise UserError(
-                f"{source}: commands for LUN {unit.lun} are under way that do not end, so that its pair cannot change:"
-                " reload again later"
-            )
-
-    def _attach_pairs(
-        self, config: ArrayConfig, pairs: Sequence[PairConfig], units: Mapping[str, LogicalUnit]
-    ) -> Sequence[PairConfig]:
-        """``config`` holds from here on. All of its ``pairs`` join, or none. Raises UserError."""
-        assert self._store is not None
-        self._config, self._stored_pairs = config, self._store.load_known_pairs()
-        volumes = {volume.name: volume for volume in config.volumes}
-        joined: list[PairConfig] = []
-        try:
-            for pair in pairs:
-                self._attach_pair(units[pair.volume], volumes[pair.volume], pair)
-                joined.append(pair)
-        except BaseException:
-            for pair in joined:
-                self._detach_pair(units[pair.volume], pair)
-            raise
-        return pairs
-
-    def _restore_pairs(
-        self, old: ArrayConfig, pairs: Sequence[PairConfig], units: Mapping[str, LogicalUnit]
-    ) -> Sequence[PairConfig]:
-        """What cannot be had any more is left out of the configuration, so that the next reload adds it."""
-        try:
-            return self._attach_pairs(old, pairs, units)
-        except UserError as error:
-            log.error("pair %s: not there until the next reload: %s", ", ".join(pair.name for pair in pairs), error)
-            self._config = replace(old, pairs=tuple(pair for pair in old.pairs if pair not in pairs))
-            return ()
-
-    def _check_pairs_can_change(self, pairs: PairChanges, units: Mapping[str, LogicalUnit], source: str) -> None:
-        """Raises UserError for a pair that is not deleted, and for a volume whose hosts would lose something."""
-        replicas = {replica.identity.name: replica for replica in self._replicas()}
-        for pair in pairs.removed:
-            replica = replicas[pair.name]
-            grows = pair.name in pairs.growing and not replica.identity.is_quorum
-            if replica.role is not PairRole.SMPL and not grows:
-                raise UserError(
-                    f"{source}: pair {pair.name}, its group or a quorum volume's size cannot change in"
-                    f" {replica.state.name}: pairctl delete {pair.name}, reload, and create it anew"
-                )
-            if replica.pending_epoch is not None or replica.change_lock.locked() or (replica.is_in_doubt and not grows):
-                raise UserError(
-                    f"{source}: pair {pair.name} is being created, or it is in doubt whether it was: reload again when"
-                    " the arrays have met"
-                )
-        for pair in (*pairs.removed, *pairs.added):
-            if pair.name not in pairs.growing and units[pair.volume].reservation.is_in_use:
-                raise UserError(
-                    f"{source}: pair {pair.name} cannot change while hosts have reserved volume {pair.volume} or are"
-                    " registered with it"
-                )
-
-    def _new_size_bytes(self, config: VolumeConfig, new: ArrayConfig) -> int:
-        """What the volume has with the new configuration, in bytes. Raises UserError."""
-        volume = self._volumes[config.name]
-        return check_new_size(config, volume.size_bytes, backing_size_bytes(volume, config), new.source)
-
-    async def _grow_volume(self, config: VolumeConfig, size_bytes: int) -> None:
-        await self._volumes[config.name].grow(size_bytes)
-        self.units[config.lun].on_capacity_changed()
-        log.info("volume %s has grown to %d bytes", config.name, size_bytes)
-
-    async def _remove_volume(self, config: VolumeConfig) -> None:
+    async def remove_volume(self, config: VolumeConfig) -> None:
         """Its commands end by themselves, and are answered, or are aborted; then it is closed."""
         unit = self.units.pop(config.lun)
         self._server.on_inventory_changed(config.lun)
         try:
-            if not await self._try_drain(unit):
+            if not await self.try_drain(unit):
                 await self._server.abort_all(unit)
             await self._sanitize_store.detach(unit)
         except asyncio.CancelledError:  # the array stops: it closes this one as it does the others
@@ -622,7 +546,7 @@ class Array:
         self._backends.on_closed(volume)
         log.info("volume %s is gone: LUN %d", config.name, config.lun)
 
-    async def _try_drain(self, unit: LogicalUnit) -> bool:
+    async def try_drain(self, unit: LogicalUnit) -> bool:
         """True when the commands that it has now have ended, False if they take too long."""
         try:
             async with asyncio.timeout(DRAIN_TIMEOUT_SECONDS):

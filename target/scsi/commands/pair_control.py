@@ -177,9 +177,7 @@ async def _reserve_for_claim(lu: LogicalUnit, claim: ITNexus) -> _ClaimReservati
     claimant's own session are ordered after this step.
     """
     if claim not in lu.unit_attentions.nexuses:
-        return (
-            _ClaimReservation.UNCHANGED
-        )  # not logged in: a reservation would never be released
+        return _ClaimReservation.UNCHANGED  # not logged in: a reservation would never be released
     async with lu.aptpl.lock:
         held = lu.reservation.holder == claim
         if not lu.reservation.reserve(claim):

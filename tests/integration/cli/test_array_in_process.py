@@ -18,6 +18,7 @@ from storage_model.volume import MediumFailure
 from target import array as array_module
 from target.array import Array
 from target.configuration.config import ArrayConfig, parse_config
+from target.reload import reload_array
 from target.scsi.unit.task import ScsiTask
 from target.volumes.file_system import PageCache
 from target.volumes.file_volume import FileVolume
@@ -63,7 +64,7 @@ async def test_arrays_that_nobody_has_named_differ_by_the_portals_of_any_group(t
         text = f'[array]\nportals = []\n[[portal_groups]]\ntag = 2\nportals = ["127.0.0.1:{free_port()}"]\n'
         array = Array(parse_config(text + VOLUME.format(0), str(tmp_path / "array.toml")))
         await array.start()
-        names.add(array._config.iqn)
+        names.add(array.config.iqn)
         await array.stop()
     assert len(names) == 2
 
@@ -80,7 +81,7 @@ async def test_an_encrypted_volume_is_not_served_as_it_lies_there(tmp_path: Path
     await array.start()
     try:
         with pytest.raises(UserError, match=r"v0\.img\.key exists"):
-            await array.reload(config(tmp_path, VOLUME.format(0), VOLUME.format(1)))
+            await reload_array(array, config(tmp_path, VOLUME.format(0), VOLUME.format(1)))
     finally:
         await array.stop()
     array = Array(encrypted)
@@ -96,17 +97,17 @@ async def test_a_volume_that_comes_back_with_a_reload_has_still_lost_what_it_had
     array = Array(both)
     await array.start()
     try:
-        await array._volumes["v1"].write(4096, bytes(4096))
+        await array.volumes["v1"].write(4096, bytes(4096))
         with monkeypatch.context() as patch:
             patch.setattr(os, "fdatasync", _no_more_sectors)
             with pytest.raises(MediumFailure):
-                await array._volumes["v1"].flush()
-        await array.reload(config(tmp_path, VOLUME.format(0)))
-        await array.reload(both)
+                await array.volumes["v1"].flush()
+        await reload_array(array, config(tmp_path, VOLUME.format(0)))
+        await reload_array(array, both)
         with pytest.raises(MediumFailure):
-            await array._volumes["v1"].flush()
-        await array._volumes["v1"].write(4096, bytes(4096))
-        await array._volumes["v1"].flush()
+            await array.volumes["v1"].flush()
+        await array.volumes["v1"].write(4096, bytes(4096))
+        await array.volumes["v1"].flush()
     finally:
         await array.stop()
 
@@ -143,7 +144,7 @@ async def test_a_half_that_lost_writes_in_a_crash_is_bad_before_anybody_flushes(
         assert array._store is not None
         assert array._store.load_pair("p").disk_failed == ("30095",)
         with pytest.raises(MediumFailure):
-            await array._volumes["v0"].flush()
+            await array.volumes["v0"].flush()
     finally:
         await array.stop()
 
@@ -215,7 +216,7 @@ async def test_an_array_that_stops_while_it_removes_a_volume(
             patch.setattr(array_module, "DRAIN_TIMEOUT_SECONDS", 0.0)
             patch.setattr(array._server, "drain", hang)
         patch.setattr(array._sanitize_store if stopped_in == "detach" else array._server, stopped_in, hang)
-        reloading = asyncio.create_task(array.reload(config(tmp_path, VOLUME.format(1), VOLUME.format(2))))
+        reloading = asyncio.create_task(reload_array(array, config(tmp_path, VOLUME.format(1), VOLUME.format(2))))
         waiting = asyncio.create_task(reached.wait())
         await asyncio.wait({reloading, waiting}, timeout=10, return_when=asyncio.FIRST_COMPLETED)
         waiting.cancel()

@@ -15,6 +15,7 @@ from storage_model.volume import Buffer
 from target import array as array_module
 from target.array import Array
 from target.configuration.config import ArrayConfig, parse_config
+from target.reload import reload_array
 from target.scsi.unit.task import ScsiTask
 from target.volumes.file_volume import FileVolume
 from tests.support.eventually import eventually
@@ -75,16 +76,16 @@ async def test_what_hosts_ask_of_the_volume_meanwhile_they_ask_again(
         await grow(volume, size_bytes)
 
     monkeypatch.setattr(FileVolume, "grow", slowly)
-    reload = asyncio.create_task(array.reload(config(tmp_path, 4, PAIR)))
+    reload = asyncio.create_task(reload_array(array, config(tmp_path, 4, PAIR)))
     await growing.wait()
     meanwhile = await register(array)
     go_on.set()
     await reload
     assert meanwhile == ScsiStatus.TASK_SET_FULL
-    await array.reload(config(tmp_path, 4))
+    await reload_array(array, config(tmp_path, 4))
     assert await register(array) == ScsiStatus.GOOD
     with pytest.raises(UserError, match="pair p cannot change while hosts have reserved volume v0 or are registered"):
-        await array.reload(config(tmp_path, 4, PAIR))
+        await reload_array(array, config(tmp_path, 4, PAIR))
 
 
 async def test_a_volume_gets_its_pair_when_older_writes_have_ended(
@@ -107,25 +108,25 @@ async def test_a_volume_gets_its_pair_when_older_writes_have_ended(
     await eventually(lambda: bool(unit.tasks.all()), what="the write under way")
     try:
         with pytest.raises(UserError, match="commands for LUN 0 are under way that do not end"):
-            await array.reload(config(tmp_path, 2, PAIR))
+            await reload_array(array, config(tmp_path, 2, PAIR))
         assert unit.pair is None and not unit.tasks.is_full
     finally:
         ended.set()
     assert (await writing).status == ScsiStatus.GOOD
-    await array.reload(config(tmp_path, 2, PAIR))
+    await reload_array(array, config(tmp_path, 2, PAIR))
     assert unit.pair is not None
 
 
 async def test_a_pair_that_cannot_be_had_back_comes_with_the_next_reload(array: Array, tmp_path: Path) -> None:
-    await array.reload(config(tmp_path, 2, PAIR))
+    await reload_array(array, config(tmp_path, 2, PAIR))
     bitmap = tmp_path / "p.bitmap"
     bitmap.unlink()
     bitmap.mkdir()
     with pytest.raises(UserError, match=r"p\.bitmap: Is a directory"):
-        await array.reload(config(tmp_path, 4, PAIR))
+        await reload_array(array, config(tmp_path, 4, PAIR))
     assert not array._replicas()
     bitmap.rmdir()
-    await array.reload(config(tmp_path, 4, PAIR))
+    await reload_array(array, config(tmp_path, 4, PAIR))
     (replica,) = array._replicas()
     assert replica.volume.size_bytes == 4 << 20
 
@@ -139,9 +140,9 @@ async def test_the_broker_forgets_a_pair_that_is_gone(tmp_path: Path) -> None:
             await client.subscribe("pairvol/30095/pair/#")
             await array.start()
             assert b'"SMPL"' in await heard(client)
-            await array.reload(config(tmp_path, 2, events))
+            await reload_array(array, config(tmp_path, 2, events))
             assert await heard(client) == b""
-            await array.reload(config(tmp_path, 2, PAIR, events))
+            await reload_array(array, config(tmp_path, 2, PAIR, events))
             assert b'"SMPL"' in await heard(client)
     finally:
         await array.stop()

@@ -1,0 +1,203 @@
+"""Configuration reload: applies a changed configuration to a running array. [IO]
+
+A reload validates the new configuration, opens the added volumes, replaces the changed pairs and grows volumes. If any
+of these steps fails, the old configuration remains in effect, except that a volume that has grown stays larger. Only
+then does it remove and add LUNs and apply the remaining settings.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+
+from storage_model.errors import UserError
+from storage_model.pair.states import PairRole
+from storage_model.volume import VolumeError
+from target.array import Array
+from target.backends import backing_size_bytes, is_stalled
+from target.configuration.config import ArrayConfig
+from target.configuration.credentials import load_access_rules
+from target.configuration.pairs import PairConfig
+from target.configuration.reload import PairChanges, check_new_size, pair_changes, volume_changes
+from target.configuration.volume_files import check_no_misplaced_files, keep_equivalent_paths
+from target.configuration.volumes import VolumeConfig
+from target.fault_files import FaultFileWatcher, read_fault_files
+from target.pairs.control import PairControl
+from target.runtime.background_tasks import gather_all
+from target.scsi.unit.logical_unit import LogicalUnit
+
+log = logging.getLogger("pairvol.array")
+
+_UnitsByVolume = Mapping[str, LogicalUnit]
+
+
+class Reloader:
+    """Handler of SIGHUP and ``--reload``; runs one reload at a time. ``read_config`` raises UserError."""
+
+    def __init__(self, array: Array, faults: FaultFileWatcher, read_config: Callable[[], ArrayConfig]) -> None:
+        self._array = array
+        self._faults = faults
+        self._read_config = read_config
+        self._lock = asyncio.Lock()
+
+    async def reload_on(self, signal: asyncio.Event) -> None:
+        """Reload whenever ``signal`` is set, until cancelled. Signals that arrive during a reload cause one more."""
+        while await signal.wait():
+            signal.clear()
+            await self.reload()
+
+    async def reload(self) -> str | None:
+        """Read the configuration again and apply it. Log the result; return None or the error message."""
+        async with self._lock:
+            try:
+                config = self._read_config()
+                read_fault_files(config)
+                await reload_array(self._array, config)
+                self._faults.watch(config)
+            except (UserError, VolumeError) as error:
+                failure = f"configuration not reloaded, the old one holds: {error}"
+            except Exception as error:  # a bug in the reload must not stop the array
+                failure = f"configuration not reloaded: internal error: {type(error).__name__}: {error}"
+                log.debug("reload", exc_info=error)
+            else:
+                log.info("configuration reloaded")
+                return None
+            log.error("%s", failure)
+            return failure
+
+
+async def reload_array(array: Array, config: ArrayConfig) -> None:
+    """Apply the reloadable parts of ``config``: volumes, pairs, access rules, copy rates and portal group settings.
+
+    Raises UserError if any other setting has changed, and UserError or VolumeError if a change cannot be applied.
+    """
+    old = array.config
+    config = replace(config, iqn=config.iqn or old.iqn, serial=config.serial or old.serial)
+    config = keep_equivalent_paths(old, config)
+    check_no_misplaced_files(config)
+    array.check_stored_pairs(config)
+    volumes = volume_changes(old, config)
+    sizes = {volume.name: _new_size_bytes(array, volume, config.source) for volume in volumes.retained}
+    growing = [volume for volume in volumes.retained if sizes[volume.name] != array.volumes[volume.name].size_bytes]
+    pairs = pair_changes(old, config, {volume.name for volume in growing})
+    access = load_access_rules(config.access, config.discovery)
+    async with array.stage_volumes(config, volumes.added, sizes) as staged:
+        units = {volume.config.name: volume.unit for volume in staged}
+        units |= {volume.name: array.units[volume.lun] for volume in old.volumes}
+        await _change_pairs(array, config, pairs, units, {volume: sizes[volume.name] for volume in growing})
+    for volume in volumes.removed:
+        await array.remove_volume(volume)
+    for added in staged:
+        array.add_volume(added)
+    await array.apply_settings(old, *access, {volume.lun for volume in volumes.retained})
+
+
+def _new_size_bytes(array: Array, config: VolumeConfig, source: str) -> int:
+    """Return the size that a volume has under its new ``config``. Raises UserError if it cannot change to that size."""
+    volume = array.volumes[config.name]
+    return check_new_size(config, volume.size_bytes, backing_size_bytes(volume, config), source)
+
+
+async def _change_pairs(
+    array: Array, new: ArrayConfig, pairs: PairChanges, units: _UnitsByVolume, sizes: Mapping[VolumeConfig, int]
+) -> None:
+    """Detach the removed pairs, grow volumes to ``sizes``, switch the array to ``new`` and attach the added pairs.
+
+    The pair of a growing volume is both removed and added. The task sets of the affected LUs are closed throughout, so
+    hosts retry their commands. Raises UserError or VolumeError, after restoring the old pairs.
+    """
+    old, peer = array.config, array.peer
+    changed = {pair.name: units[pair.volume] for pair in (*pairs.removed, *pairs.added)}
+    array.reloading_pairs = frozenset(changed)
+    retired: list[PairControl] = []
+    attached: Sequence[PairConfig] = ()
+    for unit in changed.values():
+        unit.tasks.close()
+    try:
+        await gather_all(_drain(array, unit, new.source) for unit in changed.values())
+        _check_pairs_can_change(array, pairs, units, new.source)
+        if peer is not None:
+            retired = [peer.controls[pair.name] for pair in pairs.removed]
+        await gather_all(control.retire() for control in retired)
+        for pair in pairs.removed:
+            array.detach_pair(units[pair.volume], pair)
+        try:
+            for volume, size_bytes in sizes.items():
+                await _grow_volume(array, volume, size_bytes)
+            array.set_config(new)
+            array.attach_pairs(pairs.added, units)
+            attached = pairs.added
+        except BaseException:
+            attached = _restore_pairs(array, old, pairs.removed, units)
+            raise
+    finally:
+        await array.start_pairs(attached)
+        for control in retired:
+            if peer is not None and (successor := peer.controls.get(control.replica.identity.name)):
+                successor.inherit_from(control)
+        array.reloading_pairs = frozenset()
+        for unit in changed.values():
+            unit.tasks.open()
+        if peer is not None and (retired or attached):
+            peer.advertise(changed.keys())
+
+
+async def _drain(array: Array, unit: LogicalUnit, source: str) -> None:
+    """Wait for the commands in flight on ``unit``. Raises UserError on timeout."""
+    if not await array.try_drain(unit):
+        raise UserError(
+            f"{source}: commands for LUN {unit.lun} are under way that do not end, so that its pair cannot change:"
+            " reload again later"
+        )
+
+
+def _check_pairs_can_change(array: Array, pairs: PairChanges, units: _UnitsByVolume, source: str) -> None:
+    """Raise UserError if an affected pair is not SMPL or is changing, or if its volume is reserved or stalled.
+
+    A data volume may grow while it is paired or reserved.
+    """
+    for pair in pairs.removed:
+        assert array.peer is not None
+        replica = array.peer.controls[pair.name].replica
+        grows = pair.name in pairs.growing and not replica.identity.is_quorum
+        if replica.role is not PairRole.SMPL and not grows:
+            raise UserError(
+                f"{source}: pair {pair.name}, its group or a quorum volume's size cannot change in"
+                f" {replica.state.name}: pairctl delete {pair.name}, reload, and create it anew"
+            )
+        if replica.pending_epoch is not None or replica.change_lock.locked() or (replica.is_in_doubt and not grows):
+            raise UserError(
+                f"{source}: pair {pair.name} is being created, or it is in doubt whether it was: reload again when"
+                " the arrays have met"
+            )
+    for pair in (*pairs.removed, *pairs.added):
+        if pair.name not in pairs.growing and units[pair.volume].reservation.is_in_use:
+            raise UserError(
+                f"{source}: pair {pair.name} cannot change while hosts have reserved volume {pair.volume} or are"
+                " registered with it"
+            )
+    if stalled := [pair.volume for pair in pairs.removed if is_stalled(array.volumes[pair.volume])]:
+        raise UserError(f"{source}: the disk of volume {stalled[0]} does not answer: reload again later")
+
+
+async def _grow_volume(array: Array, config: VolumeConfig, size_bytes: int) -> None:
+    await array.volumes[config.name].grow(size_bytes)
+    array.units[config.lun].on_capacity_changed()
+    log.info("volume %s has grown to %d bytes", config.name, size_bytes)
+
+
+def _restore_pairs(
+    array: Array, old: ArrayConfig, pairs: Sequence[PairConfig], units: _UnitsByVolume
+) -> Sequence[PairConfig]:
+    """Switch back to ``old`` and attach ``pairs`` again; return those that were attached.
+
+    If that fails, the pairs are dropped from the configuration in effect, so that the next reload adds them.
+    """
+    try:
+        array.set_config(old)
+        array.attach_pairs(pairs, units)
+    except UserError as error:
+        log.error("pair %s: not there until the next reload: %s", ", ".join(pair.name for pair in pairs), error)
+        array.set_config(replace(old, pairs=tuple(pair for pair in old.pairs if pair not in pairs)))
+        return ()
+    return pairs
