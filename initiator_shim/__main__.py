@@ -88,12 +88,12 @@ def argument_parser() -> argparse.ArgumentParser:
 
 def parse_arguments(arguments: list[str] | None = None) -> tuple[ShimConfig, bool]:
     """Parse the command line, and return the configuration and the --quiet flag. Raises UserError."""
-    given = argument_parser().parse_args(arguments)
-    broker = broker_from_arguments(vars(given))
-    listen, array = parse_address(given.listen, "--listen"), parse_address(given.array, "--array")
-    advertise = None if given.advertise is None else parse_address(given.advertise, "--advertise")
-    config = ShimConfig(listen, array, given.deadline, given.name, broker, load_chap_credentials(given), advertise)
-    return config, given.quiet
+    args = argument_parser().parse_args(arguments)
+    broker = broker_from_arguments(vars(args))
+    listen, array = parse_address(args.listen, "--listen"), parse_address(args.array, "--array")
+    advertise = None if args.advertise is None else parse_address(args.advertise, "--advertise")
+    config = ShimConfig(listen, array, args.deadline, args.name, broker, load_chap_credentials(args), advertise)
+    return config, args.quiet
 
 
 @asynccontextmanager

@@ -48,22 +48,22 @@ class Decision:
 
 
 async def arbitrate(
-    port: CommandExecutor, nexus: ITNexus, lun: int, deadline: Deadline, is_wanted: Callable[[], bool]
+    executor: CommandExecutor, nexus: ITNexus, lun: int, deadline: Deadline, is_wanted: Callable[[], bool]
 ) -> Decision:
     """Decide whether the host ``nexus`` wins the quorum volume, and withdraw its claim if it loses.
 
     Called after the array has completed the host's RESERVE (110, 111) with GOOD (112). ``is_wanted`` returns False once
     the host has aborted the RESERVE or disconnected. Nothing is awaited between its last call and the return of a win.
     """
-    decision = await _decide(port, nexus, lun, deadline, is_wanted)
+    decision = await _decide(executor, nexus, lun, deadline, is_wanted)
     if decision.has_won and decision.is_arbitrated and not is_wanted():
         decision = Decision(False, decision.epoch, f"{_ABORTED_REASON}, after {decision.reason}")
     if decision.has_won:
         return decision  # 117
-    return await withdraw_claim(port, nexus, lun, decision)  # 116
+    return await withdraw_claim(executor, nexus, lun, decision)  # 116
 
 
-async def withdraw_claim(port: CommandExecutor, nexus: ITNexus, lun: int, lost: Decision) -> Decision:
+async def withdraw_claim(executor: CommandExecutor, nexus: ITNexus, lun: int, lost: Decision) -> Decision:
     """Release the local reservation and any in-doubt claim of ``nexus`` (step 116), before the RESERVE fails.
 
     Returns ``lost``, or a copy with ``is_withdrawn`` False if the array did not confirm.
@@ -71,7 +71,7 @@ async def withdraw_claim(port: CommandExecutor, nexus: ITNexus, lun: int, lost: 
     claim = encode_claim(nexus)
     command = PairControlOut(PairOut.WITHDRAW, parameter_list_length=len(claim))
     try:
-        await send_pair_control(port, lun, command, claim, WITHDRAW_TIMEOUT_SECONDS)
+        await send_pair_control(executor, lun, command, claim, WITHDRAW_TIMEOUT_SECONDS)
     except PairRefused as refused:
         if not refused.is_unsupported:
             return _withdraw_failed_decision(lost, refused)
@@ -81,12 +81,12 @@ async def withdraw_claim(port: CommandExecutor, nexus: ITNexus, lun: int, lost: 
 
 
 async def _decide(
-    port: CommandExecutor, nexus: ITNexus, lun: int, deadline: Deadline, is_wanted: Callable[[], bool]
+    executor: CommandExecutor, nexus: ITNexus, lun: int, deadline: Deadline, is_wanted: Callable[[], bool]
 ) -> Decision:
     epoch = 0
     try:
-        for again in range(_MAX_CLAIM_ATTEMPTS):
-            status = await report_pair_status(port, lun, _remaining_or_raise(deadline))  # 113
+        for attempt in range(_MAX_CLAIM_ATTEMPTS):
+            status = await report_pair_status(executor, lun, _remaining_or_raise(deadline))  # 113
             epoch = status.epoch
             if not status.flags & StatusFlag.QUORUM:
                 return Decision(True, 0, "not a quorum volume, nothing to arbitrate", is_arbitrated=False)  # Figure 6
@@ -94,12 +94,12 @@ async def _decide(
                 return Decision(False, epoch, _ABORTED_REASON)
             if status.role is PairRole.SMPL:
                 return Decision(False, epoch, "the quorum volume is not paired")
-            if again and not _is_owner(nexus, status):
+            if attempt and not _is_owner(nexus, status):
                 return Decision(False, epoch, f"the pair changed meanwhile; {_describe_owner(status)}")
             try:
-                await _claim(port, nexus, lun, status, deadline)
+                await _claim(executor, nexus, lun, status, deadline)
             except PairRefused as refused:
-                if refused.refusal is not Refusal.EPOCH_MOVED or again:
+                if refused.refusal is not Refusal.EPOCH_MOVED or attempt:
                     return Decision(
                         False, epoch, f"{refused}; {_describe_owner(status)}{_refusal_hint(refused, status)}"
                     )
@@ -114,7 +114,7 @@ async def _decide(
     raise AssertionError("every try returns")
 
 
-async def _claim(port: CommandExecutor, nexus: ITNexus, lun: int, status: PairStatus, deadline: Deadline) -> None:
+async def _claim(executor: CommandExecutor, nexus: ITNexus, lun: int, status: PairStatus, deadline: Deadline) -> None:
     """Claim the volume by RESYNC at the P-VOL (114) or SWAP RESYNC at the S-VOL (115).
 
     The command can succeed for only one host (Figure 4). Raises PairRefused or another SessionError.
@@ -122,7 +122,7 @@ async def _claim(port: CommandExecutor, nexus: ITNexus, lun: int, status: PairSt
     verb = PairOut.RESYNC if status.role is PairRole.P_VOL else PairOut.SWAP_RESYNC
     claim = encode_claim(nexus)
     command = PairControlOut(verb, expected_epoch=status.epoch, parameter_list_length=len(claim))
-    await send_pair_control(port, lun, command, claim, _remaining_or_raise(deadline))
+    await send_pair_control(executor, lun, command, claim, _remaining_or_raise(deadline))
 
 
 def _remaining_or_raise(deadline: Deadline) -> float:
@@ -135,11 +135,13 @@ def _remaining_or_raise(deadline: Deadline) -> float:
 def _winning_decision(nexus: ITNexus, status: PairStatus) -> Decision:
     if _is_owner(nexus, status):
         # In PSUS the array commits a new epoch for the owner, or only votes for it if the peer is unreachable.
-        armed = "; the next epoch is decided for it as well, or voted for, so that nobody else can win that"
-        return Decision(True, status.epoch, "already the owner" + (armed if status.state is PairState.PSUS else ""))
+        next_epoch = "; the next epoch is decided for it as well, or voted for, so that nobody else can win that"
+        return Decision(
+            True, status.epoch, "already the owner" + (next_epoch if status.state is PairState.PSUS else "")
+        )
     # The command was conditional on the epoch in `status`, so it committed the next epoch.
-    how = "resync of the P-VOL" if status.role is PairRole.P_VOL else "swap resync of the S-VOL"
-    return Decision(True, status.epoch + 1, f"the {how} was decided")
+    verb = "resync of the P-VOL" if status.role is PairRole.P_VOL else "swap resync of the S-VOL"
+    return Decision(True, status.epoch + 1, f"the {verb} was decided")
 
 
 def _is_owner(nexus: ITNexus, status: PairStatus) -> bool:
@@ -172,9 +174,9 @@ def _withdraw_failed_decision(lost: Decision, error: SessionError) -> Decision:
 
 def describe_decision(decision: Decision, nexus: ITNexus, lun: int) -> str:
     """Return the log line for a decision."""
-    who = f"RESERVE of LUN {lun} by {nexus.initiator_port_name}"
+    subject = f"RESERVE of LUN {lun} by {nexus.initiator_port_name}"
     if not decision.is_arbitrated:
-        return f"{who}: passed on, {decision.reason}"
+        return f"{subject}: passed on, {decision.reason}"
     if decision.has_won:
-        return f"{who}: won epoch {decision.epoch}, {decision.reason}"
-    return f"{who}: refused in epoch {decision.epoch}, because {decision.reason}"
+        return f"{subject}: won epoch {decision.epoch}, {decision.reason}"
+    return f"{subject}: refused in epoch {decision.epoch}, because {decision.reason}"

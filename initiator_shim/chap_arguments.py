@@ -22,10 +22,10 @@ def add_chap_arguments(parser: argparse.ArgumentParser, default: str | None = No
         parser.add_argument(flag, metavar=metavar, help=text, default=default)
 
 
-def load_chap_credentials(given: argparse.Namespace) -> ChapCredentials | None:
+def load_chap_credentials(args: argparse.Namespace) -> ChapCredentials | None:
     """Load the credentials that the CHAP options specify. Returns None without --chap-user. Raises UserError."""
-    own = _load_account("--chap", given.chap_user, given.chap_secret_file, given.chap_secret_env)
-    target = _load_account("--mutual", given.mutual_user, given.mutual_secret_file, given.mutual_secret_env)
+    own = _load_account("--chap", args.chap_user, args.chap_secret_file, args.chap_secret_env)
+    target = _load_account("--mutual", args.mutual_user, args.mutual_secret_file, args.mutual_secret_env)
     if own is None:
         if target is not None:
             raise UserError("--mutual-user: an array proves itself only to who does, too: --chap-user is missing")

@@ -58,10 +58,10 @@ def parse_address(text: str, flag: str, default_port: int | None = None) -> Addr
 
 def parse_unit_url(text: str, flag: str) -> UnitUrl:
     """Parse ``iscsi://HOST[:PORT][/TARGET[/LUN]]``. Raises UserError if it is malformed or contains credentials."""
-    _, at, place = text.rpartition("@")  # before parsing: a secret may contain any character, a name has no @
+    _, at, location = text.rpartition("@")  # before parsing: a secret may contain any character, a name has no @
     if at:  # other users can read process arguments; the error message omits the secret
-        how = "pairctl: --chap-user, --chap-secret-file; PyscsiDevice: chap=…"
-        raise UserError(f"{flag} iscsi://…@{place}: no user or secret in an address ({how})")
+        alternatives = "pairctl: --chap-user, --chap-secret-file; PyscsiDevice: chap=…"
+        raise UserError(f"{flag} iscsi://…@{location}: no user or secret in an address ({alternatives})")
     try:
         parts = urlsplit(text)
     except ValueError:  # unbalanced brackets

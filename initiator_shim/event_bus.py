@@ -32,9 +32,9 @@ class EventBus:
     Raises UserError if the broker password or certificates cannot be read.
     """
 
-    def __init__(self, broker: Broker, name: str, beat_seconds: float = HEARTBEAT_SECONDS) -> None:
+    def __init__(self, broker: Broker, name: str, heartbeat_seconds: float = HEARTBEAT_SECONDS) -> None:
         self._connection = MqttConnection(broker, _log)
-        self._heartbeat_seconds = beat_seconds
+        self._heartbeat_seconds = heartbeat_seconds
         self._topic = f"pairvol/shim/{name}"
         self._boot_id = uuid.uuid4().hex
         self._seq = 0
@@ -61,21 +61,21 @@ class EventBus:
 
     async def _publish_loop(self, client: aiomqtt.Client) -> None:
         loop = asyncio.get_running_loop()
-        next_beat = loop.time()
+        next_heartbeat = loop.time()
         try:
             while True:
                 if is_cancelled():
                     raise asyncio.CancelledError
-                if loop.time() >= next_beat:
+                if loop.time() >= next_heartbeat:
                     self._seq += 1
                     await self._publish_presence(client, online=True)
-                    next_beat += self._heartbeat_seconds
+                    next_heartbeat += self._heartbeat_seconds
                 while self._events:
                     await client.publish(f"{self._topic}/event", json.dumps(self._events[0]), qos=1)
                     self._events.popleft()
                 self._wakeup.clear()
                 try:
-                    async with asyncio.timeout_at(next_beat):
+                    async with asyncio.timeout_at(next_heartbeat):
                         await self._wakeup.wait()
                 except TimeoutError:
                     pass

@@ -44,10 +44,10 @@ def _describe_status(status: int, sense: SenseData | None) -> str:
     return f"the array answered {ScsiStatus(status).name.replace('_', ' ') if known else f'status {status:02X}h'}"
 
 
-async def report_pair_status(port: CommandExecutor, lun: int, timeout: float) -> PairStatus:
+async def report_pair_status(executor: CommandExecutor, lun: int, timeout: float) -> PairStatus:
     """Send REPORT PAIR STATUS and return the decoded status. Raises PairRefused or another SessionError."""
     cdb = encode_report_status(STATUS_LENGTH_BYTES)
-    outcome = await execute_with_ua_retry(port, lun, cdb, b"", STATUS_LENGTH_BYTES, timeout)
+    outcome = await execute_with_ua_retry(executor, lun, cdb, b"", STATUS_LENGTH_BYTES, timeout)
     _raise_unless_good(outcome)
     try:
         return PairStatus.decode(outcome.data_in)
@@ -55,10 +55,10 @@ async def report_pair_status(port: CommandExecutor, lun: int, timeout: float) ->
         raise SessionError(str(error)) from None
 
 
-async def report_array(port: CommandExecutor, lun: int, timeout: float) -> ArrayReport:
+async def report_array(executor: CommandExecutor, lun: int, timeout: float) -> ArrayReport:
     """Send REPORT ARRAY and return the decoded report. Raises PairRefused or another SessionError."""
     cdb = encode_pair_control_in(PairIn.REPORT_ARRAY, MAX_REPORT_BYTES)
-    outcome = await execute_with_ua_retry(port, lun, cdb, b"", MAX_REPORT_BYTES, timeout)
+    outcome = await execute_with_ua_retry(executor, lun, cdb, b"", MAX_REPORT_BYTES, timeout)
     _raise_unless_good(outcome)
     try:
         return ArrayReport.decode(outcome.data_in)
@@ -67,11 +67,11 @@ async def report_array(port: CommandExecutor, lun: int, timeout: float) -> Array
 
 
 async def send_pair_control(
-    port: CommandExecutor, lun: int, command: PairControlOut, parameter_list: bytes, timeout: float
+    executor: CommandExecutor, lun: int, command: PairControlOut, parameter_list: bytes, timeout: float
 ) -> None:
     """Send PAIR CONTROL OUT and wait for GOOD status. Raises PairRefused or another SessionError."""
     assert command.parameter_list_length == len(parameter_list)
-    _raise_unless_good(await execute_with_ua_retry(port, lun, command.encode(), parameter_list, 0, timeout))
+    _raise_unless_good(await execute_with_ua_retry(executor, lun, command.encode(), parameter_list, 0, timeout))
 
 
 def _raise_unless_good(outcome: ScsiOutcome) -> None:

@@ -22,7 +22,7 @@ class CommandExecutor(Protocol):
 
 
 async def execute_with_ua_retry(
-    port: CommandExecutor, lun: int, cdb: bytes, data_out: Buffer, data_in_length: int, timeout: float
+    executor: CommandExecutor, lun: int, cdb: bytes, data_out: Buffer, data_in_length: int, timeout: float
 ) -> ScsiOutcome:
     """Execute a command, retrying on UNIT ATTENTION, at most MAX_UNIT_ATTENTIONS times in all.
 
@@ -30,7 +30,7 @@ async def execute_with_ua_retry(
     RESERVE raises a unit attention on every I_T nexus, including the shim's.
     """
     for _ in range(MAX_UNIT_ATTENTIONS):
-        outcome = await port.execute(lun, cdb, data_out, data_in_length, timeout)
+        outcome = await executor.execute(lun, cdb, data_out, data_in_length, timeout)
         sense = parse_sense(outcome)
         if sense is None or sense.sense_key != SenseKey.UNIT_ATTENTION:
             break

@@ -13,20 +13,20 @@ _TARGET_PORT_ASSOCIATION = 1
 _RELATIVE_TARGET_PORT = 4
 
 
-async def report_luns(port: CommandExecutor, timeout: float = 5.0) -> list[int]:
+async def report_luns(executor: CommandExecutor, timeout: float = 5.0) -> list[int]:
     """Send REPORT LUNS (SPC-4 6.33) and return the LUNs in ascending order. Raises SessionError on failure."""
     cdb = bytes((OperationCode.REPORT_LUNS, 0, 0, 0, 0, 0)) + _REPORT_LUNS_BYTES.to_bytes(4) + bytes(2)
-    outcome = await execute_with_ua_retry(port, 0, cdb, b"", _REPORT_LUNS_BYTES, timeout)
+    outcome = await execute_with_ua_retry(executor, 0, cdb, b"", _REPORT_LUNS_BYTES, timeout)
     if outcome.status != ScsiStatus.GOOD or len(outcome.data_in) < 8:
         raise SessionError(f"the target does not report its LUNs (status {outcome.status:02X}h)")
     end = 8 + min(int.from_bytes(outcome.data_in[:4]), len(outcome.data_in) - 8)
     return sorted(lun_from_bytes(outcome.data_in[at : at + 8]) for at in range(8, end - 7, 8))
 
 
-async def read_relative_target_port(port: CommandExecutor, lun: int, timeout: float = 5.0) -> int | None:
+async def read_relative_target_port(executor: CommandExecutor, lun: int, timeout: float = 5.0) -> int | None:
     """Return the session's relative target port identifier from VPD page 83h (SPC-4 7.8.6.7), or None if absent."""
     cdb = bytes((OperationCode.INQUIRY, 1, _DEVICE_IDENTIFICATION)) + _VPD_BYTES.to_bytes(2) + bytes(1)
-    outcome = await execute_with_ua_retry(port, lun, cdb, b"", _VPD_BYTES, timeout)
+    outcome = await execute_with_ua_retry(executor, lun, cdb, b"", _VPD_BYTES, timeout)
     page = outcome.data_in
     if outcome.status != ScsiStatus.GOOD or len(page) < 4 or page[1] != _DEVICE_IDENTIFICATION:
         return None

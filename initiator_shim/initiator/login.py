@@ -120,8 +120,8 @@ class InitiatorLogin:
             return self._build_request({}, transit=False)
         received = parse_text(self._text)
         self._text.clear()
-        proof = {key: received.pop(key) for key in CHAP_KEYS if key in received}
-        answers = self._process_keys(received) | self._authenticate(proof)
+        chap_keys = {key: received.pop(key) for key in CHAP_KEYS if key in received}
+        answers = self._process_keys(received) | self._authenticate(chap_keys)
         if not response.transit:
             return self._build_request(answers, transit="CHAP_A" not in answers)
         self._check_authenticated()
@@ -143,14 +143,14 @@ class InitiatorLogin:
         if response.status != LoginStatus.SUCCESS:
             raise LoginRefused(response.status, self.parameters.initiator_name)
 
-    def _authenticate(self, proof: dict[str, str]) -> dict[str, str]:
+    def _authenticate(self, chap_keys: dict[str, str]) -> dict[str, str]:
         """Process the CHAP keys that the target sent, and return the CHAP keys to send next."""
         if self._chap is None:
-            if proof:
+            if chap_keys:
                 raise _protocol_error("the target sends CHAP keys that nobody asked for")
             return {}
-        if proof:
-            return self._chap.receive(proof)
+        if chap_keys:
+            return self._chap.receive(chap_keys)
         return {} if self._chap.has_responded else self._chap.offer()
 
     def _check_authenticated(self) -> None:

@@ -65,11 +65,11 @@ class PduSender:
 
     def send_command(self, task: ScsiTask) -> None:
         """Queue a command and its unsolicited data: immediate data, then Data-Out up to FirstBurstLength (§4.2.5.2)."""
-        held = self._negotiated
+        negotiated = self._negotiated
         length = len(task.data_out)
-        unsolicited = min(length, held.first_burst_length)
-        immediate = min(unsolicited, held.target_max_recv_data_segment_length) if held.immediate_data else 0
-        if held.initial_r2t:
+        unsolicited = min(length, negotiated.first_burst_length)
+        immediate = min(unsolicited, negotiated.target_max_recv_data_segment_length) if negotiated.immediate_data else 0
+        if negotiated.initial_r2t:
             unsolicited = immediate
         task.cmd_sn = self._cmd_sn
         self.send(task.command_pdu(self._cmd_sn, self.exp_stat_sn, immediate, final=unsolicited == immediate))

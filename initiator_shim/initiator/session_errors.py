@@ -30,9 +30,9 @@ class LoginRefused(SessionError):
 
     def __init__(self, status: int, initiator_name: str) -> None:
         known = status in LoginStatus._value2member_map_
-        words = LoginStatus(status).name.replace("_", " ").lower() if known else "unknown reason"
-        mend = f": {access_rule_hint(initiator_name)}" if status == LoginStatus.AUTHORIZATION_FAILURE else ""
-        super().__init__(f"the target refused the login: {words} (status {status:04X}h){mend}")
+        reason = LoginStatus(status).name.replace("_", " ").lower() if known else "unknown reason"
+        hint = f": {access_rule_hint(initiator_name)}" if status == LoginStatus.AUTHORIZATION_FAILURE else ""
+        super().__init__(f"the target refused the login: {reason} (status {status:04X}h){hint}")
         self.status = status
 
 

@@ -71,7 +71,7 @@ def _print_error(text: str) -> None:
 
 
 @asynccontextmanager
-async def _open_session(url: str, flag: str, given: argparse.Namespace) -> AsyncIterator[IscsiSession]:
+async def _open_session(url: str, flag: str, args: argparse.Namespace) -> AsyncIterator[IscsiSession]:
     """Log in to the array at ``url``, and log out on exit.
 
     A SessionError raised inside the block gets the array's address, because a command may use two sessions.
@@ -80,7 +80,7 @@ async def _open_session(url: str, flag: str, given: argparse.Namespace) -> Async
     isid = b"\x80" + secrets.token_bytes(5)  # random, so that concurrent pairctl runs are distinct I_T nexuses
     host, port = unit.address.host, unit.address.port
     try:
-        timeout, chap = given.timeout_seconds, load_chap_credentials(given)
+        timeout, chap = args.timeout_seconds, load_chap_credentials(args)
         session = await IscsiSession.connect(
             host, port, unit.target_name, PAIRCTL_INITIATOR_NAME, isid, timeout, chap=chap
         )
@@ -91,71 +91,71 @@ async def _open_session(url: str, flag: str, given: argparse.Namespace) -> Async
     except _ArrayFailed:
         raise  # from a nested session, and already has its address
     except SessionError as error:
-        named = f"{host}:{port}" in str(error)
-        raise _ArrayFailed(str(error) if named else f"{unit.address}: {error}") from None
+        annotated = f"{host}:{port}" in str(error)
+        raise _ArrayFailed(str(error) if annotated else f"{unit.address}: {error}") from None
 
 
 class _ArrayFailed(SessionError):
     """A session error whose message includes the array's address."""
 
 
-def _select_units(units: list[PairUnit], given: argparse.Namespace) -> list[PairUnit]:
-    selected_name(given)
-    return select_by_name(units, given.name) if given.name is not None else select_group(units, given.group, given.pair)
+def _select_units(units: list[PairUnit], args: argparse.Namespace) -> list[PairUnit]:
+    selected_name(args)
+    return select_by_name(units, args.name) if args.name is not None else select_group(units, args.group, args.pair)
 
 
-async def _find_selected(session: IscsiSession, given: argparse.Namespace) -> list[PairUnit]:
+async def _find_selected(session: IscsiSession, args: argparse.Namespace) -> list[PairUnit]:
     """Return the pairs that the command line selects."""
-    return _select_units(await find_pairs(session, given.timeout_seconds), given)
+    return _select_units(await find_pairs(session, args.timeout_seconds), args)
 
 
-async def _refresh_status(session: IscsiSession, units: list[PairUnit], given: argparse.Namespace) -> list[PairUnit]:
-    seconds = given.timeout_seconds
+async def _refresh_status(session: IscsiSession, units: list[PairUnit], args: argparse.Namespace) -> list[PairUnit]:
+    seconds = args.timeout_seconds
     return [replace(unit, status=await report_pair_status(session, unit.lun, seconds)) for unit in units]
 
 
-async def _fetch_problems(session: IscsiSession, units: list[PairUnit], given: argparse.Namespace) -> tuple[str, ...]:
+async def _fetch_problems(session: IscsiSession, units: list[PairUnit], args: argparse.Namespace) -> tuple[str, ...]:
     """Return the array's problem list if any of the pairs is disconnected or has an arbiter, else an empty tuple."""
     for unit in units:
         if StatusFlag.LINK_UP not in unit.status.flags or unit.status.arbiter:
             with suppress(PairRefused):
-                return (await report_array(session, unit.lun, given.timeout_seconds)).problems
+                return (await report_array(session, unit.lun, args.timeout_seconds)).problems
     return ()
 
 
-def _has_selection(given: argparse.Namespace) -> bool:
-    return (given.name, given.group, given.pair) != (None, None, None)
+def _has_selection(args: argparse.Namespace) -> bool:
+    return (args.name, args.group, args.pair) != (None, None, None)
 
 
-async def _add_peer_status(units: list[PairUnit], given: argparse.Namespace) -> list[PairUnit]:
-    async with _open_session(given.peer, "--peer", given) as session:
-        theirs = {unit.status.pair_name: unit.status for unit in await find_pairs(session, given.timeout_seconds)}
-    return [replace(unit, peer=theirs.get(unit.status.pair_name)) for unit in units]
+async def _add_peer_status(units: list[PairUnit], args: argparse.Namespace) -> list[PairUnit]:
+    async with _open_session(args.peer, "--peer", args) as session:
+        peer_statuses = {unit.status.pair_name: unit.status for unit in await find_pairs(session, args.timeout_seconds)}
+    return [replace(unit, peer=peer_statuses.get(unit.status.pair_name)) for unit in units]
 
 
-async def _cmd_display(session: IscsiSession, given: argparse.Namespace) -> int:
-    all_units = await find_pairs(session, given.timeout_seconds)
-    units = _select_units(all_units, given) if _has_selection(given) else all_units
-    if given.peer:
-        units = await _add_peer_status(units, given)
-    if given.json:
+async def _cmd_display(session: IscsiSession, args: argparse.Namespace) -> int:
+    all_units = await find_pairs(session, args.timeout_seconds)
+    units = _select_units(all_units, args) if _has_selection(args) else all_units
+    if args.peer:
+        units = await _add_peer_status(units, args)
+    if args.json:
         print(json.dumps([as_json(unit) for unit in units], indent=2))
-    elif given.cli:
-        print(format_cli_table(units, given.columns, local=given.local), end="")
+    elif args.cli:
+        print(format_cli_table(units, args.columns, local=args.local), end="")
     else:
-        text = format_pair_table(units) + format_remarks(units, all_units, peer_asked=bool(given.peer))
-        text += "".join(f"{line}\n" for line in await _fetch_problems(session, units, given))
-        print(text + (format_owners(units) + format_copy_details(units) if given.verbose else ""), end="")
+        text = format_pair_table(units) + format_remarks(units, all_units, peer_asked=bool(args.peer))
+        text += "".join(f"{line}\n" for line in await _fetch_problems(session, units, args))
+        print(text + (format_owners(units) + format_copy_details(units) if args.verbose else ""), end="")
     return OK
 
 
-async def _cmd_volchk(session: IscsiSession, given: argparse.Namespace) -> int:
-    units = await _find_selected(session, given)
-    number = volchk_exit_code([unit.status for unit in units], with_state=given.with_state)
-    if given.json:
+async def _cmd_volchk(session: IscsiSession, args: argparse.Namespace) -> int:
+    units = await _find_selected(session, args)
+    exit_code = volchk_exit_code([unit.status for unit in units], with_state=args.with_state)
+    if args.json:
         pairs = [as_json(unit) for unit in units]
-        print(json.dumps({"name": selected_name(given), "exit_status": number, "pairs": pairs}, indent=2))
-        return number
+        print(json.dumps({"name": selected_name(args), "exit_status": exit_code, "pairs": pairs}, indent=2))
+        return exit_code
     for unit in units:
         status = unit.status
         state = f"[status = {state_label(status.role, status.state)} fence = {status.fence.name}]"
@@ -163,138 +163,138 @@ async def _cmd_volchk(session: IscsiSession, given: argparse.Namespace) -> int:
             f"pairvolchk : {status.pair_name} : Volstat is {status.role.label}."
             + (state if status.state is not PairState.SMPL else "")
         )
-    return number
+    return exit_code
 
 
-async def _cmd_curchk(session: IscsiSession, given: argparse.Namespace) -> int:
-    answers = [(unit.status.pair_name, *check_currency(unit.status)) for unit in await _find_selected(session, given)]
-    for name, _, word in answers:
-        print(f"paircurchk : {name} : {word}")
-    return max(number for _, number, _ in answers)
+async def _cmd_curchk(session: IscsiSession, args: argparse.Namespace) -> int:
+    verdicts = [(unit.status.pair_name, *check_currency(unit.status)) for unit in await _find_selected(session, args)]
+    for name, _, verdict in verdicts:
+        print(f"paircurchk : {name} : {verdict}")
+    return max(exit_code for _, exit_code, _ in verdicts)
 
 
-async def _cmd_array(session: IscsiSession, given: argparse.Namespace) -> int:
+async def _cmd_array(session: IscsiSession, args: argparse.Namespace) -> int:
     """Print the array report. With --follow, repeat it until interrupted; on a terminal, redraw it in place."""
-    lun = min(await report_luns(session, given.timeout_seconds), default=0)
-    report, drawn = await report_array(session, lun, given.timeout_seconds), 0
+    lun = min(await report_luns(session, args.timeout_seconds), default=0)
+    report, lines_drawn = await report_array(session, lun, args.timeout_seconds), 0
     lines = format_array_report(report)
     while True:
-        if given.json:
-            print(json.dumps(report.as_json(), indent=None if given.follow else 2), flush=True)
-        elif given.follow and sys.stdout.isatty():
+        if args.json:
+            print(json.dumps(report.as_json(), indent=None if args.follow else 2), flush=True)
+        elif args.follow and sys.stdout.isatty():
             lines = fit_to_terminal(lines, *shutil.get_terminal_size(), "lines")
-            print(redraw(lines, drawn), end="", flush=True)
-            drawn = len(lines)
+            print(redraw(lines, lines_drawn), end="", flush=True)
+            lines_drawn = len(lines)
         else:
             print("\n".join(lines), flush=True)
-        if not given.follow:
+        if not args.follow:
             return OK
-        await asyncio.sleep(max(_MIN_INTERVAL_SECONDS, given.interval))
-        before, report = report, await report_array(session, lun, given.timeout_seconds)
+        await asyncio.sleep(max(_MIN_INTERVAL_SECONDS, args.interval))
+        before, report = report, await report_array(session, lun, args.timeout_seconds)
         lines = format_array_report(report, before)
 
 
-async def _cmd_watch(session: IscsiSession, given: argparse.Namespace) -> int:
+async def _cmd_watch(session: IscsiSession, args: argparse.Namespace) -> int:
     """Show copy and verify progress: redrawn in place on a terminal, otherwise one line for each change."""
-    all_units = await find_pairs(session, given.timeout_seconds)
-    units = _select_units(all_units, given) if _has_selection(given) else all_units
-    progress, drawn, shown = CopyProgress(), 0, list[str]()
+    all_units = await find_pairs(session, args.timeout_seconds)
+    units = _select_units(all_units, args) if _has_selection(args) else all_units
+    progress, lines_drawn, shown = CopyProgress(), 0, list[str]()
     loop = asyncio.get_running_loop()
     while True:
         lines = progress.format_lines(units, loop.time())
-        if given.json:
+        if args.json:
             lines = [json.dumps(as_json(unit)) for unit in units]
-        if sys.stdout.isatty() and not given.json:
+        if sys.stdout.isatty() and not args.json:
             lines = fit_to_terminal(lines, *shutil.get_terminal_size())
-            print(redraw(lines, drawn), end="", flush=True)
-            drawn = len(lines)
+            print(redraw(lines, lines_drawn), end="", flush=True)
+            lines_drawn = len(lines)
         else:
             print("".join(f"{line}\n" for line in lines if line not in shown), end="", flush=True)
             shown = lines
-        if not is_copying_or_verifying(units) and not given.follow:
+        if not is_copying_or_verifying(units) and not args.follow:
             return OK
-        await asyncio.sleep(max(_MIN_INTERVAL_SECONDS, given.interval))
-        units = await _refresh_status(session, units, given)
+        await asyncio.sleep(max(_MIN_INTERVAL_SECONDS, args.interval))
+        units = await _refresh_status(session, units, args)
 
 
-async def _cmd_wait(session: IscsiSession, given: argparse.Namespace) -> int:
-    wanted = parse_state(given.state)
-    units = await _find_selected(session, given)
+async def _cmd_wait(session: IscsiSession, args: argparse.Namespace) -> int:
+    wanted = parse_state(args.state)
+    units = await _find_selected(session, args)
     loop = asyncio.get_running_loop()
-    deadline = loop.time() + given.timeout
-    as_cci = given.verb == "evtwait"
-    what = f"{given.verb} {selected_name(given)}"
+    deadline = loop.time() + args.timeout
+    as_cci = args.verb == "evtwait"
+    label = f"{args.verb} {selected_name(args)}"
     while True:
-        units = await _refresh_status(session, units, given)
+        units = await _refresh_status(session, units, args)
         states = [unit.status.state for unit in units]
         if all(state is wanted for state in states):
             return OK
         if not as_cci and PairState.SMPL in states and wanted is not PairState.SMPL:
-            single = next(unit for unit in units if unit.status.state is PairState.SMPL)
-            _print_error(f"{what}: {single.status.pair_name} is not paired; pairctl create makes it one")
+            unpaired = next(unit for unit in units if unit.status.state is PairState.SMPL)
+            _print_error(f"{label}: {unpaired.status.pair_name} is not paired; pairctl create makes it one")
             return WAIT_TIMED_OUT
         if as_cci and PairState.PSUE in states and wanted is not PairState.PSUE:
             failed = next(unit for unit in units if unit.status.state is PairState.PSUE)
-            _print_error(f"{what}: {EX_EWSUSE}: {failed.status.pair_name} is suspended by an error (PSUE)")
+            _print_error(f"{label}: {EX_EWSUSE}: {failed.status.pair_name} is suspended by an error (PSUE)")
             return EX_EWSUSE
         if loop.time() >= deadline:
             now = ", ".join(state.name for state in states)
-            _print_error(f"{what}: not {wanted.name} in {given.timeout:g} s, but {now}")
+            _print_error(f"{label}: not {wanted.name} in {args.timeout:g} s, but {now}")
             return EX_EWSTOT if as_cci else WAIT_TIMED_OUT
         await asyncio.sleep(min(_POLL_SECONDS, max(0.0, deadline - loop.time())))
 
 
-async def _cmd_change_pair(session: IscsiSession, given: argparse.Namespace) -> int:
-    units = await _find_selected(session, given)
-    number = await change_pairs(
-        session, units, build_pair_command(given), given.verb, given.timeout_seconds, _print_error
+async def _cmd_change_pair(session: IscsiSession, args: argparse.Namespace) -> int:
+    units = await _find_selected(session, args)
+    exit_code = await change_pairs(
+        session, units, build_pair_command(args), args.verb, args.timeout_seconds, _print_error
     )
-    if number == OK:
-        for unit in await _refresh_status(session, units, given):
+    if exit_code == OK:
+        for unit in await _refresh_status(session, units, args):
             print(f"{unit.status.pair_name}: {format_role_and_state(unit.status)}")
-        if getattr(given, "wait", False):
-            return await _cmd_watch(session, argparse.Namespace(**vars(given), interval=0.5, follow=False, json=False))
+        if getattr(args, "wait", False):
+            return await _cmd_watch(session, argparse.Namespace(**vars(args), interval=0.5, follow=False, json=False))
     else:
-        for line in await _fetch_problems(session, units, given):
+        for line in await _fetch_problems(session, units, args):
             _print_error(line)
-    return number
+    return exit_code
 
 
-async def _cmd_verify(session: IscsiSession, given: argparse.Namespace) -> int:
-    units = await _find_selected(session, given)
-    number = await start_verify(session, units, given.timeout_seconds, _print_error)
-    if number != OK:
-        return number
-    units = await _refresh_status(session, units, given)
-    while given.wait and is_verifying(units):
+async def _cmd_verify(session: IscsiSession, args: argparse.Namespace) -> int:
+    units = await _find_selected(session, args)
+    exit_code = await start_verify(session, units, args.timeout_seconds, _print_error)
+    if exit_code != OK:
+        return exit_code
+    units = await _refresh_status(session, units, args)
+    while args.wait and is_verifying(units):
         await asyncio.sleep(_POLL_SECONDS)
-        units = await _refresh_status(session, units, given)
-    if given.json:
+        units = await _refresh_status(session, units, args)
+    if args.json:
         print(json.dumps([as_json(unit) for unit in units], indent=2))
-    if not given.wait:
+    if not args.wait:
         return OK
     outcomes = [verify_outcome(unit.status) for unit in units]
-    if not given.json:
+    if not args.json:
         print("".join(f"{line}\n" for _, line in outcomes), end="")
-    return max(number for number, _ in outcomes)
+    return max(exit_code for exit_code, _ in outcomes)
 
 
-async def _cmd_rate(session: IscsiSession, given: argparse.Namespace) -> int:
-    rate = parse_copy_rate(given.rate, "RATE")
-    return await set_copy_rate(session, await _find_selected(session, given), rate, given.timeout_seconds, _print_error)
+async def _cmd_rate(session: IscsiSession, args: argparse.Namespace) -> int:
+    rate = parse_copy_rate(args.rate, "RATE")
+    return await set_copy_rate(session, await _find_selected(session, args), rate, args.timeout_seconds, _print_error)
 
 
-def _encode_faults(given: argparse.Namespace) -> bytes:
+def _encode_faults(args: argparse.Namespace) -> bytes:
     """Return the parameter list of SET FAULTS. Raises UserError for an invalid fault."""
-    words = [] if given.faults == ["none"] else given.faults
-    return "".join(f"{parse_fault(each, 'FAULT')}\n" for each in words).encode()
+    specs = [] if args.faults == ["none"] else args.faults
+    return "".join(f"{parse_fault(each, 'FAULT')}\n" for each in specs).encode()
 
 
-async def _cmd_fault(session: IscsiSession, given: argparse.Namespace) -> int:
-    faults = _encode_faults(given)
+async def _cmd_fault(session: IscsiSession, args: argparse.Namespace) -> int:
+    faults = _encode_faults(args)
     command = PairControlOut(PairOut.SET_FAULTS, parameter_list_length=len(faults))
     try:
-        await send_pair_control(session, given.lun, command, faults, given.timeout_seconds)
+        await send_pair_control(session, args.lun, command, faults, args.timeout_seconds)
     except PairRefused as refused:
         if refused.sense is not None and refused.sense.asc_ascq == AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS:
             raise UserError("fault: the array takes none: start it with --allow-faults") from None
@@ -302,10 +302,10 @@ async def _cmd_fault(session: IscsiSession, given: argparse.Namespace) -> int:
     return OK
 
 
-async def _cmd_activate(session: IscsiSession, given: argparse.Namespace) -> int:
-    for lun in given.luns:
+async def _cmd_activate(session: IscsiSession, args: argparse.Namespace) -> int:
+    for lun in args.luns:
         try:
-            await send_pair_control(session, lun, PairControlOut(PairOut.ACTIVATE), b"", given.timeout_seconds)
+            await send_pair_control(session, lun, PairControlOut(PairOut.ACTIVATE), b"", args.timeout_seconds)
         except PairRefused as refused:
             cause = "it is not on Ceph, or has a pair" if refused.refusal is Refusal.NOT_CONFIGURED else refused
             raise UserError(f"activate {lun}: {cause}") from None
@@ -313,21 +313,21 @@ async def _cmd_activate(session: IscsiSession, given: argparse.Namespace) -> int
     return OK
 
 
-async def _cmd_takeover(session: IscsiSession, given: argparse.Namespace) -> int:
-    units = await _find_selected(session, given)
+async def _cmd_takeover(session: IscsiSession, args: argparse.Namespace) -> int:
+    units = await _find_selected(session, args)
     results = await take_over(
         session,
         units,
-        given.timeout_seconds,
+        args.timeout_seconds,
         _print_error,
-        force=given.force,
-        incomplete=given.incomplete,
-        owner=_parse_owner(given.owner),
+        force=args.force,
+        incomplete=args.incomplete,
+        owner=_parse_owner(args.owner),
     )
-    if given.json:
-        after = await _refresh_status(session, units, given)
-        named = [{"exit_status": results.get(unit.status.pair_name), **as_json(unit)} for unit in after]
-        print(json.dumps(named, indent=2))
+    if args.json:
+        after = await _refresh_status(session, units, args)
+        annotated = [{"exit_status": results.get(unit.status.pair_name), **as_json(unit)} for unit in after]
+        print(json.dumps(annotated, indent=2))
     return max(results.values())
 
 
@@ -346,11 +346,11 @@ def _parse_owner(text: str | None) -> ITNexus | None:
     return ITNexus(match[1], bytes.fromhex(match[2] or "00" * 6), tag)
 
 
-def _confirm_forced_takeover(given: argparse.Namespace) -> None:
+def _confirm_forced_takeover(args: argparse.Namespace) -> None:
     """Require the operator to repeat the pair or group name. Raises UserError if it does not match."""
-    name = selected_name(given)
-    said = given.yes_i_know
-    if said is None:
+    name = selected_name(args)
+    confirmation = args.yes_i_know
+    if confirmation is None:
         print(
             f"Takeover of {name} by force: the other array's half is outdated from now on, and what hosts write there\n"
             f"is not merged. It must not be in use. Type {name} to go on: ",
@@ -358,9 +358,9 @@ def _confirm_forced_takeover(given: argparse.Namespace) -> None:
             file=sys.stderr,
             flush=True,
         )
-        said = sys.stdin.readline().strip()
-    if said != name:
-        raise UserError(f"takeover --force is not confirmed: {said!r} is not {name}; nothing was changed")
+        confirmation = sys.stdin.readline().strip()
+    if confirmation != name:
+        raise UserError(f"takeover --force is not confirmed: {confirmation!r} is not {name}; nothing was changed")
 
 
 _COMMANDS = {
@@ -379,51 +379,51 @@ _COMMANDS = {
 }
 
 
-def _validate_arguments(given: argparse.Namespace) -> None:
+def _validate_arguments(args: argparse.Namespace) -> None:
     """Validate the arguments, and confirm a forced takeover, before connecting to the array. Raises UserError."""
-    if given.verb in ("array", "activate"):
+    if args.verb in ("array", "activate"):
         return
-    if given.verb == "fault":
-        _encode_faults(given)
+    if args.verb == "fault":
+        _encode_faults(args)
         return
-    if given.verb not in ("display", "watch") or _has_selection(given):
-        selected_name(given)
-    if given.verb in ("wait", "evtwait"):
-        parse_state(given.state)
-    if given.verb == "split" and given.force and not given.simplex:
+    if args.verb not in ("display", "watch") or _has_selection(args):
+        selected_name(args)
+    if args.verb in ("wait", "evtwait"):
+        parse_state(args.state)
+    if args.verb == "split" and args.force and not args.simplex:
         raise UserError("split: --force belongs to -S")
-    if given.verb == "resync" and given.force and given.good is None:
+    if args.verb == "resync" and args.force and args.good is None:
         raise UserError("resync: --force belongs to --good")
-    if given.verb == "resync" and given.swapp and not given.peer:
+    if args.verb == "resync" and args.swapp and not args.peer:
         raise UserError("resync -swapp: --peer must name the S-VOL's array")
-    if given.verb == "rate":
-        parse_copy_rate(given.rate, "RATE")
-    if given.verb == "takeover":
-        _parse_owner(given.owner)
-        if not given.force and (given.yes_i_know or given.incomplete or given.owner):
+    if args.verb == "rate":
+        parse_copy_rate(args.rate, "RATE")
+    if args.verb == "takeover":
+        _parse_owner(args.owner)
+        if not args.force and (args.yes_i_know or args.incomplete or args.owner):
             raise UserError("takeover: --yes-i-know, --incomplete and --owner belong to --force")
-        if given.force:
-            _confirm_forced_takeover(given)
+        if args.force:
+            _confirm_forced_takeover(args)
 
 
-async def _run(given: argparse.Namespace) -> int:
-    url, flag = given.array, "--array"
-    if given.verb == "resync" and given.swapp:
-        url, flag = given.peer, "--peer"  # Figure 4: a swap resync succeeds only at the S-VOL
-    async with _open_session(url, flag, given) as session:
-        return await _COMMANDS.get(given.verb, _cmd_change_pair)(session, given)
+async def _run(args: argparse.Namespace) -> int:
+    url, flag = args.array, "--array"
+    if args.verb == "resync" and args.swapp:
+        url, flag = args.peer, "--peer"  # Figure 4: a swap resync succeeds only at the S-VOL
+    async with _open_session(url, flag, args) as session:
+        return await _COMMANDS.get(args.verb, _cmd_change_pair)(session, args)
 
 
 def main(arguments: list[str] | None = None) -> int:
     """Run ``pairctl`` and return its exit status. The program name may be a verb's alias, such as ``pairsplit``."""
     program = "pairctl" if arguments is not None else sys.argv[0]
-    given = parse_arguments(sys.argv[1:] if arguments is None else arguments, program)
+    args = parse_arguments(sys.argv[1:] if arguments is None else arguments, program)
     try:
-        _validate_arguments(given)
-        return asyncio.run(_run(given))
+        _validate_arguments(args)
+        return asyncio.run(_run(args))
     except PairvolError as error:
         _print_error(str(error))
-        return EX_ENORMT if given.verb in STATUS_CODE_VERBS else USER_ERROR
+        return EX_ENORMT if args.verb in STATUS_CODE_VERBS else USER_ERROR
     except BrokenPipeError:  # the reader closed the pipe, as `head` does
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # otherwise the flush at exit fails too
         return OK

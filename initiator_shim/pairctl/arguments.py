@@ -120,25 +120,25 @@ FAULT is KIND[,on=read|write|flush][,lba=N][,blocks=N][,sense=KEY/ASC/ASCQ][,tim
 """
 
 
-def build_pair_command(given: argparse.Namespace) -> PairControlOut:
+def build_pair_command(args: argparse.Namespace) -> PairControlOut:
     """Return the PAIR CONTROL OUT command for a parsed create, split, resync or delete."""
     options = PairOption.NONE
-    match given.verb:
+    match args.verb:
         case "create":
-            options |= PairOption.REMOTE_P_VOL if given.remote_p_vol else PairOption.NONE
-            options |= PairOption.NO_COPY if given.no_copy else PairOption.NONE
-            fence = FenceLevel[given.fence.upper()] if given.fence else None
+            options |= PairOption.REMOTE_P_VOL if args.remote_p_vol else PairOption.NONE
+            options |= PairOption.NO_COPY if args.no_copy else PairOption.NONE
+            fence = FenceLevel[args.fence.upper()] if args.fence else None
             return PairControlOut(PairOut.CREATE, options, fence)
-        case "split" if not given.simplex:
-            return PairControlOut(PairOut.SPLIT, PairOption.S_VOL_WRITABLE if given.writable else PairOption.NONE)
+        case "split" if not args.simplex:
+            return PairControlOut(PairOut.SPLIT, PairOption.S_VOL_WRITABLE if args.writable else PairOption.NONE)
         case "resync":
-            if given.good is not None:
-                options = PairOption.GOOD_P_VOL if given.good == "p" else PairOption.GOOD_S_VOL
-            options |= PairOption.FORCE if given.force else PairOption.NONE
-            return PairControlOut(PairOut.SWAP_RESYNC if given.swap or given.swapp else PairOut.RESYNC, options)
+            if args.good is not None:
+                options = PairOption.GOOD_P_VOL if args.good == "p" else PairOption.GOOD_S_VOL
+            options |= PairOption.FORCE if args.force else PairOption.NONE
+            return PairControlOut(PairOut.SWAP_RESYNC if args.swap or args.swapp else PairOut.RESYNC, options)
         case "delete" | "split":
-            return PairControlOut(PairOut.DELETE, PairOption.FORCE if given.force else PairOption.NONE)
-    raise AssertionError(given.verb)
+            return PairControlOut(PairOut.DELETE, PairOption.FORCE if args.force else PairOption.NONE)
+    raise AssertionError(args.verb)
 
 
 class _Parser(argparse.ArgumentParser):
@@ -173,16 +173,16 @@ def _default_array_url(arguments: list[str]) -> str:
     return os.environ.get(f"PAIRCTL_ARRAY_{instance}", default)
 
 
-def selected_name(given: argparse.Namespace) -> str:
+def selected_name(args: argparse.Namespace) -> str:
     """Return the selected pair or group name, for messages.
 
     Raises UserError unless there is exactly one of NAME, -g and -d, or -g together with -d.
     """
-    names = [name for name in (given.name, given.group, given.pair) if name is not None]
-    if len(names) == 2 and given.name is None:
-        return f"{given.group} -d {given.pair}"
+    names = [name for name in (args.name, args.group, args.pair) if name is not None]
+    if len(names) == 2 and args.name is None:
+        return f"{args.group} -d {args.pair}"
     if len(names) != 1:
-        raise UserError(f"{given.verb}: one of NAME, -g GROUP and -d PAIR must say which pairs")
+        raise UserError(f"{args.verb}: one of NAME, -g GROUP and -d PAIR must say which pairs")
     return str(names[0])
 
 
@@ -234,19 +234,23 @@ Subparsers: TypeAlias = "argparse._SubParsersAction[_Parser]"
 def _add_state_change_verbs(verbs: Subparsers) -> None:
     """Add the verbs create, split, resync and delete."""
     create = _add_verb(verbs, "create", "make a pair: SMPL to COPY (paircreate)")
-    place = create.add_mutually_exclusive_group()
-    place.add_argument("-vl", dest="remote_p_vol", action="store_false", help="this array's volume becomes the P-VOL")
-    place.add_argument("--remote-p-vol", "-vr", action="store_true", help="the other array's volume becomes the P-VOL")
+    p_vol_side = create.add_mutually_exclusive_group()
+    p_vol_side.add_argument(
+        "-vl", dest="remote_p_vol", action="store_false", help="this array's volume becomes the P-VOL"
+    )
+    p_vol_side.add_argument(
+        "--remote-p-vol", "-vr", action="store_true", help="the other array's volume becomes the P-VOL"
+    )
     create.set_defaults(remote_p_vol=False)
     levels = ["never", "data", "status"]
     create.add_argument("--fence", "-f", choices=levels, help="fence level (default: as configured)")
     _add_wait(create)
     create.add_argument("--no-copy", "-nocopy", action="store_true", help="both volumes are known to be equal")
     split = _add_verb(verbs, "split", "suspend: COPY or PAIR to PSUS (pairsplit)")
-    way = split.add_mutually_exclusive_group()
-    way.add_argument("-r", dest="writable", action="store_false", help="the S-VOL can be read (the default)")
-    way.add_argument("-rw", dest="writable", action="store_true", help="open the S-VOL for writes")
-    way.add_argument("-S", dest="simplex", action="store_true", help="end the pair: back to SMPL, as delete does")
+    mode = split.add_mutually_exclusive_group()
+    mode.add_argument("-r", dest="writable", action="store_false", help="the S-VOL can be read (the default)")
+    mode.add_argument("-rw", dest="writable", action="store_true", help="open the S-VOL for writes")
+    mode.add_argument("-S", dest="simplex", action="store_true", help="end the pair: back to SMPL, as delete does")
     split.set_defaults(writable=False)
     split.add_argument("--force", action="store_true", help=f"with -S: {_FORCE_DELETE_HELP}")
     resync = _add_verb(verbs, "resync", "resynchronise: PSUS to COPY (pairresync)")

@@ -27,14 +27,16 @@ def translate_cci_options(arguments: Sequence[str], verb: str) -> list[str]:
 
     CCI's copy pace (``-c 15``) is dropped too. pairvol throttles by rate, set with ``copy_rate`` or ``pairctl rate``.
     """
-    words = [word for word in arguments if not _INSTANCE_OPTION.fullmatch(word)]
+    remaining = [argument for argument in arguments if not _INSTANCE_OPTION.fullmatch(argument)]
     if verb == "display":
-        return [f"--columns={word[2:]}" if _FORMAT_OPTION.fullmatch(word) else word for word in words]
+        return [
+            f"--columns={argument[2:]}" if _FORMAT_OPTION.fullmatch(argument) else argument for argument in remaining
+        ]
     if verb in ("create", "resync"):
-        for at, word in enumerate(words[:-1]):
-            if word == "-c" and _COPY_PACE_VALUE.fullmatch(words[at + 1]):
-                return words[:at] + words[at + 2 :]
-    return words
+        for index, argument in enumerate(remaining[:-1]):
+            if argument == "-c" and _COPY_PACE_VALUE.fullmatch(remaining[index + 1]):
+                return remaining[:index] + remaining[index + 2 :]
+    return remaining
 
 
 _COLUMNS = "Group PairVol L/R Port# TID LU Seq# LDEV# P/S Status Fence % P-LDEV# M".split()
@@ -46,14 +48,16 @@ def format_cli_table(units: Sequence[PairUnit], options: str, *, local: bool) ->
 
     ``c`` in ``options`` adds the percentage column, and ``x`` prints LDEVs in hexadecimal. ``local`` omits the peer.
     """
-    form = "{:x}" if "x" in options else "{}"
+    ldev_format = "{:x}" if "x" in options else "{}"
     rows = [_COLUMNS]
     for unit in units:
-        rows.append(_row(unit.status, "L", unit.lun, form))
+        rows.append(_row(unit.status, "L", unit.lun, ldev_format))
         if not local:
             peer = unit.peer
             rows.append(
-                _implied_peer_row(unit.status, unit.lun, form) if peer is None else _row(peer, "R", unit.lun, form)
+                _implied_peer_row(unit.status, unit.lun, ldev_format)
+                if peer is None
+                else _row(peer, "R", unit.lun, ldev_format)
             )
     if "c" not in options:
         rows = [row[:_PERCENT_COLUMN] + row[_PERCENT_COLUMN + 1 :] for row in rows]
@@ -61,26 +65,26 @@ def format_cli_table(units: Sequence[PairUnit], options: str, *, local: bool) ->
     return "".join(" ".join(map(str.ljust, row, widths)).rstrip() + "\n" for row in rows)
 
 
-def _row(status: PairStatus, side: str, lun: int, form: str) -> list[str]:
-    own, place = form.format(status.ldev), ["CL1-A-1", "0", str(lun), status.serial]
-    row = [status.group_name or "-", status.pair_name, side, *place, own, status.role.label]
+def _row(status: PairStatus, side: str, lun: int, ldev_format: str) -> list[str]:
+    own, address = ldev_format.format(status.ldev), ["CL1-A-1", "0", str(lun), status.serial]
+    row = [status.group_name or "-", status.pair_name, side, *address, own, status.role.label]
     if status.role is PairRole.SMPL:
         return [*row, "-", "-", "-", "-", "-"]
     writable = status.role is PairRole.S_VOL and StatusFlag.S_VOL_WRITABLE in status.flags
-    other = form.format(status.peer_ldev) if StatusFlag.LINK_UP in status.flags else "-"
+    other = ldev_format.format(status.peer_ldev) if StatusFlag.LINK_UP in status.flags else "-"
     state, percent = state_label(status.role, status.state), str(status.copy_percent)
     return [*row, state, status.fence.name, percent, other, "W" if writable else "-"]
 
 
-def _implied_peer_row(own: PairStatus, lun: int, form: str) -> list[str]:
+def _implied_peer_row(own: PairStatus, lun: int, ldev_format: str) -> list[str]:
     """Return the peer replica's row, inferred from the local status. Unknown fields are dashes if the link is down."""
     role = {PairRole.P_VOL: PairRole.S_VOL, PairRole.S_VOL: PairRole.P_VOL}.get(own.role, PairRole.SMPL)
     known = StatusFlag.LINK_UP in own.flags
-    ldev = form.format(own.peer_ldev) if known else "-"
+    ldev = ldev_format.format(own.peer_ldev) if known else "-"
     row = [own.group_name or "-", own.pair_name, "R", "CL1-A-1", "0", str(lun), own.peer_serial, ldev, role.label]
     if role is PairRole.SMPL or not known:
         return [*row, "-", "-", "-", "-", "-"]
-    return [*row, state_label(role, own.state), own.fence.name, "-", form.format(own.ldev), "-"]
+    return [*row, state_label(role, own.state), own.fence.name, "-", ldev_format.format(own.ldev), "-"]
 
 
 def check_currency(status: PairStatus) -> tuple[int, str]:

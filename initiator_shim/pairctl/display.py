@@ -42,9 +42,9 @@ def select_group(units: Sequence[PairUnit], group: str | None, pair: str | None)
         unit for unit in units if group in (None, unit.status.group_name) and pair in (None, unit.status.pair_name)
     ]
     if not chosen:
-        asked = " ".join(f"{word} {name}" for word, name in (("group", group), ("pair", pair)) if name is not None)
+        selection = " ".join(f"{kind} {name}" for kind, name in (("group", group), ("pair", pair)) if name is not None)
         known = ", ".join(sorted({f"{unit.status.group_name or '-'}/{unit.status.pair_name}" for unit in units}))
-        raise UserError(f"no {asked} at this array (group/pair: {known or 'none'})")
+        raise UserError(f"no {selection} at this array (group/pair: {known or 'none'})")
     return chosen
 
 
@@ -156,13 +156,13 @@ def format_remarks(shown: Sequence[PairUnit], all_units: Sequence[PairUnit], *, 
 
     ``all_units`` holds all of the array's pairs. If any of them is connected, the link itself is known to be up.
     """
-    in_touch = {unit.status.peer_serial for unit in all_units if _is_peer_connected(unit.status)}
+    connected_peers = {unit.status.peer_serial for unit in all_units if _is_peer_connected(unit.status)}
     lines = []
     for unit in shown:
         if peer_asked and unit.peer is None:
             lines.append(f"{unit.status.pair_name}: the array asked with --peer has no such pair")
         elif not _is_peer_connected(unit.status):
-            lines.append(_disconnected_remark(unit, unit.status.peer_serial in in_touch))
+            lines.append(_disconnected_remark(unit, unit.status.peer_serial in connected_peers))
         lines += _standalone_remarks(unit.status, unit.peer) + recovery_hints(unit.status)
         lines += [
             _stale_lun_remark(replica)
@@ -205,9 +205,9 @@ def _standalone_remarks(status: PairStatus, peer: PairStatus | None) -> list[str
     if flags & StatusFlag.PEER_SUPERSEDED:
         lines.append(f"{name}: went on alone: the half at array {status.peer_serial} is outdated")
     if flags & StatusFlag.SPLIT_BRAIN:
-        joins = any(each is not None and each.flags & _CAN_RESYNC_FLAGS for each in (status, peer))
+        can_resync = any(each is not None and each.flags & _CAN_RESYNC_FLAGS for each in (status, peer))
         lines.append(
-            f"{name}: SPLIT BRAIN: both halves have data that the other lacks: {_split_brain_hint(status, joins)}"
+            f"{name}: SPLIT BRAIN: both halves have data that the other lacks: {_split_brain_hint(status, can_resync)}"
         )
     return lines
 
@@ -215,13 +215,13 @@ def _standalone_remarks(status: PairStatus, peer: PairStatus | None) -> list[str
 _CAN_RESYNC_FLAGS = StatusFlag.LINK_UP | StatusFlag.SUPERSEDED
 
 
-def _split_brain_hint(status: PairStatus, joins: bool) -> str:
+def _split_brain_hint(status: PairStatus, can_resync: bool) -> str:
     """Return the recovery steps for a split brain.
 
-    ``joins`` is True if a resync is known to work. Otherwise the peer may have been changed by force too, which a
+    ``can_resync`` is True if a resync is known to work. Otherwise the peer may have been changed by force too, which a
     disconnected array cannot detect, so both procedures are given.
     """
-    if joins:
+    if can_resync:
         return "resync --good p or --good s"
     return (
         f"if array {status.peer_serial} shows its half as outdated, resync --good p or --good s once they are"

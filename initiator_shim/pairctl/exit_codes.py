@@ -51,10 +51,10 @@ def refusal_exit_code(refusal: Refusal | None) -> int:
     return EX_CMDRJE if refusal is None or refusal in _REJECTED else EX_INVSTP
 
 
-def exit_code_text(number: int) -> str:
+def exit_code_text(exit_code: int) -> str:
     """Return CCI's description of an error exit status."""
     return {EX_INVSTP: "invalid state", EX_VOLCRE: "volume currency error", EX_VOLCUR: "volume currency error"}.get(
-        number, "command rejected"
+        exit_code, "command rejected"
     )
 
 

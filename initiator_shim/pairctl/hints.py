@@ -43,10 +43,10 @@ _SIDE_LABELS = {"p": "P-VOL", "s": "S-VOL"}
 
 def resync_hint(status: PairStatus) -> str:
     """Return the resync command to suggest for a suspended pair that needs an explicit resync source."""
-    good, refused = good_side(status), sides_needing_force(status)
+    good, need_force = good_side(status), sides_needing_force(status)
     if good:
         return f"resync --good {good}"
-    if not refused:
+    if not need_force:
         return "resync --good p or --good s, whichever has the newer data"
     complete = [side for flag, side in INCONSISTENT_SIDES.items() if not flag & status.flags]
     if len(complete) == 1:
@@ -58,14 +58,14 @@ def refusal_hint(verb: str, refusal: Refusal | None, status: PairStatus | None =
     """Return the hint to append to a refusal's message, or "". ``status`` is the pair's status before the command."""
     if refusal is None:
         return ""
-    refused = set() if status is None else sides_needing_force(status)
-    names_a_side = refusal in _NEEDS_RESYNC_SOURCE or (verb == "resync" and refusal is Refusal.OUTDATED and refused)
-    if not names_a_side:
+    need_force = set() if status is None else sides_needing_force(status)
+    needs_source = refusal in _NEEDS_RESYNC_SOURCE or (verb == "resync" and refusal is Refusal.OUTDATED and need_force)
+    if not needs_source:
         peer = "the other one" if status is None else status.peer_serial
         return _HINTS_BY_VERB.get((verb, refusal), _DEFAULT_HINTS.get(refusal, "")).format(peer=peer)
     command = "" if verb == "resync" else "resync "
     link = "" if status is None or StatusFlag.LINK_UP in status.flags else _link_down_hint(status)
-    if status is None or not refused:
+    if status is None or not need_force:
         return f" ({command}--good p or --good s){link}"
     good = good_side(status)
     if not good:
@@ -91,17 +91,17 @@ def format_suspended_since(status: PairStatus) -> str:
 
 def recovery_hints(status: PairStatus) -> list[str]:
     """Return one line for each problem of a suspended pair, with the recovery command (the same in every line)."""
-    name, flags, order = status.pair_name, status.flags, resync_hint(status)
+    name, flags, resync = status.pair_name, status.flags, resync_hint(status)
     own, other = ("p", "s") if status.role is PairRole.P_VOL else ("s", "p")
     lines = [
-        f"{name}: the {_SIDE_LABELS[side]} at array {serial} has lost writes, its disk fails: once that is mended, {order}"
+        f"{name}: the {_SIDE_LABELS[side]} at array {serial} has lost writes, its disk fails: once that is mended, {resync}"
         for flag, serial, side in (
             (StatusFlag.DISK_FAILED, status.serial, own),
             (StatusFlag.PEER_DISK_FAILED, status.peer_serial, other),
         )
         if flag & flags
     ]
-    back = [
+    rolled_back = [
         serial
         for flag, serial in (
             (StatusFlag.ROLLED_BACK, status.serial),
@@ -109,9 +109,9 @@ def recovery_hints(status: PairStatus) -> list[str]:
         )
         if flag & flags
     ]
-    if back:
-        where = " and array ".join(back)
-        lines.append(f"{name}: array {where} came back with an earlier state, its half serves nobody: {order}")
+    if rolled_back:
+        arrays = " and array ".join(rolled_back)
+        lines.append(f"{name}: array {arrays} came back with an earlier state, its half serves nobody: {resync}")
     since = format_suspended_since(status)
     if flags & StatusFlag.STALE and not lines:
         lines.append(
@@ -126,6 +126,6 @@ def recovery_hints(status: PairStatus) -> list[str]:
     for flag, side in INCONSISTENT_SIDES.items():
         if flag & flags and not lines:
             lines.append(
-                f"{name}: broke off before both had everything, only the {_SIDE_LABELS[OTHER_SIDE[side]]} has: {order}"
+                f"{name}: broke off before both had everything, only the {_SIDE_LABELS[OTHER_SIDE[side]]} has: {resync}"
             )
     return lines

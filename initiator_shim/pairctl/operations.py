@@ -39,12 +39,12 @@ Reporter = Callable[[str], None]
 """A callback that prints one message for the operator."""
 
 
-async def find_pairs(port: CommandExecutor, timeout: float) -> list[PairUnit]:
+async def find_pairs(executor: CommandExecutor, timeout: float) -> list[PairUnit]:
     """Return every LUN that has a pair configured, in any state including SMPL."""
     units: list[PairUnit] = []
-    for lun in await report_luns(port, timeout):
+    for lun in await report_luns(executor, timeout):
         try:
-            status = await report_pair_status(port, lun, timeout)
+            status = await report_pair_status(executor, lun, timeout)
         except PairRefused as refused:
             if refused.sense is None:
                 raise
@@ -55,7 +55,12 @@ async def find_pairs(port: CommandExecutor, timeout: float) -> list[PairUnit]:
 
 
 async def change_pairs(
-    port: CommandExecutor, units: Sequence[PairUnit], command: PairControlOut, verb: str, timeout: float, tell: Reporter
+    executor: CommandExecutor,
+    units: Sequence[PairUnit],
+    command: PairControlOut,
+    verb: str,
+    timeout: float,
+    report: Reporter,
 ) -> int:
     """Send ``command`` to one pair, or atomically to a group, and return the exit status.
 
@@ -70,17 +75,17 @@ async def change_pairs(
         refusal = _predict_refusal(command, unit.status)
         if refusal is not None:
             text = f"{refusal.text}; {_NONE_CHANGED}"
-            return _report_refusal(tell, verb, unit.status.pair_name, refusal, text, unit.status)
+            return _report_refusal(report, verb, unit.status.pair_name, refusal, text, unit.status)
     if group and _needs_separate_deletes(command, units):
-        return await _delete_one_by_one(port, units, command, verb, timeout, tell)
+        return await _delete_one_by_one(executor, units, command, verb, timeout, report)
     addressed, *_ = units
     if group:
         command = replace(command, options=command.options | PairOption.GROUP)
     try:
-        await send_pair_control(port, addressed.lun, command, b"", timeout)
+        await send_pair_control(executor, addressed.lun, command, b"", timeout)
     except PairRefused as refused:
         name, text = (group, _describe_group_refusal(refused)) if group else (addressed.status.pair_name, str(refused))
-        return _report_refusal(tell, verb, name, refused.refusal, text, None if group else addressed.status)
+        return _report_refusal(report, verb, name, refused.refusal, text, None if group else addressed.status)
     return OK
 
 
@@ -95,21 +100,26 @@ def _is_connected(unit: PairUnit) -> bool:
 
 
 async def _delete_one_by_one(
-    port: CommandExecutor, units: Sequence[PairUnit], command: PairControlOut, verb: str, timeout: float, tell: Reporter
+    executor: CommandExecutor,
+    units: Sequence[PairUnit],
+    command: PairControlOut,
+    verb: str,
+    timeout: float,
+    report: Reporter,
 ) -> int:
     """Delete each pair separately and report each result. Returns the first nonzero exit status, or 0."""
     first = OK
     for unit in units:
         name = unit.status.pair_name
         try:
-            await send_pair_control(port, unit.lun, command, b"", timeout)
+            await send_pair_control(executor, unit.lun, command, b"", timeout)
         except PairRefused as refused:
-            number = _report_refusal(
-                tell, verb, name, refused.refusal, str(refused), unit.status, "; it was not changed"
+            exit_code = _report_refusal(
+                report, verb, name, refused.refusal, str(refused), unit.status, "; it was not changed"
             )
-            first = first or number
+            first = first or exit_code
         else:
-            tell(f"{verb} {name}: deleted " + (_DELETED_ON_BOTH if _is_connected(unit) else _DELETED_LOCALLY))
+            report(f"{verb} {name}: deleted " + (_DELETED_ON_BOTH if _is_connected(unit) else _DELETED_LOCALLY))
     return first
 
 
@@ -131,18 +141,24 @@ def _predict_refusal(command: PairControlOut, status: PairStatus) -> Refusal | N
 
 
 def _report_refusal(
-    tell: Reporter, verb: str, name: str, refusal: Refusal | None, text: str, status: PairStatus | None, rest: str = ""
+    report: Reporter,
+    verb: str,
+    name: str,
+    refusal: Refusal | None,
+    text: str,
+    status: PairStatus | None,
+    rest: str = "",
 ) -> int:
-    number = refusal_exit_code(refusal)
-    tell(f"{verb} {name}: {number} {exit_code_text(number)}: {text}{refusal_hint(verb, refusal, status)}{rest}")
-    return number
+    exit_code = refusal_exit_code(refusal)
+    report(f"{verb} {name}: {exit_code} {exit_code_text(exit_code)}: {text}{refusal_hint(verb, refusal, status)}{rest}")
+    return exit_code
 
 
 async def take_over(
-    port: CommandExecutor,
+    executor: CommandExecutor,
     units: Sequence[PairUnit],
     timeout: float,
-    tell: Reporter,
+    report: Reporter,
     *,
     force: bool = False,
     incomplete: bool = False,
@@ -157,26 +173,26 @@ async def take_over(
         try:
             plans.append((unit, plan_takeover(unit.status, force=force)))
         except TakeoverImpossible as error:
-            _report_takeover_error(tell, unit.status.pair_name, error.exit_code, str(error))
+            _report_takeover_error(report, unit.status.pair_name, error.exit_code, str(error))
             return {unit.status.pair_name: error.exit_code}
     group = _common_group_name(units)
     if group:
-        return await _take_over_group(port, group, plans, timeout, tell, incomplete=incomplete, owner=owner)
+        return await _take_over_group(executor, group, plans, timeout, report, incomplete=incomplete, owner=owner)
     results: dict[str, int] = {}
     for unit, plan in plans:
-        number = await _take_over_pair(port, unit, plan, timeout, tell, incomplete=incomplete, owner=owner)
-        results[unit.status.pair_name] = number or plan.result
-        if number:
+        exit_code = await _take_over_pair(executor, unit, plan, timeout, report, incomplete=incomplete, owner=owner)
+        results[unit.status.pair_name] = exit_code or plan.result
+        if exit_code:
             break
     return results
 
 
 async def _take_over_pair(
-    port: CommandExecutor,
+    executor: CommandExecutor,
     unit: PairUnit,
     plan: TakeoverPlan,
     timeout: float,
-    tell: Reporter,
+    report: Reporter,
     *,
     incomplete: bool,
     owner: ITNexus | None,
@@ -186,25 +202,29 @@ async def _take_over_pair(
         return 0
     if plan.method is TakeoverMethod.FORCE:
         options = PairOption.FORCE if incomplete else PairOption.NONE
-        number = await _send_takeover_step(port, unit, PairControlOut(PairOut.TAKEOVER, options), timeout, tell, owner)
-        if not number:
-            _warn_of_data_loss(tell, unit.status)
-        return number
+        exit_code = await _send_takeover_step(
+            executor, unit, PairControlOut(PairOut.TAKEOVER, options), timeout, report, owner
+        )
+        if not exit_code:
+            _warn_of_data_loss(report, unit.status)
+        return exit_code
     split = plan.method is TakeoverMethod.SPLIT_AND_SWAP
-    if split and (number := await _send_takeover_step(port, unit, PairControlOut(PairOut.SPLIT), timeout, tell)):
-        return number
-    number = await _send_takeover_step(
-        port, unit, PairControlOut(PairOut.SWAP_RESYNC), timeout, tell, after_split=split
+    if split and (
+        exit_code := await _send_takeover_step(executor, unit, PairControlOut(PairOut.SPLIT), timeout, report)
+    ):
+        return exit_code
+    exit_code = await _send_takeover_step(
+        executor, unit, PairControlOut(PairOut.SWAP_RESYNC), timeout, report, after_split=split
     )
-    return TakeoverResult.SVOL_SSUS if number and split else number
+    return TakeoverResult.SVOL_SSUS if exit_code and split else exit_code
 
 
 async def _take_over_group(
-    port: CommandExecutor,
+    executor: CommandExecutor,
     group: str,
     plans: Sequence[tuple[PairUnit, TakeoverPlan]],
     timeout: float,
-    tell: Reporter,
+    report: Reporter,
     *,
     incomplete: bool,
     owner: ITNexus | None,
@@ -213,37 +233,37 @@ async def _take_over_group(
 
     Pairs that need no takeover are skipped. Returns the exit status of each pair by name.
     """
-    moving = [(unit, plan) for unit, plan in plans if plan.method is not TakeoverMethod.NONE]
-    number = 0
-    if moving:
-        forced = any(plan.method is TakeoverMethod.FORCE for _, plan in moving)
+    pending = [(unit, plan) for unit, plan in plans if plan.method is not TakeoverMethod.NONE]
+    exit_code = 0
+    if pending:
+        forced = any(plan.method is TakeoverMethod.FORCE for _, plan in pending)
         # A claim applies to the addressed pair, so address the quorum pair if there is one.
-        quorum = [unit for unit, _ in moving if unit.status.flags & StatusFlag.QUORUM]
+        quorum = [unit for unit, _ in pending if unit.status.flags & StatusFlag.QUORUM]
         options = PairOption.GROUP | (PairOption.FORCE if incomplete else PairOption.NONE)
         command = PairControlOut(PairOut.TAKEOVER if forced else PairOut.SWAP_RESYNC, options)
-        addressed = (quorum or [unit for unit, _ in moving])[0]
+        addressed = (quorum or [unit for unit, _ in pending])[0]
         claim = owner if forced and quorum else None
-        number = await _send_takeover_step(port, addressed, command, timeout, tell, claim, name=group)
-        for unit, _ in moving if forced and not number else ():
-            _warn_of_data_loss(tell, unit.status)
+        exit_code = await _send_takeover_step(executor, addressed, command, timeout, report, claim, name=group)
+        for unit, _ in pending if forced and not exit_code else ():
+            _warn_of_data_loss(report, unit.status)
     return {
-        unit.status.pair_name: number if number and plan.method is not TakeoverMethod.NONE else plan.result
+        unit.status.pair_name: exit_code if exit_code and plan.method is not TakeoverMethod.NONE else plan.result
         for unit, plan in plans
     }
 
 
-def _warn_of_data_loss(tell: Reporter, status: PairStatus) -> None:
+def _warn_of_data_loss(report: Reporter, status: PairStatus) -> None:
     if status.role is PairRole.S_VOL:
         heard = f"nothing was heard from array {status.peer_serial}{format_suspended_since(status)}"
-        tell(f"takeover {status.pair_name}: {heard}: what its hosts have written after that is not here")
+        report(f"takeover {status.pair_name}: {heard}: what its hosts have written after that is not here")
 
 
 async def _send_takeover_step(
-    port: CommandExecutor,
+    executor: CommandExecutor,
     unit: PairUnit,
     command: PairControlOut,
     timeout: float,
-    tell: Reporter,
+    report: Reporter,
     owner: ITNexus | None = None,
     *,
     after_split: bool = False,
@@ -254,15 +274,15 @@ async def _send_takeover_step(
     epoch = unit.status.epoch + int(after_split)  # the preceding split advanced the epoch by one
     conditional = PairControlOut(command.service_action, command.options, None, epoch, len(claim))
     try:
-        await send_pair_control(port, unit.lun, conditional, claim, timeout)
+        await send_pair_control(executor, unit.lun, conditional, claim, timeout)
     except PairRefused as refused:
-        number = takeover_exit_code(refused.refusal)
+        exit_code = takeover_exit_code(refused.refusal)
         text = _describe_group_refusal(refused) if name else str(refused)
         text += refusal_hint("takeover", refused.refusal, unit.status)
-        _report_takeover_error(tell, name or unit.status.pair_name, number, text)
-        return number
+        _report_takeover_error(report, name or unit.status.pair_name, exit_code, text)
+        return exit_code
     return 0
 
 
-def _report_takeover_error(tell: Reporter, name: str, number: int, text: str) -> None:
-    tell(f"takeover {name}: {number} {exit_code_text(number)}: {text}")
+def _report_takeover_error(report: Reporter, name: str, exit_code: int, text: str) -> None:
+    report(f"takeover {name}: {exit_code} {exit_code_text(exit_code)}: {text}")

@@ -88,9 +88,9 @@ def is_copying_or_verifying(units: Sequence[PairUnit]) -> bool:
     return any(unit.status.state is PairState.COPY or unit.status.verify is VerifyState.RUNNING for unit in units)
 
 
-def fit_to_terminal(lines: Sequence[str], columns: int, rows: int, what: str = "pairs") -> list[str]:
+def fit_to_terminal(lines: Sequence[str], columns: int, rows: int, noun: str = "pairs") -> list[str]:
     """Truncate ``lines`` to the terminal size, because wrapped or scrolled lines cannot be redrawn in place."""
-    shown = list(lines) if len(lines) < rows else [*lines[: max(0, rows - 2)], f"({len(lines)} {what})"]
+    shown = list(lines) if len(lines) < rows else [*lines[: max(0, rows - 2)], f"({len(lines)} {noun})"]
     return [line[: max(1, columns - 1)] for line in shown]
 
 

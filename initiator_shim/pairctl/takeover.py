@@ -48,9 +48,9 @@ class TakeoverPlan:
 class TakeoverImpossible(Exception):
     """The pair cannot be taken over. ``exit_code`` is the exit status, and the message is for the operator."""
 
-    def __init__(self, number: int, text: str) -> None:
+    def __init__(self, exit_code: int, text: str) -> None:
         super().__init__(text)
-        self.exit_code = number
+        self.exit_code = exit_code
 
 
 _NEEDS_FORCE_MESSAGE = (
@@ -95,8 +95,8 @@ def plan_takeover(status: PairStatus, *, force: bool) -> TakeoverPlan:
     raise _refusal_error(EX_VOLCUR, refusal, status)
 
 
-def _refusal_error(number: int, refusal: Refusal, status: PairStatus) -> TakeoverImpossible:
-    return TakeoverImpossible(number, refusal.text + refusal_hint("takeover", refusal, status))
+def _refusal_error(exit_code: int, refusal: Refusal, status: PairStatus) -> TakeoverImpossible:
+    return TakeoverImpossible(exit_code, refusal.text + refusal_hint("takeover", refusal, status))
 
 
 def takeover_exit_code(refusal: Refusal | None) -> int:

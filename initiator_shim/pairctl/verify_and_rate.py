@@ -16,7 +16,7 @@ Reporter = Callable[[str], None]
 """A callback that prints one message for the operator."""
 
 
-async def start_verify(port: CommandExecutor, units: Sequence[PairUnit], timeout: float, tell: Reporter) -> int:
+async def start_verify(executor: CommandExecutor, units: Sequence[PairUnit], timeout: float, report: Reporter) -> int:
     """Start a verify of each pair that is not already being verified, and return the exit status.
 
     In a group, no verify is started unless every such pair is a P-VOL in PAIR.
@@ -24,41 +24,41 @@ async def start_verify(port: CommandExecutor, units: Sequence[PairUnit], timeout
     units = [unit for unit in units if unit.status.verify is not VerifyState.RUNNING]
     for unit in units if len(units) > 1 else ():
         if unit.status.role is not PairRole.P_VOL or unit.status.state is not PairState.PAIR:
-            tell(f"verify {unit.status.pair_name}: {EX_INVSTP} {exit_code_text(EX_INVSTP)}: not a P-VOL in PAIR;"
+            report(f"verify {unit.status.pair_name}: {EX_INVSTP} {exit_code_text(EX_INVSTP)}: not a P-VOL in PAIR;"
                  " no pair of the group is being compared")  # fmt: skip
             return EX_INVSTP
-    return await _send_to_each(port, units, PairControlOut(PairOut.VERIFY), b"", "verify", timeout, tell)
+    return await _send_to_each(executor, units, PairControlOut(PairOut.VERIFY), b"", "verify", timeout, report)
 
 
 async def set_copy_rate(
-    port: CommandExecutor, units: Sequence[PairUnit], rate: int, timeout: float, tell: Reporter
+    executor: CommandExecutor, units: Sequence[PairUnit], rate: int, timeout: float, report: Reporter
 ) -> int:
     """Set each pair's copy rate, in bytes per second (0: unlimited), and return the exit status."""
     command = PairControlOut(PairOut.SET_COPY_RATE, parameter_list_length=RATE_LENGTH)
-    number = await _send_to_each(port, units, command, encode_copy_rate(rate), "rate", timeout, tell)
-    for unit in units if number == OK else ():
+    exit_code = await _send_to_each(executor, units, command, encode_copy_rate(rate), "rate", timeout, report)
+    for unit in units if exit_code == OK else ():
         if unit.status.role is PairRole.S_VOL:
-            tell(f"rate {unit.status.pair_name}: this array drives no copies of it before a swap: ask the P-VOL's")
-    return number
+            report(f"rate {unit.status.pair_name}: this array drives no copies of it before a swap: ask the P-VOL's")
+    return exit_code
 
 
 async def _send_to_each(
-    port: CommandExecutor,
+    executor: CommandExecutor,
     units: Sequence[PairUnit],
     command: PairControlOut,
     parameter_list: bytes,
     verb: str,
     timeout: float,
-    tell: Reporter,
+    report: Reporter,
 ) -> int:
     for unit in units:
         try:
-            await send_pair_control(port, unit.lun, command, parameter_list, timeout)
+            await send_pair_control(executor, unit.lun, command, parameter_list, timeout)
         except PairRefused as refused:
-            number = refusal_exit_code(refused.refusal)
+            exit_code = refusal_exit_code(refused.refusal)
             hint = refusal_hint(verb, refused.refusal, unit.status)
-            tell(f"{verb} {unit.status.pair_name}: {number} {exit_code_text(number)}: {refused}{hint}")
-            return number
+            report(f"{verb} {unit.status.pair_name}: {exit_code} {exit_code_text(exit_code)}: {refused}{hint}")
+            return exit_code
     return OK
 
 

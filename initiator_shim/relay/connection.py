@@ -80,15 +80,15 @@ class _Side(asyncio.BufferedProtocol):
         """Return the receive buffer. While splicing, first forward the pending payload, then limit the read size."""
         if not self._is_splicing:
             return self._buffer
-        unseen = self.owner.splice_payload(self)
-        return self._buffer[: min(unseen, _MIN_SPLICE_BYTES) + _HEADER_READ_BYTES]
+        passthrough = self.owner.splice_payload(self)
+        return self._buffer[: min(passthrough, _MIN_SPLICE_BYTES) + _HEADER_READ_BYTES]
 
     def buffer_updated(self, nbytes: int) -> None:
         self.owner.on_data(self, self._buffer[:nbytes])
         if self._is_splicing or nbytes >= _LARGE_RECEIVE_BYTES:
             # After a large read, receive only the next header, to find out whether long segments follow.
-            unseen = self.owner.relay.passthrough_bytes(from_host=self is self.owner.host_side)
-            self._is_splicing = unseen >= _MIN_SPLICE_BYTES or nbytes >= _LARGE_RECEIVE_BYTES
+            passthrough = self.owner.relay.passthrough_bytes(from_host=self is self.owner.host_side)
+            self._is_splicing = passthrough >= _MIN_SPLICE_BYTES or nbytes >= _LARGE_RECEIVE_BYTES
 
     def write(self, outgoing: Sequence[Buffer]) -> None:
         """Send ``outgoing``. The caller may reuse its memory as soon as this returns.
@@ -100,13 +100,13 @@ class _Side(asyncio.BufferedProtocol):
         assert transport is not None
         if not outgoing or transport.is_closing():
             return
-        run = outgoing[0] if len(outgoing) == 1 else b"".join(outgoing)
+        data = outgoing[0] if len(outgoing) == 1 else b"".join(outgoing)
         sent = 0
         if not transport.get_write_buffer_size():
             with suppress(OSError):  # full or disconnected: transport.write below handles both
-                sent = os.write(self.descriptor, run)
-        if sent < len(run):
-            transport.write(bytes(run[sent:]))
+                sent = os.write(self.descriptor, data)
+        if sent < len(data):
+            transport.write(bytes(data[sent:]))
 
     def pause_writing(self) -> None:
         self.is_full = True
@@ -207,20 +207,20 @@ class RelayedConnection:
         from_host = side is self.host_side
         other = self._array_side if from_host else self.host_side
         relay, transport = self.relay, other.transport
-        unseen = relay.passthrough_bytes(from_host=from_host)
-        while unseen >= _MIN_SPLICE_BYTES and transport is not None and not transport.is_closing():
+        passthrough = relay.passthrough_bytes(from_host=from_host)
+        while passthrough >= _MIN_SPLICE_BYTES and transport is not None and not transport.is_closing():
             if transport.get_write_buffer_size():
                 break
             try:
-                passage = self._owner.splice_pipe
+                pipe = self._owner.splice_pipe
             except OSError:  # out of file descriptors: fall back to read and write
                 break
-            moved = passage.splice(side.descriptor, other.descriptor, unseen, transport.write)
+            moved = pipe.splice(side.descriptor, other.descriptor, passthrough, transport.write)
             if not moved:
                 break
             relay.record_spliced(moved, from_host=from_host)
-            unseen -= moved
-        return unseen
+            passthrough -= moved
+        return passthrough
 
     def on_decision(self, itt: int, decision: Decision) -> None:
         """Release the held RESERVE response with the status that ``decision`` calls for."""
@@ -278,12 +278,12 @@ class RelayedConnection:
             if side.transport is not None:
                 side.transport.abort()
 
-    def _close(self, words: str) -> None:
+    def _close(self, message: str) -> None:
         """Close both connections and log the message. The array then drops the I_T nexus and its RESERVE."""
         if self.relay.is_closed:
             return
         if self._owner.may_log(self):
-            _log.info("%s: %s", self._host_label, words)
+            _log.info("%s: %s", self._host_label, message)
         self.relay.connection_lost()
         if self._login_timer is not None:
             self._login_timer.cancel()

@@ -63,7 +63,7 @@ class PduScanner:
 
     def begin_full_feature_phase(
         self,
-        interests: Mapping[int, InterceptRule],
+        rules: Mapping[int, InterceptRule],
         tags: Container[int],
         operations: Container[int] = (),
         *,
@@ -73,9 +73,9 @@ class PduScanner:
     ) -> None:
         """Apply the negotiated parameters and intercept rules from the next PDU on.
 
-        ``interests`` maps opcodes to rules. ``tags`` (watched task tags) is not copied, and may change at any time.
+        ``rules`` maps opcodes to rules. ``tags`` (watched task tags) is not copied, and may change at any time.
         """
-        self._rules = bytes(interests.get(byte & 0x3F, InterceptRule.NEVER) for byte in range(_FIRST_BYTE_VALUES))
+        self._rules = bytes(rules.get(byte & 0x3F, InterceptRule.NEVER) for byte in range(_FIRST_BYTE_VALUES))
         self._tags, self._operations = tags, operations
         self._header_length = BHS_LENGTH + (DIGEST_LENGTH if header_digest else 0)
         self._data_digest = DIGEST_LENGTH if data_digest else 0
@@ -114,14 +114,14 @@ class PduScanner:
         if self._bytes_to_capture:
             return self._capture(data, position)
         start, end = position, len(data)
-        interests, tags, operations, peek = self._rules, self._tags, self._operations, _PEEK.unpack_from
+        rules, tags, operations, peek = self._rules, self._tags, self._operations, _PEEK.unpack_from
         longest, header_length, data_digest = self._max_data_segment_length, self._header_length, self._data_digest
         position += self._bytes_to_skip
         last = end - BHS_LENGTH  # the last offset at which a complete header fits
         while position <= last:
             first, lengths, itt, operation = peek(data, position)
-            interest = interests[first]
-            if interest and (interest == _ALWAYS or itt in tags or (interest == _COMMAND and operation in operations)):
+            rule = rules[first]
+            if rule and (rule == _ALWAYS or itt in tags or (rule == _COMMAND and operation in operations)):
                 if position > start:
                     passed.append(data[start:position])
                 self._bytes_to_skip = 0

@@ -337,8 +337,8 @@ class Relay:
         response = self._held_response
         self._held_reserve = self._held_response = None
         self._to_host += self._encode(response if good else _to_reservation_conflict(response))
-        held_back, self._backlog = self._backlog, bytearray()
-        self._read_from_array(memoryview(held_back), events)
+        backlog, self._backlog = self._backlog, bytearray()
+        self._read_from_array(memoryview(backlog), events)
         return events
 
     def _relay_login_response(self, raw: RawPdu, events: list[Event]) -> tuple[RawPdu, bool]:
@@ -354,9 +354,9 @@ class Relay:
         self.in_login = False
         self._login.end_negotiation()
         self._login.is_complete = True
-        for scan, interests in ((self._host_scanner, _HOST_INTERCEPTS), (self._array_scanner, _ARRAY_INTERCEPTS)):
-            scan.begin_full_feature_phase(
-                interests,
+        for scanner, rules in ((self._host_scanner, _HOST_INTERCEPTS), (self._array_scanner, _ARRAY_INTERCEPTS)):
+            scanner.begin_full_feature_phase(
+                rules,
                 self._reserves,
                 _RESERVE_OPCODES,
                 header_digest=self._login.header_digest,

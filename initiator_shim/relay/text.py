@@ -115,16 +115,16 @@ class LoginTracker:
 
         TargetAddress occurs in SendTargets responses and login redirects.
         """
-        kept: list[KeyValue] = []
+        forwarded: list[KeyValue] = []
         target: list[bytes] = []  # the addresses of the current target
         for key, value in pairs:
             if key == b"TargetAddress":
                 target.append(value)
                 continue
-            kept += self._rewrite_addresses(target)
+            forwarded += self._rewrite_addresses(target)
             target = []
-            kept.append(self._track_and_clamp((key, value), host=False))
-        return kept + self._rewrite_addresses(target)
+            forwarded.append(self._track_and_clamp((key, value), host=False))
+        return forwarded + self._rewrite_addresses(target)
 
     def _track_and_clamp(self, pair: KeyValue, host: bool) -> KeyValue:
         """Record the key's value if the relay needs it, and return the pair clamped to the relay's limits."""
