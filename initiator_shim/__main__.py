@@ -32,11 +32,11 @@ from storage_model.process.standard_streams import non_blocking_streams, print_c
 _log = logging.getLogger("pairvol-shim")
 
 _EPILOG = """\
-Point the host's iSCSI initiator at --listen instead of the array. Every command passes through, but a RESERVE of a
-quorum volume ends with GOOD only for the one host of both sites that the arrays agreed upon, and with RESERVATION
-CONFLICT for all others.
+Point the host's iSCSI initiator at --listen instead of the array. All commands pass through unchanged, except that a
+RESERVE of a quorum volume is arbitrated between the two arrays: at most one host across both sites gets GOOD, and
+all others get RESERVATION CONFLICT.
 
-exit status: 0 ended by SIGINT or SIGTERM, 2 wrong arguments or the array cannot be reached at the start
+exit status: 0 after SIGINT or SIGTERM; 2 for invalid arguments, or if the array is unreachable at startup
 """
 
 
@@ -44,7 +44,7 @@ def argument_parser() -> argparse.ArgumentParser:
     """Return the argument parser, which is also the source of the manual page and shell completion."""
     parser = argparse.ArgumentParser(
         prog="pairvol-shim",
-        description="The filter between a cluster node's iSCSI initiator and its array.",
+        description="Host-side iSCSI proxy that arbitrates SCSI RESERVE on a quorum disk across two sites.",
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
@@ -52,12 +52,12 @@ def argument_parser() -> argparse.ArgumentParser:
         "--listen",
         default="127.0.0.1:3261",
         metavar="HOST:PORT",
-        help="where the host's initiator logs in (default %(default)s; port 0 picks a free one)",
+        help="address on which to accept the host's initiator (default %(default)s; port 0 picks a free port)",
     )
     parser.add_argument(
         "--advertise",
         metavar="HOST:PORT",
-        help="tell hosts this address instead of the one that they have reached: for NAT and containers",
+        help="address to return in discovery and redirects, for NAT and containers (default: the local address)",
     )
     parser.add_argument(
         "--array", default="127.0.0.1:3260", metavar="HOST:PORT", help="the array's portal (default %(default)s)"
@@ -67,10 +67,11 @@ def argument_parser() -> argparse.ArgumentParser:
         type=float,
         default=3.0,
         metavar="SECONDS",
-        help="how long a RESERVE may be held; later it is RESERVATION CONFLICT (default %(default)s; keep it under the "
+        help="time limit for arbitrating a RESERVE, after which it fails with RESERVATION CONFLICT"
+        " (default %(default)s; keep it below the "
         "initiator's ping timeout)",
     )
-    parser.add_argument("--broker", metavar="mqtt://HOST:PORT", help="publish heartbeat and arbitrations there")
+    parser.add_argument("--broker", metavar="mqtt://HOST:PORT", help="MQTT broker for heartbeats and RESERVE events")
     for key, (metavar, text) in BROKER_KEYS.items():
         parser.add_argument(broker_flag(key), metavar=metavar, help=text)
     parser.add_argument(broker_flag(FORBIDDEN_KEY), help=argparse.SUPPRESS)
@@ -78,11 +79,11 @@ def argument_parser() -> argparse.ArgumentParser:
         "--name",
         default=re.sub(r"[^0-9A-Za-z.-]", "-", socket.gethostname()) or "host",
         metavar="NAME",
-        help="this node's name on the broker and in its initiator name (default: the host name)",
+        help="node name, used in MQTT topics and in the shim's initiator name (default: the host name)",
     )
     add_chap_arguments(parser)
     parser.add_argument("--version", action="version", version=f"%(prog)s {__version__}")
-    parser.add_argument("--quiet", action="store_true", help="log warnings only")
+    parser.add_argument("--quiet", action="store_true", help="log only warnings and errors")
     return parser
 
 
@@ -149,7 +150,7 @@ async def _discover_targets(array: Address, initiator_name: str, chap: ChapCrede
     except SessionError as error:
         raise UserError(f"--array {array}: {error}") from None
     if not targets:
-        raise UserError(f"--array {array}: it shows no targets: {access_rule_hint(initiator_name)}")
+        raise UserError(f"--array {array}: discovery returned no targets: {access_rule_hint(initiator_name)}")
     return [target_name for target_name, _ in targets]
 
 

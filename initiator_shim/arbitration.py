@@ -20,7 +20,7 @@ from storage_model.protocol.pair_status import PairStatus, StatusFlag
 WITHDRAW_TIMEOUT_SECONDS = 1.0
 _MAX_CLAIM_ATTEMPTS = 2  # retry only if the epoch moved and this host turns out to be the owner
 
-_ABORTED_REASON = "the host aborted it or is gone"
+_ABORTED_REASON = "the host aborted the command or disconnected"
 
 
 class Deadline(Protocol):
@@ -89,13 +89,13 @@ async def _decide(
             status = await report_pair_status(executor, lun, _remaining_or_raise(deadline))  # 113
             epoch = status.epoch
             if not status.flags & StatusFlag.QUORUM:
-                return Decision(True, 0, "not a quorum volume, nothing to arbitrate", is_arbitrated=False)  # Figure 6
+                return Decision(True, 0, "not a quorum volume", is_arbitrated=False)  # Figure 6
             if not is_wanted():
                 return Decision(False, epoch, _ABORTED_REASON)
             if status.role is PairRole.SMPL:
                 return Decision(False, epoch, "the quorum volume is not paired")
             if attempt and not _is_owner(nexus, status):
-                return Decision(False, epoch, f"the pair changed meanwhile; {_describe_owner(status)}")
+                return Decision(False, epoch, f"the pair changed during arbitration; {_describe_owner(status)}")
             try:
                 await _claim(executor, nexus, lun, status, deadline)
             except PairRefused as refused:
@@ -107,10 +107,10 @@ async def _decide(
                 return _winning_decision(nexus, status)
     except PairRefused as refused:
         if refused.is_unsupported:
-            return Decision(True, 0, "the volume knows no pairs, nothing to arbitrate", is_arbitrated=False)  # Figure 6
+            return Decision(True, 0, "the volume does not support pair control", is_arbitrated=False)  # Figure 6
         return Decision(False, epoch, str(refused))
     except SessionError as error:
-        return Decision(False, epoch, f"no answer from the array that could be trusted: {error}")
+        return Decision(False, epoch, f"no valid response from the array: {error}")
     raise AssertionError("every try returns")
 
 
@@ -135,13 +135,13 @@ def _remaining_or_raise(deadline: Deadline) -> float:
 def _winning_decision(nexus: ITNexus, status: PairStatus) -> Decision:
     if _is_owner(nexus, status):
         # In PSUS the array commits a new epoch for the owner, or only votes for it if the peer is unreachable.
-        next_epoch = "; the next epoch is decided for it as well, or voted for, so that nobody else can win that"
+        next_epoch = "; the next epoch is also committed or prepared for it, so that no other host can win it"
         return Decision(
             True, status.epoch, "already the owner" + (next_epoch if status.state is PairState.PSUS else "")
         )
     # The command was conditional on the epoch in `status`, so it committed the next epoch.
     verb = "resync of the P-VOL" if status.role is PairRole.P_VOL else "swap resync of the S-VOL"
-    return Decision(True, status.epoch + 1, f"the {verb} was decided")
+    return Decision(True, status.epoch + 1, f"the {verb} was committed")
 
 
 def _is_owner(nexus: ITNexus, status: PairStatus) -> bool:
@@ -163,12 +163,12 @@ def _refusal_hint(refused: PairRefused, status: PairStatus) -> str:
     """Return a hint if the pair is in PAIR: no host can win until an operator or the owner's RELEASE splits it."""
     if refused.refusal is not Refusal.MIRRORING:
         return ""
-    return f"; if that host is gone, pairctl split {status.pair_name} lets another one win"
+    return f"; if that host is down, run pairctl split {status.pair_name} so that another host can win"
 
 
 def _withdraw_failed_decision(lost: Decision, error: SessionError) -> Decision:
     return Decision(
-        False, lost.epoch, f"{lost.reason}; giving the reservation back failed: {error}", lost.is_arbitrated, False
+        False, lost.epoch, f"{lost.reason}; releasing the local reservation failed: {error}", lost.is_arbitrated, False
     )
 
 
@@ -176,7 +176,7 @@ def describe_decision(decision: Decision, nexus: ITNexus, lun: int) -> str:
     """Return the log line for a decision."""
     subject = f"RESERVE of LUN {lun} by {nexus.initiator_port_name}"
     if not decision.is_arbitrated:
-        return f"{subject}: passed on, {decision.reason}"
+        return f"{subject}: passed through without arbitration: {decision.reason}"
     if decision.has_won:
         return f"{subject}: won epoch {decision.epoch}, {decision.reason}"
     return f"{subject}: refused in epoch {decision.epoch}, because {decision.reason}"

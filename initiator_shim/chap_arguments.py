@@ -8,12 +8,12 @@ from storage_model.options.secret import Secret, SecretSource
 from storage_model.process.secret_files import read_secret
 
 _OPTION_HELP = {
-    "--chap-user": ("NAME", "log in to the array with CHAP under this name"),
-    "--chap-secret-file": ("FILE", "and the secret in this file, which only its owner may read"),
-    "--chap-secret-env": ("NAME", "or in this variable of the environment"),
-    "--mutual-user": ("NAME", "the array must prove itself, too, under this name (mutual CHAP)"),
-    "--mutual-secret-file": ("FILE", "the array's secret"),
-    "--mutual-secret-env": ("NAME", "the array's secret"),
+    "--chap-user": ("NAME", "CHAP user name for logging in to the array"),
+    "--chap-secret-file": ("FILE", "read the CHAP secret from this file, which only its owner may be able to read"),
+    "--chap-secret-env": ("NAME", "read the CHAP secret from this environment variable"),
+    "--mutual-user": ("NAME", "require mutual CHAP: the array must authenticate with this user name"),
+    "--mutual-secret-file": ("FILE", "read the array's mutual CHAP secret from this file"),
+    "--mutual-secret-env": ("NAME", "read the array's mutual CHAP secret from this environment variable"),
 }
 
 
@@ -28,7 +28,7 @@ def load_chap_credentials(args: argparse.Namespace) -> ChapCredentials | None:
     target = _load_account("--mutual", args.mutual_user, args.mutual_secret_file, args.mutual_secret_env)
     if own is None:
         if target is not None:
-            raise UserError("--mutual-user: an array proves itself only to who does, too: --chap-user is missing")
+            raise UserError("--mutual-user requires --chap-user")
         return None
     try:
         return ChapCredentials(*own, *(target or (None, None)))
@@ -39,9 +39,9 @@ def load_chap_credentials(args: argparse.Namespace) -> ChapCredentials | None:
 def _load_account(flag: str, user: str | None, file: str | None, variable: str | None) -> tuple[str, Secret] | None:
     if user is None:
         if file is not None or variable is not None:
-            raise UserError(f"{flag}-user is missing: a secret is somebody's")
+            raise UserError(f"{flag}-secret-{'env' if file is None else 'file'} requires {flag}-user")
         return None
     if (file is None) == (variable is None):
-        raise UserError(f"{flag}-secret-file or {flag}-secret-env must say where the secret is")
+        raise UserError(f"{flag}-user requires exactly one of {flag}-secret-file and {flag}-secret-env")
     key = "file" if variable is None else "env"
     return user, read_secret(SecretSource(file, variable, f"{flag}-secret-{key}", separator=" "))

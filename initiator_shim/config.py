@@ -34,9 +34,9 @@ class ShimConfig:
         if not low <= self.deadline <= high:
             raise UserError(f"--deadline {self.deadline:g}: must be between {low:g} and {high:g} seconds")
         if not self.name or any(character in self.name for character in "/+# "):
-            raise UserError(f"--name {self.name!r}: a word without '/', '+', '#' and spaces is needed")
+            raise UserError(f"--name {self.name!r}: must be non-empty and contain no '/', '+', '#' or spaces")
         if self.advertise is not None and (not self.advertise.port or is_wildcard_address(self.advertise.host)):
-            raise UserError(f"--advertise {self.advertise}: must be the address and port that hosts reach")
+            raise UserError(f"--advertise {self.advertise}: must be a specific address and port that hosts can reach")
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,13 +61,13 @@ def parse_unit_url(text: str, flag: str) -> UnitUrl:
     _, at, location = text.rpartition("@")  # before parsing: a secret may contain any character, a name has no @
     if at:  # other users can read process arguments; the error message omits the secret
         alternatives = "pairctl: --chap-user, --chap-secret-file; PyscsiDevice: chap=…"
-        raise UserError(f"{flag} iscsi://…@{location}: no user or secret in an address ({alternatives})")
+        raise UserError(f"{flag} iscsi://…@{location}: credentials are not allowed in the URL ({alternatives})")
     try:
         parts = urlsplit(text)
     except ValueError:  # unbalanced brackets
         parts = urlsplit("")
     if parts.scheme != "iscsi" or not parts.netloc:
-        raise UserError(f"{flag} {text}: not iscsi://HOST:PORT[/TARGET[/LUN]]")
+        raise UserError(f"{flag} {text}: expected iscsi://HOST:PORT[/TARGET[/LUN]]")
     address = parse_address(parts.netloc, flag, ISCSI_PORT)
     target_name, _, lun = parts.path.strip("/").partition("/")
     if lun and not (lun.isascii() and lun.isdecimal()):

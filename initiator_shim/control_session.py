@@ -68,7 +68,7 @@ class ControlSession:
             async with asyncio.timeout_at(deadline):
                 await self._ready.wait()
         except TimeoutError:
-            raise SessionLost("the array cannot be reached") from None
+            raise SessionLost("the array is unreachable") from None
         assert self._session is not None
         return await self._session.execute(lun, cdb, data_out, data_in_length, deadline - loop.time())
 
@@ -108,13 +108,15 @@ class ControlSession:
                 error = await asyncio.shield(self._session.ended)
                 self._session = None
                 self._ready.clear()
-                _log.warning("control session with %s at %s lost: %s", self.target_name, self.array, error)
+                _log.warning(
+                    "control session with %s at %s lost: %s; reconnecting", self.target_name, self.array, error
+                )
             try:
                 await self._open()
                 failures = 0
                 _log.info("control session with %s at %s open", self.target_name, self.array)
             except PairvolError as error:
                 if not failures:
-                    _log.warning("control session with %s at %s: %s; trying again", self.target_name, self.array, error)
+                    _log.warning("control session with %s at %s: %s; retrying", self.target_name, self.array, error)
                 await asyncio.sleep(_RETRY_DELAYS_SECONDS[min(failures, len(_RETRY_DELAYS_SECONDS) - 1)])
                 failures += 1

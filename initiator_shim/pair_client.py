@@ -11,6 +11,7 @@ from storage_model.protocol.array_report import MAX_REPORT_BYTES, ArrayReport
 from storage_model.protocol.pair_cdb import PairControlOut, PairIn, encode_pair_control_in, encode_report_status
 from storage_model.protocol.pair_status import PairStatus
 from storage_model.standards.scsi_sense import AscAscq, SenseData, SenseKey
+from storage_model.standards.scsi_sense_codes import format_sense
 from storage_model.standards.scsi_task import ScsiStatus
 
 STATUS_LENGTH_BYTES = 4096
@@ -39,9 +40,9 @@ def _describe_status(status: int, sense: SenseData | None) -> str:
     if sense is not None and sense.asc_ascq == AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS:
         return "some of the group's volumes are hidden from this initiator by the array's access rules"
     if sense is not None:
-        return f"the array answered CHECK CONDITION, sense {sense}"
+        return f"the command failed with {format_sense(sense.sense_key, sense.asc_ascq)}"
     known = status in ScsiStatus._value2member_map_
-    return f"the array answered {ScsiStatus(status).name.replace('_', ' ') if known else f'status {status:02X}h'}"
+    return f"the array returned {ScsiStatus(status).name.replace('_', ' ') if known else f'status {status:02X}h'}"
 
 
 async def report_pair_status(executor: CommandExecutor, lun: int, timeout: float) -> PairStatus:

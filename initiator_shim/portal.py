@@ -112,7 +112,7 @@ class ShimPortal:
             self._server.close()
         self._withdrawals.clear()
         for connection in list(self._connections):
-            connection.close("the shim stops")
+            connection.close("shutting down")
         if self._tasks:
             _, late = await asyncio.wait(self._tasks, timeout=_STOP_TIMEOUT_SECONDS)
             for task in late:
@@ -180,7 +180,7 @@ class ShimPortal:
         try:
             await connection.connect_array(address, _CONNECT_TIMEOUT_SECONDS)
         except (OSError, TimeoutError) as error:
-            connection.close(f"the array at {address} cannot be reached: {error or 'no answer in time'}")
+            connection.close(f"the array at {address} is unreachable: {str(error) or 'connection timed out'}")
 
     async def _open_control_session(self, target_name: str) -> None:
         """Open a control session to a target that was not known at startup.
@@ -204,7 +204,7 @@ class ShimPortal:
         try:
             address = parse_redirection(event.address)
         except PairvolError as error:
-            _log.warning("the array redirects to a place that cannot be read: %s", error)
+            _log.warning("login redirect from the array ignored: %s", error)
             return
         if len(self._redirects) >= MAX_REDIRECTS:
             self._redirects.pop(next(iter(self._redirects)))
@@ -217,7 +217,9 @@ class ShimPortal:
         target_name = relay.target_name or ""
         control = self._controls.get(target_name)
         if control is None:
-            _log.error("no control session with %s: RESERVE of LUN %d refused", target_name, event.lun)
+            _log.error(
+                "RESERVE of LUN %d refused: no control session with %s; closing the connection", event.lun, target_name
+            )
             connection.close("a RESERVE could not be arbitrated")  # the array drops the nexus and its reservation
             return
         nexus = replace(event.nexus, target_port=control.target_port)
@@ -250,7 +252,9 @@ class ShimPortal:
                 decision = await withdraw_claim(control, nexus, lun, lost)
                 if decision.is_withdrawn:
                     self._withdrawals.discard(key)
-                    _log.info("the reservation of LUN %d by %s was given back", lun, nexus.initiator_port_name)
+                    _log.info(
+                        "RESERVE of LUN %d by %s: local reservation released on retry", lun, nexus.initiator_port_name
+                    )
                     return
                 control.reset()
             await asyncio.sleep(_WITHDRAW_RETRY_SECONDS)

@@ -64,7 +64,7 @@ class PyscsiDevice(metaclass=SCSIDeviceCommandExceptionMeta):
     ) -> None:
         unit = parse_unit_url(device, "device")
         if unit.target_name is None or unit.lun is None:
-            raise UserError(f"device {device}: target and LUN are needed, iscsi://HOST:PORT/TARGET/LUN")
+            raise UserError(f"device {device}: target and LUN are required: iscsi://HOST:PORT/TARGET/LUN")
         self._file_name = device
         self._opcodes = scsi_enum_command.spc
         self._devicetype: int | None = None

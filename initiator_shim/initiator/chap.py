@@ -34,9 +34,9 @@ class ChapCredentials:
 
     def __post_init__(self) -> None:
         if (self.target_user is None) != (self.target_secret is None):
-            raise UserError("mutual CHAP needs the target's name and its secret")
+            raise UserError("mutual CHAP requires both the target's name and its secret")
         if self.target_secret == self.secret:  # RFC 7143 §9.2.1
-            raise UserError("the secret of the target must not be the initiator's own")
+            raise UserError("the target's secret must differ from the initiator's")
 
 
 class InitiatorChap:
@@ -65,7 +65,7 @@ class InitiatorChap:
         if self.has_responded and not self.is_done and set(pairs) == _RESPONSE_KEYS:
             self._verify(pairs)
             return {}
-        raise _protocol_error("the target's CHAP keys are missing, or not due now")
+        raise _protocol_error("the target's CHAP keys are missing or out of sequence")
 
     def _respond(self, pairs: Mapping[str, str]) -> dict[str, str]:
         own = self._credentials
@@ -79,7 +79,7 @@ class InitiatorChap:
         if own.target_secret is None:
             self.is_done = True
             return answer
-        assert self._random_bytes is not None, "who challenges a target needs a random source"
+        assert self._random_bytes is not None, "mutual CHAP requires a random source"
         self._identifier = self._random_bytes(1)[0]
         self._challenge = self._random_bytes(challenge_length(algorithm))
         assert self._challenge != challenge, "the random source repeats itself"
@@ -106,7 +106,7 @@ def _parse_binary(text: str) -> bytes:
     try:
         return decode_binary(text)
     except ValueError as error:
-        raise _protocol_error(f"a CHAP value of the target's is {error}") from None
+        raise _protocol_error(f"a CHAP value from the target is {error}") from None
 
 
 def _protocol_error(message: str) -> RemoteProtocolError:

@@ -18,7 +18,7 @@ async def report_luns(executor: CommandExecutor, timeout: float = 5.0) -> list[i
     cdb = bytes((OperationCode.REPORT_LUNS, 0, 0, 0, 0, 0)) + _REPORT_LUNS_BYTES.to_bytes(4) + bytes(2)
     outcome = await execute_with_ua_retry(executor, 0, cdb, b"", _REPORT_LUNS_BYTES, timeout)
     if outcome.status != ScsiStatus.GOOD or len(outcome.data_in) < 8:
-        raise SessionError(f"the target does not report its LUNs (status {outcome.status:02X}h)")
+        raise SessionError(f"REPORT LUNS failed (status {outcome.status:02X}h)")
     end = 8 + min(int.from_bytes(outcome.data_in[:4]), len(outcome.data_in) - 8)
     return sorted(lun_from_bytes(outcome.data_in[at : at + 8]) for at in range(8, end - 7, 8))
 

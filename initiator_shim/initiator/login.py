@@ -110,12 +110,12 @@ class InitiatorLogin:
     def receive(self, response: LoginResponsePdu) -> LoginRequestPdu | None:
         self._exchanges += 1
         if self._exchanges > _MAX_EXCHANGES:
-            raise _protocol_error("the target does not let the login end")
+            raise _protocol_error(f"login not complete after {_MAX_EXCHANGES} exchanges")
         self._check_status(response)
         self.exp_stat_sn = (response.stat_sn + 1) % (1 << 32)
         self._text += bytes(response.data)
         if len(self._text) > _MAX_TEXT_BYTES:
-            raise _protocol_error("the target's login text has no end")
+            raise _protocol_error(f"login text exceeds {_MAX_TEXT_BYTES} bytes")
         if response.cont:  # §6.2: an empty request asks for the rest
             return self._build_request({}, transit=False)
         received = parse_text(self._text)
@@ -126,12 +126,12 @@ class InitiatorLogin:
             return self._build_request(answers, transit="CHAP_A" not in answers)
         self._check_authenticated()
         if response.csg != self._stage:
-            raise _protocol_error(f"the target answers in stage {response.csg}, we are in {self._stage}")
+            raise _protocol_error(f"Login Response for stage {response.csg}, expected stage {self._stage}")
         if response.nsg == Stage.FULL_FEATURE_PHASE:
             self.result.tsih = response.tsih
             return None
         if response.nsg != Stage.LOGIN_OPERATIONAL_NEGOTIATION or self._stage != Stage.SECURITY_NEGOTIATION:
-            raise _protocol_error(f"the target goes from login stage {self._stage} to {response.nsg}")
+            raise _protocol_error(f"invalid transition from login stage {self._stage} to {response.nsg}")
         self._stage = Stage.LOGIN_OPERATIONAL_NEGOTIATION
         self._offered |= self._operational_offer()
         return self._build_request(answers | self._operational_offer())
@@ -147,7 +147,7 @@ class InitiatorLogin:
         """Process the CHAP keys that the target sent, and return the CHAP keys to send next."""
         if self._chap is None:
             if chap_keys:
-                raise _protocol_error("the target sends CHAP keys that nobody asked for")
+                raise _protocol_error("CHAP keys received, but CHAP was not negotiated")
             return {}
         if chap_keys:
             return self._chap.receive(chap_keys)
@@ -161,7 +161,7 @@ class InitiatorLogin:
         if self._chap is None and chap.target_secret is None:
             return  # neither side requires authentication
         if self._chap is None or not self._chap.is_done:
-            raise TargetNotTrusted("the target leaves out CHAP")
+            raise TargetNotTrusted("the target skipped CHAP authentication")
 
     def _operational_offer(self) -> dict[str, str]:
         own = self.parameters
@@ -221,11 +221,11 @@ class InitiatorLogin:
         offered = self._offered[key]
         if KEYS[key].kind is Kind.LIST:
             if value not in offered.split(","):
-                raise _protocol_error(f"the target chose {key}={value}, offered was {offered}")
+                raise _protocol_error(f"the target chose {key}={value}, but the offer was {offered}")
             return value
         outcome = negotiate(key, value, offered)
         if outcome in RESERVED_VALUES:
-            raise _protocol_error(f"the target answered {key}={value}")
+            raise _protocol_error(f"invalid value from the target: {key}={value}")
         return outcome
 
     def _apply(self, key: str, value: str) -> None:
@@ -256,7 +256,7 @@ class InitiatorLogin:
 def _parse_number(key: str, value: str) -> int:
     number = parse_in_range(key, value)
     if number is None:
-        raise _protocol_error(f"the target answered {key}={value}")
+        raise _protocol_error(f"invalid value from the target: {key}={value}")
     return number
 
 

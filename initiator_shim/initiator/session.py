@@ -98,9 +98,9 @@ class InitiatorSession:
         if data_in_length and len(data_out):
             raise LocalProtocolError("bidirectional commands are not supported")
         if not 0 < len(cdb) <= 16:
-            raise LocalProtocolError(f"a CDB of {len(cdb)} bytes")
+            raise LocalProtocolError(f"CDB length {len(cdb)}: must be 1 to 16 bytes")
         if len(self._queued) >= MAX_QUEUED_COMMANDS:
-            raise LocalProtocolError("too many commands wait for the target")
+            raise LocalProtocolError("too many commands are queued for the target")
         self._check_open()
         task = ScsiTask(self._allocate_itt(), lun_to_bytes(lun), bytes(cdb), data_out, data_in_length, deadline)
         self._queued.append(task)
@@ -162,7 +162,7 @@ class InitiatorSession:
                     break
                 self._receive(decode_pdu(raw), now)
         except RemoteProtocolError as error:
-            self._end(SessionLost(f"the target broke the protocol: {error}"))
+            self._end(SessionLost(f"protocol error from the target: {error}"))
         except SessionError as error:
             self._end(error)
         return self._take_events()
@@ -186,7 +186,7 @@ class InitiatorSession:
             return self._take_events()
         if self._login is not None:
             if now >= self._login_deadline:
-                self._end(SessionLost("the target did not answer the login in time"))
+                self._end(SessionLost("login timed out"))
             return self._take_events()
         for itt in [task.itt for task in (*self._tasks.values(), *self._queued) if now >= task.deadline]:
             self.abandon(itt, now)
@@ -194,9 +194,9 @@ class InitiatorSession:
         for request in [request for request in self._requests.values() if now >= request.deadline]:
             del self._requests[request.itt]
             if request.aborted_itt is not None:
-                self._end(SessionLost("the target does not answer an ABORT TASK"))
+                self._end(SessionLost("ABORT TASK timed out"))
                 return self._take_events()
-            self._events.append(Failed(request.itt, CommandTimeout("no answer in time")))
+            self._events.append(Failed(request.itt, CommandTimeout("the request timed out")))
         if now >= self._keepalive_deadline:
             self._keep_alive(now)
         return self._take_events()
@@ -205,7 +205,7 @@ class InitiatorSession:
         """Ping an idle target, or end the session if the previous ping is still unanswered."""
         assert self._keepalive is not None
         if self._is_ping_outstanding:
-            self._end(SessionLost("the target is silent"))
+            self._end(SessionLost("keepalive ping timed out"))
             return
         self._is_ping_outstanding = True
         self._keepalive_deadline = now + self._keepalive
@@ -222,7 +222,7 @@ class InitiatorSession:
     def _receive(self, pdu: Pdu, now: float) -> None:
         if self._login is not None:
             if not isinstance(pdu, LoginResponsePdu):
-                raise RemoteProtocolError(f"opcode {pdu.opcode:02X}h before the login has ended", _MALFORMED)
+                raise RemoteProtocolError(f"opcode {pdu.opcode:02X}h during login", _MALFORMED)
             self._receive_login(self._login, pdu)
             return
         match pdu:
@@ -240,7 +240,7 @@ class InitiatorSession:
                 )
                 self._receive_nop_in(pdu)
             case LogoutResponsePdu() if pdu.itt == self._logout_itt:
-                raise SessionLost("logged out, as the target asked")
+                raise SessionLost("logged out at the target's request")
             case TaskManagementResponsePdu() | LogoutResponsePdu():
                 self._sender.update_sequence(pdu.stat_sn, pdu.exp_cmd_sn, pdu.max_cmd_sn)
                 self._complete_request(pdu.itt, pdu.response)
@@ -318,7 +318,7 @@ class InitiatorSession:
             return  # the request timed out or was cancelled
         request.text += pdu.data
         if len(request.text) > MAX_TEXT_BYTES:
-            raise RemoteProtocolError("a Text Response without end", _MALFORMED)
+            raise RemoteProtocolError(f"Text Response exceeds {MAX_TEXT_BYTES} bytes", _MALFORMED)
         if not pdu.final or pdu.cont:  # more to come: an empty request with the target's tag (§11.10)
             self._sender.send_text(pdu.itt, pdu.ttt, pdu.lun, b"")
             return
@@ -326,7 +326,7 @@ class InitiatorSession:
 
     def _receive_async(self, pdu: AsyncMessagePdu, now: float) -> None:
         if pdu.async_event in (_ASYNC_CONNECTION_DROPPED, _ASYNC_ALL_CONNECTIONS_DROPPED):
-            raise SessionLost("the target drops the connection")
+            raise SessionLost("the target is dropping the connection")
         if pdu.async_event == _ASYNC_LOGOUT_REQUESTED and self._logout_deadline is None:
             self._logout_deadline = now + pdu.parameter3
 
@@ -355,7 +355,7 @@ class InitiatorSession:
     def _check_abandoned(self, itt: int) -> None:
         """Raise RemoteProtocolError unless ``itt`` is a task being aborted, for which late PDUs are expected."""
         if itt not in self._abandoned:
-            raise RemoteProtocolError(f"the target speaks of task {itt:08X}h, which does not exist", _MALFORMED)
+            raise RemoteProtocolError(f"PDU for unknown task {itt:08X}h", _MALFORMED)
 
     # Bookkeeping
 
@@ -381,7 +381,7 @@ class InitiatorSession:
         if self.has_ended:
             raise SessionLost("the session has ended")
         if self._logout_deadline is not None:
-            raise SessionLost("the target asked us to log out")
+            raise SessionLost("the target has requested a logout")
 
     def _end(self, error: SessionError) -> None:
         if self.has_ended:

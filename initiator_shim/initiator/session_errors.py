@@ -22,7 +22,7 @@ class CommandRejected(SessionError):
 
 def access_rule_hint(initiator_name: str) -> str:
     """Return the hint for an initiator to which the array denies access."""
-    return f"it needs an access rule for {initiator_name}, from this host's address"
+    return f"the array needs an access rule for {initiator_name}, from this host's address"
 
 
 class LoginRefused(SessionError):
@@ -39,7 +39,7 @@ class LoginRefused(SessionError):
 class TargetNotTrusted(SessionError):
     """The target failed mutual CHAP authentication, so no data may be sent to it."""
 
-    def __init__(self, message: str = "the target does not know the mutual CHAP secret, or has another name") -> None:
+    def __init__(self, message: str = "mutual CHAP failed: wrong target name or secret") -> None:
         super().__init__(message)
 
 

@@ -98,7 +98,7 @@ class ScsiTask:
                 f"Data-In at offset {pdu.buffer_offset}, expected {len(self.data_in)}", RejectReason.PROTOCOL_ERROR
             )
         if pdu.buffer_offset + len(pdu.data) > self.data_in_length:
-            raise RemoteProtocolError("more Data-In than was asked for", RejectReason.PROTOCOL_ERROR)
+            raise RemoteProtocolError("Data-In exceeds the expected transfer length", RejectReason.PROTOCOL_ERROR)
         self.data_in += pdu.data
 
     def outcome(self, status: int, sense: bytes, overflow: bool, underflow: bool, residual_count: int) -> ScsiOutcome:

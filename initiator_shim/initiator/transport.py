@@ -78,7 +78,7 @@ class IscsiSession:
                 return session
             except LoginRedirected as moved:
                 host, port = parse_redirection(moved.address)
-        raise SessionLost("the target redirects without end")
+        raise SessionLost("too many login redirects")
 
     async def _log_in(self, host: str, port: int, deadline: float) -> None:
         try:
@@ -87,7 +87,7 @@ class IscsiSession:
                 await self._logged_in
         except TimeoutError:
             self.close()
-            raise SessionLost(f"{host}:{port} does not answer in time") from None
+            raise SessionLost(f"connection or login to {host}:{port} timed out") from None
         except OSError as error:
             self.close()
             raise SessionLost(f"cannot connect to {host}:{port}: {describe_os_error(error)}") from None
@@ -260,10 +260,10 @@ async def _discover_single_target(
 ) -> str:
     targets = await discover(host, port, initiator_name, timeout, chap)
     if not targets:
-        raise UserError(f"{host}:{port} shows no targets: {access_rule_hint(initiator_name)}")
+        raise UserError(f"{host}:{port}: discovery returned no targets: {access_rule_hint(initiator_name)}")
     if len(targets) > 1:
         names = ", ".join(name for name, _ in targets)
-        raise UserError(f"{host}:{port} has {len(targets)} targets ({names}): name one")
+        raise UserError(f"{host}:{port} has {len(targets)} targets ({names}); specify one in the URL")
     return targets[0][0]
 
 
@@ -277,4 +277,4 @@ def parse_redirection(address: str) -> Address:
     try:
         return split_address(address, ISCSI_PORT)
     except ValueError:
-        raise RemoteProtocolError(f"not an address: {address!r}", 0) from None
+        raise RemoteProtocolError(f"invalid redirect address: {address!r}", 0) from None

@@ -91,8 +91,8 @@ async def _open_session(url: str, flag: str, args: argparse.Namespace) -> AsyncI
     except _ArrayFailed:
         raise  # from a nested session, and already has its address
     except SessionError as error:
-        annotated = f"{host}:{port}" in str(error)
-        raise _ArrayFailed(str(error) if annotated else f"{unit.address}: {error}") from None
+        has_address = f"{host}:{port}" in str(error)
+        raise _ArrayFailed(str(error) if has_address else f"{unit.address}: {error}") from None
 
 
 class _ArrayFailed(SessionError):
@@ -231,7 +231,7 @@ async def _cmd_wait(session: IscsiSession, args: argparse.Namespace) -> int:
             return OK
         if not as_cci and PairState.SMPL in states and wanted is not PairState.SMPL:
             unpaired = next(unit for unit in units if unit.status.state is PairState.SMPL)
-            _print_error(f"{label}: {unpaired.status.pair_name} is not paired; pairctl create makes it one")
+            _print_error(f"{label}: {unpaired.status.pair_name} is not paired; create the pair with pairctl create")
             return WAIT_TIMED_OUT
         if as_cci and PairState.PSUE in states and wanted is not PairState.PSUE:
             failed = next(unit for unit in units if unit.status.state is PairState.PSUE)
@@ -239,7 +239,7 @@ async def _cmd_wait(session: IscsiSession, args: argparse.Namespace) -> int:
             return EX_EWSUSE
         if loop.time() >= deadline:
             now = ", ".join(state.name for state in states)
-            _print_error(f"{label}: not {wanted.name} in {args.timeout:g} s, but {now}")
+            _print_error(f"{label}: {wanted.name} not reached within {args.timeout:g} s; current state: {now}")
             return EX_EWSTOT if as_cci else WAIT_TIMED_OUT
         await asyncio.sleep(min(_POLL_SECONDS, max(0.0, deadline - loop.time())))
 
@@ -297,7 +297,7 @@ async def _cmd_fault(session: IscsiSession, args: argparse.Namespace) -> int:
         await send_pair_control(session, args.lun, command, faults, args.timeout_seconds)
     except PairRefused as refused:
         if refused.sense is not None and refused.sense.asc_ascq == AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS:
-            raise UserError("fault: the array takes none: start it with --allow-faults") from None
+            raise UserError("fault: fault injection is disabled; start the array with --allow-faults") from None
         raise
     return OK
 
@@ -307,9 +307,9 @@ async def _cmd_activate(session: IscsiSession, args: argparse.Namespace) -> int:
         try:
             await send_pair_control(session, lun, PairControlOut(PairOut.ACTIVATE), b"", args.timeout_seconds)
         except PairRefused as refused:
-            cause = "it is not on Ceph, or has a pair" if refused.refusal is Refusal.NOT_CONFIGURED else refused
+            cause = "not an unpaired Ceph volume" if refused.refusal is Refusal.NOT_CONFIGURED else refused
             raise UserError(f"activate {lun}: {cause}") from None
-        print(f"LUN {lun}: this gateway is the active one")
+        print(f"LUN {lun}: this gateway is now active")
     return OK
 
 
@@ -326,8 +326,8 @@ async def _cmd_takeover(session: IscsiSession, args: argparse.Namespace) -> int:
     )
     if args.json:
         after = await _refresh_status(session, units, args)
-        annotated = [{"exit_status": results.get(unit.status.pair_name), **as_json(unit)} for unit in after]
-        print(json.dumps(annotated, indent=2))
+        pairs = [{"exit_status": results.get(unit.status.pair_name), **as_json(unit)} for unit in after]
+        print(json.dumps(pairs, indent=2))
     return max(results.values())
 
 
@@ -337,12 +337,12 @@ def _parse_owner(text: str | None) -> ITNexus | None:
     match = re.fullmatch(r"([^,]+)(?:,i,0x([0-9a-fA-F]{12})(?:,t,0x([0-9a-fA-F]{1,4}))?)?", text)
     if match is None:
         raise UserError(
-            f"--owner {text}: not an initiator name, nor one of its ports, IQN,i,0xISID with 12 hexadecimal digits, or"
-            " that and a portal group, IQN,i,0xISID,t,0xTAG with up to 4"
+            f"--owner {text}: expected IQN, IQN,i,0xISID or IQN,i,0xISID,t,0xTAG, with 12 hexadecimal digits for ISID"
+            " and up to 4 for the portal group TAG"
         )
     tag = int(match[3] or "1", 16)
     if not tag:
-        raise UserError(f"--owner {text}: there is no portal group 0")
+        raise UserError(f"--owner {text}: the portal group tag must be 1 or greater")
     return ITNexus(match[1], bytes.fromhex(match[2] or "00" * 6), tag)
 
 
@@ -352,8 +352,8 @@ def _confirm_forced_takeover(args: argparse.Namespace) -> None:
     confirmation = args.yes_i_know
     if confirmation is None:
         print(
-            f"Takeover of {name} by force: the other array's half is outdated from now on, and what hosts write there\n"
-            f"is not merged. It must not be in use. Type {name} to go on: ",
+            f"Forced takeover of {name}: the peer's replica will be superseded, and writes to it will not be merged.\n"
+            f"Make sure that no host is using it. Type {name} to continue: ",
             end="",
             file=sys.stderr,
             flush=True,
@@ -391,9 +391,9 @@ def _validate_arguments(args: argparse.Namespace) -> None:
     if args.verb in ("wait", "evtwait"):
         parse_state(args.state)
     if args.verb == "split" and args.force and not args.simplex:
-        raise UserError("split: --force belongs to -S")
+        raise UserError("split: --force requires -S")
     if args.verb == "resync" and args.force and args.good is None:
-        raise UserError("resync: --force belongs to --good")
+        raise UserError("resync: --force requires --good")
     if args.verb == "resync" and args.swapp and not args.peer:
         raise UserError("resync -swapp: --peer must name the S-VOL's array")
     if args.verb == "rate":
@@ -401,7 +401,7 @@ def _validate_arguments(args: argparse.Namespace) -> None:
     if args.verb == "takeover":
         _parse_owner(args.owner)
         if not args.force and (args.yes_i_know or args.incomplete or args.owner):
-            raise UserError("takeover: --yes-i-know, --incomplete and --owner belong to --force")
+            raise UserError("takeover: --yes-i-know, --incomplete and --owner require --force")
         if args.force:
             _confirm_forced_takeover(args)
 

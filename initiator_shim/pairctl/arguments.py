@@ -37,24 +37,25 @@ ALIASES = {
 """Aliases of each verb. An alias also works as the program name (a symbolic link to pairctl)."""
 
 EPILOG = """\
-NAME is a pair or a group; what is asked of a group is one decision: none of its pairs is changed if one of them is not
-in a state for it. -g GROUP and -d PAIR say which of the two it is.
---array names the array that is asked: either one of a pair, but for resync and verify the one with the P-VOL. --array,
---timeout-seconds and the options about CHAP may also come behind the verb.
-CCI's names (paircreate, pairsplit ...) are the same verbs, also as names of symbolic links to pairctl.
+NAME is a pair or a consistency group; use -g GROUP or -d PAIR to be explicit. A command on a group is atomic: if the
+state of one pair does not allow it, no pair is changed.
+--array may be either array of a pair, except that resync and verify need the P-VOL's array. --array,
+--timeout-seconds and the CHAP options may also follow the verb.
+The Hitachi CCI names (paircreate, pairsplit, ...) are aliases, and also work as symbolic links to pairctl.
 
 exit status:
-  0    done
-  2    wrong arguments, no such pair, or the array cannot be reached
+  0    success
+  2    invalid arguments, no such pair, or the array is unreachable
   3    wait: the state was not reached in time
   130  Ctrl-C
-  221  the array rejects the command (CCI's EX_CMDRJE, command rejected)
-  228  the pair is not in a state for it (EX_INVSTP, invalid state)
-volchk, evtwait and takeover answer by their exit status (pairctl VERB --help), with 242 in the place of 2.
+  221  the array rejected the command (CCI's EX_CMDRJE, command rejected)
+  228  the pair's state does not allow the command (EX_INVSTP, invalid state)
+volchk, curchk, evtwait and takeover report their result in the exit status (see pairctl VERB --help), and use 242
+instead of 2.
 """
 _FORCE_DELETE_HELP = (
-    "also where the pair has an owner or registered hosts, or its S-VOL alone is complete; it ends at both arrays, at"
-    " this one alone only while the other cannot be reached"
+    "delete even if the pair has an owner or registered hosts, or only its S-VOL is complete; if the peer is"
+    " unreachable, delete the pair on this array only"
 )
 _VOLCHK_EPILOG = """\
 exit status:
@@ -64,59 +65,59 @@ with -ss:
   22  P-VOL in COPY, 23 PAIR, 24 PSUS, 25 PSUE, 26 PDUB (a group's pairs are in different states)
   32  S-VOL in COPY, 33 PAIR, 34 PSUS (SSUS), 35 PSUE, 36 PDUB
   236 the volumes of the group are in different roles (EX_ENQVOL)
-  242 nobody to ask: wrong arguments, no such pair, or the array cannot be reached (EX_ENORMT)
+  242 invalid arguments, no such pair, or the array is unreachable (EX_ENORMT)
 """
 _CURCHK_EPILOG = """\
-exit status (of a group: the highest):
-  0    the S-VOL has all that the P-VOL has
-  225  it may lack something, or is no S-VOL (EX_VOLCUR)
-  242  nobody to ask: wrong arguments, no such pair, or the array cannot be reached (EX_ENORMT)
+exit status (for a group, the highest):
+  0    the S-VOL has all of the P-VOL's data
+  225  the S-VOL may lack data, or the volume is not an S-VOL (EX_VOLCUR)
+  242  invalid arguments, no such pair, or the array is unreachable (EX_ENORMT)
 """
 _EVTWAIT_EPILOG = """\
 exit status:
-  0    every pair is in the state
-  233  not in time (EX_EWSTOT)
+  0    every pair has reached the state
+  233  timed out (EX_EWSTOT)
   234  a pair is suspended by an error, and will not reach the state by itself (EX_EWSUSE)
-  242  nobody to ask: wrong arguments, no such pair, or the array cannot be reached (EX_ENORMT)
+  242  invalid arguments, no such pair, or the array is unreachable (EX_ENORMT)
 """
 _TAKEOVER_EPILOG = """\
-Give it to the array that shall have the P-VOL. A pair in PAIR is split and swapped, one in PSUS is swapped. Without the
-other array it needs --force, which asks for the name to be typed in. By force, what the other array wrote since then
-stays there, outdated, until a resync names the good side: pairctl resync NAME --good p or --good s.
+Run this on the array that should get the P-VOL. A pair in PAIR is split and swapped; a pair in PSUS is swapped. If the
+peer is unreachable, --force is required and prompts for the name. A forced takeover supersedes the peer's replica,
+which keeps its data until you choose the resync source: pairctl resync NAME --good p or --good s.
 
-exit status (of a group: the highest):
+exit status (for a group, the highest):
   0    nop: the volume is the P-VOL already
-  1    swap: P-VOL and S-VOL have changed places
-  2    SVOL: the S-VOL was made the P-VOL by force
-  3    PVOL-SMPL: never given here
-  4    PVOL-PSUE: the P-VOL takes writes again, by force
-  5    SVOL-SSUS: the pair is suspended, but the places were not changed
-  221  the array rejects the command
-  223  both volumes were written (EX_VOLCRE): resync --swap --good p or --good s
-  225  the S-VOL is not current, or the other array cannot be asked (EX_VOLCUR)
-  228  the pair is not in a state for it
-  242  nobody to ask: wrong arguments, not confirmed, no such pair, or the array cannot be reached
+  1    swap: the P-VOL and the S-VOL swapped roles
+  2    SVOL: the S-VOL was promoted by a forced takeover
+  3    PVOL-SMPL: never returned by pairvol
+  4    PVOL-PSUE: the P-VOL accepts writes again after a forced takeover
+  5    SVOL-SSUS: the pair was split, but the swap failed
+  221  the array rejected the command
+  223  both replicas were written (EX_VOLCRE); run resync --swap --good p or --good s
+  225  the S-VOL is not current, or the peer is unreachable (EX_VOLCUR)
+  228  the pair's state does not allow the command
+  242  invalid arguments, not confirmed, no such pair, or the array is unreachable
 """
 _VERIFY_EPILOG = """\
-Digests of both copies travel, not the data. What differs is marked, and stays as it is until the next resync copies it
-from the good side: pairctl split NAME; pairctl resync NAME. A region that is being written whenever it is looked at is
-not compared, and counts as busy.
+The arrays exchange digests, not data. Regions that differ are marked out of sync but not repaired; to repair them, run
+pairctl split NAME, then pairctl resync NAME. A region that hosts are writing at every attempt is skipped and counted
+as busy.
 
-exit status with --wait (of a group: the highest):
-  0    compared, and equal
+exit status with --wait (for a group, the highest):
+  0    the replicas are identical
   225  regions differ (EX_VOLCUR)
-  228  broken off: the pair has changed, or the link went down
+  228  aborted: the pair changed state, the link went down or a disk failed
 """
 _RATE_EPILOG = """\
-Of the array that is asked: it counts while that array has the P-VOL. It holds until the array ends, or until another
-copy_rate of the pair is read from its configuration (SIGHUP).
+The limit is set on the --array only, and applies while that array has the P-VOL. It lasts until the array exits or
+reloads a different copy_rate for the pair from its configuration (SIGHUP).
 """
 _FAULT_EPILOG = """\
-FAULT is KIND[,on=read|write|flush][,lba=N][,blocks=N][,sense=KEY/ASC/ASCQ][,times=N], and KIND one of
-  fail           MEDIUM ERROR, which names the block; or that sense code
-  full           no space is left for a write
-  busy           the command ends with BUSY
-  delay=SECONDS  it begins later
+FAULT is KIND[,on=read|write|flush][,lba=N][,blocks=N][,sense=KEY/ASC/ASCQ][,times=N], where KIND is one of
+  fail           fail with MEDIUM ERROR and the block's LBA, or with the given sense code
+  full           fail writes as if the disk were full
+  busy           return BUSY status
+  delay=SECONDS  delay the command
 """
 
 
@@ -182,7 +183,7 @@ def selected_name(args: argparse.Namespace) -> str:
     if len(names) == 2 and args.name is None:
         return f"{args.group} -d {args.pair}"
     if len(names) != 1:
-        raise UserError(f"{args.verb}: one of NAME, -g GROUP and -d PAIR must say which pairs")
+        raise UserError(f"{args.verb}: select the pairs with either NAME, or -g GROUP and/or -d PAIR")
     return str(names[0])
 
 
@@ -191,7 +192,7 @@ def argument_parser(
 ) -> argparse.ArgumentParser:
     parser = _Parser(
         prog="pairctl",
-        description="Controls the pair volumes of an array, in-band over iSCSI.",
+        description="Control the replicated volume pairs of a pairvol array, in-band over iSCSI.",
         epilog=EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
@@ -202,23 +203,25 @@ def argument_parser(
     _add_display(_add_verb(verbs, "display", "show the pairs of the array (pairdisplay)"))
     _add_state_change_verbs(verbs)
     _add_takeover(_add_verb(verbs, "takeover", "make this array's volume the P-VOL (horctakeover)", _TAKEOVER_EPILOG))
-    volchk = _add_verb(verbs, "volchk", "tell the role, and the state, by the exit status (pairvolchk)", _VOLCHK_EPILOG)
-    volchk.add_argument("-ss", dest="with_state", action="store_true", help="the state as well")
-    volchk.add_argument("--json", action="store_true", help="a JSON object instead of a line")
-    _add_verb(verbs, "curchk", "tell by the exit status whether the S-VOL here is current (paircurchk)", _CURCHK_EPILOG)
-    evtwait = _add_verb(verbs, "evtwait", "wait until the pairs are in a state (pairevtwait)", _EVTWAIT_EPILOG)
+    volchk = _add_verb(verbs, "volchk", "report the role and state as the exit status (pairvolchk)", _VOLCHK_EPILOG)
+    volchk.add_argument("-ss", dest="with_state", action="store_true", help="include the pair state in the exit status")
+    volchk.add_argument("--json", action="store_true", help="print a JSON object")
+    _add_verb(verbs, "curchk", "check whether the local S-VOL is current (paircurchk)", _CURCHK_EPILOG)
+    evtwait = _add_verb(verbs, "evtwait", "wait until the pairs reach a state (pairevtwait)", _EVTWAIT_EPILOG)
     evtwait.add_argument("-s", dest="state", required=True, metavar="STATE", help=f"one of {', '.join(STATES)}")
     evtwait.add_argument(
-        "-t", dest="timeout", type=_parse_seconds, default=60.0, metavar="N", help="seconds (default 60)"
+        "-t", dest="timeout", type=_parse_seconds, default=60.0, metavar="N", help="timeout in seconds (default 60)"
     )
-    wait = verbs.add_parser("wait", help="wait until the pair is in a state: evtwait, with the exit status of pairctl")
-    wait.add_argument("name", metavar="NAME", help="a pair or a group")
+    wait = verbs.add_parser("wait", help="wait until the pairs reach a state; like evtwait, but exit 3 on timeout")
+    wait.add_argument("name", metavar="NAME", help="name of a pair or a consistency group")
     wait.add_argument("state", metavar="STATE", help=f"one of {', '.join(STATES)}")
-    wait.add_argument("--timeout", type=_parse_seconds, default=60.0, metavar="S", help="seconds (default %(default)s)")
+    wait.add_argument(
+        "--timeout", type=_parse_seconds, default=60.0, metavar="S", help="timeout in seconds (default %(default)s)"
+    )
     wait.set_defaults(verb="wait", group=None, pair=None)
     _add_verify_and_rate(verbs)
     _add_array_verbs(verbs)
-    _add_watch(_add_verb(verbs, "watch", "show how far the pairs are with copying, until none copies"))
+    _add_watch(_add_verb(verbs, "watch", "show copy and verify progress until all have finished"))
     parser.failure_status = failure_status
     for verb in set(verbs.choices.values()):
         # No defaults here: they would override options given before the verb.
@@ -233,37 +236,43 @@ Subparsers: TypeAlias = "argparse._SubParsersAction[_Parser]"
 
 def _add_state_change_verbs(verbs: Subparsers) -> None:
     """Add the verbs create, split, resync and delete."""
-    create = _add_verb(verbs, "create", "make a pair: SMPL to COPY (paircreate)")
+    create = _add_verb(verbs, "create", "create a pair: SMPL to COPY (paircreate)")
     p_vol_side = create.add_mutually_exclusive_group()
     p_vol_side.add_argument(
-        "-vl", dest="remote_p_vol", action="store_false", help="this array's volume becomes the P-VOL"
+        "-vl", dest="remote_p_vol", action="store_false", help="make the local volume the P-VOL (default)"
     )
-    p_vol_side.add_argument(
-        "--remote-p-vol", "-vr", action="store_true", help="the other array's volume becomes the P-VOL"
-    )
+    p_vol_side.add_argument("--remote-p-vol", "-vr", action="store_true", help="make the peer's volume the P-VOL")
     create.set_defaults(remote_p_vol=False)
     levels = ["never", "data", "status"]
     create.add_argument("--fence", "-f", choices=levels, help="fence level (default: as configured)")
     _add_wait(create)
-    create.add_argument("--no-copy", "-nocopy", action="store_true", help="both volumes are known to be equal")
-    split = _add_verb(verbs, "split", "suspend: COPY or PAIR to PSUS (pairsplit)")
+    create.add_argument(
+        "--no-copy", "-nocopy", action="store_true", help="skip the initial copy; the volumes must be identical"
+    )
+    split = _add_verb(verbs, "split", "suspend replication: COPY or PAIR to PSUS (pairsplit)")
     mode = split.add_mutually_exclusive_group()
-    mode.add_argument("-r", dest="writable", action="store_false", help="the S-VOL can be read (the default)")
-    mode.add_argument("-rw", dest="writable", action="store_true", help="open the S-VOL for writes")
-    mode.add_argument("-S", dest="simplex", action="store_true", help="end the pair: back to SMPL, as delete does")
+    mode.add_argument("-r", dest="writable", action="store_false", help="make the S-VOL read-only (default)")
+    mode.add_argument("-rw", dest="writable", action="store_true", help="make the S-VOL writable")
+    mode.add_argument("-S", dest="simplex", action="store_true", help="delete the pair; same as the delete verb")
     split.set_defaults(writable=False)
     split.add_argument("--force", action="store_true", help=f"with -S: {_FORCE_DELETE_HELP}")
-    resync = _add_verb(verbs, "resync", "resynchronise: PSUS to COPY (pairresync)")
+    resync = _add_verb(verbs, "resync", "resume replication: PSUS to COPY (pairresync)")
     swaps = resync.add_mutually_exclusive_group()
-    swaps.add_argument("--swap", "-swaps", action="store_true", help="given at the S-VOL: exchange the roles")
-    swaps.add_argument("-swapp", action="store_true", help="given at the P-VOL: exchange the roles; needs --peer")
+    swaps.add_argument("--swap", "-swaps", action="store_true", help="swap roles; run on the S-VOL's array")
+    swaps.add_argument("-swapp", action="store_true", help="swap roles; run on the P-VOL's array, with --peer")
     resync.add_argument(
-        "--good", choices=["p", "s"], help="this half is right, discard what the other has of its own (also from PSUE)"
+        "--good",
+        choices=["p", "s"],
+        help="resync source, P-VOL or S-VOL; writes that only the other replica has are discarded (required in PSUE)",
     )
     _add_wait(resync)
-    resync.add_argument("--force", action="store_true", help="with --good: even if that half was never complete")
-    _add_peer(resync, "with -swapp: the S-VOL's array, which is told")
-    delete = _add_verb(verbs, "delete", "end the pair: back to SMPL (pairsplit -S)")
+    resync.add_argument(
+        "--force",
+        action="store_true",
+        help="with --good: accept a source that is inconsistent, rolled back or on a failed disk",
+    )
+    _add_peer(resync, "with -swapp: the S-VOL's array, to which the command is sent")
+    delete = _add_verb(verbs, "delete", "delete the pair: back to SMPL (pairsplit -S)")
     delete.add_argument("--force", action="store_true", help=_FORCE_DELETE_HELP)
 
 
@@ -271,65 +280,75 @@ def _add_array_verbs(verbs: Subparsers) -> None:
     """Add the verbs fault, array and activate."""
     fault = verbs.add_parser(
         "fault",
-        help="errors on demand, of an array that was started with --allow-faults",
-        description="Have the commands of a LUN meet these faults, in the place of any others.",
+        help="inject I/O faults (the array must run with --allow-faults)",
+        description="Inject faults into the commands of a LUN, replacing any faults set earlier.",
         epilog=_FAULT_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    fault.add_argument("lun", type=int, metavar="LUN", help="of the volume, with a pair or without")
-    fault.add_argument("faults", nargs="+", metavar="FAULT", help="as fail,on=read,lba=100; or none")
+    fault.add_argument("lun", type=int, metavar="LUN", help="LUN of the volume, paired or not")
+    fault.add_argument(
+        "faults", nargs="+", metavar="FAULT", help="for example fail,on=read,lba=100; none clears all faults"
+    )
     array = verbs.add_parser(
         "array",
-        help="show the array, its volumes and the hosts that are logged in",
-        description="Shows the array, its volumes and the hosts that are logged in: what this initiator may see.",
+        help="show the array, its volumes and its host sessions",
+        description="Show the array, its volumes and its host sessions, as far as the access rules allow.",
     )
     _add_follow_options(array)
-    array.add_argument("--json", action="store_true", help="a JSON object; with --follow one a line")
-    text = "make this array the active gateway of volumes on Ceph, while hosts use them"
+    array.add_argument("--json", action="store_true", help="print a JSON object; with --follow, one per line")
+    text = "make this array the active gateway of Ceph volumes, without stopping host I/O"
     activate = verbs.add_parser("activate", help=text, description=text)
-    activate.add_argument("luns", nargs="+", type=int, metavar="LUN", help="as pairctl array shows them")
+    activate.add_argument("luns", nargs="+", type=int, metavar="LUN", help="LUNs, as listed by pairctl array")
 
 
 def _add_wait(verb: argparse.ArgumentParser) -> None:
-    verb.add_argument("--wait", action="store_true", help="until all is copied, and show how far it is")
+    verb.add_argument("--wait", action="store_true", help="wait for the copy to finish, and show its progress")
 
 
 def _add_takeover(takeover: argparse.ArgumentParser) -> None:
-    takeover.add_argument("--force", action="store_true", help="without the other array, which cannot be reached")
-    takeover.add_argument("--yes-i-know", metavar="NAME", help="with --force: the name once more, instead of typing it")
     takeover.add_argument(
-        "--incomplete", action="store_true", help="with --force: even if this half is outdated or was never complete"
+        "--force", action="store_true", help="take over while the peer is unreachable; its latest writes may be lost"
+    )
+    takeover.add_argument(
+        "--yes-i-know", metavar="NAME", help="with --force: confirm by repeating the name, without a prompt"
+    )
+    takeover.add_argument(
+        "--incomplete",
+        action="store_true",
+        help="with --force: promote even a superseded, stale or inconsistent replica",
     )
     takeover.add_argument(
         "--owner",
         metavar="IQN[,i,0xISID[,t,0xTAG]]",
-        help="with --force, of a quorum pair: the initiator that shall own it; if several sessions have its name, also"
-        " the ISID of the one that is meant, and the portal group of this array that it is logged in to (0x1)",
+        help="with --force, for a quorum pair: the initiator that becomes the owner; if it has several sessions, add"
+        " the session's ISID and its portal group tag on this array (default 0x1)",
     )
-    takeover.add_argument("--json", action="store_true", help="a JSON list, one object for each pair")
+    takeover.add_argument("--json", action="store_true", help="print a JSON list with one object per pair")
 
 
 def _add_verify_and_rate(verbs: Subparsers) -> None:
     """Add the verbs verify and rate."""
-    verify = _add_verb(
-        verbs, "verify", "compare both copies while hosts write; at the P-VOL's array, in PAIR", _VERIFY_EPILOG
-    )
-    verify.add_argument("--wait", action="store_true", help="until it has ended, and tell the outcome")
-    verify.add_argument("--json", action="store_true", help="a JSON list, one object for each pair")
-    rate = _add_verb(
-        verbs, "rate", "limit how fast the pairs are copied and compared, also while they are", _RATE_EPILOG
-    )
-    rate.add_argument("rate", metavar="RATE", help="bytes a second (20MiB), or unlimited")
+    verify = _add_verb(verbs, "verify", "compare both replicas online (on the P-VOL's array, in PAIR)", _VERIFY_EPILOG)
+    verify.add_argument("--wait", action="store_true", help="wait for the verify to finish, and print the result")
+    verify.add_argument("--json", action="store_true", help="print a JSON list with one object per pair")
+    rate = _add_verb(verbs, "rate", "limit the copy and verify rate, with immediate effect", _RATE_EPILOG)
+    rate.add_argument("rate", metavar="RATE", help="bytes per second, such as 20MiB, or unlimited")
 
 
 def _add_follow_options(verb: argparse.ArgumentParser) -> None:
-    verb.add_argument("--interval", type=_parse_seconds, default=1.0, metavar="S", help="seconds (default %(default)s)")
-    verb.add_argument("--follow", action="store_true", help="go on until Ctrl-C")
+    verb.add_argument(
+        "--interval",
+        type=_parse_seconds,
+        default=1.0,
+        metavar="S",
+        help="refresh interval in seconds (default %(default)s)",
+    )
+    verb.add_argument("--follow", action="store_true", help="keep running until Ctrl-C")
 
 
 def _add_watch(watch: argparse.ArgumentParser) -> None:
     _add_follow_options(watch)
-    watch.add_argument("--json", action="store_true", help="one JSON object a line, for each pair that has changed")
+    watch.add_argument("--json", action="store_true", help="print one line of JSON for each pair that changes")
 
 
 def _parse_seconds(text: str) -> float:
@@ -351,29 +370,34 @@ def _add_session_options(parser: argparse.ArgumentParser, array: str, timeout_se
         "--array",
         default=array,
         metavar="iscsi://HOST:PORT[/IQN]",
-        help=f"the array to ask{default}; IQN only where it has several targets",
+        help=f"the array to connect to{default}; the IQN is needed only if it has several targets",
     )
     parser.add_argument(
         "--timeout-seconds",
         type=_parse_seconds,
         default=timeout_seconds,
         metavar="S",
-        help=f"for each command to the array{default}",
+        help=f"timeout for each command to the array{default}",
     )
 
 
 def _add_display(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--json", action="store_true", help="a JSON list, one object for each pair")
-    parser.add_argument("-CLI", dest="cli", action="store_true", help="columns between spaces, for scripts")
-    parser.add_argument("-l", dest="local", action="store_true", help="with -CLI: the halves of this array alone")
-    parser.add_argument("--columns", default="", metavar="cx", help="with -CLI, also as -fcx: percentage, LDEVs in hex")
+    parser.add_argument("--json", action="store_true", help="print a JSON list with one object per pair")
+    parser.add_argument("-CLI", dest="cli", action="store_true", help="print space-separated columns, for scripts")
+    parser.add_argument("-l", dest="local", action="store_true", help="with -CLI: show only the local replicas")
+    parser.add_argument(
+        "--columns",
+        default="",
+        metavar="cx",
+        help="with -CLI: c adds the percentage, x prints LDEVs in hex (also as -fcx)",
+    )
     parser.add_argument(
         "-v",
         "--verbose",
         action="store_true",
-        help="also epoch and owner, copies and verification",
+        help="also show the epoch, owner, arbiter, and copy and verify progress",
     )
-    _add_peer(parser, "ask the other array for the (R) lines, instead of implying")
+    _add_peer(parser, "query the peer for the (R) lines instead of inferring them")
 
 
 def _add_peer(parser: argparse.ArgumentParser, text: str) -> None:
@@ -389,8 +413,8 @@ def _add_verb(verbs: Subparsers, name: str, text: str, epilog: str | None = None
         epilog=epilog,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("name", nargs="?", metavar="NAME", help="a pair or a group")
-    parser.add_argument("-g", dest="group", metavar="GROUP", help="the pairs of this group")
-    parser.add_argument("-d", dest="pair", metavar="PAIR", help="this pair (with -g: of the group)")
+    parser.add_argument("name", nargs="?", metavar="NAME", help="name of a pair or a consistency group")
+    parser.add_argument("-g", dest="group", metavar="GROUP", help="select the pairs of this consistency group")
+    parser.add_argument("-d", dest="pair", metavar="PAIR", help="select this pair (with -g: within that group)")
     parser.set_defaults(verb=name)
     return parser

@@ -5,8 +5,8 @@ from collections.abc import Sequence
 from storage_model.options.sizes import format_bytes
 from storage_model.protocol.array_report import ArrayReport, UnitReport
 
-_UNIT_COLUMNS = "LUN", "VOLUME", "SIZE", "READ", "WRITTEN", "PAIR", "RESERVED", "PLACE"
-_SESSION_COLUMNS = "HOST", "FROM", "PORTAL GROUP", "FOR"
+_UNIT_COLUMNS = "LUN", "VOLUME", "SIZE", "READ", "WRITTEN", "PAIR", "RESERVED", "BACKING STORE"
+_SESSION_COLUMNS = "HOST", "ADDRESS", "PORTAL GROUP", "UPTIME"
 
 
 def format_array_report(report: ArrayReport, before: ArrayReport | None = None) -> list[str]:

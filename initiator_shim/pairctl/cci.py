@@ -94,13 +94,13 @@ def check_currency(status: PairStatus) -> tuple[int, str]:
     pairvol can, because it tracks every write that was not replicated.
     """
     if status.role is not PairRole.S_VOL:
-        return EX_VOLCUR, "to be confirmed: it is no S-VOL"
+        return EX_VOLCUR, "to be confirmed: the volume is not an S-VOL"
     if status.state is PairState.COPY:
-        return EX_VOLCUR, "inconsistent: it is being copied to"
+        return EX_VOLCUR, "inconsistent: a copy to the S-VOL is in progress"
     if status.state is PairState.PAIR:
         return OK, "OK"
     same = status.state is PairState.PSUE and status.fence is FenceLevel.DATA and not status.flags & _SUSPECT_FLAGS
-    return (OK, "OK") if same else (EX_VOLCUR, "suspected: the P-VOL may have been written since")
+    return (OK, "OK") if same else (EX_VOLCUR, "suspected: the P-VOL may have newer data")
 
 
 _SUSPECT_FLAGS = (

@@ -160,7 +160,7 @@ def format_remarks(shown: Sequence[PairUnit], all_units: Sequence[PairUnit], *, 
     lines = []
     for unit in shown:
         if peer_asked and unit.peer is None:
-            lines.append(f"{unit.status.pair_name}: the array asked with --peer has no such pair")
+            lines.append(f"{unit.status.pair_name}: the --peer array has no such pair")
         elif not _is_peer_connected(unit.status):
             lines.append(_disconnected_remark(unit, unit.status.peer_serial in connected_peers))
         lines += _standalone_remarks(unit.status, unit.peer) + recovery_hints(unit.status)
@@ -170,8 +170,8 @@ def format_remarks(shown: Sequence[PairUnit], all_units: Sequence[PairUnit], *, 
             if replica is not None and replica.stale_lun_sessions
         ]
     if any(unit.peer is None for unit in shown):
-        hint = "" if peer_asked else "; --peer asks the other array"
-        lines.append(f"(R) as array {shown[0].status.serial} sees it{hint}")
+        hint = "" if peer_asked else "; use --peer to query the peer"
+        lines.append(f"(R) lines are inferred by array {shown[0].status.serial}{hint}")
     return "".join(f"{line}\n" for line in lines)
 
 
@@ -186,10 +186,10 @@ def _disconnected_remark(unit: PairUnit, link_up: bool) -> str:
 def _stale_lun_remark(replica: PairStatus) -> str:
     """Return the remark about sessions whose LUN mapping predates the creation or deletion of the pair."""
     count = replica.stale_lun_sessions
-    who = "1 host session knows" if count == 1 else f"{count} host sessions know"
+    sessions = "1 host session has" if count == 1 else f"{count} host sessions have"
     return (
-        f"{replica.pair_name}: at array {replica.serial} {who} another disk at this LUN, and must look anew before using it."
-        " On Linux: echo 1 > /sys/block/sdX/device/delete, then iscsiadm -m session -R"
+        f"{replica.pair_name}: at array {replica.serial} {sessions} a stale LUN mapping (the WWID changed) and must"
+        " rescan. On Linux: echo 1 > /sys/block/sdX/device/delete, then iscsiadm -m session -R"
     )
 
 
@@ -201,13 +201,13 @@ def _standalone_remarks(status: PairStatus, peer: PairStatus | None) -> list[str
     flags, name = status.flags, status.pair_name
     lines = []
     if flags & StatusFlag.SUPERSEDED:
-        lines.append(f"{name}: outdated: array {status.peer_serial} went on without this half")
+        lines.append(f"{name}: superseded: array {status.peer_serial} took over without this replica")
     if flags & StatusFlag.PEER_SUPERSEDED:
-        lines.append(f"{name}: went on alone: the half at array {status.peer_serial} is outdated")
+        lines.append(f"{name}: standalone: the replica at array {status.peer_serial} is superseded")
     if flags & StatusFlag.SPLIT_BRAIN:
         can_resync = any(each is not None and each.flags & _CAN_RESYNC_FLAGS for each in (status, peer))
         lines.append(
-            f"{name}: SPLIT BRAIN: both halves have data that the other lacks: {_split_brain_hint(status, can_resync)}"
+            f"{name}: SPLIT BRAIN: each replica has data that the other lacks: {_split_brain_hint(status, can_resync)}"
         )
     return lines
 
@@ -224,15 +224,15 @@ def _split_brain_hint(status: PairStatus, can_resync: bool) -> str:
     if can_resync:
         return "resync --good p or --good s"
     return (
-        f"if array {status.peer_serial} shows its half as outdated, resync --good p or --good s once they are"
-        " connected; if it was changed by force there, too, delete --force at an array that has the pair ends it at"
-        " both, the data stay; then create at the array that has the good data"
+        f"if array {status.peer_serial} shows its replica as superseded, resync --good p or --good s once the arrays"
+        " reconnect; if it was also changed by force, run delete --force on an array that has the pair (this deletes"
+        " the pair on both and keeps the data), then create on the array that has the good data"
     )
 
 
 _ARBITER_DESCRIPTIONS = {
-    Arbiter.P_VOL: "without a witness: if the arrays lose each other, the P-VOL's goes on",
-    Arbiter.WITNESS: "if the arrays lose each other, the witness says which one goes on",
+    Arbiter.P_VOL: "failover-ready without a witness: after a link loss, the P-VOL's array continues",
+    Arbiter.WITNESS: "failover-ready: after a link loss, the array that wins the tiebreak at the witness continues",
 }
 
 

@@ -7,35 +7,35 @@ from storage_model.protocol.pair_json import INCONSISTENT_SIDES, OTHER_SIDE, goo
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 
 _HINTS_BY_VERB = {
-    ("delete", Refusal.OWNED): "; --force ends it all the same",
-    ("delete", Refusal.RESERVED): "; --force ends the pair, and their registrations with it",
-    ("delete", Refusal.PEER_UNREACHABLE): "; --force ends it at this array alone",
-    ("delete", Refusal.NOT_CONFIGURED): "; --force ends it at this array alone",
-    ("resync", Refusal.IS_S_VOL): "; ask the P-VOL's array, {peer}, or exchange the roles with -swaps",
-    ("resync", Refusal.IS_P_VOL): "; ask the S-VOL's array, {peer}, or exchange the roles with -swapp --peer",
+    ("delete", Refusal.OWNED): "; use --force to delete the pair anyway",
+    ("delete", Refusal.RESERVED): "; use --force to delete the pair and the registrations",
+    ("delete", Refusal.PEER_UNREACHABLE): "; use --force to delete the pair on this array only",
+    ("delete", Refusal.NOT_CONFIGURED): "; use --force to delete the pair on this array only",
+    ("resync", Refusal.IS_S_VOL): "; run this on the P-VOL's array, {peer}, or swap roles with -swaps",
+    ("resync", Refusal.IS_P_VOL): "; run this on the S-VOL's array, {peer}, or swap roles with -swapp --peer",
     ("resync", Refusal.MIRRORING): "",
-    ("verify", Refusal.IS_S_VOL): "; ask the P-VOL's array, {peer}",
-    ("takeover", Refusal.OUTDATED): "; --incomplete promotes it all the same",
-    ("takeover", Refusal.PEER_REACHABLE): "; leave out --force",
-    ("takeover", Refusal.PEER_UNREACHABLE): "; --force does without it",
+    ("verify", Refusal.IS_S_VOL): "; run this on the P-VOL's array, {peer}",
+    ("takeover", Refusal.OUTDATED): "; use --incomplete to promote it anyway",
+    ("takeover", Refusal.PEER_REACHABLE): "; omit --force",
+    ("takeover", Refusal.PEER_UNREACHABLE): "; use --force to take over without it",
 }
 _DEFAULT_HINTS = {
-    Refusal.NOT_PAIRED: "; pairctl create makes it one",
-    Refusal.COPYING: "; pairctl wait NAME PAIR waits for the end",
-    Refusal.MIRRORING: "; pairctl split suspends it",
-    Refusal.EPOCH_MOVED: "; look at it with pairctl status, and ask again",
-    Refusal.ALREADY_SUSPENDED: "; pairctl resync mirrors again",
+    Refusal.NOT_PAIRED: "; create the pair with pairctl create",
+    Refusal.COPYING: "; wait for the copy with pairctl wait NAME PAIR",
+    Refusal.MIRRORING: "; suspend it with pairctl split",
+    Refusal.EPOCH_MOVED: "; check pairctl status, then retry",
+    Refusal.ALREADY_SUSPENDED: "; resume replication with pairctl resync",
     Refusal.NOT_CONFIGURED: "; both configurations need its [[pairs]] section",
     Refusal.OWNED: "; the P-VOL moves when a host of the other site wins a RESERVE",
-    Refusal.VOLUMES_DIFFER: "; the logs say in what: make both configurations alike",
-    Refusal.OUTDATED: "; --force names it good all the same",
-    Refusal.RESERVED: "; their software takes them back (PERSISTENT RESERVE OUT, CLEAR)",
-    Refusal.PEER_UNREACHABLE: "; look at the link, and ask again",
-    Refusal.IN_DOUBT: "; it is decided when the link is back",
-    Refusal.NO_VOTE: "; look at it with pairctl status, and ask again",
-    Refusal.BUSY: "; ask again",
-    Refusal.FENCES_DIFFER: "; say which one with --fence",
-    Refusal.LOST_WRITES: "; have it written anew, by hosts or by FORMAT UNIT, or create the pair from the other volume",
+    Refusal.VOLUMES_DIFFER: "; see the array logs for the difference, and make both configurations match",
+    Refusal.OUTDATED: "; use --force to make it the resync source anyway",
+    Refusal.RESERVED: "; release them from the hosts first (PERSISTENT RESERVE OUT, CLEAR)",
+    Refusal.PEER_UNREACHABLE: "; check the replication link, then retry",
+    Refusal.IN_DOUBT: "; it is resolved when the link is back up",
+    Refusal.NO_VOTE: "; check pairctl status, then retry",
+    Refusal.BUSY: "; retry",
+    Refusal.FENCES_DIFFER: "; choose one with --fence",
+    Refusal.LOST_WRITES: "; rewrite it from a host or with FORMAT UNIT, or create the pair from the other volume",
 }
 _NEEDS_RESYNC_SOURCE = (Refusal.SUSPENDED_BY_ERROR, Refusal.BOTH_WRITTEN, Refusal.INCOMPLETE, Refusal.TURNED_BACK)
 _SIDE_LABELS = {"p": "P-VOL", "s": "S-VOL"}
@@ -50,7 +50,7 @@ def resync_hint(status: PairStatus) -> str:
         return "resync --good p or --good s, whichever has the newer data"
     complete = [side for flag, side in INCONSISTENT_SIDES.items() if not flag & status.flags]
     if len(complete) == 1:
-        return f"resync --good {complete[0]} --force, as only the {_SIDE_LABELS[complete[0]]} ever had everything"
+        return f"resync --good {complete[0]} --force, because only the {_SIDE_LABELS[complete[0]]} has complete data"
     return "resync --force with --good p or --good s, whichever has the better data"
 
 
@@ -61,7 +61,7 @@ def refusal_hint(verb: str, refusal: Refusal | None, status: PairStatus | None =
     need_force = set() if status is None else sides_needing_force(status)
     needs_source = refusal in _NEEDS_RESYNC_SOURCE or (verb == "resync" and refusal is Refusal.OUTDATED and need_force)
     if not needs_source:
-        peer = "the other one" if status is None else status.peer_serial
+        peer = "the peer" if status is None else status.peer_serial
         return _HINTS_BY_VERB.get((verb, refusal), _DEFAULT_HINTS.get(refusal, "")).format(peer=peer)
     command = "" if verb == "resync" else "resync "
     link = "" if status is None or StatusFlag.LINK_UP in status.flags else _link_down_hint(status)
@@ -71,12 +71,12 @@ def refusal_hint(verb: str, refusal: Refusal | None, status: PairStatus | None =
     if not good:
         return f" ({resync_hint(status)}){link}"
     other = OTHER_SIDE[good]
-    return f" ({command}--good {good}; --good {other} --force gives up what only the {_SIDE_LABELS[good]} has){link}"
+    return f" ({command}--good {good}; --good {other} --force discards data only the {_SIDE_LABELS[good]} has){link}"
 
 
 def _link_down_hint(status: PairStatus) -> str:
     """Return the remark that the resync must wait for the link, because both arrays must agree on its source."""
-    return f", once array {status.peer_serial} can be reached: the link to it is down"
+    return f", once array {status.peer_serial} is reachable: the link to it is down"
 
 
 def format_suspended_since(status: PairStatus) -> str:
@@ -94,7 +94,7 @@ def recovery_hints(status: PairStatus) -> list[str]:
     name, flags, resync = status.pair_name, status.flags, resync_hint(status)
     own, other = ("p", "s") if status.role is PairRole.P_VOL else ("s", "p")
     lines = [
-        f"{name}: the {_SIDE_LABELS[side]} at array {serial} has lost writes, its disk fails: once that is mended, {resync}"
+        f"{name}: disk failed: the {_SIDE_LABELS[side]} at array {serial} has lost writes; fix the disk, then {resync}"
         for flag, serial, side in (
             (StatusFlag.DISK_FAILED, status.serial, own),
             (StatusFlag.PEER_DISK_FAILED, status.peer_serial, other),
@@ -111,21 +111,22 @@ def recovery_hints(status: PairStatus) -> list[str]:
     ]
     if rolled_back:
         arrays = " and array ".join(rolled_back)
-        lines.append(f"{name}: array {arrays} came back with an earlier state, its half serves nobody: {resync}")
+        lines.append(f"{name}: rolled back: array {arrays} has an earlier state and rejects host I/O; {resync}")
     since = format_suspended_since(status)
     if flags & StatusFlag.STALE and not lines:
         lines.append(
-            f"{name}: behind: it lacks writes that array {status.peer_serial} has acknowledged{since}, and is copied to"
-            " as soon as the arrays are connected; takeover --force --incomplete would give them up"
+            f"{name}: stale: this replica lacks writes that array {status.peer_serial} has acknowledged{since}; it"
+            " resyncs when the arrays reconnect; takeover --force --incomplete would discard those writes"
         )
     if flags & StatusFlag.PEER_STALE and not lines:
         lines.append(
-            f"{name}: array {status.peer_serial} is behind: it lacks writes acknowledged here{since}, and is copied to"
-            " as soon as the arrays are connected"
+            f"{name}: the replica at array {status.peer_serial} is stale: it lacks writes acknowledged here{since}; it"
+            " resyncs when the arrays reconnect"
         )
     for flag, side in INCONSISTENT_SIDES.items():
         if flag & flags and not lines:
             lines.append(
-                f"{name}: broke off before both had everything, only the {_SIDE_LABELS[OTHER_SIDE[side]]} has: {resync}"
+                f"{name}: inconsistent: a copy was interrupted, and only the {_SIDE_LABELS[OTHER_SIDE[side]]} has"
+                f" complete data; {resync}"
             )
     return lines

@@ -31,8 +31,8 @@ _VERBS = {
 }
 """The state transition of each service action: (without a resync source, with one)."""
 
-_DELETED_ON_BOTH = "by both arrays"
-_DELETED_LOCALLY = "by this array alone, as the pair is not connected; the other one follows when it hears of it"
+_DELETED_ON_BOTH = "on both arrays"
+_DELETED_LOCALLY = "on this array only, because the pair is disconnected; the peer deletes it after reconnecting"
 _NONE_CHANGED = "no pair of the group was changed"
 
 Reporter = Callable[[str], None]
@@ -254,8 +254,8 @@ async def _take_over_group(
 
 def _warn_of_data_loss(report: Reporter, status: PairStatus) -> None:
     if status.role is PairRole.S_VOL:
-        heard = f"nothing was heard from array {status.peer_serial}{format_suspended_since(status)}"
-        report(f"takeover {status.pair_name}: {heard}: what its hosts have written after that is not here")
+        cause = f"no contact with array {status.peer_serial}{format_suspended_since(status)}"
+        report(f"takeover {status.pair_name}: {cause}; any later writes on that array are missing here")
 
 
 async def _send_takeover_step(

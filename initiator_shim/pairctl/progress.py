@@ -48,7 +48,7 @@ class CopyProgress:
         if status.differing_bytes:
             text += f", {format_bytes(status.differing_bytes)} left"
         if status.state is PairState.COPY and rate > 0:
-            text += f", {format_bytes(rate)}/s, {status.differing_bytes / rate:.0f} s to go"
+            text += f", {format_bytes(rate)}/s, {status.differing_bytes / rate:.0f} s remaining"
         if status.verify is VerifyState.RUNNING:
             text += f", {_format_verify(status)}{_format_rate_and_eta(status)}"
         return text
@@ -63,7 +63,7 @@ def _format_verify(status: PairStatus) -> str:
 
 def _format_rate_and_eta(status: PairStatus) -> str:
     left = seconds_left(status)
-    return "" if left is None else f", {format_bytes(status.bytes_per_second)}/s, {left} s to go"
+    return "" if left is None else f", {format_bytes(status.bytes_per_second)}/s, {left} s remaining"
 
 
 def format_copy_details(units: Sequence[PairUnit]) -> str:

@@ -53,9 +53,7 @@ class TakeoverImpossible(Exception):
         self.exit_code = exit_code
 
 
-_NEEDS_FORCE_MESSAGE = (
-    "the other array cannot be reached: only takeover --force, where its data since then may be given up"
-)
+_NEEDS_FORCE_MESSAGE = "the peer is unreachable; use takeover --force, which may lose the peer's latest writes"
 
 
 def plan_takeover(status: PairStatus, *, force: bool) -> TakeoverPlan:
@@ -72,7 +70,7 @@ def plan_takeover(status: PairStatus, *, force: bool) -> TakeoverPlan:
             raise _refusal_error(EX_INVSTP, Refusal.SUSPENDED_BY_ERROR, status)
         if not force:
             raise TakeoverImpossible(
-                EX_INVSTP, f"fence level {status.fence.name.lower()} holds writes back, and {_NEEDS_FORCE_MESSAGE}"
+                EX_INVSTP, f"fence level {status.fence.name.lower()} blocks writes, and {_NEEDS_FORCE_MESSAGE}"
             )
         return TakeoverPlan(TakeoverMethod.FORCE, TakeoverResult.PVOL_PSUE)
     if not linked:

@@ -25,7 +25,7 @@ async def start_verify(executor: CommandExecutor, units: Sequence[PairUnit], tim
     for unit in units if len(units) > 1 else ():
         if unit.status.role is not PairRole.P_VOL or unit.status.state is not PairState.PAIR:
             report(f"verify {unit.status.pair_name}: {EX_INVSTP} {exit_code_text(EX_INVSTP)}: not a P-VOL in PAIR;"
-                 " no pair of the group is being compared")  # fmt: skip
+                 " no verify was started for the group")  # fmt: skip
             return EX_INVSTP
     return await _send_to_each(executor, units, PairControlOut(PairOut.VERIFY), b"", "verify", timeout, report)
 
@@ -38,7 +38,7 @@ async def set_copy_rate(
     exit_code = await _send_to_each(executor, units, command, encode_copy_rate(rate), "rate", timeout, report)
     for unit in units if exit_code == OK else ():
         if unit.status.role is PairRole.S_VOL:
-            report(f"rate {unit.status.pair_name}: this array drives no copies of it before a swap: ask the P-VOL's")
+            report(f"rate {unit.status.pair_name}: no effect until a swap; set the rate on the P-VOL's array")
     return exit_code
 
 
@@ -72,12 +72,12 @@ def verify_outcome(status: PairStatus) -> tuple[int, str]:
     name, total = status.pair_name, format_bytes(status.size_bytes)
     compared = format_bytes(status.verified_bytes)
     if status.verify is not VerifyState.ENDED:
-        return EX_INVSTP, f"{name}: broken off after {compared} of {total}: the pair has changed, or a fault came"
-    busy = f", {format_bytes(status.verify_busy_bytes)} not compared: busy" if status.verify_busy_bytes else ""
+        return EX_INVSTP, f"{name}: verify aborted after {compared} of {total}: state change, link loss or disk error"
+    busy = f", {format_bytes(status.verify_busy_bytes)} skipped (being written)" if status.verify_busy_bytes else ""
     if not status.verify_differing_bytes:
         return OK, f"{name}: {compared} compared, equal{busy}"
     differing = format_bytes(status.verify_differing_bytes)
     return (
         EX_VOLCUR,
-        f"{name}: {compared} compared, {differing} in regions that differ{busy}: copied by split, resync",
+        f"{name}: {compared} compared, {differing} in regions that differ{busy}; repair with split, then resync",
     )

@@ -238,7 +238,7 @@ class RelayedConnection:
 
     def _on_protocol_error(self, name: str, error: RemoteProtocolError) -> None:
         self._flush()
-        self.close(f"the {name} broke the protocol: {error}")
+        self.close(f"protocol error from the {name}: {error}")
 
     def update_flow_control(self) -> None:
         """Pause or resume reading on each side, depending on whether its data can be forwarded."""
@@ -258,13 +258,13 @@ class RelayedConnection:
             self._close("logged out")
             return
         if self.relay.login_status >> 8 == LoginStatus.TARGET_MOVED_TEMPORARILY >> 8:
-            reason = "the array has sent the host on to another address"
+            reason = "login redirected to another address"
         elif self.relay.login_status:
-            reason = f"the array ended the login with status {self.relay.login_status:04X}h, and its log says why"
+            reason = f"login rejected with status {self.relay.login_status:04X}h; see the array's log for the cause"
         elif error:
             reason = str(error)
         else:
-            reason = "before the login had ended" if self.relay.in_login else "without a logout"
+            reason = "during login" if self.relay.in_login else "without a logout"
         self._close(f"connection closed by the {side}: {reason}")
 
     def close(self, reason: str) -> None:
@@ -324,4 +324,4 @@ class RelayedConnection:
             self._array_side.write(self.relay.data_to_array())
 
     def _on_login_timeout(self) -> None:
-        self.close("no login in time")
+        self.close("login timed out")

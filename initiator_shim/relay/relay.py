@@ -222,7 +222,7 @@ class Relay:
         """Track RESERVE(6) and RESERVE(10) commands by task tag (steps 110 and 111 of Figure 5)."""
         if raw.bhs[32] in _RESERVE_OPCODES:
             if len(self._reserves) >= MAX_PENDING_RESERVES:
-                raise RemoteProtocolError("too many RESERVE commands at once", RejectReason.TASK_IN_PROGRESS)
+                raise RemoteProtocolError("too many RESERVE commands in flight", RejectReason.TASK_IN_PROGRESS)
             self._reserves[raw.itt] = _PendingReserve(raw.itt, lun_from_bytes(raw.bhs[8:16]))
         elif self._reserves:
             # An aborted RESERVE may end without a response; then its tag is free for another command.
@@ -282,7 +282,7 @@ class Relay:
                     return
             case Opcode.DATA_IN if raw.bhs[1] & 1 and raw.itt in self._reserves:
                 # Status in a Data-In PDU would bypass arbitration, and RESERVE transfers no data.
-                raise RemoteProtocolError("the array answers a RESERVE with data", _PROTOCOL_ERROR)
+                raise RemoteProtocolError("Data-In with status in response to RESERVE", _PROTOCOL_ERROR)
             case Opcode.LOGIN_RESPONSE if self.in_login:
                 raw, login_ends = self._relay_login_response(raw, events)
             case Opcode.TEXT_RESPONSE:

@@ -66,7 +66,7 @@ class TextStream:
             cut = rewritten.rfind(b"\0", 0, limit) + 1
             rewritten, self._partial_pair = rewritten[:cut], rewritten[cut:] + self._partial_pair
         if len(rewritten) > limit or len(self._partial_pair) > limit:
-            raise RemoteProtocolError("a text does not fit its PDU with the shim's address in it", _TOO_LONG)
+            raise RemoteProtocolError("text is too long for its PDU after inserting the shim's address", _TOO_LONG)
         return rewritten
 
 

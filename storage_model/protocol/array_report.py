@@ -77,7 +77,7 @@ class ArrayReport:
                 cls, values | {"units": units, "sessions": sessions, "problems": tuple(values["problems"])}
             )
         except (KeyError, TypeError, AttributeError, RecursionError) as error:
-            raise ValueError(f"not an array's report: {error!r}") from None
+            raise ValueError(f"malformed array report: {error!r}") from None
 
 
 def _from_known_fields(kind: type[T], values: dict[str, Any]) -> T:

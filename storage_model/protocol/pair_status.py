@@ -171,7 +171,7 @@ class PairStatus:
                 **plain,
             )
         except (c.ConstructError, UnicodeDecodeError):  # their messages may span several lines
-            raise ValueError("pair status data cannot be read: it is cut short, or of another version") from None
+            raise ValueError("pair status data is truncated or has an unsupported version") from None
 
 
 _CONVERTED_FIELDS = frozenset({"role", "state", "fence", "flags", "verify", "arbiter", "owner"})

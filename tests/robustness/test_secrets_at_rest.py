@@ -93,7 +93,7 @@ def test_one_secret_for_both_directions_is_refused(command: Sequence[str], tmp_p
         words[-1] += f",mutual-user={TARGET_USER},mutual-secret-file={other}"
     else:
         words += ["--mutual-user", TARGET_USER, "--mutual-secret-file", str(other)]
-    assert refusal(words).endswith(("they must differ", "must not be the initiator's own"))
+    assert refusal(words).endswith(("they must differ", "must differ from the initiator's"))
 
 
 def test_a_secret_among_the_words_is_not_taken_and_not_repeated() -> None:

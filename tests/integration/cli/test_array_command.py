@@ -501,7 +501,7 @@ async def test_faults_that_a_host_asks_for(tmp_path: Path) -> None:
         refused = await pairctl(array, "fault", "0", "busy")
         assert (refused.returncode, refused.stderr) == (
             2,
-            "pairctl: fault: the array takes none: start it with --allow-faults\n",
+            "pairctl: fault: fault injection is disabled; start the array with --allow-faults\n",
         )
     async with running_array(tmp_path, *ANY, "--volume", "64MiB", "--allow-faults") as array:
         session = await array.connect()

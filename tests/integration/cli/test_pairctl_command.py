@@ -49,7 +49,7 @@ async def test_the_life_of_a_pair(tmp_path: Path) -> None:
         assert (status, error) == (228, "pairctl: resync data0: 228 invalid state: the pair is mirroring (PAIR)\n")
         assert await changed(a, "split", "data0", "-rw") == "data0: P-VOL PSUS\n"
         assert await pairctl(a, "wait", "data0", "PAIR", "--timeout", "0.3") == (
-            3, "", "pairctl: wait data0: not PAIR in 0.3 s, but PSUS\n",
+            3, "", "pairctl: wait data0: PAIR not reached within 0.3 s; current state: PSUS\n",
         )  # fmt: skip
         _, output, _ = await pairctl(b, "status", "--json", "data0")
         (pair,) = json.loads(output)
@@ -61,7 +61,7 @@ async def test_the_life_of_a_pair(tmp_path: Path) -> None:
         assert await changed(a, "delete", "data0") == "data0: not paired\n"
         assert await pairctl(b, "wait", "data0", "SMPL", "--timeout", "5") == (0, "", "")
         status, _, error = await pairctl(b, "wait", "data0", "PAIR")
-        assert (status, error) == (3, "pairctl: wait data0: data0 is not paired; pairctl create makes it one\n")
+        assert (status, error) == (3, "pairctl: wait data0: data0 is not paired; create the pair with pairctl create\n")
 
 
 @pytest.mark.slow
@@ -81,7 +81,10 @@ async def test_the_words_of_cci(tmp_path: Path) -> None:
         _, output, _ = await pairctl(a, "pairdisplay", "-g", "g", "-fcx", "-CLI", "-l")
         assert [line.split()[8:12] for line in output.splitlines()[1:]] == 2 * [["P-VOL", "PAIR", "NEVER", "100"]]
         status, _, error = await pairctl(a, "evtwait", "-g", "g", "-s", "PSUS", "-t", "0.2")
-        assert (status, error) == (233, "pairctl: evtwait g: not PSUS in 0.2 s, but PAIR, PAIR\n")
+        assert (status, error) == (
+            233,
+            "pairctl: evtwait g: PSUS not reached within 0.2 s; current state: PAIR, PAIR\n",
+        )
         assert (await pairctl(a, "volchk", "nope"))[0] == 242
         assert (await pairctl(a, "volchk", "other"))[0] == 1
         status, output, _ = await pairctl(a, "watch", "-g", "g")
@@ -97,7 +100,7 @@ async def test_the_words_of_cci(tmp_path: Path) -> None:
         assert swapped == "data1: P-VOL\n"
         assert (await pairctl(b, "volchk", "data1"))[0] == 2
         status, _, error = await pairctl(a, "pairsplit", "-g", "g", "-S")
-        assert (status, "P-VOLs are at both arrays" in error) == (228, True)
+        assert (status, "P-VOLs on both arrays" in error) == (228, True)
         assert (await pairctl(a, "pairsplit", "-d", "data1", "-S"))[0] == 0
         status, _, error = await pairctl(a, "paircreate", "-g", "g", "-vl")
         assert (status, error) == (
@@ -116,14 +119,14 @@ async def test_verify(tmp_path: Path) -> None:
         await arrays.create(0)
         status, _, error = await pairctl(a, "verify", "-g", "g")
         assert (status, error.split(": ", 2)[1:]) == (
-            228, ["verify data1", "228 invalid state: not a P-VOL in PAIR; no pair of the group is being compared\n"],
+            228, ["verify data1", "228 invalid state: not a P-VOL in PAIR; no verify was started for the group\n"],
         )  # fmt: skip
         assert await pairctl(a, "verify", "data0", "--wait") == (0, "data0: 4.0 MiB compared, equal\n", "")
         with (arrays.b.state / "data0.vol").open("r+b") as medium:  # behind the array's back, as a bad disk would
             medium.seek(1 << 20)
             medium.write(b"rot")
         status, output, _ = await pairctl(a, "verify", "data0", "--wait")
-        assert (status, output.split(": copied by")[0]) == (
+        assert (status, output.split("; repair with")[0]) == (
             225, "data0: 4.0 MiB compared, 64.0 KiB in regions that differ",
         )  # fmt: skip
         _, output, _ = await pairctl(a, "display", "data0", "--json")
@@ -135,7 +138,8 @@ async def test_verify(tmp_path: Path) -> None:
         status, _, error = await pairctl(b, "verify", "data0")
         assert (status, error) == (
             228,
-            "pairctl: verify data0: 228 invalid state: the own volume is the S-VOL; ask the P-VOL's array, 30095\n",
+            "pairctl: verify data0: 228 invalid state: the local volume is the S-VOL;"
+            " run this on the P-VOL's array, 30095\n",
         )
         assert [(await pairctl(a, verb, "data0"))[0] for verb in ("split", "resync")] == [0, 0]
         await arrays.a.until(0, PairState.PAIR)
@@ -157,11 +161,11 @@ async def test_rate_and_progress(tmp_path: Path) -> None:
 
         await eventually(moving, within=15, what="a copy with a speed")
         _, output, _ = await pairctl(a, "display", "-v", "data0")
-        assert "data0: copy_rate 64.0 KiB/s; " in output and " to copy, " in output and " s to go\n" in output
+        assert "data0: copy_rate 64.0 KiB/s; " in output and " to copy, " in output and " s remaining\n" in output
         assert await pairctl(a, "rate", "data0", "unlimited") == (0, "", "")
         await arrays.a.until(0, PairState.PAIR)  # it would have taken four minutes
         assert await pairctl(b, "rate", "data0", "2MiB") == (
-            0, "", "pairctl: rate data0: this array drives no copies of it before a swap: ask the P-VOL's\n",
+            0, "", "pairctl: rate data0: no effect until a swap; set the rate on the P-VOL's array\n",
         )  # fmt: skip
         assert (await arrays.b.status(0)).copy_rate == 2 << 20
         assert await pairctl(a, "rate", "data0", "4MiB") == (0, "", "")
@@ -202,9 +206,11 @@ async def test_takeover(tmp_path: Path) -> None:
 
         await eventually(outdated, what="array B hears of the takeover")
         _, output, _ = await pairctl(b, "display", "data0")
-        assert "data0: outdated: array 30095 went on without this half" in output and "data0: SPLIT BRAIN" in output
+        assert (
+            "data0: superseded: array 30095 took over without this replica" in output and "data0: SPLIT BRAIN" in output
+        )
         status, _, error = await pairctl(b, "takeover", "data0")
-        assert (status, "name the good side" in error) == (225, True)
+        assert (status, "specify the resync source" in error) == (225, True)
         assert (await pairctl(a, "resync", "data0", "--good", "p"))[0] == 0
         await arrays.b.until(0, PairState.PAIR)
         assert arrays.b.file("data0")[100 * 512 : 101 * 512] == b"a" * 512
@@ -232,7 +238,7 @@ async def test_a_group_is_ordered_and_taken_over_as_one(tmp_path: Path) -> None:
         status, _, error = await pairctl(b, "split", "-g", "g")
         assert (status, error) == (
             228,
-            "pairctl: split g: 228 invalid state: the group's P-VOLs are at both arrays: change its pairs one by one;"
+            "pairctl: split g: 228 invalid state: the group has P-VOLs on both arrays: change its pairs one by one;"
             " no pair of the group was changed\n",
         )
         assert (await pairctl(b, "takeover", "-g", "g"))[0] == 1
@@ -282,7 +288,7 @@ async def test_what_cannot_be_done(tmp_path: Path) -> None:
             2, "pairctl: no pair or group nope at this array (pairs: data0)\n",
         )  # fmt: skip
         status, output, _ = await pairctl(arrays.a.port, "status")
-        assert output.splitlines()[3:] == ["(R) as array 30095 sees it; --peer asks the other array"]
+        assert output.splitlines()[3:] == ["(R) lines are inferred by array 30095; use --peer to query the peer"]
         await arrays.create()
         await arrays.cut()
         await arrays.a.until(0, PairState.PSUE)
@@ -299,8 +305,8 @@ async def test_what_cannot_be_done(tmp_path: Path) -> None:
         status, output, error = await pairctl(arrays.a.port, "resync", "data0")
         assert (status, output, error.partition("pairctl: no link to array 30096: ")[0]) == (
             228, "",
-            "pairctl: resync data0: 228 invalid state: the pair is suspended by an error (PSUE): name the good side "
-            "(--good p or --good s), once array 30096 can be reached: the link to it is down\n",
+            "pairctl: resync data0: 228 invalid state: the pair is suspended by an error (PSUE): specify the resync"
+            " source (--good p or --good s), once array 30096 is reachable: the link to it is down\n",
         )  # fmt: skip
         nobody = f"iscsi://127.0.0.1:{free_port()}"
         _, _, error = await pairctl(arrays.a.port, "status", "--peer", nobody)
@@ -327,4 +333,4 @@ async def test_the_name_that_needs_an_access_rule(tmp_path: Path) -> None:
     async with running_array(tmp_path, *words) as array:
         for url in ((), ("-a", array.urls[0].removesuffix("/0"))):
             status, _, error = await pairctl(array.address[1], "array", *url)
-            assert status == 2 and f"it needs an access rule for {PAIRCTL_INITIATOR_NAME}" in error
+            assert status == 2 and f"the array needs an access rule for {PAIRCTL_INITIATOR_NAME}" in error

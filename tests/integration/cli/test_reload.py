@@ -234,7 +234,7 @@ async def test_access_rules_change(served: Served) -> None:
     rule = '[[access]]\ninitiator = "iqn.2026-11.org.example:somebody-else"\n'
     assert "configuration reloaded" in await served.reload(VOLUME.format(0, 1), VOLUME.format(1, 1), rule)
     async with asyncio.timeout(10):
-        assert "drops the connection" in str(await served.session.ended)
+        assert "is dropping the connection" in str(await served.session.ended)
 
 
 async def test_a_port_goes_to_standby(served: Served) -> None:

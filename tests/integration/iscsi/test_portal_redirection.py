@@ -64,7 +64,7 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
 async def test_our_initiator_logs_out_and_follows(site: Site) -> None:
     session = await site.here.connect()
     await site.move()
-    assert "logged out, as the target asked" in await end_of(session)
+    assert "logged out at the target's request" in await end_of(session)
     again = await site.here.connect()
     host, _, port = site.elsewhere.rpartition(":")
     assert "logged in as" in site.there.log
@@ -105,13 +105,13 @@ async def test_qemu_moves_in_the_middle_of_its_work(site: Site, require_tool: Re
 async def test_a_terminated_array_asks_its_hosts_to_log_out(site: Site) -> None:
     session = await site.there.connect()
     assert await site.there.end_by(signal.SIGTERM) < STOP_SECONDS
-    assert "logged out, as the target asked" in await end_of(session)
+    assert "logged out at the target's request" in await end_of(session)
 
 
 async def test_an_interrupted_array_does_not_wait_for_anybody(site: Site) -> None:
     session = await site.there.connect()
     assert await site.there.end_by(signal.SIGINT) < STOP_SECONDS
-    assert "the target drops the connection" in await end_of(session)
+    assert "the target is dropping the connection" in await end_of(session)
 
 
 async def test_a_host_that_does_not_listen_delays_the_end_by_a_second(site: Site) -> None:
@@ -137,7 +137,7 @@ async def test_through_a_shim_a_host_follows_and_the_log_says_so(site: Site, tmp
         await site.move()
         host = await running.host()
         assert "logged in as" in site.there.log
-        sent_on = "the array has sent the host on to another address"  # either may hang up first
+        sent_on = "login redirected to another address"  # either may hang up first
         await eventually(lambda: sent_on in running.log, what="the reason in the shim's log")
-        assert "ended the login" not in running.log
+        assert "login rejected" not in running.log
         await host.logout()

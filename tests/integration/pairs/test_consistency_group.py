@@ -243,7 +243,7 @@ async def test_deletion_by_force_of_a_group_of_which_one_pair_is_a_split_brain(t
             await array.until(1, PairState.PSUE)
             status, _, error = await pairctl(array.port, "takeover", "data1", "--force", "--yes-i-know", "data1")
             assert status == result
-            assert ("what its hosts have written after that is not here" in error) == (array is b)
+            assert ("any later writes on that array are missing here" in error) == (array is b)
         await a.write(1, 0, bytes(512))
         await b.write(1, 1, bytes(512))
         arrays.cable.restore()
@@ -253,9 +253,9 @@ async def test_deletion_by_force_of_a_group_of_which_one_pair_is_a_split_brain(t
         assert await pairctl(a.port, "delete", "-g", "g", "--force") == (
             0,
             "data0: not paired\ndata1: not paired\n",
-            "pairctl: delete data0: deleted by both arrays\n"
-            "pairctl: delete data1: deleted by this array alone, as the pair is not connected; the other one follows"
-            " when it hears of it\n",
+            "pairctl: delete data0: deleted on both arrays\n"
+            "pairctl: delete data1: deleted on this array only, because the pair is disconnected; the peer deletes it"
+            " after reconnecting\n",
         )
         for array in (a, b):
             for lun in (0, 1):

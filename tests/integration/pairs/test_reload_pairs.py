@@ -112,7 +112,7 @@ async def test_a_pair_goes_once_it_is_deleted(arrays: PairOfArrays) -> None:
     assert "configuration reloaded" in await reload(a, VOLUME.format(2))
     assert (await a.read(7, 6)).data_in == b"m" * BLOCK
     assert (await a.execute(7, SERIAL_NUMBER, b"", 255)).data_in == disk
-    with pytest.raises(PairRefused, match="no pair is configured"):
+    with pytest.raises(PairRefused, match="pair is not configured"):
         await b.control(7, PairOut.CREATE)
     assert "configuration reloaded" in await reload(b)
     assert (await a.status(0)).state is PairState.PAIR
@@ -185,7 +185,7 @@ async def test_an_array_that_dies_behind_its_growth(arrays: PairOfArrays) -> Non
     await b.until(7, PairState.PAIR)
     await reload(a, VOLUME.format(4), PAIR)
     assert (await a.write(7, 5000, b"n" * BLOCK)).status == 0
-    with pytest.raises(PairRefused, match="can be reached"):  # though the halves are apart for now
+    with pytest.raises(PairRefused, match="peer is reachable"):  # though the halves are apart for now
         await b.control(7, PairOut.TAKEOVER)
     await a.kill()
     await a.start()

@@ -104,7 +104,7 @@ async def test_a_host_notices_through_the_shim_that_the_array_is_another(front: 
     ("secret", "mutual", "message"),
     [
         ("host.secret", "array.secret", "authentication failure (status 0201h)"),
-        ("shim.secret", "host.secret", "the target does not know the mutual CHAP secret"),
+        ("shim.secret", "host.secret", "mutual CHAP failed"),
     ],
     ids=["wrong secret", "the array has another"],
 )

@@ -27,7 +27,7 @@ async def test_heartbeat_events_and_goodbye(tmp_path: Path) -> None:
     try:
         async with asyncio.timeout(20), aiomqtt.Client("127.0.0.1", port) as client:
             await client.subscribe("pairvol/shim/node/#")
-            bus = EventBus(Broker("127.0.0.1", port), "node", beat_seconds=0.1)
+            bus = EventBus(Broker("127.0.0.1", port), "node", heartbeat_seconds=0.1)
             running = asyncio.create_task(bus.run())
             first, second = await presence(client), await presence(client)
             assert first["online"] is True and first["epoch"] == 0

@@ -77,7 +77,7 @@ async def test_the_log_tells_logins_logouts_and_losses_apart(tmp_path: Path) -> 
             await wrong.hung_up()
         await discover("127.0.0.1", running.port, "iqn.2026-11.org.example:curious")
         login = f"logged in to {TARGET}"
-        refused = "the array ended the login with status 0203h, and its log says why"
+        refused = "login rejected with status 0203h; see the array's log for the cause"
         expected = {
             "polite": [login, "logged out"],
             "gone": [login, "connection closed by the host: without a logout"],
@@ -88,7 +88,7 @@ async def test_the_log_tells_logins_logouts_and_losses_apart(tmp_path: Path) -> 
         await eventually(lambda: {host: told_of(running, host) for host in expected} == expected, what="the log")
         running.process._process.send_signal(signal.SIGTERM)
         await kept.ended
-        lines = [login, "connection closed by the shim: the shim stops"]
+        lines = [login, "connection closed by the shim: shutting down"]
         await eventually(lambda: told_of(running, "kept") == lines, what="who ended it")
 
 

@@ -32,7 +32,7 @@ async def test_one_unit_with_an_active_path_and_one_that_stands_by(gateways: Gat
     assert await two.groups() == {1: OPTIMIZED, 2: STANDS_BY}
     port = gateways.arrays[2].address[1]
     assert f"rbd:{gateways.image} (standby)" in (await pairctl(port, "array"))[1]
-    assert await pairctl(port, "activate", "0") == (0, "LUN 0: this gateway is the active one\n", "")
+    assert await pairctl(port, "activate", "0") == (0, "LUN 0: this gateway is now active\n", "")
     assert end_of(await one.session.execute(0, bytes(6))) == (6, 0x2A06)
     assert (await one.groups(), await two.read(0)) == ({1: STANDS_BY, 2: OPTIMIZED}, X)
     await gateways.arrays[2].end_by(signal.SIGTERM)

@@ -164,12 +164,12 @@ async def test_the_owner_of_an_armed_pair_is_told_no_more_than_is_known(linked: 
     flags = StatusFlag.QUORUM | StatusFlag.CONFIGURED | linked
     decision = await decide(ScriptedArray([status(owner=HOST, flags=flags)]))
     assert decision.has_won and decision.epoch == 6
-    assert "already the owner; the next epoch is decided for it as well, or voted for" in decision.reason
+    assert "already the owner; the next epoch is also committed or prepared for it" in decision.reason
 
 
 async def test_the_same_nexus_at_the_other_array_wins_here_anew() -> None:
     decision = await decide(ScriptedArray([status(PairRole.S_VOL, owner=HOST, owner_serial="30096")]))
-    assert (decision.epoch, decision.reason) == (7, "the swap resync of the S-VOL was decided")
+    assert (decision.epoch, decision.reason) == (7, "the swap resync of the S-VOL was committed")
 
 
 @pytest.mark.parametrize("owner", [HOST, replace(HOST, isid=bytes(6))], ids=["this login", "an earlier login"])
@@ -259,14 +259,14 @@ async def test_a_reserve_that_nobody_waits_for_is_withdrawn(gone_before: str) ->
 async def test_decisions_in_words() -> None:
     won = await decide(ScriptedArray([status()]))
     assert describe_decision(won, HOST, LUN) == (
-        f"RESERVE of LUN 3 by {HOST.initiator_port_name}: won epoch 7, the resync of the P-VOL was decided"
+        f"RESERVE of LUN 3 by {HOST.initiator_port_name}: won epoch 7, the resync of the P-VOL was committed"
     )
     taken = status(state=PairState.PAIR, owner=OTHER)
     lost = await decide(ScriptedArray([taken], verbs=[refused(Refusal.MIRRORING)]))
     assert describe_decision(lost, HOST, LUN) == (
         f"RESERVE of LUN 3 by {HOST.initiator_port_name}: refused in epoch 6, because the pair is mirroring (PAIR); "
-        f"{OTHER.initiator_port_name} at array 30096 was the owner; if that host is gone, pairctl split quorum0 lets"
-        " another one win"
+        f"{OTHER.initiator_port_name} at array 30096 was the owner; if that host is down, run pairctl split quorum0 so"
+        " that another host can win"
     )
     passed = await decide(ScriptedArray([status(flags=StatusFlag.NONE)]))
-    assert "passed on" in describe_decision(passed, HOST, LUN)
+    assert "passed through" in describe_decision(passed, HOST, LUN)

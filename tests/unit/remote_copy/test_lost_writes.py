@@ -413,7 +413,7 @@ async def test_the_order_that_status_gives_is_accepted_where_the_only_complete_h
     await pair.quiet()
     for site in (pair.a, pair.b):
         (line,) = recovery_hints(site.control.status())
-        assert "once that is mended, resync --good p --force" in line
+        assert "fix the disk, then resync --good p --force" in line
     for side in (Side.P_VOL, Side.S_VOL):
         assert await refusal(pair.a.do(PairVerb.RECOVER, good_side=side)) in (Refusal.OUTDATED, Refusal.INCOMPLETE)
     await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL, force=True)

@@ -127,12 +127,12 @@ def test_malformed_challenges(change: dict[str, str]) -> None:
 
 
 def test_keys_that_are_not_due() -> None:
-    with pytest.raises(RemoteProtocolError, match="nobody asked for"):
+    with pytest.raises(RemoteProtocolError, match="CHAP was not negotiated"):
         Exchange(None).hear(CHALLENGE)
     exchange = Exchange()
     exchange.hear({"AuthMethod": "CHAP"})
     exchange.hear(CHALLENGE)
-    with pytest.raises(RemoteProtocolError, match="not due"):
+    with pytest.raises(RemoteProtocolError, match="out of sequence"):
         exchange.hear(CHALLENGE)
 
 
@@ -142,7 +142,7 @@ def test_a_target_cannot_choose_what_was_not_offered() -> None:
 
 
 def test_credentials_with_one_secret_for_both_or_half_a_target() -> None:
-    with pytest.raises(UserError, match="must not be the initiator's own"):
+    with pytest.raises(UserError, match="must differ from the initiator's"):
         ChapCredentials(USER, Secret(SECRET), TARGET_USER, Secret(SECRET))
     with pytest.raises(UserError, match="name and its secret"):
         ChapCredentials(USER, Secret(SECRET), TARGET_USER)

@@ -350,7 +350,7 @@ def test_silence_is_pinged_and_then_given_up() -> None:
     assert bench.at(5.0) == []
     assert bench.session.next_deadline() == 7.0
     events = bench.at(7.0)
-    assert isinstance(events[-1], Ended) and "silent" in str(events[-1].error)
+    assert isinstance(events[-1], Ended) and "keepalive ping timed out" in str(events[-1].error)
 
 
 def test_a_text_answer_in_parts(bench: Bench) -> None:

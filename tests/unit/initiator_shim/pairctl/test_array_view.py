@@ -18,10 +18,10 @@ def test_totals() -> None:
     assert format_array_report(REPORT) == [
         "iqn.example:array  serial 30095, version 0.1.0, up 1:01:01",
         "",
-        "LUN  VOLUME  SIZE      READ          WRITTEN     PAIR   RESERVED                  PLACE",
+        "LUN  VOLUME  SIZE      READ          WRITTEN     PAIR   RESERVED                  BACKING STORE",
         "0    disk    64.0 MiB  10, 40.0 KiB  2, 1.0 KiB  data0  RESERVE by iqn.example:a  /srv/disk.img",
         "",
-        "HOST           FROM            PORTAL GROUP  FOR",
+        "HOST           ADDRESS         PORTAL GROUP  UPTIME",
         "iqn.example:a  192.0.2.1:5000  2             0:01:01",
     ]
 
@@ -33,7 +33,7 @@ def test_a_second_report_shows_rates() -> None:
 
 def test_over_the_wire() -> None:
     assert ArrayReport.decode(REPORT.encode()) == REPORT
-    with pytest.raises(ValueError, match="not an array's report"):
+    with pytest.raises(ValueError, match="malformed array report"):
         ArrayReport.decode(b'{"name": "x"}')
     with pytest.raises(ValueError, match="Expecting"):
         ArrayReport.decode(REPORT.encode()[:-1])

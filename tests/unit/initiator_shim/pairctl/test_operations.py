@@ -49,8 +49,8 @@ async def test_group_that_is_partly_connected_is_deleted_one_by_one() -> None:
     port = Port()
     number, told = await told_by(port, [unit(0, connected=True), unit(1, connected=False)])
     assert (number, port.asked) == (0, [(0, False), (1, False)])
-    assert told[0] == "delete data0: deleted by both arrays"
-    assert told[1].startswith("delete data1: deleted by this array alone")
+    assert told[0] == "delete data0: deleted on both arrays"
+    assert told[1].startswith("delete data1: deleted on this array only")
 
 
 async def test_what_is_refused_of_one_keeps_no_other_pair() -> None:
@@ -58,7 +58,7 @@ async def test_what_is_refused_of_one_keeps_no_other_pair() -> None:
     number, told = await told_by(port, [unit(0, connected=True), unit(1, connected=True), unit(2, connected=False)])
     assert port.asked == [(0, False), (1, False), (2, False)]
     assert [line.split(":")[0] for line in told] == ["delete data0", "delete data1", "delete data2"]
-    assert told[0].endswith("; it was not changed") and "deleted by this array alone" in told[2]
+    assert told[0].endswith("; it was not changed") and "deleted on this array only" in told[2]
     alone = await told_by(Port({0: Refusal.IN_DOUBT}), [unit(0, connected=True)])
     assert number == alone[0] != 0
 

@@ -94,24 +94,24 @@ def test_without_a_link_the_other_half_is_not_guessed() -> None:
     assert as_json(PairUnit(1, P_VOL))["peer_ldev"] == 11
 
 
-IMPLIED = "(R) as array 30095 sees it"
+IMPLIED = "(R) lines are inferred by array 30095"
 DOWN = "quorum0: the link to array 30096 is down"
 
 
 @pytest.mark.parametrize(
     ("unit", "others", "peer_asked", "lines"),
     [
-        (PairUnit(1, P_VOL), [], False, [f"{IMPLIED}; --peer asks the other array"]),
+        (PairUnit(1, P_VOL), [], False, [f"{IMPLIED}; use --peer to query the peer"]),
         (PairUnit(1, P_VOL, S_VOL), [], True, []),
-        (PairUnit(1, P_VOL), [], True, ["quorum0: the array asked with --peer has no such pair", IMPLIED]),
+        (PairUnit(1, P_VOL), [], True, ["quorum0: the --peer array has no such pair", IMPLIED]),
         (
             PairUnit(1, CUT_OFF), [], False,
-            [f"{DOWN}, or the pair is not configured there", f"{IMPLIED}; --peer asks the other array"],
+            [f"{DOWN}, or the pair is not configured there", f"{IMPLIED}; use --peer to query the peer"],
         ),
         (PairUnit(1, CUT_OFF, S_VOL), [], True, [DOWN]),
         (
             PairUnit(1, CUT_OFF), [PairUnit(2, P_VOL)], False,
-            ["quorum0: the pair is not configured at array 30096", f"{IMPLIED}; --peer asks the other array"],
+            ["quorum0: the pair is not configured at array 30096", f"{IMPLIED}; use --peer to query the peer"],
         ),
         (
             PairUnit(1, CUT_OFF, S_VOL), [PairUnit(2, P_VOL)], True,
@@ -155,7 +155,7 @@ def test_a_refusal_that_asks_for_the_good_side_names_the_option() -> None:
 @pytest.mark.parametrize("verb", ["resync", "split", "verify"])
 def test_a_good_side_is_not_asked_for_in_vain(verb: str) -> None:
     """While the link is down, naming it would only be refused in turn."""
-    mend = ", once array 30096 can be reached: the link to it is down"
+    mend = ", once array 30096 is reachable: the link to it is down"
     said = refusal_hint(verb, Refusal.SUSPENDED_BY_ERROR, CUT_OFF)
     assert "--good p or --good s)" in said and said.endswith(mend)
     known = replace(CUT_OFF, flags=CUT_OFF.flags | StatusFlag.S_VOL_INCONSISTENT)
@@ -170,9 +170,9 @@ def test_a_side_named_in_vain_is_answered_with_the_other_one() -> None:
     for refusal in (Refusal.INCOMPLETE, Refusal.SUSPENDED_BY_ERROR):
         said = refusal_hint("resync", refusal, BROKE_OFF)
         assert said.startswith(" (--good s;") and "--good p --force" in said
-    assert "name the good side" not in Refusal.INCOMPLETE.text
+    assert "specify the resync source" not in Refusal.INCOMPLETE.text
     assert format_remarks([PairUnit(1, BROKE_OFF)], [PairUnit(1, BROKE_OFF)], peer_asked=False).splitlines()[0] == (
-        "quorum0: broke off before both had everything, only the S-VOL has: resync --good s"
+        "quorum0: inconsistent: a copy was interrupted, and only the S-VOL has complete data; resync --good s"
     )
 
 
@@ -190,7 +190,7 @@ def test_a_half_that_was_turned_back_is_remarked_with_the_mend(
 ) -> None:
     unit = PairUnit(1, replace(status, flags=status.flags | flag))
     line, *_ = format_remarks([unit], [unit], peer_asked=False).splitlines()
-    assert f"array {serial} came back with an earlier state" in line and line.endswith(f"resync --good {side}")
+    assert f"rolled back: array {serial} has an earlier state" in line and line.endswith(f"resync --good {side}")
     assert as_json(unit)["good_side"] == side
 
 
@@ -204,7 +204,7 @@ def test_every_refusal_says_what_to_do_next(refusal: Refusal, verb: str) -> None
 def test_takeover_says_how_to_name_the_good_side() -> None:
     with pytest.raises(TakeoverImpossible) as error:
         plan_takeover(replace(P_VOL, state=PairState.PSUE), force=False)
-    assert str(error.value).endswith("name the good side (resync --good p or --good s)")
+    assert str(error.value).endswith("specify the resync source (resync --good p or --good s)")
 
 
 def test_the_other_arrays_own_word_comes_first() -> None:
@@ -229,7 +229,10 @@ def test_owners() -> None:
     )
     assert format_owners([PairUnit(1, replace(P_VOL, flags=StatusFlag.CONFIGURED))]) == ""
     shared = format_owners([PairUnit(1, replace(P_VOL, flags=StatusFlag.CONFIGURED, arbiter=Arbiter.WITNESS))])
-    assert shared == "quorum0: if the arrays lose each other, the witness says which one goes on\n"
+    assert (
+        shared
+        == "quorum0: failover-ready: after a link loss, the array that wins the tiebreak at the witness continues\n"
+    )
 
 
 def test_json_can_be_read_back() -> None:
@@ -419,28 +422,28 @@ def test_what_a_forced_takeover_left_is_remarked() -> None:
     outdated = replace(S_VOL, flags=S_VOL.flags | StatusFlag.SUPERSEDED | StatusFlag.SPLIT_BRAIN)
     text = format_remarks([PairUnit(1, outdated, P_VOL)], [], peer_asked=True)
     assert text == (
-        "quorum0: outdated: array 30095 went on without this half\n"
-        "quorum0: SPLIT BRAIN: both halves have data that the other lacks: resync --good p or --good s\n"
+        "quorum0: superseded: array 30095 took over without this replica\n"
+        "quorum0: SPLIT BRAIN: each replica has data that the other lacks: resync --good p or --good s\n"
     )
     assert as_json(PairUnit(1, outdated))["split_brain"] is True
 
 
 def test_hosts_that_know_another_disk_are_counted_at_their_array() -> None:
     text = format_remarks([PairUnit(1, P_VOL, replace(S_VOL, stale_lun_sessions=2))], [], peer_asked=True)
-    assert text.startswith(f"quorum0: at array {S_VOL.serial} 2 host sessions know another disk")
+    assert text.startswith(f"quorum0: at array {S_VOL.serial} 2 host sessions have a stale LUN mapping")
     text = format_remarks([PairUnit(1, replace(P_VOL, stale_lun_sessions=1), S_VOL)], [], peer_asked=True)
-    assert text.startswith(f"quorum0: at array {P_VOL.serial} 1 host session knows another disk")
+    assert text.startswith(f"quorum0: at array {P_VOL.serial} 1 host session has a stale LUN mapping")
 
 
 def test_the_half_that_lost_writes_is_named() -> None:
     lost = replace(S_VOL, flags=S_VOL.flags | StatusFlag.DISK_FAILED)
     text = format_remarks([PairUnit(1, lost, P_VOL)], [], peer_asked=True)
-    mend = "has lost writes, its disk fails: once that is mended, resync --good"
-    assert text == f"quorum0: the S-VOL at array {S_VOL.serial} {mend} p\n"
+    mend = "has lost writes; fix the disk, then resync --good"
+    assert text == f"quorum0: disk failed: the S-VOL at array {S_VOL.serial} {mend} p\n"
     assert as_json(PairUnit(1, lost))["disk_failed"] is True
     lost = replace(S_VOL, flags=S_VOL.flags | StatusFlag.PEER_DISK_FAILED)
     text = format_remarks([PairUnit(1, lost, P_VOL)], [], peer_asked=True)
-    assert text == f"quorum0: the P-VOL at array {P_VOL.serial} {mend} s\n"
+    assert text == f"quorum0: disk failed: the P-VOL at array {P_VOL.serial} {mend} s\n"
 
 
 @pytest.mark.parametrize(
@@ -449,7 +452,7 @@ def test_the_half_that_lost_writes_is_named() -> None:
         (StatusFlag.DISK_FAILED | StatusFlag.P_VOL_INCONSISTENT, "resync --good s"),
         (
             StatusFlag.DISK_FAILED | StatusFlag.S_VOL_INCONSISTENT,
-            "resync --good p --force, as only the P-VOL",
+            "resync --good p --force, because only the P-VOL",
         ),
         (StatusFlag.PEER_DISK_FAILED | StatusFlag.ROLLED_BACK, "resync --force with --good p or --good s"),
         (StatusFlag.DISK_FAILED | StatusFlag.PEER_DISK_FAILED, "resync --force with --good p or --good s"),
@@ -474,8 +477,11 @@ def test_two_forced_takeovers_are_not_sent_to_a_resync_that_is_refused() -> None
     apart = replace(CUT_OFF, flags=StatusFlag.CONFIGURED | StatusFlag.PEER_SUPERSEDED | StatusFlag.SPLIT_BRAIN)
     for peer in (None, apart):
         text = format_remarks([PairUnit(1, apart, peer)], [], peer_asked=True)
-        assert "delete --force at an array that has the pair ends it at both, the data stay; then create" in text
-        assert "if array 30096 shows its half as outdated, resync --good p or --good s once they are connected" in text
+        assert "(this deletes the pair on both and keeps the data), then create" in text
+        assert (
+            "if array 30096 shows its replica as superseded, resync --good p or --good s once the arrays reconnect"
+            in text
+        )
     outdated = replace(S_VOL, flags=StatusFlag.CONFIGURED | StatusFlag.SUPERSEDED | StatusFlag.SPLIT_BRAIN)
     text = format_remarks([PairUnit(1, apart, outdated)], [], peer_asked=True)
     assert text.endswith("lacks: resync --good p or --good s\n")
@@ -486,8 +492,8 @@ def test_by_force_does_not_mean_at_this_array_alone(verb: str, capsys: pytest.Ca
     with pytest.raises(SystemExit):
         main([verb, "--help"])
     help_text = " ".join(capsys.readouterr().out.split())
-    assert "also where the pair has an owner or registered hosts" in help_text
-    assert "it ends at both arrays, at this one alone only while the other cannot be reached" in help_text
+    assert "delete even if the pair has an owner or registered hosts" in help_text
+    assert "if the peer is unreachable, delete the pair on this array only" in help_text
 
 
 def test_progress_of_a_copy() -> None:
@@ -498,7 +504,7 @@ def test_progress_of_a_copy() -> None:
     ]
     copy = replace(copy, copy_percent=75, differing_bytes=4 << 20)
     assert progress.format_lines([PairUnit(1, copy)], 14.0) == [
-        "quorum0      P-VOL COPY [###############.....]  75 %, 4.0 MiB left, 1.0 MiB/s, 4 s to go"
+        "quorum0      P-VOL COPY [###############.....]  75 %, 4.0 MiB left, 1.0 MiB/s, 4 s remaining"
     ]
     assert progress.format_lines([PairUnit(1, P_VOL)], 15.0)[0].endswith("] 100 %")
     assert progress.format_lines([PairUnit(1, UNPAIRED)], 16.0) == ["quorum0      SMPL  ----"]
@@ -521,18 +527,18 @@ def test_copies_and_comparisons_are_shown() -> None:
     units = [PairUnit(1, status) for status in (RUNNING, VERIFIED, P_VOL)]
     assert format_copy_details(units).splitlines() == [
         "quorum0: copy_rate 20.0 MiB/s; verify running: 25 % compared, 64.0 KiB in regions that differ, 1.0 MiB/s,"
-        " 12 s to go",
+        " 12 s remaining",
         "quorum0: copy_rate 20.0 MiB/s; verify ended: 93 % compared, 64.0 KiB in regions that differ, 1.0 MiB busy",
         "quorum0: copy_rate unlimited",
     ]
     copy = replace(P_VOL, state=PairState.COPY, differing_bytes=8 << 20, bytes_per_second=2 << 20)
     assert (
         format_copy_details([PairUnit(1, copy)])
-        == "quorum0: copy_rate unlimited; 8.0 MiB to copy, 2.0 MiB/s, 4 s to go\n"
+        == "quorum0: copy_rate unlimited; 8.0 MiB to copy, 2.0 MiB/s, 4 s remaining\n"
     )
-    assert CopyProgress().format_lines([PairUnit(1, copy)], 0.0)[0].endswith("8.0 MiB left, 2.0 MiB/s, 4 s to go")
-    assert CopyProgress().format_lines(units[:1], 0.0)[0].endswith("verify running: 25 % compared, 64.0 KiB in regions that"
-                                                            " differ, 1.0 MiB/s, 12 s to go")  # fmt: skip
+    assert CopyProgress().format_lines([PairUnit(1, copy)], 0.0)[0].endswith("8.0 MiB left, 2.0 MiB/s, 4 s remaining")
+    line = CopyProgress().format_lines(units[:1], 0.0)[0]
+    assert line.endswith("verify running: 25 % compared, 64.0 KiB in regions that differ, 1.0 MiB/s, 12 s remaining")
     assert [is_copying_or_verifying([unit]) for unit in units] == [True, False, False]
 
 
@@ -550,7 +556,7 @@ def test_outcomes_of_a_comparison() -> None:
     equal = replace(VERIFIED, verified_bytes=16 << 20, verify_differing_bytes=0, verify_busy_bytes=0)
     assert verify_outcome(equal) == (0, "quorum0: 16.0 MiB compared, equal")
     number, text = verify_outcome(VERIFIED)
-    assert number == 225 and "64.0 KiB in regions that differ, 1.0 MiB not compared: busy" in text
+    assert number == 225 and "64.0 KiB in regions that differ, 1.0 MiB skipped (being written)" in text
     for state in (VerifyState.ABORTED, VerifyState.NONE):  # or the array was restarted meanwhile
         assert verify_outcome(replace(VERIFIED, verify=state))[0] == 228
 
@@ -565,34 +571,37 @@ def test_every_flag_has_help(capsys: pytest.CaptureFixture[str]) -> None:
         main(["--help"])
     assert exited.value.code == 0
     text = capsys.readouterr().out
-    assert "  221  the array rejects the command (CCI's EX_CMDRJE, command rejected)\n" in text
-    assert "  228  the pair is not in a state for it (EX_INVSTP, invalid state)\n" in text
+    assert "  221  the array rejected the command (CCI's EX_CMDRJE, command rejected)\n" in text
+    assert "  228  the pair's state does not allow the command (EX_INVSTP, invalid state)\n" in text
 
 
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["-a", "127.0.0.1:3260", "status"], "--array 127.0.0.1:3260: not iscsi://"),
+        (["-a", "127.0.0.1:3260", "status"], "--array 127.0.0.1:3260: expected iscsi://"),
         (["-a", "iscsi://127.0.0.1:x", "status"], "the port must be a number"),
         (["-a", "iscsi://127.0.0.1:1", "status"], "cannot connect to 127.0.0.1:1"),
         (["-a", "iscsi://127.0.0.1:1", "wait", "p", "PAIRED"], "STATE PAIRED"),
-        (["split"], "split: one of NAME, -g GROUP and -d PAIR"),
-        (["split", "p", "-g", "g"], "split: one of NAME, -g GROUP and -d PAIR"),
+        (["split"], "split: select the pairs with either NAME, or -g GROUP"),
+        (["split", "p", "-g", "g"], "split: select the pairs with either NAME, or -g GROUP"),
         (["resync", "p", "-swapp"], "--peer must name the S-VOL's array"),
-        (["split", "p", "--force"], "split: --force belongs to -S"),
-        (["pairsplit", "-g", "g", "-rw", "--force"], "split: --force belongs to -S"),
-        (["resync", "p", "--force"], "resync: --force belongs to --good"),
+        (["split", "p", "--force"], "split: --force requires -S"),
+        (["pairsplit", "-g", "g", "-rw", "--force"], "split: --force requires -S"),
+        (["resync", "p", "--force"], "resync: --force requires --good"),
         (
             ["takeover", "p", "--force", "--owner", "iqn.x,i,0x800000000001,t,0x10000"],
-            "a portal group, IQN,i,0xISID,t,",
+            "or IQN,i,0xISID,t,",
         ),
-        (["takeover", "p", "--force", "--owner", "iqn.x,i,0x800000000001,t,0x0"], "there is no portal group 0"),
-        (["volchk"], "volchk: one of NAME, -g GROUP and -d PAIR"),
+        (
+            ["takeover", "p", "--force", "--owner", "iqn.x,i,0x800000000001,t,0x0"],
+            "the portal group tag must be 1 or greater",
+        ),
+        (["volchk"], "volchk: select the pairs with either NAME, or -g GROUP"),
         (["-a", "iscsi://127.0.0.1:1", "volchk", "p"], "cannot connect to 127.0.0.1:1"),
         (["evtwait", "p", "-s", "PAIRED"], "STATE PAIRED"),
         (["takeover", "p", "--force", "--yes-i-know", "q"], "is not confirmed: 'q' is not p; nothing was changed"),
-        (["takeover", "p", "--yes-i-know", "p"], "belong to --force"),
-        (["takeover", "p", "--owner", "iqn.x,i,0x8"], "not an initiator name"),
+        (["takeover", "p", "--yes-i-know", "p"], "require --force"),
+        (["takeover", "p", "--owner", "iqn.x,i,0x8"], "expected IQN"),
         (["rate", "p", "20MBit"], "RATE: '20MBit' is not a size"),
         (["rate", "p", "1KiB"], "RATE: 1KiB per second is too slow (use at least 64KiB, or unlimited)"),
     ],

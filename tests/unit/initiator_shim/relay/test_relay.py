@@ -224,7 +224,7 @@ def test_a_redirection_leads_back_to_the_shim() -> None:
 def test_an_answer_that_outgrows_its_pdu_ends_the_connection() -> None:
     bench = Bench(Relay("a-very-long-name-of-a-shim." * 30 + ":3261"))
     bench.log_in({"SessionType": "Discovery", "MaxRecvDataSegmentLength": "512"})
-    with pytest.raises(RemoteProtocolError, match="does not fit"):
+    with pytest.raises(RemoteProtocolError, match="too long for its PDU"):
         bench.array_sends(TextResponsePdu(itt=2, data=format_text([("TargetName", "t"), ("TargetAddress", ARRAY)])))
 
 
@@ -238,7 +238,7 @@ def test_a_segment_limit_holds_when_the_negotiation_has_ended() -> None:
     bench.host_sends(TextRequestPdu(itt=2, ttt=7))
     assert bench.array_sends(TextResponsePdu(itt=2, data=long))[0].data == long
     bench.host_sends(TextRequestPdu(itt=3, data=b"X-more=1\0"))
-    with pytest.raises(RemoteProtocolError, match="does not fit"):
+    with pytest.raises(RemoteProtocolError, match="too long for its PDU"):
         bench.array_sends(TextResponsePdu(itt=3, data=long))
 
 
