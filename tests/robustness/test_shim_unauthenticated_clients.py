@@ -86,7 +86,7 @@ async def test_a_guest_does_not_take_all_sessions(tmp_path: Path) -> None:
             await guest.take_all(stack)
         assert guest.sessions == SESSIONS_MAX // 4
         await (await running.host()).logout()
-        assert "login refused with status 0302h: the initiator has 64 sessions" in running.log
+        assert "login refused with status 0302h: the limit of 64 sessions per initiator is reached" in running.log
 
 
 async def test_a_guest_that_invents_names_does_not_take_all_sessions(tmp_path: Path) -> None:
