@@ -85,18 +85,18 @@ class Fault:
         return replace(self, times=self.times - 1) if self.times > 1 else None
 
     def __str__(self) -> str:
-        words = [self.kind.value if self.kind is not FaultKind.DELAY else f"delay={self.seconds:g}"]
+        fields = [self.kind.value if self.kind is not FaultKind.DELAY else f"delay={self.seconds:g}"]
         if self.on is not None:
-            words.append(f"on={self.on.value}")
+            fields.append(f"on={self.on.value}")
         if self.lba is not None:
-            words.append(f"lba={self.lba}")
+            fields.append(f"lba={self.lba}")
         if self.blocks != 1:
-            words.append(f"blocks={self.blocks}")
+            fields.append(f"blocks={self.blocks}")
         if self.sense is not None:
-            words.append("sense={:x}/{:02x}/{:02x}".format(self.sense[0], *divmod(self.sense[1], 256)))
+            fields.append("sense={:x}/{:02x}/{:02x}".format(self.sense[0], *divmod(self.sense[1], 256)))
         if self.times is not None:
-            words.append(f"times={self.times}")
-        return ",".join(words)
+            fields.append(f"times={self.times}")
+        return ",".join(fields)
 
 
 _SENSE = re.compile(r"([0-9a-f])h?/([0-9a-f]{1,2})h?/([0-9a-f]{1,2})h?", re.IGNORECASE)
@@ -108,17 +108,17 @@ def parse_fault(text: str, where: str) -> Fault:
 
     Raises ``UserError``, with ``where`` as the prefix of the message.
     """
-    kind_word, *words = (word.strip() for word in text.split(","))
-    name, equals, seconds = kind_word.partition("=")
+    kind_field, *fields = (field.strip() for field in text.split(","))
+    name, equals, seconds = kind_field.partition("=")
     kind = next((kind for kind in FaultKind if kind.value == name), None)
     if kind is None or bool(equals) != (kind is FaultKind.DELAY):
-        raise UserError(f"{where}: {kind_word!r} is none of fail, full, busy, delay=SECONDS")
+        raise UserError(f"{where}: {kind_field!r} is none of fail, full, busy, delay=SECONDS")
     options: dict[str, str] = {}
-    for word in words:
-        key, _, value = word.partition("=")
+    for field in fields:
+        key, _, value = field.partition("=")
         if key not in _KEYS or not value or key in options:
             raise UserError(
-                f"{where}: {word!r} is not one of on=read|write|flush, lba=N, blocks=N, times=N, sense=K/A/Q"
+                f"{where}: {field!r} is not one of on=read|write|flush, lba=N, blocks=N, times=N, sense=K/A/Q"
             )
         options[key] = value
     try:
@@ -155,5 +155,5 @@ def parse_faults(text: str, where: str) -> tuple[Fault, ...]:
 
 def _strip_comments(lines: Iterable[str]) -> Iterator[tuple[int, str]]:
     for number, line in enumerate(lines, 1):
-        if words := line.partition("#")[0].strip():
-            yield number, words
+        if fields := line.partition("#")[0].strip():
+            yield number, fields

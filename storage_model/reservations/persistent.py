@@ -199,30 +199,34 @@ class PersistentReservation:
         An ``action_key`` of 0 unregisters. ``ports`` lists all target ports if ALL_TG_PT is set; the request then
         applies to all of them or to none. ``named`` resolves the TransportIDs if SPEC_I_PT is set.
         """
-        mine = [nexus] if ports is None else [replace(nexus, target_port=port) for port in {*ports, nexus.target_port}]
+        nexuses = (
+            [nexus] if ports is None else [replace(nexus, target_port=port) for port in {*ports, nexus.target_port}]
+        )
         registered = nexus in self.registrations
         if not ignore_key:
             if not (self.is_registered_with(nexus, key) if registered else key == 0):
                 return None
-            if any(other in self.registrations and not self.is_registered_with(other, key) for other in mine):
+            if any(other in self.registrations and not self.is_registered_with(other, key) for other in nexuses):
                 return None
         if named is not None and (ignore_key or registered):
             raise _illegal_request(AscAscq.INVALID_FIELD_IN_PARAMETER_LIST, _SPEC_I_PT_BYTE, _SPEC_I_PT_BIT)
         if not action_key:
-            return self._unregister(nexus, [other for other in mine if other in self.registrations], aptpl)
+            return self._unregister(nexus, [other for other in nexuses if other in self.registrations], aptpl)
         if named is not None:
-            mine += self._check_unregistered(mine, named())
-        made = Registration(action_key, ports is not None)
+            nexuses += self._check_unregistered(nexuses, named())
+        registration = Registration(action_key, ports is not None)
         return ReservationChange(
-            self._next_generation(registrations=self._merge_registrations(dict.fromkeys(mine, made)), aptpl=aptpl)
+            self._next_generation(
+                registrations=self._merge_registrations(dict.fromkeys(nexuses, registration)), aptpl=aptpl
+            )
         )
 
-    def _check_unregistered(self, mine: Collection[ITNexus], named: Collection[ITNexus]) -> list[ITNexus]:
+    def _check_unregistered(self, nexuses: Collection[ITNexus], named: Collection[ITNexus]) -> list[ITNexus]:
         """Return the additional nexuses named with SPEC_I_PT.
 
         Raises ``CheckCondition`` if any of them is already registered (SPC-4 table 67, footnote b).
         """
-        others = [other for other in dict.fromkeys(named) if other not in mine]
+        others = [other for other in dict.fromkeys(named) if other not in nexuses]
         if any(other in self.registrations for other in others):
             raise _illegal_request(AscAscq.INVALID_FIELD_IN_PARAMETER_LIST, _TRANSPORT_ID_BYTE[False])
         return others
@@ -253,16 +257,16 @@ class PersistentReservation:
 
         See SPC-4 table 71.
         """
-        kept = {nexus: kept for nexus, kept in self.registrations.items() if nexus not in leaving}
+        remaining = {nexus: registration for nexus, registration in self.registrations.items() if nexus not in leaving}
         if self.reservation_type is None:
             stays = False
         elif self.reservation_type.is_all_registrants:
-            stays = bool(kept)
+            stays = bool(remaining)
         else:
-            stays = self.holder in kept
+            stays = self.holder in remaining
         if stays:
-            return replace(self, registrations=kept)
-        return replace(self, registrations=kept, reservation_type=None, holder=None)
+            return replace(self, registrations=remaining)
+        return replace(self, registrations=remaining, reservation_type=None, holder=None)
 
     def reserve(self, nexus: ITNexus, key: int, scope: int, type_code: int) -> ReservationChange | None:
         """Execute the RESERVE service action (SPC-4 5.13.9)."""
@@ -326,7 +330,7 @@ class PersistentReservation:
         return ReservationChange(self._without_registrations(lost)._next_generation(), attentions, lost)
 
     def _nexuses_with_key(self, key: int) -> frozenset[ITNexus]:
-        return frozenset(nexus for nexus, made in self.registrations.items() if made.key == key)
+        return frozenset(nexus for nexus, registration in self.registrations.items() if registration.key == key)
 
     def _replace_reservation(self, nexus: ITNexus, action_key: int, scope: int, type_code: int) -> ReservationChange:
         """Preempt the reservation (SPC-4 5.13.11.2.4.3).
@@ -335,11 +339,15 @@ class PersistentReservation:
         """
         reservation_type = _parse_type(scope, type_code)
         preempted = self._nexuses_with_key(action_key) if action_key else frozenset(self.registrations)
-        kept = {other: made for other, made in self.registrations.items() if other == nexus or other not in preempted}
+        remaining = {
+            other: registration
+            for other, registration in self.registrations.items()
+            if other == nexus or other not in preempted
+        }
         attentions = _unit_attentions(preempted, nexus, AscAscq.REGISTRATIONS_PREEMPTED)
         if reservation_type is not self.reservation_type:
-            attentions += _unit_attentions(kept, nexus, AscAscq.RESERVATIONS_RELEASED)
-        state = self._next_generation(registrations=kept)._with_holder(nexus, reservation_type)
+            attentions += _unit_attentions(remaining, nexus, AscAscq.RESERVATIONS_RELEASED)
+        state = self._next_generation(registrations=remaining)._with_holder(nexus, reservation_type)
         return ReservationChange(state, attentions, preempted)
 
     def move(
@@ -389,8 +397,8 @@ class PersistentReservation:
                 "type": self.reservation_type,
                 "holder": None if self.holder is None else encode_nexus(self.holder),
                 "registrations": [
-                    [*encode_nexus(nexus), made.key, made.all_target_ports]
-                    for nexus, made in self.registrations.items()
+                    [*encode_nexus(nexus), registration.key, registration.all_target_ports]
+                    for nexus, registration in self.registrations.items()
                 ],
             },
             separators=(",", ":"),
@@ -417,7 +425,7 @@ class PersistentReservation:
         """Raise ``ValueError`` if no sequence of requests could have produced this state."""
         if len(self.registrations) > MAXIMUM_REGISTRATIONS:
             raise ValueError(f"{len(self.registrations)} registrations")
-        if not all(0 < made.key < 1 << 64 for made in self.registrations.values()):
+        if not all(0 < registration.key < 1 << 64 for registration in self.registrations.values()):
             raise ValueError("a reservation key is 0 or longer than eight bytes")
         if self.scsi2_holder is not None:
             if self.registrations:

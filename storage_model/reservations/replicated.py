@@ -104,7 +104,7 @@ class ReservationRecord:
     @property
     def is_in_use(self) -> bool:
         """True if the committed or the prepared state has a registration or a SCSI-2 reservation."""
-        return any(entry.state.is_in_use for entry in self.updates)
+        return any(update.state.is_in_use for update in self.updates)
 
     @property
     def updates(self) -> tuple[ReservationUpdate, ...]:
@@ -114,26 +114,28 @@ class ReservationRecord:
     @property
     def scsi2_reserve_update(self) -> ReservationUpdate | None:
         """The latest of :attr:`updates` that has a SCSI-2 reservation, or None."""
-        return next((entry for entry in self.updates if entry.state.scsi2_holder is not None), None)
+        return next((update for update in self.updates if update.state.scsi2_holder is not None), None)
 
 
-def translate_ports(state: PersistentReservation, base: int) -> PersistentReservation:
-    """Convert between replicated port numbers and those of the array with port offset ``base``.
+def translate_ports(state: PersistentReservation, port_offset: int) -> PersistentReservation:
+    """Convert between replicated port numbers and those of the array with port offset ``port_offset``.
 
     In the local view, the peer's ports are above 8000h. The function is its own inverse.
     """
-    if not base:
+    if not port_offset:
         return state
     return replace(
         state,
-        registrations={translate_nexus(nexus, base): made for nexus, made in state.registrations.items()},
-        holder=None if state.holder is None else translate_nexus(state.holder, base),
+        registrations={
+            translate_nexus(nexus, port_offset): registration for nexus, registration in state.registrations.items()
+        },
+        holder=None if state.holder is None else translate_nexus(state.holder, port_offset),
     )
 
 
-def translate_nexus(nexus: ITNexus, base: int) -> ITNexus:
+def translate_nexus(nexus: ITNexus, port_offset: int) -> ITNexus:
     """Convert the target port of one nexus in the same way as :func:`translate_ports`."""
-    return replace(nexus, target_port=nexus.target_port ^ base)
+    return replace(nexus, target_port=nexus.target_port ^ port_offset)
 
 
 def infer_unit_attentions(
@@ -149,8 +151,8 @@ def infer_unit_attentions(
         lost |= {old.scsi2_holder}
         attentions.append((old.scsi2_holder, AscAscq.RESERVATIONS_PREEMPTED))
     if old.reservation_type not in (None, new.reservation_type):
-        kept = old.registrations.keys() & new.registrations.keys()
-        attentions += [(nexus, AscAscq.RESERVATIONS_RELEASED) for nexus in kept if not new.is_holder(nexus)]
+        remaining = old.registrations.keys() & new.registrations.keys()
+        attentions += [(nexus, AscAscq.RESERVATIONS_RELEASED) for nexus in remaining if not new.is_holder(nexus)]
     return tuple(attentions), lost
 
 

@@ -78,10 +78,10 @@ class PrOutRequest:
             raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.PARAMETER_LIST_LENGTH_ERROR)
         if self.service_action is _Action.REGISTER_AND_MOVE:
             return partial(self._apply_move, isids, MoveParameters.decode(data)), _MOVE_FLAGS_BYTE
-        asked = BasicParameters.decode(data)
-        if self.service_action is _Action.REGISTER and asked.spec_i_pt and length < _FIRST_TRANSPORT_ID_BYTE:
+        parameters = BasicParameters.decode(data)
+        if self.service_action is _Action.REGISTER and parameters.spec_i_pt and length < _FIRST_TRANSPORT_ID_BYTE:
             raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.PARAMETER_LIST_LENGTH_ERROR)
-        return partial(self._apply_basic, isids, asked), _FLAGS_BYTE
+        return partial(self._apply_basic, isids, parameters), _FLAGS_BYTE
 
     def _apply_scsi2(self, state: PersistentReservation) -> ReservationChange | None:
         match self.service_action:
@@ -93,47 +93,47 @@ class PrOutRequest:
                 return ReservationChange(state if state.scsi2_holder is None else replace(state, holder=None))
 
     def _apply_basic(
-        self, isids: IsidLookup, asked: BasicParameters, state: PersistentReservation
+        self, isids: IsidLookup, parameters: BasicParameters, state: PersistentReservation
     ) -> ReservationChange | None:
         nexus, action = self.requester, self.service_action
         scope, type_code = self.scope_and_type >> 4, self.scope_and_type & 0x0F
         if action in (_Action.REGISTER, _Action.REGISTER_AND_IGNORE_EXISTING_KEY):
-            ports = self.target_ports if asked.all_tg_pt else None
+            ports = self.target_ports if parameters.all_tg_pt else None
             return state.register(
                 nexus,
-                asked.key,
-                asked.action_key,
-                aptpl=asked.aptpl,
+                parameters.key,
+                parameters.action_key,
+                aptpl=parameters.aptpl,
                 ignore_key=action is _Action.REGISTER_AND_IGNORE_EXISTING_KEY,
                 ports=None if ports is None else [self.port_offset + port for port in ports],
-                named=partial(self._resolve_transport_ids, isids, asked.transport_ids, ports)
-                if asked.spec_i_pt
+                named=partial(self._resolve_transport_ids, isids, parameters.transport_ids, ports)
+                if parameters.spec_i_pt
                 else None,
             )
-        if not state.is_registered_with(nexus, asked.key):
+        if not state.is_registered_with(nexus, parameters.key):
             return None
-        if asked.spec_i_pt:
+        if parameters.spec_i_pt:
             raise _invalid_parameter(_FLAGS_BYTE)  # SPC-4 6.16.3
         match action:
             case _Action.RESERVE:
-                return state.reserve(nexus, asked.key, scope, type_code)
+                return state.reserve(nexus, parameters.key, scope, type_code)
             case _Action.RELEASE:
-                return state.release(nexus, asked.key, scope, type_code)
+                return state.release(nexus, parameters.key, scope, type_code)
             case _Action.CLEAR:
-                return state.clear(nexus, asked.key)
+                return state.clear(nexus, parameters.key)
             case _:  # PREEMPT, PREEMPT AND ABORT
-                return state.preempt(nexus, asked.key, asked.action_key, scope, type_code)
+                return state.preempt(nexus, parameters.key, parameters.action_key, scope, type_code)
 
     def _apply_move(
-        self, isids: IsidLookup, asked: MoveParameters, state: PersistentReservation
+        self, isids: IsidLookup, parameters: MoveParameters, state: PersistentReservation
     ) -> ReservationChange | None:
         return state.move(
             self.requester,
-            asked.key,
-            asked.action_key,
-            aptpl=asked.aptpl,
-            unregister=asked.unregister,
-            named=partial(self._resolve_destination, isids, asked),
+            parameters.key,
+            parameters.action_key,
+            aptpl=parameters.aptpl,
+            unregister=parameters.unregister,
+            named=partial(self._resolve_destination, isids, parameters),
         )
 
     def _resolve_transport_ids(self, isids: IsidLookup, data: bytes, ports: Collection[int] | None) -> list[ITNexus]:
@@ -147,15 +147,15 @@ class PrOutRequest:
                 nexuses += [self._make_nexus(name.initiator_name, isid, port) for isid in found]
         return nexuses
 
-    def _resolve_destination(self, isids: IsidLookup, asked: MoveParameters) -> list[ITNexus]:
+    def _resolve_destination(self, isids: IsidLookup, parameters: MoveParameters) -> list[ITNexus]:
         """Return the destination of REGISTER AND MOVE. A name without an ISID must match exactly one known port."""
-        name = decode_move_destination(asked.transport_id)
-        if asked.relative_target_port not in self.target_ports:
+        name = decode_move_destination(parameters.transport_id)
+        if parameters.relative_target_port not in self.target_ports:
             raise _invalid_parameter(_TARGET_PORT_BYTE)
         found = _resolve_isids(isids, name)
         if len(found) != 1:
             raise _invalid_parameter(_MOVE_TRANSPORT_ID_BYTE)
-        return [self._make_nexus(name.initiator_name, isid, asked.relative_target_port) for isid in found]
+        return [self._make_nexus(name.initiator_name, isid, parameters.relative_target_port) for isid in found]
 
     def _make_nexus(self, initiator_name: str, isid: bytes, target_port: int) -> ITNexus:
         return ITNexus(initiator_name, isid, self.port_offset + target_port)
@@ -179,7 +179,7 @@ class PrOutRequest:
         """Decode the output of :meth:`encode`. Raises ``ValueError`` for malformed input."""
         try:
             fields: dict[str, Any] = json.loads(text)
-            order = cls(
+            request = cls(
                 decode_nexus(*fields["nexus"]),
                 int(fields["tag"]),
                 _parse_service_action(int(fields["action"])),
@@ -190,9 +190,11 @@ class PrOutRequest:
             )
         except (KeyError, TypeError, ValueError, AttributeError, OverflowError, RecursionError) as error:
             raise ValueError(f"not a reservation order: {text[:80]!r}: {error!r}") from None
-        if not all(0 <= order.port_offset + port <= 0xFFFF for port in (*order.target_ports, order.nexus.target_port)):
+        if not all(
+            0 <= request.port_offset + port <= 0xFFFF for port in (*request.target_ports, request.nexus.target_port)
+        ):
             raise ValueError("not a reservation order: a relative target port has sixteen bits")
-        return order
+        return request
 
 
 def _parse_service_action(number: int) -> PersistentReserveOut | Scsi2Action:

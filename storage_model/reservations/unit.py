@@ -49,11 +49,11 @@ class Reservation:
         """Return the access that the current reservation, of either kind, denies to ``nexus``."""
         if self.conflicts(nexus):
             return Exclusion.EVERYTHING
-        certain = _exclusion_for(self.persistent, nexus)
-        if self.in_doubt is None or certain is Exclusion.ACCESS:
-            return certain
-        doubtful = _exclusion_for(self.in_doubt, nexus)
-        return certain if doubtful is Exclusion.NOTHING else doubtful
+        committed = _exclusion_for(self.persistent, nexus)
+        if self.in_doubt is None or committed is Exclusion.ACCESS:
+            return committed
+        in_doubt = _exclusion_for(self.in_doubt, nexus)
+        return committed if in_doubt is Exclusion.NOTHING else in_doubt
 
     def reserve(self, nexus: ITNexus) -> bool:
         """Execute SCSI-2 RESERVE. Return False for RESERVATION CONFLICT. The holder may repeat it (SPC-2 7.21.2).
@@ -102,10 +102,10 @@ class Reservation:
         """Clear the SCSI-2 reservation on a reset (SPC-2 5.5.1). Persistent reservations are not affected."""
         self._set_holder(None)
 
-    def apply(self, persistent: PersistentReservation, doubtful: PersistentReservation | None = None) -> None:
+    def apply(self, persistent: PersistentReservation, in_doubt: PersistentReservation | None = None) -> None:
         """Set the committed and the in-doubt persistent state, after PERSISTENT RESERVE OUT or a restart."""
         assert self.holder is None or not persistent.registrations, "a unit is reserved in one way at a time"
-        self.persistent, self.in_doubt = persistent, doubtful
+        self.persistent, self.in_doubt = persistent, in_doubt
         self._set_holder(self.holder)
 
     def _set_holder(self, nexus: ITNexus | None) -> None:

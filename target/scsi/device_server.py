@@ -207,8 +207,8 @@ class DeviceServer:
 
     async def execute(self, task: ScsiTask) -> TaskOutcome:
         """Execute a command to completion. Initiator and volume errors are returned in the outcome, not raised."""
-        begun = self.begin(task)
-        return begun if isinstance(begun, TaskOutcome) else await begun
+        result = self.begin(task)
+        return result if isinstance(result, TaskOutcome) else await result
 
     def begin(self, task: ScsiTask) -> TaskResult:
         """Start a command. Return its outcome if it completed synchronously, otherwise an awaitable.
@@ -277,46 +277,50 @@ class DeviceServer:
         return FastPathUnit(lu.batch_volume, lu.block_length, lu.block_count, readable, writable, mirror, lu.io_stats)
 
     def _mirror_batch(
-        self, lu: LogicalUnit, volume: MirroredVolume, offset_bytes: int, data: Buffer, run: TaskBatch, more: bool
+        self, lu: LogicalUnit, volume: MirroredVolume, offset_bytes: int, data: Buffer, batch: TaskBatch, more: bool
     ) -> bool:
         """Start a batch of replicated writes. Implements :attr:`FastPathUnit.mirror_batch`."""
         beat = None if lu.pair is None else lu.pair.peer_heartbeat
-        soon = volume.submit_write(offset_bytes, data, None, len(run), more=more)
-        if soon is None:
+        completion = volume.submit_write(offset_bytes, data, None, len(batch), more=more)
+        if completion is None:
             return False
-        assert isinstance(soon, Completion)
+        assert isinstance(completion, Completion)
         if lu.io_stats is not None:
-            lu.io_stats.begin(run, len(run), len(data), writes=True)
-        self.add_batch(lu, run, soon, beat)
+            lu.io_stats.begin(batch, len(batch), len(data), writes=True)
+        self.add_batch(lu, batch, completion, beat)
         return True
 
-    def add_batch(self, lu: LogicalUnit, run: TaskBatch, soon: Completion[None], beat: int | None = None) -> None:
+    def add_batch(
+        self, lu: LogicalUnit, batch: TaskBatch, completion: Completion[None], beat: int | None = None
+    ) -> None:
         """Keep a started batch of writes in the task set until it completes.
 
         ``beat`` is the ``ScsiTask.peer_heartbeat`` for writes that have to be retried individually.
         """
-        lu.tasks.add_batch(run)
-        soon.callback = partial(self._on_batch_done, lu, run, beat)
+        lu.tasks.add_batch(batch)
+        completion.callback = partial(self._on_batch_done, lu, batch, beat)
 
-    def _on_batch_done(self, lu: LogicalUnit, run: TaskBatch, beat: int | None, error: Exception | None) -> None:
+    def _on_batch_done(self, lu: LogicalUnit, batch: TaskBatch, beat: int | None, error: Exception | None) -> None:
         if lu.io_stats is not None:
-            lu.io_stats.end(run)
-        if error is None and lu.tasks.remove_batch(run):
-            run.complete_all()
+            lu.io_stats.end(batch)
+        if error is None and lu.tasks.remove_batch(batch):
+            batch.complete_all()
             return
-        tasks = lu.tasks.split_batch(run)
-        again = isinstance(error, NotStarted) or (len(tasks) > 1 and isinstance(error, MediumFailure | SpaceExhausted))
-        if error is not None and not again:
-            run.complete_each([self._on_task_done(lu, task, error) for task in tasks])
+        tasks = lu.tasks.split_batch(batch)
+        must_retry = isinstance(error, NotStarted) or (
+            len(tasks) > 1 and isinstance(error, MediumFailure | SpaceExhausted)
+        )
+        if error is not None and not must_retry:
+            batch.complete_each([self._on_task_done(lu, task, error) for task in tasks])
         elif error is not None:
             for task in tasks:
                 task.peer_heartbeat = beat
             lu.tasks.mark_for_retry(tasks)
-            run.retry_individually()
+            batch.retry_individually()
         else:
             for task in tasks:
                 lu.tasks.remove(task)
-            run.complete_each([None] * len(tasks))
+            batch.complete_each([None] * len(tasks))
 
     def register_stalled(self, tasks: Sequence[ScsiTask]) -> Callable[[], None]:
         """Track synchronous commands that are blocked in disk I/O, and return a function that ends the tracking.
@@ -329,11 +333,11 @@ class DeviceServer:
             written = lu.range_lock.acquire_shared_nowait(0, lu.block_count)
             lu.tasks.call_when_ended(held, partial(lu.range_lock.release, written))
 
-        def let_go() -> None:
+        def end_tracking() -> None:
             for task in held:
                 lu.tasks.remove_stalled(task)
 
-        return let_go
+        return end_tracking
 
     def _on_task_done(
         self, lu: LogicalUnit, task: ScsiTask, result: TaskOutcome | Exception
@@ -368,12 +372,14 @@ class DeviceServer:
         outcome = admitted if isinstance(admitted, TaskOutcome) else self._dispatch(admitted)
         return outcome if isinstance(outcome, TaskOutcome) else await outcome
 
-    def _dispatch(self, context: CommandContext, *, held_up: bool = False) -> Awaitable[TaskOutcome] | TaskOutcome:
-        row, pair, faults, traffic = context.row, context.lu.pair, context.lu.faults, context.lu.io_stats
-        if traffic is not None and row.touches_medium and (row.writes or context.task.data_in_length):
+    def _dispatch(
+        self, context: CommandContext, *, faults_applied: bool = False
+    ) -> Awaitable[TaskOutcome] | TaskOutcome:
+        row, pair, faults, io_stats = context.row, context.lu.pair, context.lu.faults, context.lu.io_stats
+        if io_stats is not None and row.touches_medium and (row.writes or context.task.data_in_length):
             task = context.task
-            traffic.begin(task, 1, len(task.data_out) if row.writes else task.data_in_length, writes=row.writes)
-        if faults is not None and row.touches_medium and not held_up:
+            io_stats.begin(task, 1, len(task.data_out) if row.writes else task.data_in_length, writes=row.writes)
+        if faults is not None and row.touches_medium and not faults_applied:
             return self._inject_faults(context, faults)
         if pair is not None and row.touches_medium and pair.must_forward(writes=row.writes):
             return self._forward(context, pair)
@@ -382,8 +388,8 @@ class DeviceServer:
     async def _inject_faults(self, context: CommandContext, faults: FaultInjector) -> TaskOutcome:
         outcome = await faults.inject_delay_or_busy(context.task, writes=context.row.writes)
         if outcome is None:
-            begun = self._dispatch(context, held_up=True)
-            outcome = begun if isinstance(begun, TaskOutcome) else await begun
+            result = self._dispatch(context, faults_applied=True)
+            outcome = result if isinstance(result, TaskOutcome) else await result
         return outcome
 
     async def _forward(self, context: CommandContext, pair: PairCoordinator) -> TaskOutcome:
@@ -457,10 +463,10 @@ class DeviceServer:
                     raise CheckCondition(SenseKey.DATA_PROTECT, lu.write_protect_code)
                 if self._masks and self.is_read_only(nexus):
                     raise CheckCondition(SenseKey.DATA_PROTECT, AscAscq.WRITE_PROTECTED)
-            if (shared := lu.pair or lu.gateway) is not None:
-                refused = shared.access_status(nexus, writes=row.writes)
-                if refused is not _GOOD:
-                    return TaskOutcome(refused)
+            if (coordinator := lu.pair or lu.gateway) is not None:
+                status = coordinator.access_status(nexus, writes=row.writes)
+                if status is not _GOOD:
+                    return TaskOutcome(status)
         return CommandContext(self, lu, task, cdb, row)
 
     def _take_unit_attention(self, lu: LogicalUnit, task: ScsiTask) -> CheckCondition:
@@ -502,11 +508,11 @@ class DeviceServer:
             raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.INVALID_MESSAGE_ERROR)
         blockers = lu.tasks.find_blockers(task)
         if blockers:
-            turn = Event()
-            lu.tasks.call_when_ended(blockers, turn.set)
+            enabled = Event()
+            lu.tasks.call_when_ended(blockers, enabled.set)
             lu.tasks.dormant.append(task)
             try:
-                await turn.wait()
+                await enabled.wait()
             finally:
                 lu.tasks.dormant = [other for other in lu.tasks.dormant if other is not task]
         if task.is_aborted:
@@ -558,13 +564,13 @@ class DeviceServer:
 
     async def _reset_with_peers(self, units: Sequence[LogicalUnit], condition: AscAscq) -> TaskFunctionResponse:
         """Reset logical units locally and at the other arrays that export them. Return REJECTED if that fails."""
-        elsewhere = []
+        replications = []
         for lu in units:
             await self.reset(lu, condition)
             if lu.coordinator is not None:  # start before the next LU, so that a later RESERVE is not cleared
-                elsewhere.append(create_task(lu.coordinator.replicate_unit_change(UnitChange(reset=condition))))
+                replications.append(create_task(lu.coordinator.replicate_unit_change(UnitChange(reset=condition))))
         try:
-            await gather(*elsewhere)
+            await gather(*replications)
         except CheckCondition:
             return TaskFunctionResponse.REJECTED
         return TaskFunctionResponse.COMPLETE

@@ -64,11 +64,11 @@ class PeerCommands:
         unit = self._server.fast_path_unit(_PEER_NEXUS, self._lu.lun)
         return unit is not None and unit.is_writable and unit.mirror_batch is not None
 
-    def track_write(self, soon: Completion[None], command: ForwardedCommand) -> Completion[ForwardedOutcome]:
+    def track_write(self, completion: Completion[None], command: ForwardedCommand) -> Completion[ForwardedOutcome]:
         """Keep a forwarded fast-path write in the task set until it completes, and return its completion."""
-        run = _ForwardedBatch(self._lu.lun, command)
-        self._server.add_batch(self._lu, run, soon)
-        return run.outcome
+        batch = _ForwardedBatch(self._lu.lun, command)
+        self._server.add_batch(self._lu, batch, completion)
+        return batch.outcome
 
     def abort_forwarded(self) -> None:
         """Abort all forwarded commands in flight, without waiting for them to end."""
@@ -122,4 +122,6 @@ def _to_forwarded_outcome(outcome: TaskOutcome) -> ForwardedOutcome:
 def _merge_changeable_bits(layout: ModePageLayout, page: bytes) -> bytearray:
     header = layout.header_length
     bits = zip(layout.default[header:], layout.changeable[header:], page[header:], strict=True)
-    return bytearray(layout.default[:header]) + bytes(default & ~mask | told & mask for default, mask, told in bits)
+    return bytearray(layout.default[:header]) + bytes(
+        default & ~mask | received & mask for default, mask, received in bits
+    )

@@ -146,25 +146,29 @@ def read(context: CommandContext) -> Awaitable[TaskOutcome] | TaskOutcome:
         length = count * lu.block_length
         if (
             context.task.can_zero_copy
-            and (lent := lu.direct_volume.file_range_now(lba * lu.block_length, length)) is not None
+            and (file_range := lu.direct_volume.file_range_now(lba * lu.block_length, length)) is not None
         ):
-            return TaskOutcome(_GOOD, b"", b"", length, lent)
+            return TaskOutcome(_GOOD, b"", b"", length, file_range)
         data = lu.direct_volume.read_now(lba * lu.block_length, length)
         if data is not None:
             return TaskOutcome(_GOOD, data, b"", length)
         if lu.mirrored_volume is not None:
-            soon = lu.mirrored_volume.submit_read(lba * lu.block_length, length, partial(_build_read_outcome, length))
-            if soon is not None:
-                return soon
+            pending = lu.mirrored_volume.submit_read(
+                lba * lu.block_length, length, partial(_build_read_outcome, length)
+            )
+            if pending is not None:
+                return pending
     elif lu.remote_volume is not None and lu.range_lock.read_locking is None:
-        later: Completion[TaskOutcome] = Completion()
-        if lu.remote_volume.begin_read(lba * lu.block_length, count * lu.block_length, partial(_on_read_done, later)):
-            return later
+        completion: Completion[TaskOutcome] = Completion()
+        if lu.remote_volume.begin_read(
+            lba * lu.block_length, count * lu.block_length, partial(_on_read_done, completion)
+        ):
+            return completion
     return _read(lu, flags, lba, count)
 
 
-def _on_read_done(later: Completion[TaskOutcome], data: Buffer | Exception) -> None:
-    later.complete(data if isinstance(data, Exception) else TaskOutcome(_GOOD, data, b"", len(data)))
+def _on_read_done(completion: Completion[TaskOutcome], data: Buffer | Exception) -> None:
+    completion.complete(data if isinstance(data, Exception) else TaskOutcome(_GOOD, data, b"", len(data)))
 
 
 def _build_read_outcome(length: int, data: Buffer) -> TaskOutcome:
@@ -208,9 +212,9 @@ def write(context: CommandContext) -> Awaitable[TaskOutcome] | TaskOutcome:
         # compare against data that the peer does not have yet, but its own write is ordered after this one.
         if (
             lu.mirrored_volume is not None
-            and (soon := lu.mirrored_volume.submit_write(offset, data, outcome)) is not None
+            and (pending := lu.mirrored_volume.submit_write(offset, data, outcome)) is not None
         ):
-            return soon
+            return pending
         if direct.can_write_now(offset, data):
             direct.write_now(offset, data)
             return outcome
@@ -219,19 +223,19 @@ def write(context: CommandContext) -> Awaitable[TaskOutcome] | TaskOutcome:
         and 0 < length <= MAX_VOLUME_WRITE_BYTES
         and not (lu.range_lock.exclusive or context.task.is_aborted)
     ):
-        later: Completion[TaskOutcome] = Completion()
+        completion: Completion[TaskOutcome] = Completion()
         held = lu.range_lock.acquire_shared_nowait(lba, lba + count)
-        if lu.remote_volume.begin_write(offset, data, partial(_on_write_done, lu, held, later, length)):
-            return later
+        if lu.remote_volume.begin_write(offset, data, partial(_on_write_done, lu, held, completion, length)):
+            return completion
         lu.range_lock.release(held)
     return write_blocks(lu, context.task, lba, data, length, fua=flags & FUA != 0)
 
 
 def _on_write_done(
-    lu: LogicalUnit, held: BlockRange, later: Completion[TaskOutcome], length: int, error: Exception | None
+    lu: LogicalUnit, held: BlockRange, completion: Completion[TaskOutcome], length: int, error: Exception | None
 ) -> None:
     lu.range_lock.release(held)
-    later.complete(error or TaskOutcome(_GOOD, b"", b"", length))
+    completion.complete(error or TaskOutcome(_GOOD, b"", b"", length))
 
 
 async def write_and_verify(context: CommandContext) -> TaskOutcome:

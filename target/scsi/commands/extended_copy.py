@@ -108,14 +108,14 @@ async def _copy_segment(context: CommandContext, copy: CopyOperation, request: C
         if lba + length // unit.block_length > unit.block_count:
             # The copy manager detects this before any I/O, so it is not a THIRD PARTY DEVICE FAILURE (0D/01).
             raise CopyAborted(AscAscq.NO_ADDITIONAL_SENSE, error, field_pointer=pointer)
-    piece = _SegmentCopy(number, source, destination, segment, length)
-    while piece.done_bytes < length:
-        offset, size = piece.next_chunk()
-        data = await _read(context, piece, offset, size)
+    segment_copy = _SegmentCopy(number, source, destination, segment, length)
+    while segment_copy.done_bytes < length:
+        offset, size = segment_copy.next_chunk()
+        data = await _read(context, segment_copy, offset, size)
         if context.task.is_aborted:  # the abort waits for this task, so no write follows its response
             return
-        await _write(context, piece, offset, data)
-        piece.done_bytes += size
+        await _write(context, segment_copy, offset, data)
+        segment_copy.done_bytes += size
         copy.transferred_bytes += size
 
 
@@ -144,22 +144,22 @@ def _find_unit(context: CommandContext, cscd: Cscd) -> LogicalUnit | None:
     return next((unit for unit in units if cscd.designator in unit.identity.unit_designators()), None)
 
 
-async def _read(context: CommandContext, piece: _SegmentCopy, offset: int, size: int) -> Buffer:
-    unit = piece.source
-    lba = piece.segment.source_lba + offset // unit.block_length
+async def _read(context: CommandContext, segment_copy: _SegmentCopy, offset: int, size: int) -> Buffer:
+    unit = segment_copy.source
+    lba = segment_copy.segment.source_lba + offset // unit.block_length
     cdb = encode_block_cdb(OperationCode.READ_16, lba, size // unit.block_length)
-    return (await _send(context, piece, unit, cdb)).data_in
+    return (await _send(context, segment_copy, unit, cdb)).data_in
 
 
-async def _write(context: CommandContext, piece: _SegmentCopy, offset: int, data: Buffer) -> None:
-    unit = piece.destination
-    lba = piece.segment.destination_lba + offset // unit.block_length
+async def _write(context: CommandContext, segment_copy: _SegmentCopy, offset: int, data: Buffer) -> None:
+    unit = segment_copy.destination
+    lba = segment_copy.segment.destination_lba + offset // unit.block_length
     cdb = encode_block_cdb(OperationCode.WRITE_16, lba, len(data) // unit.block_length)
-    await _send(context, piece, unit, cdb, data)
+    await _send(context, segment_copy, unit, cdb, data)
 
 
 async def _send(
-    context: CommandContext, piece: _SegmentCopy, unit: LogicalUnit, cdb: bytes, data_out: Buffer | None = None
+    context: CommandContext, segment_copy: _SegmentCopy, unit: LogicalUnit, cdb: bytes, data_out: Buffer | None = None
 ) -> TaskOutcome:
     """Execute one READ or WRITE for the copy manager. Raises ``CopyAborted`` with its status unless that is GOOD.
 
@@ -169,7 +169,7 @@ async def _send(
     units = context.server.visible_units(nexus)
     if units.get(unit.lun) is not unit or units.get(context.lu.lun) is not context.lu:
         # An LU was removed or hidden during the copy. Its LUN may now belong to a different LU.
-        error = SegmentError(piece.number, data_out is not None)
+        error = SegmentError(segment_copy.number, data_out is not None)
         pointer = 6 if data_out is not None else 4
         raise CopyAborted(AscAscq.COPY_TARGET_DEVICE_NOT_REACHABLE, error, field_pointer=pointer)
     task = CopyManagerTask(nexus, unit.lun, _NO_TAG, cdb, data_out or b"", length, TaskAttribute.HEAD_OF_QUEUE)
@@ -178,8 +178,8 @@ async def _send(
     if task.is_aborted:  # by a reset of that LU or by a PREEMPT AND ABORT
         status, sense = ScsiStatus.TASK_ABORTED, b""
     if status is not ScsiStatus.GOOD:
-        remaining = (piece.length_bytes - piece.done_bytes) // piece.destination.block_length
-        error = SegmentError(piece.number, data_out is not None, status, sense)
+        remaining = (segment_copy.length_bytes - segment_copy.done_bytes) // segment_copy.destination.block_length
+        error = SegmentError(segment_copy.number, data_out is not None, status, sense)
         raise CopyAborted(AscAscq.THIRD_PARTY_DEVICE_FAILURE, error, information=remaining)
     return outcome
 

@@ -165,8 +165,8 @@ class _ClaimReservation(Enum):
     """The result of reserving the logical unit for the nexus named in a claim."""
 
     CONFLICT = "another nexus holds it"
-    UNCHANGED = "it was, or nothing can be held"
-    ACQUIRED = "by the claim"
+    UNCHANGED = "already held by the claimant, or the claimant is not logged in"
+    ACQUIRED = "newly reserved for the claimant"
 
 
 async def _reserve_for_claim(lu: LogicalUnit, claim: ITNexus) -> _ClaimReservation:

@@ -51,7 +51,7 @@ def _build_report(context: CommandContext, action: PersistentReserveIn) -> bytes
     state = context.lu.reservation.persistent
     match action:
         case PersistentReserveIn.READ_KEYS:
-            return encode_keys(state.generation, (made.key for made in state.registrations.values()))
+            return encode_keys(state.generation, (registration.key for registration in state.registrations.values()))
         case PersistentReserveIn.READ_RESERVATION:
             kind = state.reservation_type
             return encode_reservation(state.generation, None if kind is None else (state.holder_key, kind))
@@ -71,27 +71,27 @@ def _build_capabilities(context: CommandContext) -> bytes:
 def _build_full_status(state: PersistentReservation, target_ports: Sequence[int]) -> list[FullStatus]:
     """Build one descriptor per nexus, merging ALL_TG_PT registrations that match on all ports (SPC-4 6.15.5)."""
     found: dict[tuple[str, bytes, int | None], FullStatus] = {}
-    for nexus, made in state.registrations.items():
-        everywhere = made.all_target_ports and _is_same_on_all_ports(state, nexus, made, target_ports)
+    for nexus, registration in state.registrations.items():
+        on_all_ports = registration.all_target_ports and _is_same_on_all_ports(state, nexus, registration, target_ports)
         holder = state.is_holder(nexus)
-        key = nexus.initiator_name, nexus.isid, None if everywhere else nexus.target_port
+        key = nexus.initiator_name, nexus.isid, None if on_all_ports else nexus.target_port
         found[key] = FullStatus(
-            made.key,
+            registration.key,
             TransportId(nexus.initiator_name, nexus.isid),
-            0 if everywhere else nexus.target_port,
+            0 if on_all_ports else nexus.target_port,
             holder,
             state.reservation_type if holder and state.reservation_type is not None else 0,
-            everywhere,
+            on_all_ports,
         )
     return list(found.values())
 
 
 def _is_same_on_all_ports(
-    state: PersistentReservation, nexus: ITNexus, made: Registration, target_ports: Sequence[int]
+    state: PersistentReservation, nexus: ITNexus, registration: Registration, target_ports: Sequence[int]
 ) -> bool:
     siblings = [ITNexus(nexus.initiator_name, nexus.isid, port) for port in target_ports]
     return nexus in siblings and all(
-        state.registrations.get(sibling) == made and state.is_holder(sibling) is state.is_holder(nexus)
+        state.registrations.get(sibling) == registration and state.is_holder(sibling) is state.is_holder(nexus)
         for sibling in siblings
     )
 
@@ -104,11 +104,11 @@ async def persistent_reserve_out(context: CommandContext) -> TaskOutcome:
     waiting for it.
     """
     lu, task = context.lu, context.task
-    order = _parse_request(context)
+    request = _parse_request(context)
     if lu.coordinator is not None:
-        return await replicate_reservation(context, lu.coordinator, order)
+        return await replicate_reservation(context, lu.coordinator, request)
     unit = LocalReservations(context.server, lu)
-    decide, aptpl_byte = order.parse_action(unit.find_isids)
+    decide, aptpl_byte = request.parse_action(unit.find_isids)
     async with unit.lock:
         if task.is_aborted:
             return TaskOutcome()  # never sent to the initiator; the state is unchanged
@@ -119,13 +119,13 @@ async def persistent_reserve_out(context: CommandContext) -> TaskOutcome:
             return reservation_conflict(context)
         if change.state.aptpl and not lu.aptpl.is_supported:
             raise invalid_parameter(aptpl_byte)
-        await _apply_change(context, order.service_action, change)
+        await _apply_change(context, request.service_action, change)
         unit.establish_attentions(change.attentions)
-        aborts = order.service_action is PersistentReserveOut.PREEMPT_AND_ABORT
-        doomed = unit.abort(change.preempted, task.nexus, task.tag) if aborts else None
-    if doomed is not None:
-        await doomed.wait()
-    return TaskOutcome(transfer_length_bytes=len(order.parameter_list))
+        aborts = request.service_action is PersistentReserveOut.PREEMPT_AND_ABORT
+        aborts_ended = unit.abort(change.preempted, task.nexus, task.tag) if aborts else None
+    if aborts_ended is not None:
+        await aborts_ended.wait()
+    return TaskOutcome(transfer_length_bytes=len(request.parameter_list))
 
 
 def _parse_request(context: CommandContext) -> PrOutRequest:
@@ -158,12 +158,12 @@ def _log_change(
 ) -> None:
     if (old.registrations, old.reservation_type, old.holder) == (new.registrations, new.reservation_type, new.holder):
         return
-    made = new.registrations.get(nexus)
+    registration = new.registrations.get(nexus)
     log.info(
         "LUN %d: %s by %s (%s): %s",
         lun,
         action.name.replace("_", " "),
         nexus,
-        "not registered" if made is None else f"key {made.key:#x}",
+        "not registered" if registration is None else f"key {registration.key:#x}",
         new,
     )

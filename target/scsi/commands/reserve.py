@@ -20,21 +20,23 @@ def reservation_conflict(context: CommandContext) -> TaskOutcome:
     return context.server.report_conflict(context.lu, context.task)
 
 
-async def replicate_reservation(context: CommandContext, shared: UnitCoordinator, order: PrOutRequest) -> TaskOutcome:
+async def replicate_reservation(
+    context: CommandContext, coordinator: UnitCoordinator, request: PrOutRequest
+) -> TaskOutcome:
     """Execute a reservation request through the coordinator, so that all arrays keep the same state.
 
     Raises ``CheckCondition`` if the pair rejects the request (for example, NOT READY if the peer is needed but
     unreachable) or the state cannot be persisted.
     """
     try:
-        good = await shared.persistent_reserve_out(order, lambda: context.task.is_aborted)
+        succeeded = await coordinator.persistent_reserve_out(request, lambda: context.task.is_aborted)
     except PairRefused as refused:
         raise map_pair_refusal(refused) from None
     except MediumFailure as error:
         raise report_persist_failure(context, error) from None
-    if not good:
+    if not succeeded:
         return reservation_conflict(context)
-    return TaskOutcome(transfer_length_bytes=len(order.parameter_list))
+    return TaskOutcome(transfer_length_bytes=len(request.parameter_list))
 
 
 def map_pair_refusal(refused: PairRefused) -> CheckCondition:
@@ -73,8 +75,8 @@ async def release(context: CommandContext) -> TaskOutcome:
     """
     lu, nexus = context.lu, context.task.nexus
     if lu.coordinator is not None and lu.coordinator.replicates_reserve:
-        order = PrOutRequest(nexus, context.task.tag, Scsi2Action.RELEASE)
-        return await replicate_reservation(context, lu.coordinator, order)
+        request = PrOutRequest(nexus, context.task.tag, Scsi2Action.RELEASE)
+        return await replicate_reservation(context, lu.coordinator, request)
     if lu.reservation.release_conflicts(nexus):
         return reservation_conflict(context)
     lu.reservation.release(nexus)

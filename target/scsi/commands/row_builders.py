@@ -35,12 +35,12 @@ def row(
     action: IntEnum | None = None,
     medium: MediumAccess = MediumAccess.NONE,
     ignored: str = "",
-    refused: str = "",
+    rejected: str = "",
     unit_attention: bool = True,
 ) -> CommandRow:
     """Build a table row. ``action`` is the service action, if the operation code has any.
 
-    The masks ``usage``, ``ignored`` and ``refused`` are hexadecimal, start at CDB byte 1 and are padded with zeros.
+    The masks ``usage``, ``ignored`` and ``rejected`` are hexadecimal, start at CDB byte 1 and are padded with zeros.
     """
     length = cdb_length(code)
     used = bytearray(bytes((code,)) + bytes.fromhex(usage).ljust(length - 1, b"\0"))
@@ -53,7 +53,7 @@ def row(
         handler=handler,
         usage=bytes(used),
         ignored_bits=b"\0" + bytes.fromhex(ignored).ljust(length - 1, b"\0"),
-        rejected_bits=b"\0" + bytes.fromhex(refused).ljust(length - 1, b"\0"),
+        rejected_bits=b"\0" + bytes.fromhex(rejected).ljust(length - 1, b"\0"),
         direction=direction,
         medium=medium,
         reservation_rule=under_reservation,
@@ -71,7 +71,7 @@ def block_row(
     timeout_seconds: int = IO_TIMEOUT,
     *,
     old_flags: str = "00",
-    refused: str = "",
+    rejected: str = "",
     under_reservation: ReservationRule | None = None,
 ) -> CommandRow:
     """Build the row of a command with LBA and TRANSFER LENGTH fields.
@@ -91,5 +91,5 @@ def block_row(
         timeout_seconds,
         medium=medium,
         ignored=old_flags + GROUP_NUMBER[length],
-        refused=refused,
+        rejected=rejected,
     )

@@ -50,14 +50,14 @@ _REPORT_FUNCTIONS = MaintenanceIn.REPORT_SUPPORTED_TASK_MANAGEMENT_FUNCTIONS
 _PRIMARY = (
     row(_C.TEST_UNIT_READY, primary.test_unit_ready, "", _NO_DATA, _STATUS),
     row(_C.REQUEST_SENSE, primary.request_sense, "01 0000 ff", _IN, _ALLOWED, unit_attention=False),
-    row(_C.INQUIRY, primary.inquiry, "01 ff ffff", _IN, _ALLOWED, refused="02", unit_attention=False),  # CMDDT
+    row(_C.INQUIRY, primary.inquiry, "01 ff ffff", _IN, _ALLOWED, rejected="02", unit_attention=False),  # CMDDT
     row(_C.REPORT_LUNS, primary.report_luns, "00 ff 000000 ffffffff", _IN, _ALLOWED, unit_attention=False),
     row(_C.MODE_SELECT_6, mode.mode_select, "10 0000 ff", _OUT, _AS_WRITE),
     row(_C.MODE_SENSE_6, mode.mode_sense, "08 ff ff ff", _IN, ReservationRule.MODE_PAGES),
     row(_C.MODE_SELECT_10, mode.mode_select, "10 0000000000 ffff", _OUT, _AS_WRITE),
     row(_C.MODE_SENSE_10, mode.mode_sense, "18 ff ff 000000 ffff", _IN, ReservationRule.MODE_PAGES),
     row(_C.LOG_SELECT, log.log_select, "02 ff ff 000000 ffff", _OUT, _AS_WRITE),
-    row(_C.LOG_SENSE, log.log_sense, "00 ff ff 00 ffff ffff", _IN, _ALLOWED, refused="03"),  # PPC, SP
+    row(_C.LOG_SENSE, log.log_sense, "00 ff ff 00 ffff ffff", _IN, _ALLOWED, rejected="03"),  # PPC, SP
     row(_C.WRITE_BUFFER, buffer.write_buffer, "1f ff ffffff ffffff", _OUT, _AS_WRITE),
     row(_C.READ_BUFFER_10, buffer.read_buffer, "1f ff ffffff ffffff", _IN, _AS_READ),
     row(_C.START_STOP_UNIT, primary.start_stop_unit, "01 00 0f f7", _NO_DATA, ReservationRule.START, IO_TIMEOUT),
@@ -92,7 +92,7 @@ _PRIMARY = (
         "20 00000000 ffffffff",
         _IN,
         _ALLOWED,
-        refused="c0",
+        rejected="c0",
         action=MaintenanceIn.REPORT_TARGET_PORT_GROUPS,
     ),
     row(
@@ -116,10 +116,10 @@ _WITH_SCOPE_AND_TYPE = (
 # SPC-2 7.18, 7.21: the third-party and extent bits in byte 1 are rejected, and the other fields apply only with them.
 # RESERVE conflicts like a write, so its handler runs only if the LU is free or the sender has access.
 _RESERVATION = (
-    row(_C.RESERVE_6, reservation.reserve, "", _NO_DATA, _AS_WRITE, refused="1f"),
-    row(_C.RELEASE_6, reservation.release, "", _NO_DATA, _ALLOWED, refused="1f"),
-    row(_C.RESERVE_10, reservation.reserve, "", _NO_DATA, _AS_WRITE, refused="1f"),
-    row(_C.RELEASE_10, reservation.release, "", _NO_DATA, _ALLOWED, refused="1f"),
+    row(_C.RESERVE_6, reservation.reserve, "", _NO_DATA, _AS_WRITE, rejected="1f"),
+    row(_C.RELEASE_6, reservation.release, "", _NO_DATA, _ALLOWED, rejected="1f"),
+    row(_C.RESERVE_10, reservation.reserve, "", _NO_DATA, _AS_WRITE, rejected="1f"),
+    row(_C.RELEASE_10, reservation.release, "", _NO_DATA, _ALLOWED, rejected="1f"),
     *(
         row(
             _C.PERSISTENT_RESERVE_IN,
@@ -161,9 +161,9 @@ def _flush_row(code: OperationCode) -> CommandRow:
 # protection information and are rejected.
 _BLOCKS = (
     block_row(_C.READ_6, block.read, "1f", _IN, _READ),
-    block_row(_C.READ_10, block.read, "18", _IN, _READ, refused="e0"),
-    block_row(_C.READ_12, block.read, "18", _IN, _READ, refused="e0"),
-    block_row(_C.READ_16, block.read, "18", _IN, _READ, refused="e0"),
+    block_row(_C.READ_10, block.read, "18", _IN, _READ, rejected="e0"),
+    block_row(_C.READ_12, block.read, "18", _IN, _READ, rejected="e0"),
+    block_row(_C.READ_16, block.read, "18", _IN, _READ, rejected="e0"),
     block_row(_C.WRITE_6, block.write, "1f", _OUT, _WRITE),
     block_row(_C.WRITE_10, block.write, "18", _OUT, _WRITE, old_flags="03"),
     block_row(_C.WRITE_12, block.write, "18", _OUT, _WRITE, old_flags="03"),
@@ -227,7 +227,7 @@ _CAPACITY_AND_PROVISIONING = (
         IO_TIMEOUT,
         action=ServiceActionIn16.GET_LBA_STATUS,
         medium=_READ,
-        refused="00 0000000000000000 00000000 ff",  # REPORT TYPE (SBC-4 5.7)
+        rejected="00 0000000000000000 00000000 ff",  # REPORT TYPE (SBC-4 5.7)
     ),
     row(_C.READ_DEFECT_DATA_10, block.read_defect_data_10, "00 1f 00000000 ffff", _IN, _AS_READ),
     row(_C.READ_DEFECT_DATA_12, block.read_defect_data_12, "1f ffffffff ffffffff", _IN, _AS_READ),
@@ -307,7 +307,7 @@ def _pair_row(
     """
     unknown = "ff" * 15  # reject options of later pairvol versions instead of ignoring them
     return row(
-        code, handler, usage, direction, _ALLOWED, IO_TIMEOUT, action=action, refused=unknown, unit_attention=False
+        code, handler, usage, direction, _ALLOWED, IO_TIMEOUT, action=action, rejected=unknown, unit_attention=False
     )
 
 

@@ -123,26 +123,26 @@ class TargetPortGroups:
 
 
 def merge_pair_groups(
-    own: TargetPortGroups, other: TargetPortGroups, here: AccessState, there: AccessState | None
+    local: TargetPortGroups, peer: TargetPortGroups, local_best: AccessState, peer_best: AccessState | None
 ) -> list[TargetPortGroup]:
     """Return the target port groups of both arrays, as a paired LU reports them.
 
-    The states of local groups are capped at ``here`` and those of the peer's groups at ``there``. If ``there`` is None,
+    The states of local groups are capped at ``local_best`` and those of the peer's groups at ``peer_best``. If ``peer_best`` is None,
     the peer's groups are omitted, because reporting UNAVAILABLE as a guess would make hosts drop working paths.
 
     A peer group whose number is also used locally is omitted, because Linux keeps one state per group number and LU
     name, across both arrays.
     """
-    groups = [_cap_state(group, here) for group in own.descriptors()]
-    if there is not None:
-        groups += [_cap_state(group, there) for group in other.descriptors() if group.group not in own]
+    groups = [_cap_state(group, local_best) for group in local.descriptors()]
+    if peer_best is not None:
+        groups += [_cap_state(group, peer_best) for group in peer.descriptors() if group.group not in local]
     return groups
 
 
-def merge_gateway_groups(own: TargetPortGroups, states: Mapping[int, AccessState]) -> list[TargetPortGroup]:
+def merge_gateway_groups(local: TargetPortGroups, states: Mapping[int, AccessState]) -> list[TargetPortGroup]:
     """Return the groups of all gateways of an LU. A local group reports the worse of its own state and ``states``."""
-    others = [TargetPortGroup(group, state, (group,)) for group, state in sorted(states.items()) if group not in own]
-    return [_cap_state(group, states[group.group]) for group in own.descriptors()] + others
+    others = [TargetPortGroup(group, state, (group,)) for group, state in sorted(states.items()) if group not in local]
+    return [_cap_state(group, states[group.group]) for group in local.descriptors()] + others
 
 
 def _cap_state(group: TargetPortGroup, best: AccessState) -> TargetPortGroup:

@@ -140,13 +140,13 @@ class BackgroundOperation:
 
         Raises ``VolumeError`` if the record cannot be saved, in which case the operation has not started.
         """
-        lu, before = self._lu, self._lu.operation
+        lu, previous = self._lu, self._lu.operation
         lu.operation = self  # first, to block new commands
         try:
             await blockers
             await lu.operation_store.save(self.operation)
         except BaseException:
-            lu.operation = before
+            lu.operation = previous
             raise
         self.resume()
 
@@ -201,37 +201,37 @@ class BackgroundOperation:
         lu, operation = self._lu, self.operation
         if operation.is_sanitize and isinstance(lu.volume, AtomicVolume):
             await lu.volume.erase_atomic_journal()
-        noted = told = self._done_bytes
+        checkpoint_bytes = logged_bytes = self._done_bytes
         while self._done_bytes < operation.total_bytes:
-            number_of_pass, position = divmod(self._done_bytes, operation.size_bytes)
-            length = await self._process_chunk(number_of_pass, position)
+            pass_index, position = divmod(self._done_bytes, operation.size_bytes)
+            length = await self._process_chunk(pass_index, position)
             self._done_bytes += length
             # Flush each pass before the next, or the write cache would merge the passes into one.
             end_of_pass = self._done_bytes % operation.size_bytes == 0
-            if end_of_pass or self._done_bytes - noted >= CHECKPOINT_BYTES:
+            if end_of_pass or self._done_bytes - checkpoint_bytes >= CHECKPOINT_BYTES:
                 await lu.volume.flush()
-                noted = self._done_bytes
-                self.operation = operation.with_progress(noted)
+                checkpoint_bytes = self._done_bytes
+                self.operation = operation.with_progress(checkpoint_bytes)
                 await lu.operation_store.save(self.operation)
-            if (self._done_bytes - told) * 10 >= operation.total_bytes:
-                told = self._done_bytes
+            if (self._done_bytes - logged_bytes) * 10 >= operation.total_bytes:
+                logged_bytes = self._done_bytes
                 log.info("LUN %d: %s%s", lu.lun, operation.method.value, self._format_progress())
             self.wake_waiters()
 
-    async def _process_chunk(self, number_of_pass: int, position: int) -> int:
+    async def _process_chunk(self, pass_index: int, position: int) -> int:
         lu, operation = self._lu, self.operation
-        left = operation.size_bytes - position
+        remaining = operation.size_bytes - position
         if operation.method is EraseMethod.CRYPTOGRAPHIC_ERASE:
             assert isinstance(lu.volume, EncryptingVolume)  # is_supported() has checked this
             await lu.volume.replace_key()
-            return left
+            return remaining
         if not operation.pattern:
-            length = min(UNMAP_CHUNK_BYTES, left)
+            length = min(UNMAP_CHUNK_BYTES, remaining)
             await lu.volume.unmap(position, length)
             await no_throttle(length)
             return length
-        length = min(WRITE_CHUNK_BYTES, left)
-        block = operation.pattern_block(number_of_pass, lu.block_length)
+        length = min(WRITE_CHUNK_BYTES, remaining)
+        block = operation.pattern_block(pass_index, lu.block_length)
         await lu.volume.write(position, block * (length // lu.block_length))
         await lu.throttle(length)
         return length

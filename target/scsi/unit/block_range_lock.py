@@ -53,25 +53,25 @@ class BlockRangeLock:
     async def acquire_exclusive(self, first: int, end: int) -> BlockRange:
         """Lock a range exclusively, after all overlapping ranges that were requested earlier have been released."""
         # Register before waiting, so that later writes queue behind this request and cannot starve it.
-        before = self._find_overlapping(first, end)
-        mine = BlockRange(first, end, True)
-        self.exclusive.append(mine)
+        overlapping = self._find_overlapping(first, end)
+        requested = BlockRange(first, end, True)
+        self.exclusive.append(requested)
         try:
-            for held in before:
+            for held in overlapping:
                 if held in self._shared or held in self.exclusive:
                     await _wait_released(held)
         except BaseException:
-            self.release(mine)
+            self.release(requested)
             raise
-        return mine
+        return requested
 
     def try_acquire_exclusive(self, first: int, end: int) -> BlockRange | None:
         """Lock a range exclusively if it is free. Return None if the caller would have to wait."""
         if not self.is_free(first, end):
             return None
-        mine = BlockRange(first, end, True)
-        self.exclusive.append(mine)
-        return mine
+        requested = BlockRange(first, end, True)
+        self.exclusive.append(requested)
+        return requested
 
     def try_extend(self, held: BlockRange, end: int) -> bool:
         """Extend a range from :meth:`try_acquire_exclusive` to ``end``. Return False if those blocks are locked."""
@@ -88,10 +88,10 @@ class BlockRangeLock:
         return not (self._shared and self._find_overlapping(first, end))
 
     def _find_overlapping(self, first: int, end: int) -> list[BlockRange]:
-        before = [held for held in self.exclusive if first < held.end and held.first < end]
+        overlapping = [held for held in self.exclusive if first < held.end and held.first < end]
         if self._shared:
-            before += [held for held in self._shared if first < held.end and held.first < end]
-        return before
+            overlapping += [held for held in self._shared if first < held.end and held.first < end]
+        return overlapping
 
     def release(self, held: BlockRange) -> None:
         if held.is_exclusive:

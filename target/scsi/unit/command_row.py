@@ -108,10 +108,10 @@ class CommandRow:
         field there. Linux sends that field in the INQUIRY of a single-LUN scan, and ReactOS in every command. Pass 0
         for an initiator that is known not to send it.
         """
-        wrong = int.from_bytes(cdb[: self.length], "big") & self.forbidden_bits
+        invalid = int.from_bytes(cdb[: self.length], "big") & self.forbidden_bits
         if cdb[1] & SCSI_2_LUN == lun << 5 & SCSI_2_LUN and not self.usage[1] & SCSI_2_LUN:
-            wrong &= ~(SCSI_2_LUN << 8 * (self.length - 2))
-        if not wrong:
+            invalid &= ~(SCSI_2_LUN << 8 * (self.length - 2))
+        if not invalid:
             return None
-        from_the_end = wrong.bit_length() - 1
+        from_the_end = invalid.bit_length() - 1
         return self.length - 1 - from_the_end // 8, from_the_end % 8

@@ -27,12 +27,12 @@ CallLater = Callable[[float, Callable[[], None]], Timer]
 
 
 class FaultInjector:
-    """The active faults of one logical unit, in matching order. Calls ``none_left`` when the last one expires."""
+    """The active faults of one logical unit, in matching order. Calls ``on_exhausted`` when the last one expires."""
 
-    def __init__(self, faults: Iterable[Fault], call_later: CallLater, none_left: Callable[[], None]) -> None:
+    def __init__(self, faults: Iterable[Fault], call_later: CallLater, on_exhausted: Callable[[], None]) -> None:
         self.active = list(faults)
         self._call_later = call_later
-        self._on_exhausted = none_left
+        self._on_exhausted = on_exhausted
 
     def wrap(self, volume: Volume) -> Volume:
         """Wrap ``volume`` in a filter that injects errors. Atomic writes and key replacement remain available."""
@@ -56,10 +56,10 @@ class FaultInjector:
         return TaskOutcome(ScsiStatus.BUSY)
 
     async def _delay(self, task: ScsiTask, seconds: float) -> None:
-        over = Event()
-        timer, task.on_abort = self._call_later(seconds, over.set), over.set
+        delay_ended = Event()
+        timer, task.on_abort = self._call_later(seconds, delay_ended.set), delay_ended.set
         try:
-            await over.wait()
+            await delay_ended.wait()
         finally:
             timer.cancel()
             task.on_abort = None
@@ -76,18 +76,18 @@ class FaultInjector:
                 self._consume(fault)
                 if fault.kind is FaultKind.FULL:
                     raise SpaceExhausted("a fault on demand")
-                where = None if access is Access.FLUSH else first
+                failed_lba = None if access is Access.FLUSH else first
                 if fault.sense is not None:
-                    raise CheckCondition(*fault.sense, information=where)
-                offset_bytes = None if where is None else where * block_length
+                    raise CheckCondition(*fault.sense, information=failed_lba)
+                offset_bytes = None if failed_lba is None else failed_lba * block_length
                 raise MediumFailure("a fault on demand", offset_bytes=offset_bytes)
 
     def _consume(self, fault: Fault) -> None:
         """Count one hit of the fault and remove it when exhausted. The order of the list is preserved."""
-        place = next((at for at, each in enumerate(self.active) if each is fault), None)
-        if place is not None:  # None: the fault was exhausted during a delay
-            rest = fault.consume_one()
-            self.active[place : place + 1] = [] if rest is None else [rest]
+        index = next((at for at, each in enumerate(self.active) if each is fault), None)
+        if index is not None:  # None: the fault was exhausted during a delay
+            remaining = fault.consume_one()
+            self.active[index : index + 1] = [] if remaining is None else [remaining]
             if not self.active:
                 self._on_exhausted()
 

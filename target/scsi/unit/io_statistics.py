@@ -51,10 +51,10 @@ class IoStatistics:
 
     def add(self, commands: int, length_bytes: int, writes: bool, since: float) -> None:
         """Count ``commands`` commands that started at ``since`` and end now. ``length_bytes`` is their total size."""
-        flow, seconds = self.writes if writes else self.reads, self._clock() - since
-        flow.buckets[bisect_left(LATENCY_BUCKETS_SECONDS, seconds)] += commands
-        flow.total_bytes += length_bytes
-        flow.total_seconds += seconds * commands
+        counters, seconds = self.writes if writes else self.reads, self._clock() - since
+        counters.buckets[bisect_left(LATENCY_BUCKETS_SECONDS, seconds)] += commands
+        counters.total_bytes += length_bytes
+        counters.total_seconds += seconds * commands
 
     def begin(self, work: object, commands: int, length_bytes: int, *, writes: bool) -> None:
         """Record the start of a task or batch for :meth:`end`. A retry keeps the original start time."""
@@ -62,5 +62,5 @@ class IoStatistics:
 
     def end(self, work: object) -> None:
         """Count a task or batch as completed, if :meth:`begin` recorded it."""
-        if noted := self._in_flight.pop(id(work), None):
-            self.add(*noted)
+        if started := self._in_flight.pop(id(work), None):
+            self.add(*started)

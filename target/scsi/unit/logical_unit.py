@@ -69,7 +69,7 @@ class UnitCoordinator(Protocol):
         """Raise ``CheckCondition`` if a READ could currently fail because of the state of another array."""
         ...
 
-    async def persistent_reserve_out(self, order: PrOutRequest, aborted: Callable[[], bool]) -> bool:
+    async def persistent_reserve_out(self, request: PrOutRequest, aborted: Callable[[], bool]) -> bool:
         """Execute a reservation request at both arrays. Return False for RESERVATION CONFLICT.
 
         Raises ``CheckCondition`` or ``PairRefused``.
@@ -305,8 +305,8 @@ class LogicalUnit:
 
     def set_faults(self, faults: Iterable[Fault], call_later: CallLater) -> None:
         """Replace the injected faults, starting with the next command. An empty list restores the fast path."""
-        found = FaultInjector(faults, call_later, none_left=lambda: self._set_injector(None))
-        self._set_injector(found if found.active else None)
+        injector = FaultInjector(faults, call_later, on_exhausted=lambda: self._set_injector(None))
+        self._set_injector(injector if injector.active else None)
 
     def _set_injector(self, faults: FaultInjector | None) -> None:
         self.faults = faults
@@ -336,7 +336,7 @@ class LogicalUnit:
 
         Data read in one epoch is not valid in another, because the other replica may have been the P-VOL in between.
         """
-        return 0 if (shared := self.coordinator) is None else shared.epoch
+        return 0 if (coordinator := self.coordinator) is None else coordinator.epoch
 
     @property
     def write_protect_code(self) -> AscAscq:

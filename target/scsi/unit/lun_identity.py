@@ -75,9 +75,9 @@ class LunIdentities:
             self.record_use(nexus, unit)
 
     def _record_wwid(self, nexus: ITNexus, unit: LogicalUnit) -> None:
-        units, disk = self._active.get(nexus), _get_wwid(unit)
-        if units is not None and units.get(unit.lun) != disk:
-            units[unit.lun] = disk
+        units, wwid = self._active.get(nexus), _get_wwid(unit)
+        if units is not None and units.get(unit.lun) != wwid:
+            units[unit.lun] = wwid
             self.on_change(nexus)
 
     def verify(self, nexus: ITNexus, unit: LogicalUnit) -> bool:

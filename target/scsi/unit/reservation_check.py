@@ -44,8 +44,8 @@ def _requests_all_pages(cdb: bytes) -> bool:
 
     Linux requests only the header to find out whether the LU is write-protected.
     """
-    room, header = (cdb[4], 4) if cdb[0] == OperationCode.MODE_SENSE_6 else (cdb[7] << 8 | cdb[8], 8)
-    return cdb[2] & 0x3F == ALL_PAGES and room > header
+    allocation_length, header = (cdb[4], 4) if cdb[0] == OperationCode.MODE_SENSE_6 else (cdb[7] << 8 | cdb[8], 8)
+    return cdb[2] & 0x3F == ALL_PAGES and allocation_length > header
 
 
 class ConflictLog:

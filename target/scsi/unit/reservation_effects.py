@@ -39,7 +39,7 @@ class LocalReservations:
         known = {*lu.unit_attentions.nexuses, *lu.reservation.persistent.registrations}
         return sorted({nexus.isid for nexus in known if nexus.initiator_name == initiator_name})
 
-    def set_state(self, state: PersistentReservation, doubtful: PersistentReservation | None) -> None:
+    def set_state(self, state: PersistentReservation, in_doubt: PersistentReservation | None) -> None:
         """Apply the replicated reservation state, together with the update that is in doubt, if any.
 
         If ``state`` has registrations, a local SCSI-2 reservation is cleared and its holder gets the unit attention
@@ -50,7 +50,7 @@ class LocalReservations:
         if holder is not None and state.registrations:
             reservation.clear()
             self._lu.unit_attentions.establish(AscAscq.RESERVATIONS_PREEMPTED, only=holder)
-        reservation.apply(state, doubtful)
+        reservation.apply(state, in_doubt)
 
     def establish_attentions(self, attentions: Iterable[tuple[ITNexus, AscAscq]]) -> None:
         """Establish unit attentions for the given nexuses.
@@ -72,8 +72,8 @@ class LocalReservations:
         lu.removal_preventers -= set(preempted)
         others = [task for task in lu.tasks.all() if (task.nexus, task.tag) != (requester, tag)]
         abort([task for task in others if task.nexus in preempted])
-        doomed = [task for task in others if task.is_aborted]  # includes tasks that were aborted earlier
+        aborted = [task for task in others if task.is_aborted]  # includes tasks that were aborted earlier
         self._server.abort_in_transports(preempted, lu.lun)
         ended = Event()
-        lu.tasks.call_when_ended([task for task in doomed if not lu.tasks.is_dormant(task)], ended.set)
+        lu.tasks.call_when_ended([task for task in aborted if not lu.tasks.is_dormant(task)], ended.set)
         return ended

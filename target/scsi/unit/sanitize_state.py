@@ -67,10 +67,10 @@ class MediumOperation:
         """Return the progress indication (0 to 65535) for ``done_bytes``, summed over all passes."""
         return min(done_bytes * PROGRESS_DENOMINATOR // self.total_bytes, PROGRESS_DENOMINATOR - 1)
 
-    def pattern_block(self, number_of_pass: int, block_length: int) -> bytes:
+    def pattern_block(self, pass_index: int, block_length: int) -> bytes:
         """Return the block to write in a pass, counted from 0. The last pass is never inverted (SBC-3 5.24.2.2)."""
         data = (self.pattern * -(-block_length // len(self.pattern)))[:block_length]
-        if self.invert and (self.passes - number_of_pass) % 2 == 0:
+        if self.invert and (self.passes - pass_index) % 2 == 0:
             return bytes(byte ^ 0xFF for byte in data)
         return data
 

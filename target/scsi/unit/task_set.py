@@ -69,34 +69,34 @@ class TaskSet:
         if self._watchers:
             self._notify(key)
 
-    def add_batch(self, run: TaskBatch) -> None:
+    def add_batch(self, batch: TaskBatch) -> None:
         """Add a batch of SIMPLE tasks."""
-        if run.is_split:  # split earlier, when disk I/O stalled
-            for task in run.tasks:
+        if batch.is_split:  # split earlier, when disk I/O stalled
+            for task in batch.tasks:
                 self.add(task)
         else:
-            self._batches[run] = None
-            self._batched_count += len(run)
+            self._batches[batch] = None
+            self._batched_count += len(batch)
 
-    def remove_batch(self, run: TaskBatch) -> bool:
+    def remove_batch(self, batch: TaskBatch) -> bool:
         """Remove a batch. Return False if it was split, in which case its tasks must be removed individually."""
-        if run not in self._batches:
+        if batch not in self._batches:
             return False
-        del self._batches[run]
-        self._batched_count -= len(run)
+        del self._batches[batch]
+        self._batched_count -= len(batch)
         return True
 
-    def split_batch(self, run: TaskBatch) -> Sequence[ScsiTask]:
+    def split_batch(self, batch: TaskBatch) -> Sequence[ScsiTask]:
         """Return the individual tasks of a batch, and track them individually from now on."""
-        if run in self._batches:
+        if batch in self._batches:
             self._split_batches()
-        return run.tasks
+        return batch.tasks
 
     def _split_batches(self) -> None:
         """Replace every batch in the set with its individual tasks."""
-        runs, self._batches, self._batched_count = self._batches, {}, 0
-        for run in runs:
-            for task in run.tasks:
+        batches, self._batches, self._batched_count = self._batches, {}, 0
+        for batch in batches:
+            for task in batch.tasks:
                 self.add(task)
 
     def add_stalled(self, tasks: Iterable[ScsiTask]) -> list[ScsiTask]:
