@@ -55,15 +55,15 @@ class Fault:
 
     def __post_init__(self) -> None:
         if self.kind is not FaultKind.FAIL and (self.lba is not None or self.sense is not None):
-            raise UserError(f"fault {self.kind.value}: lba and sense are for fail")
+            raise UserError(f"fault {self.kind.value}: lba and sense apply only to the fault kind fail")
         if self.kind is FaultKind.FULL and self.on not in (None, Access.WRITE):
-            raise UserError("fault full: it is for writes")
+            raise UserError("fault full: applies only to writes; use on=write or omit on")
         if self.on is Access.FLUSH and self.lba is not None:
-            raise UserError("fault fail: a flush is about no block")
+            raise UserError("fault fail: lba cannot be combined with on=flush; omit one of them")
         if not 0 <= self.seconds <= MAX_DELAY_SECONDS:  # also rejects NaN
-            raise UserError(f"fault delay: {self.seconds} is not 0 to {MAX_DELAY_SECONDS:.0f} seconds")
+            raise UserError(f"fault delay: {self.seconds} is out of range; use 0 to {MAX_DELAY_SECONDS:.0f} seconds")
         if self.blocks < 1 or (self.times is not None and self.times < 1) or (self.lba is not None and self.lba < 0):
-            raise UserError(f"fault {self.kind.value}: lba begins with 0, blocks and times with 1")
+            raise UserError(f"fault {self}: lba must be at least 0; blocks and times must be at least 1")
 
     def applies_to(self, access: Access) -> bool:
         """Return True if the fault applies to this kind of access, regardless of the LBA."""
@@ -112,13 +112,14 @@ def parse_fault(text: str, where: str) -> Fault:
     name, equals, seconds = kind_field.partition("=")
     kind = next((kind for kind in FaultKind if kind.value == name), None)
     if kind is None or bool(equals) != (kind is FaultKind.DELAY):
-        raise UserError(f"{where}: {kind_field!r} is none of fail, full, busy, delay=SECONDS")
+        raise UserError(f"{where}: invalid fault kind {kind_field!r}; use fail, full, busy or delay=SECONDS")
     options: dict[str, str] = {}
     for field in fields:
         key, _, value = field.partition("=")
         if key not in _KEYS or not value or key in options:
             raise UserError(
-                f"{where}: {field!r} is not one of on=read|write|flush, lba=N, blocks=N, times=N, sense=K/A/Q"
+                f"{where}: invalid or repeated option {field!r};"
+                " use on=read|write|flush, lba=N, blocks=N, times=N or sense=KEY/ASC/ASCQ"
             )
         options[key] = value
     try:
@@ -140,7 +141,7 @@ def parse_fault(text: str, where: str) -> Fault:
 def _parse_sense(text: str) -> tuple[int, int]:
     match = _SENSE.fullmatch(text)
     if match is None:
-        raise ValueError(f"sense={text} is not KEY/ASC/ASCQ in hexadecimal, as 3/11/00")
+        raise ValueError(f"sense={text} is not KEY/ASC/ASCQ in hexadecimal, such as 3/11/00")
     key, asc, ascq = (int(part, 16) for part in match.groups())
     return key, asc << 8 | ascq
 
@@ -149,7 +150,7 @@ def parse_faults(text: str, where: str) -> tuple[Fault, ...]:
     """Parse one fault per line; ``#`` starts a comment. Raises ``UserError``, prefixed with ``where``."""
     faults = tuple(parse_fault(line, f"{where}:{number}") for number, line in _strip_comments(text.splitlines()))
     if len(faults) > MAX_FAULTS:
-        raise UserError(f"{where}: {len(faults)} faults, at most {MAX_FAULTS} are possible")
+        raise UserError(f"{where}: {len(faults)} faults exceed the limit of {MAX_FAULTS}")
     return faults
 
 

@@ -14,7 +14,7 @@ from storage_model.pair.states import Refusal
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut, encode_report_status
 from storage_model.protocol.pair_status import PairStatus
 from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
-from storage_model.standards.scsi_sense import SenseKey, decode_sense
+from storage_model.standards.scsi_sense import SenseKey, decode_sense, format_sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from storage_model.volume import Buffer
 
@@ -57,9 +57,10 @@ def describe(outcome: ScsiOutcome) -> str:
     if refusal is not None:
         return f"{name}, {refusal.text}"
     try:
-        return f"{name} {decode_sense(outcome.sense)}"
+        sense = decode_sense(outcome.sense)
     except ValueError:
         return name
+    return f"{name}, {format_sense(sense.sense_key, sense.asc_ascq)}"
 
 
 def _try_again(outcome: ScsiOutcome) -> bool:

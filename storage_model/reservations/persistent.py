@@ -136,7 +136,7 @@ class PersistentReservation:
         if self.scsi2_holder is not None:
             return f"held by {self.scsi2_holder}, by RESERVE"
         kind = self.reservation_type
-        held = "not reserved" if kind is None else f"{kind} held by {self.holder or 'all of them'}"
+        held = "not reserved" if kind is None else f"{kind} held by {self.holder or 'all registrants'}"
         return f"{len(self.registrations)} registered, {held}"
 
     @property
@@ -424,12 +424,12 @@ class PersistentReservation:
     def validate(self) -> None:
         """Raise ``ValueError`` if no sequence of requests could have produced this state."""
         if len(self.registrations) > MAXIMUM_REGISTRATIONS:
-            raise ValueError(f"{len(self.registrations)} registrations")
+            raise ValueError(f"{len(self.registrations)} registrations exceed the limit of {MAXIMUM_REGISTRATIONS}")
         if not all(0 < registration.key < 1 << 64 for registration in self.registrations.values()):
             raise ValueError("a reservation key is 0 or longer than eight bytes")
         if self.scsi2_holder is not None:
             if self.registrations:
-                raise ValueError("a unit is reserved in one way at a time")
+                raise ValueError("a SCSI-2 reservation cannot coexist with registrations")
             return
         single = self.reservation_type is not None and not self.reservation_type.is_all_registrants
         if single is (self.holder is None) or (single and self.holder not in self.registrations):

@@ -50,7 +50,7 @@ class ReservationUpdate:
     @classmethod
     def decode(cls, text: str) -> "ReservationUpdate":
         """Decode the output of :meth:`encode`. Raises ``ValueError`` for malformed input."""
-        return _decode_json("reservation entry", text, _parse_update)
+        return _decode_json("reservation update", text, _parse_update)
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,7 +166,7 @@ def _decode_json(what: str, text: str, read: Callable[[Any], T]) -> T:
 def _parse_update(fields: Any) -> ReservationUpdate:
     epoch, number, generation, aptpl, table = fields
     if not all(isinstance(each, int) and 0 <= each <= 0xFFFFFFFF for each in (epoch, number, generation)):
-        raise ValueError("a number has 32 bits")
+        raise ValueError("epoch, number and generation must be unsigned 32-bit integers")
     state = replace(PersistentReservation.decode(table), generation=generation, aptpl=bool(aptpl))
     return ReservationUpdate(epoch, number, state)
 

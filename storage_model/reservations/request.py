@@ -189,11 +189,11 @@ class PrOutRequest:
                 int(fields["first_port"]),
             )
         except (KeyError, TypeError, ValueError, AttributeError, OverflowError, RecursionError) as error:
-            raise ValueError(f"not a reservation order: {text[:80]!r}: {error!r}") from None
+            raise ValueError(f"not a reservation request: {text[:80]!r}: {error!r}") from None
         if not all(
             0 <= request.port_offset + port <= 0xFFFF for port in (*request.target_ports, request.nexus.target_port)
         ):
-            raise ValueError("not a reservation order: a relative target port has sixteen bits")
+            raise ValueError("not a reservation request: a relative target port does not fit in sixteen bits")
         return request
 
 

@@ -104,7 +104,7 @@ class Reservation:
 
     def apply(self, persistent: PersistentReservation, in_doubt: PersistentReservation | None = None) -> None:
         """Set the committed and the in-doubt persistent state, after PERSISTENT RESERVE OUT or a restart."""
-        assert self.holder is None or not persistent.registrations, "a unit is reserved in one way at a time"
+        assert self.holder is None or not persistent.registrations, "a SCSI-2 reservation excludes registrations"
         self.persistent, self.in_doubt = persistent, in_doubt
         self._set_holder(self.holder)
 

@@ -89,4 +89,4 @@ def decode_binary(text: str) -> bytes:
         if not 0 < len(value) <= MAX_BINARY_BYTES:
             raise ValueError("empty, or too long")
         return value
-    raise ValueError("neither 0x nor 0b")
+    raise ValueError("does not start with 0x or 0b")

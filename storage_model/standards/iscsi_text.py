@@ -142,7 +142,7 @@ def parse_text(data: Buffer, max_pairs: int = MAX_PAIRS) -> dict[str, str]:
     pairs = parse_pairs(data, max_pairs)
     parsed = dict(pairs)
     if len(parsed) != len(pairs):
-        raise _initiator_error("text has a key twice")
+        raise _initiator_error("text contains the same key twice")
     return parsed
 
 

@@ -128,10 +128,10 @@ def decode_target_port_groups(data: bytes, *, extended_header: bool = False) -> 
             for item in found
         ]
     except c.ConstructError:  # its message has several lines and is unsuitable for a log
-        raise ValueError("target port groups are cut short") from None
+        raise ValueError("REPORT TARGET PORT GROUPS data is truncated") from None
     whole = sum(8 + 4 * len(group.relative_target_ports) for group in groups) == len(rest)
     if not whole or len(data) < _HEADER.sizeof() + length:
-        raise ValueError("target port groups are cut short")
+        raise ValueError("REPORT TARGET PORT GROUPS data is truncated")
     return groups
 
 

@@ -14,7 +14,7 @@ from storage_model.errors import UserError
 from storage_model.options.address import ISCSI_PORT
 from storage_model.standards.pcapng import TcpConversation, file_header, packet_block
 from storage_model.standards.scsi_cdb import cdb_length, decode_block_cdb
-from storage_model.standards.scsi_sense import decode_sense
+from storage_model.standards.scsi_sense import decode_sense, format_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from target.iscsi.connection import Connection
 from target.iscsi.transport import PortalConnection
@@ -165,4 +165,5 @@ def _format_command(task: ScsiTask) -> str:
 def _format_outcome(outcome: TaskOutcome) -> str:
     if outcome.status is not ScsiStatus.CHECK_CONDITION:
         return outcome.status.name.replace("_", " ")
-    return f"CHECK CONDITION, sense {decode_sense(outcome.sense)}"
+    sense = decode_sense(outcome.sense)
+    return f"CHECK CONDITION, {format_sense(sense.sense_key, sense.asc_ascq)}"

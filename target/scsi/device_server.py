@@ -161,11 +161,13 @@ class DeviceServer:
             # ALUA states apply to all LUs, including those that this nexus may not see or write.
             raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS)
         status = StatusCode.ALTERED_IMPLICITLY if by is None else StatusCode.ALTERED_BY_COMMAND
+        previous = {group: self.port_groups.state(group) for group in states}
         changed = self.port_groups.change(states, status)
         if not changed:
             return
+        cause = "implicit transition" if by is None else f"SET TARGET PORT GROUPS from {by}"
         for group, state in changed.items():
-            log.info("target port group %d is %s%s", group, state, "" if by is None else f", as {by} asked")
+            log.info("target port group %d: %s -> %s: %s", group, previous[group], state, cause)
         for lu in self.logical_units.values():
             lu.unit_attentions.establish(AscAscq.ASYMMETRIC_ACCESS_STATE_CHANGED, but=by)
 
@@ -624,8 +626,8 @@ class DeviceServer:
     def _check_lun_identity(self, lu: LogicalUnit, nexus: ITNexus) -> None:
         if not self.lun_identities.verify(nexus, lu):
             log.warning(
-                "LUN %d is another disk than %s knows: refused until it has looked anew (on Linux: delete the disk in"
-                " /sys/block, then iscsiadm -m session -R)",
+                "LUN %d: the WWID changed since %s last used this LUN; its commands are rejected until it rediscovers"
+                " the disk (on Linux: delete the disk in /sys/block, then run iscsiadm -m session -R)",
                 lu.lun,
                 nexus,
             )

@@ -102,7 +102,7 @@ class _ForwardedBatch:
         self.outcome.complete(_GOOD_OUTCOME)
 
     def retry_individually(self) -> None:
-        raise AssertionError("the P-VOL's array has nobody else to ask")
+        raise AssertionError("a forwarded write is never retried individually at the P-VOL's array")
 
     def complete_each(self, outcomes: Sequence[TaskOutcome | Exception | None]) -> None:
         (outcome,) = outcomes

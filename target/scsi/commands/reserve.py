@@ -46,7 +46,11 @@ def map_pair_refusal(refused: PairRefused) -> CheckCondition:
 
 def report_persist_failure(context: CommandContext, error: MediumFailure) -> CheckCondition:
     """Log a failure to persist a reservation, and return the HARDWARE ERROR for the host."""
-    log.error("LUN %d: a persistent reservation could not be kept: %s", context.task.lun, error)
+    log.error(
+        "LUN %d: cannot persist a reservation change: %s; the command fails with HARDWARE ERROR",
+        context.task.lun,
+        error,
+    )
     return CheckCondition(SenseKey.HARDWARE_ERROR, AscAscq.INTERNAL_TARGET_FAILURE)
 
 

@@ -127,8 +127,9 @@ def merge_pair_groups(
 ) -> list[TargetPortGroup]:
     """Return the target port groups of both arrays, as a paired LU reports them.
 
-    The states of local groups are capped at ``local_best`` and those of the peer's groups at ``peer_best``. If ``peer_best`` is None,
-    the peer's groups are omitted, because reporting UNAVAILABLE as a guess would make hosts drop working paths.
+    The states of local groups are capped at ``local_best`` and those of the peer's groups at ``peer_best``. If
+    ``peer_best`` is None, the peer's groups are omitted, because reporting UNAVAILABLE as a guess would make hosts drop
+    working paths.
 
     A peer group whose number is also used locally is omitted, because Linux keeps one state per group number and LU
     name, across both arrays.

@@ -154,9 +154,9 @@ class BackgroundOperation:
         """Continue from the recorded progress. A failed operation is not restarted and keeps blocking the LU."""
         self._lu.operation = self
         if self.has_failed:
-            log.error("LUN %d: %s has failed before", self._lu.lun, self.operation.method.value)
+            log.error("LUN %d: %s failed earlier; %s", self._lu.lun, self.operation.method.value, self._recovery_hint)
             return
-        log.info("LUN %d: %s begins%s", self._lu.lun, self.operation.method.value, self._format_progress())
+        log.info("LUN %d: %s started%s", self._lu.lun, self.operation.method.value, self._format_progress())
         self._task = asyncio.create_task(self._run())
 
     async def stop(self) -> None:
@@ -171,7 +171,7 @@ class BackgroundOperation:
             await self._process_with_retry()
             await lu.operation_store.save(None)
             lu.operation = None
-            log.info("LUN %d: %s is done", lu.lun, self.operation.method.value)
+            log.info("LUN %d: %s completed", lu.lun, self.operation.method.value)
         except Exception as error:  # a volume error, a pair error or a bug: each leaves the operation incomplete
             await self._fail(error)
         finally:
@@ -189,13 +189,23 @@ class BackgroundOperation:
     async def _fail(self, error: Exception) -> None:
         self.operation = self.operation.as_failed()
         log.error(
-            "LUN %d: %s has failed%s: %r", self._lu.lun, self.operation.method.value, self._format_progress(), error
+            "LUN %d: %s failed%s: %r; %s",
+            self._lu.lun,
+            self.operation.method.value,
+            self._format_progress(),
+            error,
+            self._recovery_hint,
         )
         try:
             await self._lu.operation_store.save(self.operation)
-        except VolumeError as again:
+        except VolumeError as save_error:
             # The last checkpoint is still stored, so a restart retries the operation, which is equally safe.
-            log.error("LUN %d: the failure cannot be noted: %s", self._lu.lun, again)
+            log.error(
+                "LUN %d: cannot record the failure of %s: %s; the operation resumes after a restart",
+                self._lu.lun,
+                self.operation.method.value,
+                save_error,
+            )
 
     async def _process_passes(self) -> None:
         lu, operation = self._lu, self.operation
@@ -215,7 +225,7 @@ class BackgroundOperation:
                 await lu.operation_store.save(self.operation)
             if (self._done_bytes - logged_bytes) * 10 >= operation.total_bytes:
                 logged_bytes = self._done_bytes
-                log.info("LUN %d: %s%s", lu.lun, operation.method.value, self._format_progress())
+                log.info("LUN %d: %s in progress%s", lu.lun, operation.method.value, self._format_progress())
             self.wake_waiters()
 
     async def _process_chunk(self, pass_index: int, position: int) -> int:
@@ -235,6 +245,11 @@ class BackgroundOperation:
         await lu.volume.write(position, block * (length // lu.block_length))
         await lu.throttle(length)
         return length
+
+    @property
+    def _recovery_hint(self) -> str:
+        command = "SANITIZE" if self.operation.is_sanitize else "FORMAT UNIT"
+        return f"reads and writes fail with MEDIUM ERROR until a new {command} succeeds"
 
     def _format_progress(self) -> str:
         return f" at {100 * self._done_bytes // self.operation.total_bytes} %" if self._done_bytes else ""

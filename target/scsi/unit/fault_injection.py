@@ -75,12 +75,12 @@ class FaultInjector:
                     continue
                 self._consume(fault)
                 if fault.kind is FaultKind.FULL:
-                    raise SpaceExhausted("a fault on demand")
+                    raise SpaceExhausted("injected fault")
                 failed_lba = None if access is Access.FLUSH else first
                 if fault.sense is not None:
                     raise CheckCondition(*fault.sense, information=failed_lba)
                 offset_bytes = None if failed_lba is None else failed_lba * block_length
-                raise MediumFailure("a fault on demand", offset_bytes=offset_bytes)
+                raise MediumFailure("injected fault", offset_bytes=offset_bytes)
 
     def _consume(self, fault: Fault) -> None:
         """Count one hit of the fault and remove it when exhausted. The order of the list is preserved."""

@@ -73,13 +73,12 @@ class ConflictLog:
         if known is None:
             return
         log.warning(
-            "LUN %d: RESERVATION CONFLICT for %s: the reservation is that of the same initiator as %s; %s",
+            "LUN %d: RESERVATION CONFLICT for %s: the same initiator is the holder or a registrant as %s; "
+            "%s makes it a different I_T nexus, which must register separately",
             lun,
             nexus,
             known,
-            "a changed ISID makes a conflict: it is another nexus until it registers"
-            if known.isid != nexus.isid
-            else "through another target port it is another nexus until it registers",
+            "the changed ISID" if known.isid != nexus.isid else "the different target port",
         )
 
 

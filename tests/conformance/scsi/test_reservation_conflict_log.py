@@ -31,8 +31,8 @@ async def test_told_once_until_the_reservation_changes(pr, warnings):
     for _ in range(3):
         assert await write_status(pr.bench, NEXUS_A_OTHER_ISID) is CONFLICT
     assert warnings() == [
-        f"LUN 0: RESERVATION CONFLICT for {NEXUS_A_OTHER_ISID}: the reservation is that of the same initiator as"
-        f" {NEXUS_A}; a changed ISID makes a conflict: it is another nexus until it registers"
+        f"LUN 0: RESERVATION CONFLICT for {NEXUS_A_OTHER_ISID}: the same initiator is the holder or a registrant as"
+        f" {NEXUS_A}; the changed ISID makes it a different I_T nexus, which must register separately"
     ]
     await pr.out(REGISTER, NEXUS_A, 5)
     await write_status(pr.bench, NEXUS_A_OTHER_ISID)
@@ -57,7 +57,7 @@ async def test_another_target_port(pr, warnings):
     await pr.register(NEXUS_A)
     await pr.reserve(WE_RO)
     assert await write_status(pr.bench, PORT_2_A) is CONFLICT
-    assert len(warnings()) == 1 and "another target port" in warnings()[0] and "ISID" not in warnings()[0]
+    assert len(warnings()) == 1 and "the different target port" in warnings()[0] and "ISID" not in warnings()[0]
 
 
 async def test_a_stranger_is_no_news(pr, warnings):

@@ -511,7 +511,7 @@ async def test_faults_that_a_host_asks_for(tmp_path: Path) -> None:
         assert (await pairctl(array, "fault", "0", "none")).returncode == 0
         assert (await session.execute(0, write_cdb(0, 1), bytes(512))).status == ScsiStatus.GOOD
         wrong = await pairctl(array, "fault", "0", "fial")
-        assert wrong.returncode == 2 and "'fial' is none of fail, full" in wrong.stderr
+        assert wrong.returncode == 2 and "invalid fault kind 'fial'; use fail, full" in wrong.stderr
         await session.logout()
 
 

@@ -125,7 +125,7 @@ async def test_a_lun_that_has_become_another_volume(served: Served, tmp_path: Pa
     for _ in range(8):
         assert (await served.session.execute(1, WRITE, b"a" * 512)).sense[12:14] == b"\x25\0"
     assert b"a" not in (tmp_path / "other.img").read_bytes()
-    assert "LUN 1 is another disk than" in served.array.log
+    assert "LUN 1: the WWID changed since" in served.array.log
     await served.session.execute(1, DEVICE_IDENTIFICATION, data_in_length=255)
     assert [await served.sense(1) for _ in range(2)] == ["6 2900", ""]
     assert (await served.session.execute(1, WRITE, b"b" * 512)).status == 0

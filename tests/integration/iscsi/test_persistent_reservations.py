@@ -123,7 +123,7 @@ async def test_kill_9(tmp_path: Path, aptpl: bool) -> None:
         # The same host under a new ISID is another nexus, and the log tells its administrator.
         changed = await array.connect(isid=OTHER_ISID)
         assert await write(changed) == ScsiStatus.RESERVATION_CONFLICT
-        assert "a changed ISID makes a conflict" in array.log
+        assert "the changed ISID makes it a different I_T nexus" in array.log
         assert await out(holder, CLEAR, BasicParameters(0xA).encode()) == 0
         assert await write(changed) == 0
 
@@ -149,7 +149,7 @@ async def test_another_path_is_another_nexus(tmp_path: Path, two_groups: Path) -
         assert await out(paths[0], REGISTER, BasicParameters(0, 0xA).encode()) == 0
         assert await out(paths[0], RESERVE, BasicParameters(0xA).encode(), WRITE_EXCLUSIVE_REGISTRANTS_ONLY) == 0
         assert [await write(path) for path in paths] == [0, ScsiStatus.RESERVATION_CONFLICT]
-        assert "through another target port it is another nexus" in array.log
+        assert "the different target port makes it a different I_T nexus" in array.log
         assert await out(paths[0], REGISTER, BasicParameters(0xA, 0xB, all_tg_pt=True).encode()) == 0
         assert [await write(path) for path in paths] == [0, 0]
         target = MoveParameters(0xB, 0xC, 2, TransportId(OTHER, OTHER_ISID).encode()).encode()

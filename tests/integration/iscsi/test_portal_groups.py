@@ -1,5 +1,6 @@
 """Several portal groups of one array, seen by real clients and by our own initiator."""
 
+import re
 from collections.abc import Callable
 from pathlib import Path
 
@@ -78,4 +79,7 @@ async def test_a_port_is_put_into_standby_and_back(tmp_path: Path) -> None:
         await one.logout()
         await five.logout()
         await array.assert_serving()
-        assert "target port group 5 is standby, as iqn.2026-11.org.example:host" in array.log
+        assert re.search(
+            r"target port group 5: \S+ -> standby: SET TARGET PORT GROUPS from iqn\.2026-11\.org\.example:host",
+            array.log,
+        )

@@ -71,12 +71,12 @@ async def test_it_goes_on_after_a_restart(tmp_path: Path, end: signal.Signals) -
         session = await array.connect()
         assert ((await sense_of(session)).progress or 0) >= 0x8000, "not from the beginning"
         assert str(decode_sense((await read(session, 0, 0, 8)).sense)) == "2h 04h/1Bh"
-        await eventually(lambda: "is done" in array.log, within=20, what="its end")
+        await eventually(lambda: "overwriting completed" in array.log, within=20, what="its end")
         assert (await read(session, 0, 0, 256)).data_in == PATTERN * (256 * 256)
         assert (tmp_path / "state" / "sanitized.img").read_bytes() == PATTERN * (SIZE // 2)
         session.close()
         await array.end_by(signal.SIGTERM)
-        assert "begins at 50 %" in array.log
+        assert "started at 50 %" in array.log
         array = await started(tmp_path, "third")
         assert "sanitize" not in array.log, "it was done, and is not done again"
     finally:

@@ -151,7 +151,9 @@ async def test_what_hosts_set_and_a_sanitize_go_along_to_the_other_gateway(gatew
         return bytes((await two.session.execute(0, read_cdb(131071, 1), b"", 512, SECONDS)).data_in)
 
     assert await eventually(first_read, within=SECONDS, what="a read") == b"z" * 512
-    await eventually(lambda: "is done" in gateways.arrays[2].log, within=SECONDS, what="its end at the other one")
+    await eventually(
+        lambda: "overwriting completed" in gateways.arrays[2].log, within=SECONDS, what="its end at the other one"
+    )
     assert set(gateways.content()) == set(b"z")
 
 

@@ -25,21 +25,21 @@ def test_words(words: str, fault: Fault) -> None:
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        ("", "none of fail, full, busy, delay=SECONDS"),
-        ("delay", "none of fail"),
-        ("busy=1", "none of fail"),
+        ("", "use fail, full, busy or delay=SECONDS"),
+        ("delay", "invalid fault kind"),
+        ("busy=1", "invalid fault kind"),
         ("delay=soon", "soon"),
-        ("delay=nan", "not 0 to 3600 seconds"),
-        ("delay=-1", "not 0 to 3600 seconds"),
-        ("fail,lba", "'lba' is not one of"),
-        ("fail,lba=1,lba=2", "'lba=2' is not one of"),
+        ("delay=nan", "use 0 to 3600 seconds"),
+        ("delay=-1", "use 0 to 3600 seconds"),
+        ("fail,lba", "invalid or repeated option 'lba'"),
+        ("fail,lba=1,lba=2", "invalid or repeated option 'lba=2'"),
         ("fail,on=verify", "verify"),
-        ("fail,lba=-1", "lba begins with 0"),
-        ("fail,times=0", "times with 1"),
+        ("fail,lba=-1", "lba must be at least 0"),
+        ("fail,times=0", "times must be at least 1"),
         ("fail,sense=3", "sense=3 is not KEY/ASC/ASCQ"),
-        ("fail,on=flush,lba=1", "a flush is about no block"),
-        ("busy,lba=1", "lba and sense are for fail"),
-        ("full,on=read", "it is for writes"),
+        ("fail,on=flush,lba=1", "lba cannot be combined with on=flush"),
+        ("busy,lba=1", "lba and sense apply only to the fault kind fail"),
+        ("full,on=read", "applies only to writes"),
     ],
 )
 def test_words_that_are_wrong(words: str, said: str) -> None:
@@ -53,9 +53,9 @@ def test_a_file() -> None:
         Fault(FaultKind.BUSY),
         Fault(FaultKind.FULL),
     )
-    with pytest.raises(UserError, match=r"^faults:2: 'fial'"):
+    with pytest.raises(UserError, match=r"^faults:2: invalid fault kind 'fial'"):
         parse_faults("busy\nfial\n", "faults")
-    with pytest.raises(UserError, match="at most 1024"):
+    with pytest.raises(UserError, match="exceed the limit of 1024"):
         parse_faults("busy\n" * (MAX_FAULTS + 1), "faults")
 
 
