@@ -30,7 +30,7 @@ from storage_model.protocol.forward_frames import ForwardedCommand
 from storage_model.protocol.unit_frames import UnitChange
 from storage_model.standards import scsi_pages as pages
 from storage_model.standards.scsi_cdb import OperationCode
-from storage_model.standards.scsi_sense import AscAscq, SenseData, SenseKey, encode_sense
+from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_target_port_groups import AccessState, StatusCode
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute, TaskFunction, TaskFunctionResponse
 from storage_model.volume import (
@@ -42,11 +42,12 @@ from storage_model.volume import (
     VolumeError,
 )
 from target.runtime.completion import Completion
+from target.scsi.absent_unit import execute_without_unit
 from target.scsi.check_condition import build_check_condition, map_volume_error
 from target.scsi.commands.primary import check_ready
 from target.scsi.commands.table import COMMAND_ROWS, ROWS_BY_OPCODE
 from target.scsi.unit.alua import TargetPortGroups
-from target.scsi.unit.command_context import CommandContext, invalid_field
+from target.scsi.unit.command_context import CommandContext, invalid_field, unsupported_command
 from target.scsi.unit.command_row import SCSI_2_LUN, CommandRow
 from target.scsi.unit.fast_path_unit import FastPathUnit
 from target.scsi.unit.fault_injection import CallLater, FaultInjector
@@ -205,8 +206,6 @@ class DeviceServer:
         for transport in self.transports:
             transport.probe_nexus(nexus)
 
-    # Commands
-
     async def execute(self, task: ScsiTask) -> TaskOutcome:
         """Execute a command to completion. Initiator and volume errors are returned in the outcome, not raised."""
         result = self.begin(task)
@@ -220,7 +219,7 @@ class DeviceServer:
         """
         lu = self.visible_units(task.nexus).get(task.lun)
         if lu is None:
-            return self._execute_without_unit(task)
+            return execute_without_unit(task, self.visible_units(task.nexus))
         tasks = lu.tasks
         if tasks.is_full and id(task) not in tasks.stalled:
             return TaskOutcome(ScsiStatus.TASK_SET_FULL)
@@ -415,7 +414,7 @@ class DeviceServer:
         entry = ROWS_BY_OPCODE[task.cdb[0]]
         row = entry if isinstance(entry, CommandRow) else None if entry is None else entry.get(task.cdb[1] & 0x1F)
         if row is None or not row.touches_medium:
-            raise _unsupported_command(entry is not None)
+            raise unsupported_command(entry is not None)
         _check_accessible(lu, row)
         if row.writes and lu.is_write_protected:  # the peer may not have received this setting yet
             raise CheckCondition(SenseKey.DATA_PROTECT, lu.write_protect_code)
@@ -436,7 +435,7 @@ class DeviceServer:
         # Each rare condition is guarded by one cheap test, to keep the data path fast.
         if lu.stale_nexuses and nexus in lu.stale_nexuses and cdb[0] not in _ALLOWED_WITH_STALE_LUN:
             lu.stale_nexuses[nexus] = None
-            return self._execute_without_unit(task)
+            return execute_without_unit(task, self.visible_units(task.nexus))
         if cdb[0] == _TEST_UNIT_READY:
             (lu.omits_lun_in_cdb.discard if cdb[1] & SCSI_2_LUN else lu.omits_lun_in_cdb.add)(nexus)
         attention = None
@@ -445,7 +444,7 @@ class DeviceServer:
             if attention in RESET_CONDITIONS:
                 raise self._take_unit_attention(lu, task)
         if row is None:
-            raise _unsupported_command(entry is not None)
+            raise unsupported_command(entry is not None)
         if lu.reservation.is_reserved and is_conflict(lu.reservation.exclusion_for(nexus), row, cdb):
             return self.report_conflict(lu, task)
         if attention is not None and not (attention is _PARAMETERS_CHANGED and cdb[0] in _MODE_SENSE):
@@ -481,26 +480,6 @@ class DeviceServer:
         assert condition is not None
         return CheckCondition(SenseKey.UNIT_ATTENTION, condition)
 
-    def _execute_without_unit(self, task: ScsiTask) -> TaskOutcome:
-        """Execute a command for a LUN without a logical unit (SPC-4 6.4.1, 6.35.1, 6.39.1).
-
-        Standard INQUIRY, REPORT LUNS and REQUEST SENSE succeed. Other commands fail with ILLEGAL REQUEST, logical unit
-        not supported (5/25/00).
-        """
-        cdb = task.cdb.ljust(_CDB_LENGTH, b"\0")
-        not_supported = CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.LOGICAL_UNIT_NOT_SUPPORTED)
-        if cdb[0] == OperationCode.INQUIRY and not cdb[1] & 0x1F and not cdb[2]:  # bits 7:5: SCSI-2 LUN
-            data = pages.standard_inquiry("PAIRVOL", "", "", present=False)[: cdb[3] << 8 | cdb[4]]
-        elif cdb[0] == OperationCode.REPORT_LUNS and cdb[2] <= 0x02 and int.from_bytes(cdb[6:10], "big") >= 16:
-            luns = [] if cdb[2] == 0x01 else sorted(self.visible_units(task.nexus))
-            data = pages.report_luns(luns)[: int.from_bytes(cdb[6:10], "big")]
-        elif cdb[0] == OperationCode.REQUEST_SENSE:
-            sense = SenseData(not_supported.sense_key, not_supported.asc_ascq)
-            data = encode_sense(sense, descriptor_format=bool(cdb[1] & 0x01))[: cdb[4]]
-        else:
-            return build_check_condition(not_supported, None)
-        return TaskOutcome(data_in=data, transfer_length_bytes=len(data))
-
     async def _wait_until_enabled(self, lu: LogicalUnit, task: ScsiTask) -> None:
         """Wait until the task attributes allow the task to start (SAM-5 8.7).
 
@@ -519,8 +498,6 @@ class DeviceServer:
                 lu.tasks.dormant = [other for other in lu.tasks.dormant if other is not task]
         if task.is_aborted:
             raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)  # never sent to the initiator
-
-    # Task management
 
     async def manage_tasks(
         self, nexus: ITNexus, function: TaskFunction, lun: int, referenced_tag: int
@@ -581,8 +558,6 @@ class DeviceServer:
         """Reset an LU at this array only. The SCSI-2 reservation is cleared after the aborted tasks have ended."""
         await _abort_and_wait(lu, lu.tasks.all())
         lu.reset(condition)
-
-    # I_T nexuses
 
     def nexus_established(self, nexus: ITNexus, mask: LunMask | None = None) -> None:
         """Attach a new nexus to the LUs that ``mask`` allows. A ``mask`` of None grants full access."""
@@ -662,8 +637,6 @@ class DeviceServer:
         self._masks.pop(nexus, None)
         self.lun_identities.on_nexus_lost(nexus, logged_out=logged_out)
 
-    # Adding and removing logical units
-
     def on_inventory_changed(self, lun: int) -> None:
         """Notify the nexuses that may see ``lun`` after its LU was added to or removed from ``logical_units``.
 
@@ -719,10 +692,3 @@ def _check_accessible(lu: LogicalUnit, row: CommandRow) -> None:
         lu.operation.check_command(row)
     if row.touches_medium:
         check_ready(lu)
-
-
-def _unsupported_command(operation_code_known: bool) -> CheckCondition:
-    """Build the error for an unknown operation code, or for an unknown service action (SPC-4 4.2.5.2)."""
-    if operation_code_known:
-        return invalid_field(1, 4)
-    return CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.INVALID_COMMAND_OPERATION_CODE, field_pointer=0)

@@ -137,3 +137,10 @@ def invalid_parameter(byte: int) -> CheckCondition:
         field_pointer=byte,
         in_parameter_list=True,
     )
+
+
+def unsupported_command(operation_code_known: bool) -> CheckCondition:
+    """Build the error for an unknown operation code, or for an unknown service action (SPC-4 4.2.5.2)."""
+    if operation_code_known:
+        return invalid_field(1, 4)
+    return CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.INVALID_COMMAND_OPERATION_CODE, field_pointer=0)

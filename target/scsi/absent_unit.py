@@ -1,0 +1,31 @@
+"""Commands sent to a LUN that has no logical unit, or whose logical unit is hidden from the sender. [C]"""
+
+from collections.abc import Iterable
+
+from storage_model.errors import CheckCondition
+from storage_model.standards import scsi_pages as pages
+from storage_model.standards.scsi_cdb import OperationCode
+from storage_model.standards.scsi_sense import AscAscq, SenseData, SenseKey, encode_sense
+from target.scsi.check_condition import build_check_condition
+from target.scsi.unit.task import ScsiTask, TaskOutcome
+
+
+def execute_without_unit(task: ScsiTask, visible_luns: Iterable[int]) -> TaskOutcome:
+    """Execute a command for a LUN without a logical unit (SPC-4 6.4.1, 6.35.1, 6.39.1).
+
+    Standard INQUIRY, REPORT LUNS and REQUEST SENSE succeed. Other commands fail with ILLEGAL REQUEST, logical unit
+    not supported (5/25/00).
+    """
+    cdb = task.cdb.ljust(16, b"\0")
+    not_supported = CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.LOGICAL_UNIT_NOT_SUPPORTED)
+    if cdb[0] == OperationCode.INQUIRY and not cdb[1] & 0x1F and not cdb[2]:  # bits 7:5: SCSI-2 LUN
+        data = pages.standard_inquiry("PAIRVOL", "", "", present=False)[: cdb[3] << 8 | cdb[4]]
+    elif cdb[0] == OperationCode.REPORT_LUNS and cdb[2] <= 0x02 and int.from_bytes(cdb[6:10], "big") >= 16:
+        luns = [] if cdb[2] == 0x01 else sorted(visible_luns)
+        data = pages.report_luns(luns)[: int.from_bytes(cdb[6:10], "big")]
+    elif cdb[0] == OperationCode.REQUEST_SENSE:
+        sense = SenseData(not_supported.sense_key, not_supported.asc_ascq)
+        data = encode_sense(sense, descriptor_format=bool(cdb[1] & 0x01))[: cdb[4]]
+    else:
+        return build_check_condition(not_supported, None)
+    return TaskOutcome(data_in=data, transfer_length_bytes=len(data))
