@@ -22,16 +22,17 @@ pairvol_say() { printf 'pairvol: %s\n' "$*" >&2; }
 # distribution's comes first, because its profile-guided build is a quarter faster than what version managers compile.
 # Each candidate is run, because a pyenv shim can exist and still fail.
 pairvol_base_python() {
-    local candidate modules
+    local candidate modules candidates=(/usr/bin/python3 python3 python3.{11..15})
+    [ -z "${PYTHON:-}" ] || candidates=("$PYTHON")
     for modules in "ensurepip, venv, sys" sys; do
-        for candidate in ${PYTHON:-/usr/bin/python3 python3 python3.{11..15}}; do
+        for candidate in "${candidates[@]}"; do
             if "$candidate" -c "import $modules; sys.exit(sys.version_info < (3, 11))" >/dev/null 2>&1; then
                 command -v "$candidate"
                 return 0
             fi
         done
     done
-    pairvol_say "no Python 3.11 or later found (tried ${PYTHON:-python3, python3.11 to python3.15}); set PYTHON=/path/to/it"
+    pairvol_say "no Python 3.11 or later found (tried ${candidates[*]}); set PYTHON=/path/to/it"
     return 1
 }
 
