@@ -490,7 +490,7 @@ async def test_faults_out_of_a_file(tmp_path: Path) -> None:
         faults.write_text("")
         await eventually(heals, what="no fault any more")
         faults.write_text("what\n")
-        await eventually(lambda: f"{faults}:1: 'what'" in array.log, what="a line about the mistake")
+        await eventually(lambda: f"{faults}:1: invalid fault kind 'what'" in array.log, what="a line about the mistake")
         assert await heals()
         await session.logout()
 
