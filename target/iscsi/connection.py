@@ -37,12 +37,12 @@ from storage_model.volume import Buffer
 from target.iscsi.access import AccessControl
 from target.iscsi.events import (
     ConnectionEnded,
-    Event,
     Limits,
     LoginCompleted,
     LogoutReceived,
     PduRejected,
     TargetDescription,
+    TaskManagementReceived,
 )
 from target.iscsi.fast_path import FastPath, FastPathProvider
 from target.iscsi.fast_path_digests import DigestFastPath
@@ -59,6 +59,8 @@ from target.runtime.sendable import Sendable
 from target.scsi.unit.lun_mask import LunMask
 from target.scsi.unit.task import ScsiTask, TaskOutcome, TaskResult
 
+Event: TypeAlias = Command | TaskManagementReceived | LoginCompleted | LogoutReceived | ConnectionEnded | PduRejected
+"""An event of a connection. For a :class:`Command`, execute its task and then call :meth:`Connection.complete`."""
 BeginTask: TypeAlias = Callable[[ScsiTask], TaskResult]
 """Begins a SCSI task: the type of ``ScsiTarget.begin``."""
 T = TypeVar("T")

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol, TypeAlias
+from typing import Protocol
 
 from storage_model.errors import RemoteProtocolError
 from storage_model.nexus import ITNexus
@@ -12,9 +12,6 @@ from target.iscsi.access import ALLOW_ALL, AccessRule
 from target.scsi.unit.fast_path_unit import FastPathUnit
 from target.scsi.unit.lun_mask import LunMask
 from target.scsi.unit.task import ScsiTask, TaskResult
-
-if TYPE_CHECKING:
-    from target.iscsi.outstanding_commands import Command
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,7 +170,3 @@ class PduRejected:
     opcode: int
     reason: int
     message: str
-
-
-Event: TypeAlias = "Command | TaskManagementReceived | LoginCompleted | LogoutReceived | ConnectionEnded | PduRejected"
-"""A :class:`Command` has all its data: execute its task, then ``Connection.complete(command, outcome)``."""

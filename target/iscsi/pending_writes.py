@@ -2,17 +2,22 @@
 
 from collections.abc import Callable, Sequence
 from struct import Struct
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import Final, Protocol, TypeAlias
 
 from target.iscsi.outstanding_commands import Command
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 
-if TYPE_CHECKING:
-    from target.iscsi.connection import Connection
-
 _unpack_tags: Final = Struct(">16xI28x").iter_unpack
 
 CommandCallback: TypeAlias = Callable[[Command, TaskOutcome | Exception], None]
+
+
+class BatchOwner(Protocol):
+    """The connection that tracks a batch's Initiator Task Tags and sends its responses; see ``Connection``."""
+
+    def add_batch(self, tags: Sequence[int]) -> None: ...
+    def split_batch(self, tags: Sequence[int], headers: bytes) -> list[Command]: ...
+    def complete_batch(self, tags: Sequence[int], *, silently: bool) -> None: ...
 
 
 class PendingWrites:
@@ -35,7 +40,7 @@ class PendingWrites:
 
     def __init__(
         self,
-        connection: "Connection",
+        connection: BatchOwner,
         headers: bytes,
         data: bytes,
         ended: CommandCallback,

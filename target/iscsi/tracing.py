@@ -8,7 +8,7 @@ import logging
 import time
 from collections.abc import Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO
+from typing import BinaryIO
 
 from storage_model.errors import UserError
 from storage_model.options.address import ISCSI_PORT
@@ -17,15 +17,12 @@ from storage_model.standards.scsi_cdb import cdb_length, decode_block_cdb
 from storage_model.standards.scsi_sense import decode_sense, format_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from target.iscsi.connection import Connection
-from target.iscsi.transport import PortalConnection
+from target.iscsi.transport import ConnectionOwner, PortalConnection
 from target.runtime.sendable import Sendable
 from target.runtime.socket_writing import FileRangeUnreadable, read_ranges
 from target.scsi.commands.table import ROWS_BY_OPCODE
 from target.scsi.unit.command_row import CommandRow
 from target.scsi.unit.task import ScsiTask, TaskOutcome, TaskResult
-
-if TYPE_CHECKING:
-    from target.iscsi.portal import IscsiPortal
 
 log = logging.getLogger("pairvol.trace")
 
@@ -41,7 +38,7 @@ class Trace:
         self.logs_commands = TRACE_CDB in words
         self.files = [_new_capture(Path(word)) for word in words if word != TRACE_CDB]
 
-    def create_connection(self, portal: "IscsiPortal", portal_group_tag: int) -> PortalConnection:
+    def create_connection(self, portal: ConnectionOwner, portal_group_tag: int) -> PortalConnection:
         """In the place of an ordinary one."""
         return TracedConnection(portal, portal_group_tag, self)
 
@@ -69,7 +66,7 @@ def _new_capture(path: Path) -> BinaryIO:
 class TracedConnection(PortalConnection):
     """See the module."""
 
-    def __init__(self, portal: "IscsiPortal", portal_group_tag: int, trace: Trace) -> None:
+    def __init__(self, portal: ConnectionOwner, portal_group_tag: int, trace: Trace) -> None:
         super().__init__(portal, portal_group_tag)
         self._trace = trace
         self._tcp_stream: TcpConversation | None = None

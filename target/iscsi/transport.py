@@ -7,7 +7,7 @@ from asyncio.trsock import TransportSocket
 from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator
 from functools import partial
 from time import monotonic, time
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import Any, Protocol, TypeVar, cast
 
 from storage_model.nexus import ITNexus, normalise_name
 from storage_model.options.address import format_address
@@ -15,19 +15,22 @@ from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
 from storage_model.standards.iscsi_pdu import AsyncEvent, LoginStatus
 from storage_model.standards.scsi_sense import AscAscq, SenseData, SenseKey, encode_sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction, TaskFunctionResponse
-from target.iscsi.connection import Connection, Phase
+from target.iscsi.access import AccessControl
+from target.iscsi.connection import Connection, Event, Phase
 from target.iscsi.events import (
     ConnectionEnded,
-    Event,
+    Limits,
     LoginCompleted,
     LogoutReceived,
     PduRejected,
+    ScsiTarget,
+    TargetDescription,
     TaskManagementReceived,
 )
-from target.iscsi.outstanding_commands import Command
+from target.iscsi.outstanding_commands import BufferUsage, Command
 from target.iscsi.pending_writes import PendingWrites
-from target.iscsi.receive_buffers import ConnectionBuffer
-from target.iscsi.session import SessionKey
+from target.iscsi.receive_buffers import ConnectionBuffer, ReceiveBuffers
+from target.iscsi.session import SessionKey, SessionTable
 from target.iscsi.task_management import TARGET_RESETS
 from target.runtime import eager
 from target.runtime.event_loop import BUSY_POLL_SECONDS
@@ -35,9 +38,6 @@ from target.runtime.loop_handoff import HandoffLoop, noop
 from target.runtime.sendable import Sendable
 from target.runtime.socket_writing import FileRangeUnreadable, read_ranges, send_now
 from target.scsi.unit.task import TaskOutcome
-
-if TYPE_CHECKING:
-    from target.iscsi.portal import IscsiPortal
 
 log = logging.getLogger("pairvol.iscsi")
 
@@ -63,10 +63,33 @@ def socket_address(name: Any) -> str:
     return format_address((name[0], name[1]))
 
 
+class ConnectionOwner(Protocol):
+    """The state and services that all connections of a portal share. ``IscsiPortal`` implements and documents them."""
+
+    scsi_target: ScsiTarget
+    access: AccessControl
+    sessions: "SessionTable[PortalConnection]"
+    receive_buffers: ReceiveBuffers
+    response_buffer: memoryview
+    buffer_usage: BufferUsage
+
+    def admit(self, connection: "PortalConnection", /) -> bool: ...
+    def log_in(self, connection: "PortalConnection", nexus: ITNexus | None, account: str, /) -> str: ...
+    def remove_connection(self, connection: "PortalConnection", /) -> None: ...
+    def describe_target(self, tag: int, local_address: str, /) -> TargetDescription: ...
+    def new_connection_limits(self) -> Limits: ...
+    def is_sole_sender(self, connection: "PortalConnection", /) -> bool: ...
+    def reset_sole_sender(self) -> None: ...
+    def can_log(self, connection: "PortalConnection", /) -> bool: ...
+    def track_task(self, task: "asyncio.Task[None]", /) -> None: ...
+    def abort_queued_on_others(self, requester: "PortalConnection", luns: Collection[int], /) -> None: ...
+    def drop_all(self, reason: str, /) -> None: ...
+
+
 class PortalConnection(asyncio.BufferedProtocol):
     """Made by the portal for each connection that it accepts."""
 
-    def __init__(self, portal: "IscsiPortal", portal_group_tag: int) -> None:
+    def __init__(self, portal: ConnectionOwner, portal_group_tag: int) -> None:
         self.portal_group_tag = portal_group_tag
         self.closed = asyncio.Event()  # set when the connection and its nexus are gone
         self._portal = portal

@@ -6,11 +6,13 @@ import os
 import ssl
 import time
 from asyncio.trsock import TransportSocket
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from math import inf
-from typing import TYPE_CHECKING, cast
+from typing import Protocol, cast
 
+from storage_model.options.secret import Secret
 from storage_model.pair.timeouts import LINK_REQUEST_TIMEOUT_SECONDS, PEER_TIMEOUT_SECONDS
+from storage_model.protocol.hello_frames import Hello
 from storage_model.protocol.link_frames import HEADER_LENGTH, TAG_LENGTH, Frame, FrameType
 from storage_model.volume import Buffer
 from target.link.backpressure import AnswerBacklog
@@ -19,9 +21,6 @@ from target.link.protocol import LinkEvent, LinkOpened, LinkProtocol, RequestsDo
 from target.link.tls import LinkTls, certificate_mismatch
 from target.runtime.loop_handoff import HandoffLoop, noop
 from target.runtime.socket_writing import send_now
-
-if TYPE_CHECKING:
-    from target.link.transport import LinkTransport
 
 RECEIVE_BUFFER_BYTES = 256 << 10
 _MAX_HANDLERS = 1024
@@ -42,10 +41,37 @@ _TRANSPORT_CHUNK_BYTES = 64 << 10
 """The transport gets so much of what the socket does not take. It copies that, and waits for the socket."""
 
 
+class ConnectionOwner(Protocol):
+    """The state and services that all connections of a link share. ``LinkTransport`` implements and documents them."""
+
+    hello: Hello
+    key: Secret | None
+    tls: LinkTls | None
+    receive_buffer: memoryview
+    connections: "dict[LinkConnection, str]"
+    tasks: dict[asyncio.Task[None], int]
+    handler_bytes: int
+    get_peer_identity: Callable[[], str | None]
+    write_now: Callable[[Frame], bool]
+    on_frame: Callable[[Frame], Awaitable[None]]
+
+    @property
+    def is_dialer(self) -> bool: ...
+    def make_hello(self) -> Hello: ...
+    def admit(self, connection: "LinkConnection", address: str) -> None: ...
+    def on_established(self, connection: "LinkConnection", hello: Hello) -> None: ...
+    def on_handshake_failed(self, reason: str) -> None: ...
+    def on_closed(self, connection: "LinkConnection", reason: str) -> None: ...
+    def track_request(self, connection: "LinkConnection", frame: Frame) -> int: ...
+    def untrack_request(self, number: int) -> None: ...
+    def time_out_stalled(self, connection: "LinkConnection", now: float) -> None: ...
+    def spawn(self, coroutine: Awaitable[None], connection: "LinkConnection", held: int, *, at_once: bool) -> None: ...
+
+
 class LinkConnection(asyncio.BufferedProtocol):
     """With TLS or without."""
 
-    def __init__(self, owner: "LinkTransport") -> None:
+    def __init__(self, owner: ConnectionOwner) -> None:
         self._owner = owner
         self._loop = asyncio.get_running_loop()  # asked for each time, it costs a system call
         self._transport: asyncio.Transport | None = None

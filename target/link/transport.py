@@ -64,7 +64,7 @@ _DISK_IO_FRAMES = frozenset(
 class _PeerRequest(NamedTuple):
     """A request of the other array: where it came from, its number there, and the pair, if it is for a medium."""
 
-    connection: "LinkConnection"
+    connection: LinkConnection
     request: int
     pair: int | None
     is_flush: bool
@@ -238,7 +238,7 @@ class LinkTransport:
         """See ``ReplicationLink``."""
         asyncio.get_running_loop().call_soon(call)
 
-    async def _request_limited(self, limit: InflightLimit, connection: "LinkConnection", frame: Frame) -> Frame:
+    async def _request_limited(self, limit: InflightLimit, connection: LinkConnection, frame: Frame) -> Frame:
         size = await limit.acquire(len(frame.payload) + frame.length_bytes)
         try:
             if self._connection is not connection:
@@ -250,7 +250,7 @@ class LinkTransport:
     async def _send_request_limited(
         self,
         limit: InflightLimit,
-        connection: "LinkConnection",
+        connection: LinkConnection,
         frame: Frame,
         heard: Callable[[Frame | LinkDown], None],
     ) -> None:
@@ -272,7 +272,7 @@ class LinkTransport:
                 connection.add_to_backlog(frame)
             connection.send(frame)
 
-    def track_request(self, connection: "LinkConnection", frame: Frame) -> int:
+    def track_request(self, connection: LinkConnection, frame: Frame) -> int:
         """The number by which :meth:`send` finds the connection that a request came from."""
         ours = next(self._local_ids)
         pair = frame.pair if frame.type in _DISK_IO_FRAMES else None
@@ -285,7 +285,7 @@ class LinkTransport:
         """What :meth:`asked` has given a number is answered without it."""
         self._peer_requests.pop(number, None)
 
-    def time_out_stalled(self, connection: "LinkConnection", now: float) -> None:
+    def time_out_stalled(self, connection: LinkConnection, now: float) -> None:
         """Say of what waits for a medium for too long that it does. Its own answer, if one comes, is not sent."""
         for ours, asked in list(self._peer_requests.items()):
             waits = now - asked.received_at
@@ -319,7 +319,7 @@ class LinkTransport:
             await self._enabled.wait()
             attempt += 1
 
-    async def _connect(self, peer: tuple[str, int]) -> tuple[asyncio.Transport, "LinkConnection"]:
+    async def _connect(self, peer: tuple[str, int]) -> tuple[asyncio.Transport, LinkConnection]:
         loop = asyncio.get_running_loop()
         if not is_loopback(peer[0]):
             return await loop.create_connection(lambda: LinkConnection(self), *peer)
@@ -334,7 +334,7 @@ class LinkTransport:
             sock.close()
             raise
 
-    def admit(self, connection: "LinkConnection", address: str) -> None:
+    def admit(self, connection: LinkConnection, address: str) -> None:
         """A connection has come in. Of too many strangers the oldest goes, of the address that has most of them."""
         self.connections[connection] = address
         if self._disabled_reason:
@@ -357,7 +357,7 @@ class LinkTransport:
         """See ``state_exchange.GenerationLink``."""
         return 0 if self._connection is None else self._connection.next_request_id()
 
-    def on_established(self, connection: "LinkConnection", hello: Hello) -> None:
+    def on_established(self, connection: LinkConnection, hello: Hello) -> None:
         """The handshake of a connection succeeded."""
         if self._connection is not None:
             self._connection.disconnect("the other array connected anew")
@@ -372,7 +372,7 @@ class LinkTransport:
             self.advertise_pairs({offer.name for offer in changed})
         self.on_connected(hello)
 
-    def on_closed(self, connection: "LinkConnection", reason: str) -> None:
+    def on_closed(self, connection: LinkConnection, reason: str) -> None:
         """A connection ended."""
         unanswered = [asked.pair for asked in self._peer_requests.values() if asked.connection is connection]
         self._peer_requests = {
@@ -398,7 +398,7 @@ class LinkTransport:
         log.log(level, "link to array %s refused: %s", self.hello.peer_serial, reason)
         self.down_reason = self._last_rejection = reason
 
-    def spawn(self, coroutine: Awaitable[None], connection: "LinkConnection", held: int, *, at_once: bool) -> None:
+    def spawn(self, coroutine: Awaitable[None], connection: LinkConnection, held: int, *, at_once: bool) -> None:
         """Run the handler of a frame with ``held`` bytes of payload to its end; ``at_once``: it hardly ever waits, and
         then needs no task."""
         run = self._run_handler(coroutine, connection)
@@ -407,7 +407,7 @@ class LinkTransport:
         elif (task := eager.start(run, _ignore_result)) is not None:
             _ = self._track_handler(task, held)
 
-    def _start_handler(self, coroutine: Awaitable[None], connection: "LinkConnection") -> asyncio.Task[None]:
+    def _start_handler(self, coroutine: Awaitable[None], connection: LinkConnection) -> asyncio.Task[None]:
         return self._track_handler(asyncio.create_task(self._run_handler(coroutine, connection)))
 
     def _track_handler(self, task: asyncio.Task[None], held: int = 0) -> asyncio.Task[None]:
@@ -421,7 +421,7 @@ class LinkTransport:
         if self._connection is not None:
             self._connection.maybe_resume_reading()
 
-    async def _run_handler(self, coroutine: Awaitable[None], connection: "LinkConnection") -> None:
+    async def _run_handler(self, coroutine: Awaitable[None], connection: LinkConnection) -> None:
         try:
             await coroutine
         except RemoteProtocolError as error:
@@ -446,7 +446,7 @@ def _release_and_notify(
     heard(reply)
 
 
-def _request_future(connection: "LinkConnection", frame: Frame) -> "asyncio.Future[Frame]":
+def _request_future(connection: LinkConnection, frame: Frame) -> "asyncio.Future[Frame]":
     future: asyncio.Future[Frame] = asyncio.get_running_loop().create_future()
     connection.send_request(frame, partial(_resolve_future, future))
     return future

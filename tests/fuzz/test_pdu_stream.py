@@ -14,9 +14,8 @@ from storage_model.standards.iscsi_pdu import DataInPdu, NopInPdu, NopOutPdu, Pd
 from storage_model.standards.iscsi_stream import PduStream, encode_pdu
 from storage_model.standards.scsi_task import TaskFunction
 from storage_model.volume import Buffer
-from target.iscsi.connection import Connection, Phase
+from target.iscsi.connection import Connection, Event, Phase
 from target.iscsi.events import (
-    Event,
     Limits,
     LogoutReceived,
     TaskManagementReceived,

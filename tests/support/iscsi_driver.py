@@ -16,10 +16,9 @@ from storage_model.standards.iscsi_stream import EncodablePdu, PduStream, encode
 from storage_model.standards.iscsi_text import format_text, parse_text
 from storage_model.volume import Buffer
 from target.iscsi.access import AccessControl
-from target.iscsi.connection import Connection
+from target.iscsi.connection import Connection, Event
 from target.iscsi.events import (
     ConnectionEnded,
-    Event,
     Limits,
     LoginCompleted,
     TargetDescription,
