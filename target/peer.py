@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator, Mapping
 from storage_model.pair.states import PairRole
 from storage_model.pair.timeouts import HEARTBEAT_INTERVAL_SECONDS
 from storage_model.protocol.hello_frames import AdvertisedPair, Hello, decode_pairs
-from storage_model.protocol.link_frames import Answer, Frame, FrameType, HeartbeatFlag
+from storage_model.protocol.link_frames import Answer, Frame, FrameType, HeartbeatFlag, heartbeat_frame
 from target.configuration.credentials import LinkSecurity
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.failover.self_fencing import SelfFencing
@@ -166,9 +166,7 @@ class Peer:
         if self._monitor_tasks and self.link.is_up:
             beat, witness = self._heartbeat.next_sequence(), self._witness
             flags = last | (HeartbeatFlag.WITNESS_REACHABLE if witness.is_usable else HeartbeatFlag.NONE)
-            self.link.send(
-                Frame(FrameType.HEARTBEAT, 0, 0, beat, self._heartbeat.last_received, witness.generation, flags)
-            )
+            self.link.send(heartbeat_frame(beat, self._heartbeat.last_received, witness.generation, flags))
 
     async def start(self) -> None:
         """Listen, or dial; raises UserError."""
@@ -268,10 +266,10 @@ class Peer:
             self._alua_sync.receive(frame)
         elif frame.type is FrameType.HEARTBEAT:
             self._witness.on_peer_heartbeat(
-                frame.length_bytes, there=bool(frame.flags & HeartbeatFlag.WITNESS_REACHABLE)
+                frame.witness_generation, there=bool(frame.flags & HeartbeatFlag.WITNESS_REACHABLE)
             )
             self._heartbeat.last_received = frame.epoch
-            self._heartbeat.on_ack(frame.offset_bytes)
+            self._heartbeat.on_ack(frame.heartbeat_ack)
             if frame.flags & HeartbeatFlag.SHUTTING_DOWN:
                 self._heartbeat.release_grant()
         elif frame.type is FrameType.GENERATION:

@@ -195,7 +195,12 @@ _ANSWER_CODES = frozenset(map(int, Answer))
 
 @dataclass(slots=True)
 class Frame:
-    """One frame; fields that a type does not use are 0 or empty."""
+    """One frame of the replication link. Fields that a frame type does not use are 0 or empty.
+
+    ``pair`` is the receiver's LDEV number, and ``request`` matches an ANSWER to its request. ``offset_bytes`` and
+    ``length_bytes`` are a byte range of the volume. Frame types without a range reuse these two header fields for other
+    values; read those through the properties below.
+    """
 
     type: FrameType
     pair: int = 0
@@ -205,6 +210,41 @@ class Frame:
     length_bytes: int = 0
     flags: int = 0
     payload: Buffer = field(default=b"", repr=False)
+
+    @property
+    def pair_state(self) -> int:
+        """STATE, PAIR_STATUS: the sender's ``PairState`` value, not yet validated."""
+        return self.length_bytes
+
+    @property
+    def write_count(self) -> int:
+        """WRITES, FORWARD_WRITES, FORWARDED: the number of writes in the payload."""
+        return self.length_bytes
+
+    @property
+    def data_in_length(self) -> int:
+        """FORWARD: the number of Data-In bytes that the host accepts."""
+        return self.length_bytes
+
+    @property
+    def received_bytes(self) -> int:
+        """PING: the number of bytes of the frame ``request`` that the sender has received so far."""
+        return self.length_bytes
+
+    @property
+    def witness_generation(self) -> int:
+        """HEARTBEAT: the sender's witness generation."""
+        return self.length_bytes
+
+    @property
+    def heartbeat_ack(self) -> int:
+        """HEARTBEAT, FORWARD, FORWARD_WRITES: the sequence number of the latest heartbeat that the sender received."""
+        return self.offset_bytes
+
+    @property
+    def reservation_seq(self) -> int:
+        """ANSWER (REFUSED) to CONFIRM: the sequence number of the sender's reservation state."""
+        return self.offset_bytes
 
     @property
     def answer_name(self) -> str:
@@ -436,11 +476,11 @@ def writes_frame(pair: int, epoch: int, extents: Sequence[tuple[int, int]], part
 
 def decode_writes(frame: Frame) -> list[tuple[int, memoryview]]:
     """Offset and data of each of WRITES; raises RemoteProtocolError."""
-    payload, start = memoryview(frame.payload), frame.length_bytes * _EXTENT.size
+    payload, start = memoryview(frame.payload), frame.write_count * _EXTENT.size
     writes = []
-    if frame.length_bytes > MAX_WRITES_PER_FRAME:
+    if frame.write_count > MAX_WRITES_PER_FRAME:
         raise RemoteProtocolError(
-            f"WRITES of {frame.length_bytes} extents, at most {MAX_WRITES_PER_FRAME} are allowed", 0
+            f"WRITES of {frame.write_count} extents, at most {MAX_WRITES_PER_FRAME} are allowed", 0
         )
     if start <= len(payload):
         for offset, length in _EXTENT.iter_unpack(payload[:start]):
@@ -449,6 +489,31 @@ def decode_writes(frame: Frame) -> list[tuple[int, memoryview]]:
     if start != len(payload):
         raise RemoteProtocolError("WRITES whose extents and data do not add up", 0)
     return writes
+
+
+def forwarded_frame(pair: int, epoch: int, write_numbers: Sequence[Buffer]) -> Frame:
+    """Build a FORWARDED frame from the encoded numbers (4 bytes each) of writes that the receiver forwarded."""
+    return Frame(FrameType.FORWARDED, pair, 0, epoch, 0, len(write_numbers), 0, b"".join(write_numbers))
+
+
+def state_frame(pair: int, epoch: int, pair_state: int) -> Frame:
+    """Build a STATE frame that announces ``pair_state`` within ``epoch``."""
+    return Frame(FrameType.STATE, pair, epoch=epoch, length_bytes=pair_state)
+
+
+def pair_status_frame(pair: int, pair_state: int, flags: PeerStatusFlag, payload: bytes) -> Frame:
+    """Build a PAIR_STATUS frame; :attr:`FrameType.PAIR_STATUS` describes the payload."""
+    return Frame(FrameType.PAIR_STATUS, pair, length_bytes=pair_state, flags=flags, payload=payload)
+
+
+def heartbeat_frame(sequence: int, heartbeat_ack: int, witness_generation: int, flags: HeartbeatFlag) -> Frame:
+    """Build the HEARTBEAT frame number ``sequence``, which acknowledges the peer's heartbeat ``heartbeat_ack``."""
+    return Frame(FrameType.HEARTBEAT, 0, 0, sequence, heartbeat_ack, witness_generation, flags)
+
+
+def confirm_refusal_frame(reservation_seq: int) -> Frame:
+    """Build the REFUSED answer to CONFIRM, with the sequence number of the local reservation state."""
+    return Frame(FrameType.ANSWER, offset_bytes=reservation_seq, flags=Answer.REFUSED)
 
 
 def answers_frame(requests: list[int]) -> Frame:

@@ -295,7 +295,7 @@ class LinkConnection(asyncio.BufferedProtocol):
 
     def _on_progress_ping(self, ping: Frame) -> None:
         """Over a slow link, a request that is being transmitted is no silent peer; nor is what waits behind it."""
-        arriving, before = (ping.request, ping.length_bytes), self._request_progress
+        arriving, before = (ping.request, ping.received_bytes), self._request_progress
         self._request_progress = arriving
         if arriving != before and ping.request in self._in_flight:
             self._restart_timeouts(ping.request)

@@ -99,7 +99,7 @@ class CommandForwarder:
             beat = replica.heartbeat.last_received if beat is None else beat
             payload = replace(command, reservation_version=replica.reservation_seq).encode()
             frame = replica.make_frame(FrameType.FORWARD, beat, command.data_in_length, payload=payload)
-            size = await self._outgoing_limit.acquire(len(frame.payload) + frame.length_bytes)
+            size = await self._outgoing_limit.acquire(len(frame.payload) + frame.data_in_length)
             try:
                 reply = await replica.link.request(frame)
             finally:
@@ -116,7 +116,7 @@ class CommandForwarder:
     async def handle_command(self, frame: Frame) -> Frame:
         """The answer to FORWARD. Raises RemoteProtocolError."""
         replica = self._replica
-        command = ForwardedCommand.decode(frame.payload, frame.length_bytes)
+        command = ForwardedCommand.decode(frame.payload, frame.data_in_length)
         if self._unit is None or replica.heartbeat is None or replica.role is not PairRole.P_VOL:
             return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
         outcome = _BUSY_OUTCOME
@@ -126,7 +126,7 @@ class CommandForwarder:
             and frame.epoch >= replica.record.committed.epoch
             and command.reservation_version >= replica.reservation_seq
         )
-        if knows_all and replica.heartbeat.is_fresh(frame.offset_bytes) and not replica.is_fenced:
+        if knows_all and replica.heartbeat.is_fresh(frame.heartbeat_ack) and not replica.is_fenced:
             outcome = await self._unit.execute(command)
         if replica.is_fenced:
             outcome = _BUSY_OUTCOME  # by the array of that host, which will soon know
@@ -138,12 +138,12 @@ class CommandForwarder:
         As a rule that is after the return: a task to wait in makes a lone write some 7 % slower.
         """
         replica, unit = self._replica, self._unit
-        writes = decode_forwarded_writes(frame.payload, frame.length_bytes)
+        writes = decode_forwarded_writes(frame.payload, frame.write_count)
         commands = [self._make_write_command(write) for write in writes]
         if unit is None or replica.heartbeat is None or replica.role is not PairRole.P_VOL or replica.is_fenced:
             replica.link.send(Frame(FrameType.ANSWER, request=frame.request, flags=Answer.STALE_EPOCH))
             return
-        welcome = replica.heartbeat.is_fresh(frame.offset_bytes) and unit.is_fast_path_eligible
+        welcome = replica.heartbeat.is_fresh(frame.heartbeat_ack) and unit.is_fast_path_eligible
         size = self._incoming_limit.try_acquire(len(frame.payload)) if welcome else None
         if size is None:
             replica.link.send(Frame(FrameType.ANSWER, request=frame.request, flags=Answer.REFUSED))

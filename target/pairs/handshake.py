@@ -5,7 +5,7 @@ import logging
 from storage_model.pair.record import PairEpoch, PairRefused
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.hello_frames import AdvertisedPair
-from storage_model.protocol.link_frames import Frame, FrameType, PeerStatusFlag, encode_parts
+from storage_model.protocol.link_frames import PeerStatusFlag, encode_parts, pair_status_frame
 from target.pairs.lu_sync import LuSync
 from target.pairs.messages import PeerStatus
 from target.pairs.reservations import PairReservations
@@ -105,9 +105,7 @@ class Handshake:
         flags = (PeerStatusFlag.WRITTEN if replica.has_unmirrored_writes else PeerStatusFlag.NONE) | doubts
         flags |= PeerStatusFlag.NOTHING_PREPARED if free else PeerStatusFlag.NONE
         payload = encode_parts(decided.encode().encode(), self._resync.compress_bitmap(), table)
-        replica.link.send(
-            Frame(FrameType.PAIR_STATUS, offer.ldev, length_bytes=replica.state, flags=flags, payload=payload)
-        )
+        replica.link.send(pair_status_frame(offer.ldev, replica.state, flags, payload))
 
     def _health_flags(self) -> PeerStatusFlag:
         """Tell which halves were turned back, and whose disk has lost writes; NONE if there is no such half."""

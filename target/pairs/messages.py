@@ -44,7 +44,7 @@ class PeerStatus:
         written, free = PeerStatusFlag.WRITTEN in flags, PeerStatusFlag.NOTHING_PREPARED in flags
         known = (
             decode_epoch(decided),
-            _decode_state(frame.length_bytes),
+            _decode_state(frame.pair_state),
             written,
             marks,
             table,

@@ -17,7 +17,7 @@ from storage_model.errors import CheckCondition
 from storage_model.pair.record import PairRefused
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.forward_frames import MAX_CONFIRM_EXTENTS, decode_extents, encode_extents
-from storage_model.protocol.link_frames import Answer, Frame, FrameType
+from storage_model.protocol.link_frames import Answer, Frame, FrameType, confirm_refusal_frame
 from storage_model.volume import Buffer, DirectVolume, MediumFailure, VolumeError
 from target.link.interface import LinkDown
 from target.remote_copy.replica import Replica
@@ -188,7 +188,7 @@ async def check_up_to_date(replica: Replica) -> None:
         if replica.is_connected:
             with suppress(LinkDown):
                 reply = await replica.link.request(replica.make_frame(FrameType.CONFIRM))
-                if reply.flags in (Answer.DONE, Answer.REFUSED) and reply.offset_bytes <= replica.reservation_seq:
+                if reply.flags in (Answer.DONE, Answer.REFUSED) and reply.reservation_seq <= replica.reservation_seq:
                     return
                 async with replica.change_lock:  # what the other array knows may be on its way to the disk here
                     continue
@@ -221,4 +221,4 @@ async def handle_confirm(replica: Replica, frame: Frame) -> Frame:
         return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
     if replica.state is PairState.PAIR and not replica.group.is_partitioned:
         return Frame(FrameType.ANSWER)
-    return Frame(FrameType.ANSWER, offset_bytes=replica.reservation_seq, flags=Answer.REFUSED)
+    return confirm_refusal_frame(replica.reservation_seq)

@@ -113,7 +113,7 @@ class ForwardedWrites:
         """Offset and data of what FORWARDED numbers. Raises RemoteProtocolError."""
         writes = [self._in_flight.get(number) for number in decode_numbers(frame)]
         known = [(write.offset_bytes, write.data) for write in writes if write is not None]
-        if len(known) != frame.length_bytes or len(known) != len(writes):
+        if len(known) != frame.write_count or len(known) != len(writes):
             raise RemoteProtocolError("FORWARDED numbers writes that are not known here", 0)
         return known
 

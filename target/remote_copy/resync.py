@@ -8,7 +8,7 @@ from collections.abc import Callable
 from storage_model.errors import RemoteProtocolError
 from storage_model.pair.record import PairEpoch
 from storage_model.pair.states import PairRole, PairState, Side
-from storage_model.protocol.link_frames import Answer, Frame, FrameType
+from storage_model.protocol.link_frames import Answer, state_frame
 from storage_model.volume import VolumeError
 from target.link.interface import LinkDown
 from target.remote_copy.copy_task import CopyTask
@@ -106,7 +106,7 @@ class Resync:
         replica = self._replica
         if replica.peer_pair is None:
             return
-        frame = Frame(FrameType.STATE, replica.peer_pair.ldev, epoch=epoch, length_bytes=state)
+        frame = state_frame(replica.peer_pair.ldev, epoch, state)
         try:
             reply = await replica.link.request(frame)
         except LinkDown:

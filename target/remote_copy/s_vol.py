@@ -168,7 +168,7 @@ class SecondaryVolume:
     async def _execute(self, frame: Frame) -> Frame:
         replica = self._replica
         if frame.type is FrameType.STATE:
-            followed = await self._apply_state(PairState(frame.length_bytes), frame.epoch)
+            followed = await self._apply_state(PairState(frame.pair_state), frame.epoch)
             return Frame(FrameType.ANSWER, flags=Answer.DONE if followed else Answer.STALE_EPOCH)
         if frame.type is FrameType.FLUSH:
             await replica.volume.flush()

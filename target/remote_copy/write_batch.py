@@ -9,7 +9,7 @@ from collections.abc import Coroutine
 from functools import partial
 from typing import Any, Final, Protocol, TypeVar
 
-from storage_model.protocol.link_frames import Answer, Frame, FrameType, writes_frame
+from storage_model.protocol.link_frames import Answer, Frame, forwarded_frame, writes_frame
 from storage_model.volume import Buffer, DirectVolume, InTransition, VolumeError
 from target.link.interface import LinkDown
 from target.remote_copy.disk_watchdog import DiskStalled
@@ -228,7 +228,7 @@ class WriteBatch:
         parts, self._parts = self._parts, []
         try:
             if self._is_forwarded:
-                frame = replica.make_frame(FrameType.FORWARDED, length_bytes=len(parts), payload=b"".join(parts))
+                frame = forwarded_frame(replica.peer_pair.ldev, replica.record.committed.epoch, parts)
             else:
                 frame = writes_frame(replica.peer_pair.ldev, replica.record.committed.epoch, extents, parts)
             replica.link.send_request(frame, self._on_reply)
