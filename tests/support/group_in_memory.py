@@ -1,7 +1,7 @@
 """Two arrays with a consistency group between them, in one event loop: ``pair_in_memory`` with several pairs."""
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from storage_model.pair.record import PairRecord
@@ -210,3 +210,8 @@ def answers_group_proposal(group: Group) -> Condition:
         return frame.type is FrameType.ANSWER and frame.request in proposals[-1:] and bool(frame.payload)
 
     return condition
+
+
+def runs_out(frames: Iterator[int]) -> Condition:
+    """At the frame behind those that ``frames`` counts."""
+    return lambda frame: next(frames, None) is None

@@ -20,7 +20,7 @@ from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.scsi.unit.lun_mask import LunMask
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 from target.volumes.memory_volume import MemoryVolume
-from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B
+from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B, SlowVolume
 
 SIZE = 4 << 20
 PATTERN = bytes(range(256)) * (SIZE // 256)
@@ -95,3 +95,9 @@ def segment(source: int, destination: int, blocks: int, source_lba: int = 0, des
 
 
 __all__ = ["PATTERN", "SIZE", "THIS_UNIT_CSCD_ID", "CopyBench", "segment", "sense"]
+
+
+class SlowDestination(SlowVolume):
+    def __init__(self):
+        super().__init__()
+        self._size_bytes = SIZE

@@ -4,7 +4,7 @@ import pytest
 
 from storage_model.nexus import ITNexus
 from target.scsi.unit.diagnostic_buffers import MAX_ECHO_BUFFERS
-from tests.conformance.scsi.test_write_buffer_data import read_buffer, write_buffer
+from tests.conformance.scsi.buffers import read_buffer, write_buffer
 
 CAPACITY = 4096
 

@@ -8,14 +8,8 @@ from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute, TaskFunction, TaskFunctionResponse
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.volumes.memory_volume import MemoryVolume
-from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B, SlowVolume
-from tests.conformance.scsi.copy_bench import SIZE, CopyBench, segment, segment_error
-
-
-class SlowDestination(SlowVolume):
-    def __init__(self):
-        super().__init__()
-        self._size_bytes = SIZE
+from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B
+from tests.conformance.scsi.copy_bench import SIZE, CopyBench, SlowDestination, segment, segment_error
 
 
 @pytest.fixture

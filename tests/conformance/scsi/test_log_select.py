@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.conformance.scsi.test_log_sense import READ, READ_ERRORS, WRITE, WRITE_ERRORS, fail, uncorrected
+from tests.conformance.scsi.log_pages import READ, READ_ERRORS, WRITE, WRITE_ERRORS, fail, uncorrected
 
 
 def log_select(page=0, *, reset=False, control=1, subpage=0, length=0):

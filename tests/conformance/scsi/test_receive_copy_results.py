@@ -10,8 +10,7 @@ from storage_model.standards.scsi_sense import AscAscq, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from target.scsi.unit.copy_operations import MAX_RETAINED_COPIES
 from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B
-from tests.conformance.scsi.copy_bench import CopyBench, segment, segment_error, sense
-from tests.conformance.scsi.test_extended_copy_abort import SlowDestination
+from tests.conformance.scsi.copy_bench import CopyBench, SlowDestination, segment, segment_error, sense
 
 STATUS, DATA, PARAMETERS, FAILURE = 0x00, 0x01, 0x03, 0x04
 

@@ -2,15 +2,9 @@
 
 import pytest
 
+from tests.conformance.scsi.buffers import read_buffer, write_buffer
+
 CAPACITY = 64 << 10
-
-
-def read_buffer(mode, length, *, buffer_id=0, offset=0):
-    return bytes((0x3C, mode, buffer_id)) + offset.to_bytes(3, "big") + length.to_bytes(3, "big") + b"\0"
-
-
-def write_buffer(mode, length, *, buffer_id=0, offset=0):
-    return bytes((0x3B, mode, buffer_id)) + offset.to_bytes(3, "big") + length.to_bytes(3, "big") + b"\0"
 
 
 async def test_descriptor_tells_the_capacity(bench):

@@ -1,7 +1,6 @@
 """``pairvol-array`` as its user meets it: what it prints, how it ends, and one clear line for every mistake."""
 
 import asyncio
-import ctypes
 import json
 import re
 import signal
@@ -23,48 +22,18 @@ from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
 from storage_model.standards.scsi_task import ScsiStatus
 from target.__main__ import find_examples, main
 from target.configuration.config import parse_config
+from tests.support.array_command import (
+    ANY,
+    assert_refusal,
+    assert_user_error,
+    run,
+)
 from tests.support.array_process import HOST, STOP_SECONDS, ArrayProcess, running_array
 from tests.support.eventually import eventually
 from tests.support.pair_of_arrays import free_port, write_cdb
 from tests.support.raw_initiator import RawInitiator
 
-ANY = ("--portal", "127.0.0.1:0")
 READ_CAPACITY_10 = b"\x25" + bytes(9)
-
-_PR_CAPBSET_DROP = 24
-_CAP_DAC_OVERRIDE, _CAP_NET_BIND_SERVICE = 1, 10
-
-
-def _without_privileges() -> None:
-    """In the child, before exec: root keeps its name, but file modes and low port numbers count for it, too."""
-    for capability in (_CAP_DAC_OVERRIDE, _CAP_NET_BIND_SERVICE):
-        ctypes.CDLL(None).prctl(_PR_CAPBSET_DROP, capability)
-
-
-def run(*words: str, module: str = "target") -> "subprocess.CompletedProcess[str]":
-    """A command that ends by itself."""
-    return subprocess.run(
-        [sys.executable, "-m", module, *words],
-        capture_output=True,
-        text=True,
-        timeout=20,
-        preexec_fn=_without_privileges,
-    )
-
-
-def assert_user_error(words: Sequence[str], *parts: str) -> None:
-    """One line on standard error that has all ``parts``, exit status 2, nothing on standard output."""
-    result = run(*words)
-    assert_refusal(result.returncode, result.stdout, result.stderr, parts)
-
-
-def assert_refusal(status: int, output: str, errors: str, parts: Sequence[str]) -> None:
-    lines = errors.splitlines()
-    assert len(lines) == 1, errors
-    assert lines[0].startswith("pairvol-array: ")
-    for part in parts:
-        assert part in lines[0]
-    assert (status, output) == (2, "")
 
 
 Refused = Callable[[Sequence[str], Sequence[str]], None]

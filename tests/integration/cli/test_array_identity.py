@@ -7,24 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from initiator_shim.initiator.transport import IscsiSession
 from scripts.failover_drill.processes import ROOT
-from storage_model.standards.scsi_pages import Association, decode_designators
 from tests.support.array_process import ArrayProcess, running_array
 from tests.support.eventually import eventually
+from tests.support.lu_identity import identity
 from tests.support.pair_of_arrays import free_port
 
 ANY = ("--portal", "127.0.0.1:0")
-
-
-async def identity(session: IscsiSession, lun: int) -> tuple[object, ...]:
-    """What INQUIRY tells of the unit: its serial number and its designators."""
-    pages = [
-        (await session.execute(lun, bytes((0x12, 1, page, 4, 0, 0)), data_in_length=1024)).data_in
-        for page in (0x80, 0x83)
-    ]
-    unit = (one for one in decode_designators(pages[1]) if one.association == Association.LOGICAL_UNIT)
-    return bytes(pages[0]), *unit
 
 
 async def identities(directory: Path, *words: str, luns: int = 1) -> list[tuple[object, ...]]:

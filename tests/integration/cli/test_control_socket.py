@@ -12,9 +12,9 @@ import pytest
 from storage_model.errors import UserError
 from target import control_socket
 from target.control_socket import send_command, serving_commands
-from tests.integration.cli.test_array_command import assert_user_error, run
-from tests.integration.cli.test_reload import ARRAY, VOLUME, Served
+from tests.support.array_command import assert_user_error, run
 from tests.support.array_process import running_array
+from tests.support.array_reload import ARRAY, VOLUME, Served
 
 ONE_VOLUME = ARRAY + VOLUME.format(0, 1)
 

@@ -17,17 +17,7 @@ from storage_model.protocol.pair_status import StatusFlag
 from tests.support.array_process import running_array
 from tests.support.eventually import eventually
 from tests.support.pair_of_arrays import PairSpec, free_port, pair_of_arrays
-
-
-async def pairctl(port: int, *arguments: str) -> tuple[int, str, str]:
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "initiator_shim.pairctl", "-a", f"iscsi://127.0.0.1:{port}", *arguments,
-        cwd=ROOT, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
-    )  # fmt: skip
-    async with asyncio.timeout(60):
-        output, error = await process.communicate()
-    assert process.returncode is not None
-    return process.returncode, output.decode(), error.decode()
+from tests.support.pairctl import pairctl
 
 
 async def changed(port: int, *arguments: str) -> str:

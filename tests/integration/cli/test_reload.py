@@ -7,52 +7,20 @@ import signal
 import sqlite3
 from collections.abc import AsyncIterator
 from contextlib import closing
-from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
-from initiator_shim.initiator.transport import IscsiSession
-from tests.support.array_process import HOST, ArrayProcess, running_array
+from tests.support.array_process import HOST, running_array
+from tests.support.array_reload import ARRAY, VOLUME, Served
 from tests.support.eventually import eventually
 
-ARRAY = '[array]\nportals = ["127.0.0.1:0"]\n'
-VOLUME = '[[volumes]]\nname = "v{0}"\nlun = {0}\nfile = "v{0}.img"\nsize = "{1}MiB"\n'
 MIB = 1 << 20
 OTHER = VOLUME.format(1, 1).replace("v1", "other")
 WRITE = bytes.fromhex("2a00 00000000 00 0001 00")
 RESERVE = bytes.fromhex("160000000000")
 DEVICE_IDENTIFICATION = bytes.fromhex("1201 83 00ff 00")
 READ_LAST_OF_2_MIB = bytes.fromhex("2800 00000fff 00 0001 00")
-
-
-@dataclass
-class Served:
-    array: ArrayProcess
-    config: Path
-    session: IscsiSession
-    _reloads: int = 0
-
-    async def reload(self, *sections: str) -> str:
-        """Write the file, send SIGHUP; what the log said of it."""
-        self.config.write_text(ARRAY + "".join(sections))
-        before = len(self.array.log)
-        os.kill(self.array.process.pid, signal.SIGHUP)
-
-        def answer() -> str:
-            return next((line for line in self.array.log[before:].splitlines() if "onfiguration " in line), "")
-
-        return await eventually(answer, what="an answer to SIGHUP")
-
-    async def sense(self, lun: int, cdb: bytes = bytes(6)) -> str:
-        """Key and code of the next command's sense; empty: GOOD."""
-        outcome = await self.session.execute(lun, cdb, data_in_length=512 if cdb[0] else 0)
-        return f"{outcome.sense[2]:x} {outcome.sense[12:14].hex()}" if outcome.status else ""
-
-    async def capacity(self, lun: int) -> int:
-        outcome = await self.session.execute(lun, b"\x25" + bytes(9), data_in_length=8)
-        assert outcome.status == 0
-        return (int.from_bytes(outcome.data_in[:4]) + 1) * 512
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from scripts.failover_drill.processes import ROOT
-from tests.integration.cli.test_array_command import ANY, run
+from tests.support.array_command import ANY, run
 from tests.support.array_process import running_array
 
 UNITS = ROOT / "scripts" / "service"

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
-from tests.integration.cli.test_array_command import ANY, assert_user_error
+from tests.support.array_command import ANY, assert_user_error
 from tests.support.array_process import HOST, running_array
 
 

@@ -24,7 +24,7 @@ from scripts.failover_drill.processes import ROOT
 from target.testing import ArrayPair, Site
 from target.web.metrics import render_metrics as metrics_of
 from target.web.status import EventLog, build_status
-from tests.integration.cli.test_array_command import ANY, assert_user_error
+from tests.support.array_command import ANY, assert_user_error
 from tests.support.array_process import ArrayProcess, running_array
 from tests.support.eventually import eventually
 from tests.support.pair_of_arrays import free_port

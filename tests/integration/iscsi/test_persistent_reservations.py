@@ -1,6 +1,5 @@
 """Persistent reservations of a real array process: libiscsi's suites, several paths, kill -9 and a restart."""
 
-import re
 from collections.abc import Callable
 from pathlib import Path
 
@@ -18,19 +17,9 @@ from storage_model.standards.scsi_persistent_reservation import (
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.support.array_process import HOST, ArrayProcess, running_array
-from tests.support.client_tools import run_tool
 from tests.support.raw_initiator import RawInitiator
+from tests.support.reservation_suites import SUITES, run_suite
 
-SUITES = {  # and how many tests each has
-    "PrinReadKeys": 2,
-    "PrinServiceactionRange": 1,
-    "PrinReportCapabilities": 1,
-    "ProutRegister": 1,
-    "ProutReserve": 13,
-    "ProutClear": 1,
-    "ProutPreempt": 1,
-}
-SUITE_SECONDS = 120.0
 REGISTER, RESERVE, CLEAR, PREEMPT_AND_ABORT, REGISTER_AND_MOVE = 0, 1, 3, 5, 7
 EXCLUSIVE_ACCESS, WRITE_EXCLUSIVE_REGISTRANTS_ONLY = 3, 5
 OTHER = "iqn.2026-11.org.example:other"
@@ -50,15 +39,6 @@ name = "data0"
 lun = 0
 size = "64MiB"
 """
-
-
-async def run_suite(tool: str, suite: str, *urls: str) -> str:
-    """The output of the suite, which must have passed and left nothing out."""
-    output = await run_tool(tool, "-d", "-t", f"ALL.{suite}", *urls, seconds=SUITE_SECONDS)
-    assert not re.search("skipped", output, re.IGNORECASE), output
-    counts = re.search(r"^ +tests +(\d+) +(\d+) +(\d+) +0 ", output, re.MULTILINE)
-    assert counts and set(counts.groups()) == {str(SUITES[suite])}, output
-    return output
 
 
 @pytest.fixture

@@ -16,9 +16,9 @@ from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from target.link.proxy import CutMode
-from tests.integration.cli.test_pairctl_command import pairctl
 from tests.support.eventually import eventually
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, PairSpec, pair_of_arrays
+from tests.support.pairctl import pairctl
 
 PAIRS = 16
 GROUP = PairOption.GROUP

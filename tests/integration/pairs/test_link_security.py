@@ -7,10 +7,10 @@ import pytest
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import StatusFlag
-from tests.integration.cli.test_pairctl_command import pairctl
 from tests.support.eventually import eventually
 from tests.support.link_certificates import Authority
 from tests.support.pair_of_arrays import SERIALS, ArrayUnderTest, PairSpec, free_port
+from tests.support.pairctl import pairctl
 
 PAIR = PairSpec("data", fence="never")
 

@@ -12,9 +12,7 @@ from initiator_shim.initiator.transport import IscsiSession
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
-from storage_model.standards.scsi_persistent_reservation import BasicParameters, FullStatus, decode_full_status
-from storage_model.standards.scsi_task import ScsiStatus
-from tests.integration.iscsi.test_persistent_reservations import SUITES, run_suite
+from storage_model.standards.scsi_persistent_reservation import BasicParameters
 from tests.support.eventually import eventually
 from tests.support.pair_of_arrays import (
     BLOCK,
@@ -22,13 +20,24 @@ from tests.support.pair_of_arrays import (
     PairOfArrays,
     PairSpec,
     pair_of_arrays,
-    sense_of,
     write_cdb,
 )
+from tests.support.pair_reservations import (
+    CHECK,
+    CONFLICT,
+    EXCLUSIVE_ACCESS,
+    GOOD,
+    PREEMPT,
+    PREEMPT_AND_ABORT,
+    REGISTER,
+    REGISTER_AND_IGNORE,
+    RESERVE,
+    WRITE_EXCLUSIVE_REGISTRANTS_ONLY,
+    equal_tables,
+    full_status,
+)
+from tests.support.reservation_suites import SUITES, run_suite
 
-REGISTER, RESERVE, PREEMPT, PREEMPT_AND_ABORT, REGISTER_AND_IGNORE = 0, 1, 4, 5, 6
-EXCLUSIVE_ACCESS, WRITE_EXCLUSIVE_REGISTRANTS_ONLY = 3, 5
-GOOD, CONFLICT, CHECK = ScsiStatus.GOOD, ScsiStatus.RESERVATION_CONFLICT, ScsiStatus.CHECK_CONDITION
 READ = bytes.fromhex("28000000000000000100")
 UNIT_ATTENTION, NOT_READY = 6, 2
 
@@ -70,24 +79,6 @@ class Host:
 
     async def writes(self) -> int:
         return (await self.run(write_cdb(0, 1), bytes(BLOCK)))[0]
-
-
-async def full_status(array: ArrayUnderTest, lun: int = 0) -> tuple[int, list[FullStatus]]:
-    """PRGENERATION and the descriptors, in an order of their own."""
-    outcome = await array.execute(lun, bytes((0x5E, 3, 0, 0, 0, 0, 0, 0xFF, 0xFF, 0)), data_in_length=0xFFFF)
-    assert outcome.status == GOOD, sense_of(outcome)
-    data = bytes(outcome.data_in)
-    return int.from_bytes(data[:4], "big"), sorted(decode_full_status(data), key=lambda status: status.key)
-
-
-async def equal_tables(arrays: PairOfArrays, lun: int = 0) -> tuple[int, set[tuple[int, bool]]]:
-    """PRGENERATION, and each key with whether its nexus holds the reservation; the same at both."""
-    found = []
-    for array in (arrays.a, arrays.b):
-        generation, descriptors = await full_status(array, lun)
-        found.append((generation, {(status.key, status.holder) for status in descriptors}))
-    assert found[0] == found[1]
-    return found[0]
 
 
 @pytest.fixture

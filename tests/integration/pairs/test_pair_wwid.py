@@ -9,8 +9,8 @@ import pytest
 from initiator_shim.initiator.transport import IscsiSession
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
-from tests.integration.cli.test_array_identity import identity
 from tests.support.eventually import eventually
+from tests.support.lu_identity import identity
 from tests.support.pair_of_arrays import (
     ArrayUnderTest,
     PairOfArrays,

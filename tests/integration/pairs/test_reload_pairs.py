@@ -1,8 +1,6 @@
 """SIGHUP at both arrays: pairs come, go and grow while hosts write to the others, and to the volumes themselves."""
 
 import asyncio
-import os
-import signal
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -14,27 +12,11 @@ from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import StatusFlag
 from tests.support.eventually import eventually
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, PairSpec, pair_of_arrays
+from tests.support.pair_reload import PAIR, VOLUME, both_linked, reload, write
 
-VOLUME = '[[volumes]]\nname = "later"\nlun = 7\nsize = "{}MiB"\nfile = "later.vol"\n'
-PAIR = '[[pairs]]\nname = "later"\nvolume = "later"\n'
 SERIAL_NUMBER = bytes.fromhex("1201 80 00ff 00")
 """What hosts know the disk by."""
 CAPACITY = b"\x25" + bytes(9)
-TASK_SET_FULL, NOT_READY = 0x28, b"\2"
-
-
-async def reload(array: ArrayUnderTest, *sections: str) -> str:
-    """With these sections behind those of the start; what the log says of it."""
-    first = array.config.read_text().split("# later\n")[0]
-    array.config.write_text("# later\n".join([first, "".join(sections)]))
-    assert array.process is not None
-    before = len(array.log)
-    os.kill(array.process.pid, signal.SIGHUP)
-
-    def answer() -> str:
-        return next((line for line in array.log[before:].splitlines() if "onfiguration " in line), "")
-
-    return await eventually(answer, what="an answer to SIGHUP")
 
 
 @pytest.fixture
@@ -45,20 +27,6 @@ async def arrays(tmp_path: Path) -> AsyncIterator[PairOfArrays]:
         assert "configuration reloaded" in await reload(arrays.a, VOLUME.format(2))
         assert (await arrays.a.write(7, 5, b"k" * BLOCK)).status == 0
         yield arrays
-
-
-async def write(array: ArrayUnderTest, lun: int, lba: int, data: bytes) -> None:
-    """Hosts ask again for a while, as initiators do, where the task set is full or the array NOT READY."""
-    async with asyncio.timeout(20):
-        outcome = await array.write(lun, lba, data)
-        while outcome.status == TASK_SET_FULL or outcome.sense[2:3] == NOT_READY:
-            outcome = await array.write(lun, lba, data)
-    assert outcome.status == 0, outcome.sense.hex()
-
-
-async def both_linked(arrays: PairOfArrays) -> None:
-    for array in (arrays.a, arrays.b):
-        await array.until_linked(7)
 
 
 @pytest.mark.parametrize("a_first", [True, False])

@@ -16,15 +16,15 @@ from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import StatusFlag
 from storage_model.standards.scsi_persistent_reservation import BasicParameters
-from tests.integration.pairs.test_pair_reservations import (
+from tests.support.eventually import eventually
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairSpec, write_cdb
+from tests.support.pair_reservations import (
     REGISTER,
     RESERVE,
     WRITE_EXCLUSIVE_REGISTRANTS_ONLY,
     equal_tables,
 )
-from tests.integration.shim.test_arbitration import QUORUM, Cluster, cluster
-from tests.support.eventually import eventually
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairSpec, write_cdb
+from tests.support.quorum_cluster import QUORUM, Cluster, cluster
 from tests.support.shims import CHECK_CONDITION, GOOD, RESERVATION_CONFLICT, RESERVE_6, UNIT_ATTENTION
 
 DATA, LOG = 1, 2

@@ -11,9 +11,9 @@ from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import Arbiter
 from tests.chaos.stretched.witness import WitnessProcess
-from tests.integration.pairs.test_reload_pairs import PAIR, VOLUME, both_linked, reload, write
 from tests.support.eventually import eventually
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, PairSpec
+from tests.support.pair_reload import PAIR, VOLUME, both_linked, reload, write
 
 STRETCHED = "stretched = true\n"
 

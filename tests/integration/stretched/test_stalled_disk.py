@@ -11,8 +11,8 @@ from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_status import Arbiter
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.chaos.stretched.witness import WitnessProcess
-from tests.integration.volumes.test_stalled_disk import PAGE, disk, frozen  # noqa: F401 - a fixture
 from tests.support.eventually import eventually
+from tests.support.frozen_disk import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
 from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays, PairSpec, sense_of
 
 WITHIN_SECONDS = 12.0
@@ -39,7 +39,7 @@ async def written(array: ArrayUnderTest, page: int, text: bytes) -> float:
 @pytest.mark.parametrize("hung", ["a", "b"])
 async def test_the_disk_of_one_half_hangs(
     hung: str,
-    disk: Path,  # noqa: F811
+    disk: Path,
     tmp_path: Path,
     require_tool: Callable[[str], str],
 ) -> None:
@@ -79,7 +79,7 @@ async def test_the_disk_of_one_arrays_state_hangs(
     hung: str,
     volumes: bool,
     within: float,
-    disk: Path,  # noqa: F811
+    disk: Path,
     tmp_path: Path,
     require_tool: Callable[[str], str],
 ) -> None:

@@ -15,9 +15,9 @@ from target.configuration.witness import WitnessConfig
 from target.witness.endpoint import Endpoint
 from target.witness.registers import NoWitness
 from tests.chaos.stretched.witness import EtcdProcess, WitnessProcess
-from tests.integration.cli.test_pairctl_command import pairctl
 from tests.support.eventually import eventually
 from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays, PairSpec
+from tests.support.pairctl import pairctl
 
 BY_FORCE = "takeover", "data0", "--force", "--yes-i-know", "data0"
 

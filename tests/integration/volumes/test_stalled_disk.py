@@ -3,10 +3,9 @@
 import asyncio
 import os
 import signal
-import subprocess
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -18,11 +17,10 @@ from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from tests.support.array_process import running_array
 from tests.support.eventually import eventually
-from tests.support.loop_device import AttachLoop
+from tests.support.frozen_disk import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
 from tests.support.pair_of_arrays import PairOfArrays, PairSpec, pair_of_arrays, write_cdb
 
 PORTAL = "--portal", "127.0.0.1:0"
-PAGE = bytes(4096)
 SLOWEST_SECONDS = 0.25
 """With a wide margin, as other processes may have the processor: alone it is 0.01."""
 READ = b"\x28" + bytes(7) + b"\x08\0"
@@ -37,28 +35,6 @@ HUNG = {
     ],
 }
 """Commands for the volume whose disk hangs, each with its data."""
-
-
-@pytest.fixture
-def disk(attach_loop: AttachLoop, tmp_path: Path, require_tool: Callable[[str], str]) -> Iterator[Path]:
-    """A directory in a file system of its own."""
-    device, directory = attach_loop(), tmp_path / "disk"
-    directory.mkdir()
-    subprocess.run([require_tool("mkfs.ext4"), "-q", device], check=True)
-    subprocess.run([require_tool("mount"), device, directory], check=True)
-    try:
-        yield directory
-    finally:
-        subprocess.run([require_tool("umount"), directory], check=True)
-
-
-@contextmanager
-def frozen(fsfreeze: str, directory: Path) -> Iterator[None]:
-    subprocess.run([fsfreeze, "--freeze", directory], check=True)
-    try:
-        yield
-    finally:
-        subprocess.run([fsfreeze, "--unfreeze", directory], check=True)
 
 
 async def slowest(session: IscsiSession, lun: int, seconds: float) -> float:

@@ -10,6 +10,10 @@ from tests.support.array_process import ArrayProcess
 from tests.support.disk_user import DiskUser
 from tests.system.ceph.small_ceph import SmallCeph
 
+X, Y = b"x" * 512, b"y" * 512
+REGISTER, RESERVE, PREEMPT_AND_ABORT = 0, 1, 5
+RESERVE_6 = b"\x16" + bytes(5)
+
 
 class Gateways:
     """``arrays`` by the tags of their portal groups."""

@@ -17,8 +17,7 @@ from target.ceph.rbd_image import RbdImage
 from target.ceph.record import GatewayHeartbeat, Member
 from tests.support.disk_user import GOOD, SECONDS, STANDBY, TRY_AGAIN
 from tests.support.eventually import eventually
-from tests.system.ceph.gateways import Gateways
-from tests.system.ceph.test_two_gateways import REGISTER, RESERVE_6, X, Y
+from tests.system.ceph.gateways import REGISTER, RESERVE_6, Gateways, X, Y
 
 pytestmark = pytest.mark.slow
 

@@ -21,10 +21,10 @@ from target.ceph.rbd_image import ImageName, RbdImage
 from target.ceph.rbd_volume import RbdVolume
 from target.ceph.record import Member
 from target.volumes.network_volume import DoneCallback
-from tests.integration.cli.test_pairctl_command import pairctl
 from tests.support.disk_user import GOOD, NO_MEDIUM, NO_SPACE, SECONDS, TRY_AGAIN, end_of
 from tests.support.eventually import eventually
 from tests.support.pair_of_arrays import PairOfArrays, PairSpec, free_port
+from tests.support.pairctl import pairctl
 from tests.system.ceph.gateways import Gateways
 from tests.system.ceph.small_ceph import OSDS
 

@@ -9,15 +9,12 @@ from datetime import datetime
 
 import pytest
 
-from tests.integration.cli.test_pairctl_command import pairctl
 from tests.support.disk_user import CONFLICT, GOOD, SECONDS, STANDBY, TRY_AGAIN, DiskUser, end_of, read_cdb
 from tests.support.eventually import eventually
-from tests.system.ceph.gateways import Gateways
+from tests.support.pairctl import pairctl
+from tests.system.ceph.gateways import PREEMPT_AND_ABORT, REGISTER, RESERVE, RESERVE_6, Gateways, X, Y
 
 pytestmark = pytest.mark.slow
-X, Y = b"x" * 512, b"y" * 512
-REGISTER, RESERVE, PREEMPT_AND_ABORT = 0, 1, 5
-RESERVE_6 = b"\x16" + bytes(5)
 OPTIMIZED, STANDS_BY = 0, 2
 
 

@@ -10,11 +10,9 @@ import pytest
 from scripts.failover_drill.processes import ChildProcess
 from tests.system.linux.guest import Guest, StepFailed
 from tests.system.linux.linux_array import (
-    ARRAY_SECRET,
     BLOCKS_4096,
     DATA,
     GROWING,
-    HOST_SECRET,
     PORTAL,
     READY_SECONDS,
     SECOND_PORTAL,
@@ -22,28 +20,12 @@ from tests.system.linux.linux_array import (
     UNITS,
     LinuxArray,
 )
+from tests.system.linux.logins import CHAP, DATA_DIGEST, HEADER, LOGINS, MUTUAL
 from tests.system.linux.network import HOST_ADDRESS, Network
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 WHERE = {"TARGET": TARGET, "PORTAL": PORTAL}
-CHAP = (
-    "node.session.auth.authmethod=CHAP",
-    "node.session.auth.username=host",
-    f"node.session.auth.password={HOST_SECRET}",
-)
-MUTUAL = (*CHAP, "node.session.auth.username_in=array", f"node.session.auth.password_in={ARRAY_SECRET}")
-HEADER, DATA_DIGEST = "node.conn[0].iscsi.HeaderDigest=CRC32C", "node.conn[0].iscsi.DataDigest=CRC32C"
-LOGINS = {
-    "plain": ("plain", ()),
-    "header digest": ("plain", (HEADER,)),
-    "data digest": ("plain", (DATA_DIGEST,)),
-    "both digests": ("plain", (HEADER, DATA_DIGEST)),
-    "CHAP": ("chap", CHAP),
-    "CHAP and both digests": ("chap", (*CHAP, HEADER, DATA_DIGEST)),
-    "mutual CHAP": ("mutual", MUTUAL),
-    "mutual CHAP and both digests": ("mutual", (*MUTUAL, HEADER, DATA_DIGEST)),
-}
 
 
 UNAUTHORIZED, GAVE_UP = "login failed due to authorization failure", "non-retryable iSCSI login failure"

@@ -7,8 +7,8 @@ import pytest_asyncio
 
 from tests.system.linux.guest import Guest
 from tests.system.linux.linux_array import BLOCKS_4096, DATA, PORTAL, TARGET, UNITS, LinuxArray
+from tests.system.linux.logins import DATA_DIGEST, HEADER, LOGINS
 from tests.system.linux.shim_in_guest import SHIM_PORTAL, shim
-from tests.system.linux.test_initiator import DATA_DIGEST, HEADER, LOGINS
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 

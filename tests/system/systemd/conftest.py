@@ -10,12 +10,9 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from scripts.failover_drill.processes import ROOT
 from tests.system.linux.guest_files import GuestFilesMissing
-from tests.system.systemd.container import Container, booted
+from tests.system.systemd.container import UNITS, Container, booted
 from tests.system.systemd.debian_root import debian_root
-
-UNITS = ROOT / "scripts" / "service"
 
 
 @pytest.fixture(scope="package")

@@ -24,6 +24,7 @@ sys.path += ["/opt/checkout", "/opt/dependencies"]  # after Debian's modules, wh
 from {module} import {function}
 sys.exit({function}())
 """
+UNITS = ROOT / "scripts" / "service"
 
 
 class Container:

@@ -16,8 +16,7 @@ from storage_model.options.secret import Secret
 from tests.support.eventually import eventually
 from tests.support.loop_device import AttachLoop
 from tests.support.pair_of_arrays import free_port, write_cdb
-from tests.system.systemd.conftest import UNITS
-from tests.system.systemd.container import TIMEOUT_SECONDS, Container
+from tests.system.systemd.container import TIMEOUT_SECONDS, UNITS, Container
 
 ARRAY, SHIM = "pairvol-array", "pairvol-shim"
 VOLUME = '[[volumes]]\nname = "data"\nsize = "16MiB"\n'

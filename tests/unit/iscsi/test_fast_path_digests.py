@@ -11,6 +11,7 @@ from target.iscsi.fast_path_digests import DigestFastPath
 from target.scsi.device_server import DeviceServer
 from target.volumes.file_volume import FileVolume
 from tests.support.eventually import eventually
+from tests.support.fake_volumes import MirroredVolume
 from tests.support.fast_path_session import (
     PAGE,
     Disk,
@@ -21,7 +22,6 @@ from tests.support.fast_path_session import (
     session,
     told,
 )
-from tests.unit.iscsi.test_pending_writes import MirroredVolume
 
 BOTH = True, True
 

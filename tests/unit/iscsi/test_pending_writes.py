@@ -1,11 +1,8 @@
 """Writes of a volume that has a copy elsewhere: begun in runs, answered in runs, and each by itself for who asks."""
 
-import asyncio
 import random
-from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
 
 import pytest
 
@@ -17,11 +14,10 @@ from storage_model.standards.iscsi_pdu import (
     TaskManagementResponsePdu,
 )
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute, TaskFunction
-from storage_model.volume import Buffer, MediumFailure, ReplicationRefused
-from target.runtime.completion import Completion
+from storage_model.volume import ReplicationRefused
 from target.scsi.device_server import DeviceServer
-from target.volumes.file_volume import FileVolume
 from tests.support.eventually import eventually
+from tests.support.fake_volumes import MirroredVolume
 from tests.support.fast_path_session import (
     BLOCK,
     PAGE,
@@ -33,46 +29,6 @@ from tests.support.fast_path_session import (
     session,
     told,
 )
-
-T = TypeVar("T")
-
-
-class MirroredVolume(FileVolume):
-    """The other array answers in the next turn of the loop, unless it is ``silent``. Byte ``bad`` cannot be written."""
-
-    is_mirroring = can_read_locally = True
-    silent = False
-    bad = -1
-
-    def __init__(self, *arguments: Any) -> None:
-        super().__init__(*arguments)
-        self._is_in_memory = False
-        self.commands: list[int] = []
-        self._waiting: list[tuple[Completion[Any], Any]] = []
-
-    def submit_read(self, offset_bytes: int, length_bytes: int, result: Callable[[Buffer], T]) -> Awaitable[T] | None:
-        return None
-
-    def submit_write(
-        self, offset_bytes: int, data: Buffer, result: T, commands: int = 1, *, more: bool = False
-    ) -> Awaitable[T] | None:
-        if not self.can_write_now(offset_bytes, data):
-            return None
-        self.write_now(offset_bytes, data)
-        self.commands.append(commands)
-        later: Completion[T] = Completion()
-        failed = offset_bytes <= self.bad < offset_bytes + len(data)
-        self._waiting.append((later, MediumFailure("worn out") if failed else result))
-        if not self.silent:
-            asyncio.get_running_loop().call_soon(self.answer)
-        return later
-
-    def answer(self, error: Exception | None = None) -> None:
-        """To all that it has heard."""
-        self.silent = False
-        waiting, self._waiting = self._waiting, []
-        for later, result in waiting:
-            later.complete(error or result)
 
 
 def mirrored(host: Host, lun: int = 0, *, silent: bool = False) -> MirroredVolume:

@@ -11,7 +11,7 @@ from target.link import backpressure
 from target.link.backpressure import MAX_INFLIGHT_READS, AnswerBacklog
 from target.link.interface import LinkDown
 from tests.support.eventually import eventually
-from tests.unit.link.test_connection import MEBIBYTE, End, certificates, two_ends
+from tests.support.link_ends import MEBIBYTE, End, certificates, two_ends
 
 LIMIT = 2 * MEBIBYTE
 

@@ -5,7 +5,7 @@ import contextlib
 import socket
 import time
 from asyncio.trsock import TransportSocket
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -18,74 +18,11 @@ from target.link import connection, transport
 from target.link.connection import LinkConnection
 from target.link.interface import LinkDown
 from target.link.protocol import LinkProtocol
-from target.link.tls import LinkTls
-from target.link.transport import LinkTransport
 from target.runtime.loop_handoff import HandoffLoop
 from target.runtime.socket_writing import send_now
 from tests.support.eventually import eventually
-from tests.support.link_certificates import Authority
-from tests.unit.runtime.test_loop_handoff import Disk, run, visit
-
-ENDS = "30095", "30096"
-MEBIBYTE = 1 << 20
-
-
-class End:
-    """Answers a request with its payload, when it is let."""
-
-    def __init__(self, serial: str, tls: LinkTls | None = None) -> None:
-        hello = Hello(serial, ENDS[serial == ENDS[0]], ())
-        self.transport = LinkTransport(hello, lambda hello: None, self.lost, self.received, tls=tls)
-        self.handled: list[bytes] = []
-        self.let = asyncio.Event()
-        self.let.set()
-        self.writes_now = 0
-        self.transport.write_now = self.write_now
-
-    def write_now(self, frame: Frame) -> bool:
-        """Take as many writes at once as ``writes_now`` allows."""
-        self.writes_now -= 1
-        return self.writes_now >= 0
-
-    async def lost(self, reason: str) -> None:
-        pass
-
-    async def received(self, frame: Frame) -> None:
-        self.handled.append(bytes(frame.payload))
-        if not self.let.is_set():
-            await self.let.wait()
-        self.transport.send(Frame(FrameType.ANSWER, request=frame.request, payload=frame.payload))
-
-    @property
-    def connection(self) -> LinkConnection:
-        assert self.transport._connection is not None
-        return self.transport._connection
-
-    @property
-    def stream(self) -> asyncio.Transport:
-        assert self.connection._transport is not None
-        return self.connection._transport
-
-
-@contextlib.asynccontextmanager
-async def two_ends(tls: tuple[LinkTls, LinkTls] | None = None) -> AsyncIterator[tuple[End, End]]:
-    a, b = (End(serial, tls and tls[index]) for index, serial in enumerate(ENDS))
-    await b.transport.start(("127.0.0.1", 0), ("127.0.0.1", 1))
-    assert b.transport._server is not None
-    try:
-        await a.transport.start(("127.0.0.1", 0), b.transport._server.sockets[0].getsockname()[:2])
-        await eventually(lambda: a.transport.is_up and b.transport.is_up, what="both ends up")
-        yield a, b
-    finally:
-        b.let.set()
-        await a.transport.stop()
-        await b.transport.stop()
-
-
-def certificates(directory: Path) -> tuple[LinkTls, LinkTls]:
-    authority = Authority(directory)
-    a, b = (LinkTls.from_files(*authority.issue(f"array-{serial}", serial).words()) for serial in ENDS)
-    return a, b
+from tests.support.handoff_loop import Disk, run, visit
+from tests.support.link_ends import ENDS, MEBIBYTE, End, certificates, two_ends
 
 
 class Writes:

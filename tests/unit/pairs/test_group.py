@@ -1,7 +1,7 @@
 """A consistency group between two arrays: decided as one, and suspended as one, whatever breaks (I9)."""
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from dataclasses import replace
 
 import pytest
@@ -11,8 +11,8 @@ from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb,
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.protocol.proposal_frames import Proposal
 from storage_model.volume import MediumFailure
-from tests.support.group_in_memory import Group, GroupSite, answers_group_proposal
-from tests.support.pair_in_memory import Condition, Site, is_type, refusal
+from tests.support.group_in_memory import Group, GroupSite, answers_group_proposal, runs_out
+from tests.support.pair_in_memory import Site, is_type, refusal
 
 PAIRS = ("data", "index", "log")
 
@@ -134,11 +134,6 @@ async def test_two_takeovers_at_once_have_one_winner(group: Group) -> None:
 
 
 # ------------------------------------------------------------------------------------------ losses and crashes
-
-
-def runs_out(frames: Iterator[int]) -> Condition:
-    """At the frame behind those that ``frames`` counts."""
-    return lambda frame: next(frames, None) is None
 
 
 @pytest.mark.parametrize("crashed", [None, "a", "b"])

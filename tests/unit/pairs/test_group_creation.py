@@ -10,10 +10,9 @@ from storage_model.pair.record import PairRefused
 from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.protocol.link_frames import FrameType
 from storage_model.volume import MediumFailure
-from tests.support.group_in_memory import Group, answers_group_proposal
+from tests.support.group_in_memory import Group, answers_group_proposal, runs_out
 from tests.support.pair_in_memory import is_type, refusal
 from tests.support.reserving_hosts import GOOD, host
-from tests.unit.pairs.test_group import runs_out
 
 PAIRS = {"data": False, "log": False, "quorum": True}
 SMPL = {(PairRole.SMPL, PairState.SMPL)}

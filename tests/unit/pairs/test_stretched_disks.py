@@ -12,9 +12,9 @@ from storage_model.pair.timeouts import DISK_IO_TIMEOUT_TICKS
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer, MediumFailure, SpaceExhausted
 from tests.support.eventually import eventually
+from tests.support.fake_volumes import DirectHeldVolume
 from tests.support.pair_in_memory import BLOCK, HeldVolume, Site, block, refusal
 from tests.support.stretched_in_memory import Registers, Stretched, execute, read, stretched_pair, try_on, write
-from tests.unit.remote_copy.test_paired_volume import DirectHeldVolume
 
 _FLUSH = "35000000000000000000"
 _READ_1 = "28000000000100000100"

@@ -12,9 +12,9 @@ from storage_model.pair.timeouts import LEASE_GRANT_SECONDS
 from storage_model.protocol.link_frames import FrameType
 from target.runtime.completion import Completion
 from tests.support.eventually import eventually
+from tests.support.fake_volumes import PlainVolume
 from tests.support.pair_in_memory import BLOCK, Site, block
 from tests.support.stretched_in_memory import Registers, Stretched, execute
-from tests.unit.remote_copy.test_forwarded_writes import PlainVolume
 
 
 async def _started(*, leased: bool) -> Stretched:

@@ -15,29 +15,10 @@ from target.remote_copy.write_batch import MAX_BATCH_WRITES
 from target.runtime.completion import Completion
 from target.scsi.unit.task import ScsiTask
 from tests.support.eventually import eventually
+from tests.support.fake_volumes import PlainVolume
 from tests.support.pair_in_memory import BLOCK, Site, block
 from tests.support.plain_write import carry_out
 from tests.support.stretched_in_memory import Registers, Stretched, execute
-from tests.unit.remote_copy.test_paired_volume import DirectHeldVolume
-
-
-class PlainVolume(DirectHeldVolume):
-    """As a file is; ``fault`` is what it raises instead of writing."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.fault: Exception | None = None
-
-    def write_now(self, offset_bytes: int, data: bytes | bytearray | memoryview) -> None:
-        if self.fault is not None:
-            raise self.fault
-        super().write_now(offset_bytes, data)
-
-    def readv_now(self, offset_bytes: int, places: list[memoryview]) -> bool:
-        return False
-
-    def writev_now(self, offset_bytes: int, parts: list[memoryview]) -> bool:
-        return False
 
 
 @pytest.fixture

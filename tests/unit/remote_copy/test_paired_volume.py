@@ -1,7 +1,7 @@
 """Reads and writes of a paired volume that end at once: only where nothing has to be asked, fetched or marked."""
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
 from typing import Any
 
@@ -10,47 +10,11 @@ import pytest
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.protocol.link_frames import Frame, FrameType, WriteFlag
-from storage_model.volume import Buffer, Extent, FileRange, MediumFailure
+from storage_model.volume import FileRange, MediumFailure
 from target.link.interface import LinkDown
 from target.remote_copy import s_vol
-from tests.support.pair_in_memory import BLOCK, REGIONS, HeldVolume, Pair, block, is_type
-
-
-class DirectHeldVolume(HeldVolume):
-    """One that never waits for its medium, as a file in the page cache; ``file_range`` counts what it lends."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.contents = bytearray(REGIONS * REGION_BYTES)
-        self.taken: list[tuple[int, int]] = []
-        """Offset and length of what was written."""
-
-    def read_now(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
-        return bytes(self.contents[offset_bytes : offset_bytes + length_bytes])
-
-    def file_range_now(self, offset_bytes: int, length_bytes: int) -> FileRange | None:
-        return FileRange(-1, offset_bytes, length_bytes)
-
-    def can_write_now(self, offset_bytes: int, data: Buffer) -> bool:
-        return True
-
-    def write_now(self, offset_bytes: int, data: Buffer) -> None:
-        self.contents[offset_bytes : offset_bytes + len(data)] = data
-        self.taken.append((offset_bytes, len(data)))
-
-    async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
-        await self.hold_reads.wait()
-        return bytes(self.contents[offset_bytes : offset_bytes + length_bytes])
-
-    async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
-        await self.hold.wait()
-        self.write_now(offset_bytes, data)
-
-    async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
-        return [Extent(offset_bytes, length_bytes, is_mapped=True)]
-
-    async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
-        self.write_now(offset_bytes, bytes(length_bytes))
+from tests.support.fake_volumes import DirectHeldVolume
+from tests.support.pair_in_memory import BLOCK, REGIONS, Pair, block, is_type
 
 
 @pytest.fixture

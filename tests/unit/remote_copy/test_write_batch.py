@@ -12,8 +12,8 @@ from storage_model.protocol.link_frames import MAX_WRITES_PER_FRAME, Answer, Fra
 from storage_model.volume import MediumFailure
 from target.link.interface import LinkDown
 from target.remote_copy.write_batch import MAX_BATCH_BYTES, MAX_BATCH_WRITES, describe_mirror_failure
+from tests.support.fake_volumes import DirectHeldVolume
 from tests.support.pair_in_memory import BLOCK, Pair, block
-from tests.unit.remote_copy.test_paired_volume import DirectHeldVolume
 
 
 @pytest.fixture

@@ -5,50 +5,16 @@ import contextvars
 import random
 import socket
 import threading
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from time import monotonic, sleep
-from typing import Any, TypeVar
+from time import sleep
+from typing import Any
 
 import pytest
 
 from target.runtime.loop_handoff import HANDOFF_AFTER_SECONDS, HandoffLoop
 from tests.support.eventually import eventually
-
-T = TypeVar("T")
-
-
-def visit(loop: HandoffLoop, work: Callable[..., T], *arguments: Any) -> T:
-    """Do it as a volume does."""
-    relief, mine = loop.handoff, (object(), monotonic())
-    relief.blocking_calls.append(mine)
-    if relief.is_monitor_idle:
-        relief.wake_monitor()
-    try:
-        return work(*arguments)
-    finally:
-        try:
-            relief.blocking_calls.remove(mine)
-        except ValueError:
-            relief.reacquire_loop(mine)
-
-
-def run(main: Callable[[HandoffLoop], Coroutine[Any, Any, T]]) -> T:
-    with asyncio.Runner(loop_factory=HandoffLoop) as runner:
-        loop = runner.get_loop()
-        assert isinstance(loop, HandoffLoop)
-        return runner.run(main(loop))
-
-
-class Disk:
-    """It hangs until it is told to go on."""
-
-    def __init__(self) -> None:
-        self.answers = threading.Event()
-
-    def write(self, data: str) -> str:
-        assert self.answers.wait(10)
-        return data
+from tests.support.handoff_loop import Disk, run, visit
 
 
 def test_the_loop_goes_on_while_a_disk_hangs() -> None:

@@ -45,14 +45,9 @@ from storage_model.options.sizes import format_bytes
 from storage_model.pair.states import FenceLevel, PairRole, PairState, Refusal
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import Arbiter, PairStatus, StatusFlag, VerifyState
+from tests.support.pair_statuses import LINKED, P_VOL
 
-LINKED = StatusFlag.QUORUM | StatusFlag.LINK_UP | StatusFlag.CONFIGURED
 OWNER = ITNexus("iqn.2026-11.org.example:host", bytes.fromhex("800000000001"))
-P_VOL = PairStatus(
-    role=PairRole.P_VOL, state=PairState.PSUS, fence=FenceLevel.DATA, flags=LINKED, copy_percent=100, epoch=4,
-    ldev=10, peer_ldev=11, differing_bytes=0, size_bytes=1 << 24, serial="30095", peer_serial="30096",
-    owner_serial="", owner=None, pair_name="quorum0", group_name="qgrp", volume_name="quorum",
-)  # fmt: skip
 S_VOL = replace(
     P_VOL, role=PairRole.S_VOL, ldev=11, peer_ldev=10, serial="30096", peer_serial="30095",
     flags=LINKED | StatusFlag.S_VOL_WRITABLE,

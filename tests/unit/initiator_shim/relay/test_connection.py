@@ -26,19 +26,15 @@ from storage_model.standards.iscsi_pdu import (
     ScsiCommandPdu,
     ScsiResponsePdu,
 )
-from storage_model.standards.iscsi_stream import EncodablePdu, encode_pdu
+from storage_model.standards.iscsi_stream import EncodablePdu
 from storage_model.volume import Buffer
 from tests.support.eventually import eventually
-from tests.unit.initiator_shim.relay.test_relay import HOST_NAME, RESERVE_6, TARGET, login_request, login_response
+from tests.support.relay_bench import HOST_NAME, RESERVE_6, TARGET, login_request, login_response, wire
 
 WELCOME = login_response({"TargetPortalGroupTag": "1"})
 SEGMENT = 1 << 18
 STREAM_BYTES = 64 << 20
 MEMORY_MAX = 1 << 20  # in user space; a kernel's socket buffers are its own
-
-
-def wire(*pdus: EncodablePdu) -> bytes:
-    return b"".join(b"".join(encode_pdu(pdu)) for pdu in pdus)
 
 
 class CountingPassage(SplicePipe):

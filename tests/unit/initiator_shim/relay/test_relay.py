@@ -1,17 +1,13 @@
 """The relay between a scripted host and a scripted array: what passes, what is changed, what is held."""
 
-from dataclasses import dataclass, field
-
 import pytest
 
-from initiator_shim.relay.relay import MAX_BACKLOG_BYTES, ArbitrationNeeded, Event, LoginStarted, Redirected, Relay
+from initiator_shim.relay.relay import MAX_BACKLOG_BYTES, ArbitrationNeeded, LoginStarted, Redirected, Relay
 from storage_model.errors import RemoteProtocolError
 from storage_model.nexus import ITNexus
-from storage_model.standards.iscsi_codes import LoginStatus, Opcode, Stage, lun_to_bytes
+from storage_model.standards.iscsi_codes import LoginStatus, Opcode, lun_to_bytes
 from storage_model.standards.iscsi_pdu import (
     DataInPdu,
-    LoginRequestPdu,
-    LoginResponsePdu,
     LogoutRequestPdu,
     LogoutResponsePdu,
     NopInPdu,
@@ -24,89 +20,23 @@ from storage_model.standards.iscsi_pdu import (
     TextRequestPdu,
     TextResponsePdu,
 )
-from storage_model.standards.iscsi_stream import EncodablePdu, PduStream, RawPdu, encode_pdu
+from storage_model.standards.iscsi_stream import EncodablePdu, RawPdu, encode_pdu
 from storage_model.standards.iscsi_text import format_text, parse_pairs
+from tests.support.relay_bench import (
+    ARRAY,
+    HOST_NAME,
+    ISID,
+    RESERVE_6,
+    SHIM,
+    TARGET,
+    Bench,
+    login_request,
+    login_response,
+)
 
-HOST_NAME = "iqn.2026-11.org.example:host"
-TARGET = "iqn.2026-11.org.example:array"
-ISID = bytes.fromhex("800102030405")
-SHIM, ARRAY = "127.0.0.1:3261", "10.0.0.1:3260"
-RESERVE_6 = bytes((0x16,)).ljust(16, b"\0")
 RESERVE_10 = bytes((0x56,)).ljust(16, b"\0")
 READ_10 = bytes((0x28,)).ljust(16, b"\0")
 GOOD, CHECK_CONDITION, CONFLICT = 0x00, 0x02, 0x18
-
-
-@dataclass
-class Bench:
-    """A relay with its two ends; ``digests`` is what the ends use once login is over."""
-
-    relay: Relay = field(default_factory=lambda: Relay(SHIM))
-    digests: bool = False
-    events: list[Event] = field(default_factory=list)
-
-    def __post_init__(self) -> None:
-        self.relay.set_array_address(ARRAY)
-        self._host_stream = PduStream(1 << 20)
-        self._array_stream = PduStream(1 << 20)
-
-    def wire(self, pdu: EncodablePdu) -> bytes:
-        return b"".join(encode_pdu(pdu, self.digests, self.digests))
-
-    def host_sends(self, *pdus: EncodablePdu) -> list[RawPdu]:
-        """Answers what reaches the array."""
-        self.events += self.relay.receive_from_host(b"".join(map(self.wire, pdus)))
-        return self._array_stream.receive_data(b"".join(self.relay.data_to_array()))
-
-    def array_sends(self, *pdus: EncodablePdu) -> list[RawPdu]:
-        """Answers what reaches the host."""
-        self.events += self.relay.receive_from_array(b"".join(map(self.wire, pdus)))
-        return self.host_receives()
-
-    def host_receives(self) -> list[RawPdu]:
-        return self._host_stream.receive_data(b"".join(self.relay.data_to_host()))
-
-    def decide(self, itt: int, won: bool) -> list[RawPdu]:
-        self.events += self.relay.release_arbitrated(itt, won)
-        return self.host_receives()
-
-    def log_in(self, offer: dict[str, str] | None = None, answer: dict[str, str] | None = None) -> None:
-        names = {"InitiatorName": HOST_NAME, "TargetName": TARGET, "SessionType": "Normal"}
-        self.host_sends(login_request(names | (offer or {})))
-        self.array_sends(login_response({"TargetPortalGroupTag": "1"} | (answer or {})))
-        self.events.clear()
-
-    def use_digests(self) -> None:
-        self.digests = True
-        for stream in (self._host_stream, self._array_stream):
-            stream.header_digest = stream.data_digest = True
-
-
-def login_request(pairs: dict[str, str], **changes: object) -> LoginRequestPdu:
-    fields: dict[str, object] = {
-        "transit": True,
-        "csg": Stage.LOGIN_OPERATIONAL_NEGOTIATION,
-        "nsg": Stage.FULL_FEATURE_PHASE,
-        "isid": ISID,
-        "itt": 1,
-        "data": format_text(pairs),
-    }
-    return LoginRequestPdu(**{**fields, **changes})  # type: ignore[arg-type]
-
-
-def login_response(pairs: dict[str, str], **changes: object) -> LoginResponsePdu:
-    fields: dict[str, object] = {
-        "transit": True,
-        "csg": Stage.LOGIN_OPERATIONAL_NEGOTIATION,
-        "nsg": Stage.FULL_FEATURE_PHASE,
-        "isid": ISID,
-        "tsih": 1,
-        "itt": 1,
-        "exp_cmd_sn": 1,
-        "max_cmd_sn": 32,
-        "data": format_text(pairs),
-    }
-    return LoginResponsePdu(**{**fields, **changes})  # type: ignore[arg-type]
 
 
 def command(itt: int, cdb: bytes, lun: int = 0) -> ScsiCommandPdu:

@@ -33,7 +33,7 @@ from storage_model.standards.iscsi_pdu import (
     TextResponsePdu,
 )
 from storage_model.standards.iscsi_stream import EncodablePdu, encode_pdu
-from tests.unit.initiator_shim.relay.test_relay import SHIM, Bench
+from tests.support.relay_bench import SHIM, Bench
 
 GOOD, CONFLICT = 0x00, 0x18
 TAGS, LUNS = st.integers(1, 4), st.integers(0, 1)

@@ -13,8 +13,7 @@ from initiator_shim.portal import ShimPortal
 from storage_model.options.address import Address, is_loopback
 from storage_model.process.loopback_tcp import connect_loopback
 from tests.support.eventually import eventually
-from tests.unit.initiator_shim.relay.test_connection import wire
-from tests.unit.initiator_shim.relay.test_relay import HOST_NAME, TARGET, login_request
+from tests.support.relay_bench import HOST_NAME, TARGET, login_request, wire
 
 
 def congestion_control(transport: asyncio.BaseTransport | None) -> bytes:

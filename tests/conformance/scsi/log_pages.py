@@ -1,0 +1,28 @@
+"""Helpers that cause I/O errors and read the error counter log pages."""
+
+from storage_model.standards.scsi_log import decode_log_page, decode_log_parameters
+from storage_model.volume import MediumFailure
+
+READ, WRITE, VERIFY = "28 00 00000000 00 0001", "2a 00 00000000 00 0001", "2f 02 00000000 00 0001"
+WRITE_ERRORS, READ_ERRORS, VERIFY_ERRORS, EXCEPTIONS = 0x02, 0x03, 0x05, 0x2F
+
+
+def log_sense(page, *, subpage=0, control=1, pointer=0, length=0xFFFF):
+    return bytes((0x4D, 0, control << 6 | page, subpage, 0)) + pointer.to_bytes(2, "big") + length.to_bytes(2, "big")
+
+
+async def page_of(bench, page, **options):
+    data = await bench.good(log_sense(page, **options))
+    assert int.from_bytes(data[2:4], "big") == len(data) - 4
+    return decode_log_page(data)
+
+
+async def uncorrected(bench, page, **options):
+    """TOTAL UNCORRECTED ERRORS, parameter 0006h (SPC-4 table 362)."""
+    parameters = dict(decode_log_parameters((await page_of(bench, page, **options))[2]))
+    assert list(parameters) == [0x0006]
+    return int.from_bytes(parameters[0x0006], "big")
+
+
+async def fail(*_args, **_options):
+    raise MediumFailure("told")

@@ -1,0 +1,42 @@
+"""Helpers that run a command to its end and check its one-line error message."""
+
+import ctypes
+import subprocess
+import sys
+from collections.abc import Sequence
+
+ANY = ("--portal", "127.0.0.1:0")
+_PR_CAPBSET_DROP = 24
+_CAP_DAC_OVERRIDE, _CAP_NET_BIND_SERVICE = 1, 10
+
+
+def _without_privileges() -> None:
+    """In the child, before exec: root keeps its name, but file modes and low port numbers count for it, too."""
+    for capability in (_CAP_DAC_OVERRIDE, _CAP_NET_BIND_SERVICE):
+        ctypes.CDLL(None).prctl(_PR_CAPBSET_DROP, capability)
+
+
+def run(*words: str, module: str = "target") -> "subprocess.CompletedProcess[str]":
+    """A command that ends by itself."""
+    return subprocess.run(
+        [sys.executable, "-m", module, *words],
+        capture_output=True,
+        text=True,
+        timeout=20,
+        preexec_fn=_without_privileges,
+    )
+
+
+def assert_user_error(words: Sequence[str], *parts: str) -> None:
+    """One line on standard error that has all ``parts``, exit status 2, nothing on standard output."""
+    result = run(*words)
+    assert_refusal(result.returncode, result.stdout, result.stderr, parts)
+
+
+def assert_refusal(status: int, output: str, errors: str, parts: Sequence[str]) -> None:
+    lines = errors.splitlines()
+    assert len(lines) == 1, errors
+    assert lines[0].startswith("pairvol-array: ")
+    for part in parts:
+        assert part in lines[0]
+    assert (status, output) == (2, "")

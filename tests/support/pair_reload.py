@@ -1,0 +1,40 @@
+"""Helpers that add a volume and a pair to running arrays by a configuration reload."""
+
+import asyncio
+import os
+import signal
+
+from tests.support.eventually import eventually
+from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays
+
+VOLUME = '[[volumes]]\nname = "later"\nlun = 7\nsize = "{}MiB"\nfile = "later.vol"\n'
+PAIR = '[[pairs]]\nname = "later"\nvolume = "later"\n'
+TASK_SET_FULL, NOT_READY = 0x28, b"\2"
+
+
+async def reload(array: ArrayUnderTest, *sections: str) -> str:
+    """With these sections behind those of the start; what the log says of it."""
+    first = array.config.read_text().split("# later\n")[0]
+    array.config.write_text("# later\n".join([first, "".join(sections)]))
+    assert array.process is not None
+    before = len(array.log)
+    os.kill(array.process.pid, signal.SIGHUP)
+
+    def answer() -> str:
+        return next((line for line in array.log[before:].splitlines() if "onfiguration " in line), "")
+
+    return await eventually(answer, what="an answer to SIGHUP")
+
+
+async def write(array: ArrayUnderTest, lun: int, lba: int, data: bytes) -> None:
+    """Hosts ask again for a while, as initiators do, where the task set is full or the array NOT READY."""
+    async with asyncio.timeout(20):
+        outcome = await array.write(lun, lba, data)
+        while outcome.status == TASK_SET_FULL or outcome.sense[2:3] == NOT_READY:
+            outcome = await array.write(lun, lba, data)
+    assert outcome.status == 0, outcome.sense.hex()
+
+
+async def both_linked(arrays: PairOfArrays) -> None:
+    for array in (arrays.a, arrays.b):
+        await array.until_linked(7)

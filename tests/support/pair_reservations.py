@@ -1,0 +1,31 @@
+"""Constants and helpers for tests of persistent reservations on a pair."""
+
+from storage_model.standards.scsi_persistent_reservation import FullStatus, decode_full_status
+from storage_model.standards.scsi_task import ScsiStatus
+from tests.support.pair_of_arrays import (
+    ArrayUnderTest,
+    PairOfArrays,
+    sense_of,
+)
+
+REGISTER, RESERVE, PREEMPT, PREEMPT_AND_ABORT, REGISTER_AND_IGNORE = 0, 1, 4, 5, 6
+EXCLUSIVE_ACCESS, WRITE_EXCLUSIVE_REGISTRANTS_ONLY = 3, 5
+GOOD, CONFLICT, CHECK = ScsiStatus.GOOD, ScsiStatus.RESERVATION_CONFLICT, ScsiStatus.CHECK_CONDITION
+
+
+async def full_status(array: ArrayUnderTest, lun: int = 0) -> tuple[int, list[FullStatus]]:
+    """PRGENERATION and the descriptors, in an order of their own."""
+    outcome = await array.execute(lun, bytes((0x5E, 3, 0, 0, 0, 0, 0, 0xFF, 0xFF, 0)), data_in_length=0xFFFF)
+    assert outcome.status == GOOD, sense_of(outcome)
+    data = bytes(outcome.data_in)
+    return int.from_bytes(data[:4], "big"), sorted(decode_full_status(data), key=lambda status: status.key)
+
+
+async def equal_tables(arrays: PairOfArrays, lun: int = 0) -> tuple[int, set[tuple[int, bool]]]:
+    """PRGENERATION, and each key with whether its nexus holds the reservation; the same at both."""
+    found = []
+    for array in (arrays.a, arrays.b):
+        generation, descriptors = await full_status(array, lun)
+        found.append((generation, {(status.key, status.holder) for status in descriptors}))
+    assert found[0] == found[1]
+    return found[0]

@@ -1,0 +1,59 @@
+"""Two arrays with a quorum pair, each behind a shim."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from initiator_shim.initiator.transport import IscsiSession
+from storage_model.pair.states import PairState
+from storage_model.protocol.pair_cdb import PairOut
+from tests.support.pair_of_arrays import PairOfArrays, PairSpec, pair_of_arrays
+from tests.support.shims import RESERVE_6, ShimUnderTest, shim
+
+DEADLINE = 1.5
+QUORUM, DATA = 0, 1
+
+
+@dataclass
+class Cluster:
+    """Two sites: array, shim and one host each."""
+
+    arrays: PairOfArrays
+    shim_a: ShimUnderTest
+    shim_b: ShimUnderTest
+    host_a: IscsiSession
+    host_b: IscsiSession
+
+    async def race(self, cdb: bytes = RESERVE_6) -> tuple[int, int]:
+        """Both hosts RESERVE the quorum volume at once."""
+        a, b = await asyncio.gather(self.host_a.execute(QUORUM, cdb), self.host_b.execute(QUORUM, cdb))
+        return a.status, b.status
+
+    async def split(self) -> None:
+        await self.arrays.a.control(QUORUM, PairOut.SPLIT)
+        for array in (self.arrays.a, self.arrays.b):
+            await array.until(QUORUM, PairState.PSUS)
+
+
+@asynccontextmanager
+async def cluster(directory: Path, *data: PairSpec, group: str = "") -> AsyncIterator[Cluster]:
+    """The quorum pair in PSUS (Figure 7), the data pairs in PAIR."""
+    pairs = (PairSpec("quorum0", quorum=True, fence="data", group=group), *(data or [PairSpec("data0")]))
+    deadline = ("--deadline", str(DEADLINE))
+    async with (
+        pair_of_arrays(directory, *pairs) as arrays,
+        shim(directory, arrays.a.port, *deadline, name="shim-a") as shim_a,
+        shim(directory, arrays.b.port, *deadline, name="shim-b") as shim_b,
+    ):
+        for lun in range(len(pairs)):
+            await arrays.create(lun)
+        host_a, host_b = await shim_a.host("a"), await shim_b.host("b")
+        running = Cluster(arrays, shim_a, shim_b, host_a, host_b)
+        await running.split()
+        try:
+            yield running
+        finally:
+            host_a.close()
+            host_b.close()
