@@ -6,7 +6,7 @@ from functools import cache
 
 import pytest
 
-from scripts.failover_drill.processes import ROOT
+from scripts.harness.processes import ROOT
 from tests.support import architecture_rules as rules
 from tests.support.architecture_rules import Rule, SourceFile, Violation
 

@@ -9,16 +9,15 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from scripts.benchmark import bars, clients, interrupts, machine, measures, peers, plot, report
-from scripts.benchmark.arrays import ROOT
 from scripts.benchmark.hung_disk import HUNG_DISK_MEASURES
 from scripts.benchmark.measures import Comparison
 from scripts.benchmark.pairs import PAIR_MEASURES
 from scripts.benchmark.results import Results
 from scripts.benchmark.samples import Pair
-from scripts.benchmark.servers import BenchmarkError
 from scripts.benchmark.sessions import SINGLE_MEASURES, SingleMeasure
 from scripts.benchmark.stage import MEBIBYTE, Processors, Stage
-from storage_model.errors import UserError
+from scripts.harness.processes import ROOT
+from storage_model.errors import PairvolError, UserError
 
 _SHORT, _USAGE, _INTERRUPTED = 1, 2, 130
 _EPILOG = """\
@@ -115,7 +114,7 @@ def _run(plan: Plan, stage: Stage, results: Results) -> None:
             results.comparisons[comparison.name] = comparison, pairs
             _say(f"[{number}/{total}] {report.progress(comparison, pairs)}")
             interrupts.check()
-        except BenchmarkError as error:
+        except PairvolError as error:
             _fail(results, comparison.name, error)
             stage.end(comparison.ours.server)
             stage.end(comparison.other.server)
@@ -126,7 +125,7 @@ def _run(plan: Plan, stage: Stage, results: Results) -> None:
             results.values[single.name] = value
             _say(f"[{number}/{total}] {single.name}: {value.middle:.4g} {value.unit} ({value.note})")
             interrupts.check()
-        except (BenchmarkError, OSError) as error:
+        except (PairvolError, OSError) as error:
             _fail(results, single.name, error)
 
 

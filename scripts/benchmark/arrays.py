@@ -2,16 +2,16 @@
 
 import contextlib
 import os
-import select
 import subprocess
-import time
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from scripts.benchmark.servers import READY_SECONDS, BenchmarkError, Server, python_command, running, tail
+from scripts.benchmark.servers import Server, python_command
+from scripts.harness.arrays import Array, Program, Shim
+from scripts.harness.processes import READY_SECONDS, blocking
 
-ROOT = Path(__file__).resolve().parents[2]
 _MEBIBYTE = 1 << 20
 
 
@@ -30,7 +30,7 @@ def write_volume(file: Path, size: int) -> None:
 
 def read_through(directory: Path) -> None:
     """What is written of volumes in there is in the page cache: some machines take back what nobody has read lately."""
-    for file in directory.rglob("*.img"):
+    for file in (*directory.rglob("*.img"), *directory.rglob("*.vol")):
         status = file.stat()
         if status.st_blocks * 512 >= status.st_size:
             with file.open("rb", buffering=0) as volume:
@@ -39,61 +39,31 @@ def read_through(directory: Path) -> None:
 
 
 @contextlib.contextmanager
-def array(
-    directory: Path, root: Path, words: Sequence[str], name: str = "array", *, log_level: str = "warning"
-) -> Iterator[Server]:
+def array(directory: Path, root: Path, words: Sequence[str], name: str = "array") -> Iterator[Server]:
     """``pairvol-array`` of the checkout ``root`` with these command-line words, on a free port."""
-    log = directory / f"{name}.log"
-    command = python_command("target", "--portal", "127.0.0.1:0", "--log-level", log_level, *words)
-    with _of_checkout(command, root, log) as process:
-        urls = [line for line in _until_ready(process, name, log) if line.startswith("iscsi://")]
-        yield Server(name, process.pid, tuple(urls), directory=directory)
+    options = "--portal", "127.0.0.1:0", "--log-level", "warning"
+    with blocking(Array(directory, *options, *words, name=name, root=root)) as started:
+        yield server_of(started)
 
 
 @contextlib.contextmanager
 def shim(directory: Path, root: Path, behind: Server) -> Iterator[Server]:
     """``pairvol-shim`` in front of a running array: the same units at other URLs, with both process ids."""
-    log, name = directory / f"shim-of-{behind.name}.log", "shim"
-    command = python_command("initiator_shim", "--listen", "127.0.0.1:0", "--array", address(behind.urls[0]), "--quiet")
-    with _of_checkout(command, root, log) as process:
-        urls = tuple(line for line in _until_ready(process, name, log) if line.startswith("iscsi://"))
-        yield Server("shim + array", behind.pid, urls, relay=process.pid, directory=directory)
+    options = "--listen", "127.0.0.1:0", "--array", urlsplit(behind.urls[0]).netloc, "--quiet"
+    with blocking(Shim(directory, *options, name=f"shim-of-{behind.name}", root=root)) as started:
+        yield replace(server_of(started), name="shim + array", pid=behind.pid, relay=started.process.pid)
 
 
-def address(url: str) -> str:
-    """``host:port`` of a URL."""
-    return urlsplit(url).netloc
+def server_of(program: Program) -> Server:
+    """Describe a running array or shim as a server to measure."""
+    urls = tuple(url for url in program.urls if url.startswith("iscsi://"))
+    return Server(program.name, program.process.pid, urls, directory=program.directory)
 
 
 def offers_option(root: Path, option: str) -> bool:
     """Whether the array of that checkout knows a command-line option."""
-    command = python_command("target", "--help")
-    said = subprocess.run(
-        command, cwd=root, env=_environment(root), capture_output=True, text=True, timeout=READY_SECONDS, check=False
+    command, environment = python_command(Array.module, "--help"), {**os.environ, "PYTHONPATH": str(root)}
+    result = subprocess.run(
+        command, cwd=root, env=environment, capture_output=True, text=True, timeout=READY_SECONDS, check=False
     )
-    return option in said.stdout
-
-
-@contextlib.contextmanager
-def _of_checkout(command: Sequence[str], root: Path, log: Path) -> Iterator["subprocess.Popen[bytes]"]:
-    environment = _environment(root)
-    with running(command, log, environment=environment, directory=root, output=subprocess.PIPE) as process:
-        yield process
-
-
-def _environment(root: Path) -> dict[str, str]:
-    """The checkout's packages come before those that are installed."""
-    return {**os.environ, "PYTHONPATH": str(root), "PYTHONUNBUFFERED": "1"}
-
-
-def _until_ready(process: "subprocess.Popen[bytes]", name: str, log: Path) -> list[str]:
-    """The lines before ``ready``; raises BenchmarkError when it does not come in time."""
-    assert process.stdout is not None
-    said, end = b"", time.monotonic() + READY_SECONDS
-    while not said.endswith(b"ready\n"):
-        readable, _, _ = select.select([process.stdout], [], [], max(0.0, end - time.monotonic()))
-        data = os.read(process.stdout.fileno(), 1 << 16) if readable else b""
-        if not data:
-            raise BenchmarkError(f"{name} did not come up: {tail(log)}")
-        said += data
-    return said.decode().splitlines()[:-1]
+    return option in result.stdout

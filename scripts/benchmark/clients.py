@@ -11,11 +11,11 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from scripts.benchmark.arrays import ROOT, read_through
+from scripts.benchmark.arrays import read_through
 from scripts.benchmark.loads import Client, Load
 from scripts.benchmark.samples import Pair, Sample
 from scripts.benchmark.servers import BenchmarkError, Server, python_command
-from scripts.failover_drill.processes import die_with_parent
+from scripts.harness.processes import ROOT, die_with_parent
 
 LIMIT_SECONDS = 60.0
 """One run may take so long: clients wait for ever for a dead server, libiscsi's for a busy one, too."""

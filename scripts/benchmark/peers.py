@@ -9,7 +9,8 @@ import subprocess
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
-from scripts.benchmark.servers import BenchmarkError, Server, free_port, running, tail, wait_until
+from scripts.benchmark.servers import BenchmarkError, Server, running, tail, wait_for_server
+from scripts.harness.processes import free_port
 
 _TOOLS = {
     "tgt": {"tgtd": "tgt", "tgtadm": "tgt"},
@@ -71,7 +72,9 @@ def tgtd(directory: Path, files: Sequence[Path], store: str = "rdwr") -> Iterato
     command = ["tgtd", "-f", "-C", control, "--iscsi", f"portal=127.0.0.1:{port}"]
     # It catches SIGTERM and goes on.
     with running(command, log, environment=environment, end=signal.SIGKILL) as process:
-        wait_until(lambda: _tgtadm(control, environment, "--mode", "system", "--op", "show")[0], process, "tgtd", log)
+        wait_for_server(
+            lambda: _tgtadm(control, environment, "--mode", "system", "--op", "show")[0], process, "tgtd", log
+        )
         if "failed to create/bind to portal" in log.read_text(errors="replace"):  # it lives on without a portal
             raise BenchmarkError(f"tgtd has no portal: {tail(log)}")
         name = "iqn.2026-11.org.example:tgt"
@@ -161,7 +164,7 @@ def istgt(directory: Path, file: Path) -> Iterator[Server]:
     configuration, pid_file = directory / "istgt.conf", directory / "istgt.pid"
     configuration.write_text(_ISTGT.format(directory=directory, port=port, file=file))
     with running(["istgt", "-D", "-c", str(configuration), "-p", str(pid_file)], log) as process:
-        wait_until(pid_file.exists, process, "istgt", log)  # written when it listens
+        wait_for_server(pid_file.exists, process, "istgt", log)  # written when it listens
         url = f"iscsi://127.0.0.1:{port}/iqn.2026-11.org.example:disk1/0"
         yield Server("istgt", process.pid, (url,), directory=directory)
 
@@ -175,5 +178,5 @@ def nbdkit(directory: Path, file: Path) -> Iterator[Server]:
     port, log, pid_file = free_port(), directory / "nbdkit.log", directory / "nbdkit.pid"
     command = ["nbdkit", "-f", "--exit-with-parent", "-p", str(port), "-i", "127.0.0.1", "-P", str(pid_file)]
     with running([*command, "file", str(file)], log) as process:
-        wait_until(pid_file.exists, process, "nbdkit", log)  # written when it accepts
+        wait_for_server(pid_file.exists, process, "nbdkit", log)  # written when it accepts
         yield Server("nbdkit", process.pid, (f"nbd://127.0.0.1:{port}/",), directory=directory)

@@ -1,9 +1,9 @@
 """Server processes under measurement: started, waited for, ended, and how much CPU time each has used."""
 
+import asyncio
 import contextlib
 import os
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -11,12 +11,11 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from scripts.failover_drill.processes import die_with_parent
+from scripts.harness.processes import READY_SECONDS, die_with_parent
+from scripts.harness.waiting import WaitTimeout, wait_until
 from storage_model.errors import PairvolError
 
-READY_SECONDS = 20.0
 END_SECONDS = 5.0
-_POLL_SECONDS = 0.01
 
 
 class BenchmarkError(PairvolError):
@@ -64,31 +63,21 @@ def resident_bytes(pid: int) -> int:
     raise BenchmarkError(f"process {pid} has no memory")
 
 
-def free_port() -> int:
-    """A port that was free a moment ago; who takes it must notice when it is not any more."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
-
-
 @contextlib.contextmanager
 def running(
     command: Sequence[str],
     log: Path,
     *,
     environment: Mapping[str, str] | None = None,
-    directory: Path | None = None,
-    output: int | None = None,
     end: signal.Signals = signal.SIGTERM,
 ) -> Iterator["subprocess.Popen[bytes]"]:
     """The command as a process in a session of its own, until the block ends; then ``end``, and SIGKILL after 5 s."""
     with log.open("wb") as log_file:
         process = subprocess.Popen(
             command,
-            cwd=directory,
             env={**os.environ, **(environment or {})},
             stdin=subprocess.DEVNULL,
-            stdout=output if output is not None else log_file,
+            stdout=log_file,
             stderr=log_file,
             start_new_session=True,
             preexec_fn=die_with_parent,
@@ -103,17 +92,15 @@ def running(
             except subprocess.TimeoutExpired:
                 process.kill()
         process.wait()
-        if process.stdout is not None:
-            process.stdout.close()
 
 
-def wait_until(ready: Callable[[], bool], process: "subprocess.Popen[bytes]", name: str, log: Path) -> None:
-    """Raises BenchmarkError with the end of the server's log when it is not ready in time."""
-    end = time.monotonic() + READY_SECONDS
-    while not ready():
-        if process.poll() is not None or time.monotonic() > end:
-            raise BenchmarkError(f"{name} did not come up: {tail(log)}")
-        time.sleep(_POLL_SECONDS)
+def wait_for_server(is_ready: Callable[[], bool], process: "subprocess.Popen[bytes]", name: str, log: Path) -> None:
+    """Wait until ``is_ready`` returns True. Raises BenchmarkError if the process exits or times out first."""
+    with contextlib.suppress(WaitTimeout):
+        asyncio.run(wait_until(lambda: is_ready() or process.poll() is not None, within=READY_SECONDS))
+        if process.poll() is None:
+            return
+    raise BenchmarkError(f"{name} did not start: {tail(log)}")
 
 
 def tail(log: Path, lines: int = 5) -> str:

@@ -12,11 +12,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TextIO
 
-from scripts.failover_drill.broker import BrokerKind, installed_mosquitto
 from scripts.failover_drill.drill import Drill, Options
 from scripts.failover_drill.report import OutputClosed, Timeline
 from scripts.failover_drill.scenario import Failure, Site
-from scripts.failover_drill.witness import ETCD_MISSING, WitnessKind, installed_etcd
+from scripts.harness.broker import BrokerKind, installed_mosquitto
+from scripts.harness.witness import ETCD_MISSING, WitnessKind, installed_etcd
 from storage_model.errors import PairvolError
 
 _FAILED, _USAGE, _INTERRUPTED = 1, 2, 130

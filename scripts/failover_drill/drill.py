@@ -10,7 +10,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from scripts.failover_drill import checks, scenario
-from scripts.failover_drill.broker import BrokerKind
 from scripts.failover_drill.checks import Check, RaceSeries, Statuses, owner_site
 from scripts.failover_drill.node_protocol import Event, Fields, Order
 from scripts.failover_drill.proof import Proof
@@ -18,10 +17,11 @@ from scripts.failover_drill.races import run_races
 from scripts.failover_drill.report import Timeline, Told, told_by_nodes
 from scripts.failover_drill.scenario import DATA_PAIRS, QUORUM, Failure, PairedVolume, Site, Timing
 from scripts.failover_drill.site_loss import SiteLoss
+from scripts.failover_drill.sites import DrillFailed, until
 from scripts.failover_drill.stage import Stage
-from scripts.failover_drill.waiting import DrillFailed, until
 from scripts.failover_drill.web_ui import WebUi
-from scripts.failover_drill.witness import WitnessKind
+from scripts.harness.broker import BrokerKind
+from scripts.harness.witness import WitnessKind
 from storage_model.errors import PairvolError
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut

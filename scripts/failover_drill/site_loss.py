@@ -10,18 +10,17 @@ from pathlib import Path
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.transport import IscsiSession
 from scripts.failover_drill import scenario
-from scripts.failover_drill.broker import free_port
 from scripts.failover_drill.checks import Check, Statuses, records_readable, states_are
 from scripts.failover_drill.disk import Disk
-from scripts.failover_drill.processes import ChildProcess, end_all
 from scripts.failover_drill.proof import read_records
 from scripts.failover_drill.records import Record
 from scripts.failover_drill.report import Timeline, Told
 from scripts.failover_drill.scenario import STRETCHED_PAIR, Site, Timing, initiator_name
-from scripts.failover_drill.sites import EXAMPLES, ArrayView, CopyPorts, Portal, start_array
-from scripts.failover_drill.waiting import until
+from scripts.failover_drill.sites import EXAMPLES, ArrayView, CopyPorts, demo_array, until
 from scripts.failover_drill.web_ui import WebUi
-from scripts.failover_drill.witness import WitnessKind, embedded_command, etcd_command, start_witness
+from scripts.harness.arrays import Array
+from scripts.harness.processes import free_port
+from scripts.harness.witness import EtcdProcess, WitnessKind, WitnessProcess
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import Arbiter
@@ -78,12 +77,7 @@ class SiteLoss:
         self._directory = directory
         self._timing = timing
         self._timeline = timeline
-        self._witness_port = free_port()
-        listen = {site: ("127.0.0.1", free_port()) for site in Site}
-        self._ports = {site: CopyPorts(listen[site], listen[site.other]) for site in Site}
-        self._children: list[ChildProcess] = []
-        self._arrays: dict[Site, ChildProcess] = {}
-        self._portals: dict[Site, Portal] = {}
+        self._arrays: dict[Site, Array] = {}
         self._views: dict[Site, ArrayView] = {}
         self._hosts: dict[Site, _Writer] = {}
         self._acknowledged: set[int] = set()
@@ -91,15 +85,18 @@ class SiteLoss:
 
     async def start(self, stack: AsyncExitStack) -> None:
         """Start the witness and both arrays; ``stack`` stops them. Raises PairvolError."""
-        stack.push_async_callback(self._close)
         self._timeline.progress(f"starting the witness ({self._witness}) and two arrays with a stretched volume")
-        directory, port = self._directory, self._witness_port
-        directory.mkdir()
-        if self._witness is WitnessKind.ETCD:
-            command = etcd_command(directory, port, free_port())
-        else:
-            command = embedded_command(directory, port)
-        self._children.append(await start_witness(command, directory, port, self._timing.start_up_deadline))
+        self._directory.mkdir()
+        witness_type = EtcdProcess if self._witness is WitnessKind.ETCD else WitnessProcess
+        witness = await stack.enter_async_context(witness_type(self._directory))
+        stack.push_async_callback(self._close)
+        listen = {site: ("127.0.0.1", free_port()) for site in Site}
+        for site in Site:
+            config = self._directory / f"stretched-{site.lower()}.toml"
+            config.write_text((EXAMPLES / config.name).read_text().replace(_WITNESS_IN_EXAMPLES, witness.direct_url))
+            ports, deadline = CopyPorts(listen[site], listen[site.other]), self._timing.start_up_deadline
+            options = self._web_ui.array_options(site) if self._web_ui else ()
+            self._arrays[site] = demo_array(site, config, self._directory, ports, deadline, *options)
         await asyncio.gather(*(self._open_array(site) for site in Site))
 
     async def run(self) -> list[Check]:
@@ -116,21 +113,11 @@ class SiteLoss:
         return [takeover, *await self._site_returns()]
 
     async def _open_array(self, site: Site) -> None:
-        """Start it, or start it again on the state that it left."""
-        config = self._directory / f"stretched-{site.lower()}.toml"
-        text = (EXAMPLES / config.name).read_text()
-        config.write_text(text.replace(_WITNESS_IN_EXAMPLES, f"http://127.0.0.1:{self._witness_port}"))
-        options = self._web_ui.array_options(site) if self._web_ui else ()
-        array, portal = await start_array(
-            site, config, self._directory, self._ports[site], self._timing.start_up_deadline, ("127.0.0.1", 0), *options
-        )
-        self._children.append(array)
-        self._arrays[site], self._portals[site] = array, portal
-        self._views[site] = await ArrayView.open(array.name, portal)
+        """Start or restart the array of ``site``, and log in as the operator."""
+        self._views[site] = await ArrayView.open(await self._arrays[site].start())
 
     async def _open_host(self, site: Site) -> None:
-        portal = self._portals[site]
-        session = await IscsiSession.connect(*portal.address, portal.target_name, initiator_name(site))
+        session = await self._arrays[site].connect(initiator_name(site))
         host = self._hosts[site] = _Writer(site, session, self._timing.record_interval, self._next[site])
         await until(f"{site.host} writes", self._statuses, lambda _: host.written() > 0, self._timing.step_deadline)
 
@@ -219,4 +206,4 @@ class SiteLoss:
         for view in self._views.values():
             with suppress(SessionError):
                 await view.close()
-        await end_all(self._children)
+        await asyncio.gather(*(array.stop() for array in self._arrays.values()))

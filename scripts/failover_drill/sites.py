@@ -2,44 +2,30 @@
 
 import asyncio
 import sys
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
-from urllib.parse import urlsplit
 
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.transport import IscsiSession
+from scripts.failover_drill.checks import Statuses, replicas
 from scripts.failover_drill.disk import CommandFailed, Disk
 from scripts.failover_drill.node_protocol import Event, Fields, NodeSettings, Order, decode_line, encode_line
-from scripts.failover_drill.processes import ROOT, ChildProcess, ProcessFailed
 from scripts.failover_drill.scenario import DATA_PAIRS, QUORUM, Site
+from scripts.harness.arrays import Array, Shim
+from scripts.harness.processes import ROOT, ChildProcess, ProcessFailed, free_port
+from scripts.harness.sites import OPERATOR
+from scripts.harness.waiting import WaitTimeout, wait_until
 from storage_model.errors import PairvolError
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus
 from target.link.proxy import Address
 
 EXAMPLES = ROOT / "scripts" / "examples"
-_CONDUCTOR_NAME = "iqn.2026-11.org.pairvol:operator"
 _EVENTS_MAX = 20000
 _PORTAL_GROUPS = {Site.A: 1, Site.B: 2}
 """Their tags in the example configurations, where each site has its own."""
 _LUNS = (QUORUM.lun, *(pair.lun for pair in DATA_PAIRS))
-
-
-@dataclass(frozen=True, slots=True)
-class Portal:
-    """Where a target listens: the first URL that it printed."""
-
-    address: Address
-    target_name: str
-
-    @classmethod
-    def from_urls(cls, name: str, lines: list[str]) -> "Portal":
-        """``lines`` are what ``name`` printed before ``ready``. Raises ProcessFailed when there is no iscsi:// URL."""
-        for line in lines:
-            url = urlsplit(line)
-            if url.scheme == "iscsi" and url.hostname and url.port:
-                return cls((url.hostname, url.port), url.path.split("/")[1])
-        raise ProcessFailed(f"{name} printed no iscsi:// URL: {lines}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,38 +45,50 @@ def state_directory(directory: Path, site: Site) -> Path:
     return directory / f"state-{site.lower()}"
 
 
-async def start_array(
-    site: Site, config: Path, directory: Path, ports: CopyPorts, deadline: float, portal: Address, *words: str
-) -> tuple[ChildProcess, Portal]:
-    """``pairvol-array`` with this configuration, and further ``words``; state and logs under ``directory``."""
-    name = f"array-{site.serial}"
-    command = [sys.executable, "-m", "target"]
-    command += ["--config", str(config)]
-    command += ["--portal", f"{_text(portal)},{_PORTAL_GROUPS[site]}"]
-    command += ["--state-dir", str(state_directory(directory, site))]
-    command += ["--copy-listen", _text(ports.listen), "--copy-peer", _text(ports.peer)]
-    command += words
-    child = await ChildProcess.start(name, command, directory)
-    return child, Portal.from_urls(name, await _ready(child, deadline))
+def demo_array(site: Site, config: Path, directory: Path, ports: CopyPorts, deadline: float, *options: str) -> Array:
+    """Return the array of ``site``, not yet started, with its state and log under ``directory``.
+
+    Its portal stays the same across restarts. ``deadline`` limits each startup, in seconds.
+    """
+    array = Array(directory, "--config", str(config), *options, name=f"array-{site.serial}")
+    array.arguments += ["--portal", f"127.0.0.1:{free_port()},{_PORTAL_GROUPS[site]}"]
+    array.arguments += ["--state-dir", str(state_directory(directory, site))]
+    array.arguments += ["--copy-listen", _text(ports.listen), "--copy-peer", _text(ports.peer)]
+    array.ready_seconds = deadline
+    return array
 
 
-async def start_shim(
-    site: Site, directory: Path, array: Portal, broker: Address, deadline: float
-) -> tuple[ChildProcess, Portal]:
-    """``pairvol-shim`` in front of the site's array."""
-    name = site.shim
-    command = [sys.executable, "-m", "initiator_shim", "--listen", "127.0.0.1:0", "--array", _text(array.address)]
-    command += ["--broker", f"mqtt://{_text(broker)}", "--name", name]
-    child = await ChildProcess.start(name, command, directory)
-    return child, Portal.from_urls(name, await _ready(child, deadline))
+def demo_shim(site: Site, array: Array, broker: Address, deadline: float) -> Shim:
+    """Return the shim in front of the running ``array``, not yet started."""
+    shim = Shim(array.directory, "--listen", "127.0.0.1:0", "--array", _text(array.address), name=site.shim)
+    shim.arguments += ["--broker", f"mqtt://{_text(broker)}", "--name", site.shim]
+    shim.ready_seconds = deadline
+    return shim
 
 
-async def _ready(child: ChildProcess, deadline: float) -> list[str]:
+class DrillFailed(PairvolError):
+    """A step of the demo did not reach the expected state."""
+
+
+async def until(
+    what: str, query: Callable[[], Awaitable[Statuses]], condition: Callable[[Statuses], bool], deadline: float
+) -> Statuses:
+    """Return the first result of ``query`` that satisfies ``condition``.
+
+    Raises DrillFailed, with the last pair states in its message, after ``deadline`` seconds.
+    """
+    statuses: Statuses = {}
+
+    async def is_satisfied() -> bool:
+        nonlocal statuses
+        statuses = await query()
+        return condition(statuses)
+
     try:
-        return await child.until_ready(deadline)
-    except BaseException:
-        await child.end()
-        raise
+        await wait_until(is_satisfied, within=deadline)
+    except WaitTimeout:
+        raise DrillFailed(f"timed out after {deadline:g} s waiting until {what}; {replicas(statuses)}") from None
+    return statuses
 
 
 class ArrayView:
@@ -102,8 +100,8 @@ class ArrayView:
         self.disks = {lun: Disk(session, lun) for lun in _LUNS}
 
     @classmethod
-    async def open(cls, name: str, portal: Portal) -> "ArrayView":
-        return cls(name, await IscsiSession.connect(*portal.address, portal.target_name, _CONDUCTOR_NAME))
+    async def open(cls, array: Array) -> "ArrayView":
+        return cls(array.name, await array.connect(OPERATOR))
 
     async def status(self, lun: int) -> PairStatus | None:
         """The array's word on one pair; None when the array cannot be asked."""

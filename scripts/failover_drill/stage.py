@@ -6,10 +6,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from initiator_shim.initiator.session_errors import SessionError
-from scripts.failover_drill.broker import BrokerKind, free_port, start_broker
 from scripts.failover_drill.checks import Statuses
 from scripts.failover_drill.node_protocol import Fields, NodeSettings
-from scripts.failover_drill.processes import ChildProcess, end_all
 from scripts.failover_drill.records import read_acknowledgements
 from scripts.failover_drill.scenario import QUORUM, PairedVolume, Site, Timing
 from scripts.failover_drill.sites import (
@@ -17,12 +15,14 @@ from scripts.failover_drill.sites import (
     ArrayView,
     CopyPorts,
     NodeHandle,
-    Portal,
-    start_array,
-    start_shim,
+    demo_array,
+    demo_shim,
     state_directory,
 )
 from scripts.failover_drill.web_ui import WebUi
+from scripts.harness.arrays import Array, Shim
+from scripts.harness.broker import BrokerKind, start_broker
+from scripts.harness.processes import ChildProcess, end_all, free_port
 from storage_model.protocol.pair_status import PairStatus
 from target.link.proxy import CutMode, LinkProxy
 
@@ -42,15 +42,13 @@ class Stage:
         self.directory = directory
         self.timing = timing
         self.cables = Cables({site: LinkProxy() for site in Site}, {site: LinkProxy() for site in Site})
-        self.arrays: dict[Site, ChildProcess] = {}
-        self.portals: dict[Site, Portal] = {}
-        self.shims: dict[Site, ChildProcess] = {}
+        self.arrays: dict[Site, Array] = {}
+        self.shims: dict[Site, Shim] = {}
         self.nodes: dict[Site, NodeHandle] = {}
         self.views: dict[Site, ArrayView] = {}
         self.broker_port = 0
         self._web_ui: WebUi | None = None
-        self._copy_ports: dict[Site, CopyPorts] = {}
-        self._children: list[ChildProcess] = []
+        self._broker: ChildProcess | None = None
         self._stack = stack
 
     @classmethod
@@ -70,53 +68,41 @@ class Stage:
         stack.push_async_callback(stage._close)
         stage._web_ui = web_ui
         await stage._open_broker(broker)
-        await stage._open_link()
+        await stage._configure_arrays()
         await asyncio.gather(*(stage.open_array(site) for site in Site))
         await asyncio.gather(*(stage._open_host(site, hesitation[site], shims) for site in Site))
         return stage
 
     async def _open_broker(self, kind: BrokerKind) -> None:
-        broker, self.broker_port = await start_broker(self.directory, self.timing.start_up_deadline, kind)
-        self._children.append(broker)
+        self._broker, self.broker_port = await start_broker(self.directory, self.timing.start_up_deadline, kind)
         for cable in self.cables.heartbeat.values():
             cable.target = ("127.0.0.1", self.broker_port)
             await cable.listen()
 
-    async def _open_link(self) -> None:
-        """``link[A]`` is what array A dials to reach array B."""
-        for site in Site:
-            self._copy_ports[site] = CopyPorts(("127.0.0.1", free_port()), await self.cables.link[site].listen())
-        for site in Site:
-            self.cables.link[site].target = self._copy_ports[site.other].listen
+    async def _configure_arrays(self) -> None:
+        """Define both arrays. Array A connects to array B through the proxy ``cables.link[A]``."""
+        listen = {site: ("127.0.0.1", free_port()) for site in Site}
+        for site, cable in self.cables.link.items():
+            cable.target = listen[site.other]
+            self.arrays[site] = demo_array(
+                site,
+                EXAMPLES / f"site-{site.lower()}.toml",
+                self.directory,
+                CopyPorts(listen[site], await cable.listen()),
+                self.timing.start_up_deadline,
+                f"--broker=mqtt://127.0.0.1:{self.broker_port}",
+                *(self._web_ui.array_options(site) if self._web_ui else ()),
+            )
 
     async def open_array(self, site: Site) -> None:
-        """Start the array, or start it again on the state that it left."""
-        ports, broker = self._copy_ports[site], f"mqtt://127.0.0.1:{self.broker_port}"
-        known = self.portals.get(site)
-        address = known.address if known else ("127.0.0.1", 0)  # its shim knows the old one
-        child, portal = await start_array(
-            site,
-            EXAMPLES / f"site-{site.lower()}.toml",
-            self.directory,
-            ports,
-            self.timing.start_up_deadline,
-            address,
-            "--broker",
-            broker,
-            *(self._web_ui.array_options(site) if self._web_ui else ()),
-        )
-        self._children.append(child)
-        self.arrays[site], self.portals[site] = child, portal
-        self.views[site] = await ArrayView.open(child.name, portal)
+        """Start or restart the array of ``site``, and log in as the operator."""
+        self.views[site] = await ArrayView.open(await self.arrays[site].start())
 
     async def _open_host(self, site: Site, hesitation: float, through_shim: bool) -> None:
-        timing = self.timing
-        shim, portal = await start_shim(
-            site, self.directory, self.portals[site], self.cables.heartbeat[site].address, timing.start_up_deadline
-        )
-        self._children.append(shim)
-        self.shims[site] = shim
-        portal = portal if through_shim else self.portals[site]
+        timing, array = self.timing, self.arrays[site]
+        shim = self.shims[site] = demo_shim(site, array, self.cables.heartbeat[site].address, timing.start_up_deadline)
+        await shim.start()
+        portal = shim.portal if through_shim else array.portal
         settings = NodeSettings(
             site=site.value,
             shim=portal.address,
@@ -173,6 +159,7 @@ class Stage:
         for cable in self.cables.heartbeat.values():
             cable.cut(CutMode.RESET)
         await asyncio.gather(*(node.end() for node in self.nodes.values()), return_exceptions=True)
-        await end_all(self._children)
+        await asyncio.gather(*(program.stop() for program in (*self.shims.values(), *self.arrays.values())))
+        await end_all([self._broker] if self._broker else [])
         for cable in (*self.cables.link.values(), *self.cables.heartbeat.values()):
             await cable.close()

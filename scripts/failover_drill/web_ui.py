@@ -7,8 +7,8 @@ from contextlib import asynccontextmanager, suppress
 import aiohttp
 from aiohttp import web
 
-from scripts.failover_drill.broker import free_port
 from scripts.failover_drill.scenario import Site
+from scripts.harness.processes import free_port
 
 _REQUEST_TIMEOUT_SECONDS = 4.5
 """How long a request waits for a running array. The page itself times out after 5 s."""

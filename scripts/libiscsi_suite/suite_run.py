@@ -1,23 +1,20 @@
 """Arrays and ``iscsi-test-cu`` as processes: one array for each kind of volume, and the suite against it."""
 
 import asyncio
-import ctypes
 import os
 import re
 import resource
-import signal
-import sys
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from scripts.failover_drill.processes import ChildProcess, ProcessFailed
+from scripts.harness.arrays import Array
+from scripts.harness.processes import ProcessFailed, die_with_parent
 from scripts.libiscsi_suite.kinds import DESTRUCTIVE, SANITIZE, Kind, Run, runs_of
 from scripts.libiscsi_suite.suite_output import Outcome, Result, better_known, parse_list, parse_output
 
-READY_SECONDS = 30.0
 TEST_TIMEOUT_SECONDS = 120.0
 """Default limit for one test. The slowest, in Sanitize, sleep for about half a minute."""
 _POLL_SECONDS = 0.25
@@ -26,7 +23,6 @@ MAXIMUM_OUTPUT_BYTES = 64 << 20
 """Twenty times what a suite prints. Some of the tool's loops print until the array answers as they hope."""
 PATHS = 2
 """Portals of an array: the second is for the tests of multipath I/O."""
-_PR_SET_PDEATHSIG = 1
 _FAULT = re.compile(r"Traceback|internal error", re.IGNORECASE)
 
 
@@ -70,9 +66,10 @@ async def _run_on_an_array(tool: Tool, kind: Kind, runs: Sequence[Run], director
     directory.mkdir(parents=True)
     results: dict[str, Result] = {}
     faults: list[str] = []
-    array = await ChildProcess.start(kind.name, _array_command(kind, directory), directory)
+    array = Array(directory, *_array_arguments(kind, directory), name=kind.name)
     try:
-        urls = [url for url in await array.until_ready(READY_SECONDS) if url.endswith(f"/{kind.lun}")]
+        await array.start()
+        urls = [url for url in array.urls if url.endswith(f"/{kind.lun}")]
         for run in runs:
             found = await run_suite(tool, run, urls[: run.paths], directory)
             for test, result in found.results.items():
@@ -83,9 +80,9 @@ async def _run_on_an_array(tool: Tool, kind: Kind, runs: Sequence[Run], director
     except ProcessFailed as error:
         faults.append(str(error))
     finally:
-        await array.end()
-    if _FAULT.search(array.log.read_text(errors="replace")):
-        faults.append(f"the array logged an internal error (see {array.log})")
+        await array.stop()
+    if _FAULT.search(array.log):
+        faults.append(f"the array logged an internal error (see {array.process.log})")
     return KindRun(results, faults)
 
 
@@ -110,7 +107,7 @@ async def run_suite(tool: Tool, run: Run, urls: Sequence[str], directory: Path) 
     return KindRun(results, [f"{run.selector}: {complaint} (see {output})"] if complaint else [])
 
 
-def _array_command(kind: Kind, directory: Path) -> list[str]:
+def _array_arguments(kind: Kind, directory: Path) -> list[str]:
     words = kind.words
     if kind.file is not None:
         file = directory / kind.file
@@ -120,7 +117,7 @@ def _array_command(kind: Kind, directory: Path) -> list[str]:
             words = f"{kind.prefilled_bytes},{words}"
     options = ["--portal", "127.0.0.1:0"] * PATHS + ["--background-rate", kind.rate, "--log-level", "warning"]
     lower_luns = ["--volume", "1MiB"] * kind.lun
-    return [sys.executable, "-m", "target", *options, *lower_luns, "--volume", words]
+    return [*options, *lower_luns, "--volume", words]
 
 
 async def _run_tool(command: Sequence[str], environment: Mapping[str, str], output: Path, limit_seconds: float) -> bool:
@@ -152,5 +149,5 @@ async def _run_tool(command: Sequence[str], environment: Mapping[str, str], outp
 
 def _bound() -> None:
     """In the child, before exec: an end with its parent, and of its output."""
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    die_with_parent()
     resource.setrlimit(resource.RLIMIT_FSIZE, (MAXIMUM_OUTPUT_BYTES, MAXIMUM_OUTPUT_BYTES))

@@ -12,10 +12,10 @@ from statistics import median
 from typing import Any
 
 from scripts.benchmark import clients, interrupts
-from scripts.benchmark.arrays import ROOT
 from scripts.benchmark.bars import BARS, Bar
 from scripts.benchmark.loads import Client, Load
 from scripts.benchmark.samples import Pair, Quantity, Value, middle, ratios
+from scripts.harness.processes import ROOT
 from scripts.pair_cost.copies import (
     DD,
     IPERF3,

@@ -13,7 +13,8 @@ from pathlib import Path
 from scripts.benchmark import clients, peers
 from scripts.benchmark.loads import Client, Load
 from scripts.benchmark.samples import Pair
-from scripts.benchmark.servers import BenchmarkError, Server, free_port, running, wait_until
+from scripts.benchmark.servers import BenchmarkError, Server, running, wait_for_server
+from scripts.harness.processes import free_port
 from scripts.pair_cost.sites import P_VOL, S_VOL, Copied, fill, two_sites
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairState
@@ -118,7 +119,7 @@ def _iperf3_rate(source: Path, target: Path) -> float:
     """One stream over loopback, without the pacing that our connections go without as well."""
     port, log = str(free_port()), target.with_name("iperf3.log")
     with running(["iperf3", "-s", "-1", "--forceflush", "-p", port], log) as server:
-        wait_until(lambda: "listening" in log.read_text(errors="replace"), server, "iperf3", log)
+        wait_for_server(lambda: "listening" in log.read_text(errors="replace"), server, "iperf3", log)
         client = ["iperf3", "-c", "127.0.0.1", "-p", port, "-t", "2", "-C", "reno", "-J"]
         (said,) = clients.finish([client]).outputs
     return float(json.loads(said)["end"]["sum_received"]["bits_per_second"]) / 8

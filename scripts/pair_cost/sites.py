@@ -5,7 +5,6 @@ import contextlib
 import os
 import re
 import tempfile
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -16,51 +15,26 @@ from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_client import report_pair_status, send_pair_control
 from scripts.benchmark import arrays
 from scripts.benchmark.own_login import Unit
-from scripts.benchmark.servers import READY_SECONDS, BenchmarkError, Server, free_port, running
-from scripts.failover_drill.witness import etcd_command
+from scripts.benchmark.servers import BenchmarkError, Server
+from scripts.harness.configuration import PairSpec
+from scripts.harness.processes import blocking
+from scripts.harness.sites import OPERATOR, SERIALS, STATUS_SECONDS, SiteArray, TwoSites
+from scripts.harness.waiting import wait_until
+from scripts.harness.witness import EtcdProcess
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
-from storage_model.protocol.pair_status import Arbiter, PairStatus, StatusFlag
+from storage_model.protocol.pair_status import Arbiter, PairStatus
 
 PAIRED, SIMPLE = 0, 1
 """LUNs, and places among the URLs."""
 _NAMES = {PAIRED: "paired", SIMPLE: "simple"}
 P_VOL, S_VOL = ("a", PAIRED), ("b", PAIRED)
 """The volumes of the pair: array and LUN."""
-_SERIALS = {"a": "30095", "b": "30096"}
 _COPIED = re.compile(r"copied (\d+) regions, (\d+) bytes sent, (\d+) fetched, in ([\d.]+) s")
 _POLL_SECONDS = 0.01
 _PATIENT_POLL_SECONDS = 0.1
 """A copy is asked about this rarely: the log has its time, and every question slows it down."""
-_ANSWER_SECONDS = 10.0
 _COPY_SECONDS = 600.0
-_CONFIGURATION = """
-[array]
-iqn = "iqn.2026-11.org.pairvol:{name}"
-serial = "{serial}"
-state_dir = "{state}"
-[remote_copy]
-listen = "127.0.0.1:{port}"
-peer = "127.0.0.1:{peer_port}"
-peer_serial = "{peer_serial}"
-[[pairs]]
-name = "pair"
-volume = "paired"
-"""
-_STRETCHED = """
-stretched = true
-reads = "{reads}"
-[witness]
-endpoints = ["http://127.0.0.1:{witness_port}"]
-"""
-_VOLUME = """
-[[volumes]]
-name = "{name}"
-lun = {lun}
-size = "{size_bytes}"
-file = "{name}.img"
-quorum = {quorum}
-"""
 T = TypeVar("T")
 
 
@@ -89,11 +63,19 @@ class Sites:
     def control(self, action: PairOut) -> None:
         """One verb, at the first array."""
         out = PairControlOut(action, PairOption.NONE, None, 0, 0)
-        self._ask(lambda session: send_pair_control(session, PAIRED, out, b"", _ANSWER_SECONDS))
+        self._ask(lambda session: send_pair_control(session, PAIRED, out, b"", STATUS_SECONDS))
 
     def until(self, state: PairState) -> None:
         """Until the pair is in that state."""
         self._ask(lambda session: until(session, state, _COPY_SECONDS, _PATIENT_POLL_SECONDS))
+
+    def until_failover_ready(self) -> None:
+        """Wait until the witness is the arbiter of the stretched pair. Raises WaitTimeout."""
+
+        async def is_ready(session: IscsiSession) -> bool:
+            return (await _status(session)).arbiter is Arbiter.WITNESS
+
+        self._ask(lambda session: wait_until(lambda: is_ready(session), what="the witness as arbiter"))
 
     def copy(self, action: PairOut) -> Copied:
         """CREATE or RESYNC, to its end."""
@@ -119,7 +101,7 @@ class Sites:
 
 def operator(array: Server) -> contextlib.AbstractAsyncContextManager[IscsiSession]:
     """A session that no host has."""
-    return logged_in(array.urls[PAIRED], "iqn.2026-11.org.pairvol:operator", bytes.fromhex("00023d000001"))
+    return logged_in(array.urls[PAIRED], OPERATOR, bytes.fromhex("00023d000001"))
 
 
 @contextlib.asynccontextmanager
@@ -138,15 +120,18 @@ async def logged_in(url: str, initiator: str, isid: bytes) -> AsyncIterator[Iscs
 
 async def until(session: IscsiSession, state: PairState, seconds: float, poll: float = _POLL_SECONDS) -> None:
     """Raises BenchmarkError when the pair is not in that state in time, or is in PSUE on its way to PAIR."""
-    end = time.monotonic() + seconds
-    while (now := (await _status(session)).state) is not state:
-        if time.monotonic() > end or (now is PairState.PSUE and state is PairState.PAIR):
-            raise BenchmarkError(f"the pair is in {now.name}, not in {state.name}")
-        await asyncio.sleep(poll)
+
+    async def has_reached_state() -> bool:
+        current = (await _status(session)).state
+        if current is PairState.PSUE and state is PairState.PAIR:
+            raise BenchmarkError("the pair went to PSUE instead of PAIR")
+        return current is state
+
+    await wait_until(has_reached_state, within=seconds, what=f"pair state {state.name}", interval=poll)
 
 
 async def _status(session: IscsiSession) -> PairStatus:
-    return await report_pair_status(session, PAIRED, _ANSWER_SECONDS)
+    return await report_pair_status(session, PAIRED, STATUS_SECONDS)
 
 
 @contextlib.contextmanager
@@ -165,23 +150,22 @@ def two_sites(
 
     The volumes of ``full`` hold data from end to end, in the page cache and on the disk; the others are sparse.
     """
-    ports = {name: free_port() for name in _SERIALS}
+    pairs = (
+        PairSpec(_NAMES[PAIRED], str(size_bytes), quorum=quorum, stretched=bool(reads), leased=reads == "lease"),
+        PairSpec(_NAMES[SIMPLE], str(size_bytes), is_paired=False),
+    )
     with tempfile.TemporaryDirectory(prefix="sites-", dir=directory) as made, contextlib.ExitStack() as stack:
         place = Path(made)
-        for name in _SERIALS:
+        for name in SERIALS:
             (place / f"state-{name}").mkdir()
         for name, lun in full:
             fill(_volume_file(place, name, lun), size_bytes)
-        if reads:
-            ports["witness"] = stack.enter_context(_witness(place))
-        b, a = (stack.enter_context(_array(place, root, name, ports, size_bytes, quorum, reads)) for name in "ba")
-        sites = Sites(a, b)
-        end = time.monotonic() + READY_SECONDS
-        while StatusFlag.LINK_UP not in sites.status().flags:
-            if time.monotonic() > end:
-                raise BenchmarkError("the link between the arrays does not come up")
-            time.sleep(_POLL_SECONDS)
-        yield sites
+        # Without a witness the P-VOL's array always wins a tiebreak, so it would not confirm its reads.
+        witness = stack.enter_context(blocking(EtcdProcess(place))).direct_url if reads else ""
+        sites = stack.enter_context(
+            blocking(TwoSites(SiteArray, place, pairs, root, (witness, witness), has_cable=False))
+        )
+        yield Sites(arrays.server_of(sites.a), arrays.server_of(sites.b))
 
 
 @contextlib.contextmanager
@@ -199,38 +183,8 @@ def stretched_pair(directory: Path, root: Path, size_bytes: int, reads: str) -> 
     with two_sites(directory, root, size_bytes, full=(P_VOL, S_VOL), reads=reads) as sites:
         sites.control(PairOut.CREATE)
         sites.until(PairState.PAIR)
-        end = time.monotonic() + READY_SECONDS
-        while sites.status().arbiter is not Arbiter.WITNESS:
-            if time.monotonic() > end:
-                raise BenchmarkError("the arrays do not reach their witness")
-            time.sleep(_PATIENT_POLL_SECONDS)
+        sites.until_failover_ready()
         yield replace(sites.a, relay=sites.b.pid, urls=(sites.a.urls[PAIRED], sites.b.urls[PAIRED]))
-
-
-@contextlib.contextmanager
-def _witness(place: Path) -> Iterator[int]:
-    """Its port. Without one the P-VOL's array would go on in any case, and ask nobody before it answers a read."""
-    port = free_port()
-    with running(etcd_command(place, port, free_port()), place / "etcd.log"):
-        yield port
-
-
-def _array(
-    place: Path, root: Path, name: str, ports: dict[str, int], size_bytes: int, quorum: bool, reads: str
-) -> contextlib.AbstractContextManager[Server]:
-    other = "b" if name == "a" else "a"
-    configuration = place / f"{name}.toml"
-    head = _CONFIGURATION.format(
-        name=name, serial=_SERIALS[name], state=place / f"state-{name}", port=ports[name],
-        peer_port=ports[other], peer_serial=_SERIALS[other],
-    )  # fmt: skip
-    volumes = (
-        _VOLUME.format(name=volume, lun=lun, size_bytes=size_bytes, quorum=str(quorum and lun == PAIRED).lower())
-        for lun, volume in _NAMES.items()
-    )
-    stretched = _STRETCHED.format(reads=reads, witness_port=ports["witness"]) if reads else ""
-    configuration.write_text(head + stretched + "".join(volumes))
-    return arrays.array(place, root, ["--config", str(configuration)], name, log_level="info")
 
 
 def fill(file: Path, size_bytes: int) -> None:
@@ -241,4 +195,4 @@ def fill(file: Path, size_bytes: int) -> None:
 
 
 def _volume_file(place: Path, name: str, lun: int) -> Path:
-    return place / f"state-{name}" / f"{_NAMES[lun]}.img"
+    return place / f"state-{name}" / PairSpec(_NAMES[lun]).file_name

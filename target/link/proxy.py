@@ -41,9 +41,9 @@ class LinkProxy:
         self._cut_mode: CutMode | None = None
         self._relays: set[asyncio.Task[None]] = set()
 
-    async def listen(self) -> Address:
-        """Start on a free loopback port; returns the address to dial."""
-        self._server = await asyncio.start_server(self._accept, "127.0.0.1", 0)
+    async def listen(self, port: int = 0) -> Address:
+        """Listen on loopback ``port`` (0: any free port) and return the address."""
+        self._server = await asyncio.start_server(self._accept, "127.0.0.1", port)
         return self.address
 
     @property

@@ -45,7 +45,7 @@ class Campaign:
 
     async def run(self, minutes: float, only: str | None = None) -> None:
         """``only``: the name of one episode, ``kind:worker:number``, instead of all of them."""
-        array = await LiveArray.start(self._directory)
+        array = await LiveArray(self._directory).start()
         try:
             self._around = Surroundings(array)
             await learn(self._around)

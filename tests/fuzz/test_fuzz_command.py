@@ -1,8 +1,8 @@
 """``scripts/fuzz`` as a user runs it: a short campaign, an interrupted one, and one against an array that is broken."""
 
-import asyncio
 import re
 from functools import partial
+from pathlib import Path
 
 import pytest
 
@@ -74,10 +74,8 @@ def test_too_few_samples_give_no_verdict() -> None:
     assert trend([MEBIBYTE] * 10) is None
 
 
-async def test_lines_of_the_log_that_no_peer_may_bring_about() -> None:
-    process = await asyncio.create_subprocess_exec("true")
-    await process.wait()
-    array = LiveArray(process)
+def test_lines_of_the_log_that_no_peer_may_bring_about(tmp_path: Path) -> None:
+    array = LiveArray(tmp_path)
     good = "2026-11-23 02:00:00,123 WARNING pairvol.iscsi: 127.0.0.1:5555 (x): connection dropped: TARGET COLD RESET"
     array._log_line(good)
     assert array.bad_lines == [] and array.drop_reasons == {5555: "TARGET COLD RESET"}

@@ -12,6 +12,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from scripts.harness.waiting import wait_until
 from storage_model.standards.iscsi_pdu import NopInPdu, NopOutPdu, Pdu, ScsiCommandPdu, ScsiResponsePdu, lun_to_bytes
 from storage_model.volume import Buffer
 from target.iscsi.connection import Connection, Phase
@@ -21,7 +22,6 @@ from target.iscsi.portal import IscsiPortal
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.volumes.memory_volume import MemoryVolume
-from tests.support.eventually import eventually
 from tests.support.raw_initiator import RawInitiator
 
 IQN = "iqn.2026-11.org.pairvol:gated"
@@ -177,7 +177,7 @@ class GatedArray:
         for initiator in self.initiators:
             if initiator not in expected_connections:
                 await initiator.close()
-        await eventually(lambda: not self.holds(), what="nothing held", within=5)
+        await wait_until(lambda: not self.holds(), what="nothing held", within=5)
         # No gc.collect(): what a dead connection had must not wait for the collector either.
         left, sockets = live_objects(), sockets_open()
         assert not left, left

@@ -3,6 +3,7 @@
 import socket
 from collections.abc import Awaitable, Callable
 
+from scripts.harness.waiting import wait_until
 from storage_model.standards.iscsi_pdu import (
     RESERVED_TAG,
     DataOutPdu,
@@ -27,7 +28,6 @@ from tests.robustness.gated_array import (
     reset,
     write_command,
 )
-from tests.support.eventually import eventually
 from tests.support.raw_initiator import RawInitiator
 
 ORDERED = 2  # task attribute (RFC 7143 §11.3.1)
@@ -55,7 +55,7 @@ async def _mid_data_in(array: GatedArray, initiator: RawInitiator) -> None:
     initiator.pause()
     for _ in range(32):
         initiator.command(read_command(0, 4096))
-    await eventually(lambda: not array.transport(initiator).is_reading(), what="a full socket")
+    await wait_until(lambda: not array.transport(initiator).is_reading(), what="a full socket")
 
 
 async def _little_data_in(array: GatedArray, initiator: RawInitiator) -> None:
@@ -64,14 +64,14 @@ async def _little_data_in(array: GatedArray, initiator: RawInitiator) -> None:
     initiator._writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
     array.transport(initiator).get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
     initiator.command(read_command(0, 6144))
-    await eventually(lambda: array.transport(initiator).get_write_buffer_size() > 0, what="data that does not leave")
+    await wait_until(lambda: array.transport(initiator).get_write_buffer_size() > 0, what="data that does not leave")
     assert array.transport(initiator).is_reading()
 
 
 async def write_in_a_thread(array: GatedArray, initiator: RawInitiator) -> None:
     array.volume.shut_gate()
     initiator.command(write_command(0, block(1)))
-    await eventually(lambda: array.volume.waiting == 1)
+    await wait_until(lambda: array.volume.waiting == 1)
 
 
 async def large_write_in_a_thread(array: GatedArray, initiator: RawInitiator) -> None:
@@ -91,14 +91,14 @@ async def large_write_in_a_thread(array: GatedArray, initiator: RawInitiator) ->
                 )
             )  # fmt: skip
         sent += count
-    await eventually(lambda: array.volume.waiting == 1)
+    await wait_until(lambda: array.volume.waiting == 1)
 
 
 async def ordered_behind_a_write(array: GatedArray, initiator: RawInitiator) -> None:
     await write_in_a_thread(array, initiator)
     initiator.command(write_command(8, block(2)), attribute=ORDERED)
     initiator.command(write_command(16, block(3)))
-    await eventually(lambda: len(array.unit.tasks) == 3)
+    await wait_until(lambda: len(array.unit.tasks) == 3)
 
 
 async def compare_and_write_behind_a_write(array: GatedArray, initiator: RawInitiator) -> None:
@@ -108,7 +108,7 @@ async def compare_and_write_behind_a_write(array: GatedArray, initiator: RawInit
     data = block(0) + block(2)
     initiator.command(ScsiCommandPdu(write=True, lun=LUN_0, cdb=cdb, expected_data_transfer_length=1024, data=data))
     initiator.command(write_command(0, block(3)))
-    await eventually(lambda: len(array.unit.tasks) == 3)
+    await wait_until(lambda: len(array.unit.tasks) == 3)
 
 
 async def _more_writes_than_memory(array: GatedArray, initiator: RawInitiator) -> None:

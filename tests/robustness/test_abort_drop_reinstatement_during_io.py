@@ -9,6 +9,7 @@ from functools import partial
 
 import pytest
 
+from scripts.harness.waiting import wait_until
 from storage_model.standards.iscsi_pdu import (
     RESERVED_TAG,
     DataInPdu,
@@ -51,7 +52,6 @@ from tests.robustness.sessions_mid_io import (
     ordered_behind_a_write,
     write_in_a_thread,
 )
-from tests.support.eventually import eventually
 from tests.support.raw_initiator import RawInitiator
 
 ABORT_TASK = TaskFunction.ABORT_TASK
@@ -80,12 +80,12 @@ async def test_nothing_is_left(state: str, ending: str, monkeypatch: pytest.Monk
         assert array.holds() != {}
         written = len(array.volume.written)
         await ENDINGS[ending](array, initiator)
-        await eventually(lambda: array.has_dropped(initiator), what="the end of the session, or its tasks aborted")
+        await wait_until(lambda: array.has_dropped(initiator), what="the end of the session, or its tasks aborted")
         if state in IN_THREADS and ending != "portal stops":
             assert len(array.portal.sessions) >= 1  # while the thread has not come back, the nexus is not gone
         array.volume.open_gate()
         # Our side of the connection is still there, and nobody reads.
-        await eventually(lambda: array.serving(initiator) is None, what="the end of the connection")
+        await wait_until(lambda: array.serving(initiator) is None, what="the end of the connection")
         await array.settled()
         # Of what had not begun nothing is written: at most the one piece that the thread had in hand.
         assert len(array.volume.written) - written <= (1 if state in IN_THREADS else 0)
@@ -134,7 +134,7 @@ async def test_task_management_answers_after_the_last_write(state: str, function
         assert response.response == 0
         if function is ABORT_TASK:
             assert written[0] == (0, 1)
-            await eventually(lambda: not len(array.unit.tasks))  # the others go on
+            await wait_until(lambda: not len(array.unit.tasks))  # the others go on
             assert (0, 1) not in array.volume.written[1:]
         else:
             assert len(written) == 1  # what the thread had in hand, and nothing of what was to follow
@@ -205,7 +205,7 @@ async def test_a_login_is_answered_after_the_last_write_of_the_session_before(st
         newcomer = await array.initiator()
         login = asyncio.create_task(log_in(newcomer))
         # The login has come (its connection waits for the session's end), and the older session is on its way out.
-        await eventually(lambda: array.has_dropped(initiator) and array.phase(newcomer) is Phase.ESTABLISHING)
+        await wait_until(lambda: array.has_dropped(initiator) and array.phase(newcomer) is Phase.ESTABLISHING)
         assert not login.done() and len(array.unit.tasks) >= 1
         array.volume.open_gate()
         await login
@@ -226,7 +226,7 @@ async def test_a_logout_is_answered_after_the_last_write() -> None:
         initiator = await array.session()
         await ordered_behind_a_write(array, initiator)
         await logout(array, initiator)
-        await eventually(lambda: array.has_dropped(initiator))
+        await wait_until(lambda: array.has_dropped(initiator))
         array.volume.open_gate()
         assert (await initiator.expect(LogoutResponsePdu)).response == 0
         assert len(array.volume.written) == 1 and not len(array.unit.tasks)
@@ -243,12 +243,12 @@ async def test_a_reservation_outlives_the_writes_under_it() -> None:
         assert (await initiator.expect(ScsiResponsePdu)).status == ScsiStatus.GOOD
         await write_in_a_thread(array, initiator)
         reset(initiator)
-        await eventually(lambda: array.has_dropped(initiator))
+        await wait_until(lambda: array.has_dropped(initiator))
         for host, refusal in ((other, ScsiStatus.RESERVATION_CONFLICT), (same_host, ScsiStatus.BUSY)):
             host.command(RESERVE_6)
             assert (await host.expect(ScsiResponsePdu)).status == refusal
         array.volume.open_gate()
-        await eventually(lambda: array.serving(initiator) is None)
+        await wait_until(lambda: array.serving(initiator) is None)
         other.command(RESERVE_6)
         assert (await other.expect(ScsiResponsePdu)).status == ScsiStatus.GOOD
         assert len(array.volume.written) == 1
@@ -262,9 +262,9 @@ async def test_of_many_logins_for_one_session_the_last_stays() -> None:
         newcomers = [await array.initiator() for _ in range(10)]
         for newcomer in newcomers:
             begin_login(newcomer)
-        await eventually(lambda: all(array.phase(newcomer) is Phase.ESTABLISHING for newcomer in newcomers))
+        await wait_until(lambda: all(array.phase(newcomer) is Phase.ESTABLISHING for newcomer in newcomers))
         array.volume.open_gate()
-        await eventually(lambda: len(array.portal._connections) == 1, what="one connection left")
+        await wait_until(lambda: len(array.portal._connections) == 1, what="one connection left")
         (last,) = [newcomer for newcomer in newcomers if array.serving(newcomer) is not None]
         response = await last.expect(LoginResponsePdu)
         assert response.status == 0 and response.tsih
@@ -279,7 +279,7 @@ async def test_others_are_served_while_a_session_ends_slowly() -> None:
         initiator, other = await array.session(1), await array.session(2)
         await large_write_in_a_thread(array, initiator)
         reset(initiator)
-        await eventually(lambda: array.has_dropped(initiator))
+        await wait_until(lambda: array.has_dropped(initiator))
         other.command(read_command(0, 8))
         assert isinstance(await other.receive(), DataInPdu)
 
@@ -308,7 +308,7 @@ async def test_no_acknowledged_write_is_lost(seed: int) -> None:
                 array, initiator
             )
             login = asyncio.create_task(array.session())
-            await eventually(partial(array.has_dropped, initiator))
+            await wait_until(partial(array.has_dropped, initiator))
             array.volume.open_gate()
             initiator = await login
         assert sum(sent) > 100
@@ -354,7 +354,7 @@ async def test_an_erasure_that_was_aborted_before_it_began_does_not_begin(erasin
         assert (await initiator.expect(ScsiResponsePdu)).status == ScsiStatus.GOOD
         await write_in_a_thread(array, initiator)
         initiator.command(ERASING[erasing])
-        await eventually(lambda: len(array.unit.tasks) == 2)
+        await wait_until(lambda: len(array.unit.tasks) == 2)
         match ending:
             case "abort task set":
                 manage(initiator, TaskFunction.ABORT_TASK_SET)
@@ -362,9 +362,9 @@ async def test_an_erasure_that_was_aborted_before_it_began_does_not_begin(erasin
                 manage(initiator, TaskFunction.LOGICAL_UNIT_RESET)
             case way:
                 await ENDINGS[way](array, initiator)
-        await eventually(lambda: all(task.is_aborted for task in array.unit.tasks.all()))
+        await wait_until(lambda: all(task.is_aborted for task in array.unit.tasks.all()))
         array.volume.open_gate()
-        await eventually(lambda: not len(array.unit.tasks))
+        await wait_until(lambda: not len(array.unit.tasks))
         assert array.unit.operation is None
         await array.settled()
         assert await array.read_block(8) == block(7)

@@ -6,8 +6,8 @@ import resource
 from contextlib import AsyncExitStack
 from pathlib import Path
 
+from scripts.harness.waiting import wait_until
 from tests.support.array_process import running_array
-from tests.support.eventually import eventually
 from tests.support.shims import plain_array, shim
 
 COMPLAINT = "cannot accept new connections: Too many open files; existing connections are not affected"
@@ -20,9 +20,9 @@ async def overrun(pid: int, port: int, log: Path, stack: AsyncExitStack) -> None
     resource.prlimit(pid, resource.RLIMIT_NOFILE, (open_now + 8, limits[1]))
     stack.callback(resource.prlimit, pid, resource.RLIMIT_NOFILE, limits)
     writers = [(await asyncio.open_connection("127.0.0.1", port))[1] for _ in range(30)]
-    await eventually(lambda: COMPLAINT in log.read_text(), what="the log says so")
+    await wait_until(lambda: COMPLAINT in log.read_text(), what="the log says so")
     waited = asyncio.get_running_loop().time() + 2.5  # asyncio tries again each second
-    await eventually(lambda: asyncio.get_running_loop().time() > waited, what="further attempts")
+    await wait_until(lambda: asyncio.get_running_loop().time() > waited, what="further attempts")
     for writer in writers:
         writer.transport.abort()
 

@@ -17,6 +17,7 @@ import pytest
 from initiator_shim.initiator.chap import ChapCredentials
 from initiator_shim.initiator.session_errors import LoginRefused
 from initiator_shim.initiator.transport import IscsiSession
+from scripts.harness.waiting import wait_until
 from storage_model.options.secret import Secret
 from storage_model.standards.iscsi_pdu import (
     LoginResponsePdu,
@@ -36,7 +37,6 @@ from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.volumes.memory_volume import MemoryVolume
 from tests.robustness.chap_array import CHAP, chap_array
 from tests.support.chap_login import SECRET, USER, control
-from tests.support.eventually import eventually
 from tests.support.iscsi_driver import IQN, TARGET
 from tests.support.raw_initiator import RUDE, RawInitiator
 
@@ -79,7 +79,7 @@ class Crowd(AsyncExitStack):
         member = RawInitiator(reader, writer)
         self.push_async_callback(member.close)
         self.members.append(member)
-        await eventually(lambda: any(s.peer == member.name for s in self._portal._connections), within=5, what="accept")
+        await wait_until(lambda: any(s.peer == member.name for s in self._portal._connections), within=5, what="accept")
         return member
 
 
@@ -160,7 +160,7 @@ async def test_places_come_back_when_connections_go(portal: IscsiPortal) -> None
             assert len(portal._connection_limits.pending_logins) == CAP
             await members[0].log_in(IQN)
             assert len(portal._connection_limits.pending_logins) == CAP - 1
-        await eventually(lambda: not portal._connections, within=5, what="everybody's end")
+        await wait_until(lambda: not portal._connections, within=5, what="everybody's end")
         assert len(portal._connection_limits.pending_logins) == 0 and not portal.logged_in
 
 
@@ -222,7 +222,7 @@ async def test_silent_and_slow_connections_end_with_the_login_timeout() -> None:
             slow.send_bytes(bytes((next(request),)))
             return not portal._connections
 
-        await eventually(over_after_another_byte, within=5, what="the end of both")
+        await wait_until(over_after_another_byte, within=5, what="the end of both")
         assert await silent.hung_up() == await slow.hung_up() == []
     await portal.stop()
 
@@ -242,7 +242,7 @@ async def test_memory_of_silent_connections() -> None:
                 member = await crowd.join()
                 # A header that announces the longest segment, and all of it but the last byte.
                 member.send_bytes(member.login_request({}, data=bytes(8192)).encode_bhs() + bytes(8191))
-            await eventually(lambda: _waiting_segments(portal) == count, within=10, what="all that was sent")
+            await wait_until(lambda: _waiting_segments(portal) == count, within=10, what="all that was sent")
             after = _of_the_target()
         finally:
             tracemalloc.stop()
@@ -272,7 +272,7 @@ async def test_answers_that_nobody_reads(portal: IscsiPortal) -> None:
         requests += [member.login_request({}, transit=False, nsg=0)] * 200
         member.send(*requests)
         (serving,) = portal._connections
-        await eventually(lambda: not portal._connections or serving._transport.is_closing(), within=5, what="its end")
+        await wait_until(lambda: not portal._connections or serving._transport.is_closing(), within=5, what="its end")
         assert serving._transport.get_write_buffer_size() < 64 << 10
 
 

@@ -11,11 +11,11 @@ import pytest
 import pytest_asyncio
 
 from initiator_shim.initiator.transport import IscsiSession
+from scripts.harness.waiting import wait_until
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.conformance.scsi.bench import make_bench
 from tests.support.array_process import ArrayProcess, running_array
-from tests.support.eventually import eventually
 from tests.support.supported_commands import ANSWERED_WITHOUT_A_UNIT, SUPPORTED
 
 FILLINGS = {"zeros": b"\0" * 14, "ones": b"\xff" * 14, "high bits": b"\x80" * 14, "low bits": b"\x01" * 14}
@@ -109,4 +109,4 @@ async def test_known_ones_over_a_connection(session: IscsiSession) -> None:
     async def ready() -> bool:
         return (await session.execute(0, bytes(16))).status == ScsiStatus.GOOD
 
-    await eventually(ready, what="the unit to be ready again: a FORMAT UNIT may be under way")
+    await wait_until(ready, what="the unit to be ready again: a FORMAT UNIT may be under way")

@@ -9,6 +9,7 @@ from collections.abc import Callable
 
 import pytest
 
+from scripts.harness.waiting import wait_until
 from storage_model.standards.iscsi_pdu import (
     NopInPdu,
     NopOutPdu,
@@ -31,7 +32,6 @@ from tests.robustness.gated_array import (
     reset,
     write_command,
 )
-from tests.support.eventually import eventually
 from tests.support.raw_initiator import RawInitiator
 
 INITIATORS = 3
@@ -108,7 +108,7 @@ async def test_all_is_at_rest_at_the_end(seed: int) -> None:
         array.volume.open_gate()
         for initiator in sessions:
             await _still_served(initiator)
-        await eventually(lambda: not array.volume.waiting and not len(array.portal._tasks), what="the medium at rest")
+        await wait_until(lambda: not array.volume.waiting and not len(array.portal._tasks), what="the medium at rest")
         for unit in array.server.logical_units.values():
             assert not len(unit.tasks) and not unit.tasks._watchers
             assert not unit.range_lock._shared and not unit.range_lock.exclusive
@@ -129,7 +129,7 @@ async def _new_session(array: GatedArray, older: RawInitiator, isid: int, chance
         reset(impatient)
     newcomer = await array.initiator()
     login = asyncio.create_task(log_in(newcomer, isid))
-    await eventually(lambda: array.has_dropped(older), what="the end of the session before")
+    await wait_until(lambda: array.has_dropped(older), what="the end of the session before")
     array.volume.open_gate()
     await login
     newcomer.command(TEST_UNIT_READY)

@@ -13,13 +13,13 @@ from initiator_shim.initiator.chap import ChapCredentials
 from initiator_shim.initiator.session_errors import LoginRefused
 from initiator_shim.initiator.transport import IscsiSession, discover
 from initiator_shim.portal import CONNECTION_LIMITS
+from scripts.harness.waiting import wait_until
 from storage_model.options.secret import Secret
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS
 from storage_model.standards.iscsi_pdu import LoginResponsePdu, TextRequestPdu, TextResponsePdu
 from storage_model.standards.iscsi_text import format_text
 from tests.robustness.chap_array import chap_array, secret_file
 from tests.support.chap_login import SECRET, USER
-from tests.support.eventually import eventually
 from tests.support.raw_initiator import RUDE, RawInitiator
 from tests.support.shims import ShimUnderTest, plain_array, shim
 
@@ -40,7 +40,7 @@ async def test_silent_connections_make_room_and_sessions_stay(tmp_path: Path) ->
     async with plain_array(tmp_path) as array, shim(tmp_path, array) as running, AsyncExitStack() as stack:
         first = await running.host()
         silent = [await connect(running, stack) for _ in range(2 * LOGINS_MAX)]
-        await eventually(lambda: sum(reader.at_eof() for reader in silent) == 2 * LOGINS_MAX - LOGINS_PER_ADDRESS_MAX)
+        await wait_until(lambda: sum(reader.at_eof() for reader in silent) == 2 * LOGINS_MAX - LOGINS_PER_ADDRESS_MAX)
         assert all(reader.at_eof() for reader in silent[:LOGINS_MAX]), "the oldest go"
         await (await running.host("second", 2)).logout()
         assert (await first.execute(0, bytes(6))).status == 0
@@ -72,7 +72,7 @@ class Guest:
         self.sessions = 0
 
     async def take_all(self, stack: AsyncExitStack) -> None:
-        where = "127.0.0.1", self._running.port, self._running.target_name
+        where = "127.0.0.1", self._running.port, self._running.iqn
         while self.sessions < SESSIONS_MAX:
             name, isid = self._names.format(self.sessions), b"\x80" + self.sessions.to_bytes(5)
             stack.callback((await IscsiSession.connect(*where, name, isid, chap=self._chap)).close)
@@ -107,7 +107,7 @@ async def test_a_guest_that_invents_names_does_not_take_all_sessions(tmp_path: P
             await guest.take_all(stack)
         assert guest.sessions == SESSIONS_MAX // 2
         name = "iqn.2026-11.org.example:host"
-        session = await IscsiSession.connect("127.0.0.1", running.port, running.target_name, name, chap=host)
+        session = await IscsiSession.connect("127.0.0.1", running.port, running.iqn, name, chap=host)
         await session.logout()
         assert (
             "127.0.0.1 with the CHAP user guest has 128 sessions, and 128 are reserved for other clients" in running.log
@@ -122,5 +122,5 @@ async def test_a_probe_that_returns_for_ever_does_not_fill_the_log(tmp_path: Pat
             writer.close()
             await writer.wait_closed()
         await (await running.host()).logout()
-        await eventually(lambda: "logged out" in running.log, what="lines about a host")
+        await wait_until(lambda: "logged out" in running.log, what="lines about a host")
         assert running.log.count("a host at 127.0.0.1") <= burst + 10

@@ -1,9 +1,9 @@
 """A host that lost its power has ended nothing: its old session must not keep it out of what it had reserved."""
 
+from scripts.harness.waiting import wait_until
 from storage_model.standards.iscsi_pdu import ScsiCommandPdu, ScsiResponsePdu
 from target.iscsi.events import Limits
 from tests.robustness.gated_array import GatedArray, gated_array
-from tests.support.eventually import eventually
 from tests.support.raw_initiator import RawInitiator
 
 RESERVE, RESERVATION_CONFLICT = ScsiCommandPdu(cdb=b"\x16" + bytes(15)), 0x18
@@ -26,5 +26,5 @@ async def test_new_login_of_the_host_ends_the_session_that_does_not_answer() -> 
         back = await array.session(2)
         assert only_session(array) is False
         assert await reserve(back) == RESERVATION_CONFLICT
-        await eventually(lambda: only_session(array), what="the end of the dead session")
+        await wait_until(lambda: only_session(array), what="the end of the dead session")
         assert await reserve(back) == 0

@@ -12,10 +12,9 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.initiator.transport import IscsiSession
-from scripts.failover_drill.broker import free_port
-from scripts.failover_drill.processes import ROOT, die_with_parent
+from scripts.harness.processes import ROOT, die_with_parent, free_port
+from scripts.harness.waiting import wait_until
 from storage_model.process.standard_streams import EXIT_FLUSH_TIMEOUT_SECONDS, NonBlockingStream
-from tests.support.eventually import eventually
 from tests.support.shims import PLAIN_TARGET, plain_array
 
 PIPE_BYTES = 4096
@@ -91,7 +90,7 @@ async def test_it_ends_though_the_log_is_not_read(side: str, tmp_path: Path) -> 
         for number in range(60):
             await (await log_in(port, number)).logout()
         program.process.terminate()
-        await eventually(
+        await wait_until(
             lambda: program.process.poll() is not None, within=EXIT_FLUSH_TIMEOUT_SECONDS + 10, what="its end"
         )
         assert program.process.returncode == 0
@@ -107,7 +106,7 @@ async def test_the_reader_of_the_log_is_gone(side: str, tmp_path: Path) -> None:
         assert (await session.execute(0, bytes(6))).status == 0
         await session.logout()
         program.process.terminate()
-        await eventually(lambda: program.process.poll() is not None, within=15, what="its end")
+        await wait_until(lambda: program.process.poll() is not None, within=15, what="its end")
         assert program.process.returncode == 0
 
 
@@ -129,7 +128,7 @@ async def test_standard_streams_that_were_closed_are_no_volumes(tmp_path: Path) 
             return None
 
     try:
-        await (await eventually(session, within=30, what="a login")).logout()  # type: ignore[union-attr]
+        await (await wait_until(session, within=30, what="a login")).logout()  # type: ignore[union-attr]
         assert {os.readlink(f"/proc/{process.pid}/fd/{number}") for number in range(3)} == {os.devnull}
     finally:
         process.terminate()

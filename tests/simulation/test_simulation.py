@@ -12,7 +12,7 @@ from random import Random
 import pytest
 
 import target.array
-from scripts.failover_drill.processes import ROOT
+from scripts.harness.processes import ROOT
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.record import PairEpoch, PairRecord
 from storage_model.pair.states import PairState, Side

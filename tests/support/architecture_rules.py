@@ -18,6 +18,7 @@ from graphlib import CycleError, TopologicalSorter
 
 PACKAGES = ("storage_model", "target", "initiator_shim")
 FIXTURES = "target/testing.py"
+DEMO_AND_ITS_TESTS = ("scripts/failover_drill/", "tests/unit/failover_drill/", "tests/integration/tools/test_demo.py")
 MAX_FUNCTION_LINES, MAX_FILE_LINES, LONG_FILE_LINES = 70, 700, 400
 
 # Deny by default: a module that is not here does I/O, reads a clock, draws random numbers or keeps hidden state, or
@@ -191,6 +192,23 @@ def sides_are_separate(source: SourceFile) -> Iterator[Violation]:
                 f"{source.package} must not import {imported.module}. What both ends must agree on (layouts, CDBs, "
                 "frames) lives in storage_model/standards/; otherwise hand the object in from outside.",
             )
+
+
+def shared_test_code_has_one_home(source: SourceFile) -> Iterator[Violation]:
+    """Scripts import no test code, no file imports a test module, and only the demo's own tests import the demo."""
+    may_import_demo = source.path.startswith(DEMO_AND_ITS_TESTS)
+    for imported in source.imports:
+        if source.package == "scripts" and imported.top == "tests":
+            problem = "scripts must not import tests"
+        elif imported.top == "tests" and re.search(r"\.(test_|conftest)", imported.candidates[-1]):
+            problem = "a test module must not be imported"
+        elif _is_within(imported.candidates[-1], "scripts.failover_drill") and not may_import_demo:
+            problem = "only the demo and its tests may import the demo"
+        else:
+            continue
+        yield source.violation(
+            imported.line, f"{problem} ({imported.module}). Move shared code to tests/support or scripts/harness."
+        )
 
 
 def storage_model_stands_alone(source: SourceFile) -> Iterator[Violation]:
@@ -441,7 +459,7 @@ def no_constant_sleep(source: SourceFile) -> Iterator[Violation]:
             yield source.violation(
                 node,
                 f"{ast.unparse(node)} in a test: await the event itself, under asyncio.timeout; where nothing can be "
-                "awaited, tests/support/eventually.py polls a condition in bounded time.",
+                "awaited, wait_until polls a condition in bounded time.",
             )
 
 
@@ -474,4 +492,4 @@ PACKAGE_RULES: tuple[Rule, ...] = (
     has_module_docstring,
     kind_is_spelled_right,
 )
-EVERYWHERE_RULES: tuple[Rule, ...] = (fits_the_screen, names_say_something)
+EVERYWHERE_RULES: tuple[Rule, ...] = (fits_the_screen, names_say_something, shared_test_code_has_one_home)

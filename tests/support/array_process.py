@@ -3,55 +3,25 @@
 import os
 import re
 import signal
-import sys
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
 from pathlib import Path
-from urllib.parse import urlsplit
 
 from initiator_shim.initiator.transport import DEFAULT_ISID, IscsiSession
-from scripts.failover_drill.processes import ChildProcess
-from tests.support.eventually import eventually
+from scripts.harness.arrays import Array
+from scripts.harness.waiting import wait_until
 
-READY_SECONDS = 20.0
 STOP_SECONDS = 6.0
 """Limit for an array's exit after a signal on a busy machine. An array that waited for a logout would take 10 s."""
 HOST = "iqn.2026-11.org.example:host"
 
 
-@dataclass
-class ArrayProcess:
-    """A running array and the URLs that it printed."""
+class ArrayProcess(Array):
+    """An array with the checks that tests of a single array share."""
 
-    process: ChildProcess
-    urls: list[str]
-
-    @classmethod
-    async def start(cls, directory: Path, *words: str, name: str = "array") -> "ArrayProcess":
-        process = await ChildProcess.start(name, [sys.executable, "-m", "target", *words], directory)
-        try:
-            return cls(process, await process.until_ready(READY_SECONDS))
-        except BaseException:
-            await process.kill()
-            raise
-
-    @property
-    def address(self) -> tuple[str, int]:
-        """Host and port of the first portal."""
-        parts = urlsplit(self.urls[0])
-        assert parts.hostname is not None and parts.port is not None
-        return parts.hostname, parts.port
-
-    @property
-    def iqn(self) -> str:
-        return urlsplit(self.urls[0]).path.split("/")[1]
-
-    @property
-    def log(self) -> str:
-        """What it wrote to standard error so far."""
-        return self.process.log.read_text(errors="replace")
+    def __init__(self, directory: Path, *arguments: str, name: str = "array", wrapper: Sequence[str] = ()) -> None:
+        super().__init__(directory, *arguments, name=name, wrapper=wrapper)
 
     def log_of(self, name: str) -> list[str]:
         """The log's lines about the connection from this address and port, but for its regular beginning and end."""
@@ -59,9 +29,9 @@ class ArrayProcess:
         regular = (": logged in", ": connection closed")
         return [line for line in self.log.splitlines() if about.search(line) and not any(w in line for w in regular)]
 
-    async def connect(self, name: str = HOST, isid: bytes = DEFAULT_ISID) -> IscsiSession:
+    async def connect(self, initiator_name: str = HOST, isid: bytes = DEFAULT_ISID) -> IscsiSession:
         """A session that has heard of the power on already."""
-        session = await IscsiSession.connect(*self.address, self.iqn, name, isid)
+        session = await super().connect(initiator_name, isid)
         await session.execute(0, bytes(6))
         return session
 
@@ -75,7 +45,7 @@ class ArrayProcess:
         """Send the signal; the seconds until the process is gone. Its status must be 0, its log free of tracebacks."""
         started = time.monotonic()
         os.kill(self.process.pid, number)
-        await eventually(lambda: not self.process.running, within=10, what=f"the array's end by {number.name}")
+        await wait_until(lambda: not self.process.running, within=10, what=f"the array's end by {number.name}")
         seconds = time.monotonic() - started
         assert self.process.exit_status == 0, self.log
         assert "Traceback" not in self.log, self.log
@@ -85,10 +55,10 @@ class ArrayProcess:
 @asynccontextmanager
 async def running_array(directory: Path, *words: str, name: str = "array") -> AsyncIterator[ArrayProcess]:
     """An array for a ``with`` block; at its end a SIGTERM must do, and the log must show no traceback."""
-    array = await ArrayProcess.start(directory, *(words or ("--portal", "127.0.0.1:0", "--volume", "64MiB")), name=name)
+    array = ArrayProcess(directory, *(words or ("--portal", "127.0.0.1:0", "--volume", "64MiB")), name=name)
     try:
-        yield array
+        yield await array.start()
         if array.process.running:
             await array.end_by(signal.SIGTERM)
     finally:
-        await array.process.end()
+        await array.stop()

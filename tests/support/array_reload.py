@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from initiator_shim.initiator.transport import IscsiSession
+from scripts.harness.waiting import wait_until
 from tests.support.array_process import ArrayProcess
-from tests.support.eventually import eventually
 
 ARRAY = '[array]\nportals = ["127.0.0.1:0"]\n'
 VOLUME = '[[volumes]]\nname = "v{0}"\nlun = {0}\nfile = "v{0}.img"\nsize = "{1}MiB"\n'
@@ -29,7 +29,7 @@ class Served:
         def answer() -> str:
             return next((line for line in self.array.log[before:].splitlines() if "onfiguration " in line), "")
 
-        return await eventually(answer, what="an answer to SIGHUP")
+        return await wait_until(answer, what="an answer to SIGHUP")
 
     async def sense(self, lun: int, cdb: bytes = bytes(6)) -> str:
         """Key and code of the next command's sense; empty: GOOD."""

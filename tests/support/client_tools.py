@@ -3,7 +3,7 @@
 import asyncio
 import random
 
-from scripts.failover_drill.processes import ROOT
+from scripts.harness.processes import ROOT
 
 TOOL_SECONDS = 30.0
 

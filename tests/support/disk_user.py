@@ -5,7 +5,7 @@ import struct
 from initiator_shim.initiator.command_executor import execute_with_ua_retry, parse_sense
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
-from tests.support.eventually import eventually
+from scripts.harness.waiting import wait_until
 from tests.support.pair_of_arrays import write_cdb
 
 GOOD, CONFLICT = 0x00, 0x18
@@ -40,7 +40,7 @@ class DiskUser:
         async def ends_so() -> bool:
             return await self.do(bytes(6)) == end
 
-        await eventually(ends_so, within=SECONDS, what=f"TEST UNIT READY ends with {end}")
+        await wait_until(ends_so, within=SECONDS, what=f"TEST UNIT READY ends with {end}")
 
     async def write(self, lba: int, data: bytes) -> End:
         return await self.do(write_cdb(lba, len(data) // 512), data)

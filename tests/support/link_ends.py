@@ -5,12 +5,12 @@ import contextlib
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+from scripts.harness.waiting import wait_until
 from storage_model.protocol.hello_frames import Hello
 from storage_model.protocol.link_frames import Frame, FrameType
 from target.link.connection import LinkConnection
 from target.link.tls import LinkTls
 from target.link.transport import LinkTransport
-from tests.support.eventually import eventually
 from tests.support.link_certificates import Authority
 
 ENDS = "30095", "30096"
@@ -61,7 +61,7 @@ async def two_ends(tls: tuple[LinkTls, LinkTls] | None = None) -> AsyncIterator[
     assert b.transport._server is not None
     try:
         await a.transport.start(("127.0.0.1", 0), b.transport._server.sockets[0].getsockname()[:2])
-        await eventually(lambda: a.transport.is_up and b.transport.is_up, what="both ends up")
+        await wait_until(lambda: a.transport.is_up and b.transport.is_up, what="both ends up")
         yield a, b
     finally:
         b.let.set()

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
-from scripts.failover_drill.processes import ROOT
+from scripts.harness.processes import ROOT
 
 __all__ = ["ROOT", "Block", "Page", "page", "pages"]
 ROOMS = ("target", "initiator_shim", "storage_model", "scripts", "tests")

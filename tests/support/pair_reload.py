@@ -4,7 +4,7 @@ import asyncio
 import os
 import signal
 
-from tests.support.eventually import eventually
+from scripts.harness.waiting import wait_until
 from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays
 
 VOLUME = '[[volumes]]\nname = "later"\nlun = 7\nsize = "{}MiB"\nfile = "later.vol"\n'
@@ -16,14 +16,13 @@ async def reload(array: ArrayUnderTest, *sections: str) -> str:
     """With these sections behind those of the start; what the log says of it."""
     first = array.config.read_text().split("# later\n")[0]
     array.config.write_text("# later\n".join([first, "".join(sections)]))
-    assert array.process is not None
     before = len(array.log)
     os.kill(array.process.pid, signal.SIGHUP)
 
     def answer() -> str:
         return next((line for line in array.log[before:].splitlines() if "onfiguration " in line), "")
 
-    return await eventually(answer, what="an answer to SIGHUP")
+    return await wait_until(answer, what="an answer to SIGHUP")
 
 
 async def write(array: ArrayUnderTest, lun: int, lba: int, data: bytes) -> None:

@@ -3,7 +3,7 @@
 import asyncio
 import sys
 
-from scripts.failover_drill.processes import ROOT
+from scripts.harness.processes import ROOT
 
 
 async def pairctl(port: int, *arguments: str) -> tuple[int, str, str]:

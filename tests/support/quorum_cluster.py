@@ -7,9 +7,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from initiator_shim.initiator.transport import IscsiSession
+from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
-from tests.support.pair_of_arrays import PairOfArrays, PairSpec, pair_of_arrays
+from tests.support.pair_of_arrays import PairOfArrays, pair_of_arrays
 from tests.support.shims import RESERVE_6, ShimUnderTest, shim
 
 DEADLINE = 1.5

@@ -5,7 +5,7 @@ import os
 import signal
 import sys
 
-from scripts.failover_drill.processes import ROOT
+from scripts.harness.processes import ROOT
 
 
 async def run_script(module: str, *words: str, seconds: float, interrupt_after: str = "") -> tuple[int, str]:

@@ -5,11 +5,11 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
+from scripts.harness.waiting import wait_until
 from storage_model.pair.tiebreak import is_p_vol_arbiter
 from storage_model.standards.scsi_task import ScsiStatus
 from target.link.heartbeat import Heartbeat
 from target.scsi.unit.task import ScsiTask, TaskOutcome
-from tests.support.eventually import eventually
 from tests.support.group_in_memory import Group
 from tests.support.pair_in_memory import End, Pair, Site, block
 
@@ -105,13 +105,13 @@ class Stretched(Pair):
 
     async def without_witness(self) -> None:
         """Until they agree on that."""
-        await eventually(
+        await wait_until(
             lambda: all(is_p_vol_arbiter(site.replica.record.committed.arbiter) for site in (self.a, self.b)),
             what="the P-VOL's array as its own arbiter",
         )
 
     async def armed(self) -> None:
-        await eventually(
+        await wait_until(
             lambda: all(
                 site.replica.is_failover_ready
                 and site.replica.is_connected

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.chaos.stretched.witness import EtcdProcess, WitnessProcess
+from scripts.harness.witness import EtcdProcess, WitnessProcess
 
 
 @pytest.fixture(name="witness", params=["embedded", pytest.param("etcd", marks=pytest.mark.system)])

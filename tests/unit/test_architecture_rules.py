@@ -346,3 +346,19 @@ def test_top_level() -> None:
     assert not list(rules.top_level_is_fixed(kept))
     (violation,) = rules.top_level_is_fixed([*kept, "docs/a.md", "docs/b.md"])
     assert violation.path == "docs"
+
+
+@pytest.mark.parametrize(
+    ("path", "statement", "is_allowed"),
+    [
+        ("scripts/benchmark/arrays.py", "from tests.support.shims import shim", False),
+        ("tests/unit/test_a.py", "from tests.unit.test_b import helper", False),
+        ("tests/unit/test_a.py", "from tests.unit import test_b", False),
+        ("tests/unit/test_a.py", "from scripts.failover_drill.sites import ArrayView", False),
+        ("tests/unit/test_a.py", "from scripts import failover_drill", False),
+        ("tests/unit/test_a.py", "from scripts.harness.arrays import Array", True),
+        ("tests/unit/failover_drill/test_a.py", "from scripts.failover_drill import checks", True),
+    ],
+)
+def test_shared_code_is_imported_only_from_support_and_harness(path: str, statement: str, is_allowed: bool) -> None:
+    assert (not list(rules.shared_test_code_has_one_home(SourceFile(path, statement)))) is is_allowed

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.failover_drill.processes import ROOT
+from scripts.harness.processes import ROOT
 
 SAMPLE = """
 import signal, subprocess, sys

@@ -115,7 +115,7 @@ def main() -> int:
         return _USAGE
     seed = random.SystemRandom().randrange(_SEEDS) if options.seed is None else options.seed
     logging.getLogger("asyncio").setLevel(logging.ERROR)  # it warns of writes to a connection that has been reset
-    bad = (sys.executable, "-m", "tests.chaos.pairs.bad_array", str(options.variant))
+    bad = ("tests.chaos.pairs.bad_array", str(options.variant))
 
     def prepare() -> Campaign:
         print(f"seed {seed}", flush=True)

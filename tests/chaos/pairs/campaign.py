@@ -7,6 +7,8 @@ from pathlib import Path
 from random import Random
 
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
+from initiator_shim.initiator.session_errors import SessionError
+from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole, PairState
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.chaos.pairs import second_client
@@ -16,7 +18,7 @@ from tests.chaos.pairs.faults import DISK_FAULTS, FAULTS, Struck, second_fault
 from tests.chaos.pairs.journal import Journal
 from tests.chaos.pairs.operator import Operator
 from tests.chaos.pairs.ownership_history import OwnershipHistory
-from tests.chaos.pairs.stage import ARRAY, Stage, until
+from tests.chaos.pairs.stage import ARRAY, Stage
 from tests.chaos.pairs.volumes import DATA, QUORUM, SITES, VOLUMES
 from tests.chaos.pairs.writers import COMMAND_SECONDS, Initiator, TorturedVolume, Writer
 from tests.simulation.clients import FLUSH, Client
@@ -187,7 +189,7 @@ class Campaign:
         self._most_descriptors = max(self._most_descriptors, *map(descriptors, self._stage.children()))
 
     async def _settle(self) -> None:
-        """Both arrays say the same of the quorum pair. Raises NotInTime."""
+        """Both arrays say the same of the quorum pair. Raises WaitTimeout."""
 
         async def agreed() -> tuple[str | None, bool | None] | None:
             one, other = [await site.status(QUORUM) for site in self._stage.sites.values()]
@@ -197,7 +199,9 @@ class Campaign:
             arming = owner is None and one.state is not PairState.PSUS
             return (owner, None if arming else one.state is PairState.PSUS) if same else None
 
-        settled = await until(agreed, _SETTLE_SECONDS, "the arrays agree about the quorum pair")
+        settled = await wait_until(
+            agreed, within=_SETTLE_SECONDS, what="the arrays agree about the quorum pair", retry_on=(SessionError,)
+        )
         assert settled is not None
         self._witness.settle(*settled)
 
@@ -212,7 +216,7 @@ class Campaign:
                     return reserved or outcome.status == ScsiStatus.GOOD
             return False
 
-        await until(flushed, _SETTLE_SECONDS, f"{volume.pair.name} flushed")
+        await wait_until(flushed, within=_SETTLE_SECONDS, what=f"{volume.pair.name} flushed", retry_on=(SessionError,))
 
     def summary(self) -> str:
         """Several lines."""

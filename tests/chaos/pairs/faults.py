@@ -6,13 +6,13 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from random import Random
 
-from scripts.failover_drill.processes import ChildProcess
+from scripts.harness.arrays import Program
 from storage_model.pair.timeouts import PEER_TIMEOUT_SECONDS
 from target.link.proxy import CutMode, Direction
 from tests.chaos.pairs.stage import Site, Stage
 from tests.chaos.pairs.volumes import SITES
 
-Undo = Callable[[], Awaitable[None]]
+Undo = Callable[[], Awaitable[object]]
 _SHORT_SECONDS = (0.05, 0.6)
 _LONG_SECONDS = (PEER_TIMEOUT_SECONDS + 0.2, PEER_TIMEOUT_SECONDS + 0.8)
 _SLOW_SECONDS = (0.002, 0.02, 0.1)
@@ -34,19 +34,17 @@ def _site(stage: Stage, random: Random) -> Site:
 
 async def _array_killed(stage: Stage, random: Random) -> Struck:
     site = _site(stage, random)
-    assert site.array is not None
     await site.array.kill()
-    return Struck(site.array.name, random.uniform(*_SHORT_SECONDS), site.start_array)
+    return Struck(site.array.name, random.uniform(*_SHORT_SECONDS), site.array.start)
 
 
 async def _both_arrays_killed(stage: Stage, random: Random) -> Struck:
     order = random.sample(list(stage.sites.values()), 2)
     for site in order:
-        assert site.array is not None
         await site.array.kill()
 
     async def undo() -> None:
-        await asyncio.gather(*(site.start_array() for site in order))
+        await asyncio.gather(*(site.array.start() for site in order))
 
     return Struck("both arrays", random.uniform(*_SHORT_SECONDS), undo)
 
@@ -54,20 +52,18 @@ async def _both_arrays_killed(stage: Stage, random: Random) -> Struck:
 async def _array_restarted(stage: Stage, random: Random) -> Struck:
     """SIGTERM, as a service is stopped: its initiators are asked to log out."""
     site = _site(stage, random)
-    assert site.array is not None
-    await site.array.end(grace=8.0)
-    return Struck(site.array.name, random.uniform(*_SHORT_SECONDS), site.start_array)
+    await site.array.stop()
+    return Struck(site.array.name, random.uniform(*_SHORT_SECONDS), site.array.start)
 
 
 async def _shim_killed(stage: Stage, random: Random) -> Struck:
     site = _site(stage, random)
-    assert site.shim is not None
     await site.shim.kill()
-    return Struck(site.shim.name, random.uniform(*_SHORT_SECONDS), site.start_shim)
+    return Struck(site.shim.name, random.uniform(*_SHORT_SECONDS), site.shim.start)
 
 
-def _pause(child: ChildProcess | None, seconds: float) -> Struck:
-    assert child is not None
+def _pause(program: Program, seconds: float) -> Struck:
+    child = program.process
     child.send_signal(signal.SIGSTOP)
 
     async def undo() -> None:
@@ -138,7 +134,7 @@ async def _disk_full(stage: Stage, random: Random) -> Struck:
     site.limit_files(limit)
 
     async def undo() -> None:
-        if site.array is not None and site.array.running:
+        if site.array.running:
             site.limit_files(-1)
 
     return Struck(f"array {site.name}, behind {limit >> 10} KiB of a file", random.uniform(0.2, 0.8), undo)

@@ -5,6 +5,7 @@ from random import Random
 
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.pair_client import PairRefused, send_pair_control
+from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus
@@ -12,7 +13,7 @@ from storage_model.standards.scsi_sense import SenseKey
 from tests.chaos.pairs.cluster_hosts import Witness
 from tests.chaos.pairs.journal import Journal
 from tests.chaos.pairs.ownership_history import Answer, Request
-from tests.chaos.pairs.stage import Stage, until
+from tests.chaos.pairs.stage import Stage
 from tests.chaos.pairs.volumes import QUORUM, SITES, VOLUMES, PairedVolume
 from tests.chaos.pairs.writers import TorturedVolume
 
@@ -47,13 +48,15 @@ class Operator:
             await self.until_paired(volume)
 
     async def until_paired(self, volume: PairedVolume) -> None:
-        """At both arrays. Raises NotInTime."""
+        """At both arrays. Raises WaitTimeout."""
         for site in SITES:
 
             async def paired(site: str = site) -> bool:
                 return (await self._stage.sites[site].status(volume)).state is PairState.PAIR
 
-            await until(paired, _REPAIR_SECONDS, f"{volume.name} in PAIR at array {site}")
+            await wait_until(
+                paired, within=_REPAIR_SECONDS, what=f"{volume.name} in PAIR at array {site}", retry_on=(SessionError,)
+            )
 
     # ------------------------------------------------------------------------------------------------- disturbances
 
@@ -120,7 +123,7 @@ class Operator:
     # ------------------------------------------------------------------------------------------------------ repairs
 
     async def repair(self, random: Random, *, disk_failed: bool) -> None:
-        """Every data pair to PAIR, at both arrays. Raises NotInTime."""
+        """Every data pair to PAIR, at both arrays. Raises WaitTimeout."""
         for volume in VOLUMES:
             if volume is not QUORUM:
                 await self.repair_one(volume, random, disk_failed=disk_failed)
@@ -134,10 +137,11 @@ class Operator:
         if tortured.blocks.diverged:
             await tortured.shut()
         try:
-            await until(
+            await wait_until(
                 lambda: self._step(volume, random, disk_failed=disk_failed),
-                _REPAIR_SECONDS,
-                f"{volume.name} brought to PAIR",
+                within=_REPAIR_SECONDS,
+                what=f"{volume.name} brought to PAIR",
+                retry_on=(SessionError,),
             )
             if tortured.blocks.diverged:
                 tortured.blocks.reunited()

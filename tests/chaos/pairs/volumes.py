@@ -4,7 +4,6 @@ from dataclasses import dataclass
 
 BLOCK = 512
 SITES = ("a", "b")
-SERIALS = {"a": "30095", "b": "30096"}
 
 
 @dataclass(frozen=True)

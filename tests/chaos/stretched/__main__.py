@@ -8,9 +8,8 @@ import tempfile
 from functools import partial
 from pathlib import Path
 
-from scripts.failover_drill.witness import ETCD_MISSING, WitnessKind, installed_etcd
+from scripts.harness.witness import ETCD_MISSING, EtcdProcess, WitnessKind, WitnessProcess, installed_etcd
 from tests.chaos.stretched.campaign import Campaign
-from tests.chaos.stretched.witness import EtcdProcess, WitnessProcess
 
 _SEEDS = 1 << 32
 

@@ -12,6 +12,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 
+from scripts.harness.configuration import PairSpec
+from scripts.harness.waiting import wait_until
+from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import PairState
 from storage_model.pair.timeouts import P_VOL_HEAD_START_SECONDS, STARTUP_GRACE_SECONDS
 from storage_model.protocol.pair_status import Arbiter, StatusFlag
@@ -19,9 +22,7 @@ from target.link.proxy import CutMode
 from tests.chaos.stretched import pausable_array
 from tests.chaos.stretched.history import Operation, around, first_impossible
 from tests.chaos.stretched.hosts import BLOCKS, Host
-from tests.chaos.stretched.witness import WitnessProcess
-from tests.support.eventually import eventually
-from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays, PairSpec
+from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays
 
 HOSTS_PER_SITE = 5
 HEALING_SECONDS = 40.0
@@ -78,7 +79,8 @@ class Campaign:
         await self.witness.back_up()
         spec = PairSpec("data0", size="1MiB", stretched=True, leased=self._leased)
         self.arrays = PairOfArrays(self._directory, (spec,), witnesses=self.witness.urls)
-        await self.arrays.start(pausable_array.__name__)
+        self.arrays.a.module = self.arrays.b.module = pausable_array.__name__
+        await self.arrays.start()
         await self.arrays.create()
         await self.whole()
 
@@ -91,7 +93,7 @@ class Campaign:
             statuses = [await array.status(0) for array in (self.arrays.a, self.arrays.b)]
             return all(status.arbiter is arbiter and StatusFlag.LINK_UP in status.flags for status in statuses)
 
-        await eventually(agreed, within=HEALING_SECONDS, what=f"both mirror, and the arbiter is {arbiter.name}")
+        await wait_until(agreed, within=HEALING_SECONDS, what=f"both mirror, and the arbiter is {arbiter.name}")
 
     async def run(self, faults: list[str], seconds: float) -> Report:
         """One after the other, each for about so long."""
@@ -129,7 +131,7 @@ class Campaign:
             if wrong := first_impossible(history):
                 lines = "\n  ".join(map(str, around(history, wrong)))
                 report.violations.append(f"block {lba}: impossible: {wrong}; before it:\n  {lines}")
-        await eventually(self.arrays.equal, within=10, what="equal copies")
+        await wait_until(self.arrays.equal, within=10, what="equal copies")
 
     def _silence(self, since: float) -> float:
         """The longest time since then in which no host was answered."""
@@ -151,7 +153,7 @@ class Campaign:
     async def _dark(self, array: ArrayUnderTest, seconds: float) -> None:
         """Its last writes are gone, and it finds that its machine was booted anew."""
         earlier = array.file("data0")
-        await eventually(lambda: array.file("data0") != earlier, what="a write")
+        await wait_until(lambda: array.file("data0") != earlier, what="a write")
         await array.kill()
         (array.state / "data0.vol").write_bytes(earlier)
         with closing(sqlite3.connect(array.state / "metadata.sqlite")) as state, state:
@@ -175,14 +177,12 @@ class Campaign:
         await array.start()
 
     async def _frozen(self, array: ArrayUnderTest, seconds: float) -> None:
-        assert array.process is not None
         os.kill(array.process.pid, signal.SIGSTOP)
         await asyncio.sleep(seconds)
         os.kill(array.process.pid, signal.SIGCONT)
 
     async def _paused(self, array: ArrayUnderTest, seconds: float) -> None:
         """It wakes when the other one has gone on; no time has passed for it, and no packet tells it better."""
-        assert array.process is not None
         other = self.arrays.b if array is self.arrays.a else self.arrays.a
         os.kill(array.process.pid, pausable_array.PAUSE)
         self.arrays.cable.cut(CutMode.SILENT)

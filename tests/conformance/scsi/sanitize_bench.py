@@ -2,6 +2,7 @@
 
 import asyncio
 
+from scripts.harness.waiting import wait_until
 from storage_model.nexus import ITNexus
 from storage_model.standards.scsi_sanitize import Overwrite
 from storage_model.volume import MediumFailure, Volume
@@ -9,7 +10,6 @@ from target.scsi.unit.sanitize_state import MediumOperation
 from target.scsi.unit.task import TaskOutcome
 from target.volumes.memory_volume import MemoryVolume
 from tests.conformance.scsi.bench import BLOCK, NEXUS_A, Bench, make_bench
-from tests.support.eventually import eventually
 
 STEPS = 4
 SIZE = STEPS << 20
@@ -73,16 +73,16 @@ class SanitizeBench:
 
     async def at_step(self) -> None:
         """Returns when the operation waits for its next step."""
-        await eventually(lambda: self.steps.waiting > 0, within=5, what="a step of the operation")
+        await wait_until(lambda: self.steps.waiting > 0, within=5, what="a step of the operation")
 
     async def done(self) -> None:
-        await eventually(lambda: self.lu.operation is None, within=5, what="the operation's end")
+        await wait_until(lambda: self.lu.operation is None, within=5, what="the operation's end")
 
     async def failed(self) -> None:
         def has_failed() -> bool:
             return self.lu.operation is not None and self.lu.operation.has_failed
 
-        await eventually(has_failed, within=5, what="the operation's failure")
+        await wait_until(has_failed, within=5, what="the operation's failure")
 
     async def content(self) -> bytes:
         return bytes(await self.bench.volume.read(0, SIZE))

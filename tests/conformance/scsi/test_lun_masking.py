@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from scripts.harness.waiting import wait_until
 from storage_model.nexus import ITNexus
 from storage_model.standards.iscsi_codes import lun_from_bytes
 from storage_model.standards.scsi_sense import AscAscq, SenseKey, decode_sense
@@ -14,7 +15,6 @@ from target.scsi.unit.lun_mask import LunMask
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 from target.volumes.memory_volume import MemoryVolume
 from tests.conformance.scsi.bench import BLOCK, SlowVolume
-from tests.support.eventually import eventually
 
 MASKED = ITNexus("iqn.2026-11.org.example:masked", b"\x80\0\0\0\0\x01")
 OTHER = ITNexus("iqn.2026-11.org.example:other", b"\x80\0\0\0\0\x02")
@@ -212,5 +212,5 @@ async def test_a_reset_does_not_touch_a_command_on_a_masked_unit(slow_volume: Sl
         await server.manage_tasks(MASKED, TaskFunction.TARGET_WARM_RESET, 0, 0)
     assert not task.is_aborted
     slow_volume.let_go.set()
-    await eventually(writing.done, within=5, what="the write's end")
+    await wait_until(writing.done, within=5, what="the write's end")
     assert writing.result().status is ScsiStatus.GOOD and not task.is_aborted

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from scripts.harness.waiting import wait_until
 from storage_model.standards.scsi_task import TaskAttribute
 from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B, make_bench
 from tests.conformance.scsi.persistent_reserve import (
@@ -21,7 +22,6 @@ from tests.conformance.scsi.persistent_reserve import (
     WE_RO,
     Reservations,
 )
-from tests.support.eventually import eventually
 
 WRITE, READ = "2a 00 00000000 00 0001", "28 00 00000000 00 0001"
 
@@ -58,7 +58,7 @@ async def test_answers_after_the_writes_of_the_preempted_have_ended(pr, slow_vol
     await pr.reserve(WE_RO)
     victim, running = await begin_write(pr, slow_volume)
     answer = asyncio.create_task(pr.out(PREEMPT_AND_ABORT, NEXUS_B, KEY_A, kind=WE_RO))
-    await eventually(lambda: victim.is_aborted, what="the abort")
+    await wait_until(lambda: victim.is_aborted, what="the abort")
     assert not answer.done()
     slow_volume.let_go.set()
     assert await answer is GOOD
@@ -75,7 +75,7 @@ async def test_no_late_write(pr, slow_volume):
     second = start(pr, compare)
     await asyncio.sleep(0)
     answer = asyncio.create_task(pr.out(PREEMPT_AND_ABORT, NEXUS_B, KEY_A, kind=WE_RO))
-    await eventually(lambda: compare.is_aborted, what="the abort")
+    await wait_until(lambda: compare.is_aborted, what="the abort")
     slow_volume.let_go.set()
     assert await answer is GOOD
     before = await pr.bench.good(READ, nexus=NEXUS_B)
@@ -184,7 +184,7 @@ async def test_ones_own_other_commands(pr, slow_volume):
     await pr.reserve(WE_AR)
     task, running = await begin_write(pr, slow_volume, NEXUS_B)
     answer = asyncio.create_task(pr.out(PREEMPT_AND_ABORT, NEXUS_B, 0, kind=WE_AR))
-    await eventually(lambda: task.is_aborted, what="the abort")
+    await wait_until(lambda: task.is_aborted, what="the abort")
     slow_volume.let_go.set()
     assert await answer is GOOD
     await running
@@ -242,5 +242,5 @@ async def test_a_preempted_command_that_waits_for_older_ones(cdb):
     async with asyncio.timeout(5):
         assert await answer is GOOD
         await running
-    await eventually(lambda: pr.bench.lu.operation is None, what="the operation's end")
+    await wait_until(lambda: pr.bench.lu.operation is None, what="the operation's end")
     await pr.bench.good(READ, nexus=NEXUS_B)

@@ -2,6 +2,7 @@
 
 import pytest
 
+from scripts.harness.waiting import wait_until
 from storage_model.standards.scsi_sanitize import Overwrite
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
@@ -9,7 +10,6 @@ from target.scsi.commands.table import COMMAND_ROWS
 from tests.conformance.scsi.bench import NEXUS_B
 from tests.conformance.scsi.copy_bench import CopyBench, segment, segment_error
 from tests.conformance.scsi.sanitize_bench import READ_ONE, REQUEST_SENSE, STEPS, SanitizeBench, Steps
-from tests.support.eventually import eventually
 
 IN_PROGRESS = "2h 04h/1Bh"
 ALLOWED = {
@@ -71,13 +71,13 @@ async def test_a_copy_from_there_or_to_there_is_refused():
     bench = CopyBench()
     bench.units[1].throttle = steps = Steps()
     await bench.run("48 81 0000000000 0005", Overwrite(b"x").encode(), lun=1)
-    await eventually(lambda: steps.waiting)
+    await wait_until(lambda: steps.waiting)
     told = await bench.refused(segment(1, 0, 1))
     assert str(told) == "Ah 0Dh/01h" and str(decode_sense(segment_error(told).sense)) == IN_PROGRESS
     told = await bench.refused(segment(0, 1, 1))
     assert str(told) == "Ah 0Dh/01h" and str(decode_sense(segment_error(told).sense)) == IN_PROGRESS
     steps.let_on(4)
-    await eventually(lambda: bench.units[1].operation is None)
+    await wait_until(lambda: bench.units[1].operation is None)
 
 
 async def test_reserved_bits_come_first(unit):

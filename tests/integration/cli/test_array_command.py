@@ -16,6 +16,8 @@ import pytest
 
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.transport import IscsiSession
+from scripts.harness.processes import free_port
+from scripts.harness.waiting import wait_until
 from storage_model import __version__
 from storage_model.standards.iscsi_pdu import ScsiCommandPdu, lun_to_bytes
 from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
@@ -29,8 +31,7 @@ from tests.support.array_command import (
     run,
 )
 from tests.support.array_process import HOST, STOP_SECONDS, ArrayProcess, running_array
-from tests.support.eventually import eventually
-from tests.support.pair_of_arrays import free_port, write_cdb
+from tests.support.pair_of_arrays import write_cdb
 from tests.support.raw_initiator import RawInitiator
 
 READ_CAPACITY_10 = b"\x25" + bytes(9)
@@ -155,7 +156,7 @@ async def test_a_signal_ends_it_with_sessions_open_and_writes_under_way(number: 
             for index, session in enumerate(sessions)
             for part in range(4)
         ]
-        await eventually(lambda: len(done) > 100, what="writes under way")
+        await wait_until(lambda: len(done) > 100, what="writes under way")
         assert await array.end_by(number) < STOP_SECONDS
         await asyncio.wait_for(asyncio.gather(*writers), 5)
 
@@ -457,9 +458,9 @@ async def test_faults_out_of_a_file(tmp_path: Path) -> None:
 
         assert await status() == ScsiStatus.CHECK_CONDITION
         faults.write_text("")
-        await eventually(heals, what="no fault any more")
+        await wait_until(heals, what="no fault any more")
         faults.write_text("what\n")
-        await eventually(lambda: f"{faults}:1: invalid fault kind 'what'" in array.log, what="a line about the mistake")
+        await wait_until(lambda: f"{faults}:1: invalid fault kind 'what'" in array.log, what="a line about the mistake")
         assert await heals()
         await session.logout()
 

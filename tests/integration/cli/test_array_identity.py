@@ -7,11 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from scripts.failover_drill.processes import ROOT
+from scripts.harness.processes import ROOT, free_port
+from scripts.harness.waiting import wait_until
 from tests.support.array_process import ArrayProcess, running_array
-from tests.support.eventually import eventually
 from tests.support.lu_identity import identity
-from tests.support.pair_of_arrays import free_port
 
 ANY = ("--portal", "127.0.0.1:0")
 
@@ -47,7 +46,7 @@ async def test_an_array_without_a_name_has_the_same_at_the_same_portal(tmp_path:
 
 async def test_with_a_state_directory_the_name_is_kept_there(tmp_path: Path) -> None:
     words = (*ANY, "--volume", "1MiB", "--state-dir", str(tmp_path / "state"))
-    first = await ArrayProcess.start(tmp_path, *words)
+    first = await ArrayProcess(tmp_path, *words).start()
     session = await first.connect()
     unit = await identity(session, 0)
     await first.process.kill()
@@ -92,7 +91,7 @@ async def test_a_reload_that_spells_a_path_otherwise_changes_nothing(tmp_path: P
             config.write_text(f'{text}file = "{file}"\n')
             before = len(array.log)
             os.kill(array.process.pid, signal.SIGHUP)
-            await eventually(lambda: "onfiguration " in array.log[before:], what="an answer to SIGHUP")  # noqa: B023
+            await wait_until(lambda: "onfiguration " in array.log[before:], what="an answer to SIGHUP")  # noqa: B023
             assert "configuration reloaded" in array.log[before:]
 
 

@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from scripts.harness.processes import free_port
+from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
 from storage_model.pair.record import PairEpoch, PairRecord
@@ -22,8 +24,6 @@ from target.reload import reload_array
 from target.scsi.unit.task import ScsiTask
 from target.volumes.file_system import PageCache
 from target.volumes.file_volume import FileVolume
-from tests.support.eventually import eventually
-from tests.support.pair_of_arrays import free_port
 
 ARRAY = """
 [array]
@@ -168,7 +168,7 @@ async def test_nothing_is_mirrored_before_the_first_flush_after_a_crash_has_ende
         (replica,) = array._replicas()
         assert replica.is_busy()
         answers.set()
-        await eventually(lambda: not replica.is_busy(), what="the end of the first flush")
+        await wait_until(lambda: not replica.is_busy(), what="the end of the first flush")
         assert not replica.record.disk_failed
     finally:
         answers.set()

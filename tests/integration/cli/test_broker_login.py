@@ -13,10 +13,10 @@ from pathlib import Path
 import aiomqtt
 import pytest
 
-from scripts.failover_drill.broker import accepting, free_port, installed_mosquitto
-from scripts.failover_drill.processes import ChildProcess
+from scripts.harness.broker import installed_mosquitto
+from scripts.harness.processes import ChildProcess, free_port
+from scripts.harness.waiting import wait_until
 from tests.support.array_process import running_array
-from tests.support.eventually import eventually
 from tests.support.link_certificates import Authority
 from tests.support.shims import plain_array, shim
 
@@ -38,7 +38,7 @@ class GuardedBroker:
         self.process = await ChildProcess.start(
             "broker", [mosquitto, "-c", str(self.directory / "mosquitto.conf")], self.directory
         )
-        await accepting(self.process, self.port, deadline=20)
+        await self.process.until_listening(self.port, deadline=20)
 
     async def kill(self) -> None:
         assert self.process is not None
@@ -133,9 +133,9 @@ async def test_the_shim_logs_in_too(broker: GuardedBroker, tmp_path: Path) -> No
 
 async def test_a_broker_that_dies_and_comes_back(broker: GuardedBroker, tmp_path: Path) -> None:
     async with running_array(tmp_path, "--config", site(tmp_path, broker)) as array:
-        await eventually(lambda: "connected to the MQTT broker" in array.log, within=20)
+        await wait_until(lambda: "connected to the MQTT broker" in array.log, within=20)
         await broker.kill()
-        await eventually(lambda: "cannot be reached" in array.log, within=20)
+        await wait_until(lambda: "cannot be reached" in array.log, within=20)
         await array.assert_serving()
         await broker.start()
         async with broker.watching(ARRAY) as presence:
@@ -148,8 +148,8 @@ async def test_a_refused_login_is_one_line_and_stops_nothing(side: str, broker: 
     refused = f"the MQTT broker at 127.0.0.1:{broker.port} rejected the login"
 
     async def check(log: Path) -> None:
-        await eventually(lambda: refused in log.read_text(), within=20, what="the refusal")
-        await eventually(lambda: broker.log.count("not authorised") >= 3, within=20, what="further attempts")
+        await wait_until(lambda: refused in log.read_text(), within=20, what="the refusal")
+        await wait_until(lambda: broker.log.count("not authorised") >= 3, within=20, what="further attempts")
         assert log.read_text().count("MQTT") == 1 and SECRET not in log.read_text()
 
     if side == "array":
@@ -165,5 +165,5 @@ async def test_a_refused_login_is_one_line_and_stops_nothing(side: str, broker: 
 async def test_a_certificate_of_somebody_else_gets_no_password(broker: GuardedBroker, tmp_path: Path) -> None:
     Authority(broker.directory, "other")
     async with running_array(tmp_path, "--config", site(tmp_path, broker, ca_file="broker/other.pem")) as array:
-        await eventually(lambda: "certificate verify failed" in array.log, within=20)
+        await wait_until(lambda: "certificate verify failed" in array.log, within=20)
         await array.assert_serving()

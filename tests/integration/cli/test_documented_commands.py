@@ -17,10 +17,9 @@ from pathlib import Path
 
 import pytest
 
-from scripts.failover_drill.processes import ChildProcess, end_all
-from tests.support.eventually import eventually
+from scripts.harness.processes import ChildProcess, end_all, free_port
+from scripts.harness.waiting import wait_until
 from tests.support.pages import ROOT, Block, Page, page, pages
-from tests.support.pair_of_arrays import free_port
 
 COMMAND_SECONDS = 120.0
 READY_SECONDS = 20.0
@@ -128,7 +127,7 @@ class Reader:
     async def until_linked(self) -> None:
         """The two arrays find each other while a reader goes to the next terminal."""
         logs = [server.log for server in self.servers[:2]]
-        await eventually(lambda: all(" is up" in log.read_text() for log in logs), what="the link between the arrays")
+        await wait_until(lambda: all(" is up" in log.read_text() for log in logs), what="the link between the arrays")
 
     async def shell(self, script: str) -> str:
         for word, tool in _TOOLS.items():

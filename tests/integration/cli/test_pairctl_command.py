@@ -10,13 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from scripts.failover_drill.processes import ROOT
+from scripts.harness.configuration import PairSpec
+from scripts.harness.processes import ROOT, free_port
+from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME, PairOut
 from storage_model.protocol.pair_status import StatusFlag
 from tests.support.array_process import running_array
-from tests.support.eventually import eventually
-from tests.support.pair_of_arrays import PairSpec, free_port, pair_of_arrays
+from tests.support.pair_of_arrays import pair_of_arrays
 from tests.support.pairctl import pairctl
 
 
@@ -149,7 +150,7 @@ async def test_rate_and_progress(tmp_path: Path) -> None:
         async def moving() -> bool:
             return (await arrays.a.status(0)).bytes_per_second > 0
 
-        await eventually(moving, within=15, what="a copy with a speed")
+        await wait_until(moving, within=15, what="a copy with a speed")
         _, output, _ = await pairctl(a, "display", "-v", "data0")
         assert "data0: copy_rate 64.0 KiB/s; " in output and " to copy, " in output and " s remaining\n" in output
         assert await pairctl(a, "rate", "data0", "unlimited") == (0, "", "")
@@ -163,13 +164,12 @@ async def test_rate_and_progress(tmp_path: Path) -> None:
         status, output, _ = await pairctl(a, "watch", "data0", "--interval", "0.2")
         assert status == 0 and "verify running: " in output.splitlines()[0] and "verify" not in output.splitlines()[-1]
         arrays.a.config.write_text(arrays.a.config.read_text().replace('"64KiB"', '"1MiB"'))
-        assert arrays.a.process is not None
         os.kill(arrays.a.process.pid, signal.SIGHUP)
 
         async def reread() -> bool:
             return (await arrays.a.status(0)).copy_rate == 1 << 20
 
-        await eventually(reread, within=10, what="the copy_rate of the configuration")
+        await wait_until(reread, within=10, what="the copy_rate of the configuration")
 
 
 async def test_takeover(tmp_path: Path) -> None:
@@ -194,7 +194,7 @@ async def test_takeover(tmp_path: Path) -> None:
         async def outdated() -> bool:
             return bool((await arrays.b.status(0)).flags & StatusFlag.SUPERSEDED)
 
-        await eventually(outdated, what="array B hears of the takeover")
+        await wait_until(outdated, what="array B hears of the takeover")
         _, output, _ = await pairctl(b, "display", "data0")
         assert (
             "data0: superseded: array 30095 took over without this replica" in output and "data0: SPLIT BRAIN" in output
@@ -312,7 +312,7 @@ async def test_a_pair_that_is_named_otherwise_at_the_other_site(tmp_path: Path) 
         await arrays.b.stop()
         arrays.b.config.write_text(arrays.b.config.read_text().replace("data0", "disk0"))
         await arrays.b.start()
-        await eventually(lambda: "no such pair" in arrays.a.log, what="that they meet")
+        await wait_until(lambda: "no such pair" in arrays.a.log, what="that they meet")
         status, _, error = await pairctl(arrays.a.port, "create", "data0")
         assert status != 0 and "array 30096 has no pair data0, but disk0" in error
         assert PAIRCTL_INITIATOR_NAME not in arrays.a.log, "monitors ask every few seconds"

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from scripts.harness.waiting import wait_until
 from tests.support.array_process import HOST, running_array
 from tests.support.array_reload import ARRAY, VOLUME, Served
-from tests.support.eventually import eventually
 
 MIB = 1 << 20
 OTHER = VOLUME.format(1, 1).replace("v1", "other")
@@ -117,9 +117,9 @@ async def test_a_lun_that_becomes_another_volume_with_a_restart(tmp_path: Path, 
     async with running_array(tmp_path, *words) as array:
         session = await array.connect()
         assert await session.execute(1, bytes(6))
-        await eventually(lambda: _disks_known(tmp_path) == 2, what="a note of what the host has found")
+        await wait_until(lambda: _disks_known(tmp_path) == 2, what="a note of what the host has found")
         os.kill(array.process.pid, number)
-        await eventually(lambda: not array.process.running, what="the array's end")
+        await wait_until(lambda: not array.process.running, what="the array's end")
     config.write_text(ARRAY + VOLUME.format(0, 1) + OTHER)
     async with running_array(tmp_path, *words) as array:
         session = await array.connect()
@@ -193,7 +193,7 @@ async def test_what_was_opened_for_nothing_is_closed_again(served: Served) -> No
 async def test_a_file_that_is_gone_is_an_error_too(served: Served) -> None:
     served.config.rename(served.config.with_suffix(".old"))
     os.kill(served.array.process.pid, signal.SIGHUP)
-    await eventually(lambda: "array.toml: No such file or directory" in served.array.log, what="the error")
+    await wait_until(lambda: "array.toml: No such file or directory" in served.array.log, what="the error")
     assert await served.sense(0) == ""
 
 
@@ -217,5 +217,5 @@ async def test_a_port_goes_to_standby(served: Served) -> None:
 async def test_without_a_file_there_is_nothing_to_change(tmp_path: Path) -> None:
     async with running_array(tmp_path) as array:
         os.kill(array.process.pid, signal.SIGHUP)
-        await eventually(lambda: "configuration reloaded" in array.log, what="an answer to SIGHUP")
+        await wait_until(lambda: "configuration reloaded" in array.log, what="an answer to SIGHUP")
         await array.assert_serving()

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.failover_drill.processes import ROOT
+from scripts.harness.processes import ROOT
 from tests.support.array_command import ANY, run
 from tests.support.array_process import running_array
 

@@ -20,14 +20,13 @@ from pyscsi.pyscsi.scsi import SCSI
 
 from initiator_shim.pyscsi_commands import Reserve6
 from initiator_shim.pyscsi_device import ReservationConflict
-from scripts.failover_drill.processes import ROOT
+from scripts.harness.processes import ROOT, free_port
+from scripts.harness.waiting import wait_until
 from target.testing import ArrayPair, Site
 from target.web.metrics import render_metrics as metrics_of
 from target.web.status import EventLog, build_status
 from tests.support.array_command import ANY, assert_user_error
 from tests.support.array_process import ArrayProcess, running_array
-from tests.support.eventually import eventually
-from tests.support.pair_of_arrays import free_port
 
 WEB = ROOT / "target" / "web"
 HTTP = "--http", "127.0.0.1:0"
@@ -156,7 +155,7 @@ async def test_rules_and_dashboard_in_a_real_prometheus(tmp_path: Path, require_
             return ready == 200 and bool(await ask("rate(pairvol_reads_total[1m])"))
 
         try:
-            await eventually(knows, within=20, what="two scrapes")
+            await wait_until(knows, within=20, what="two scrapes")
             for query in (*queries, *alerts):
                 found = await ask(query)
                 assert found or "pair_" in query or "link_" in query or query in alerts, query

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.failover_drill.processes import ROOT
+from scripts.harness.processes import ROOT
 
 pytestmark = pytest.mark.slow
 

@@ -10,6 +10,7 @@ import socket
 import struct
 from pathlib import Path
 
+from scripts.harness.waiting import wait_until
 from storage_model.standards.iscsi_pdu import (
     RESERVED_TAG,
     DataOutPdu,
@@ -21,7 +22,6 @@ from storage_model.standards.iscsi_pdu import (
     lun_to_bytes,
 )
 from tests.support.array_process import ArrayProcess, running_array
-from tests.support.eventually import eventually
 from tests.support.raw_initiator import RawInitiator
 
 BLOCK = 512
@@ -110,7 +110,7 @@ async def test_drops_in_the_middle_of_writes(tmp_path: Path) -> None:
             sent[area] += 1
             await write(initiator, area, sent[area], chance.choice((0.2, 0.7, 0.99)))
             drop(chance, initiator)
-        await eventually(lambda: sockets_of(array) == resting, what="the sockets of the dropped sessions")
+        await wait_until(lambda: sockets_of(array) == resting, what="the sockets of the dropped sessions")
         found = await versions(array)
         await array.assert_serving()
     assert sum(acknowledged) > ROUNDS / 2

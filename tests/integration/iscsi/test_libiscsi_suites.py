@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from scripts.failover_drill.processes import ROOT
+from scripts.harness.processes import ROOT
 
 SECONDS = 900.0
 """Two to three minutes on two cores that have nothing else to do."""

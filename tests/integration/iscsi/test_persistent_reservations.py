@@ -82,7 +82,7 @@ async def write(session: IscsiSession, data: bytes = b"w" * BLOCK) -> int:
 async def test_kill_9(tmp_path: Path, aptpl: bool) -> None:
     """With APTPL the reservation is enforced by the next process, from its first command on; without it is gone."""
     words = ("--portal", "127.0.0.1:0", "--state-dir", str(tmp_path / "state"), "--volume", "64MiB,name=data0")
-    array = await ArrayProcess.start(tmp_path, *words)
+    array = await ArrayProcess(tmp_path, *words).start()
     try:
         holder = await array.connect()
         assert await out(holder, REGISTER, BasicParameters(0, 0xA, aptpl=aptpl).encode()) == 0

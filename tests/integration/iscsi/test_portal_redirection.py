@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.initiator.transport import IscsiSession
+from scripts.harness.waiting import wait_until
 from storage_model.standards.iscsi_pdu import AsyncEvent, AsyncMessagePdu
 from tests.support.array_process import STOP_SECONDS, ArrayProcess, running_array
 from tests.support.client_tools import run_tool
-from tests.support.eventually import eventually
 from tests.support.raw_initiator import RawInitiator
 from tests.support.shims import shim
 
@@ -46,7 +46,7 @@ class Site:
     async def move(self) -> None:
         self.config.write_text(CONFIG + f'[[portal_groups]]\ntag = 1\nredirect = "{self.elsewhere}"\n')
         os.kill(self.here.process.pid, signal.SIGHUP)
-        await eventually(lambda: "configuration reloaded" in self.here.log, what="the reload")
+        await wait_until(lambda: "configuration reloaded" in self.here.log, what="the reload")
 
 
 @pytest.fixture
@@ -68,7 +68,7 @@ async def test_our_initiator_logs_out_and_follows(site: Site) -> None:
     again = await site.here.connect()
     host, _, port = site.elsewhere.rpartition(":")
     assert "logged in as" in site.there.log
-    await eventually(lambda: f"login redirected to {host}:{port}" in site.here.log)
+    await wait_until(lambda: f"login redirected to {host}:{port}" in site.here.log)
     await again.logout()
     assert "WARNING" not in site.here.log
 
@@ -88,7 +88,7 @@ async def test_qemu_moves_in_the_middle_of_its_work(site: Site, require_tool: Re
     words = [word for command in commands for word in ("-c", command)]
     qemu = asyncio.create_task(run_tool(require_tool("qemu-io"), "-f", "raw", *words, site.here.urls[0]))
     try:
-        await eventually(lambda: "logged in as" in site.here.log, what="QEMU's login")
+        await wait_until(lambda: "logged in as" in site.here.log, what="QEMU's login")
         await site.move()
         output = await qemu
     finally:
@@ -126,7 +126,7 @@ async def test_moved_back(site: Site) -> None:
     await site.move()
     site.config.write_text(CONFIG)
     os.kill(site.here.process.pid, signal.SIGHUP)
-    await eventually(lambda: site.here.log.count("configuration reloaded") == 2, what="the second reload")
+    await wait_until(lambda: site.here.log.count("configuration reloaded") == 2, what="the second reload")
     session: IscsiSession = await site.here.connect()
     assert "logged in as" in site.here.log and "logged in as" not in site.there.log
     await session.logout()
@@ -138,6 +138,6 @@ async def test_through_a_shim_a_host_follows_and_the_log_says_so(site: Site, tmp
         host = await running.host()
         assert "logged in as" in site.there.log
         sent_on = "login redirected to another address"  # either may hang up first
-        await eventually(lambda: sent_on in running.log, what="the reason in the shim's log")
+        await wait_until(lambda: sent_on in running.log, what="the reason in the shim's log")
         assert "login rejected" not in running.log
         await host.logout()

@@ -1,7 +1,6 @@
 """pyscsi scripts on our device: the same against an array and through a shim, and sense data arrives."""
 
 import asyncio
-import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -16,10 +15,10 @@ from pyscsi.pyscsi.scsi_sense import SCSICheckCondition
 from initiator_shim.initiator.session_errors import SessionLost
 from initiator_shim.pyscsi_commands import PairControlInCommand, Release10, Reserve6, Reserve10
 from initiator_shim.pyscsi_device import PyscsiDevice, ReservationConflict
-from scripts.failover_drill.processes import ChildProcess
 from storage_model.errors import UserError
 from storage_model.pair.states import PairRole
 from storage_model.standards.scsi_task import TaskFunction
+from tests.support.array_process import running_array
 from tests.support.shims import shim
 
 TARGET = "iqn.2026-11.org.pairvol:scripts"
@@ -28,16 +27,12 @@ TARGET = "iqn.2026-11.org.pairvol:scripts"
 @asynccontextmanager
 async def unit_url(directory: Path, through_shim: bool) -> AsyncIterator[str]:
     arguments = ["--portal", "127.0.0.1:0", "--volume", "8MiB", "--iqn", TARGET]
-    array = await ChildProcess.start("array", [sys.executable, "-m", "target", *arguments], directory)
-    try:
-        (url, *_) = await array.until_ready(20)
+    async with running_array(directory, *arguments) as array:
         if not through_shim:
-            yield url
+            yield array.urls[0]
             return
-        async with shim(directory, int(url.split("/")[2].rpartition(":")[2])) as running:
+        async with shim(directory, array.port) as running:
             yield running.urls[0]
-    finally:
-        await array.end()
 
 
 def script(url: str) -> None:

@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+from scripts.harness.configuration import PairSpec
+from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.standards.scsi_target_port_groups import (
@@ -9,8 +11,7 @@ from storage_model.standards.scsi_target_port_groups import (
     decode_target_port_groups,
     set_target_port_groups,
 )
-from tests.support.eventually import eventually
-from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays, PairSpec, pair_of_arrays, sense_of
+from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays, pair_of_arrays, sense_of
 
 REPORT = bytes.fromhex("a30a00000000000010000000")
 TEST_UNIT_READY = bytes(6)
@@ -30,7 +31,7 @@ async def both_report(arrays: PairOfArrays, at_a: AccessState, at_b: AccessState
     async def alike() -> bool:
         return [await reported(array) for array in (arrays.a, arrays.b)] == [{1: at_a, 2: at_b}] * 2
 
-    await eventually(alike, what=f"{at_a} at A, {at_b} at B")
+    await wait_until(alike, what=f"{at_a} at A, {at_b} at B")
 
 
 async def test_hosts_hear_at_either_array_which_one_is_active(tmp_path: Path) -> None:
@@ -76,6 +77,6 @@ async def test_the_s_vol_is_not_ready_when_the_array_of_the_p_vol_is_lost(tmp_pa
             outcome = await arrays.b.execute(0, TEST_UNIT_READY)
             return outcome.status != 0 and sense_of(outcome) == PORT_UNAVAILABLE
 
-        await eventually(unavailable, what="NOT READY")
+        await wait_until(unavailable, what="NOT READY")
         await arrays.b.control(0, PairOut.TAKEOVER)
         assert (await arrays.b.execute(0, TEST_UNIT_READY)).status == 0

@@ -11,13 +11,14 @@ import pytest
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.pair_client import PairRefused
 from initiator_shim.pairctl.takeover import TakeoverResult
+from scripts.harness.configuration import PairSpec
+from scripts.harness.waiting import wait_until
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from target.link.proxy import CutMode
-from tests.support.eventually import eventually
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, PairSpec, pair_of_arrays
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays
 from tests.support.pairctl import pairctl
 
 PAIRS = 16
@@ -52,7 +53,7 @@ async def settled(arrays: PairOfArrays) -> PairRole:
         linked = all(StatusFlag.LINK_UP in each and StatusFlag.IN_DOUBT not in each for each in flags)
         return linked and [status.epoch for status in both[0]] == [status.epoch for status in both[1]]
 
-    await eventually(agree, within=20, what="the arrays agree")
+    await wait_until(agree, within=20, what="the arrays agree")
     mine, theirs = await statuses(arrays.a), await statuses(arrays.b)
     assert len({status.role for status in mine}) == len({status.role for status in theirs}) == 1, "I9: one side"
     assert {mine[0].role, theirs[0].role} in ({PairRole.P_VOL, PairRole.S_VOL}, {PairRole.SMPL})

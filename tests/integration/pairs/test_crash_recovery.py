@@ -12,10 +12,11 @@ import pytest
 
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.transport import IscsiSession
+from scripts.harness.configuration import PairSpec
+from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
-from tests.support.eventually import eventually
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, PairSpec, pair_of_arrays, write_cdb
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, write_cdb
 
 WORKERS = 8
 BLOCKS_EACH = 512
@@ -77,11 +78,11 @@ async def one_crash(arrays: PairOfArrays, victim: ArrayUnderTest, writer: Writer
     await session.execute(0, bytes(6))
     goal = writer.count + 300
     writing = asyncio.create_task(writer.run(session))
-    await eventually(lambda: writer.count >= goal, within=30, what="300 records acknowledged")
+    await wait_until(lambda: writer.count >= goal, within=30, what="300 records acknowledged")
     await victim.kill()
     if victim is arrays.b:
         more = writer.count + 100  # fence level never: the P-VOL goes on alone
-        await eventually(lambda: writer.count >= more, within=30, what="100 more records without the other array")
+        await wait_until(lambda: writer.count >= more, within=30, what="100 more records without the other array")
     session.close()
     await writing
     await victim.start()
@@ -111,7 +112,7 @@ async def test_acknowledged_writes_are_at_the_survivor_of_the_p_vols_array(tmp_p
         session = await arrays.a.connect("iqn.2026-11.org.pairvol:writer")
         await session.execute(0, bytes(6))
         writing = asyncio.create_task(writer.run(session))
-        await eventually(lambda: writer.count >= 500, within=30, what="500 records acknowledged")
+        await wait_until(lambda: writer.count >= 500, within=30, what="500 records acknowledged")
         await arrays.a.kill()
         await writing
         assert writer.check(arrays.b.file("data")) > 100
@@ -148,7 +149,7 @@ async def test_a_crash_in_mid_resync_repeats_only_what_was_left(tmp_path: Path, 
         async def past_the_first_checkpoint() -> bool:
             return (await arrays.a.status(0)).differing_bytes < 64 << 20
 
-        await eventually(past_the_first_checkpoint, within=30, what="two thirds of it copied")
+        await wait_until(past_the_first_checkpoint, within=30, what="two thirds of it copied")
         died = arrays.a if victim.startswith("P") else arrays.b
         await died.kill()
         if died is arrays.b:

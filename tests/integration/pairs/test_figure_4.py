@@ -11,11 +11,13 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.pair_client import PairRefused
+from scripts.harness.configuration import PairSpec
+from scripts.harness.sites import SERIALS
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOut
 from target.link.proxy import CutMode
-from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays, PairSpec, pair_of_arrays
+from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays, pair_of_arrays
 
 RESYNC, SWAP = PairOut.RESYNC, PairOut.SWAP_RESYNC
 NORMAL = None
@@ -116,5 +118,5 @@ async def test_race_out_of_psus_has_one_winner(tmp_path: Path, first: str) -> No
         winner = contenders[won.index(True)][0]
         for array in (arrays.a, arrays.b):
             status = await array.until(0, PairState.PAIR)
-            assert status.owner_serial == winner.serial
+            assert status.owner_serial == SERIALS[winner.site]
             assert status.role is (PairRole.P_VOL if array is winner else PairRole.S_VOL)

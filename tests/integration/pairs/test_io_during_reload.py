@@ -7,7 +7,8 @@ from pathlib import Path
 import aiomqtt
 import pytest
 
-from scripts.failover_drill.broker import start_broker
+from scripts.harness.broker import start_broker
+from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
 from storage_model.standards.scsi_task import ScsiStatus
@@ -18,7 +19,6 @@ from target.configuration.config import ArrayConfig, parse_config
 from target.reload import reload_array
 from target.scsi.unit.task import ScsiTask
 from target.volumes.file_volume import FileVolume
-from tests.support.eventually import eventually
 
 ARRAY = """
 [array]
@@ -105,7 +105,7 @@ async def test_a_volume_gets_its_pair_when_older_writes_have_ended(
     await register(array, key=0)
     unit = array.units[0]
     writing = asyncio.create_task(array._server.execute(ScsiTask(NEXUS, 0, 2, WRITE, bytes(512), 0)))
-    await eventually(lambda: bool(unit.tasks.all()), what="the write under way")
+    await wait_until(lambda: bool(unit.tasks.all()), what="the write under way")
     try:
         with pytest.raises(UserError, match="commands for LUN 0 are under way that do not end"):
             await reload_array(array, config(tmp_path, 2, PAIR))

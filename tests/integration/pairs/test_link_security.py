@@ -4,12 +4,15 @@ from pathlib import Path
 
 import pytest
 
+from scripts.harness.configuration import PairSpec
+from scripts.harness.processes import free_port
+from scripts.harness.sites import SERIALS
+from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import StatusFlag
-from tests.support.eventually import eventually
 from tests.support.link_certificates import Authority
-from tests.support.pair_of_arrays import SERIALS, ArrayUnderTest, PairSpec, free_port
+from tests.support.pair_of_arrays import ArrayUnderTest
 from tests.support.pairctl import pairctl
 
 PAIR = PairSpec("data", fence="never")
@@ -48,7 +51,7 @@ async def test_a_pair_over_a_secured_link(words: str, tmp_path: Path) -> None:
         assert (await a.write(0, 8, data)).status == 0
         assert a.file("data") == b.file("data") and data in b.file("data")
         await b.kill()  # and it comes back by itself
-        await eventually(lambda: "is down" in a.log, what="the link down")
+        await wait_until(lambda: "is down" in a.log, what="the link down")
         await b.start()
         await a.until_linked()
         for array in (a, b):
@@ -67,11 +70,11 @@ async def test_another_key_is_told_by_both_arrays(tmp_path: Path) -> None:
     try:
         await b.start()
         await a.start()
-        await eventually(
+        await wait_until(
             lambda: f"link to array 30095 refused: {told}" in b.log, what="the reason at the array that listens"
         )
         refused = f"link to array 30096 refused: the other array refuses the link: {told}"
-        await eventually(lambda: refused in a.log, what="the reason at the array that dials")
+        await wait_until(lambda: refused in a.log, what="the reason at the array that dials")
         for array in (a, b):
             assert StatusFlag.LINK_UP not in (await array.status(0)).flags
             assert array.log.count("refused: ") == 1 and "Traceback" not in array.log

@@ -6,11 +6,12 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.pair_client import PairRefused
-from scripts.failover_drill.processes import ProcessFailed
+from scripts.harness.configuration import PairSpec
+from scripts.harness.processes import ProcessFailed
+from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState, Refusal
 from storage_model.protocol.pair_cdb import PairOption, PairOut
-from tests.support.eventually import eventually
-from tests.support.pair_of_arrays import BLOCK, PairSpec, pair_of_arrays
+from tests.support.pair_of_arrays import BLOCK, pair_of_arrays
 
 DATA = PairSpec("data", size="2MiB")
 RECORD = b"precious".ljust(BLOCK, b".")
@@ -25,8 +26,8 @@ async def test_array_without_its_state_directory_is_refused_until_the_pair_is_gi
         shutil.rmtree(arrays.a.state)
         await arrays.a.start()
         reason = "is not the one that array 30096 shares pairs with"
-        await eventually(lambda: reason in arrays.a.log, what="the reason in the log of array A")
-        await eventually(lambda: reason in arrays.b.log, what="the reason in the log of array B")
+        await wait_until(lambda: reason in arrays.a.log, what="the reason in the log of array A")
+        await wait_until(lambda: reason in arrays.b.log, what="the reason in the log of array B")
         with pytest.raises(PairRefused) as refused:
             await arrays.b.control(0, PairOut.SWAP_RESYNC)
         assert refused.value.refusal is Refusal.PEER_UNREACHABLE

@@ -5,11 +5,12 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.pair_client import PairRefused
+from scripts.harness.configuration import PairSpec
+from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.pair.timeouts import RECONNECT_GRACE_SECONDS
 from storage_model.protocol.pair_cdb import PairOption, PairOut
-from tests.support.eventually import eventually
-from tests.support.pair_of_arrays import BLOCK, PairSpec, pair_of_arrays, sense_of
+from tests.support.pair_of_arrays import BLOCK, pair_of_arrays, sense_of
 
 DATA = PairSpec("data")
 IN_TRANSITION, WRITE_PROTECTED = (0x2, 0x040A), (0x7, 0x2700)
@@ -154,7 +155,7 @@ async def test_fence_level_fails_the_write_when_the_link_stays_away(tmp_path: Pa
             return senses == [WRITE_PROTECTED] * 2
 
         assert not await failed()
-        await eventually(failed, within=RECONNECT_GRACE_SECONDS + 10, what="an error that hosts do not retry")
+        await wait_until(failed, within=RECONNECT_GRACE_SECONDS + 10, what="an error that hosts do not retry")
 
 
 async def test_pair_state_survives_a_restart(tmp_path: Path) -> None:

@@ -9,19 +9,13 @@ import pytest
 
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.transport import IscsiSession
+from scripts.harness.configuration import PairSpec
+from scripts.harness.waiting import wait_until
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.standards.scsi_persistent_reservation import BasicParameters
-from tests.support.eventually import eventually
-from tests.support.pair_of_arrays import (
-    BLOCK,
-    ArrayUnderTest,
-    PairOfArrays,
-    PairSpec,
-    pair_of_arrays,
-    write_cdb,
-)
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, write_cdb
 from tests.support.pair_reservations import (
     CHECK,
     CONFLICT,
@@ -203,7 +197,7 @@ async def test_kill_9_in_a_stream_of_preempts(arrays: PairOfArrays, victims: str
     for name in victims:
         goal = a.good + b.good + 60
         streams = [asyncio.create_task(stream(a, b)), asyncio.create_task(stream(b, a))]
-        await eventually(lambda: a.good + b.good >= goal, within=30, what="a stream of preempts")  # noqa: B023
+        await wait_until(lambda: a.good + b.good >= goal, within=30, what="a stream of preempts")  # noqa: B023
         victim, host = (arrays.a, a) if name == "a" else (arrays.b, b)
         await victim.kill()
         await victim.start()
@@ -215,7 +209,7 @@ async def test_kill_9_in_a_stream_of_preempts(arrays: PairOfArrays, victims: str
         for each in (a, b):
             assert each.session is not None
             each.session.close()
-        await eventually(lambda: settled(arrays), what="equal tables")
+        await wait_until(lambda: settled(arrays), what="equal tables")
         await a.connect()
         await b.connect()
         generation, holders = await equal_tables(arrays)

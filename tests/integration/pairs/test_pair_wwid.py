@@ -7,18 +7,12 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.initiator.transport import IscsiSession
+from scripts.harness.configuration import PairSpec
+from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
-from tests.support.eventually import eventually
 from tests.support.lu_identity import identity
-from tests.support.pair_of_arrays import (
-    ArrayUnderTest,
-    PairOfArrays,
-    PairSpec,
-    pair_of_arrays,
-    sense_of,
-    write_cdb,
-)
+from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays, pair_of_arrays, sense_of, write_cdb
 
 HOST = "iqn.2026-11.org.example:host"
 NOT_SUPPORTED = (0x5, 0x2500)
@@ -117,9 +111,8 @@ async def restart(*arrays: ArrayUnderTest) -> None:
 async def reload(array: ArrayUnderTest, text: str) -> None:
     array.config.write_text(text)
     before = len(array.log)
-    assert array.process is not None
     array.process.send_signal(signal.SIGHUP)
-    answer = await eventually(lambda: array.log[before:].partition("onfiguration ")[2], what="an answer to SIGHUP")
+    answer = await wait_until(lambda: array.log[before:].partition("onfiguration ")[2], what="an answer to SIGHUP")
     assert "refused" not in answer
 
 

@@ -9,20 +9,13 @@ import pytest
 
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_client import PairRefused
+from scripts.harness.configuration import PairSpec
+from scripts.harness.waiting import wait_until
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairState, Refusal
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus
-from tests.support.eventually import eventually
-from tests.support.pair_of_arrays import (
-    BLOCK,
-    ArrayUnderTest,
-    PairOfArrays,
-    PairSpec,
-    pair_of_arrays,
-    sense_of,
-    write_cdb,
-)
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, sense_of, write_cdb
 
 ISID = bytes.fromhex("00023d0000aa")
 CONFLICT = 0x18
@@ -73,7 +66,7 @@ async def until_no_owner(array: ArrayUnderTest) -> PairStatus:
         status = await array.status(0)
         return None if status.owner else status
 
-    status = await eventually(released, what="no owner")
+    status = await wait_until(released, what="no owner")
     assert status is not None
     return status
 

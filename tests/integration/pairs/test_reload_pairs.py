@@ -7,11 +7,12 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.pair_client import PairRefused
+from scripts.harness.configuration import PairSpec
+from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import StatusFlag
-from tests.support.eventually import eventually
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, PairSpec, pair_of_arrays
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays
 from tests.support.pair_reload import PAIR, VOLUME, both_linked, reload, write
 
 SERIAL_NUMBER = bytes.fromhex("1201 80 00ff 00")
@@ -134,7 +135,7 @@ async def test_a_reload_that_fails_leaves_the_pairs_as_they_were(arrays: PairOfA
     with pytest.raises(PairRefused, match="differ in size"):  # it had grown already
         await a.control(7, PairOut.CREATE)
     assert "configuration reloaded" in await reload(b, VOLUME.format(4), PAIR)
-    await eventually(lambda: linked(b), what="the pair met anew")
+    await wait_until(lambda: linked(b), what="the pair met anew")
     await a.control(7, PairOut.CREATE)
     await b.until(7, PairState.PAIR)
 

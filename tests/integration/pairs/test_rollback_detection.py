@@ -13,18 +13,12 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.pair_client import PairRefused
+from scripts.harness.configuration import PairSpec
+from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState, Refusal
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import StatusFlag
-from tests.support.eventually import eventually
-from tests.support.pair_of_arrays import (
-    BLOCK,
-    ArrayUnderTest,
-    PairOfArrays,
-    PairSpec,
-    pair_of_arrays,
-    sense_of,
-)
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, sense_of
 
 OLD, NEW = b"O" * BLOCK, b"N" * BLOCK
 MANUAL_INTERVENTION_REQUIRED = (0x2, 0x0403)
@@ -48,7 +42,7 @@ async def turn_back(arrays: PairOfArrays, array: ArrayUnderTest) -> None:
     await arrays.mirroring()
     other = arrays.b if array is arrays.a else arrays.a
     told = counted(backup, "array")
-    await eventually(lambda: counted(other.state, "peer") > told, what="the other array has heard of a later state")
+    await wait_until(lambda: counted(other.state, "peer") > told, what="the other array has heard of a later state")
     await array.kill()
     shutil.rmtree(array.state)
     shutil.copytree(backup, array.state)

@@ -11,10 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from scripts.failover_drill.processes import ROOT
+from scripts.harness.configuration import PairSpec
+from scripts.harness.processes import ROOT
 from storage_model.pair.states import PairRole
 from storage_model.protocol.pair_cdb import PairOut
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, PairSpec, pair_of_arrays
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays
 
 PACKAGES = ("storage_model", "target", "initiator_shim")
 
@@ -43,7 +44,7 @@ def block(text: str) -> bytes:
 async def upgrade(arrays: PairOfArrays, array: ArrayUnderTest) -> None:
     """Stopped, and started with the code of this checkout and the state that it has."""
     await array.stop()
-    array.code = ROOT
+    array.root = ROOT
     await array.start()
     await arrays.linked()
 
@@ -64,7 +65,7 @@ async def swap(arrays: PairOfArrays, lun: int, to: ArrayUnderTest) -> None:
 @pytest.mark.parametrize("first", ["a", "b"])
 async def test_one_site_is_upgraded_after_the_other(tmp_path: Path, before: Path, first: str) -> None:
     """One pair is made by two arrays of the version before, the other one by arrays of two versions."""
-    async with pair_of_arrays(tmp_path, PairSpec("old"), PairSpec("mixed", quorum=True), code=before) as arrays:
+    async with pair_of_arrays(tmp_path, PairSpec("old"), PairSpec("mixed", quorum=True), root=before) as arrays:
         await arrays.create(0)
         assert (await arrays.a.write(0, 0, block("before"))).status == 0
         sites = (arrays.a, arrays.b) if first == "a" else (arrays.b, arrays.a)

@@ -11,6 +11,10 @@ from typing import Any, Self
 import crc32c
 import pytest
 
+from scripts.harness.configuration import PairSpec
+from scripts.harness.processes import free_port
+from scripts.harness.sites import SERIALS
+from scripts.harness.waiting import wait_until
 from storage_model.pair.record import PairEpoch
 from storage_model.pair.states import PairState
 from storage_model.protocol.hello_frames import MAX_HELLO_LENGTH, AdvertisedPair, Hello
@@ -21,9 +25,7 @@ from storage_model.volume import MediumFailure
 from target.array import Array
 from target.configuration.config import parse_config
 from target.state.metadata_store import MetadataStore
-from tests.support.array_process import READY_SECONDS
-from tests.support.eventually import eventually
-from tests.support.pair_of_arrays import BLOCK, SERIALS, ArrayUnderTest, PairSpec, free_port, pair_of_arrays
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, pair_of_arrays
 
 ANSWER_SECONDS = 8.0
 PAIR = PairSpec("data", fence="never")
@@ -167,7 +169,7 @@ async def test_whoever_says_nothing_is_hung_up_on(tmp_path: Path) -> None:
                 dripping.writer.write(b"{")
                 return refusals.done()
 
-            await eventually(drip, what="both refused")
+            await wait_until(drip, what="both refused")
             assert set(await refusals) == {"no HELLO from the other end for 3 s"}
         assert array.log.count("link to array 30095 refused: no HELLO") == 1  # told once, not again and again
 
@@ -175,7 +177,7 @@ async def test_whoever_says_nothing_is_hung_up_on(tmp_path: Path) -> None:
 async def test_many_connections_are_not_kept(tmp_path: Path) -> None:
     async with listening_array(tmp_path) as (array, port):
         crowd = [await asyncio.open_connection("127.0.0.1", port) for _ in range(40)]
-        await eventually(lambda: "too many connections" in array.log, what="a refusal in the log")
+        await wait_until(lambda: "too many connections" in array.log, what="a refusal in the log")
         await assert_serving(array)
         for _, writer in crowd:
             writer.transport.abort()
@@ -185,7 +187,7 @@ async def test_many_connections_are_not_kept(tmp_path: Path) -> None:
                 peer.send(hello_of(pairs=OFFER))
                 return [(await peer.receive()).type for _ in range(2)] == [FrameType.HELLO, FrameType.PAIR_STATUS]
 
-        await eventually(linked, what="room for the other array")
+        await wait_until(linked, what="room for the other array")
 
 
 async def test_nonsense_behind_a_proper_hello(tmp_path: Path) -> None:
@@ -205,7 +207,7 @@ async def test_nonsense_behind_a_proper_hello(tmp_path: Path) -> None:
             async with Stranger.connection(port) as peer:
                 peer.send(hello_of(pairs=OFFER), frame)
                 assert await peer.refusal(), frame
-            await eventually(lambda: array.log.count("is up") == array.log.count("is down"), what="the link down")
+            await wait_until(lambda: array.log.count("is up") == array.log.count("is down"), what="the link down")
 
 
 async def test_frames_for_what_is_not_there_are_answered_so(tmp_path: Path) -> None:
@@ -297,18 +299,18 @@ async def test_whom_it_meets_is_durable_before_it_tells_what_it_knows(
                 go_on.set()
             if ends == "saved":
                 assert (await peer.receive()).type is FrameType.PAIR_STATUS
-                await eventually(lambda: replica.is_connected, what="the pair connected")
+                await wait_until(lambda: replica.is_connected, what="the pair connected")
             if ends == "failed":
                 assert "a medium of the other array failed" in await peer.refusal()
         go_on.set()
-        await eventually(lambda: not replica.link.is_up and not replica.is_connected, what="the link down")
+        await wait_until(lambda: not replica.link.is_up and not replica.is_connected, what="the link down")
 
         async def met() -> bool:
             async with Stranger.connection(port) as again:
                 again.send(hello_of(pairs=OFFER), status)
                 return [(await again.receive()).type for _ in range(2)] == [FrameType.HELLO, FrameType.PAIR_STATUS]
 
-        await eventually(met, what="the other array met")
+        await wait_until(met, what="the other array met")
     finally:
         go_on.set()
         await array.stop()
@@ -326,9 +328,9 @@ async def test_wrong_serial_in_the_configuration_is_told_by_both_arrays(tmp_path
         await listening.start()
         await dialling.start()
         told = "link to array 30098 refused: array 30096 is at the other end, but array 30098 is the configured peer"
-        await eventually(lambda: told in dialling.log, within=READY_SECONDS, what="the reason at the array that dials")
+        await wait_until(lambda: told in dialling.log, within=20, what="the reason at the array that dials")
         told = "link to array 30095 refused: "
-        await eventually(lambda: told in listening.log, what="the reason at the array that listens")
+        await wait_until(lambda: told in listening.log, what="the reason at the array that listens")
         for array in (listening, dialling):
             await assert_serving(array)
             assert StatusFlag.LINK_UP not in (await array.status(0)).flags
@@ -363,7 +365,7 @@ async def test_the_configured_peer_address_is_some_other_service(answer: bytes, 
         array = ArrayUnderTest("a", tmp_path, [PAIR], f"127.0.0.1:{free_port()}", f"127.0.0.1:{port}")
         try:
             await array.start()
-            await eventually(lambda: "link to array 30096 refused: " in array.log, what="a reason in the log")
+            await wait_until(lambda: "link to array 30096 refused: " in array.log, what="a reason in the log")
             await assert_serving(array)
             assert "Traceback" not in array.log
         finally:

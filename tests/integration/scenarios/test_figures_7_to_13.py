@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from scripts.failover_drill.processes import ROOT
+from scripts.harness.processes import ROOT
 
 TRANSCRIPTS = Path(__file__).with_name("transcripts")
 REWRITE = os.environ.get("PAIRVOL_REWRITE") == "1"

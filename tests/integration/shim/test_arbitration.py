@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.initiator.session_errors import SessionError
+from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole, PairState
 from storage_model.standards.scsi_task import TaskFunction
 from target.link.proxy import CutMode
-from tests.support.eventually import eventually
 from tests.support.pair_of_arrays import BLOCK, write_cdb
 from tests.support.quorum_cluster import DATA, DEADLINE, QUORUM, cluster
 from tests.support.shims import GOOD, RELEASE_6, RESERVATION_CONFLICT, RESERVE_6, RESERVE_10
@@ -81,7 +81,7 @@ async def test_a_host_that_leaves_while_it_is_arbitrated_owns_nothing(tmp_path: 
             assert not reserve.done()
             return (await other.execute(QUORUM, bytes(6))).status == RESERVATION_CONFLICT
 
-        await eventually(under_way, what="RESERVE at the array")
+        await wait_until(under_way, what="RESERVE at the array")
         c.host_b.close()
         with pytest.raises(SessionError):
             await reserve
@@ -91,7 +91,7 @@ async def test_a_host_that_leaves_while_it_is_arbitrated_owns_nothing(tmp_path: 
         async def given_back() -> bool:
             return (await other.execute(QUORUM, RESERVE_6)).status == GOOD
 
-        await eventually(given_back, what="the reservation of the host that left is given back")
+        await wait_until(given_back, what="the reservation of the host that left is given back")
         status = await c.arrays.b.until(QUORUM, PairState.PAIR)
         assert status.owner is not None and status.owner.initiator_name.endswith(":b2")
         other.close()
@@ -110,4 +110,4 @@ async def test_the_shim_outlives_its_array(tmp_path: Path) -> None:
         async def reserved() -> bool:
             return (await c.host_b.execute(QUORUM, RESERVE_6)).status == GOOD
 
-        await eventually(reserved, what="RESERVE after the array's restart")
+        await wait_until(reserved, what="RESERVE after the array's restart")

@@ -60,9 +60,7 @@ async def front(array: ChapArray, directory: Path) -> AsyncIterator[ShimUnderTes
 
 
 async def host_session(front: ShimUnderTest, chap: ChapCredentials | None, digests: bool = False) -> IscsiSession:
-    return await IscsiSession.connect(
-        "127.0.0.1", front.port, front.target_name, HOST, ISID, chap=chap, digests=digests
-    )
+    return await IscsiSession.connect("127.0.0.1", front.port, front.iqn, HOST, ISID, chap=chap, digests=digests)
 
 
 # ------------------------------------------------------------------------------------------------ logins passed through
@@ -83,7 +81,7 @@ async def test_a_relayed_login(chap: ChapCredentials, digests: bool, front: Shim
 
 async def test_a_relayed_discovery(front: ShimUnderTest) -> None:
     found = await discover("127.0.0.1", front.port, HOST, chap=CREDENTIALS)
-    assert found == [(front.target_name, [f"127.0.0.1:{front.port},1"])]
+    assert found == [(front.iqn, [f"127.0.0.1:{front.port},1"])]
 
 
 @pytest.mark.parametrize("chap", [None, ChapCredentials(USER, Secret(b"some other secret"))], ids=["none", "wrong"])

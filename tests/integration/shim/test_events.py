@@ -7,7 +7,7 @@ from pathlib import Path
 import aiomqtt
 
 from initiator_shim.event_bus import EventBus
-from scripts.failover_drill.broker import start_broker
+from scripts.harness.broker import start_broker
 from storage_model.options.broker import Broker
 from tests.support.shims import plain_array, shim
 

@@ -11,13 +11,14 @@ import pytest
 
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_client import PairRefused
+from scripts.harness.configuration import PairSpec
+from scripts.harness.waiting import wait_until
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import StatusFlag
 from storage_model.standards.scsi_persistent_reservation import BasicParameters
-from tests.support.eventually import eventually
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairSpec, write_cdb
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, write_cdb
 from tests.support.pair_reservations import (
     REGISTER,
     RESERVE,
@@ -76,7 +77,7 @@ async def settled(c: Cluster) -> None:
         linked = all(StatusFlag.LINK_UP in each and StatusFlag.IN_DOUBT not in each for each in flags)
         return linked and [status.epoch for status in both[0]] == [status.epoch for status in both[1]]
 
-    await eventually(agree, within=20, what="the arrays agree")
+    await wait_until(agree, within=20, what="the arrays agree")
     assert [await roles(c.arrays.a), await roles(c.arrays.b)] in ([ALL_HERE, ALL_THERE], [ALL_THERE, ALL_HERE])
 
 
@@ -94,7 +95,7 @@ async def mirror(c: Cluster) -> None:
             return False
         return states == [PairState.PSUS, PairState.PAIR, PairState.PAIR]
 
-    await eventually(armed, within=30, what="mirrored, and armed")
+    await wait_until(armed, within=30, what="mirrored, and armed")
     await settled(c)
 
 
@@ -168,7 +169,7 @@ async def test_the_array_of_the_owner_is_lost_while_the_other_host_reserves(tmp_
                 """A claim that was given up is released as soon as it is decided."""
                 return await owner(c.arrays.a) == await owner(c.arrays.b) == name
 
-            await eventually(owned, what=f"owned by {name or 'nobody'}")
+            await wait_until(owned, what=f"owned by {name or 'nobody'}")
             assert await equal_tables(c.arrays, DATA) == table
             c.host_a = await c.shim_a.host("a")
             await mirror(c)

@@ -3,9 +3,10 @@
 from pathlib import Path
 
 from initiator_shim.initiator.transport import IscsiSession
+from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
-from tests.support.pair_of_arrays import BLOCK, PairSpec, pair_of_arrays, write_cdb
+from tests.support.pair_of_arrays import BLOCK, pair_of_arrays, write_cdb
 from tests.support.shims import GOOD, RESERVATION_CONFLICT, RESERVE_6, shim
 
 

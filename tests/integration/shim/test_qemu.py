@@ -4,10 +4,11 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from tests.support.client_tools import patterned, run_tool
-from tests.support.pair_of_arrays import PairOfArrays, PairSpec, pair_of_arrays, sense_of, write_cdb
+from tests.support.pair_of_arrays import PairOfArrays, pair_of_arrays, sense_of, write_cdb
 from tests.support.shims import ShimUnderTest, shim
 
 SIZE = 16 << 20

@@ -11,11 +11,12 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.initiator.transport import discover
+from scripts.harness.configuration import PairSpec
+from scripts.harness.waiting import wait_until
 from storage_model.standards.scsi_task import TaskFunction
 from tests.support.array_process import running_array
 from tests.support.client_tools import run
-from tests.support.eventually import eventually
-from tests.support.pair_of_arrays import PairSpec, pair_of_arrays
+from tests.support.pair_of_arrays import pair_of_arrays
 from tests.support.raw_initiator import RawInitiator
 from tests.support.shims import GOOD, RESERVE_6, ShimUnderTest, plain_array, shim
 from tests.support.shims import PLAIN_TARGET as TARGET
@@ -85,11 +86,11 @@ async def test_the_log_tells_logins_logouts_and_losses_apart(tmp_path: Path) -> 
             "wrong": [f"connection closed by the array: {refused}"],
             "curious": ["logged in for discovery", "logged out"],
         }
-        await eventually(lambda: {host: told_of(running, host) for host in expected} == expected, what="the log")
+        await wait_until(lambda: {host: told_of(running, host) for host in expected} == expected, what="the log")
         running.process._process.send_signal(signal.SIGTERM)
         await kept.ended
         lines = [login, "connection closed by the shim: shutting down"]
-        await eventually(lambda: told_of(running, "kept") == lines, what="who ended it")
+        await wait_until(lambda: told_of(running, "kept") == lines, what="who ended it")
 
 
 async def test_an_array_that_dies_is_named_as_who_closed(tmp_path: Path) -> None:
@@ -97,7 +98,7 @@ async def test_an_array_that_dies_is_named_as_who_closed(tmp_path: Path) -> None
         host = await running.host()
         await arrays.a.kill()
         await host.ended
-        await eventually(lambda: "closed by the array: " in told_of(running, "host")[-1], what="who closed")
+        await wait_until(lambda: "closed by the array: " in told_of(running, "host")[-1], what="who closed")
 
 
 async def test_qemu_through_the_shim(tmp_path: Path, require_tool: Callable[[str], str]) -> None:

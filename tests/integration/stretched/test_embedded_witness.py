@@ -11,14 +11,14 @@ from typing import Any
 
 import pytest
 
-from scripts.failover_drill.processes import ChildProcess
+from scripts.harness.processes import ChildProcess
+from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from target.witness import embedded, etcd, transactions
 from target.witness.embedded import EmbeddedWitness
 from target.witness.endpoint import Endpoint
 from target.witness.etcd import Etcd
 from target.witness.registers import StoreUnreachable
-from tests.support.eventually import eventually
 
 DEADLINE = 30.0
 RANGE = b"POST /v3/kv/range HTTP/1.0\r\n"
@@ -151,6 +151,6 @@ async def test_process_reports_bad_input_in_one_line(listen: str, message: str, 
     (tmp_path / "keys.sqlite").write_text("some other file " * 100)
     process = await start_process(tmp_path, f"--listen={listen}", f"--data-dir={tmp_path}")
     assert await process.read_line() == b""
-    await eventually(lambda: not process.running, within=DEADLINE, what="the exit")
+    await wait_until(lambda: not process.running, within=DEADLINE, what="the exit")
     (line,) = process.log.read_text().splitlines()
     assert process.exit_status == 2 and message in line

@@ -5,12 +5,13 @@ from pathlib import Path
 
 import pytest
 
+from scripts.harness.configuration import PairSpec
+from scripts.harness.waiting import wait_until
+from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_status import Arbiter
 from storage_model.standards.scsi_task import ScsiStatus
-from tests.chaos.stretched.witness import WitnessProcess
-from tests.support.eventually import eventually
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, PairSpec, sense_of
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, sense_of
 from tests.support.witnesses import each_witness  # noqa: F401 - a fixture
 
 DEADLINE = 60.0
@@ -37,7 +38,7 @@ async def until_failover_ready(arrays: PairOfArrays) -> None:
         statuses = [await array.status(0) for array in (arrays.a, arrays.b)]
         return all(status.state is PairState.PAIR and status.arbiter is Arbiter.WITNESS for status in statuses)
 
-    await eventually(is_ready, within=DEADLINE, what="PAIR, with the witness as the arbiter")
+    await wait_until(is_ready, within=DEADLINE, what="PAIR, with the witness as the arbiter")
 
 
 async def assert_resynchronized(arrays: PairOfArrays) -> None:
@@ -54,7 +55,7 @@ async def assert_has_taken_over(array: ArrayUnderTest) -> None:
         assert outcome.status in (ScsiStatus.GOOD, ScsiStatus.BUSY) or sense_of(outcome) == (2, 0x040A)
         return outcome.status == ScsiStatus.GOOD
 
-    await eventually(is_written, within=DEADLINE, what="a write after the failure")
+    await wait_until(is_written, within=DEADLINE, what="a write after the failure")
     status = await array.until(0, PairState.PSUE, DEADLINE)
     assert status.role is PairRole.P_VOL
     assert bytes((await array.read(0, 0, 3)).data_in) == FROM_A + FROM_B + AFTER
@@ -76,7 +77,7 @@ async def test_only_one_array_accepts_writes_after_the_link_is_cut(arrays: PairO
             array for array, each in statuses.items() if (each.role, each.state) == (PairRole.P_VOL, PairState.PSUE)
         ]
 
-    (winner,) = await eventually(standalone, within=DEADLINE, what="a winner of the tiebreak")
+    (winner,) = await wait_until(standalone, within=DEADLINE, what="a winner of the tiebreak")
     await assert_has_taken_over(winner)
     loser = arrays.b if winner is arrays.a else arrays.a
     assert (await loser.write(0, 3, FENCED)).status == ScsiStatus.CHECK_CONDITION

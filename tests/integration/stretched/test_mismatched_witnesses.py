@@ -2,10 +2,11 @@
 
 from pathlib import Path
 
+from scripts.harness.configuration import PairSpec
+from scripts.harness.waiting import wait_until
+from scripts.harness.witness import WitnessProcess
 from storage_model.protocol.pair_status import Arbiter
-from tests.chaos.stretched.witness import WitnessProcess
-from tests.support.eventually import eventually
-from tests.support.pair_of_arrays import BLOCK, PairOfArrays, PairSpec
+from tests.support.pair_of_arrays import BLOCK, PairOfArrays
 
 
 async def test_each_has_its_own(tmp_path: Path) -> None:
@@ -23,7 +24,7 @@ async def test_each_has_its_own(tmp_path: Path) -> None:
         async def without() -> bool:
             return (await arrays.a.status(0)).arbiter is Arbiter.P_VOL
 
-        await eventually(without, within=30, what="the P-VOL's array as its own arbiter")
+        await wait_until(without, within=30, what="the P-VOL's array as its own arbiter")
         await arrays.cut()
         assert (await arrays.a.write(0, 1, b"a" * BLOCK)).status == 0
         assert (await arrays.b.write(0, 1, b"b" * BLOCK)).status != 0

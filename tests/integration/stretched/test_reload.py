@@ -7,12 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from scripts.harness.configuration import PairSpec
+from scripts.harness.waiting import wait_until
+from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import Arbiter
-from tests.chaos.stretched.witness import WitnessProcess
-from tests.support.eventually import eventually
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, PairSpec
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays
 from tests.support.pair_reload import PAIR, VOLUME, both_linked, reload, write
 
 STRETCHED = "stretched = true\n"
@@ -42,7 +43,7 @@ async def armed(arrays: PairOfArrays) -> None:
     async def agreed() -> bool:
         return all([(await array.status(7)).arbiter is Arbiter.WITNESS for array in (arrays.a, arrays.b)])
 
-    await eventually(agreed, within=30, what="the witness as the arbiter")
+    await wait_until(agreed, within=30, what="the witness as the arbiter")
 
 
 @asynccontextmanager

@@ -7,13 +7,14 @@ from pathlib import Path
 
 import pytest
 
+from scripts.harness.configuration import PairSpec
+from scripts.harness.waiting import wait_until
+from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_status import Arbiter
 from storage_model.standards.scsi_task import ScsiStatus
-from tests.chaos.stretched.witness import WitnessProcess
-from tests.support.eventually import eventually
 from tests.support.frozen_disk import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
-from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays, PairSpec, sense_of
+from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays, sense_of
 
 WITHIN_SECONDS = 12.0
 """The arrays take 6 to 7; other processes may have the processor."""
@@ -32,7 +33,7 @@ async def written(array: ArrayUnderTest, page: int, text: bytes) -> float:
         assert outcome.status in (ScsiStatus.GOOD, ScsiStatus.BUSY) or sense_of(outcome) == (2, 0x040A)
         return outcome.status == 0
 
-    await eventually(kept, within=60, what=f"page {page} written at array {array.site}")
+    await wait_until(kept, within=60, what=f"page {page} written at array {array.site}")
     return time.monotonic() - begun
 
 
@@ -55,7 +56,7 @@ async def test_the_disk_of_one_half_hangs(
         async def armed() -> bool:
             return (await arrays.b.status(0)).arbiter is not Arbiter.NONE
 
-        await eventually(armed, within=20, what="an arbiter")
+        await wait_until(armed, within=20, what="an arbiter")
         assert await written(arrays.a, 0, b"before") < 1
         good = arrays.b if hung == "a" else arrays.a
         with frozen(require_tool("fsfreeze"), disk):
@@ -98,7 +99,7 @@ async def test_the_disk_of_one_arrays_state_hangs(
             async def armed() -> bool:
                 return (await arrays.b.status(0)).arbiter is Arbiter.WITNESS
 
-            await eventually(armed, within=20, what="an arbiter")
+            await wait_until(armed, within=20, what="an arbiter")
             good, other = (arrays.b, arrays.a) if hung == "a" else (arrays.a, arrays.b)
             assert await written(good, 0, b"before") < 1
             with frozen(require_tool("fsfreeze"), disk):

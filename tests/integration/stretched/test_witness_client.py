@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from scripts.harness.witness import EtcdProcess
 from storage_model.options.secret import Secret
 from target.witness.endpoint import Endpoint
 from target.witness.etcd import Etcd
 from target.witness.registers import GuardedResult, StoreUnreachable
-from tests.chaos.stretched.witness import EtcdProcess
 from tests.support.link_certificates import Authority
 
 

@@ -8,13 +8,13 @@ from typing import Any
 import aiohttp
 import pytest
 
+from scripts.harness.processes import free_port
+from scripts.harness.witness import WitnessProcess
 from storage_model.options.secret import Secret
 from target.witness import etcd
 from target.witness.endpoint import Endpoint
 from target.witness.etcd import Etcd
 from target.witness.registers import GuardedResult, StoreUnreachable
-from tests.chaos.stretched.witness import WitnessProcess
-from tests.support.pair_of_arrays import free_port
 from tests.support.witnesses import each_witness  # noqa: F401 - a fixture
 
 Document = dict[str, Any]

@@ -8,15 +8,16 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.pairctl.takeover import TakeoverResult
+from scripts.harness.configuration import PairSpec
+from scripts.harness.waiting import wait_until
+from scripts.harness.witness import EtcdProcess, WitnessProcess
 from storage_model.protocol.pair_status import Arbiter
 from storage_model.standards.scsi_task import ScsiStatus
 from target.configuration.credentials import load_witness
 from target.configuration.witness import WitnessConfig
 from target.witness.endpoint import Endpoint
 from target.witness.registers import NoWitness
-from tests.chaos.stretched.witness import EtcdProcess, WitnessProcess
-from tests.support.eventually import eventually
-from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays, PairSpec
+from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays
 from tests.support.pairctl import pairctl
 
 BY_FORCE = "takeover", "data0", "--force", "--yes-i-know", "data0"
@@ -32,7 +33,7 @@ async def stretched(directory: Path, witnesses: tuple[str, str], arbiter: Arbite
     try:
         await arrays.start()
         await arrays.create()
-        await eventually(agreed, within=30, what=arbiter.name)
+        await wait_until(agreed, within=30, what=arbiter.name)
         yield arrays
     finally:
         await arrays.stop()
@@ -42,7 +43,7 @@ async def says(array: ArrayUnderTest, words: str) -> None:
     async def said() -> bool:
         return words in (await pairctl(array.port, "status"))[1]
 
-    await eventually(said, within=30, what=words)
+    await wait_until(said, within=30, what=words)
 
 
 @pytest.mark.slow

@@ -20,7 +20,7 @@ from scripts.benchmark.own_client import payload
 from scripts.benchmark.own_login import Unit, storm
 from scripts.benchmark.samples import Quantity, Sample
 from scripts.benchmark.servers import BenchmarkError, Server, cpu_seconds, resident_bytes
-from scripts.failover_drill.processes import ROOT
+from scripts.harness.processes import ROOT
 
 SECONDS = 120.0
 SHORT = ("--pairs", "2", "--seconds", "0.1")

@@ -13,9 +13,9 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from scripts.failover_drill.processes import ROOT
 from scripts.failover_drill.scenario import Failure
-from tests.support.eventually import eventually
+from scripts.harness.processes import ROOT
+from scripts.harness.waiting import wait_until
 
 DEADLINE = 180.0
 FIGURES = [*(f"Figure {number}" for number in range(7, 14)), "Start", "Failure", "Checks"]
@@ -88,7 +88,7 @@ def background_demo(*arguments: str, output: Path) -> Iterator[subprocess.Popen[
 
 async def printed(text: str, output: Path) -> str:
     """Wait for ``text`` in the output, and return what follows it."""
-    await eventually(lambda: text in output.read_text(), within=DEADLINE, what=text)
+    await wait_until(lambda: text in output.read_text(), within=DEADLINE, what=text)
     return output.read_text().partition(text)[2]
 
 
@@ -176,13 +176,13 @@ async def test_however_it_is_ended_no_process_stays(number: signal.Signals, tmp_
     output = tmp_path / "output"
     with background_demo("--races", "100000", "--directory", str(tmp_path / "drill"), output=output) as conductor:
         # broker, two arrays, two shims, two nodes
-        await eventually(lambda: len(children_of(conductor.pid)) == 7, within=DEADLINE, what="seven children")
+        await wait_until(lambda: len(children_of(conductor.pid)) == 7, within=DEADLINE, what="seven children")
         children = children_of(conductor.pid)
         conductor.send_signal(number)
         conductor.wait(DEADLINE)
     errors = output.read_text()
     assert conductor.returncode == (-signal.SIGKILL if number == signal.SIGKILL else 130)
-    await eventually(lambda: not any(map(lives, children)), within=DEADLINE, what="all children are gone")
+    await wait_until(lambda: not any(map(lives, children)), within=DEADLINE, what="all children are gone")
     if number != signal.SIGKILL:
         assert "interrupted" in errors
         assert "Traceback" not in errors
@@ -251,4 +251,4 @@ async def test_a_reader_that_goes_away_ends_the_drill_quietly(last: str, tmp_pat
             conductor.kill()
     assert (conductor.returncode, errors) == (141, "")
     assert list(tmp_path.iterdir()) == []
-    await eventually(lambda: not any(map(lives, children)), within=DEADLINE, what="all children are gone")
+    await wait_until(lambda: not any(map(lives, children)), within=DEADLINE, what="all children are gone")

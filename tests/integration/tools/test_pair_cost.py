@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.benchmark.arrays import ROOT
+from scripts.harness.processes import ROOT
 from scripts.pair_cost.__main__ import main
 from scripts.pair_cost.copies import Copier, delta_resyncs, initial_copies, writes_beside_resync
 from scripts.pair_cost.reserve import RESYNC, SWAP_RESYNC, reserve_times

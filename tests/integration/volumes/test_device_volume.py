@@ -6,8 +6,8 @@ import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
+from scripts.harness.waiting import wait_until
 from tests.support.array_process import running_array
-from tests.support.eventually import eventually
 from tests.support.loop_device import LOOP_BYTES, AttachLoop
 from tests.support.pair_of_arrays import write_cdb
 
@@ -34,7 +34,7 @@ async def test_a_device_is_served_and_grows(
         os.truncate(tmp_path / "disk.img", 2 * LOOP_BYTES)
         subprocess.run([require_tool("losetup"), "--set-capacity", device], check=True)
         os.kill(array.process.pid, signal.SIGHUP)
-        await eventually(lambda: "volume lv has grown" in array.log, what="the growth")
+        await wait_until(lambda: "volume lv has grown" in array.log, what="the growth")
         while (capacity := await session.execute(0, b"\x25" + bytes(9), data_in_length=8)).status:
             pass  # unit attentions
         assert int.from_bytes(capacity.data_in[:4]) + 1 == 2 * LOOP_BYTES // 512

@@ -1,13 +1,12 @@
 """An array with many volumes, as a process: it starts under the limits that a shell gives, and ends in time."""
 
-import shlex
 import signal
 import subprocess
 import sys
 from pathlib import Path
 
-from scripts.failover_drill.processes import ROOT, ChildProcess
-from tests.support.array_process import READY_SECONDS, ArrayProcess
+from scripts.harness.processes import ROOT
+from tests.support.array_process import ArrayProcess
 
 VOLUMES = 300
 
@@ -23,16 +22,14 @@ def _configuration(directory: Path) -> Path:
 
 async def test_more_volumes_than_the_usual_limit_of_open_files(tmp_path: Path) -> None:
     """The soft limit is a default, not a decision: the array raises it to the hard one."""
-    command = shlex.join([sys.executable, "-m", "target", "--config", str(_configuration(tmp_path))])
-    limited = ["sh", "-c", f"ulimit -Sn {VOLUMES // 3} && exec {command}"]
-    process = await ChildProcess.start("many", limited, tmp_path)
+    limited = ["sh", "-c", f'ulimit -Sn {VOLUMES // 3} && exec "$@"', "sh"]
+    array = await ArrayProcess(tmp_path, "--config", str(_configuration(tmp_path)), wrapper=limited).start()
     try:
-        array = ArrayProcess(process, await process.until_ready(READY_SECONDS))
         assert len(array.urls) == VOLUMES
         await array.assert_serving()
         await array.end_by(signal.SIGTERM)
     finally:
-        await process.kill()
+        await array.kill()
     assert all((tmp_path / "state" / f"v{number}.img").stat().st_size == 1 << 20 for number in range(VOLUMES))
 
 

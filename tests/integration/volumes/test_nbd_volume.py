@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from scripts.failover_drill.processes import ChildProcess
+from scripts.harness.processes import ChildProcess
+from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from storage_model.volume import InTransition, MediumFailure, SpaceExhausted
 from target.volumes.nbd_volume import MAX_UNFLUSHED_BYTES, NbdVolume
 from tests.support.array_process import running_array
 from tests.support.disk_user import GOOD, DiskUser
-from tests.support.eventually import eventually
 
 X, Y = b"x" * 4096, b"y" * 4096
 
@@ -37,7 +37,7 @@ class Server:
             ["-f", "-U", self.socket, "-P", ready] if program == "nbdkit" else ["-tk", self.socket, "--pid-file", ready]
         )
         self.process = await ChildProcess.start("server", list(map(str, [program, *own, *words])), self.file.parent)
-        await eventually(ready.exists, within=20, what="the server")
+        await wait_until(ready.exists, within=20, what="the server")
 
     async def forgetful(self) -> None:
         """One that writes nothing to the file before a flush."""
@@ -137,6 +137,6 @@ async def test_exports_that_do_not_fit(server: Server, caplog: pytest.LogCapture
     await server.forgetful()
     volume = await server.volume()
     await server.start("nbdkit", "memory", "1M")
-    await eventually(lambda: "fewer than the 67108864 of the volume" in caplog.text, what="the reason")
+    await wait_until(lambda: "fewer than the 67108864 of the volume" in caplog.text, what="the reason")
     assert volume.is_stalled
     await volume.close()

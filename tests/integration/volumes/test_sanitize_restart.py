@@ -7,10 +7,10 @@ import pytest
 
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
+from scripts.harness.waiting import wait_until
 from storage_model.standards.scsi_sanitize import Overwrite
 from storage_model.standards.scsi_sense import SenseData, decode_sense
 from tests.support.array_process import ArrayProcess
-from tests.support.eventually import eventually
 
 MIB = 1 << 20
 SIZE = 16 * MIB
@@ -23,7 +23,7 @@ PATTERN = b"\x5a\xa5"
 
 
 async def started(directory: Path, name: str) -> ArrayProcess:
-    return await ArrayProcess.start(directory, *WORDS, "--state-dir", str(directory / "state"), name=name)
+    return await ArrayProcess(directory, *WORDS, "--state-dir", str(directory / "state"), name=name).start()
 
 
 async def sense_of(session: IscsiSession) -> SenseData:
@@ -57,7 +57,7 @@ async def test_it_goes_on_after_a_restart(tmp_path: Path, end: signal.Signals) -
     try:
         session = await array.connect()
         await start_sanitizing(session)
-        await eventually(lambda: is_half_done(session), within=20, what="more than half of it")
+        await wait_until(lambda: is_half_done(session), within=20, what="more than half of it")
         await session.execute(1, bytes(6))
         assert (await read(session, 1, 0, 8)).data_in == bytes(4096), "the other unit is served"
         assert decode_sense((await read(session, 0, 0, 8)).sense).progress
@@ -71,7 +71,7 @@ async def test_it_goes_on_after_a_restart(tmp_path: Path, end: signal.Signals) -
         session = await array.connect()
         assert ((await sense_of(session)).progress or 0) >= 0x8000, "not from the beginning"
         assert str(decode_sense((await read(session, 0, 0, 8)).sense)) == "2h 04h/1Bh"
-        await eventually(lambda: "overwriting completed" in array.log, within=20, what="its end")
+        await wait_until(lambda: "overwriting completed" in array.log, within=20, what="its end")
         assert (await read(session, 0, 0, 256)).data_in == PATTERN * (256 * 256)
         assert (tmp_path / "state" / "sanitized.img").read_bytes() == PATTERN * (SIZE // 2)
         session.close()

@@ -13,12 +13,13 @@ import pytest
 from initiator_shim.initiator.session_errors import SessionLost
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_client import PairRefused
+from scripts.harness.configuration import PairSpec
+from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from tests.support.array_process import running_array
-from tests.support.eventually import eventually
 from tests.support.frozen_disk import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
-from tests.support.pair_of_arrays import PairOfArrays, PairSpec, pair_of_arrays, write_cdb
+from tests.support.pair_of_arrays import PairOfArrays, pair_of_arrays, write_cdb
 
 PORTAL = "--portal", "127.0.0.1:0"
 SLOWEST_SECONDS = 0.25
@@ -139,12 +140,12 @@ async def test_a_signal_ends_the_array_but_for_the_disk_that_hangs(
             hung = asyncio.create_task(session.execute(0, write_cdb(0, 8), PAGE))
             assert await slowest(session, 1, 0.1) < SLOWEST_SECONDS
             os.kill(array.process.pid, signal.SIGTERM)
-            await eventually(lambda: "waiting for the disk of volume volume0" in array.log, what="it says so")
+            await wait_until(lambda: "waiting for the disk of volume volume0" in array.log, what="it says so")
             with pytest.raises(SessionLost):
                 await hung
             with pytest.raises(SessionLost):
                 await array.connect()
-        await eventually(lambda: not array.process.running, what="the array's end")
+        await wait_until(lambda: not array.process.running, what="the array's end")
         assert array.process.exit_status == 0
 
 

@@ -46,7 +46,7 @@ class Gateways:
 
     async def start(self, tag: int, *more: str) -> DiskUser:
         """Start an array; the path to it of a host of its own."""
-        self.arrays[tag] = await ArrayProcess.start(self.directory, *self.words(tag), *more, name=f"gateway-{tag}")
+        self.arrays[tag] = await ArrayProcess(self.directory, *self.words(tag), *more, name=f"gateway-{tag}").start()
         return await self.user(tag, f"host-{tag}")
 
     async def user(self, tag: int, host: str) -> DiskUser:

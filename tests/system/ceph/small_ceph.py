@@ -8,8 +8,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from scripts.failover_drill.processes import die_with_parent
-from tests.support.pair_of_arrays import free_port
+from scripts.harness.processes import die_with_parent, free_port
 from tests.system.linux.guest_files import unpacked
 
 PACKAGES = ("ceph-mon", "ceph-osd", "ceph-base", "ceph-common")

@@ -15,7 +15,7 @@ from statistics import median
 
 from scripts.benchmark import arrays, peers
 from scripts.benchmark.servers import Server
-from scripts.failover_drill.processes import ROOT
+from scripts.harness.processes import ROOT
 
 IMAGE = "rbd/speed"
 ROUNDS = 5

@@ -10,13 +10,13 @@ from unittest.mock import create_autospec
 
 import pytest
 
+from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from target.ceph import membership
 from target.ceph.gateway import Gateway
 from target.ceph.rbd_image import RbdImage
 from target.ceph.record import GatewayHeartbeat, Member
 from tests.support.disk_user import GOOD, SECONDS, STANDBY, TRY_AGAIN
-from tests.support.eventually import eventually
 from tests.system.ceph.gateways import REGISTER, RESERVE_6, Gateways, X, Y
 
 pytestmark = pytest.mark.slow
@@ -40,7 +40,7 @@ async def test_hosts_wait_for_a_client_that_has_the_lock_between_two_gateways(ga
     await gateways.arrays[1].end_by(signal.SIGTERM)
     await other.lock()
     gateways.send(2, signal.SIGCONT)
-    await eventually(lambda: "in use by a client" in gateways.arrays[2].log, within=SECONDS, what="its line")
+    await wait_until(lambda: "in use by a client" in gateways.arrays[2].log, within=SECONDS, what="its line")
     assert await two.do(bytes(6)) in (GOOD, TRY_AGAIN)
     await other.close()
     await two.until(GOOD)
@@ -61,7 +61,7 @@ async def test_a_dead_gateway_is_found_out_though_every_beat_is_slow(
         monkeypatch.setattr(membership, "_now", lambda: now() + 1.1 * len(beats))
         monkeypatch.setattr(standby.volume.image, "write_heartbeat", slowly)
         await gateways.arrays[1].process.kill()
-        await eventually(lambda: standby.membership.is_serving, within=SECONDS, what="the takeover")
+        await wait_until(lambda: standby.membership.is_serving, within=SECONDS, what="the takeover")
         assert list(standby.membership.record.members.values()) == [standby.member]
 
 
@@ -82,7 +82,7 @@ async def test_all_target_ports_are_those_of_all_gateways_also_after_a_silence(g
     gateways.send(2, signal.SIGSTOP)
     register = struct.pack(">BB3xIx", 0x5F, REGISTER, 24), struct.pack(">QQ4xB3x", 0, 7, 4)
     registered = asyncio.create_task(two.do(*register))
-    await eventually(lambda: "its heartbeat timed out" in gateways.arrays[1].log, within=SECONDS, what="the silence")
+    await wait_until(lambda: "its heartbeat timed out" in gateways.arrays[1].log, within=SECONDS, what="the silence")
     gateways.send(2, signal.SIGCONT)
     assert (await registered, await two.keys()) == (GOOD, [7, 7])
 

@@ -10,6 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from scripts.harness.configuration import PairSpec
+from scripts.harness.processes import free_port
+from scripts.harness.waiting import wait_until
 from scripts.libiscsi_suite.kinds import Kind
 from scripts.libiscsi_suite.suite_run import Tool, list_tests, run_kind
 from storage_model.pair.states import PairState
@@ -22,8 +25,7 @@ from target.ceph.rbd_volume import RbdVolume
 from target.ceph.record import Member
 from target.volumes.network_volume import DoneCallback
 from tests.support.disk_user import GOOD, NO_MEDIUM, NO_SPACE, SECONDS, TRY_AGAIN, end_of
-from tests.support.eventually import eventually
-from tests.support.pair_of_arrays import PairOfArrays, PairSpec, free_port
+from tests.support.pair_of_arrays import PairOfArrays
 from tests.support.pairctl import pairctl
 from tests.system.ceph.gateways import Gateways
 from tests.system.ceph.small_ceph import OSDS
@@ -67,7 +69,7 @@ async def test_blocks_holes_and_growth(gateways: Gateways) -> None:
     assert await host.read(OBJECT - 8, 16) == written == gateways.content()[(OBJECT - 8) * 512 :][:8192]
     assert await host.extents(OBJECT) == [(OBJECT, 8, True), (OBJECT + 8, 15 * OBJECT - 8, False)]
     gateways.ceph.run("rbd", "resize", "--size", "1T", gateways.image)
-    await eventually(lambda: "has grown" in gateways.arrays[1].log, within=SECONDS, what="the growth")
+    await wait_until(lambda: "has grown" in gateways.arrays[1].log, within=SECONDS, what="the growth")
     assert end_of(await host.session.execute(0, bytes(6))) == (6, 0x2A09)
     assert await host.blocks() == 1 << 31 and await host.write((1 << 31) - 8, X) == GOOD
     assert await host.extents(2 * OBJECT) == [
@@ -140,12 +142,12 @@ async def test_a_full_cluster_refuses_what_needs_space(gateways: Gateways) -> No
     assert await host.write(0, X) == GOOD
     set_limits(0.00001)
     try:
-        await eventually(lambda: ends_with(NO_SPACE), within=SECONDS, what="a full cluster")
+        await wait_until(lambda: ends_with(NO_SPACE), within=SECONDS, what="a full cluster")
         assert await host.write(0, Y) == await host.reserve_out(0, 0, 7) == GOOD
         assert await host.read(0, 8) == Y
     finally:
         set_limits(0.95)
-    await eventually(lambda: ends_with(GOOD), within=SECONDS, what="space")
+    await wait_until(lambda: ends_with(GOOD), within=SECONDS, what="space")
 
 
 async def test_hosts_try_again_while_ceph_is_silent_and_other_volumes_go_on(gateways: Gateways) -> None:
@@ -225,8 +227,8 @@ async def test_the_last_of_many_requests_is_not_left_behind(gateways: Gateways) 
 @pytest.mark.parametrize("sites", ["b", "ab"])
 async def test_a_pair_over_images(sites: str, gateways: Gateways, tmp_path: Path) -> None:
     images = {"a": Gateways(gateways.ceph, tmp_path), "b": gateways}
-    place = {site: f'rbd = "{images[site].image}"\nceph_conf = "{gateways.ceph.conf}"' for site in sites}
-    arrays, data = PairOfArrays(tmp_path, [PairSpec("data", "64MiB", places=place)]), os.urandom(1 << 16)
+    backends = {site: {"rbd": images[site].image, "ceph_conf": gateways.ceph.conf} for site in sites}
+    arrays, data = PairOfArrays(tmp_path, [PairSpec("data", "64MiB", backends=backends)]), os.urandom(1 << 16)
 
     async def content() -> bytes:
         """Export the image in a thread, because this event loop also relays the replication link."""

@@ -9,8 +9,8 @@ from datetime import datetime
 
 import pytest
 
+from scripts.harness.waiting import wait_until
 from tests.support.disk_user import CONFLICT, GOOD, SECONDS, STANDBY, TRY_AGAIN, DiskUser, end_of, read_cdb
-from tests.support.eventually import eventually
 from tests.support.pairctl import pairctl
 from tests.system.ceph.gateways import PREEMPT_AND_ABORT, REGISTER, RESERVE, RESERVE_6, Gateways, X, Y
 
@@ -53,7 +53,7 @@ async def test_moves_under_io_lose_nothing(gateways: Gateways) -> None:
 
     async def some_more() -> None:
         before = len(told)
-        await eventually(lambda: len(told) > before + 30, within=SECONDS, what="writes")
+        await wait_until(lambda: len(told) > before + 30, within=SECONDS, what="writes")
 
     async with asyncio.TaskGroup() as writers:
         for _ in range(8):
@@ -95,7 +95,7 @@ async def test_a_gateway_that_wakes_up_neither_writes_nor_reads_what_was(gateway
     async def is_back() -> bool:
         return await two.groups() == await one.groups() == {1: STANDS_BY, 2: OPTIMIZED}
 
-    await eventually(is_back, within=SECONDS, what="it stands by")
+    await wait_until(is_back, within=SECONDS, what="it stands by")
     await set_active(one, 1)
     assert await one.read(0) == Y
     client = gateways.arrays[2].log.split("former gateway at ")[1].split()[0]
@@ -147,8 +147,8 @@ async def test_what_hosts_set_and_a_sanitize_go_along_to_the_other_gateway(gatew
     async def first_read() -> bytes:
         return bytes((await two.session.execute(0, read_cdb(131071, 1), b"", 512, SECONDS)).data_in)
 
-    assert await eventually(first_read, within=SECONDS, what="a read") == b"z" * 512
-    await eventually(
+    assert await wait_until(first_read, within=SECONDS, what="a read") == b"z" * 512
+    await wait_until(
         lambda: "overwriting completed" in gateways.arrays[2].log, within=SECONDS, what="its end at the other one"
     )
     assert set(gateways.content()) == set(b"z")
@@ -164,4 +164,4 @@ async def test_who_has_lost_a_reserve_with_a_silent_gateway_hears_of_it(gateways
     async def hears_of_a_reset() -> bool:
         return end_of(await one.session.execute(0, bytes(6))) == (6, 0x2903)
 
-    await eventually(hears_of_a_reset, within=SECONDS, what="the unit attention")
+    await wait_until(hears_of_a_reset, within=SECONDS, what="the unit attention")

@@ -10,7 +10,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from scripts.failover_drill.processes import ProcessFailed
+from scripts.harness.processes import ProcessFailed
+from scripts.harness.waiting import WaitTimeout
 from tests.system.clusters.cluster import KINDS, PACKAGES, Cluster
 from tests.system.clusters.faults import FAULTS, Outcome, can_suffer, suffer
 from tests.system.clusters.table import row, table
@@ -46,7 +47,7 @@ class Runs:
                         cluster, name = None, cell[0]
                         cluster = await self._start(name)
                     outcome = await suffer(cluster, cell[1])
-                except (AssertionError, ProcessFailed, StepFailed) as error:
+                except (AssertionError, ProcessFailed, StepFailed, WaitTimeout) as error:
                     self.failures.append(f"{', '.join(cell)}: {error}")
                     print(self.failures[-1], file=sys.stderr)
                     if cluster is not None:

@@ -6,7 +6,8 @@ import signal
 from contextlib import ExitStack
 from functools import cached_property
 
-from tests.support.eventually import eventually
+from scripts.harness.arrays import Array
+from scripts.harness.waiting import wait_until
 from tests.system.ceph.small_ceph import OSDS, small_ceph
 from tests.system.clusters.sites import SITES, THIRD_PLACE, Sites, portal, target
 
@@ -24,15 +25,16 @@ class CephSites(Sites):
         self._ceph.run("rbd", "create", "--size", "1G", "rbd/disk")
         self._osds = itertools.cycle(OSDS)
         for site in SITES:
-            self._arrays.append(await self._start_array(site))
+            self._arrays.append(await self._make_array(site).start())
 
     async def stop(self) -> None:
         with self._opened:
             await super().stop()
 
-    def _array_words(self, site: int) -> list[str]:
+    def _make_array(self, site: int) -> Array:
         volume = f"rbd=rbd/disk,ceph-conf={self._ceph.conf}"
-        return ["--portal", f"{portal(site)},{site + 2}", "--iqn", target(site), "--volume", volume]
+        arguments = "--portal", f"{portal(site)},{site + 2}", "--iqn", target(site), "--volume", volume
+        return Array(self.directory, *arguments, name=f"array-{'ab'[site]}", wrapper=self._machines[site].inside())
 
     def kill_osd(self) -> None:
         """Each in its turn."""
@@ -46,7 +48,7 @@ class CephSites(Sites):
             shown = "".join([await self.pairctl(site, "array") for site in SITES])
             return "(active)" in shown and "(standby)" in shown
 
-        await eventually(both_there, within=90, what="an active gateway, and one that stands by")
+        await wait_until(both_there, within=90, what="an active gateway, and one that stands by")
 
     async def move_p_vol(self, site: int) -> None:
         await self.pairctl(site, "activate", "0")

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.support.eventually import eventually
+from scripts.harness.waiting import WaitTimeout, wait_until
 from tests.system.clusters.ceph_sites import CephSites
 from tests.system.clusters.records import Acknowledged, active, parse
 from tests.system.clusters.sites import SITES, Sites, portal
@@ -195,7 +195,7 @@ class Cluster:
             served = all(service & self.active() for service in self.kind.services)
             return served and all(await asyncio.gather(*(host.whole() for host in self.hosts)))
 
-        await eventually(whole, within=within, what="the cluster is whole")
+        await wait_until(whole, within=within, what="the cluster is whole")
 
     async def move_p_vol(self, site: int) -> None:
         """To that site, if it is not there; the hosts use it there."""
@@ -209,7 +209,7 @@ class Cluster:
         await asyncio.gather(*(host.restart() for host in lost))
         try:
             await self.until_whole(self.kind.patience)
-        except AssertionError:
+        except (AssertionError, WaitTimeout):
             idle = [host for host in self.hosts if host.site not in self.active()]
             await asyncio.gather(*(host.restart() for host in idle))
             await self.until_whole()

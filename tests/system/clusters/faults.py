@@ -155,7 +155,7 @@ class Outcome:
 
 
 async def suffer(cluster: Cluster, fault: str) -> Outcome:
-    """One fault, until everything is back. Raises AssertionError when the cluster does not become whole again."""
+    """One fault, until everything is back. Raises WaitTimeout when the cluster does not become whole again."""
     before = cluster.active()
     p_vol = min(before)
     await cluster.move_p_vol(p_vol)

@@ -15,49 +15,20 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from scripts.failover_drill.processes import ChildProcess, end_all
-from tests.support.eventually import eventually
-from tests.system.linux.linux_array import READY_SECONDS
+from scripts.harness.arrays import Array, Portal
+from scripts.harness.configuration import PairSpec
+from scripts.harness.processes import READY_SECONDS, ChildProcess, end_all
+from scripts.harness.sites import SiteArray
+from scripts.harness.waiting import wait_until
 from tests.system.linux.network import Namespace, tap
 
 PAIR = "data0"
 SITES = (0, 1)
-_SERIALS = ("30095", "30096")
 THIRD_PLACE = "10.97.0.9"
 _WITNESS = f"http://{THIRD_PLACE}:2379"
 _MIRRORING_SECONDS = 90.0
 _SWAPPED = 1
 """The exit status of ``pairctl takeover`` that exchanged the roles."""
-
-CONFIGURATION = """
-[array]
-iqn = "iqn.2026-11.org.pairvol:site-{letter}"
-serial = "{serial}"
-state_dir = "{directory}"
-portals = []
-
-[[portal_groups]]
-tag = {tag}
-portals = ["{portal}"]
-
-[remote_copy]
-listen = "{copy}:3262"
-peer = "{peer_copy}:3262"
-peer_serial = "{peer_serial}"
-
-[witness]
-endpoints = ["{witness}"]
-
-[[volumes]]
-name = "data"
-size = "1GiB"
-file = "data.img"
-
-[[pairs]]
-name = "data0"
-volume = "data"
-stretched = true
-"""
 
 
 def portal(site: int) -> str:
@@ -75,7 +46,7 @@ class Sites:
     directory: Path
     switches: Namespace
     _machines: list[Namespace] = field(default_factory=list)
-    _arrays: list[ChildProcess] = field(default_factory=list)
+    _arrays: list[Array] = field(default_factory=list)
     _witness: ChildProcess | None = None
 
     @classmethod
@@ -95,14 +66,13 @@ class Sites:
     async def _begin(self) -> None:
         await self.start_witness()
         for site in SITES:
-            self._arrays.append(await self._start_array(site))
-        await eventually(self._linked, within=READY_SECONDS, what="the arrays' link")
+            self._arrays.append(await self._make_array(site).start())
+        await wait_until(self._linked, within=READY_SECONDS, what="the arrays' link")
         await self.pairctl(0, "create", PAIR, "--no-copy")
 
     async def stop(self) -> None:
-        for array in self._arrays:
-            array.send_signal(signal.SIGCONT)
-        await end_all([*self._arrays, *([self._witness] if self._witness else [])])
+        await asyncio.gather(*(array.stop() for array in self._arrays))
+        await end_all([self._witness] if self._witness else [])
         for namespace in (*self._machines, self.switches):
             await namespace.stop()
 
@@ -143,38 +113,25 @@ class Sites:
 
     # ---------------------------------------------------------------------------------------------- arrays and witness
 
-    def _array_words(self, site: int) -> list[str]:
-        letter = "ab"[site]
-        directory = self.directory / f"array-{letter}"
-        directory.mkdir(exist_ok=True)
-        configuration = directory / "array.toml"
-        configuration.write_text(
-            CONFIGURATION.format(
-                letter=letter,
-                serial=_SERIALS[site],
-                directory=directory,
-                tag=site + 2,
-                portal=portal(site),
-                copy=f"10.98.0.{site + 1}",
-                peer_copy=f"10.98.0.{2 - site}",
-                peer_serial=_SERIALS[1 - site],
-                witness=_WITNESS,
-            )
+    def _make_array(self, site: int) -> Array:
+        return SiteArray(
+            "ab"[site],
+            self.directory,
+            [PairSpec(PAIR, "1GiB", stretched=True)],
+            f"10.98.0.{site + 1}:3262",
+            f"10.98.0.{2 - site}:3262",
+            _WITNESS,
+            portal=Portal.from_urls("site", [f"iscsi://{portal(site)}/{target(site)}"]),
+            tag=site + 2,
+            wrapper=self._machines[site].inside(),
         )
-        return ["--config", str(configuration)]
-
-    async def _start_array(self, site: int) -> ChildProcess:
-        command = self._machines[site].inside(sys.executable, "-m", "target", *self._array_words(site))
-        array = await ChildProcess.start(f"array-{'ab'[site]}", command, self.directory)
-        await array.until_ready(READY_SECONDS)
-        return array
 
     async def kill_array(self, site: int) -> None:
         await self._arrays[site].kill()
 
     def freeze_array(self, site: int) -> None:
         """SIGSTOP: it keeps its connections, and answers nobody."""
-        self._arrays[site].send_signal(signal.SIGSTOP)
+        self._arrays[site].process.send_signal(signal.SIGSTOP)
 
     async def start_witness(self) -> None:
         command = self.switches.inside(
@@ -197,9 +154,9 @@ class Sites:
         await self.mend_cables()
         await self._mend_third_place()
         for site in SITES:
-            self._arrays[site].send_signal(signal.SIGCONT)
+            self._arrays[site].process.send_signal(signal.SIGCONT)
             if not self._arrays[site].running:
-                self._arrays[site] = await self._start_array(site)
+                await self._arrays[site].start()
 
     # ------------------------------------------------------------------------------------------------------------ pair
 
@@ -229,7 +186,7 @@ class Sites:
             pairs = await asyncio.gather(*(self._pair(site) for site in sites))
             return all(pair[key] == value for pair in pairs for key, value in wanted.items())
 
-        await eventually(reached, within=_MIRRORING_SECONDS, what=f"{wanted} at sites {sites}")
+        await wait_until(reached, within=_MIRRORING_SECONDS, what=f"{wanted} at sites {sites}")
 
     async def _pair(self, site: int) -> dict[str, object]:
         (pair,) = json.loads(await self.pairctl(site, "status", "--json"))

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from scripts.failover_drill.processes import ProcessFailed
+from scripts.harness.processes import ProcessFailed
 from tests.system.linux.guest import Guest
 from tests.system.linux.guest_files import GuestFiles, GuestFilesMissing, guest_files
 from tests.system.linux.linux_array import LinuxArray
@@ -76,7 +76,7 @@ async def second_guest(linux_files: GuestFiles, linux_directory: Path, network: 
 async def one_array(linux_directory: Path, network: Network) -> AsyncIterator[LinuxArray]:
     directory = linux_directory / "array"
     directory.mkdir()
-    array = await LinuxArray.create(network, directory)
+    array = await LinuxArray(network, directory).start()
     yield array
     await array.stop()
     assert "Traceback" not in array.log, array.log

@@ -13,8 +13,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from scripts.failover_drill.processes import ROOT, ChildProcess, ProcessFailed
-from tests.support.eventually import eventually
+from scripts.harness.processes import ROOT, ChildProcess, ProcessFailed
+from scripts.harness.waiting import wait_until
 from tests.system.linux.guest_files import GuestFiles
 from tests.system.linux.network import Namespace, guest_address, one_processor, tap
 
@@ -169,7 +169,7 @@ class Guest:
             await self.send("off")
             async with asyncio.timeout(_POWER_OFF_SECONDS):
                 await asyncio.shield(self._reader)
-            await eventually(lambda: not self._process.running, within=_POWER_OFF_SECONDS)
+            await wait_until(lambda: not self._process.running, within=_POWER_OFF_SECONDS)
         await self.kill()
 
     async def kill(self) -> None:

@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 from typing import Self
 
-from scripts.failover_drill.processes import ROOT, ChildProcess
+from scripts.harness.processes import ROOT, ChildProcess
 
 HOST_ADDRESS = "10.99.0.1"
 """Where the arrays listen."""

@@ -6,55 +6,18 @@ import sys
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from scripts.failover_drill.processes import ChildProcess, end_all
-from tests.support.eventually import eventually
-from tests.system.linux.linux_array import READY_SECONDS
+from scripts.harness.arrays import Portal
+from scripts.harness.configuration import PairSpec
+from scripts.harness.processes import READY_SECONDS
+from scripts.harness.sites import SiteArray
+from scripts.harness.waiting import wait_until
 from tests.system.linux.network import HOST_ADDRESS, Network
 
 PAIR, DATA_PAIR = "quorum0", "data0"
 TARGETS = ("iqn.2026-11.org.pairvol:site-a", "iqn.2026-11.org.pairvol:site-b")
-_SERIALS = ("30095", "30096")
+_PAIRS = PairSpec(PAIR, "16MiB", fence="data", quorum=True), PairSpec(DATA_PAIR, "64MiB")
 _PORTS = (3360, 3370)
-_COPY_PORTS = (3362, 3372)
-
-CONFIGURATION = """
-[array]
-iqn = "{target}"
-serial = "{serial}"
-state_dir = "{directory}"
-portals = []
-
-[[portal_groups]]
-tag = {tag}
-portals = ["{portal}"]
-
-[remote_copy]
-listen = "127.0.0.1:{copy_port}"
-peer = "127.0.0.1:{peer_port}"
-peer_serial = "{peer_serial}"
-
-[[volumes]]
-name = "quorum"
-lun = 0
-size = "16MiB"
-file = "quorum.img"
-quorum = true
-
-[[volumes]]
-name = "data"
-lun = 1
-size = "64MiB"
-file = "data.img"
-
-[[pairs]]
-name = "quorum0"
-volume = "quorum"
-fence = "data"
-
-[[pairs]]
-name = "data0"
-volume = "data"
-"""
+_LINKS = ("127.0.0.1:3362", "127.0.0.1:3372")
 
 
 def portal(site: int) -> str:
@@ -67,25 +30,28 @@ class PairInNetwork:
 
     network: Network
     directory: Path
-    _arrays: list[ChildProcess] = field(default_factory=list)
+    _arrays: list[SiteArray] = field(default_factory=list)
 
     async def start(self) -> None:
-        for site in (0, 1):
-            directory = self.directory / f"site-{'ab'[site]}"
-            directory.mkdir(parents=True)
-            configuration = directory / "array.toml"
-            configuration.write_text(_configuration(site, directory))
-            command = self.network.inside(sys.executable, "-m", "target", "--config", str(configuration))
-            array = await ChildProcess.start(directory.name, command, self.directory)
-            self._arrays.append(array)
-            await array.until_ready(READY_SECONDS)
-        await eventually(self._linked, within=READY_SECONDS, what="the arrays' link")
+        for site, letter in enumerate("ab"):
+            array = SiteArray(
+                letter,
+                self.directory,
+                _PAIRS,
+                _LINKS[site],
+                _LINKS[1 - site],
+                portal=Portal((HOST_ADDRESS, _PORTS[site]), TARGETS[site]),
+                tag=site + 2,
+                wrapper=self.network.inside(),
+            )
+            self._arrays.append(await array.start())
+        await wait_until(self._linked, within=READY_SECONDS, what="the arrays' link")
 
     async def _linked(self) -> bool:
         return all(unit["link_up"] for unit in json.loads(await self.pairctl(0, "status", "--json")))
 
     async def stop(self) -> None:
-        await end_all(self._arrays)
+        await asyncio.gather(*(array.stop() for array in self._arrays))
 
     async def kill(self, site: int) -> None:
         """Its array, by SIGKILL."""
@@ -101,17 +67,4 @@ class PairInNetwork:
         await asyncio.gather(*(self.pairctl(site, "wait", pair, state) for site in (0, 1)))
 
     def logs(self) -> str:
-        return "\n".join(f"{array.name}:\n{array.log_tail(30)}" for array in self._arrays)
-
-
-def _configuration(site: int, directory: Path) -> str:
-    return CONFIGURATION.format(
-        target=TARGETS[site],
-        serial=_SERIALS[site],
-        directory=directory,
-        tag=site + 2,
-        portal=portal(site),
-        copy_port=_COPY_PORTS[site],
-        peer_port=_COPY_PORTS[1 - site],
-        peer_serial=_SERIALS[1 - site],
-    )
+        return "\n".join(f"{array.name}:\n{array.process.log_tail(30)}" for array in self._arrays)

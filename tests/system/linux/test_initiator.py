@@ -1,25 +1,14 @@
 """A real Linux initiator against one array: what an administrator would do with a disk of it."""
 
 import asyncio
-import sys
 from collections.abc import Callable, Coroutine
 from pathlib import Path
 
 import pytest
 
-from scripts.failover_drill.processes import ChildProcess
+from scripts.harness.arrays import Array
 from tests.system.linux.guest import Guest, StepFailed
-from tests.system.linux.linux_array import (
-    BLOCKS_4096,
-    DATA,
-    GROWING,
-    PORTAL,
-    READY_SECONDS,
-    SECOND_PORTAL,
-    TARGET,
-    UNITS,
-    LinuxArray,
-)
+from tests.system.linux.linux_array import BLOCKS_4096, DATA, GROWING, PORTAL, SECOND_PORTAL, TARGET, UNITS, LinuxArray
 from tests.system.linux.logins import CHAP, DATA_DIGEST, HEADER, LOGINS, MUTUAL
 from tests.system.linux.network import HOST_ADDRESS, Network
 
@@ -87,16 +76,15 @@ async def test_two_arrays_without_a_name(guest: Guest, network: Network, linux_d
     try:
         for number in (0, 1):
             words = ("--portal", f"{HOST_ADDRESS}:{3280 + number}", "--volume", "64MiB")
-            command = network.inside(sys.executable, "-m", "target", *words)
-            arrays.append(await ChildProcess.start(f"unnamed-{number}", command, linux_directory))
+            arrays.append(Array(linux_directory, *words, name=f"unnamed-{number}", wrapper=network.inside()))
         where: dict[str, str] = {}
         for number, array in enumerate(arrays):
-            url = (await array.until_ready(READY_SECONDS))[0]
-            where |= {f"PORTAL_{number}": url.split("/")[2], f"TARGET_{number}": url.split("/")[3]}
+            await array.start()
+            where |= {f"PORTAL_{number}": f"{HOST_ADDRESS}:{array.port}", f"TARGET_{number}": array.iqn}
         await guest.run("two_names.sh", where)
     finally:
         for array in arrays:
-            await array.end()
+            await array.stop()
 
 
 async def test_scan_of_one_unit(guest: Guest, array: LinuxArray) -> None:

@@ -5,11 +5,12 @@ from pathlib import Path
 
 import pytest
 
+from scripts.harness.configuration import PairSpec
+from scripts.harness.waiting import wait_until
+from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import PairRole
 from storage_model.protocol.pair_status import Arbiter, StatusFlag
-from tests.chaos.stretched.witness import WitnessProcess
-from tests.support.eventually import eventually
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, PairSpec
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays
 from tests.system.linux.failing_disk import FailingDisk, failing_disk
 
 SYNCHRONIZE_CACHE = bytes((0x35, *bytes(9)))
@@ -31,7 +32,7 @@ async def durably(array: ArrayUnderTest, page: int, text: bytes) -> None:
         written = await array.write(0, page * PAGE, text * (PAGE * BLOCK // len(text)))
         return written.status == 0 and (await array.execute(0, SYNCHRONIZE_CACHE)).status == 0
 
-    await eventually(kept, within=30, what=f"page {page} durable at array {array.site}")
+    await wait_until(kept, within=30, what=f"page {page} durable at array {array.site}")
 
 
 async def test_the_other_disk_takes_its_place(tmp_path: Path, disk: FailingDisk) -> None:
@@ -47,7 +48,7 @@ async def test_the_other_disk_takes_its_place(tmp_path: Path, disk: FailingDisk)
         async def armed() -> bool:
             return (await arrays.b.status(0)).arbiter is Arbiter.WITNESS
 
-        await eventually(armed, within=20, what="an arbiter")
+        await wait_until(armed, within=20, what="an arbiter")
         await durably(arrays.a, 1, b"before")
         disk.fail()
         await durably(arrays.a, 2, b"at a")

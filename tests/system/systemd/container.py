@@ -12,9 +12,9 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from tempfile import mkdtemp
 
-from scripts.failover_drill.processes import ROOT, ChildProcess
+from scripts.harness.processes import ROOT, ChildProcess
+from scripts.harness.waiting import wait_until
 from tests.support.architecture_rules import PACKAGES
-from tests.support.eventually import eventually
 
 TIMEOUT_SECONDS = 120
 _COMMAND = """#!/usr/bin/python3
@@ -76,7 +76,7 @@ async def booted(root: Path, directory: Path) -> AsyncIterator[Container]:
         ]
         nspawn = await ChildProcess.start("nspawn", list(map(str, command)), directory)
         try:
-            container = await eventually(lambda: _if_booted(nspawn, cgroup), within=TIMEOUT_SECONDS, what="the boot")
+            container = await wait_until(lambda: _if_booted(nspawn, cgroup), within=TIMEOUT_SECONDS, what="the boot")
             assert container is not None
             _install(container)
             yield container
@@ -114,6 +114,6 @@ async def _child_cgroup() -> AsyncIterator[Path]:
         yield cgroup
     finally:
         events = cgroup / "cgroup.events"
-        await eventually(lambda: "populated 0" in events.read_text(), within=TIMEOUT_SECONDS, what="an empty cgroup")
+        await wait_until(lambda: "populated 0" in events.read_text(), within=TIMEOUT_SECONDS, what="an empty cgroup")
         for procs in sorted(cgroup.rglob("cgroup.procs"), key=lambda path: -len(path.parts)):
             procs.parent.rmdir()

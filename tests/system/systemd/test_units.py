@@ -12,10 +12,11 @@ import pytest
 from initiator_shim.initiator.chap import ChapCredentials
 from initiator_shim.initiator.session_errors import LoginRefused
 from initiator_shim.initiator.transport import IscsiSession
+from scripts.harness.processes import free_port
+from scripts.harness.waiting import wait_until
 from storage_model.options.secret import Secret
-from tests.support.eventually import eventually
 from tests.support.loop_device import AttachLoop
-from tests.support.pair_of_arrays import free_port, write_cdb
+from tests.support.pair_of_arrays import write_cdb
 from tests.system.systemd.container import TIMEOUT_SECONDS, UNITS, Container
 
 ARRAY, SHIM = "pairvol-array", "pairvol-shim"
@@ -89,7 +90,7 @@ async def test_killed_array_is_restarted_with_its_data(container: Container, por
     container.run(f"systemctl start {ARRAY}")
     await assert_data(port, write=True)
     container.run(f"kill -9 {container.show(ARRAY, 'MainPID')}")
-    await eventually(
+    await wait_until(
         lambda: container.show(ARRAY, "NRestarts") == "1" and container.show(ARRAY, "ActiveState") == "active",
         within=TIMEOUT_SECONDS,
     )
@@ -184,8 +185,8 @@ async def test_shim_waits_for_the_array_and_relays_with_chap(container: Containe
     ]
     add_drop_in(container, SHIM, "\n".join(["[Service]", *settings]))
     container.run(f"systemctl start --no-block {SHIM}")
-    await eventually(lambda: int(container.show(SHIM, "NRestarts")) > 5, within=TIMEOUT_SECONDS)
+    await wait_until(lambda: int(container.show(SHIM, "NRestarts")) > 5, within=TIMEOUT_SECONDS)
     container.run(f"systemctl start {ARRAY}")
-    await eventually(lambda: container.show(SHIM, "ActiveState") == "active", within=TIMEOUT_SECONDS)
+    await wait_until(lambda: container.show(SHIM, "ActiveState") == "active", within=TIMEOUT_SECONDS)
     await assert_data(shim_port, CHAP, write=True)
     await assert_data(port, CHAP)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.failover_drill.processes import ROOT
+from scripts.harness.processes import ROOT
 from storage_model.errors import UserError
 from storage_model.options.secret import Secret, SecretSource
 from storage_model.process.secret_files import read_secret

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scripts.failover_drill.processes import ROOT
+from scripts.harness.processes import ROOT
 from storage_model.errors import UserError
 from storage_model.options.address import Address
 from storage_model.options.broker import Broker

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.failover_drill.processes import ROOT
+from scripts.harness.processes import ROOT
 from storage_model.errors import UserError
 from storage_model.options.address import Address
 from storage_model.standards.scsi_target_port_groups import AccessState

@@ -9,10 +9,10 @@ import pytest
 
 from scripts.failover_drill.checks import Check, Race, RaceSeries
 from scripts.failover_drill.node_protocol import Event, NodeSettings, decode_line, encode_line
-from scripts.failover_drill.processes import ProcessFailed
 from scripts.failover_drill.report import DESCRIPTIONS, OutputClosed, Timeline, Told, told_by_nodes
 from scripts.failover_drill.scenario import FIGURE_7, QUORUM, Site
-from scripts.failover_drill.sites import Portal
+from scripts.harness.arrays import Portal
+from scripts.harness.processes import ProcessFailed
 
 NOBODY_KNOWS = {Site.A: None, Site.B: None}
 

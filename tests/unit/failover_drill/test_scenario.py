@@ -5,7 +5,6 @@ import tomllib
 
 import pytest
 
-from scripts.failover_drill.processes import ROOT
 from scripts.failover_drill.scenario import (
     DATA_PAIRS,
     EXPECTATIONS,
@@ -19,6 +18,7 @@ from scripts.failover_drill.scenario import (
     shown_state,
     site_of_initiator,
 )
+from scripts.harness.processes import ROOT
 from storage_model.pair.states import PairRole, PairState
 from target.configuration.config import ArrayConfig, parse_config
 from target.configuration.portals import all_portal_groups

@@ -11,6 +11,7 @@ import pytest
 
 import target.iscsi.portal as portal_module
 import target.iscsi.transport as serving_module
+from scripts.harness.waiting import wait_until
 from storage_model.standards.iscsi_pdu import (
     DataInPdu,
     Opcode,
@@ -26,7 +27,6 @@ from target.iscsi.transport import PortalConnection
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.volumes.file_volume import FileVolume
-from tests.support.eventually import eventually
 from tests.support.fast_path_session import (
     BLOCK,
     OTHER,
@@ -139,7 +139,7 @@ def test_an_abort_is_confirmed_when_nothing_can_land_any_more(
         async with session(tmp_path / "v", server_class) as host:
             disk.freeze(host.units[0])
             host.send(host.writes(0, bytes(PAGE)), host.writes(8, bytes(PAGE)))
-            await eventually(lambda: len(host.units[0].tasks) == 2, what="both are under way")
+            await wait_until(lambda: len(host.units[0].tasks) == 2, what="both are under way")
             reset = TaskManagementRequestPdu(
                 function=TaskFunction.LOGICAL_UNIT_RESET, lun=bytes(8), itt=99, cmd_sn=host.cmd_sn, immediate=True
             )
@@ -178,7 +178,7 @@ def test_a_write_that_ends_inside_a_block_does_not_wait_for_itself(
         async with session(tmp_path / "v", server_class) as host:
             disk.freeze(host.units[0])
             host.send(host.command(transfer(0x2A, 0, 16), bytes(PAGE + 100)))
-            await eventually(lambda: len(host.units[0].tasks) == 1, what="it is held up")
+            await wait_until(lambda: len(host.units[0].tasks) == 1, what="it is held up")
             disk.thaw()
             assert len(await host.answers(1)) == 1
 
@@ -202,7 +202,7 @@ def test_reads_before_a_write_that_hangs_are_answered_though_the_socket_is_full(
             disk.freeze(host.units[0])
             reads = [host.reads(0, 112, lun=1) for _ in range(17)]
             host.send(*reads, host.writes(0, bytes(PAGE)))
-            await eventually(lambda: len(host.units[0].tasks) == 1, what="it is held up")
+            await wait_until(lambda: len(host.units[0].tasks) == 1, what="it is held up")
             assert len(told(await host.answers(17))) == 17
             disk.thaw()
             assert isinstance(await host.receive(), ScsiResponsePdu)
@@ -218,7 +218,7 @@ def test_what_lands_after_a_flush_is_not_taken_for_flushed(disk: Disk, tmp_path:
             await volume.flush()
             disk.freeze(host.units[0])
             host.send(host.writes(0, bytes(PAGE)))
-            await eventually(lambda: len(host.units[0].tasks) == 1, what="it is held up")
+            await wait_until(lambda: len(host.units[0].tasks) == 1, what="it is held up")
             await volume.flush()
             disk.thaw()
             await host.receive()

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
+from scripts.harness.waiting import wait_until
 from storage_model.standards.iscsi_pdu import DataInPdu, RejectPdu, RejectReason, ScsiResponsePdu
 from target.iscsi.fast_path_digests import DigestFastPath
 from target.scsi.device_server import DeviceServer
 from target.volumes.file_volume import FileVolume
-from tests.support.eventually import eventually
 from tests.support.fake_volumes import MirroredVolume
 from tests.support.fast_path_session import (
     PAGE,
@@ -81,7 +81,7 @@ def test_a_frozen_disk_holds_up_its_own_commands_alone(disk: Disk, tmp_path: Pat
             disk.freeze(host.units[0])
             host.send(*(host.writes(number * 8, bytes((number,)) * PAGE, lun=number % 2) for number in range(8)))
             assert len(told(await host.answers(4))) == 4
-            await eventually(lambda: len(host.units[0].tasks) == 4, what="the others are held up")
+            await wait_until(lambda: len(host.units[0].tasks) == 4, what="the others are held up")
             disk.thaw()
             assert len(told(await host.answers(4))) == 4
 

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from scripts.harness.waiting import wait_until
 from storage_model.standards.iscsi_pdu import (
     DataInPdu,
     RejectPdu,
@@ -16,7 +17,6 @@ from storage_model.standards.iscsi_pdu import (
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute, TaskFunction
 from storage_model.volume import ReplicationRefused
 from target.scsi.device_server import DeviceServer
-from tests.support.eventually import eventually
 from tests.support.fake_volumes import MirroredVolume
 from tests.support.fast_path_session import (
     BLOCK,
@@ -129,9 +129,9 @@ async def test_what_is_written_again_comes_before_an_ordered_write(tmp_path: Pat
         volume = mirrored(host, silent=True)
         volume.bad = 2 * PAGE
         host.send(*(host.writes(number * 8, b"old!" * 1024) for number in range(4)))
-        await eventually(lambda: len(host.units[0].tasks) == 4, what="they are under way")
+        await wait_until(lambda: len(host.units[0].tasks) == 4, what="they are under way")
         host.send(replace(host.writes(0, b"new!" * 1024), attribute=TaskAttribute.ORDERED))
-        await eventually(lambda: host.units[0].tasks.ordered, what="the ordered one waits")
+        await wait_until(lambda: host.units[0].tasks.ordered, what="the ordered one waits")
         volume.answer()
         assert sorted(pdu.status for pdu in await host.answers(5) if isinstance(pdu, ScsiResponsePdu)) == [0] * 4 + [2]
         host.send(host.reads(0))
@@ -144,7 +144,7 @@ async def test_what_is_written_again_has_its_place_in_a_full_task_set(tmp_path: 
         volume, unit = mirrored(host, silent=True), host.units[0]
         volume.bad = PAGE
         host.send(*(host.writes(number * 8, bytes(PAGE)) for number in range(3)))
-        await eventually(lambda: len(unit.tasks) == 3, what="they are under way")
+        await wait_until(lambda: len(unit.tasks) == 3, what="they are under way")
         unit.tasks.close()  # as a reload does
         volume.answer()
         assert [pdu.status for pdu in await host.answers(3) if isinstance(pdu, ScsiResponsePdu)].count(2) == 1
@@ -167,7 +167,7 @@ async def test_the_window_is_full_of_them(tmp_path: Path) -> None:
     async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
         volume = mirrored(host, silent=True)
         host.send(*(host.writes(number % 1024, bytes(BLOCK * 8)) for number in range(0, 8 * 130, 8)))
-        await eventually(lambda: len(host.units[0].tasks) == 128, what="as many as the window has")
+        await wait_until(lambda: len(host.units[0].tasks) == 128, what="as many as the window has")
         volume.answer()
         answers = await host.answers(128)
         assert answers[-1].max_cmd_sn - answers[-1].exp_cmd_sn == 127  # type: ignore[union-attr]
@@ -185,7 +185,7 @@ async def test_the_end_of_the_session_waits_for_them(hangs_up: bool, tmp_path: P
         else:
             unit.tasks.all()  # somebody has looked at them before
             host.writer.close()
-        await eventually(lambda: all(task.is_aborted for task in unit.tasks.all()), what="the write is aborted")
+        await wait_until(lambda: all(task.is_aborted for task in unit.tasks.all()), what="the write is aborted")
         assert len(unit.tasks) == 1
         volume.answer()
         assert not len(unit.tasks)

@@ -10,6 +10,7 @@ from typing import cast
 
 import pytest
 
+from scripts.harness.waiting import wait_until
 from storage_model.standards.iscsi_pdu import DataInPdu, ScsiCommandPdu, ScsiResponsePdu
 from storage_model.standards.iscsi_stream import encode_pdu
 from storage_model.standards.iscsi_text import format_text
@@ -24,7 +25,6 @@ from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 from target.volumes.file_system import PAGE_BYTES, PageCache
 from target.volumes.file_volume import FileVolume
-from tests.support.eventually import eventually
 from tests.support.iscsi_driver import NAMES, TARGET, Driver
 from tests.support.portal_client import PortalClient
 
@@ -281,7 +281,7 @@ async def test_reads_through_the_portal_are_lent(
     )  # also on a kernel without cachestat(2)
     count = SIZE // 4 // BLOCK
     host.send(*(read_blocks(itt, itt % 4 * count, count) for itt in range(2, 34)))
-    await eventually(lambda: len(lent) > 1, what="the first reads")
+    await wait_until(lambda: len(lent) > 1, what="the first reads")
     data: dict[int, bytes] = dict.fromkeys(range(2, 34), b"")
     while any(len(part) < count * BLOCK for part in data.values()):
         pdu = await host.receive()

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
+from scripts.harness.waiting import wait_until
 from storage_model.protocol.link_frames import Frame, FrameType
 from target.link import backpressure
 from target.link.backpressure import MAX_INFLIGHT_READS, AnswerBacklog
 from target.link.interface import LinkDown
-from tests.support.eventually import eventually
 from tests.support.link_ends import MEBIBYTE, End, certificates, two_ends
 
 LIMIT = 2 * MEBIBYTE
@@ -60,7 +60,7 @@ async def test_peer_that_asks_and_does_not_read_is_cut_off(
         a.stream.abort()
         for answer in await asyncio.gather(*answers, return_exceptions=True):
             assert isinstance(answer, LinkDown | Frame)
-        await eventually(lambda: a.transport.is_up and b.transport.is_up, what="the link up again")
+        await wait_until(lambda: a.transport.is_up and b.transport.is_up, what="the link up again")
         assert (await ask(a, 1)).payload == b"\0"
 
 
@@ -112,7 +112,7 @@ async def test_volumes_are_read_from_the_peer_in_turns() -> None:
         reads = [
             asyncio.ensure_future(a.transport.request(Frame(FrameType.READ))) for _ in range(2 * MAX_INFLIGHT_READS)
         ]
-        await eventually(lambda: len(b.handled) == MAX_INFLIGHT_READS, what="so many")
+        await wait_until(lambda: len(b.handled) == MAX_INFLIGHT_READS, what="so many")
         b.let.set()
         await asyncio.gather(*reads)
         assert len(b.handled) == 2 * MAX_INFLIGHT_READS
@@ -120,12 +120,12 @@ async def test_volumes_are_read_from_the_peer_in_turns() -> None:
         reads = [
             asyncio.ensure_future(a.transport.request(Frame(FrameType.READ))) for _ in range(2 * MAX_INFLIGHT_READS)
         ]
-        await eventually(lambda: len(b.handled) == 3 * MAX_INFLIGHT_READS, what="so many")
+        await wait_until(lambda: len(b.handled) == 3 * MAX_INFLIGHT_READS, what="so many")
         a.connection.disconnect("the test does")
         b.let.set()
         ended = await asyncio.gather(*reads, return_exceptions=True)
         assert all(isinstance(each, LinkDown) for each in ended)
-        await eventually(lambda: a.transport.is_up and b.transport.is_up, what="the link up again")
+        await wait_until(lambda: a.transport.is_up and b.transport.is_up, what="the link up again")
         assert len(b.handled) == 3 * MAX_INFLIGHT_READS  # none on the new connection
 
 
@@ -138,7 +138,7 @@ async def test_peer_that_does_not_read_cannot_keep_what_was_on_its_way(monkeypat
         await asyncio.sleep(0)
         a.connection.disconnect("the test does")
         assert stream.get_write_buffer_size()
-        await eventually(lambda: not stream.get_write_buffer_size(), what="nothing kept")
+        await wait_until(lambda: not stream.get_write_buffer_size(), what="nothing kept")
         with pytest.raises(LinkDown):
             await answer
         monkeypatch.undo()

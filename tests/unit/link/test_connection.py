@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from scripts.harness.waiting import wait_until
 from storage_model.protocol.hello_frames import MAX_HELLO_LENGTH, Hello
 from storage_model.protocol.link_frames import HEADER_LENGTH, Frame, FrameStream, FrameType
 from storage_model.volume import Buffer
@@ -20,7 +21,6 @@ from target.link.interface import LinkDown
 from target.link.protocol import LinkProtocol
 from target.runtime.loop_handoff import HandoffLoop
 from target.runtime.socket_writing import send_now
-from tests.support.eventually import eventually
 from tests.support.handoff_loop import Disk, run, visit
 from tests.support.link_ends import ENDS, MEBIBYTE, End, certificates, two_ends
 
@@ -58,7 +58,7 @@ async def test_burst_leaves_in_a_few_system_calls(monkeypatch: pytest.MonkeyPatc
         writes = Writes(monkeypatch)
         answers = [a.transport.request(write_frame()) for _ in range(20)]
         assert writes.calls == [[FrameType.WRITE] * count for count in (1, 8, 8)]
-        await eventually(lambda: len(b.handled) == 20, what="all of them")
+        await wait_until(lambda: len(b.handled) == 20, what="all of them")
         assert writes.calls == [[FrameType.WRITE] * count for count in (1, 8, 8, 3)]
         writes.calls.clear()
         b.let.set()
@@ -81,7 +81,7 @@ async def test_what_is_answered_in_one_receive_leaves_together(monkeypatch: pyte
         writes = Writes(monkeypatch)
         b.stream.pause_reading()
         answers = [a.transport.request(write_frame()) for _ in range(7)]
-        await eventually(lambda: len(writes.calls) == 2, what="all sent")
+        await wait_until(lambda: len(writes.calls) == 2, what="all sent")
         b.stream.resume_reading()
         await asyncio.gather(*answers)
         assert writes.calls[2:] == [[FrameType.ANSWER] * 7]
@@ -93,7 +93,7 @@ async def test_writes_that_are_done_at_once_share_an_answer(monkeypatch: pytest.
         b.writes_now = 6
         b.stream.pause_reading()
         answers = [a.transport.request(write_frame()) for _ in range(7)]
-        await eventually(lambda: len(writes.calls) == 2, what="all sent")
+        await wait_until(lambda: len(writes.calls) == 2, what="all sent")
         b.stream.resume_reading()
         assert [reply.flags for reply in await asyncio.gather(*answers)] == [0] * 7
         assert writes.calls[2:] == [[FrameType.ANSWERS, FrameType.ANSWER]]
@@ -130,7 +130,7 @@ async def test_what_waits_for_the_socket_still_leaves_when_this_end_hangs_up() -
         assert a.connection._unsent
         a.connection.disconnect("the test does")
         b.stream.resume_reading()
-        await eventually(lambda: b.handled == [bytes(8 * MEBIBYTE)], what="the request")
+        await wait_until(lambda: b.handled == [bytes(8 * MEBIBYTE)], what="the request")
         with pytest.raises(Exception, match="the test does"):
             await answer
 
@@ -146,7 +146,7 @@ async def test_with_too_many_handlers_nothing_is_read(length: int, monkeypatch: 
         answers = [a.transport.request(write_frame(bytes(length))) for _ in range(60)]
         await asyncio.sleep(0)
         b.stream.resume_reading()
-        await eventually(lambda: not b.stream.is_reading() and bool(b.handled), what="a pause")
+        await wait_until(lambda: not b.stream.is_reading() and bool(b.handled), what="a pause")
         for _ in range(20):
             await asyncio.sleep(0)
         assert 4 < len(b.handled) <= 4 + 1024 // (HEADER_LENGTH + 100)
@@ -165,9 +165,9 @@ async def test_answers_are_read_however_many_requests_wait_for_their_turn(monkey
         for _ in range(20):
             a.transport.send_request(Frame(FrameType.FORWARD_WRITES, payload=b"data"), heard.append)
         b.transport.send(Frame(FrameType.PORT_GROUPS))
-        await eventually(lambda: len(b.handled) == 2 and a.handled, what="a frame of the other end")
+        await wait_until(lambda: len(b.handled) == 2 and a.handled, what="a frame of the other end")
         b.let.set()
-        await eventually(lambda: len(heard) == 20, what="the answers")
+        await wait_until(lambda: len(heard) == 20, what="the answers")
         assert all(isinstance(answer, Frame) for answer in heard)
 
 
@@ -180,12 +180,12 @@ async def test_with_too_many_bytes_in_handlers_nothing_is_read(
     async with two_ends(certificates(tmp_path) if with_tls else None) as (a, b):
         b.let.clear()
         answers = [a.transport.request(write_frame(bytes(MEBIBYTE))) for _ in range(20)]
-        await eventually(lambda: not b.stream.is_reading(), what="a pause")
+        await wait_until(lambda: not b.stream.is_reading(), what="a pause")
         assert len(b.handled) == 4 and b.transport.handler_bytes == 4 * MEBIBYTE
         monkeypatch.setattr(LinkConnection, "_on_timer", lambda connection: None)
         b.let.set()
         assert [len(answer.payload) for answer in await asyncio.gather(*answers)] == [MEBIBYTE] * 20
-        await eventually(b.stream.is_reading, what="the end of the last handler")
+        await wait_until(b.stream.is_reading, what="the end of the last handler")
         assert not b.transport.handler_bytes
 
 
@@ -216,7 +216,7 @@ async def test_who_hangs_up_without_a_word_may_be_no_array(caplog: pytest.LogCap
     end = End(ENDS[0])
     async with server:
         await end.transport.start(("127.0.0.1", 0), server.sockets[0].getsockname()[:2])
-        await eventually(
+        await wait_until(
             lambda: "is remote_copy.peer what remote_copy.listen is there?" in caplog.text, what="advice in the log"
         )
         await end.transport.stop()
@@ -270,7 +270,7 @@ async def test_hanging_up_sends_what_was_held_back_once(monkeypatch: pytest.Monk
     monkeypatch.setattr("asyncio.selector_events._SelectorSocketTransport.writelines", writelines_of_3129)
     async with two_ends() as (a, b):
         b.stream.pause_reading()
-        await eventually(lambda: not b.stream.is_reading(), what="nothing is read")
+        await wait_until(lambda: not b.stream.is_reading(), what="nothing is read")
         count = 0
         while not a.connection._unsent:
             _ = a.transport.request(write_frame(bytes((count,)) * 200_000))

@@ -5,8 +5,8 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from scripts.harness.waiting import wait_until
 from target.link.proxy import CutMode, Direction, LinkProxy
-from tests.support.eventually import eventually
 
 SOON = 5.0
 A_WHILE = 0.2
@@ -50,7 +50,7 @@ async def test_bytes_pass_both_ways_and_in_bulk(proxy: LinkProxy) -> None:
     bulk = bytes(range(256)) * 8192
     assert await ask(reader, writer, bulk) == bulk
     writer.close()
-    await eventually(lambda: proxy.connections == 0, what="the proxy lets go")
+    await wait_until(lambda: proxy.connections == 0, what="the proxy lets go")
 
 
 async def test_the_end_of_one_side_reaches_the_other(proxy: LinkProxy) -> None:

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
+from scripts.harness.waiting import wait_until
 from storage_model.options.secret import Secret
 from storage_model.protocol.hello_frames import Hello
 from storage_model.protocol.link_frames import Frame, FrameStream, FrameType
 from target.link import connection, protocol, transport
 from target.link.tls import LinkTls
 from target.link.transport import LinkTransport
-from tests.support.eventually import eventually
 from tests.support.link_certificates import Authority
 
 KEY = Secret(b"correct horse battery staple")
@@ -57,7 +57,7 @@ async def connected(a: End, b: End) -> AsyncIterator[None]:
 
 
 async def both_up(a: End, b: End) -> None:
-    await eventually(lambda: a.transport.is_up and b.transport.is_up, what="both ends up")
+    await wait_until(lambda: a.transport.is_up and b.transport.is_up, what="both ends up")
 
 
 @pytest.fixture
@@ -143,8 +143,8 @@ async def test_wrong_proof_is_refused_with_the_reason_in_both_logs(
         return any(f"link to array {peer} refused: " in line and reason in line for line in lines)
 
     async with connected(a, b):
-        await eventually(lambda: told(ENDS[1], told_by_a), what="the reason in the log of the array that dials")
-        await eventually(lambda: told(ENDS[0], told_by_b), what="the reason in the log of the array that listens")
+        await wait_until(lambda: told(ENDS[1], told_by_a), what="the reason in the log of the array that dials")
+        await wait_until(lambda: told(ENDS[0], told_by_b), what="the reason in the log of the array that listens")
         assert not a.transport.is_up and not b.transport.is_up and a.losses == b.losses == 0
 
 
@@ -181,7 +181,7 @@ async def test_flood_of_strangers_neither_ends_the_link_nor_keeps_the_peer_out(
                 strangers.append(writer)
                 if number % 2:
                     writer.write(b"\xff" * 65536)
-            await eventually(lambda: len(b.transport.connections) <= transport._MAX_UNAUTHENTICATED + 1, what="room")
+            await wait_until(lambda: len(b.transport.connections) <= transport._MAX_UNAUTHENTICATED + 1, what="room")
             if a.transport._dialer is None:
                 await a.transport.start(("127.0.0.1", 0), ("127.0.0.1", b.port))
             await both_up(a, b)
@@ -222,7 +222,7 @@ async def test_peer_that_comes_back_replaces_its_half_open_connection() -> None:
         dialer.cancel()  # the machine has lost its power: the old connection is there, and nobody speaks on it
         try:
             await again.transport.start(("127.0.0.1", 0), ("127.0.0.1", b.port))
-            await eventually(lambda: b.transport._connection not in (None, old), what="the new connection in its place")
+            await wait_until(lambda: b.transport._connection not in (None, old), what="the new connection in its place")
             await both_up(again, b)
             assert b.losses == 1
         finally:

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from scripts.harness.waiting import wait_until
 from storage_model.pair.timeouts import (
     PEER_REQUEST_STALL_SECONDS,
     PEER_TIMEOUT_SECONDS,
@@ -20,7 +21,6 @@ from target.link import protocol
 from target.link.interface import LinkDown
 from target.link.protocol import LinkFailed, LinkOpened, LinkProtocol, RequestsDone
 from target.link.transport import LinkTransport
-from tests.support.eventually import eventually
 
 OFFER = AdvertisedPair("quorum0", 10, 1 << 20, 512, True)
 HELLO_A = Hello("30095", "30096", (OFFER,))
@@ -317,7 +317,7 @@ async def test_an_array_stays_away_until_it_wants_a_link_again(dials: bool, capl
         await asyncio.gather(a.down.wait(), b.down.wait())
         caplog.clear()
         if not dials:
-            await eventually(lambda: "its disks do not answer" in caplog.text, what="the other one dials in vain")
+            await wait_until(lambda: "its disks do not answer" in caplog.text, what="the other one dials in vain")
         assert not (a.up.is_set() or b.up.is_set())
         end.transport.set_offline("")
         await asyncio.gather(a.up.wait(), b.up.wait())

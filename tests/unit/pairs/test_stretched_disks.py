@@ -7,11 +7,11 @@ from functools import partial
 
 import pytest
 
+from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
 from storage_model.pair.timeouts import DISK_IO_TIMEOUT_TICKS
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer, MediumFailure, SpaceExhausted
-from tests.support.eventually import eventually
 from tests.support.fake_volumes import DirectHeldVolume
 from tests.support.pair_in_memory import BLOCK, HeldVolume, Site, block, refusal
 from tests.support.stretched_in_memory import Registers, Stretched, execute, read, stretched_pair, try_on, write
@@ -44,7 +44,7 @@ async def test_the_disk_of_the_p_vol_hangs(host: str) -> None:
         await hanging(pair, pair.a)
         outcome = await late
         assert outcome.status is ScsiStatus.CHECK_CONDITION and outcome.sense[12:14] == b"\x04\x0a"
-        await eventually(lambda: pair.b.replica.role is PairRole.P_VOL, what="the other disk in its place")
+        await wait_until(lambda: pair.b.replica.role is PairRole.P_VOL, what="the other disk in its place")
         for where in (pair.a, pair.b):
             await try_on(pair, where, 1, f"new at {where.name}")
         assert await read(pair.a, 1) == "new at b"
@@ -64,7 +64,7 @@ async def test_the_disk_of_the_s_vol_hangs() -> None:
         await hanging(pair, pair.b)
         outcome = await reading
         assert outcome.status is ScsiStatus.GOOD or outcome.sense[12:14] == b"\x04\x0a"
-        await eventually(lambda: pair.a.replica.state is PairState.PSUE, what="A alone")
+        await wait_until(lambda: pair.a.replica.state is PairState.PSUE, what="A alone")
         for site in (pair.a, pair.b):
             await try_on(pair, site, 1, f"new at {site.name}")
             assert await read(site, 1) == f"new at {site.name}"
@@ -196,8 +196,8 @@ async def test_a_disk_that_cannot_flush(site_of: Callable[[Stretched], Site]) ->
         site = site_of(pair)
         site.disk.volume.flush = fails  # type: ignore[method-assign]
         host: Callable[[], Awaitable[bool]] = partial(_flushed, pair.a)
-        await eventually(host, what="a flush")
-        await eventually(partial(_flushed, pair.b), what="a flush")
+        await wait_until(host, what="a flush")
+        await wait_until(partial(_flushed, pair.b), what="a flush")
 
 
 async def test_a_p_vol_that_has_stopped_the_mirror_flushes_for_an_s_vol_that_does_not_know_yet() -> None:
@@ -220,10 +220,10 @@ async def test_a_disk_that_is_full_is_tried_ever_more_rarely_until_it_has_room(b
         site = {"a": pair.a, "b": pair.b}[bad]
         site.disk.volume.write = full  # type: ignore[method-assign]
         await try_on(pair, pair.a, 1, "new")
-        await eventually(lambda: len(tries) >= 7, what="copies in vain")
+        await wait_until(lambda: len(tries) >= 7, what="copies in vain")
         *_, before, last = tries.values()
         assert last - before > 0.08, "eight seconds of the arrays"
-        await eventually(
+        await wait_until(
             lambda: pair.a.replica.state is pair.b.replica.state is PairState.PSUE, what="one state at both"
         )
         del site.disk.volume.write
@@ -236,7 +236,7 @@ async def test_the_end_of_an_earlier_recovery_does_not_make_a_failing_disk_the_g
     async with stretched_pair() as pair:
         pair.a.control.group._start_auto_resync()
         await pair.a.replica.handle_disk_error(MediumFailure("EIO"))
-        await eventually(lambda: pair.b.replica.role is PairRole.P_VOL, what="the other disk in its place")
+        await wait_until(lambda: pair.b.replica.role is PairRole.P_VOL, what="the other disk in its place")
 
 
 async def _flushed(site: Site) -> bool:

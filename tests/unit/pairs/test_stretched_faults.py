@@ -4,10 +4,10 @@ import asyncio
 from dataclasses import replace
 from functools import partial
 
+from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.standards.scsi_task import ScsiStatus
-from tests.support.eventually import eventually
 from tests.support.pair_in_memory import Condition, Site, answers_proposal, block, refusal
 from tests.support.reserving_hosts import GOOD, UNREACHABLE, host
 from tests.support.stretched_in_memory import Registers, Stretched, execute, read, stretched_pair, try_on, write
@@ -36,7 +36,7 @@ async def _write_that_only_one_has(pair: Stretched) -> "asyncio.Task[bool]":
     assert await write(pair.a, 1, "old")
     pair.wire.cut_at(_is_write, delivered=False)
     writing = asyncio.create_task(write(pair.a, 1, "new"))
-    await eventually(lambda: not pair.wire.up, what="the cut")
+    await wait_until(lambda: not pair.wire.up, what="the cut")
     return writing
 
 
@@ -45,7 +45,7 @@ async def test_the_first_arbiter_is_in_doubt() -> None:
     async with stretched_pair(mirror=False) as pair:
         pair.wire.cut_at(_next_answer(pair, b"register-"), delivered=False)
         await pair.a.do(PairVerb.CREATE)
-        await eventually(lambda: not pair.wire.up, what="the cut")
+        await wait_until(lambda: not pair.wire.up, what="the cut")
         assert await write(pair.a, 1, "a") is not await write(pair.b, 1, "b")
 
 
@@ -62,7 +62,7 @@ async def test_a_register_that_only_the_other_array_knows_of() -> None:
 
         pair.wire.cut_at(with_the_witness, delivered=False)
         pair.registers.reach(pair.a, pair.b)
-        await eventually(lambda: not pair.wire.up, what="the cut")
+        await wait_until(lambda: not pair.wire.up, what="the cut")
         assert await write(pair.b, 1, "new")
         reading = asyncio.create_task(read(pair.a, 1))
         await pair.quiet()
@@ -75,7 +75,7 @@ async def test_a_link_that_blinks_shows_no_write_that_one_array_has() -> None:
     async with stretched_pair() as pair:
         writing = await _write_that_only_one_has(pair)
         await pair.wire.connect()
-        seen = [await eventually(partial(read, site, 1), what="the end") for site in (pair.a, pair.b, pair.a)]
+        seen = [await wait_until(partial(read, site, 1), what="the end") for site in (pair.a, pair.b, pair.a)]
         assert seen in (["new"] * 3, ["old"] * 3)
         writing.cancel()
 
@@ -98,7 +98,7 @@ async def test_marks_outlast_another_arbiter() -> None:
     async with stretched_pair() as pair:
         await pair.b.disk.volume.write(512, block("rotten"))
         pair.a.control.verify()
-        await eventually(lambda: len(pair.a.replica.dirty), what="what differs")
+        await wait_until(lambda: len(pair.a.replica.dirty), what="what differs")
         await pair.lose_witness()
         assert len(pair.a.replica.dirty) == 1
 
@@ -146,7 +146,7 @@ async def test_a_link_that_is_up_is_no_help_where_the_halves_do_not_meet() -> No
         pair.wire.cut()
         pair.b.offers = dict  # type: ignore[method-assign]  # it has come back without the pair
         await pair.wire.connect()
-        await eventually(lambda: pair.a.replica.state is PairState.PSUE, what="A goes on")
+        await wait_until(lambda: pair.a.replica.state is PairState.PSUE, what="A goes on")
         assert await write(pair.a, 1, "a")
 
 
@@ -166,7 +166,7 @@ async def test_what_is_promised_for_other_pairs_holds_up_none_that_does_not_meet
         pair.a.replica.heartbeat.next_sequence()
         return pair.a.replica.state is PairState.PSUE
 
-    await eventually(goes_on, within=5, what="A goes on")
+    await wait_until(goes_on, within=5, what="A goes on")
     assert await write(pair.a, 1, "a")
     await pair.stop()
 
@@ -176,7 +176,7 @@ async def test_a_deletion_in_doubt_stays_one() -> None:
     async with stretched_pair() as pair:
         pair.wire.cut_at(_next_answer(pair), delivered=False)
         assert await refusal(pair.a.do(PairVerb.DELETE))
-        await eventually(lambda: pair.a.replica.role is PairRole.SMPL, what="the deletion")
+        await wait_until(lambda: pair.a.replica.role is PairRole.SMPL, what="the deletion")
         assert await write(pair.b, 1, "b") and await write(pair.a, 1, "a")
         await pair.connect()
         assert (await read(pair.a, 1), await read(pair.b, 1)) == ("a", "b")
@@ -222,11 +222,11 @@ async def test_the_disk_of_the_p_vol_fails_while_the_pair_cannot_be_changed() ->
         pair.a.disk.volume.broken = True
         before = len(pair.a.disk.records)
         writing = asyncio.create_task(try_on(pair, pair.a, 1, "a"))
-        await eventually(lambda: pair.a.replica.state is PairState.PSUE, what="the fault")
+        await wait_until(lambda: pair.a.replica.state is PairState.PSUE, what="the fault")
         writing.cancel()
         await pair.quiet()
         pair.a.replica.is_busy = lambda: False
-        await eventually(lambda: pair.b.replica.role is PairRole.P_VOL, what="the P-VOL at the disk that is good")
+        await wait_until(lambda: pair.b.replica.role is PairRole.P_VOL, what="the P-VOL at the disk that is good")
         copies = [record.committed for record in pair.a.disk.records[before:] if record.state is PairState.COPY]
         assert {value.p_serial for value in copies} <= {pair.b.serial}, "nothing is copied from a disk that fails"
 
@@ -236,7 +236,7 @@ async def test_a_half_that_is_not_good_leaves_the_name_to_the_other_one() -> Non
         pair.wire.cut()
         await pair.b.replica.save_lost_writes([pair.b.serial])
         pair.registers.reach(pair.b)
-        await eventually(lambda: pair.b.replica.state is PairState.PSUE, what="B steps back")
+        await wait_until(lambda: pair.b.replica.state is PairState.PSUE, what="B steps back")
         pair.registers.reach(pair.a, pair.b)
         assert await write(pair.a, 1, "a")
 
@@ -247,8 +247,8 @@ async def test_the_array_that_was_passed_over_registers_nobody() -> None:
         here, there = host(pair.a, "a", 0xA), host(pair.b, "b", 0xB)
         pair.registers.reach(pair.b)
         pair.wire.cut()
-        await eventually(lambda: pair.b.replica.is_standalone, what="B goes on")
+        await wait_until(lambda: pair.b.replica.is_standalone, what="B goes on")
         pair.registers.reach(pair.a, pair.b)
-        await eventually(lambda: pair.a.replica.is_fenced, what="A steps back")
+        await wait_until(lambda: pair.a.replica.is_fenced, what="A steps back")
         assert await here.register() == UNREACHABLE
         assert await there.register() is GOOD and await there.reserve() is GOOD

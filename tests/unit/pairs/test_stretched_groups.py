@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
+from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.pair.timeouts import DISK_IO_TIMEOUT_TICKS
 from target.link.heartbeat import Heartbeat
 from target.volumes.memory_volume import MemoryVolume
-from tests.support.eventually import eventually
 from tests.support.group_in_memory import Group, GroupSite
 from tests.support.pair_in_memory import Site
 from tests.support.stretched_in_memory import Registers, read, sleep, try_on
@@ -44,7 +44,7 @@ class StretchedGroup(Group):
         return [member for site in (self.a, self.b) for member in site.members.values()]
 
     async def armed(self) -> None:
-        await eventually(
+        await wait_until(
             lambda: all(member.replica.is_failover_ready and member.replica.is_connected for member in self.members),
             what="an arbiter",
         )

@@ -4,10 +4,10 @@ import asyncio
 
 import pytest
 
+from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.standards.scsi_task import ScsiStatus
-from tests.support.eventually import eventually
 from tests.support.pair_in_memory import block, refusal
 from tests.support.stretched_in_memory import Stretched, execute, read, stretched_pair, write
 
@@ -28,7 +28,7 @@ async def _named_and_not_told(pair: Stretched) -> None:
     pair.registers.answers[pair.b.serial].clear()
     pair.registers.reach(pair.b)
     pair.wire.cut()
-    await eventually(lambda: pair.registers.names, what="the name of B")
+    await wait_until(lambda: pair.registers.names, what="the name of B")
     pair.registers.reach(pair.a, pair.b)
 
 
@@ -53,11 +53,11 @@ async def test_an_answer_about_the_parting_before() -> None:
         before = pair.a.replica.record.committed.arbiter
         await _named_and_not_told(pair)
         await pair.wire.connect()
-        await eventually(lambda: pair.a.replica.record.committed.arbiter not in ("", before), what="the next register")
+        await wait_until(lambda: pair.a.replica.record.committed.arbiter not in ("", before), what="the next register")
         await pair.armed()
         pair.registers.reach(pair.a)
         pair.wire.cut()
-        await eventually(lambda: pair.a.replica.state is PairState.PSUE, what="A goes on")
+        await wait_until(lambda: pair.a.replica.state is PairState.PSUE, what="A goes on")
         pair.registers.answers[pair.b.serial].set()
         await pair.quiet()
         assert pair.b.replica.role is PairRole.S_VOL
@@ -132,7 +132,7 @@ async def test_without_a_witness_the_other_site_says_that_it_is_no_path() -> Non
     async with stretched_pair() as pair:
         await pair.lose_witness()
         pair.wire.cut()
-        await eventually(lambda: pair.b.replica.state is PairState.PSUE, what="B steps back")
+        await wait_until(lambda: pair.b.replica.state is PairState.PSUE, what="B steps back")
         assert (await execute(pair.b, _TEST_UNIT_READY)).status is ScsiStatus.CHECK_CONDITION
 
 
@@ -151,10 +151,10 @@ async def test_a_read_asks_no_more_often_while_the_other_disk_is_slow() -> None:
     async with stretched_pair() as pair:
         pair.b.disk.running.clear()
         pair.registers.reach()
-        await eventually(lambda: pair.b.replica.pending_epoch is not None, what="a proposal")
+        await wait_until(lambda: pair.b.replica.pending_epoch is not None, what="a proposal")
         pair.a.disk.running.clear()
         pair.b.disk.running.set()
-        await eventually(lambda: pair.b.replica.has_nothing_prepared, what="the vote of B")
+        await wait_until(lambda: pair.b.replica.has_nothing_prepared, what="the vote of B")
         asked = len(pair.wire.carried)
         reading = asyncio.create_task(read(pair.b, 0))
         await pair.quiet()
@@ -173,7 +173,7 @@ async def test_an_array_that_goes_on_alone_when_they_have_met() -> None:
         pair.wire.cut_at(first_arbiter, delivered=False)
         pair.registers.answers[pair.a.serial].clear()
         await pair.a.do(PairVerb.CREATE)
-        await eventually(lambda: pair.registers.names, what="the name of A")
+        await wait_until(lambda: pair.registers.names, what="the name of A")
         pair.a.disk.running.clear()
         pair.registers.answers[pair.a.serial].set()
         await pair.quiet()

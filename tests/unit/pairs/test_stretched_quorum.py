@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
+from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole, PairState, Refusal
-from tests.support.eventually import eventually
 from tests.support.pair_in_memory import Pair, Site, refusal
 from tests.support.stretched_in_memory import Stretched, read, stretched_pair, try_on, write
 
@@ -49,7 +49,7 @@ async def test_the_next_one_after_a_release(pair: Stretched) -> None:
 async def test_the_site_that_is_left_can_win(pair: Stretched) -> None:
     assert await wins(pair.a) and await write(pair.a, 1, "a")
     await pair.a.crash()
-    await eventually(lambda: pair.b.replica.role is PairRole.P_VOL, what="B goes on")
+    await wait_until(lambda: pair.b.replica.role is PairRole.P_VOL, what="B goes on")
     assert await wins(pair.b) and await write(pair.b, 1, "b")
     await pair.start_one(pair.a)
     await pair.connect()
@@ -90,7 +90,7 @@ async def test_a_p_vol_that_may_have_moved_is_not_read_before_there_is_an_arbite
         await Pair.mirror(pair)
         with pair.wire.slow_from(pair.b, once=lambda: pair.a.replica.is_role_in_doubt):
             claim = asyncio.create_task(refusal(pair.b.claim()))
-            await eventually(lambda: pair.b.replica.role is PairRole.P_VOL, what="the P-VOL at array B")
+            await wait_until(lambda: pair.b.replica.role is PairRole.P_VOL, what="the P-VOL at array B")
             reading = asyncio.create_task(read(pair.a, 0))
             await pair.quiet()
             pair.wire.cut()

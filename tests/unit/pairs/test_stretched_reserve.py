@@ -7,10 +7,10 @@ from dataclasses import dataclass
 import pytest
 import pytest_asyncio
 
+from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole, PairVerb, Refusal
 from storage_model.protocol.link_frames import FrameType
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
-from tests.support.eventually import eventually
 from tests.support.pair_in_memory import Site, is_type, refusal
 from tests.support.reserving_hosts import (
     CONFLICT,
@@ -164,7 +164,7 @@ async def test_the_array_that_is_left_frees_it(at: Setting, mine: int, other: in
     async def writes() -> bool:
         return await ask(at.hosts[other], WRITE) is GOOD
 
-    await eventually(writes, what="the other host's write")
+    await wait_until(writes, what="the other host's write")
     assert await ask(at.hosts[other], RESERVE) is GOOD
     await at.restart(at.hosts[mine].site)
     assert await at.holder() == other
@@ -180,7 +180,7 @@ async def test_a_host_that_was_cut_off_hears_that_it_has_lost_it(at: Setting, mi
     async def reserves() -> bool:
         return await ask(at.hosts[other], RESERVE) is GOOD
 
-    await eventually(reserves, what="the other host's RESERVE")
+    await wait_until(reserves, what="the other host's RESERVE")
     at.pair.registers.reach(at.pair.a, at.pair.b)
     assert await ask(at.hosts[mine], RESERVE) == UNREACHABLE
     await at.pair.connect()
@@ -200,7 +200,7 @@ async def test_it_does_not_outlast_a_restart(at: Setting, mine: int, other: int)
         async def is_free() -> bool:
             return [await ask(host, READ) for host in at.hosts] == [GOOD] * 4
 
-        await eventually(is_free, what="the end of what was reserved before")
+        await wait_until(is_free, what="the end of what was reserved before")
         assert await at.holder() is None
     assert await ask(at.hosts[mine], RESERVE) is GOOD
     at.pair.wire.cut()
@@ -234,7 +234,7 @@ async def test_the_link_is_lost_in_the_middle(
     await at.pair.connect()
     await at.pair.armed()
     if logs_out:
-        await eventually(lambda: at.hosts[A2].let_in and at.hosts[B2].let_in, what="both others are let in")
+        await wait_until(lambda: at.hosts[A2].let_in and at.hosts[B2].let_in, what="both others are let in")
     else:
         assert await ask(at.hosts[mine], RESERVE) is GOOD
         assert await at.holder() == mine

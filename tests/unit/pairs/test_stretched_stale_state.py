@@ -5,9 +5,9 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState, PairVerb, Refusal
 from storage_model.standards.scsi_task import ScsiStatus
-from tests.support.eventually import eventually
 from tests.support.pair_in_memory import Site, block, refusal
 from tests.support.reserving_hosts import CONFLICT, GOOD, PREEMPT_AND_ABORT, UNREACHABLE, WRITE, Host, host
 from tests.support.stretched_in_memory import Stretched, read, stretched_pair, write
@@ -29,9 +29,9 @@ async def goes_on(pair: Stretched, site: Site) -> None:
     """The link is cut, and the other array knows that it has lost."""
     pair.registers.reach(site)
     pair.wire.cut()
-    await eventually(lambda: site.replica.is_standalone, what=f"array {site.name} goes on")
+    await wait_until(lambda: site.replica.is_standalone, what=f"array {site.name} goes on")
     pair.registers.reach(pair.a, pair.b)
-    await eventually(lambda: pair.a.replica.state is pair.b.replica.state is PairState.PSUE, what="the other one knows")
+    await wait_until(lambda: pair.a.replica.state is pair.b.replica.state is PairState.PSUE, what="the other one knows")
 
 
 async def rivals(pair: Stretched, winner: Site, loser: Site) -> tuple[Host, Host]:
@@ -140,7 +140,7 @@ async def test_a_takeover_is_told_to_the_witness_though_an_owner_has_come_since(
     await quorum.b.do(PairVerb.TAKEOVER, force=True)
     await quorum.b.claim()
     quorum.registers.reach(quorum.a, quorum.b)
-    await eventually(lambda: quorum.a.replica.is_fenced, what="array A gives way")
+    await wait_until(lambda: quorum.a.replica.is_fenced, what="array A gives way")
 
 
 async def test_a_disk_that_answers_again_before_it_is_replaced_keeps_what_it_takes(pair: Stretched) -> None:
@@ -148,7 +148,7 @@ async def test_a_disk_that_answers_again_before_it_is_replaced_keeps_what_it_tak
     async with replica.change_lock:  # the swap has to wait
         pair.a.disk.volume.broken = True
         await write(pair.a, 1, "in vain")
-        await eventually(lambda: replica.is_yielding, what="the P-VOL gives way")
+        await wait_until(lambda: replica.is_yielding, what="the P-VOL gives way")
         await pair.quiet()
         pair.a.disk.volume.broken = False
         replica.watched_disk.on_recovered()

@@ -4,9 +4,9 @@ from collections.abc import AsyncIterator
 
 import pytest_asyncio
 
+from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.pair.timeouts import RESYNC_MIN_BACKOFF_SECONDS
-from tests.support.eventually import eventually
 from tests.support.pair_in_memory import Site
 from tests.support.stretched_in_memory import Stretched, read, sleep, stretched_pair, write
 
@@ -23,7 +23,7 @@ async def stops(site: Site) -> None:
     async def refused() -> bool:
         return await read(site, 1) is None and not await write(site, 1, "late")
 
-    await eventually(refused, what=f"array {site.name} serves nobody")
+    await wait_until(refused, what=f"array {site.name} serves nobody")
 
 
 async def test_the_other_array_finds_the_witness_and_not_the_link(pair: Stretched) -> None:
@@ -32,7 +32,7 @@ async def test_the_other_array_finds_the_witness_and_not_the_link(pair: Stretche
     await pair.a.do(PairVerb.TAKEOVER)
     assert await write(pair.a, 1, "a")
     pair.registers.reach(pair.a, pair.b)
-    await eventually(lambda: pair.a.serial in pair.registers.names.values(), what="the word at the witness")
+    await wait_until(lambda: pair.a.serial in pair.registers.names.values(), what="the word at the witness")
     await pair.start_one(pair.b)
     assert not await write(pair.b, 1, "b")
     assert await read(pair.a, 1) == "a"
@@ -80,12 +80,12 @@ async def test_nothing_is_copied_over_a_half_that_has_not_heard_of_it_yet(pair: 
     """That it has no data of its own is true only of the moment in which it said so."""
     await pair.lose_witness()
     pair.wire.cut()
-    await eventually(lambda: pair.a.replica.state is PairState.PSUE, what="array A goes on")
+    await wait_until(lambda: pair.a.replica.state is PairState.PSUE, what="array A goes on")
     await pair.b.do(PairVerb.TAKEOVER, force=True)
     with pair.wire.slow_from(pair.b):
         await pair.wire.connect()
         assert await write(pair.a, 1, "a")
         await sleep(10 * RESYNC_MIN_BACKOFF_SECONDS)
         assert pair.b.replica.is_connected and not pair.b.replica.is_in_doubt
-    await eventually(lambda: pair.b.replica.is_split_brain, what="a split brain")
+    await wait_until(lambda: pair.b.replica.is_split_brain, what="a split brain")
     assert await pair.a.medium(1) == "a"

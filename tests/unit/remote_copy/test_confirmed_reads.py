@@ -7,11 +7,11 @@ from dataclasses import replace
 
 import pytest
 
+from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState
 from storage_model.pair.timeouts import LEASE_GRANT_SECONDS
 from storage_model.protocol.link_frames import FrameType
 from target.runtime.completion import Completion
-from tests.support.eventually import eventually
 from tests.support.fake_volumes import PlainVolume
 from tests.support.pair_in_memory import BLOCK, Site, block
 from tests.support.stretched_in_memory import Registers, Stretched, execute
@@ -127,7 +127,7 @@ async def test_nobody_goes_on_while_he_promises_not_to(leased: Stretched, monkey
     monkeypatch.setattr(beats, "_clock", clock)
     leased.registers.reach(leased.a)
     leased.wire.cut()
-    await eventually(lambda: clock.asked > 100, what="the moment at which it would ask the witness")
+    await wait_until(lambda: clock.asked > 100, what="the moment at which it would ask the witness")
     assert not leased.registers.names
     clock.now += LEASE_GRANT_SECONDS
-    await eventually(lambda: leased.a.replica.state is PairState.PSUE, what="A goes on")
+    await wait_until(lambda: leased.a.replica.state is PairState.PSUE, what="A goes on")

@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from scripts.harness.waiting import wait_until
 from storage_model.errors import RemoteProtocolError
 from storage_model.pair.states import PairState
 from storage_model.protocol.forward_frames import ForwardedWrite, decode_forwarded_writes, encode_forwarded_writes
@@ -14,7 +15,6 @@ from storage_model.volume import InTransition, MediumFailure, NotStarted, SpaceE
 from target.remote_copy.write_batch import MAX_BATCH_WRITES
 from target.runtime.completion import Completion
 from target.scsi.unit.task import ScsiTask
-from tests.support.eventually import eventually
 from tests.support.fake_volumes import PlainVolume
 from tests.support.pair_in_memory import BLOCK, Site, block
 from tests.support.plain_write import carry_out
@@ -92,7 +92,7 @@ async def test_both_have_it_when_its_host_is_told(pair: Stretched) -> None:
     seen: list[set[str]] = []
     soon = write(pair, 1, "new")
     soon.callback = lambda result: seen.append(texts(pair, 1))
-    await eventually(lambda: seen, what="the answer")
+    await wait_until(lambda: seen, what="the answer")
     assert seen == [{"new"}]
 
 
@@ -142,9 +142,9 @@ async def test_an_array_that_keeps_to_no_limit_is_refused_until_there_is_room(pa
         replica.link.send_request(
             frame, lambda reply: answers.append(reply.flags if isinstance(reply, Frame) else reply)
         )
-    await eventually(lambda: answers == [Answer.REFUSED] * 2, what="the refusals")
+    await wait_until(lambda: answers == [Answer.REFUSED] * 2, what="the refusals")
     pair.a.replica.range_lock.release(held)
-    await eventually(lambda: answers[2:] == [Answer.DONE] * 128, what="the other answers")
+    await wait_until(lambda: answers[2:] == [Answer.DONE] * 128, what="the other answers")
     assert await outcomes(write(pair, 1, "later")) == [1]
 
 
@@ -296,7 +296,7 @@ async def test_hosts_try_again_where_the_other_volume_takes_the_place_of_one_tha
         answers.add(outcome.sense.hex()[4:6] + outcome.sense.hex()[24:28])
         return outcome.status == 0
 
-    await eventually(good, what="the write at the other array's volume")
+    await wait_until(good, what="the write at the other array's volume")
     assert answers == {"02040a", ""}
     assert bytes(medium(pair.b).contents[BLOCK : 2 * BLOCK]) == block("new")
 

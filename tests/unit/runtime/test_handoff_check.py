@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from scripts.harness.waiting import wait_until
 from storage_model.pair.timeouts import DISK_IO_TIMEOUT_TICKS
 from storage_model.standards.iscsi_pdu import DataInPdu
 from target.remote_copy.disk_watchdog import DiskStalled, DiskWatchdog
@@ -21,7 +22,6 @@ from target.runtime.handoff_check import find_handoff_obstacle
 from target.runtime.loop_handoff import HandoffLoop
 from target.volumes import file_volume
 from target.volumes.file_volume import FileVolume
-from tests.support.eventually import eventually
 from tests.support.fast_path_session import PAGE, Disk, in_the_arrays_loop, session
 
 Patch = pytest.MonkeyPatch
@@ -132,7 +132,7 @@ def test_disk_watchdog_fails_a_hung_write_without_handoff(disk: Disk, tmp_path: 
             medium.on_recovered = recovered.set
             disk.freeze(host.units[0])
             write = medium.write(0, bytes(PAGE))
-            await eventually(lambda: volume.is_stalled, what="the report that a reload and a shutdown rely on")
+            await wait_until(lambda: volume.is_stalled, what="the report that a reload and a shutdown rely on")
             for _ in range(DISK_IO_TIMEOUT_TICKS + 1):
                 medium.tick()
             with pytest.raises(DiskStalled):

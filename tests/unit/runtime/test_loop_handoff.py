@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
+from scripts.harness.waiting import wait_until
 from target.runtime.loop_handoff import HANDOFF_AFTER_SECONDS, HandoffLoop
-from tests.support.eventually import eventually
 from tests.support.handoff_loop import Disk, run, visit
 
 
@@ -50,7 +50,7 @@ def test_the_rest_of_the_callback_is_done_without_it_before_all_that_came_later(
             done.set()
 
         loop.call_soon(write)
-        await eventually(lambda: len(told) == 2, what="the rest and the later callback")
+        await wait_until(lambda: len(told) == 2, what="the rest and the later callback")
         disk.answers.set()
         await done.wait()
         return told
@@ -127,7 +127,7 @@ def test_callback_with_the_context_of_the_blocked_callback_runs(kind: str) -> No
             "future": future,
         }
         schedule[kind]()
-        await eventually(lambda: ran.is_set() or errors, what="the callback")
+        await wait_until(lambda: ran.is_set() or errors, what="the callback")
         disk.answers.set()
         assert not errors
 
@@ -160,7 +160,7 @@ def test_transport_whose_callback_is_blocked_still_sends_and_closes() -> None:
             transports[0].write(bytes(length))
             transports[0].close()
             reading = asyncio.create_task(reader.read())
-            await eventually(lambda: reading.done() or errors, what="the end of the stream")
+            await wait_until(lambda: reading.done() or errors, what="the end of the stream")
             disk.answers.set()
             assert len(await reading) == length and not errors
             writer.close()
@@ -183,7 +183,7 @@ def test_several_disks_hang_and_answer_in_any_order(first: int) -> None:
         order = [first, (first + 2) % 3, (first + 1) % 3]
         for count, number in enumerate(order):
             disks[number].answers.set()
-            await eventually(lambda count=count: len(told) > count, what="the disk's callback")  # type: ignore[misc]
+            await wait_until(lambda count=count: len(told) > count, what="the disk's callback")  # type: ignore[misc]
         assert told == order
         return told
 
@@ -253,7 +253,7 @@ def test_each_callback_runs_once_and_alone_whatever_hangs() -> None:
             if not number % 10:
                 await asyncio.sleep(0)
         await asyncio.gather(*tasks)
-        await eventually(lambda: len(ran) == 600, what="the last callback")
+        await wait_until(lambda: len(ran) == 600, what="the last callback")
 
     run(main)
     assert sorted(ran) == list(range(600))

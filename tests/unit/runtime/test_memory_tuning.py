@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from scripts.harness.waiting import wait_until
 from target.runtime import memory_tuning
 from target.runtime.memory_tuning import MallocTrimmer
-from tests.support.eventually import eventually
 
 
 class Library:
@@ -28,9 +28,9 @@ async def test_sessions_that_end_together_cost_one_trim(monkeypatch: pytest.Monk
     trimming = MallocTrimmer()
     for _ in range(3):
         trimming.schedule_trim()
-    await eventually(lambda: library.trims)
+    await wait_until(lambda: library.trims)
     trimming.schedule_trim()
-    await eventually(lambda: library.trims > 1)
+    await wait_until(lambda: library.trims > 1)
     assert library.trims == 2
     trimming.schedule_trim()
     trimming.stop()
@@ -55,7 +55,7 @@ async def test_what_was_freed_leaves_the_process(monkeypatch: pytest.MonkeyPatch
     before = _resident_bytes()
     trimming = MallocTrimmer()
     trimming.schedule_trim()
-    await eventually(lambda: before - _resident_bytes() > 16 << 20, what="a smaller process")
+    await wait_until(lambda: before - _resident_bytes() > 16 << 20, what="a smaller process")
     assert len(kept) == 128
 
 

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole
 from storage_model.standards.scsi_sanitize import Overwrite
 from storage_model.standards.scsi_sense import decode_sense
@@ -14,7 +15,6 @@ from target.scsi.unit.sanitize_state import EraseMethod, MediumOperation
 from target.state.metadata_store import MetadataStore
 from target.state.sanitize_store import SanitizeStore
 from tests.conformance.scsi.sanitize_bench import READ_ONE, SIZE, STEPS, SanitizeBench
-from tests.support.eventually import eventually
 
 STEP = 1 << 20
 MEDIUM, OTHER_MEDIUM = "0123456789abcdef" * 2, "fedcba9876543210" * 2
@@ -32,7 +32,7 @@ async def three_steps(unit: SanitizeBench) -> None:
     """Three steps are written, two of them noted; the fourth has not begun."""
     await unit.overwrite()
     unit.steps.let_on(2)
-    await eventually(lambda: len(unit.notes.saved) == 2, within=5, what="the checkpoint")
+    await wait_until(lambda: len(unit.notes.saved) == 2, within=5, what="the checkpoint")
     await unit.at_step()
 
 

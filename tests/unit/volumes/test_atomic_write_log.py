@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from scripts.failover_drill.processes import ROOT
+from scripts.harness.processes import ROOT
 from storage_model.errors import UserError
 from storage_model.volume import AtomicVolume, MediumFailure, SpaceExhausted
 from target.volumes.atomic_write_log import log_path

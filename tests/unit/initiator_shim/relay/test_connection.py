@@ -16,6 +16,7 @@ from initiator_shim.arbitration import Decision
 from initiator_shim.relay.connection import RelayedConnection
 from initiator_shim.relay.relay import ArbitrationNeeded, Event, LoginStarted
 from initiator_shim.relay.splice import SplicePipe
+from scripts.harness.waiting import wait_until
 from storage_model.options.address import Address
 from storage_model.standards.iscsi_pdu import (
     DataInPdu,
@@ -28,7 +29,6 @@ from storage_model.standards.iscsi_pdu import (
 )
 from storage_model.standards.iscsi_stream import EncodablePdu
 from storage_model.volume import Buffer
-from tests.support.eventually import eventually
 from tests.support.relay_bench import HOST_NAME, RESERVE_6, TARGET, login_request, login_response, wire
 
 WELCOME = login_response({"TargetPortalGroupTag": "1"})
@@ -170,7 +170,7 @@ async def test_a_side_that_does_not_read_stops_the_other(relayed: Relayed, from_
     whole = wire(pdu if from_array else DataOutPdu(itt=1, data=pdu.data)) * (STREAM_BYTES // SEGMENT)
     sending = asyncio.create_task(source.send(whole))
     side = connection.host_side if from_array else connection._array_side
-    await eventually(lambda: side.is_full, what="the slow side is full")
+    await wait_until(lambda: side.is_full, what="the slow side is full")
     assert 0 < written_but_not_sent(connection) < MEMORY_MAX
     assert not sending.done()
     assert await sink.receive(len(whole)) == whole
@@ -206,10 +206,10 @@ async def test_a_response_to_a_reserve_is_seen_behind_long_segments(relayed: Rel
     sending = asyncio.create_task(array.send(before + wire(ScsiResponsePdu(itt=7)) + behind))
     assert await host.receive(len(before)) == before
     assert relayed.portal.splice_pipe.moved
-    await eventually(lambda: connection.relay.is_holding, what="the response is held")
+    await wait_until(lambda: connection.relay.is_holding, what="the response is held")
     moved = relayed.portal.splice_pipe.moved
     await sending
-    await eventually(lambda: len(connection.relay._backlog) == len(behind), what="what is behind it")
+    await wait_until(lambda: len(connection.relay._backlog) == len(behind), what="what is behind it")
     assert relayed.portal.splice_pipe.moved == moved
     connection.on_decision(7, Decision(has_won=False, epoch=1, reason="a test"))
     assert await host.receive(48 + len(behind)) == wire(ScsiResponsePdu(itt=7, status=0x18)) + behind
@@ -251,7 +251,7 @@ async def test_connections_that_share_memory_keep_their_bytes_apart(relayed: Rel
     ends = [await relayed.log_in() for _ in range(4)]
     streams = [wire(DataInPdu(itt=number, data=bytes((number,)) * SEGMENT)) * 32 for number in range(4)]
     senders = [asyncio.create_task(array.send(stream)) for (_, array, _), stream in zip(ends, streams, strict=True)]
-    await eventually(lambda: all(connection.host_side.is_full for *_, connection in ends), what="all hosts are full")
+    await wait_until(lambda: all(connection.host_side.is_full for *_, connection in ends), what="all hosts are full")
     received = await asyncio.gather(*(host.receive(len(streams[0])) for host, *_ in ends))
     assert received == streams
     await asyncio.gather(*senders)
@@ -274,7 +274,7 @@ async def test_the_array_waits_while_too_much_is_held_back_and_goes_on_behind_th
     sending = asyncio.create_task(array.send(wire(ScsiResponsePdu(itt=7)) + behind))
     transport = connection._array_side.transport
     assert transport is not None
-    await eventually(lambda: not transport.is_reading(), what="the limit")
+    await wait_until(lambda: not transport.is_reading(), what="the limit")
     assert len(connection.relay._backlog) < 2 * MEMORY_MAX
     assert not sending.done()
     connection.on_decision(7, Decision(has_won=False, epoch=1, reason="a test"))
@@ -288,9 +288,9 @@ async def test_an_array_that_breaks_the_protocol_behind_a_held_response_is_close
     await array.receive(96)
     last = wire(NopInPdu(ttt=1))
     await array.send(wire(ScsiResponsePdu(itt=7)) + last + wire(DataInPdu(itt=8, status_present=True)))
-    await eventually(lambda: relayed.portal.events[1:], what="the RESERVE's GOOD")
+    await wait_until(lambda: relayed.portal.events[1:], what="the RESERVE's GOOD")
     assert isinstance(relayed.portal.events[1], ArbitrationNeeded)
-    await eventually(lambda: len(connection.relay._backlog) == 96, what="what is behind it")
+    await wait_until(lambda: len(connection.relay._backlog) == 96, what="what is behind it")
     connection.on_decision(7, Decision(has_won=True, epoch=1, reason="a test"))
     assert await host.receive(96) == wire(ScsiResponsePdu(itt=7)) + last
     assert await host.reader.read() == b""

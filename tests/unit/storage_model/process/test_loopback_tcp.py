@@ -10,9 +10,9 @@ import pytest
 
 from initiator_shim.control_session import ControlSession
 from initiator_shim.portal import ShimPortal
+from scripts.harness.waiting import wait_until
 from storage_model.options.address import Address, is_loopback
 from storage_model.process.loopback_tcp import connect_loopback
-from tests.support.eventually import eventually
 from tests.support.relay_bench import HOST_NAME, TARGET, login_request, wire
 
 
@@ -54,9 +54,9 @@ async def logged_in(portal: ShimPortal, address: Address) -> tuple[asyncio.Strea
     """The host's end, and the congestion control of the shim's two sockets: host side, array side."""
     _, writer = await asyncio.open_connection("127.0.0.1", address.port)
     writer.write(wire(login_request({"InitiatorName": HOST_NAME, "TargetName": TARGET})))
-    await eventually(lambda: portal._connections, what="the host")
+    await wait_until(lambda: portal._connections, what="the host")
     (connection,) = portal._connections
-    await eventually(lambda: connection._array_side.transport, what="the array")
+    await wait_until(lambda: connection._array_side.transport, what="the array")
     host_side, array_side = connection.host_side.transport, connection._array_side.transport
     return writer, congestion_control(host_side), congestion_control(array_side)
 
@@ -72,7 +72,7 @@ async def test_only_what_stays_inside_this_machine_is_sent_without_the_systems_c
     async with array, shim_of(Address(name, array.sockets[0].getsockname()[1]), listen) as (portal, address):
         writer, host_side, array_side = await logged_in(portal, address)
         writer.close()
-        await eventually(lambda: not portal._connections, what="the end")
+        await wait_until(lambda: not portal._connections, what="the end")
     assert host_side == (b"reno" if listen == "127.0.0.1" else of_a_new_socket())
     assert array_side == (b"reno" if name == "127.0.0.1" else of_a_new_socket())
 

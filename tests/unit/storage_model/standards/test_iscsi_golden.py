@@ -2,7 +2,7 @@
 
 import pytest
 
-from scripts.failover_drill.processes import ROOT
+from scripts.harness.processes import ROOT
 from storage_model.standards.iscsi_pdu import (
     DataInPdu,
     DataOutPdu,

@@ -6,7 +6,7 @@ from pathlib import Path
 import aiomqtt
 import pytest
 
-from scripts.failover_drill.broker import BrokerKind, start_broker
+from scripts.harness.broker import BrokerKind, start_broker
 from target.link.proxy import CutMode, LinkProxy
 
 DEADLINE = 30.0

@@ -1,23 +1,47 @@
-"""Child processes: started with their output in hand, ended by process id, and never left behind."""
+"""Child processes that log to a file and never outlive their parent, and free ports for them."""
 
 import asyncio
 import contextlib
 import ctypes
 import os
+import secrets
 import signal
+import socket
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
+from typing import Protocol, TypeVar
 
+from scripts.harness.waiting import WaitTimeout, wait_until
 from storage_model.errors import PairvolError
 
 ROOT = Path(__file__).resolve().parents[2]
+READY_SECONDS = 60.0
+"""Limit for the startup of a server on a busy machine."""
 _PR_SET_PDEATHSIG = 1
 _LINE_LIMIT = 65536
+_WORKERS = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", 1))
+_WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+_allocated_ports: set[int] = set()
 
 
 class ProcessFailed(PairvolError):
     """A child did not come up, or ended when it should not have."""
+
+
+def free_port() -> int:
+    """Return a loopback port that is free now and that this process has not returned before.
+
+    The port is below 32768, so the kernel never assigns it to an outgoing connection. Each pytest-xdist worker has its
+    own residue class of ports, because the port of a killed array looks free to the other workers.
+    """
+    while True:
+        port = 12000 + _WORKERS * secrets.randbelow(20000 // _WORKERS) + _WORKER
+        if port not in _allocated_ports:
+            with socket.socket() as probe, contextlib.suppress(OSError):
+                probe.bind(("127.0.0.1", port))
+                _allocated_ports.add(port)
+                return port
 
 
 def die_with_parent() -> None:
@@ -42,11 +66,12 @@ class ChildProcess:
         It has a session of its own: a Ctrl-C is the conductor's to handle.
         """
         log = log_directory / f"{name}.log"
+        search_path = {} if root == ROOT else {"PYTHONPATH": str(root)}
         with log.open("ab") as log_file:
             process = await asyncio.create_subprocess_exec(
                 *command,
                 cwd=root,
-                env={**os.environ, "PYTHONUNBUFFERED": "1"},
+                env={**os.environ, **search_path, "PYTHONUNBUFFERED": "1"},
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE,
                 stderr=log_file,
@@ -95,6 +120,27 @@ class ChildProcess:
             raise ProcessFailed(f"{self.name} was not ready within {deadline:g} s:\n{self.log_tail()}") from None
         self._drain = asyncio.create_task(self._drain_output())
         return lines
+
+    async def until_listening(self, port: int, deadline: float = READY_SECONDS) -> None:
+        """Wait until loopback ``port`` accepts connections.
+
+        If the process exits or ``deadline`` seconds pass first, kill it and raise ProcessFailed.
+        """
+
+        async def is_listening() -> bool:
+            if not self.running:
+                raise ProcessFailed(f"{self.name} exited during startup:\n{self.log_tail()}")
+            _, writer = await asyncio.open_connection("127.0.0.1", port)
+            writer.close()
+            return True
+
+        try:
+            await wait_until(is_listening, within=deadline, retry_on=(OSError,))
+        except BaseException as error:
+            await self.kill()
+            if isinstance(error, WaitTimeout):
+                raise ProcessFailed(f"{self.name} did not listen within {deadline:g} s:\n{self.log_tail()}") from None
+            raise
 
     async def _still_running(self) -> bool:
         """At an empty line: end of output means that the process is ending."""
@@ -150,3 +196,28 @@ class ChildProcess:
 async def end_all(children: Iterable[ChildProcess]) -> None:
     """End them together, whatever happens to one of them."""
     await asyncio.gather(*(child.end() for child in children), return_exceptions=True)
+
+
+class Service(Protocol):
+    """An array, a shim, a witness or two sites."""
+
+    async def start(self) -> object: ...
+
+    async def stop(self) -> None: ...
+
+
+ServiceT = TypeVar("ServiceT", bound=Service)
+
+
+@contextlib.contextmanager
+def blocking(service: ServiceT) -> Iterator[ServiceT]:
+    """Run ``service`` for the duration of a ``with`` block in synchronous code.
+
+    The event loop runs only during start and stop, so proxies in this process forward no data inside the block.
+    """
+    with asyncio.Runner() as runner:
+        try:
+            runner.run(service.start())
+            yield service
+        finally:
+            runner.run(service.stop())

@@ -1,20 +1,33 @@
-"""A witness in its own process, with a network path for each array that a test can cut."""
+"""The witness of a stretched pair as a child process on loopback: the embedded witness, or one etcd member."""
 
 import shutil
-from contextlib import suppress
+import sys
+from enum import StrEnum
 from pathlib import Path
 from typing import Self
 
-from scripts.failover_drill.processes import ChildProcess
-from scripts.failover_drill.witness import DATA_DIRECTORY, embedded_command, etcd_command, start_witness
+from scripts.harness.processes import ChildProcess, free_port
+from scripts.harness.waiting import wait_until
 from target.link.proxy import LinkProxy
 from target.witness.endpoint import Endpoint
 from target.witness.etcd import Etcd
 from target.witness.registers import StoreUnreachable
-from tests.support.eventually import eventually
-from tests.support.pair_of_arrays import free_port
 
-_START_SECONDS = 30.0
+_DATA_DIRECTORY = "witness"
+"""The subdirectory in which either kind of witness persists its keys."""
+ETCD_MISSING = "--witness etcd: etcd is not installed; install it (Debian: etcd-server) or use --witness embedded"
+
+
+class WitnessKind(StrEnum):
+    """The program that acts as the witness."""
+
+    EMBEDDED = "embedded"
+    ETCD = "etcd"
+
+
+def installed_etcd() -> str | None:
+    """Return the full path of etcd, or None if it is not installed."""
+    return shutil.which("etcd")
 
 
 class WitnessProcess:
@@ -24,7 +37,8 @@ class WitnessProcess:
         self.paths = LinkProxy(), LinkProxy()
         self.port = free_port()
         self._directory = directory
-        self._command = embedded_command(directory, self.port)
+        options = [f"--listen=127.0.0.1:{self.port}", f"--data-dir={directory / _DATA_DIRECTORY}"]
+        self._command = [sys.executable, "-m", "target.witness.embedded", *options]
         self._process: ChildProcess | None = None
 
     async def __aenter__(self) -> Self:
@@ -39,14 +53,20 @@ class WitnessProcess:
         await self.stop()
 
     @property
+    def direct_url(self) -> str:
+        """The endpoint that bypasses the proxies."""
+        return f"http://127.0.0.1:{self.port}"
+
+    @property
     def urls(self) -> tuple[str, str]:
-        """The endpoint for each array's configuration."""
+        """The endpoint for each array's configuration, through its proxy."""
         one, other = (f"http://127.0.0.1:{path.address[1]}" for path in self.paths)
         return one, other
 
     async def start(self) -> None:
         """Start the process and wait until it accepts connections. After :meth:`kill` it still has its keys."""
-        self._process = await start_witness(self._command, self._directory, self.port, _START_SECONDS)
+        self._process = await ChildProcess.start("witness", self._command, self._directory)
+        await self._process.until_listening(self.port)
         for path in self.paths:
             if path.target is None:
                 path.target = ("127.0.0.1", self.port)
@@ -56,14 +76,12 @@ class WitnessProcess:
         """Wait until a read succeeds. etcd accepts connections before it has elected a leader."""
 
         async def is_serving() -> bool:
-            with suppress(StoreUnreachable):
-                return await Etcd([Endpoint("127.0.0.1", self.port)]).read("probe") is None
-            return False
+            return await Etcd([Endpoint("127.0.0.1", self.port)]).read("probe") is None
 
-        await eventually(is_serving, within=_START_SECONDS, what="a response from the witness")
+        await wait_until(is_serving, what="a response from the witness", retry_on=(StoreUnreachable,))
 
     async def kill(self) -> None:
-        """kill -9."""
+        """Send SIGKILL and wait until the process has exited."""
         if self._process is not None:
             await self._process.kill()
             self._process = None
@@ -72,14 +90,14 @@ class WitnessProcess:
         """Kill the process, copy its data directory for :meth:`restore`, and restart it."""
         await self.until_serving()
         await self.kill()
-        shutil.copytree(self._directory / DATA_DIRECTORY, self._directory / "witness-backup")
+        shutil.copytree(self._directory / _DATA_DIRECTORY, self._directory / "witness-backup")
         await self.start()
 
     async def restore(self) -> None:
         """Restart the process with the keys that it had at :meth:`back_up`."""
         await self.kill()
-        shutil.rmtree(self._directory / DATA_DIRECTORY)
-        shutil.copytree(self._directory / "witness-backup", self._directory / DATA_DIRECTORY)
+        shutil.rmtree(self._directory / _DATA_DIRECTORY)
+        shutil.copytree(self._directory / "witness-backup", self._directory / _DATA_DIRECTORY)
         await self.start()
 
     async def stop(self) -> None:
@@ -94,4 +112,17 @@ class EtcdProcess(WitnessProcess):
 
     def __init__(self, directory: Path, *options: str, tls: bool = False) -> None:
         super().__init__(directory)
-        self._command = [*etcd_command(directory, self.port, free_port(), "https" if tls else "http"), *options]
+        client = f"{'https' if tls else 'http'}://127.0.0.1:{self.port}"
+        peer = f"http://127.0.0.1:{free_port()}"  # etcd requires a peer URL even without peers
+        self._command = [
+            installed_etcd() or "etcd",
+            f"--data-dir={directory / _DATA_DIRECTORY}",
+            f"--listen-client-urls={client}",
+            f"--advertise-client-urls={client}",
+            f"--listen-peer-urls={peer}",
+            f"--initial-advertise-peer-urls={peer}",
+            f"--initial-cluster=default={peer}",
+            "--heartbeat-interval=20",
+            "--election-timeout=200",
+            *options,
+        ]

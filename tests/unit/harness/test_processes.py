@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from scripts.failover_drill.processes import ChildProcess, ProcessFailed, end_all
-from tests.support.eventually import eventually
+from scripts.harness.processes import ChildProcess, ProcessFailed, end_all
+from scripts.harness.waiting import wait_until
 
 READY = "print('first', flush=True); print('ready', flush=True); import time; time.sleep(600)"
 STUBBORN = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); " + READY
@@ -93,7 +93,7 @@ async def test_what_is_written_to_a_dead_child_is_an_error(tmp_path: Path) -> No
 async def test_children_die_with_a_conductor_that_is_killed(tmp_path: Path) -> None:
     conductor = f"""
 import asyncio, pathlib, sys
-from scripts.failover_drill.processes import ChildProcess
+from scripts.harness.processes import ChildProcess
 async def main():
     child = await ChildProcess.start("grandchild", [sys.executable, "-c", {READY!r}], pathlib.Path({str(tmp_path)!r}))
     await child.until_ready(20.0)
@@ -106,7 +106,7 @@ asyncio.run(main())
     (grandchild,) = await child.until_ready(30.0)
     assert alive(int(grandchild))
     await child.kill()
-    await eventually(lambda: not _runs(int(grandchild)), what="the grandchild is gone")
+    await wait_until(lambda: not _runs(int(grandchild)), what="the grandchild is gone")
 
 
 def _runs(pid: int) -> bool:

@@ -1,4 +1,4 @@
-"""The demo's default MQTT broker: ``python -m scripts.failover_drill.embedded_broker PORT``."""
+"""The demo's default MQTT broker: ``python -m scripts.harness.embedded_broker PORT``."""
 
 import asyncio
 import contextlib
