@@ -7,12 +7,11 @@ import uuid
 from collections.abc import Collection, Iterator, Mapping
 
 from storage_model.pair.states import PairRole
-from storage_model.pair.timeouts import HEARTBEAT_INTERVAL_SECONDS
 from storage_model.protocol.hello_frames import AdvertisedPair, Hello, decode_pairs
-from storage_model.protocol.link_frames import Answer, Frame, FrameType, HeartbeatFlag, heartbeat_frame
+from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from target.configuration.credentials import LinkSecurity
 from target.configuration.remote_copy import RemoteCopyConfig
-from target.failover.self_fencing import SelfFencing
+from target.failover.monitor import FailoverMonitor
 from target.link.generation_exchange import GenerationExchange
 from target.link.heartbeat import Heartbeat
 from target.link.transport import LinkTransport
@@ -66,7 +65,7 @@ class Peer:
         )
         self._generations = GenerationExchange(store, (serial, config.peer_serial), self.link, asyncio.sleep)
         self._alua_sync = AluaSync(ports, other_ports, self.link.send)
-        self._witness = WitnessRegisters(
+        registers = WitnessRegisters(
             witness or NoWitness(),
             store,
             (serial, config.peer_serial),
@@ -74,9 +73,15 @@ class Peer:
             asyncio.sleep,
             self._confirm_epochs,
         )
-        self._heartbeat = Heartbeat(time.monotonic)
-        self._monitor_tasks: tuple[asyncio.Task[None], ...] = ()
-        self._self_fencing = SelfFencing(self._generations, self.link, self.controls)
+        self._failover = FailoverMonitor(
+            self.controls,
+            self.link,
+            registers,
+            Heartbeat(time.monotonic),
+            self._generations,
+            lambda: store.record_startup(read_boot_id()),
+            asyncio.sleep,
+        )
 
     @property
     def replicas(self) -> list[Replica]:
@@ -96,10 +101,7 @@ class Peer:
             instead = f", but {spare}: a pair has the same name at both arrays" if spare else ""
             yield f"array {peer} has no pair {', '.join(sorted(missing))}{instead}"
         yield from (f"{', '.join(group.replicas)}: {group.problem}" for group in self.groups if group.problem)
-        if self._witness.unusable_reason:
-            yield self._witness.unusable_reason
-        elif self._witness.is_usable and not self._witness.is_usable_by_peer and self.link.is_up:
-            yield f"array {peer} cannot use the witness: pairctl status says there why"
+        yield from self._failover.list_problems(peer)
 
     def find_group(self, name: str) -> PairGroup | None:
         """The one that has the pairs of this consistency group, if there are any yet; None for a pair alone, ""."""
@@ -126,47 +128,14 @@ class Peer:
         return [group for group in self.groups if not group.replicas.keys().isdisjoint(pairs)]
 
     async def enable_failover(self) -> None:
-        """To be called when the groups that are new have all their pairs, and before these start.
-
-        What an array had in its page cache when it lost its power the other one still has.
-        """
-        lost_power = False
-        for group in self.groups:
-            if group.replicas.tiebreak is None and any(
-                replica.identity.is_stretched for replica in group.replicas.values()
-            ):
-                group.enable_failover(
-                    self._witness, self._heartbeat, asyncio.sleep, lambda: self._self_fencing.is_isolated
-                )
-                if not self._monitor_tasks:
-                    self._monitor_tasks = (
-                        asyncio.create_task(self._witness.poll_forever()),
-                        asyncio.create_task(self._heartbeat_loop()),
-                    )
-                    lost_power = self._store.record_startup(read_boot_id())
-                if lost_power:
-                    await group.replicas.self_fence(self._config.peer_serial)
+        """Enable failover for new stretched groups. Call after their pairs are added, and before these start."""
+        await self._failover.watch(self.groups, self._config.peer_serial)
 
     async def _confirm_epochs(self) -> bool:
         """See ``WitnessRegisters``."""
         return self._peer_pairs is not None and all(
             [await replica.confirm_epoch() for replica in self.replicas if replica.is_failover_ready]
         )
-
-    async def _heartbeat_loop(self) -> None:
-        while True:
-            self._send_heartbeat()
-            for replica in self.replicas:
-                replica.watched_disk.tick()
-            self._self_fencing.tick()
-            await asyncio.sleep(HEARTBEAT_INTERVAL_SECONDS)
-
-    def _send_heartbeat(self, last: HeartbeatFlag = HeartbeatFlag.NONE) -> None:
-        # Else the other array may not know the frame, or is promised what it cannot hear.
-        if self._monitor_tasks and self.link.is_up:
-            beat, witness = self._heartbeat.next_sequence(), self._witness
-            flags = last | (HeartbeatFlag.WITNESS_REACHABLE if witness.is_usable else HeartbeatFlag.NONE)
-            self.link.send(heartbeat_frame(beat, self._heartbeat.last_received, witness.generation, flags))
 
     async def start(self) -> None:
         """Listen, or dial; raises UserError."""
@@ -175,11 +144,7 @@ class Peer:
     async def stop(self) -> None:
         """First what still needs the link, then the link, then what the pairs have under way."""
         await self._generations.stop()
-        for task in self._monitor_tasks:
-            task.cancel()
-        await asyncio.gather(*(group.hand_over() for group in self.groups), return_exceptions=True)
-        if not any(replica.can_read_by_lease for replica in self.replicas):
-            self._send_heartbeat(HeartbeatFlag.SHUTTING_DOWN)
+        await self._failover.stop(self.groups)
         await self.link.stop()
         for group in self.groups:
             await group.stop()
@@ -229,7 +194,7 @@ class Peer:
         for group in self.groups:
             group.on_link_up(self._peer_pairs)
         self._alua_sync.send_states()
-        self._send_heartbeat()
+        self._failover.send_heartbeat()
         self._generations.on_link_up(hello)
 
     async def _restart_handshakes(self, changed: Collection[str]) -> None:
@@ -247,7 +212,7 @@ class Peer:
             await asyncio.wait([self._handshake_task])
             self._handshake_task = None
         self._peer_pairs = None
-        self._heartbeat.on_disconnected()
+        self._failover.on_link_down()
         self._generations.on_link_down()
         await asyncio.gather(*(control.on_link_down(reason) for control in self.controls.values()))
 
@@ -265,13 +230,7 @@ class Peer:
         if frame.type is FrameType.PORT_GROUPS:
             self._alua_sync.receive(frame)
         elif frame.type is FrameType.HEARTBEAT:
-            self._witness.on_peer_heartbeat(
-                frame.witness_generation, there=bool(frame.flags & HeartbeatFlag.WITNESS_REACHABLE)
-            )
-            self._heartbeat.last_received = frame.epoch
-            self._heartbeat.on_ack(frame.heartbeat_ack)
-            if frame.flags & HeartbeatFlag.SHUTTING_DOWN:
-                self._heartbeat.release_grant()
+            self._failover.on_heartbeat(frame)
         elif frame.type is FrameType.GENERATION:
             await self._generations.receive(frame)
         elif frame.type is FrameType.PAIRS:

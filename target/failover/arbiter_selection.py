@@ -1,7 +1,6 @@
 """Who would be asked if the arrays of a stretched group lost each other: agreed by both while its pairs mirror. [C]"""
 
 import logging
-from asyncio import create_task
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 
@@ -51,11 +50,8 @@ class ArbiterSelection:
         self._sleep = sleep
         self._failed_polls = 0
 
-    def start(self) -> None:
-        """Until the group's requests are stopped."""
-        self._requests.tasks.add(create_task(self._watch()))
-
-    async def _watch(self) -> None:
+    async def watch(self) -> None:
+        """Keep the arbiter up to date until cancelled."""
         while True:
             arbiter = self._choose_arbiter()
             if arbiter:

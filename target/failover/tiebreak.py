@@ -46,7 +46,7 @@ class Tiebreak:
     """For the pairs of one group, all of which are stretched; ``sleep`` waits for seconds.
 
     ``ended`` is called when the arrays have met again before anybody went on alone: the pairs are suspended, equal but
-    for what was under way. Nobody goes on while it ``promises`` not to.
+    for what was under way. Nobody goes on while ``must_wait`` is true.
     """
 
     def __init__(
@@ -58,7 +58,7 @@ class Tiebreak:
         within: WaitWithTimeout[Any],
         ended: Callable[[], None],
         *,
-        promises: Callable[[], bool] = lambda: False,
+        must_wait: Callable[[], bool] = lambda: False,
     ) -> None:
         self._replicas = replicas
         self._votes = votes
@@ -66,7 +66,7 @@ class Tiebreak:
         self._sleep = sleep
         self._wait_for = within
         self._on_reconnected = ended
-        self._must_wait = promises
+        self._must_wait = must_wait
         self._task: Task[None] | None = None
         self._resolved = Event()
         self._is_stopping = False

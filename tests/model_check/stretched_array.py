@@ -18,6 +18,7 @@ from storage_model.pair.tiebreak import is_p_vol_arbiter
 from storage_model.protocol.link_frames import Frame, FrameStream, FrameType
 from target.failover import arbiter_selection, tiebreak
 from target.failover.forced_takeover import ForcedTakeover
+from target.failover.monitor import enable_failover
 from target.link.heartbeat import Heartbeat
 from target.pairs import auto_resync
 from target.remote_copy.confirmed_reads import ConfirmedReads
@@ -130,7 +131,7 @@ class StretchedArray(ArrayMachine):
             member.control.attach(PeerCommands(self.server, member.unit))
         for group in self.groups:
             group.enable_auto_resync(self.pass_time)
-            group.enable_failover(self, self.beats, self.pass_time)
+            enable_failover(group, self, self.beats, self.pass_time)
             if self._lost_power:
                 await group.replicas.self_fence(SERIALS[1 - self.site])
         self._lost_power = False

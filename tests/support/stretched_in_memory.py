@@ -8,6 +8,7 @@ from dataclasses import replace
 from scripts.harness.waiting import wait_until
 from storage_model.pair.tiebreak import is_p_vol_arbiter
 from storage_model.standards.scsi_task import ScsiStatus
+from target.failover.monitor import enable_failover
 from target.link.heartbeat import Heartbeat
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 from tests.support.group_in_memory import Group
@@ -87,7 +88,7 @@ class Stretched(Pair):
         site.control.group.enable_auto_resync(sleep)
         beats = Heartbeat(asyncio.get_running_loop().time)
         beats.last_received = beats.next_sequence()  # both count alike, and nobody waits so long
-        site.control.group.enable_failover(self.registers.seen_by(site), beats, sleep)
+        enable_failover(site.control.group, self.registers.seen_by(site), beats, sleep)
         await site.control.start()
 
     async def mirror(self) -> None:

@@ -234,7 +234,7 @@ async def test_a_disk_that_is_full_is_tried_ever_more_rarely_until_it_has_room(b
 async def test_the_end_of_an_earlier_recovery_does_not_make_a_failing_disk_the_good_one() -> None:
     """Seed 814101: it was copied from, and lost what only it had by then."""
     async with stretched_pair() as pair:
-        pair.a.control.group._start_auto_resync()
+        pair.a.control.group.start_auto_resync()
         await pair.a.replica.handle_disk_error(MediumFailure("EIO"))
         await wait_until(lambda: pair.b.replica.role is PairRole.P_VOL, what="the other disk in its place")
 

@@ -9,6 +9,7 @@ import pytest
 from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.pair.timeouts import DISK_IO_TIMEOUT_TICKS
+from target.failover.monitor import enable_failover
 from target.link.heartbeat import Heartbeat
 from target.volumes.memory_volume import MemoryVolume
 from tests.support.group_in_memory import Group, GroupSite
@@ -31,7 +32,7 @@ class StretchedSite(GroupSite):
         beats = Heartbeat(asyncio.get_running_loop().time)
         beats.last_received = beats.next_sequence()
         self.group.enable_auto_resync(sleep)
-        self.group.enable_failover(self.registers.seen_by(self.members["log"]), beats, sleep)
+        enable_failover(self.group, self.registers.seen_by(self.members["log"]), beats, sleep)
 
 
 class StretchedGroup(Group):

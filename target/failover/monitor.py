@@ -1,0 +1,192 @@
+"""Failover monitor: starts and owns the tasks that let a stretched pair survive the loss of one array. [C]
+
+A failover, from the missed heartbeat to the first write (the constants are in ``storage_model.pair.timeouts``):
+
+0. While the pair is in PAIR, ``ArbiterSelection`` commits an *arbiter* at both arrays: a fresh write-once register at
+   the witness or, if the witness is unreachable, the P-VOL's array. The pair is then *failover-ready*: neither array
+   may acknowledge a write alone without the arbiter's decision.
+1. Heartbeats and all other frames from the peer stop. After ``STRETCHED_PEER_TIMEOUT_SECONDS`` the link closes, and
+   ``Peer`` calls ``PairControl.on_link_down``, which reaches ``Tiebreak.start`` through the ``ReplicaGroup``.
+2. The group is now *partitioned*. Host commands that need the peer are held for up to ``MAX_IO_HOLD_SECONDS``.
+3. The tiebreak waits for ``LINK_FLAP_SECONDS``, at the S-VOL's array also for ``P_VOL_HEAD_START_SECONDS``, and until
+   any read lease granted to the peer has expired. If the arrays reconnect first, they resync and there is no failover.
+4. The array writes its serial number to the register by compare-and-set. The first value written wins.
+5. The loser, if it is alive, self-fences: it records durably that it is stale and rejects host I/O. If the winner has
+   the P-VOL, it suspends the pair (PAIR -> PSUE). If it has the S-VOL, it commits a takeover epoch on its own, which
+   makes its replica the P-VOL, in PSUE.
+6. Held commands resume, or fail with NOT READY, ALUA transition (2/04/0A) and are retried by their hosts. The first
+   write sets its dirty bit, goes to the local disk only, and is acknowledged.
+
+When the peer returns, ``AutoResync`` copies the dirty regions to it, and step 0 selects a new register.
+
+Invariant: without a forced takeover, at most one array acknowledges writes alone. Safety rests on the register, not on
+the delays above; only read leases and the age limit of forwarded commands depend on clocks.
+
+=============================  =========  ==================================================================
+task                           one per    purpose
+=============================  =========  ==================================================================
+heartbeat loop                 array      sends heartbeats; ticks the disk watchdogs and ``SelfFencing``
+``WitnessRegisters`` polling   array      checks that the witness is reachable and has not been rolled back
+``ArbiterSelection.watch``     group      step 0
+``Tiebreak``                   group      steps 2 to 5; runs only during a partition
+``ForcedTakeover.watch``       group      exchanges forced takeovers with the peer through the witness
+``AutoResync.retry_forever``   group      retries the resync of suspended pairs
+=============================  =========  ==================================================================
+
+A group's tasks end with ``PairGroup.stop``, because a reload can replace a group while the array runs.
+"""
+
+from asyncio import Task, create_task, gather
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from typing import Protocol
+
+from storage_model.pair.timeouts import HEARTBEAT_INTERVAL_SECONDS
+from storage_model.protocol.link_frames import Frame, HeartbeatFlag, heartbeat_frame
+from target.failover.arbiter_selection import ArbiterSelection, WitnessHealth
+from target.failover.forced_takeover import ForcedTakeover, TakeoverRegisters
+from target.failover.self_fencing import DisableableLink, GenerationSaver, SelfFencing
+from target.failover.tiebreak import Tiebreak, Witness
+from target.link.heartbeat import Heartbeat
+from target.link.interface import ReplicationLink
+from target.pairs.control import PairControl
+from target.pairs.group import PairGroup
+from target.witness.registers import WitnessRegisters
+
+
+class StretchedWitness(Witness, WitnessHealth, TakeoverRegisters, Protocol):
+    """All witness operations that the failover tasks of a group use."""
+
+
+class MonitoredLink(ReplicationLink, DisableableLink, Protocol):
+    """The replication link, as used for heartbeats and self-fencing."""
+
+
+class FailoverMonitor:
+    """The failover tasks of one array. Idle until :meth:`watch` finds a stretched pair.
+
+    ``controls`` is the live mapping of all pairs, by name. ``record_startup`` is called once, for the first stretched
+    pair, and returns True if the machine crashed or lost power during the previous run.
+    """
+
+    def __init__(
+        self,
+        controls: Mapping[str, PairControl],
+        link: MonitoredLink,
+        witness: WitnessRegisters,
+        heartbeat: Heartbeat,
+        generations: GenerationSaver,
+        record_startup: Callable[[], bool],
+        sleep: Callable[[float], Awaitable[None]],
+    ) -> None:
+        self._controls = controls
+        self._link = link
+        self._witness = witness
+        self._heartbeat = heartbeat
+        self._record_startup = record_startup
+        self._sleep = sleep
+        self._self_fencing = SelfFencing(generations, link, controls)
+        self._tasks: tuple[Task[None], ...] = ()
+
+    async def watch(self, groups: Iterable[PairGroup], peer_serial: str) -> None:
+        """Enable failover for each stretched group that lacks it. Call after its pairs are added, before they start.
+
+        After a power loss the groups self-fence, because acknowledged writes that were in the page cache now exist
+        only at the peer.
+        """
+        has_lost_power = False
+        for group in groups:
+            if group.tiebreak is None and any(replica.identity.is_stretched for replica in group.replicas.values()):
+                enable_failover(
+                    group, self._witness, self._heartbeat, self._sleep, lambda: self._self_fencing.is_isolated
+                )
+                if not self._tasks:
+                    self._tasks = create_task(self._witness.poll_forever()), create_task(self._heartbeat_loop())
+                    has_lost_power = self._record_startup()
+                if has_lost_power:
+                    await group.replicas.self_fence(peer_serial)
+
+    def list_problems(self, peer_serial: str) -> Iterator[str]:
+        """Yield a message for the operator if either array cannot use the witness."""
+        if self._witness.unusable_reason:
+            yield self._witness.unusable_reason
+        elif self._witness.is_usable and not self._witness.is_usable_by_peer and self._link.is_up:
+            yield f"array {peer_serial} cannot use the witness: pairctl status says there why"
+
+    async def _heartbeat_loop(self) -> None:
+        while True:
+            self.send_heartbeat()
+            for control in list(self._controls.values()):
+                control.replica.watched_disk.tick()
+            self._self_fencing.tick()
+            await self._sleep(HEARTBEAT_INTERVAL_SECONDS)
+
+    def send_heartbeat(self, flags: HeartbeatFlag = HeartbeatFlag.NONE) -> None:
+        """Send a heartbeat, which also acknowledges the peer's latest one and so grants it a read lease.
+
+        Does nothing without stretched pairs, because the peer may not know the frame type, or while the link is down,
+        because the grant would only delay a takeover.
+        """
+        if self._tasks and self._link.is_up:
+            sequence, acknowledged = self._heartbeat.next_sequence(), self._heartbeat.last_received
+            if self._witness.is_usable:
+                flags |= HeartbeatFlag.WITNESS_REACHABLE
+            self._link.send(heartbeat_frame(sequence, acknowledged, self._witness.generation, flags))
+
+    def on_heartbeat(self, frame: Frame) -> None:
+        """Record the peer's witness state, sequence number and acknowledgement from a HEARTBEAT frame."""
+        self._witness.on_peer_heartbeat(
+            frame.witness_generation, there=bool(frame.flags & HeartbeatFlag.WITNESS_REACHABLE)
+        )
+        self._heartbeat.last_received = frame.epoch
+        self._heartbeat.on_ack(frame.heartbeat_ack)
+        if frame.flags & HeartbeatFlag.SHUTTING_DOWN:
+            self._heartbeat.release_grant()
+
+    def on_link_down(self) -> None:
+        """End this array's read lease. A lease granted to the peer stays valid until it expires."""
+        self._heartbeat.on_disconnected()
+
+    async def stop(self, groups: Iterable[PairGroup]) -> None:
+        """Stop the array's tasks and hand ``groups`` over to the peer. Call while the link is still up.
+
+        Unless a replica can still serve reads by lease, a last heartbeat releases the peer from its lease grant.
+        """
+        for task in self._tasks:
+            task.cancel()
+        await gather(*(group.hand_over() for group in groups), return_exceptions=True)
+        if not any(control.replica.can_read_by_lease for control in self._controls.values()):
+            self.send_heartbeat(HeartbeatFlag.SHUTTING_DOWN)
+
+
+def enable_failover(
+    group: PairGroup,
+    witness: StretchedWitness,
+    heartbeat: Heartbeat,
+    sleep: Callable[[float], Awaitable[None]],
+    is_isolated: Callable[[], bool] = lambda: False,
+) -> None:
+    """Give a stretched group its tiebreak and start its polling loops. Call after all its pairs have been added.
+
+    ``is_isolated`` returns True while this array has dropped the link to self-fence, and so must not take over.
+    """
+    for replica in group.replicas.values():
+        replica.heartbeat = heartbeat
+    uses_leases = any(replica.identity.uses_leases for replica in group.replicas.values())
+
+    def must_wait() -> bool:
+        return (
+            (uses_leases and heartbeat.has_granted_lease)
+            or is_isolated()
+            or any(pair.s_vol.is_stalled for pair in group.pairs.values())
+        )
+
+    group.attach_tiebreak(
+        Tiebreak(
+            group.replicas, group.votes, witness, sleep, group.wait_for, group.start_auto_resync, must_wait=must_wait
+        )
+    )
+    tasks = group.requests.tasks
+    tasks.add(create_task(ArbiterSelection(group.replicas, group.requests, witness, sleep).watch()))
+    tasks.add(create_task(ForcedTakeover(group.replicas, witness, sleep).watch()))
+    if group.auto_resync is not None:
+        tasks.add(create_task(group.auto_resync.retry_forever()))
