@@ -1,4 +1,4 @@
-"""Who may log in: name and address must both match the first rule that does; else 0202h (RFC 7143 §11.13.5)."""
+"""Login authorization: the first rule that matches name and address applies; no match is 0202h (RFC 7143 §11.13.5)."""
 
 from ipaddress import ip_network
 
@@ -17,7 +17,7 @@ MASK = LunMask(frozenset({1}))
 
 
 def status_of(*rules: AccessRule, names: dict[str, str] = NAMES, peer_host: str = "127.0.0.1") -> LoginStatus:
-    """The status that a login in the operational stage ends with, without authentication."""
+    """Send the first Login Request in the operational stage, without authentication, and return the status."""
     login = ChapLogin(driver=Driver(access=AccessControl(rules, counting_bytes()), peer_host=peer_host))
     login.say(names, transit=True, stage=login.driver.login_request().csg)  # type: ignore[arg-type]
     return login.status
@@ -42,23 +42,23 @@ def test_name_and_address_must_both_match(rule: AccessRule, status: LoginStatus,
     assert status_of(rule, names=names) == status
 
 
-def test_without_any_rule_everybody_may() -> None:
+def test_login_succeeds_without_any_rule() -> None:
     assert status_of() == LoginStatus.SUCCESS
 
 
-def test_names_match_without_regard_to_case() -> None:
+def test_names_match_case_insensitively() -> None:
     """§4.2.7.1: iSCSI names are compared in their normalised, lower-case form."""
     rule = AccessRule("IQN.2026-11.org.Example:Host")
     assert status_of(rule, names={**NAMES, "InitiatorName": INITIATOR.upper()}) == LoginStatus.SUCCESS
 
 
-def test_the_first_match_decides() -> None:
+def test_first_matching_rule_applies() -> None:
     open_to_all, with_chap = AccessRule(), ONE_WAY
     assert status_of(open_to_all, with_chap) == LoginStatus.SUCCESS
     assert status_of(with_chap, open_to_all) == LoginStatus.AUTHENTICATION_FAILURE
 
 
-def test_a_rule_whose_address_does_not_match_is_passed_by() -> None:
+def test_rule_with_non_matching_address_is_skipped() -> None:
     assert status_of(AccessRule(INITIATOR, ELSEWHERE), AccessRule(INITIATOR, LOOPBACK)) == LoginStatus.SUCCESS
 
 
@@ -76,21 +76,22 @@ def test_a_rule_whose_address_does_not_match_is_passed_by() -> None:
         ("0.0.0.0/0", "", LoginStatus.AUTHORIZATION_FAILURE),
     ],
 )
-def test_addresses(network: str, peer_host: str, status: LoginStatus) -> None:
+def test_peer_address_is_matched_against_ipv4_and_ipv6_networks(
+    network: str, peer_host: str, status: LoginStatus
+) -> None:
     assert status_of(AccessRule("*", (ip_network(network),)), peer_host=peer_host) == status
 
 
-def test_a_name_that_is_no_target_is_not_found_whoever_asks() -> None:
+def test_unknown_target_name_returns_not_found_even_to_unauthorized_initiator() -> None:
     rule = AccessRule("iqn.2026-11.org.example:other")
     assert status_of(rule, names={**NAMES, "TargetName": IQN + "-not"}) == LoginStatus.NOT_FOUND
 
 
-def test_the_target_does_not_trust_the_name_without_proof() -> None:
-    """Another initiator's name alone opens nothing where its rule asks for CHAP."""
+def test_matching_name_without_chap_fails_if_rule_requires_chap() -> None:
     assert status_of(ONE_WAY, names={**NAMES, "AuthMethod": "None"}) == LoginStatus.AUTHENTICATION_FAILURE
 
 
-def test_the_rule_goes_with_the_session() -> None:
+def test_completed_login_carries_the_matched_rule() -> None:
     rule = AccessRule(mask=MASK)
     login = ChapLogin(AccessControl([rule]))
     login.say(NAMES, transit=True)

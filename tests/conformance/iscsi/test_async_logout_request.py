@@ -1,4 +1,4 @@
-"""Asynchronous messages: the target requests a logout, and drops who does not follow (RFC 7143 §11.9)."""
+"""Asynchronous Messages: the target requests a logout and drops an initiator that ignores it (RFC 7143 §11.9)."""
 
 import pytest
 
@@ -32,8 +32,8 @@ def logged_in(**options: object) -> Driver:
     return driver
 
 
-def test_the_message() -> None:
-    """§11.9: ITT FFFFFFFFh, AsyncEvent 1, Parameter3 the seconds, the others reserved."""
+def test_logout_request_has_the_specified_fields() -> None:
+    """§11.9: ITT is FFFFFFFFh, AsyncEvent is 1, Parameter3 is the timeout in seconds, and the rest is reserved."""
     message = asked(logged_in())
     assert (message.itt, message.async_event, message.parameter3) == (
         RESERVED_TAG,
@@ -43,8 +43,8 @@ def test_the_message() -> None:
     assert (message.lun, message.parameter1, message.parameter2, bytes(message.data)) == (bytes(8), 0, 0, b"")
 
 
-def test_it_takes_a_stat_sn() -> None:
-    """§4.2.2.2: the next status has the next number."""
+def test_logout_request_consumes_a_stat_sn() -> None:
+    """§4.2.2.2."""
     driver = logged_in()
     message = asked(driver)
     (pong,) = driver.send(NopOutPdu(immediate=True, itt=7, cmd_sn=driver.cmd_sn))
@@ -58,7 +58,7 @@ def test_commands_are_served_until_the_logout() -> None:
     assert isinstance(response, ScsiResponsePdu) and response.status == 0
 
 
-def test_a_logout_in_time_is_an_orderly_end() -> None:
+def test_logout_before_the_deadline_ends_the_session_cleanly() -> None:
     driver = logged_in()
     asked(driver)
     driver.send(LogoutRequestPdu(itt=8, cid=7, cmd_sn=driver.cmd_sn))
@@ -68,8 +68,8 @@ def test_a_logout_in_time_is_an_orderly_end() -> None:
     assert driver.end_reason == ""
 
 
-def test_without_a_logout_the_connection_is_dropped() -> None:
-    """§11.9.1: event 2 names the connection, Time2Wait and Time2Retain are 0; not a moment earlier."""
+def test_connection_is_dropped_at_the_deadline_without_logout() -> None:
+    """§11.9.1: AsyncEvent 2 carries the CID; Time2Wait and Time2Retain are 0."""
     driver = logged_in()
     asked(driver)
     assert driver.connection.next_deadline() == SECONDS
@@ -83,8 +83,8 @@ def test_without_a_logout_the_connection_is_dropped() -> None:
     assert driver.end_reason
 
 
-def test_who_talks_on_is_dropped_all_the_same() -> None:
-    """Traffic keeps the ping's deadline away, not this one."""
+def test_traffic_does_not_extend_the_logout_deadline() -> None:
+    """Traffic postpones only the keepalive deadline."""
     driver = logged_in()
     asked(driver)
     driver.now = 2.0
@@ -92,7 +92,7 @@ def test_who_talks_on_is_dropped_all_the_same() -> None:
     assert driver.connection.next_deadline() == SECONDS
 
 
-def test_asking_twice_is_asking_once() -> None:
+def test_second_logout_request_is_ignored() -> None:
     driver = logged_in()
     asked(driver)
     driver.connection.request_logout(100, 1.0)
@@ -100,7 +100,7 @@ def test_asking_twice_is_asking_once() -> None:
 
 
 @pytest.mark.parametrize("event", [AsyncEvent.CONNECTION_DROPPED, AsyncEvent.ALL_CONNECTIONS_DROPPED])
-def test_a_drop_of_ours_is_announced(event: AsyncEvent) -> None:
+def test_drop_by_the_target_is_announced(event: AsyncEvent) -> None:
     driver = logged_in()
     driver.connection.drop("the array stops", event)
     (message,) = driver.received()
@@ -109,8 +109,8 @@ def test_a_drop_of_ours_is_announced(event: AsyncEvent) -> None:
     assert driver.end_reason == "the array stops"
 
 
-def test_during_login_there_is_nobody_to_tell() -> None:
-    """The messages belong to the full feature phase: a login that is under way ends, to be tried again."""
+def test_logout_request_during_login_ends_the_connection_silently() -> None:
+    """Asynchronous Messages are valid only in the full feature phase. The initiator retries the login."""
     driver = Driver()
     driver.send(driver.login_request(transit=False, nsg=0))
     driver.connection.request_logout(SECONDS, 0.0)

@@ -1,4 +1,4 @@
-"""CHAP, the initiator proves itself (RFC 7143 §12.1.3, RFC 1994)."""
+"""One-way CHAP: the initiator authenticates itself (RFC 7143 §12.1.3, RFC 1994)."""
 
 from base64 import b64encode
 from collections.abc import Callable
@@ -12,7 +12,7 @@ from tests.support.iscsi_driver import NAMES, Driver
 
 
 @pytest.mark.parametrize(("algorithm", "length"), [("5", 16), ("6", 20), ("7", 32), ("8", 32)])
-def test_each_algorithm(algorithm: str, length: int) -> None:
+def test_login_succeeds_with_each_algorithm(algorithm: str, length: int) -> None:
     login = ChapLogin()
     challenge = login.begin(algorithms=algorithm)
     assert set(challenge) == {"CHAP_A", "CHAP_I", "CHAP_C"} and challenge["CHAP_A"] == algorithm
@@ -25,19 +25,19 @@ def test_each_algorithm(algorithm: str, length: int) -> None:
 
 
 @pytest.mark.parametrize(("offered", "chosen"), [("7,5", "7"), ("5,7", "5"), ("1,9,6,5", "6")])
-def test_the_order_of_the_initiators_list_decides(offered: str, chosen: str) -> None:
-    """§6.2.1: the first value that the responder supports."""
+def test_first_supported_algorithm_in_the_offer_is_chosen(offered: str, chosen: str) -> None:
+    """§6.2.1."""
     assert ChapLogin().begin(algorithms=offered)["CHAP_A"] == chosen
 
 
 @pytest.mark.parametrize("method", ["CHAP", "CHAP,None", "None,CHAP", "SRP,CHAP"])
-def test_chap_anywhere_in_the_list_of_methods(method: str) -> None:
+def test_chap_is_chosen_from_any_position_in_the_method_list(method: str) -> None:
     login = ChapLogin()
     login.prove(login.begin(method))
     assert login.status == LoginStatus.SUCCESS and login.response.transit
 
 
-def test_the_challenge_stands_in_every_login_for_itself() -> None:
+def test_each_login_gets_a_new_challenge() -> None:
     access = control()
     challenges = {ChapLogin(access).begin()["CHAP_C"] for _ in range(20)}
     assert len(challenges) == 20
@@ -53,7 +53,7 @@ FORMS: dict[str, Callable[[bytes], str]] = {
 
 
 @pytest.mark.parametrize("form", FORMS.values(), ids=FORMS.keys())
-def test_forms_of_a_binary_value(form: Callable[[bytes], str]) -> None:
+def test_response_is_accepted_in_each_binary_encoding(form: Callable[[bytes], str]) -> None:
     """§6.1: hexadecimal or base64, in upper or lower case."""
     login = ChapLogin()
     response = bytes.fromhex(answer_to(login.begin())[2:])
@@ -61,14 +61,14 @@ def test_forms_of_a_binary_value(form: Callable[[bytes], str]) -> None:
     assert login.status == LoginStatus.SUCCESS and login.response.transit
 
 
-def test_algorithms_may_come_with_the_method() -> None:
-    """Where only one method is offered, its outcome is known."""
+def test_chap_a_is_accepted_in_the_same_request_as_auth_method() -> None:
+    """An initiator that offers only one method knows the result in advance."""
     login = ChapLogin()
     answer = login.say({**NAMES, "AuthMethod": "CHAP", "CHAP_A": "5"})
     assert answer["AuthMethod"] == "CHAP" and "CHAP_C" in answer
 
 
-def test_proof_without_the_t_bit_stays_in_the_stage() -> None:
+def test_response_without_t_bit_stays_in_the_security_stage() -> None:
     login = ChapLogin()
     challenge = login.begin()
     login.say({"CHAP_N": USER, "CHAP_R": answer_to(challenge)})
@@ -77,8 +77,8 @@ def test_proof_without_the_t_bit_stays_in_the_stage() -> None:
     assert login.response.transit
 
 
-def test_the_t_bit_is_taken_up_only_after_the_proof() -> None:
-    """§6.3: the T bit is an offer to leave the stage, and the target has the last word."""
+def test_t_bit_is_honored_only_after_authentication() -> None:
+    """§6.3: the T bit only offers to leave the stage; the target decides."""
     login = ChapLogin()
     login.say({**NAMES, "AuthMethod": "CHAP"}, transit=True)
     assert (login.status, login.response.transit, login.response.csg) == (LoginStatus.SUCCESS, False, SECURITY)
@@ -88,8 +88,7 @@ def test_the_t_bit_is_taken_up_only_after_the_proof() -> None:
     assert login.response.transit
 
 
-def test_a_challenge_is_for_one_connection() -> None:
-    """The answer to another connection's challenge proves nothing."""
+def test_response_to_challenge_of_another_connection_is_rejected() -> None:
     access = control()
     first, second = ChapLogin(access), ChapLogin(access)
     challenge = first.begin()
@@ -99,8 +98,8 @@ def test_a_challenge_is_for_one_connection() -> None:
     assert second.status == LoginStatus.AUTHENTICATION_FAILURE and second.ended
 
 
-def test_proof_in_pieces() -> None:
-    """§6.2: a text goes on in the next request when the C bit is set."""
+def test_response_split_across_pdus_is_accepted() -> None:
+    """§6.2: if the C bit is set, the text continues in the next request."""
     login = ChapLogin()
     challenge = login.begin()
     text = f"CHAP_N={USER}\0CHAP_R={answer_to(challenge)}\0".encode()
@@ -110,7 +109,7 @@ def test_proof_in_pieces() -> None:
     assert login.status == LoginStatus.SUCCESS and login.response.transit
 
 
-def test_without_a_rule_for_chap_nobody_is_asked() -> None:
+def test_auth_method_none_is_chosen_if_no_rule_requires_chap() -> None:
     driver = Driver()
     answer = ChapLogin(driver=driver).say({**NAMES, "AuthMethod": "CHAP,None"}, transit=True)
     assert answer["AuthMethod"] == "None"

@@ -1,4 +1,4 @@
-"""Proofs that are none: each is answered 0201h, and the connection ends (RFC 7143 §12.1.3, §11.13.5)."""
+"""Invalid CHAP exchanges: the login fails with status 0201h and the connection ends (RFC 7143 §12.1.3, §11.13.5)."""
 
 import pytest
 
@@ -19,14 +19,14 @@ def refused(login: ChapLogin) -> bool:
     )
 
 
-def test_wrong_secret() -> None:
+def test_wrong_secret_is_rejected() -> None:
     login = ChapLogin()
     login.prove(login.begin(), secret=SECRET + b".")
     assert refused(login)
 
 
-def test_unknown_user_gets_the_very_same_answer() -> None:
-    """Neither the answer nor the log says which of the two was wrong."""
+def test_unknown_user_is_indistinguishable_from_wrong_secret() -> None:
+    """Neither the response nor the log reveals which credential was wrong."""
     wrong_secret, wrong_user = ChapLogin(), ChapLogin()
     wrong_secret.prove(wrong_secret.begin(), secret=b"some other secret")
     challenge = wrong_user.begin()
@@ -41,7 +41,7 @@ def test_unknown_user_gets_the_very_same_answer() -> None:
 
 
 @pytest.mark.parametrize("name", ["JOE", "joe ", "jo", "joeX", "", "j" * 300])
-def test_user_names_are_compared_to_the_byte(name: str) -> None:
+def test_user_name_must_match_exactly(name: str) -> None:
     login = ChapLogin()
     challenge = login.begin()
     login.say({"CHAP_N": name, "CHAP_R": answer_to(challenge)}, transit=True)
@@ -49,14 +49,14 @@ def test_user_names_are_compared_to_the_byte(name: str) -> None:
 
 
 @pytest.mark.parametrize("length", [1, 15, 17, 20, 32, 1024])
-def test_response_of_another_length(length: int) -> None:
+def test_response_of_wrong_length_is_rejected(length: int) -> None:
     login = ChapLogin()
     right = bytes.fromhex(answer_to(login.begin())[2:])
     login.say({"CHAP_N": USER, "CHAP_R": "0x" + (right * 64)[:length].hex()}, transit=True)
     assert refused(login)
 
 
-def test_response_to_another_identifier() -> None:
+def test_response_with_wrong_identifier_is_rejected() -> None:
     login = ChapLogin()
     challenge = login.begin()
     other = {**challenge, "CHAP_I": str((int(challenge["CHAP_I"]) + 1) % 256)}
@@ -64,7 +64,7 @@ def test_response_to_another_identifier() -> None:
     assert refused(login)
 
 
-def test_response_by_another_algorithm() -> None:
+def test_response_with_wrong_algorithm_is_rejected() -> None:
     login = ChapLogin()
     challenge = login.begin(algorithms="7,5")
     login.prove({**challenge, "CHAP_A": "8"})
@@ -72,7 +72,7 @@ def test_response_by_another_algorithm() -> None:
 
 
 @pytest.mark.parametrize("offered", ["", "0", "4", "9,10", "MD5", "5;6", ",", "None", "5" * 4000])
-def test_no_algorithm_that_is_known(offered: str) -> None:
+def test_offer_without_a_supported_algorithm_is_rejected(offered: str) -> None:
     login = ChapLogin()
     login.begin(algorithms=offered)
     assert refused(login)
@@ -89,7 +89,7 @@ def test_no_algorithm_that_is_known(offered: str) -> None:
         {"CHAP_N": USER, "CHAP_R": DIGEST, "CHAP_C": DIGEST},
     ],
 )
-def test_keys_that_are_missing_or_not_due(keys: dict[str, str]) -> None:
+def test_missing_or_unexpected_keys_are_rejected(keys: dict[str, str]) -> None:
     login = ChapLogin()
     login.begin()
     login.say(keys, transit=True)
@@ -97,14 +97,14 @@ def test_keys_that_are_missing_or_not_due(keys: dict[str, str]) -> None:
 
 
 @pytest.mark.parametrize("keys", [{"CHAP_N": USER, "CHAP_R": DIGEST}, {"CHAP_A": "5", "CHAP_N": USER}])
-def test_proof_before_the_challenge(keys: dict[str, str]) -> None:
+def test_response_before_the_challenge_is_rejected(keys: dict[str, str]) -> None:
     login = ChapLogin()
     login.say({**NAMES, "AuthMethod": "CHAP"})
     login.say(keys)
     assert refused(login)
 
 
-def test_a_second_proof() -> None:
+def test_second_response_is_rejected() -> None:
     login = ChapLogin()
     challenge = login.begin()
     login.say({"CHAP_N": USER, "CHAP_R": answer_to(challenge)})
@@ -113,15 +113,15 @@ def test_a_second_proof() -> None:
     assert refused(login)
 
 
-def test_a_second_challenge_is_not_given() -> None:
-    """Else an initiator could pick the one that suits it."""
+def test_request_for_a_second_challenge_is_rejected() -> None:
+    """Otherwise an initiator could choose among several challenges."""
     login = ChapLogin(control(MUTUAL))
     login.begin()
     login.say({"CHAP_A": "5"})
     assert refused(login)
 
 
-def test_chap_keys_where_chap_was_not_agreed_upon() -> None:
+def test_chap_keys_before_chap_is_negotiated_are_an_initiator_error() -> None:
     login = ChapLogin(control())
     login.say({**NAMES, "CHAP_A": "5"})
     assert login.status == LoginStatus.INITIATOR_ERROR

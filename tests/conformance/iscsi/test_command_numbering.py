@@ -24,7 +24,7 @@ def test_commands_are_delivered_in_order_of_cmd_sn_not_of_arrival() -> None:
     assert [task.tag for task in driver.tasks] == [1, 2, 3]
 
 
-def test_immediate_command_overtakes_and_does_not_use_its_number_up() -> None:
+def test_immediate_command_runs_first_and_does_not_consume_its_cmd_sn() -> None:
     driver = logged_in()
     driver.send(driver.read(2, 4, cmd_sn=101), driver.read(9, 4, cmd_sn=100, immediate=True))
     assert [task.tag for task in driver.tasks] == [9]
@@ -38,13 +38,13 @@ def test_commands_outside_of_the_window_are_ignored_silently() -> None:
     assert driver.tasks == []
 
 
-def test_a_number_that_came_already_is_ignored() -> None:
+def test_duplicate_cmd_sn_is_ignored() -> None:
     driver = logged_in()
     driver.send(driver.read(1, 4, cmd_sn=100))
     assert driver.send(driver.read(2, 4, cmd_sn=100)) == []
 
 
-def test_ping_waits_for_its_turn() -> None:
+def test_non_immediate_nop_out_is_delivered_in_cmd_sn_order() -> None:
     driver = logged_in()
     assert driver.send(NopOutPdu(itt=5, cmd_sn=101)) == []
     assert [pdu.opcode for pdu in driver.send(driver.read(1, 4, cmd_sn=100))] == [0x20, 0x25]

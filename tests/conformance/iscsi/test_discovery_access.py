@@ -1,6 +1,6 @@
-"""SendTargets shows a target only to those who may log in to it (RFC 7143 appendix C).
+"""SendTargets lists a target only to initiators that may log in to it (RFC 7143 appendix C).
 
-How they prove themselves for a discovery session is a setting of its own, none by default, as on other targets.
+As on other targets, discovery authentication is a separate setting and is off by default.
 """
 
 import pytest
@@ -28,7 +28,7 @@ DISCOVERY = {"InitiatorName": INITIATOR, "SessionType": "Discovery"}
 
 
 def discovery(access: AccessControl, methods: str = "None", **proof: str) -> Driver:
-    """With CHAP where the target chooses it."""
+    """Log in to a discovery session, with CHAP if the target selects it."""
     login = ChapLogin(access)
     if login.say({**DISCOVERY, "AuthMethod": methods}, transit=methods == "None").get("AuthMethod") == "CHAP":
         keys = login.prove(login.say({"CHAP_A": "5"}), SECRET, **proof)
@@ -54,13 +54,13 @@ FOUND = [("TargetName", IQN), ("TargetAddress", "127.0.0.1:3260,1")]
 
 
 @pytest.mark.parametrize("access", [AccessControl(), AccessControl([AccessRule(INITIATOR)]), control()])
-def test_who_has_access_sees_it(access: AccessControl) -> None:
-    """Without a proof, also where a normal session needs one."""
+def test_authorized_initiator_discovers_the_target(access: AccessControl) -> None:
+    """Discovery needs no authentication, even if a normal session does."""
     assert send_targets(discovery(access)) == FOUND
 
 
 @pytest.mark.parametrize("rule", [ONE_WAY, AccessRule()], ids=["sessions with CHAP", "sessions without"])
-def test_an_account_for_discovery(rule: AccessRule) -> None:
+def test_discovery_account_makes_chap_mandatory_for_discovery(rule: AccessRule) -> None:
     access = control(rule)
     access.discovery = MUTUAL
     assert send_targets(discovery(access, "CHAP,None")) == FOUND
@@ -71,7 +71,7 @@ def test_an_account_for_discovery(rule: AccessRule) -> None:
     assert login.status == LoginStatus.AUTHENTICATION_FAILURE and login.ended
 
 
-def test_an_account_for_discovery_opens_no_normal_session() -> None:
+def test_discovery_account_is_rejected_for_a_normal_session() -> None:
     access = AccessControl([AccessRule(chap=ChapAccount("somebody", Secret(b"with another secret")))], counting_bytes())
     access.discovery = ONE_WAY
     login = ChapLogin(access)
@@ -80,8 +80,8 @@ def test_an_account_for_discovery_opens_no_normal_session() -> None:
 
 
 @pytest.mark.parametrize("methods", ["CHAP", "CHAP,None"])
-def test_who_would_rather_prove_itself_does_so_as_for_its_sessions(methods: str) -> None:
-    """libiscsi, given a target's secret, takes no answer without CHAP; it offers both methods all the same."""
+def test_optional_discovery_chap_uses_the_session_credentials(methods: str) -> None:
+    """If libiscsi has a target secret, it offers both methods but fails unless the target selects CHAP."""
     own = {"CHAP_I": "7", "CHAP_C": "0x" + OWN_CHALLENGE.hex()}
     assert send_targets(discovery(control(MUTUAL), methods, **own)) == FOUND
     assert send_targets(discovery(AccessControl(), "CHAP,None")) == FOUND
@@ -92,8 +92,8 @@ def test_who_would_rather_prove_itself_does_so_as_for_its_sessions(methods: str)
 
 
 @pytest.mark.parametrize("value", ["All", IQN])
-def test_who_has_lost_access_does_not(value: str) -> None:
-    """The rules of this moment count, not those of the login."""
+def test_target_is_not_listed_after_access_is_revoked(value: str) -> None:
+    """The current rules apply, not the rules at login time."""
     access = AccessControl([AccessRule(INITIATOR)])
     driver = discovery(access)
     assert send_targets(driver, value) == FOUND
@@ -101,7 +101,7 @@ def test_who_has_lost_access_does_not(value: str) -> None:
     assert send_targets(driver, value) == []
 
 
-def test_who_never_had_access_gets_no_discovery_session() -> None:
+def test_unauthorized_initiator_gets_no_discovery_session() -> None:
     login = ChapLogin(AccessControl([AccessRule("iqn.2026-11.org.example:other")]))
     login.say(DISCOVERY, transit=True)
     assert login.status == LoginStatus.AUTHORIZATION_FAILURE and login.ended

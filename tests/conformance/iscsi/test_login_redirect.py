@@ -19,7 +19,7 @@ MOVED = replace(TARGET, redirect=ELSEWHERE)
 def assert_moved(response: object, driver: Driver) -> None:
     assert isinstance(response, LoginResponsePdu)
     assert response.status == LoginStatus.TARGET_MOVED_TEMPORARILY and not response.transit
-    # §13.8: without a portal group tag, which only SendTargets' answers have.
+    # §13.8: the portal group tag appears only in SendTargets responses.
     assert parse_text(response.data) == {"TargetAddress": ELSEWHERE}
     assert driver.connection.phase is Phase.ENDED
     (ended,) = [event for event in driver.events if isinstance(event, ConnectionEnded)]
@@ -28,14 +28,14 @@ def assert_moved(response: object, driver: Driver) -> None:
 
 @pytest.mark.parametrize("stage", [Stage.SECURITY_NEGOTIATION, Stage.LOGIN_OPERATIONAL_NEGOTIATION])
 @pytest.mark.parametrize("transit", [True, False])
-def test_without_authentication_in_the_first_response(stage: Stage, transit: bool) -> None:
+def test_redirect_is_in_the_first_response_without_authentication(stage: Stage, transit: bool) -> None:
     driver = Driver(target=MOVED)
     (response,) = driver.send(driver.login_request(csg=stage, transit=transit, nsg=3 if transit else 0))
     assert_moved(response, driver)
 
 
-def test_not_before_the_names_have_come() -> None:
-    """A text that goes on in the next request (C bit) is answered empty."""
+def test_redirect_waits_for_the_complete_login_text() -> None:
+    """A request with the C bit gets an empty response."""
     driver = Driver(target=MOVED)
     text = format_text(NAMES)
     (response,) = driver.send(driver.login_request(transit=False, nsg=0, cont=True, data=text[:20]))
@@ -44,8 +44,8 @@ def test_not_before_the_names_have_come() -> None:
     assert_moved(response, driver)
 
 
-def test_with_authentication_after_it() -> None:
-    """An initiator must accept a redirection after the security negotiation; before, it only should."""
+def test_redirect_follows_authentication() -> None:
+    """Accepting a redirect is a MUST for the initiator after security negotiation, but only a SHOULD before it."""
     login = ChapLogin(driver=Driver(target=MOVED, access=control()))
     keys = login.begin()
     login.prove(keys)
@@ -54,7 +54,7 @@ def test_with_authentication_after_it() -> None:
     assert_moved(login.response, login.driver)
 
 
-def test_with_mutual_authentication_after_our_proof() -> None:
+def test_redirect_follows_the_target_response_in_mutual_chap() -> None:
     login = ChapLogin(driver=Driver(target=MOVED, access=control(MUTUAL)))
     proof = login.prove(login.begin(), CHAP_I="1", CHAP_C="0x" + OWN_CHALLENGE.hex())
     assert proof["CHAP_N"] == TARGET_USER
@@ -62,28 +62,28 @@ def test_with_mutual_authentication_after_our_proof() -> None:
     assert_moved(login.response, login.driver)
 
 
-def test_with_authentication_and_no_further_stage() -> None:
+def test_redirect_follows_authentication_if_operational_stage_is_skipped() -> None:
     login = ChapLogin(driver=Driver(target=MOVED, access=control()))
     pairs = {"CHAP_N": CHAP_USER, "CHAP_R": answer_to(login.begin())}
     login.send(login.driver.login_request(pairs, csg=SECURITY, nsg=Stage.FULL_FEATURE_PHASE))
     assert_moved(login.response, login.driver)
 
 
-def test_who_does_not_prove_itself_learns_no_address() -> None:
+def test_failed_authentication_does_not_reveal_the_address() -> None:
     login = ChapLogin(driver=Driver(target=MOVED, access=control()))
     keys = login.begin()
     answers = login.prove(keys, secret=b"another secret")
     assert login.status == LoginStatus.AUTHENTICATION_FAILURE and answers == {}
 
 
-def test_who_names_another_target_learns_no_address() -> None:
+def test_wrong_target_name_does_not_reveal_the_address() -> None:
     driver = Driver(target=MOVED)
     (response,) = driver.send(driver.login_request({**NAMES, "TargetName": "iqn.2026-11.org.pairvol:other"}))
     assert isinstance(response, LoginResponsePdu)
     assert (response.status, response.data) == (LoginStatus.NOT_FOUND, b"")
 
 
-def test_discovery_is_served_here() -> None:
+def test_discovery_session_is_not_redirected() -> None:
     driver = Driver(target=MOVED)
     driver.send(driver.login_request({"InitiatorName": INITIATOR, "SessionType": "Discovery"}))
     driver.connection.accept_login(1)

@@ -1,4 +1,4 @@
-"""Logout: what each reason code is answered (RFC 7143 §11.14, §11.15)."""
+"""The response to each Logout reason code (RFC 7143 §11.14, §11.15)."""
 
 import pytest
 
@@ -14,7 +14,7 @@ from target.iscsi.connection import Phase
 from target.iscsi.events import LogoutReceived
 from tests.support.iscsi_driver import Driver
 
-OWN_CID = 7  # the driver's
+OWN_CID = 7  # the CID that Driver logs in with
 
 
 def logged_in() -> Driver:
@@ -27,11 +27,11 @@ def logged_in() -> Driver:
     ("reason", "cid"),
     [
         (LogoutReason.CLOSE_SESSION, OWN_CID),
-        (LogoutReason.CLOSE_SESSION, 99),  # §11.14.2: the CID counts only with the other reasons
-        (LogoutReason.CLOSE_CONNECTION, OWN_CID),  # the session's only one
+        (LogoutReason.CLOSE_SESSION, 99),  # §11.14.2: the CID is ignored for this reason code
+        (LogoutReason.CLOSE_CONNECTION, OWN_CID),  # the only connection of the session
     ],
 )
-def test_the_session_ends(reason: int, cid: int) -> None:
+def test_closing_the_session_or_its_connection_ends_the_session(reason: int, cid: int) -> None:
     driver = logged_in()
     assert driver.send(LogoutRequestPdu(reason=reason, itt=8, cid=cid, cmd_sn=100)) == []
     assert isinstance(driver.events[-1], LogoutReceived)
@@ -51,7 +51,7 @@ def test_the_session_ends(reason: int, cid: int) -> None:
         (LogoutReason.RECOVERY, 8, LogoutResponse.RECOVERY_NOT_SUPPORTED),
     ],
 )
-def test_the_session_goes_on(reason: int, cid: int, answer: int) -> None:
+def test_unknown_cid_or_recovery_logout_keeps_the_session(reason: int, cid: int, answer: int) -> None:
     driver = logged_in()
     (response,) = driver.send(LogoutRequestPdu(reason=reason, itt=8, cid=cid, cmd_sn=100))
     assert isinstance(response, LogoutResponsePdu) and response.response == answer
@@ -59,13 +59,13 @@ def test_the_session_goes_on(reason: int, cid: int, answer: int) -> None:
 
 
 @pytest.mark.parametrize("reason", [3, 127])
-def test_a_reason_that_does_not_exist(reason: int) -> None:
+def test_reserved_reason_is_rejected(reason: int) -> None:
     driver = logged_in()
     (reject,) = driver.send(LogoutRequestPdu(reason=reason, itt=8, cid=OWN_CID, cmd_sn=100))
     assert isinstance(reject, RejectPdu) and reject.reason == RejectReason.INVALID_PDU_FIELD
 
 
-def test_in_a_discovery_session() -> None:
+def test_logout_from_discovery_session_succeeds() -> None:
     driver = Driver()
     driver.send(driver.login_request({"InitiatorName": "iqn.2026-11.org.example:host", "SessionType": "Discovery"}))
     driver.connection.accept_login(1)

@@ -1,4 +1,4 @@
-"""Reject: the right reason, and the header of the offending PDU (RFC 7143 §11.17)."""
+"""Reject PDUs carry the correct reason and the header of the offending PDU (RFC 7143 §11.17)."""
 
 import pytest
 
@@ -27,37 +27,37 @@ def rejected(driver: Driver, pdu: EncodablePdu) -> int:
 
 
 @pytest.mark.parametrize("opcode", [0x1C, 0x1F, 0x20, 0x3E])
-def test_opcode_that_is_no_request(opcode: int) -> None:
+def test_unknown_request_opcode_is_rejected(opcode: int) -> None:
     assert rejected(logged_in(), RawPdu(bytes((opcode,)) + bytes(47))) == RejectReason.COMMAND_NOT_SUPPORTED
 
 
-def test_login_in_full_feature_phase() -> None:
+def test_login_in_full_feature_phase_is_rejected() -> None:
     driver = logged_in()
     assert rejected(driver, driver.login_request()) == RejectReason.PROTOCOL_ERROR
 
 
-def test_snack_is_for_higher_error_recovery_levels() -> None:
+def test_snack_is_rejected_at_error_recovery_level_0() -> None:
     assert rejected(logged_in(), SnackRequestPdu(itt=1)) == RejectReason.SNACK_REJECT
 
 
-def test_task_tag_in_use() -> None:
+def test_task_tag_in_use_is_rejected() -> None:
     driver = logged_in()
     driver.send(driver.read(1, 4))
     assert rejected(driver, driver.read(1, 4)) == RejectReason.TASK_IN_PROGRESS
 
 
-def test_reserved_task_tag_and_data_on_a_read() -> None:
+def test_read_with_reserved_task_tag_or_data_is_rejected() -> None:
     driver = logged_in()
     assert rejected(driver, driver.read(0xFFFFFFFF, 4)) == RejectReason.INVALID_PDU_FIELD
     assert rejected(driver, driver.read(1, 4, data=b"x")) == RejectReason.INVALID_PDU_FIELD
 
 
-def test_data_out_that_nobody_asked_for() -> None:
+def test_data_out_for_a_read_is_rejected_and_for_an_unknown_task_ignored() -> None:
     driver = logged_in()
     driver.send(driver.read(1, 4))
     assert rejected(driver, DataOutPdu(itt=1, data=b"x")) == RejectReason.PROTOCOL_ERROR
-    assert driver.send(DataOutPdu(itt=2, data=b"x")) == []  # its task may have been aborted: ignored
+    assert driver.send(DataOutPdu(itt=2, data=b"x")) == []  # ignored, because its task may have been aborted
 
 
-def test_logout_reason() -> None:
+def test_reserved_logout_reason_is_rejected() -> None:
     assert rejected(logged_in(), LogoutRequestPdu(reason=3, cmd_sn=100)) == RejectReason.INVALID_PDU_FIELD

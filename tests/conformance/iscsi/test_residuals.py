@@ -1,4 +1,4 @@
-"""Residual count: what the CDB would move against what the initiator expects (RFC 7143 §11.4.5)."""
+"""Residual counts: the CDB's transfer length versus the Expected Data Transfer Length (RFC 7143 §11.4.5)."""
 
 import pytest
 
@@ -12,7 +12,9 @@ CASES = [(512, 512, False, False, 0), (1024, 512, False, True, 512), (512, 1024,
 
 
 @pytest.mark.parametrize(("expected", "transfer", "overflow", "underflow", "count"), CASES)
-def test_read(expected: int, transfer: int, overflow: bool, underflow: bool, count: int) -> None:
+def test_read_reports_overflow_or_underflow(
+    expected: int, transfer: int, overflow: bool, underflow: bool, count: int
+) -> None:
     driver = Driver(lambda task: TaskOutcome(data_in=bytes(transfer), transfer_length_bytes=transfer))
     driver.login()
     (data_in,) = driver.send(driver.read(1, expected))
@@ -21,7 +23,9 @@ def test_read(expected: int, transfer: int, overflow: bool, underflow: bool, cou
 
 
 @pytest.mark.parametrize(("expected", "transfer", "overflow", "underflow", "count"), CASES)
-def test_write(expected: int, transfer: int, overflow: bool, underflow: bool, count: int) -> None:
+def test_write_reports_overflow_or_underflow(
+    expected: int, transfer: int, overflow: bool, underflow: bool, count: int
+) -> None:
     driver = Driver(lambda task: TaskOutcome(transfer_length_bytes=transfer))
     driver.login()
     (response,) = driver.send(driver.write(1, expected, bytes(expected)))
@@ -45,8 +49,8 @@ def test_reservation_conflict_leaves_everything_untransferred() -> None:
 
 
 @pytest.mark.parametrize("flags", [{}, {"read": True}], ids=["neither", "R"])
-def test_a_write_without_the_w_bit_is_no_success(flags: dict[str, bool]) -> None:
-    """§11.3.1: no data came, so none was written; GOOD must not say that it was."""
+def test_write_without_w_bit_fails(flags: dict[str, bool]) -> None:
+    """§11.3.1: no data was received or written, so the status must not be GOOD."""
     driver = Driver(lambda task: TaskOutcome(transfer_length_bytes=512))
     driver.login()
     (response,) = driver.send(driver.command(1, expected_data_transfer_length=512, cdb=b"\x2a" + bytes(15), **flags))
@@ -57,10 +61,10 @@ def test_a_write_without_the_w_bit_is_no_success(flags: dict[str, bool]) -> None
 
 
 @pytest.mark.parametrize("flags", [{}, {"write": True}, {"read": True, "write": True}], ids=["neither", "W", "R and W"])
-def test_a_read_without_the_r_bit_alone_moves_nothing(flags: dict[str, bool]) -> None:
-    """§11.3.4: with W the length is that of the Data-Out, so that there is no room for any Data-In.
+def test_read_without_r_bit_or_with_w_bit_transfers_no_data(flags: dict[str, bool]) -> None:
+    """§11.3.4: with the W bit the length refers to Data-Out, so no Data-In is expected.
 
-    GOOD, as libiscsi's Read10Invalid wants it, and the residual count says that nothing came.
+    libiscsi's Read10Invalid requires GOOD. The residual count shows that no data was transferred.
     """
     driver = Driver(lambda task: TaskOutcome(data_in=bytes(512), transfer_length_bytes=512))
     driver.login()
@@ -70,7 +74,7 @@ def test_a_read_without_the_r_bit_alone_moves_nothing(flags: dict[str, bool]) ->
     assert (response.underflow, response.residual_count) == (True, 512)
 
 
-def test_a_write_with_both_bits_is_a_write() -> None:
+def test_write_with_both_r_and_w_bits_succeeds() -> None:
     driver = Driver(lambda task: TaskOutcome(transfer_length_bytes=len(task.data_out)))
     driver.login()
     (response,) = driver.send(driver.write(1, 512, b"d" * 512, read=True))

@@ -1,4 +1,4 @@
-"""The security stage cannot be gone around where CHAP is asked for (RFC 7143 §6.3, §12.1)."""
+"""The security stage cannot be bypassed if CHAP is required (RFC 7143 §6.3, §12.1)."""
 
 import pytest
 
@@ -18,33 +18,33 @@ def asked_for_both_kinds() -> ChapLogin:
 
 
 @BOTH_KINDS
-def test_only_none_is_offered(names: dict[str, str]) -> None:
+def test_offering_only_auth_method_none_fails(names: dict[str, str]) -> None:
     login = asked_for_both_kinds()
     login.say({**names, "AuthMethod": "None"}, transit=True)
     assert login.status == LoginStatus.AUTHENTICATION_FAILURE and login.ended
 
 
 @BOTH_KINDS
-def test_nothing_is_offered(names: dict[str, str]) -> None:
+def test_offering_no_auth_method_fails(names: dict[str, str]) -> None:
     login = asked_for_both_kinds()
     login.say(names, transit=True)
     assert login.status == LoginStatus.AUTHENTICATION_FAILURE and login.ended
 
 
 @BOTH_KINDS
-def test_the_stage_is_left_out(names: dict[str, str]) -> None:
+def test_skipping_the_security_stage_fails(names: dict[str, str]) -> None:
     login = asked_for_both_kinds()
     login.say(names, transit=True, stage=OPERATIONAL)
     assert login.status == LoginStatus.AUTHENTICATION_FAILURE and login.ended
 
 
-def test_the_stage_is_left_out_and_goes_on_there() -> None:
+def test_offering_chap_in_the_operational_stage_fails() -> None:
     login = ChapLogin()
     login.say({**NAMES, "AuthMethod": "CHAP"}, stage=OPERATIONAL)
     assert login.status == LoginStatus.AUTHENTICATION_FAILURE
 
 
-def test_from_security_straight_to_full_feature_without_proof() -> None:
+def test_transit_to_full_feature_is_withheld_before_authentication() -> None:
     login = ChapLogin()
     request = login.driver.login_request({**NAMES, "AuthMethod": "CHAP"}, csg=SECURITY, nsg=Stage.FULL_FEATURE_PHASE)
     login.send(request)
@@ -52,14 +52,14 @@ def test_from_security_straight_to_full_feature_without_proof() -> None:
     assert login.driver.connection.phase is Phase.LOGIN
 
 
-def test_the_operational_stage_is_entered_in_the_middle_of_chap() -> None:
+def test_entering_the_operational_stage_during_chap_fails() -> None:
     login = ChapLogin()
     login.begin()
     login.say({}, transit=True, stage=OPERATIONAL)
     assert login.status == LoginStatus.INITIATOR_ERROR and login.ended
 
 
-def test_names_first_and_the_method_in_the_next_request() -> None:
+def test_auth_method_may_follow_the_names_in_a_later_request() -> None:
     login = ChapLogin()
     login.say(NAMES)
     assert login.status == LoginStatus.SUCCESS
@@ -68,8 +68,8 @@ def test_names_first_and_the_method_in_the_next_request() -> None:
     assert login.response.transit
 
 
-def test_proof_and_straight_to_full_feature() -> None:
-    """§6.3: the operational stage may be left out."""
+def test_authenticated_login_may_skip_the_operational_stage() -> None:
+    """§6.3."""
     login = ChapLogin()
     challenge = login.begin()
     proof = {"CHAP_N": USER, "CHAP_R": answer_to(challenge)}
@@ -77,7 +77,7 @@ def test_proof_and_straight_to_full_feature() -> None:
     assert login.driver.connection.phase is Phase.FULL_FEATURE
 
 
-def test_discovery_with_proof() -> None:
+def test_discovery_login_with_chap_succeeds() -> None:
     login = ChapLogin(control())
     assert login.say({**DISCOVERY, "AuthMethod": "CHAP"})["AuthMethod"] == "CHAP"
     login.prove(login.say({"CHAP_A": "5"}))
@@ -85,13 +85,13 @@ def test_discovery_with_proof() -> None:
     assert login.driver.connection.phase is Phase.FULL_FEATURE
 
 
-def test_another_method_only() -> None:
+def test_offering_only_unsupported_methods_fails() -> None:
     login = ChapLogin()
     login.say({**NAMES, "AuthMethod": "SRP,KRB5"}, transit=True)
     assert login.status == LoginStatus.AUTHENTICATION_FAILURE
 
 
-def test_the_method_is_chosen_once() -> None:
+def test_renegotiating_auth_method_fails() -> None:
     login = ChapLogin()
     login.begin()
     login.say({"AuthMethod": "CHAP"})
@@ -100,14 +100,14 @@ def test_the_method_is_chosen_once() -> None:
 
 @BOTH_KINDS
 @pytest.mark.parametrize("key", ["InitiatorName", "SessionType", "TargetName"])
-def test_names_said_again_in_the_next_stage(names: dict[str, str], key: str) -> None:
-    """libiscsi says its names again after a security stage with AuthMethod=None (§6.3.1); another name is refused."""
-    said = {"SessionType": "Normal", "TargetName": NAMES["TargetName"], **names}
+def test_names_may_be_repeated_but_not_changed_in_the_next_stage(names: dict[str, str], key: str) -> None:
+    """libiscsi repeats the names after a security stage with AuthMethod=None (§6.3.1)."""
+    keys = {"SessionType": "Normal", "TargetName": NAMES["TargetName"], **names}
     login = ChapLogin(driver=Driver())
-    login.say({**said, "AuthMethod": "CHAP,None"}, transit=True)
-    login.say({**said, "HeaderDigest": "None"}, transit=True, stage=OPERATIONAL)
+    login.say({**keys, "AuthMethod": "CHAP,None"}, transit=True)
+    login.say({**keys, "HeaderDigest": "None"}, transit=True, stage=OPERATIONAL)
     assert login.agreed and login.status == LoginStatus.SUCCESS
     login = ChapLogin(driver=Driver())
-    login.say({**said, "AuthMethod": "CHAP,None"}, transit=True)
-    login.say({**said, key: said[key] + "x"}, transit=True, stage=OPERATIONAL)
+    login.say({**keys, "AuthMethod": "CHAP,None"}, transit=True)
+    login.say({**keys, key: keys[key] + "x"}, transit=True, stage=OPERATIONAL)
     assert login.status == LoginStatus.INITIATOR_ERROR and login.ended

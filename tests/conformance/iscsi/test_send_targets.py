@@ -33,10 +33,10 @@ def discovery() -> Driver:
         ("All", EVERYTHING),
         (IQN, EVERYTHING),
         ("iqn.2026-11.org.example:other", []),
-        ("", [("SendTargets", "Reject")]),  # the target of this session, which has none
+        ("", [("SendTargets", "Reject")]),  # means the session's target, but a discovery session has none
     ],
 )
-def test_in_a_discovery_session(value: str, answer: list[tuple[str, str]]) -> None:
+def test_discovery_session_accepts_all_or_a_target_name(value: str, answer: list[tuple[str, str]]) -> None:
     assert ask(discovery(), value) == answer
 
 
@@ -49,13 +49,13 @@ def test_in_a_discovery_session(value: str, answer: list[tuple[str, str]]) -> No
         ("All", [("SendTargets", "Reject")]),  # MUST NOT be supported here
     ],
 )
-def test_in_a_normal_session(value: str, answer: list[tuple[str, str]]) -> None:
+def test_normal_session_accepts_an_empty_value_or_a_target_name(value: str, answer: list[tuple[str, str]]) -> None:
     driver = Driver(target=TWO_GROUPS)
     driver.login()
     assert ask(driver, value) == answer
 
 
-def test_the_login_names_the_group_that_was_reached() -> None:
+def test_login_returns_the_tag_of_the_connected_portal_group() -> None:
     """§13.9."""
     driver = Driver(target=replace(TWO_GROUPS, tpgt=2))
     assert driver.login()["TargetPortalGroupTag"] == "2"

@@ -1,4 +1,4 @@
-"""Task management as the transport sees it (RFC 7143 §11.5, §11.6, §4.2.3.3)."""
+"""Task management in the iSCSI layer (RFC 7143 §11.5, §11.6, §4.2.3.3)."""
 
 from typing import Any
 
@@ -37,7 +37,7 @@ def response_of(answers: list[Pdu]) -> int:
     return response.response
 
 
-def test_a_running_task_is_aborted_by_the_scsi_side_and_the_response_waits_for_it() -> None:
+def test_abort_of_running_task_responds_after_the_scsi_layer_completes_it() -> None:
     driver = logged_in()
     driver.send(driver.read(1, 4))
     assert manage(driver, ABORT_TASK, referenced_task_tag=1, ref_cmd_sn=100) == []
@@ -58,41 +58,41 @@ def test_a_write_that_waits_for_data_is_aborted_at_once() -> None:
     assert driver.send(DataOutPdu(itt=1, ttt=r2t.ttt, data=b"late")) == [] and driver.tasks == []
 
 
-def test_a_command_on_its_way_counts_as_received() -> None:
+def test_abort_of_command_not_yet_received_discards_it_on_arrival() -> None:
     driver = logged_in()
     driver.cmd_sn = 101
-    answers = manage(driver, ABORT_TASK, referenced_task_tag=1, ref_cmd_sn=100)
-    assert response_of(answers) == TaskFunctionResponse.COMPLETE
+    responses = manage(driver, ABORT_TASK, referenced_task_tag=1, ref_cmd_sn=100)
+    assert response_of(responses) == TaskFunctionResponse.COMPLETE
     assert driver.send(driver.read(1, 4, cmd_sn=100)) == [] and driver.tasks == []
     driver.send(driver.read(2, 4))
     assert [task.tag for task in driver.tasks] == [2]
 
 
-def test_an_unknown_task_is_the_scsi_sides_answer() -> None:
+def test_abort_of_unknown_task_is_passed_to_the_scsi_layer() -> None:
     driver = logged_in()
     assert manage(driver, ABORT_TASK, referenced_task_tag=77, ref_cmd_sn=99) == []
     assert isinstance(driver.events[-1], TaskManagementReceived)
 
 
 @pytest.mark.parametrize("function", [2, 4, 5, 6, 7])
-def test_functions_on_a_task_set_start_what_came_before_and_spare_what_comes_after(function: int) -> None:
+def test_task_set_functions_dispatch_earlier_commands_and_spare_later_ones(function: int) -> None:
     driver = logged_in()
     driver.send(driver.write(1, 4))
     request = TaskManagementRequestPdu(function=function, itt=50, cmd_sn=102)
-    answers = driver.send(driver.read(2, 4, lun=b"\0\1" + bytes(6)), request, driver.write(3, 4))
-    assert [pdu.itt for pdu in answers if isinstance(pdu, R2TPdu)] == [3]
+    responses = driver.send(driver.read(2, 4, lun=b"\0\1" + bytes(6)), request, driver.write(3, 4))
+    assert [pdu.itt for pdu in responses if isinstance(pdu, R2TPdu)] == [3]
     commands = [event for event in driver.events if isinstance(event, Command | TaskManagementReceived)]
-    if function < 6:  # another unit's command is not concerned
+    if function < 6:  # a command for another LU is not affected
         assert isinstance(commands[0], Command) and commands[0].task.tag == 2
     assert isinstance(commands[-1], TaskManagementReceived) and commands[-1].function == function
 
 
 @pytest.mark.parametrize(("function", "response"), [(8, 4), (9, 5), (0, 5), (127, 5)])
-def test_functions_that_we_do_not_have(function: int, response: int) -> None:
+def test_unsupported_functions_return_not_supported(function: int, response: int) -> None:
     assert response_of(manage(logged_in(), function)) == response
 
 
-def test_too_much_of_it() -> None:
+def test_duplicate_tag_and_requests_over_the_limit_are_rejected() -> None:
     driver = logged_in(Limits(task_management_requests=1))
     assert manage(driver, 5) == []
     for itt, reason in ((50, RejectReason.TASK_IN_PROGRESS), (51, RejectReason.IMMEDIATE_COMMAND_REJECT)):

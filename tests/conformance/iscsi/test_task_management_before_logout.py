@@ -1,4 +1,4 @@
-"""A task management request and a Logout on its heels: both are answered, in this order (RFC 7143 §11.6, §11.15)."""
+"""A task management request directly followed by a Logout: both get responses, in order (RFC 7143 §11.6, §11.15)."""
 
 import pytest
 
@@ -14,8 +14,8 @@ from tests.support.iscsi_driver import Driver
 
 
 @pytest.mark.parametrize("session_ends_first", [False, True])
-def test_the_response_comes_before_that_of_the_logout(session_ends_first: bool) -> None:
-    """Also when the function takes longer than the end of the session."""
+def test_task_management_response_precedes_the_logout_response(session_ends_first: bool) -> None:
+    """The order holds even if the session teardown finishes before the function does."""
     driver = Driver()
     driver.login()
     reset = TaskManagementRequestPdu(function=TaskFunction.LOGICAL_UNIT_RESET, itt=50, cmd_sn=100)

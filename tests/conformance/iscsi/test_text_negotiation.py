@@ -1,4 +1,4 @@
-"""Text negotiation in the full feature phase (RFC 7143 §6.4, §11.10), and where a target has to be lenient."""
+"""Text negotiation in the full feature phase (RFC 7143 §6.4, §11.10), and deviations that the target tolerates."""
 
 import pytest
 
@@ -20,7 +20,7 @@ DISCOVERY = {"InitiatorName": INITIATOR, "SessionType": "Discovery"}
 
 
 class Negotiator:
-    """A session whose Data-In PDUs have 1024 bytes, and its text requests, each going on with the last one's."""
+    """A session with 1024-byte Data-In PDUs. Each Text Request continues the previous negotiation by default."""
 
     def __init__(self) -> None:
         self.driver = Driver(good)
@@ -45,8 +45,8 @@ def is_protocol_error(response: Pdu) -> bool:
     return isinstance(response, RejectPdu) and response.reason == RejectReason.PROTOCOL_ERROR
 
 
-def test_a_value_holds_when_the_negotiation_has_ended() -> None:
-    """§6.4: until both have set F, nothing is agreed."""
+def test_value_takes_effect_only_when_the_negotiation_ends() -> None:
+    """§6.4: a negotiation ends when both sides have set the F bit."""
     session = Negotiator()
     response = session.ask(b"MaxRecvDataSegmentLength=512\0", final=False)
     assert isinstance(response, TextResponsePdu) and not response.final
@@ -56,18 +56,18 @@ def test_a_value_holds_when_the_negotiation_has_ended() -> None:
     assert session.segment_length() == 512
 
 
-def test_a_negotiation_that_is_given_up_leaves_nothing_behind() -> None:
-    """§6.4: a new request without the target's tag resets what went on before."""
+def test_abandoned_negotiation_has_no_effect() -> None:
+    """§6.4: a request without the Target Transfer Tag resets the negotiation."""
     session = Negotiator()
     session.ask(b"MaxRecvDataSegmentLength=512\0", final=False)
     response = session.ask(b"MaxRecvDataSegmentLength=2048\0", final=False, new=True)
-    assert isinstance(response, TextResponsePdu)  # not a key that comes twice
+    assert isinstance(response, TextResponsePdu)  # not treated as a duplicate key
     session.ask(b"X-nothing=1\0", new=True)
     assert session.segment_length() == 1024
 
 
-def test_more_follows_and_it_is_the_last() -> None:
-    """§11.10.2: a Text Request with C must not have F."""
+def test_request_with_both_c_and_f_bits_is_rejected() -> None:
+    """§11.10.2."""
     session = Negotiator()
     assert is_protocol_error(session.ask(b"MaxRecvDataSegmentLength=512\0", cont=True))
     assert session.segment_length() == 1024
@@ -75,8 +75,8 @@ def test_more_follows_and_it_is_the_last() -> None:
 
 
 @pytest.mark.parametrize("final", [False, True])
-def test_a_key_twice_in_one_negotiation(final: bool) -> None:
-    """§6.4: in one request or in two, the target must answer with Reject, which resets the negotiation."""
+def test_duplicate_key_in_one_negotiation_is_rejected(final: bool) -> None:
+    """§6.4: this holds within one request and across requests. The Reject resets the negotiation."""
     session = Negotiator()
     key = b"MaxRecvDataSegmentLength=512\0"
     assert is_protocol_error(session.ask(key + key, final=final))
@@ -85,8 +85,8 @@ def test_a_key_twice_in_one_negotiation(final: bool) -> None:
     assert session.segment_length() == 1024
 
 
-def test_text_before_the_answer_is_whole_is_not_lost_in_silence() -> None:
-    """§6.2: while the target's text has the C bit, the initiator's next request is empty."""
+def test_text_sent_during_a_continued_response_is_rejected() -> None:
+    """§6.2: after a response with the C bit, the initiator's next request must be empty."""
     session = Negotiator()
     response = session.ask(b"".join(b"X-%02d=1\0" % number for number in range(80)))
     assert isinstance(response, TextResponsePdu) and response.cont
@@ -94,8 +94,8 @@ def test_text_before_the_answer_is_whole_is_not_lost_in_silence() -> None:
 
 
 @pytest.mark.parametrize(("value", "length"), [("512", 512), ("16777215", 4096), ("511", 1024), ("16777216", 1024)])
-def test_values_at_the_limits(value: str, length: int) -> None:
-    """§13.12: 512 to 2**24 - 1; what is beyond is answered with Reject, and what was stays."""
+def test_segment_length_is_accepted_only_within_its_range(value: str, length: int) -> None:
+    """§13.12: the range is 512 to 2**24 - 1. Any other value gets Reject, and the old value stays in effect."""
     session = Negotiator()
     response = session.ask(f"MaxRecvDataSegmentLength={value}\0".encode())
     assert isinstance(response, TextResponsePdu) and response.final
@@ -103,11 +103,11 @@ def test_values_at_the_limits(value: str, length: int) -> None:
     assert session.segment_length() == length
 
 
-# --- where being strict helps nobody
+# Deviations tolerated for interoperability
 
 
-def test_the_last_nul_may_be_missing_where_targets_are_looked_for() -> None:
-    """§6.1 wants it, LIO and tgt do not. iSCSIConsole's client leaves it out: it found no target."""
+def test_final_nul_may_be_missing_in_a_discovery_session() -> None:
+    """§6.1 requires the NUL, but LIO and tgt do not. iSCSIConsole's client omits it and could not discover targets."""
     driver = Driver()
     driver.send(driver.login_request(data=format_text(DISCOVERY)[:-1]))
     driver.connection.accept_login(1)
@@ -128,8 +128,8 @@ def test_the_last_nul_may_be_missing_in_a_normal_session() -> None:
     assert parse_text(response.data)["MaxBurstLength"] == "8192"
 
 
-def test_a_discovery_login_hears_values() -> None:
-    """§13 allows Irrelevant for keys of normal sessions, but uiscsi (Go) takes it for a value that it cannot read."""
+def test_discovery_login_returns_values_instead_of_irrelevant() -> None:
+    """§13 allows Irrelevant for keys of normal sessions, but uiscsi (Go) cannot parse that value."""
     offers = {
         "MaxConnections": "1",
         "InitialR2T": "Yes",

@@ -1,4 +1,4 @@
-"""A device server with one memory volume and two nexuses, driven by CDBs."""
+"""Test bench: a device server with one memory volume and two I_T nexuses, driven by CDBs."""
 
 import asyncio
 from dataclasses import dataclass, field
@@ -26,12 +26,16 @@ ABORTING_FUNCTIONS = (
     TaskFunction.TARGET_WARM_RESET,
     TaskFunction.TARGET_COLD_RESET,
 )
-"""The task management functions that end tasks (SAM-5 7), from the narrowest to the widest."""
+"""The task management functions that abort tasks (SAM-5 7), from the narrowest scope to the widest."""
 
 
 @dataclass
 class Bench:
-    """``run`` sends one command and returns its outcome; ``sense`` decodes what came with it."""
+    """A device server with one LU, and methods that send commands to it.
+
+    ``run`` returns the outcome. ``good`` asserts GOOD and returns the Data-In. ``refused`` asserts CHECK CONDITION and
+    returns the decoded sense data.
+    """
 
     server: DeviceServer
     lu: LogicalUnit
@@ -73,7 +77,7 @@ def make_bench(volume: MemoryVolume | None = None, **options: object) -> Bench:
 
 
 class SlowVolume(MemoryVolume):
-    """Writes wait for ``let_go``; ``waiting`` is set when one does."""
+    """A volume whose writes set ``waiting`` and then block until ``proceed`` is set."""
 
     def __init__(self) -> None:
         super().__init__(BLOCKS * BLOCK, BLOCK)
@@ -87,7 +91,7 @@ class SlowVolume(MemoryVolume):
 
 
 def record_writes(volume: MemoryVolume, monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, bool]]:
-    """Length in bytes and FUA of each write that reaches the volume from now on; they are carried out all the same."""
+    """Return a list that records (length in bytes, FUA) for each later write. The writes still reach the volume."""
     seen: list[tuple[int, bool]] = []
     original = volume.write
 

@@ -1,4 +1,4 @@
-"""The units that the tests of commands drive, as fixtures."""
+"""Fixtures that provide a test bench for each kind of logical unit."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Three units for copies: LUN 0 and 1 with 512-byte blocks, LUN 2 with 4096; the commands go to LUN 0."""
+"""Test bench for EXTENDED COPY: LUNs 0 and 1 have 512-byte blocks, LUN 2 has 4096-byte blocks."""
 
 from dataclasses import replace
 
@@ -27,7 +27,7 @@ PATTERN = bytes(range(256)) * (SIZE // 256)
 
 
 class CopyBench:
-    """Unit attentions are taken already; LUN 0 is full of ``PATTERN``."""
+    """Three LUs without pending unit attentions. Commands go to LUN 0 by default; ``fill`` writes ``PATTERN`` to it."""
 
     def __init__(self, destination: MemoryVolume | None = None) -> None:
         volumes = (MemoryVolume(SIZE, 512), destination or MemoryVolume(SIZE, 512), MemoryVolume(SIZE, 4096))
@@ -47,14 +47,14 @@ class CopyBench:
         return self
 
     def cscd(self, lun: int, **changes: object) -> Cscd:
-        """The unit by its NAA designator."""
+        """Return a CSCD descriptor that identifies the LU by its NAA designator."""
         unit = self.units[lun]
         designators = unit.identity.unit_designators()
         naa = next(one for one in designators if one.designator_type == DesignatorType.NAA)
         return replace(Cscd(naa, unit.block_length), **changes)  # type: ignore[arg-type]
 
     def request(self, *segments: Segment, usage: ListIdUsage = ListIdUsage.HOLD, list_id: int = 7) -> bytes:
-        """A parameter list whose CSCD descriptor n is LUN n."""
+        """Return a parameter list in which CSCD descriptor n refers to LUN n."""
         return encode_copy_request(CopyRequest([self.cscd(lun) for lun in range(3)], segments, list_id, usage))
 
     def task(self, data: Buffer, nexus: ITNexus = NEXUS_A, lun: int = 0) -> ScsiTask:
@@ -85,9 +85,9 @@ def sense(outcome: TaskOutcome) -> SenseData:
     return decode_sense(outcome.sense)
 
 
-def segment_error(told: SenseData) -> SegmentError:
-    assert told.segment is not None, "the sense data name no segment"
-    return told.segment
+def segment_error(sense_data: SenseData) -> SegmentError:
+    assert sense_data.segment is not None, "the sense data name no segment"
+    return sense_data.segment
 
 
 def segment(source: int, destination: int, blocks: int, source_lba: int = 0, destination_lba: int = 0) -> Segment:

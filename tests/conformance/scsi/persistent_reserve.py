@@ -1,4 +1,4 @@
-"""PERSISTENT RESERVE IN and OUT as a bench sends them."""
+"""Helpers that send PERSISTENT RESERVE IN and OUT commands to a test bench."""
 
 from dataclasses import dataclass
 
@@ -16,7 +16,7 @@ RO, AR = (WE_RO, EA_RO), (WE_AR, EA_AR)
 
 NEXUS_C = ITNexus("iqn.2026-11.org.example:c", b"\x80\0\0\0\0\x03")
 OBSERVER = ITNexus("iqn.2026-11.org.example:observer", b"\x80\0\0\0\0\x0e")
-"""Never registered: whoever reads through it hears no unit attention that is meant for another."""
+"""A nexus that never registers, so its PR IN commands neither receive nor consume reservation unit attentions."""
 NEXUS_A_OTHER_ISID = ITNexus(NEXUS_A.initiator_name, b"\x80\0\0\0\0\x0a")
 KEY_A, KEY_B, KEY_C = 0xA, 0xB, 0xC
 KEYS = {NEXUS_A: KEY_A, NEXUS_B: KEY_B, NEXUS_C: KEY_C}
@@ -35,7 +35,7 @@ def out_cdb(action: int, length: int, kind: int = 0, scope: int = 0) -> bytes:
 
 @dataclass
 class Reservations:
-    """One bench, with three nexuses logged in; ``out`` answers the status, or the sense data of a CHECK CONDITION."""
+    """A bench with three more nexuses logged in. ``out`` returns the status, or the sense data on CHECK CONDITION."""
 
     bench: Bench
 
@@ -60,7 +60,7 @@ class Reservations:
         aptpl: bool = False,
         every_port: bool = False,
     ) -> ScsiTask:
-        """``key``: by default the one that the nexus has registered, or 0."""
+        """Build a PR OUT task. ``key`` defaults to the registered key of the nexus, or 0 if it has none."""
         if key is None:
             registration = self.bench.lu.reservation.persistent.registrations.get(nexus)
             key = registration.key if registration else 0
@@ -72,9 +72,9 @@ class Reservations:
         return await self.execute(self.task(action, nexus, action_key, **more))
 
     async def refused(self, action: int, nexus: ITNexus = NEXUS_A, action_key: int = 0, **more) -> SenseData:
-        answer = await self.out(action, nexus, action_key, **more)
-        assert isinstance(answer, SenseData)
-        return answer
+        result = await self.out(action, nexus, action_key, **more)
+        assert isinstance(result, SenseData)
+        return result
 
     async def execute(self, task: ScsiTask) -> ScsiStatus | SenseData:
         outcome = await self.bench.server.execute(task)
@@ -98,7 +98,7 @@ class Reservations:
         return await self.execute(self.bench.task(out_cdb(REGISTER_AND_MOVE, len(data)), data, nexus))
 
     async def register(self, *nexuses: ITNexus) -> None:
-        """Each with the key that it has in ``KEYS``."""
+        """Register each nexus with its key from ``KEYS``."""
         for nexus in nexuses:
             assert await self.out(REGISTER, nexus, KEYS[nexus]) is GOOD
 
@@ -106,14 +106,14 @@ class Reservations:
         assert await self.out(RESERVE, nexus, kind=kind) is GOOD
 
     async def hears(self, nexus: ITNexus) -> list[int]:
-        """The unit attentions that wait for the nexus, by TEST UNIT READY."""
-        heard = []
+        """Clear the pending unit attentions of the nexus with TEST UNIT READY and return their ASC/ASCQ codes."""
+        codes = []
         while (outcome := await self.bench.run("00", nexus=nexus)).status is ScsiStatus.CHECK_CONDITION:
             sense = decode_sense(outcome.sense)
             assert sense.sense_key == 6
-            heard.append(sense.asc_ascq)
+            codes.append(sense.asc_ascq)
         assert outcome.status is GOOD
-        return heard
+        return codes
 
     async def read(self, action: int, allocation: int = 0xFFFF) -> bytes:
         cdb = bytes((0x5E, action, 0, 0, 0, 0, 0, *allocation.to_bytes(2, "big")))
@@ -128,7 +128,7 @@ class Reservations:
         return int.from_bytes((await self.read(0))[:4], "big")
 
     async def reservation(self) -> tuple[int, int] | None:
-        """Key and type, as READ RESERVATION tells them."""
+        """Return the key and type from READ RESERVATION, or None if there is no reservation."""
         data = await self.read(1)
         return (int.from_bytes(data[8:16], "big"), data[21]) if len(data) > 8 else None
 

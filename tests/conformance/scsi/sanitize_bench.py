@@ -1,4 +1,4 @@
-"""A unit whose SANITIZE and FORMAT UNIT go step by step: each waits for ``let_on``."""
+"""Test bench that runs SANITIZE and FORMAT UNIT one step at a time, under the control of ``Steps.allow``."""
 
 import asyncio
 
@@ -19,7 +19,7 @@ REQUEST_SENSE = "03 00 00 00 fc 00"
 
 
 class Notes:
-    """Keeps the last note, as the array's metadata do; ``broken``: it cannot be written."""
+    """In-memory stand-in for the metadata record of the operation. ``save`` fails while ``broken`` is set."""
 
     def __init__(self) -> None:
         self.kept: MediumOperation | None = None
@@ -34,7 +34,7 @@ class Notes:
 
 
 class Steps:
-    """A pace of one step (1 MiB) for each permission."""
+    """A throttle that admits one step (1 MiB) per permit."""
 
     def __init__(self) -> None:
         self._permits = asyncio.Semaphore(0)
@@ -51,7 +51,7 @@ class Steps:
 
 
 class SanitizeBench:
-    """``bench`` with one unit of four steps, full of ``k``."""
+    """A bench whose LU takes four steps per pass. ``fill`` fills the volume with ``k``."""
 
     def __init__(self, volume: Volume | None = None, **options: object) -> None:
         self.bench: Bench = make_bench(volume or MemoryVolume(SIZE, BLOCK), **options)  # type: ignore[arg-type]
@@ -72,7 +72,7 @@ class SanitizeBench:
         return await self.bench.run(cdb, data, nexus)
 
     async def at_step(self) -> None:
-        """Returns when the operation waits for its next step."""
+        """Wait until the operation blocks before its next step."""
         await wait_until(lambda: self.steps.waiting > 0, within=5, what="a step of the operation")
 
     async def done(self) -> None:

@@ -1,4 +1,4 @@
-"""A bench with two target ports, 1 and 2, and what to ask them."""
+"""Helpers for a bench with target ports 1 and 2, and for REPORT and SET TARGET PORT GROUPS."""
 
 from dataclasses import replace
 
@@ -16,7 +16,7 @@ PORT_2_B = replace(NEXUS_B, target_port=2)
 
 
 def with_two_ports(bench: Bench, **states: AccessState) -> Bench:
-    """``port_2=AccessState.STANDBY`` and the like; both are active/optimized otherwise."""
+    """Add port 2 to the bench. Both ports are active/optimized unless ``port_1`` or ``port_2`` gives another state."""
     optimized = AccessState.ACTIVE_OPTIMIZED
     bench.server.port_groups.replace({1: states.get("port_1", optimized), 2: states.get("port_2", optimized)})
     for nexus in (PORT_2_A, PORT_2_B):
@@ -30,7 +30,7 @@ def set_cdb(length: int) -> bytes:
 
 
 async def set_states(bench: Bench, states: dict[int, int], nexus: object = NEXUS_A) -> None:
-    """SET TARGET PORT GROUPS, which must end with GOOD."""
+    """Send SET TARGET PORT GROUPS and assert GOOD."""
     parameters = set_target_port_groups(states)
     await bench.good(set_cdb(len(parameters)), parameters, nexus=nexus)  # type: ignore[arg-type]
 

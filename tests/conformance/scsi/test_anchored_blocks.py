@@ -22,7 +22,7 @@ ZERO_BLOCK = bytes(512)
     ],
     ids=["unmap", "write-same-10", "write-same-16", "no-data"],
 )
-async def test_they_are_zeros_and_mapped_where_the_others_are_deallocated(bench, cdb, anchored, deallocated, data):
+async def test_anchored_blocks_read_as_zeros_and_stay_mapped(bench, cdb, anchored, deallocated, data):
     await fill(bench)
     await bench.good(cdb.format(flags=anchored), data)
     assert await read(bench, 7, 18) == b"f" * 512 + bytes(512 * 16) + b"f" * 512
@@ -32,17 +32,17 @@ async def test_they_are_zeros_and_mapped_where_the_others_are_deallocated(bench,
     assert (await status(bench, 8))[0] == (8, 16, 1)
 
 
-async def test_unallocated_blocks_get_their_space(bench):
+async def test_anchoring_allocates_deallocated_blocks(bench):
     await bench.good(UNMAP.format(flags="01"), PARAMETERS)
     assert await status(bench, 0) == [(0, 8, 1), (8, 16, 0), (24, 2024, 1)]
 
 
 @pytest.mark.parametrize("cdb", [WRITE_SAME_10, WRITE_SAME_16])
-async def test_without_unmap_it_is_an_invalid_field(bench, cdb):
+async def test_anchor_without_unmap_bit_is_an_invalid_field(bench, cdb):
     sense = await bench.refused(cdb.format(flags="10"), ZERO_BLOCK)
     assert (sense.sense_key, sense.asc_ascq, sense.field_pointer, sense.bit_pointer) == (0x5, 0x2400, 1, 4)
 
 
-async def test_a_fully_provisioned_unit_has_none(full_bench):
+async def test_fully_provisioned_lu_rejects_anchor(full_bench):
     sense = await full_bench.refused(WRITE_SAME_16.format(flags="18"), ZERO_BLOCK)
     assert (sense.sense_key, sense.asc_ascq) == (0x5, 0x2400)

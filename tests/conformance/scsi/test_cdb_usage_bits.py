@@ -1,10 +1,11 @@
-"""SPC-4 6.34.3, 3.5: which CDB bits that the usage data calls unused are refused, and which are ignored.
+"""Handling of CDB bits that the usage data marks as unused: rejected or ignored (SPC-4 6.34.3, 3.5).
 
-A device need not check reserved bits, and LIO and tgt do not; initiators set some (iSCSIConsole sends READ CAPACITY(10)
-with a length). In a command that changes nothing only those are refused that ask for what is not done: see REFUSED.
-In one that writes or sets something every unused bit is refused, but those in IGNORED: it might ask for another change.
+A device need not check reserved bits, and LIO and tgt do not. Some initiators set them: iSCSIConsole sends READ
+CAPACITY(10) with a length. Commands that modify no state therefore reject only the bits in REFUSED, which request
+unsupported features. Commands that write or set state reject every unused bit except those in IGNORED, because the bit
+might request a different change.
 
-What is asked is the wire's answer of REPORT SUPPORTED OPERATION CODES, not the table that it is made from.
+The tests take the usage data from the response to REPORT SUPPORTED OPERATION CODES, not from the command table.
 """
 
 from collections.abc import Container, Iterator
@@ -34,18 +35,18 @@ IGNORED: Bits = (
     # SPC-4 table 216: SCOPE and TYPE are ignored by REGISTER, CLEAR, REGISTER AND IGNORE, REGISTER AND MOVE.
     (((0x5F, 0), (0x5F, 3), (0x5F, 6), (0x5F, 7)), {2: 0xFF}),
 )
-"""These unused bits are ignored in the commands that write or set something."""
+"""Unused bits that commands which write or set state ignore."""
 
 REFUSED: Bits = (
-    ((0x12,), {1: 0x02}),  # CMDDT (SPC-2 7.3): the data of another command
-    ((0x16, 0x17, 0x56, 0x57), {1: 0x1F}),  # SPC-2 7.18, 7.21: for a third party, or for an extent
+    ((0x12,), {1: 0x02}),  # CMDDT (SPC-2 7.3): requests command support data
+    ((0x16, 0x17, 0x56, 0x57), {1: 0x1F}),  # SPC-2 7.18, 7.21: third-party and extent reservations
     ((0x28, 0x88, 0xA8), {1: 0xE0}),  # RDPROTECT: there is no protection information
-    ((0x4D,), {1: 0x03}),  # PPC, SP: other parameters, saved ones
-    (((0x9E, 0x12),), {14: 0xFF}),  # REPORT TYPE (SBC-4 5.7): a selection
-    (((0xA3, 0x0A),), {1: 0xC0}),  # PARAMETER DATA FORMAT: one that does not exist
-    ((0xC0,), dict.fromkeys(range(1, 15), 0xFF)),  # ours: of a later version
+    ((0x4D,), {1: 0x03}),  # PPC, SP: changed parameters only, save parameters
+    (((0x9E, 0x12),), {14: 0xFF}),  # REPORT TYPE (SBC-4 5.7): filters the result
+    (((0xA3, 0x0A),), {1: 0xC0}),  # PARAMETER DATA FORMAT: reserved values
+    ((0xC0,), dict.fromkeys(range(1, 15), 0xFF)),  # vendor-specific: reserved for later versions
 )
-"""These unused bits are refused in the commands that change nothing. CONTROL, the last byte, is refused everywhere."""
+"""Unused bits that commands which modify no state reject. Every command rejects bits in CONTROL, the last byte."""
 
 CHANGING = bytes.fromhex("04 0a 15 2a 2e 2f 3b 41 42 48 4c 55 5f 83 89 8a 8b 8e 8f 93 9c a4 aa ae af c1")
 
@@ -68,7 +69,7 @@ async def usage_of(bench: Bench, code: int, action: int | None) -> bytes:
 
 
 def bits(usage: bytes, *, used: bool) -> Iterator[tuple[int, int]]:
-    """(byte, bit) of the CDB after the operation code, and after the service action where there is one."""
+    """Yield (byte, bit) for each used or unused CDB bit after the operation code."""
     for byte in range(1, len(usage)):
         for bit in range(8):
             if bool(usage[byte] >> bit & 1) is used:
@@ -115,8 +116,8 @@ async def test_ignored_bits_change_nothing(command):
 
 
 @pytest.mark.parametrize("command", COMMANDS, ids=name)
-async def test_the_operation_code_and_the_service_action_are_told_with_it(bench, command):
-    """SPC-4 6.34.3: byte 0 is the operation code itself, and SERVICE ACTION the action's own value."""
+async def test_usage_data_contains_the_operation_code_and_service_action(bench, command):
+    """SPC-4 6.34.3: these two fields hold their values, not a bit mask."""
     code, action = command
     usage = await usage_of(bench, code, action)
     assert usage[0] == code
@@ -129,8 +130,8 @@ ON_BLOCKS = [code for code in SUPPORTED if code in (*TEN, *TWELVE, *SIXTEEN) and
 
 
 @pytest.mark.parametrize("code", ON_BLOCKS, ids=lambda code: f"{code:02X}h")
-async def test_each_bit_of_the_logical_block_address_counts(bench, code):
-    """SBC-3 4.5.2: what the usage data calls used is used. A bit beyond the capacity of 2048 blocks is out of range."""
+async def test_every_high_lba_bit_is_evaluated(bench, code):
+    """SBC-3 4.5.2: each LBA bit that the usage data marks as used must count. The capacity is 2048 blocks."""
     usage = await usage_of(bench, code, None)
     width = 8 if len(usage) == 16 else 4
     assert usage[2 : 2 + width] == b"\xff" * width

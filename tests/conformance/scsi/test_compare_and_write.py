@@ -19,7 +19,7 @@ async def write(bench, data, lba=4):
     await bench.good(encode_block_cdb(OperationCode.WRITE_10, lba, len(data) // 512), data)
 
 
-async def test_writes_when_equal(bench):
+async def test_matching_data_is_replaced(bench):
     await write(bench, OLD)
     outcome = await bench.run(cdb(4, 1), OLD + NEW)
     assert outcome.status is ScsiStatus.GOOD and outcome.transfer_length_bytes == 1024
@@ -38,11 +38,11 @@ async def test_wrong_data_length_is_refused(bench, sent):
     assert (await bench.refused(cdb(4, 1), b"o" * sent)).asc_ascq == 0x2400
 
 
-async def test_no_blocks_is_no_error(bench):
+async def test_zero_blocks_succeeds(bench):
     await bench.good(cdb(4, 0))
 
 
-async def test_of_two_at_once_one_wins(slow_bench, slow_volume):
+async def test_exactly_one_of_two_concurrent_commands_succeeds(slow_bench, slow_volume):
     slow_volume.let_go.set()
     await write(slow_bench, OLD)
     outcomes = await asyncio.gather(
@@ -51,7 +51,7 @@ async def test_of_two_at_once_one_wins(slow_bench, slow_volume):
     assert sorted(outcome.status for outcome in outcomes) == [ScsiStatus.GOOD, ScsiStatus.CHECK_CONDITION]
 
 
-async def test_waits_for_an_earlier_write_and_holds_a_later_one_back(slow_bench, slow_volume):
+async def test_command_is_ordered_between_earlier_and_later_writes(slow_bench, slow_volume):
     earlier = asyncio.create_task(write(slow_bench, OLD))
     await slow_volume.waiting.wait()
     compare = asyncio.create_task(slow_bench.run(cdb(4, 1), OLD + NEW))

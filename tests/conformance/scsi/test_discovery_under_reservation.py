@@ -1,7 +1,7 @@
-"""A standby host finds the disk while another host has it reserved: what it asks once, it is told.
+"""Commands that a standby host sends only at disk discovery succeed while another host holds the reservation.
 
-Linux reads the mode pages when it finds a disk, not at a takeover: after RESERVATION CONFLICT it would take the
-disk for one without a write cache, and never flush it.
+Linux reads the mode pages at discovery, not at takeover. After RESERVATION CONFLICT it would assume that the disk has
+no write cache and never flush it.
 """
 
 import pytest
@@ -11,7 +11,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 
 RESERVE = "16"
 PERSISTENT = [("5f 00 00 00 00 00000018 00", 0, 1), ("5f 01 03 00 00 00000018 00", 1, 0)]
-"""REGISTER, then RESERVE with Exclusive Access; the keys."""
+"""(CDB, key, service action key) for REGISTER, then for RESERVE with Exclusive Access."""
 
 
 async def reserve(bench, persistent):
@@ -23,7 +23,7 @@ async def reserve(bench, persistent):
 
 
 @pytest.mark.parametrize("persistent", [False, True], ids=["RESERVE", "PERSISTENT RESERVE"])
-async def test_linux_learns_of_the_write_cache(bench, persistent):
+async def test_caching_page_is_readable_by_another_nexus(bench, persistent):
     await reserve(bench, persistent)
     byte, bit = CACHING_WCE
     six = await bench.good("1a 08 08 00 20 00", nexus=bench.nexus_b)
@@ -49,14 +49,14 @@ async def test_linux_learns_of_the_write_cache(bench, persistent):
         pytest.param("a3 0d 00 00 0000 000000ff 00 00", id="REPORT SUPPORTED TASK MANAGEMENT FUNCTIONS"),
     ],
 )
-async def test_what_is_asked_at_discovery(bench, persistent, cdb):
+async def test_discovery_commands_succeed_for_another_nexus(bench, persistent, cdb):
     await reserve(bench, persistent)
     await bench.good(cdb, nexus=bench.nexus_b)
 
 
 @pytest.mark.parametrize("cdb", ["1a 00 3f 00 ff 00", "5a 00 3f 00 00 00 00 00ff 00"], ids=["6", "10"])
-async def test_all_mode_pages_at_once_are_the_holders_under_reserve(bench, cdb):
-    """SPC-2 table 10 and libiscsi's tests want a conflict here; no host needs all pages to find the disk."""
+async def test_mode_sense_of_all_pages_conflicts_only_under_scsi2_reserve(bench, cdb):
+    """SPC-2 table 10 and libiscsi's tests require the conflict. No host needs all pages to discover the disk."""
     await reserve(bench, False)
     assert (await bench.run(cdb, nexus=bench.nexus_b)).status is ScsiStatus.RESERVATION_CONFLICT
     await bench.good("17")
@@ -65,12 +65,12 @@ async def test_all_mode_pages_at_once_are_the_holders_under_reserve(bench, cdb):
 
 
 @pytest.mark.parametrize("cdb", ["85", "a1"], ids=["ATA PASS-THROUGH(16)", "ATA PASS-THROUGH(12)"])
-async def test_what_is_not_there_is_no_conflict(bench, cdb):
+async def test_unsupported_command_returns_invalid_opcode_instead_of_conflict(bench, cdb):
     await reserve(bench, False)
     assert (await bench.refused(cdb, nexus=bench.nexus_b)).asc_ascq == 0x2000
 
 
-async def test_nothing_is_changed_by_others(bench):
+async def test_mode_select_by_another_nexus_conflicts(bench):
     await reserve(bench, False)
     outcome = await bench.run("15 10 00 00 04 00", bytes(4), bench.nexus_b)
     assert outcome.status is ScsiStatus.RESERVATION_CONFLICT, "MODE SELECT"

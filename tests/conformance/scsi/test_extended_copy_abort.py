@@ -1,4 +1,4 @@
-"""SAM-5 7: when a task management function has answered, an aborted copy writes nothing more."""
+"""An aborted EXTENDED COPY writes no more data after the task management function has responded (SAM-5 7)."""
 
 import asyncio
 
@@ -14,7 +14,7 @@ from tests.conformance.scsi.copy_bench import SIZE, CopyBench, SlowDestination, 
 
 @pytest.fixture
 async def slow():
-    """A copy of four pieces whose first write waits; the bench, the volume, the copy's task and its outcome to be."""
+    """Start a four-chunk copy that blocks in its first write. Return (bench, volume, SCSI task, asyncio task)."""
     volume = SlowDestination()
     bench = await CopyBench(volume).fill()
     task = bench.task(bench.request(segment(0, 1, SIZE // 512)))
@@ -36,7 +36,7 @@ async def finish(volume, running, managing):
 @pytest.mark.parametrize(
     "function", [TaskFunction.ABORT_TASK, TaskFunction.ABORT_TASK_SET, TaskFunction.CLEAR_TASK_SET]
 )
-async def test_aborted_at_the_unit_of_the_command(slow, function):
+async def test_abort_stops_the_copy_after_the_current_chunk(slow, function):
     bench, volume, task, running = slow
     managing = asyncio.create_task(bench.server.manage_tasks(NEXUS_A, function, 0, task.tag))
     response, _ = await finish(volume, running, managing)
@@ -45,8 +45,7 @@ async def test_aborted_at_the_unit_of_the_command(slow, function):
     assert not volume.waiting.is_set()
 
 
-async def test_aborted_while_it_reads():
-    """What has been read already is not written."""
+async def test_abort_during_the_read_writes_nothing():
     bench = await CopyBench().fill()
     source = bench.units[0].volume
     read, reading, let_go = source.read, asyncio.Event(), asyncio.Event()
@@ -68,7 +67,7 @@ async def test_aborted_while_it_reads():
     assert await bench.content(1) == bytes(SIZE)
 
 
-async def test_lost_nexus(slow):
+async def test_nexus_loss_stops_the_copy_after_the_current_chunk(slow):
     bench, volume, _, running = slow
     losing = asyncio.create_task(bench.server.nexus_lost(NEXUS_A))
     await finish(volume, running, losing)
@@ -76,19 +75,21 @@ async def test_lost_nexus(slow):
     assert not bench.units[0].tasks and not bench.units[1].tasks
 
 
-async def test_reset_of_the_destination(slow):
-    """The copy hears that its command there was aborted, and ends."""
+async def test_destination_reset_ends_the_copy_with_task_aborted(slow):
     bench, volume, _, running = slow
     managing = asyncio.create_task(bench.server.manage_tasks(NEXUS_B, TaskFunction.LOGICAL_UNIT_RESET, 1, 0))
     _, outcome = await finish(volume, running, managing)
-    told = decode_sense(outcome.sense)
-    assert str(told) == "Ah 0Dh/01h"
-    assert (segment_error(told).at_destination, segment_error(told).status) == (True, ScsiStatus.TASK_ABORTED)
+    sense_data = decode_sense(outcome.sense)
+    assert str(sense_data) == "Ah 0Dh/01h"
+    assert (segment_error(sense_data).at_destination, segment_error(sense_data).status) == (
+        True,
+        ScsiStatus.TASK_ABORTED,
+    )
     assert (await bench.content(1))[1 << 20 :] == bytes(SIZE - (1 << 20))
 
 
 async def test_an_ordered_copy_does_not_wait_for_itself():
-    """Its commands to its own unit are younger than it is (SAM-5 8.7.2)."""
+    """The copy's internal commands to its own LU are newer than the copy (SAM-5 8.7.2)."""
     bench = await CopyBench().fill()
     task = bench.task(bench.request(segment(0, 0, 4096, 0, 4096)))
     task.attribute = TaskAttribute.ORDERED
@@ -109,8 +110,8 @@ async def test_an_ordered_command_waits_for_the_copy(slow):
 
 
 @pytest.mark.parametrize("gone", [0, 1], ids=["the copy manager's own", "the destination"])
-async def test_a_unit_that_is_taken_away_and_another_in_its_place(slow, gone):
-    """SPC-4 6.4.4: the unit that was named is not reachable; the one that has its LUN by now was named by nobody."""
+async def test_replacing_an_lu_aborts_the_copy_without_writing_to_the_new_lu(slow, gone):
+    """SPC-4 6.4.4: the CSCD descriptor identifies the old LU, which is now unreachable, not its LUN."""
     bench, volume, _, running = slow
     server = bench.server
     del server.logical_units[gone]

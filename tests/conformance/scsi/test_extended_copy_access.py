@@ -1,4 +1,4 @@
-"""SPC-4 6.4.4: a copy may do what its I_T nexus may: the source as a READ, the destination as a WRITE."""
+"""EXTENDED COPY has the rights of its I_T nexus: READ on the source and WRITE on the destination (SPC-4 6.4.4)."""
 
 import pytest
 
@@ -20,22 +20,22 @@ async def reserve_persistently(bench, lun, kind, nexus=NEXUS_B):
 
 
 async def refusal(bench, one_segment):
-    told = await bench.refused(one_segment)
-    assert str(told) == "Ah 0Dh/01h"
+    sense_data = await bench.refused(one_segment)
+    assert str(sense_data) == "Ah 0Dh/01h"
     assert await bench.content(1) == bytes(SIZE) and await bench.content(0) == PATTERN
-    return told.segment
+    return sense_data.segment
 
 
 @pytest.mark.parametrize(("one_segment", "at_destination"), [(TO_1, True), (FROM_1, False)])
-async def test_reserved_by_another_nexus(one_segment, at_destination):
-    """RESERVE keeps out reads and writes (SPC-2 table 10)."""
+async def test_source_or_destination_reserved_by_another_nexus_aborts_the_copy(one_segment, at_destination):
+    """RESERVE blocks both reads and writes (SPC-2 table 10)."""
     bench = await CopyBench().fill()
     await bench.run("16", nexus=NEXUS_B, lun=1)
     error = await refusal(bench, one_segment)
     assert (error.at_destination, error.status) == (at_destination, ScsiStatus.RESERVATION_CONFLICT)
 
 
-async def test_the_unit_of_the_command_reserved_by_another_nexus():
+async def test_addressed_lu_reserved_by_another_nexus_returns_conflict():
     bench = await CopyBench().fill()
     await bench.run("16", nexus=NEXUS_B, lun=0)
     outcome = await bench.copy(bench.request(TO_1))
@@ -43,7 +43,7 @@ async def test_the_unit_of_the_command_reserved_by_another_nexus():
     assert await bench.content(1) == bytes(SIZE)
 
 
-async def test_reserved_by_the_nexus_itself():
+async def test_copy_by_the_reservation_holder_succeeds():
     bench = await CopyBench().fill()
     await bench.run("16", lun=0)
     await bench.run("16", lun=1)
@@ -51,8 +51,8 @@ async def test_reserved_by_the_nexus_itself():
 
 
 @pytest.mark.parametrize("kind", [WRITE_EXCLUSIVE, EXCLUSIVE_ACCESS, WRITE_EXCLUSIVE_REGISTRANTS])
-async def test_destination_with_a_persistent_reservation(kind):
-    """SPC-4 tables 66 and 67: every type keeps a nexus that is not registered from writing."""
+async def test_persistent_reservation_on_the_destination_aborts_the_copy(kind):
+    """SPC-4 tables 66 and 67: every type blocks writes from an unregistered nexus."""
     bench = await CopyBench().fill()
     await reserve_persistently(bench, 1, kind)
     error = await refusal(bench, TO_1)
@@ -60,8 +60,7 @@ async def test_destination_with_a_persistent_reservation(kind):
 
 
 @pytest.mark.parametrize(("kind", "allowed"), [(WRITE_EXCLUSIVE, True), (EXCLUSIVE_ACCESS, False)])
-async def test_source_with_a_persistent_reservation(kind, allowed):
-    """Write Exclusive lets everybody read, Exclusive Access nobody else."""
+async def test_source_is_readable_under_write_exclusive_but_not_exclusive_access(kind, allowed):
     bench = await CopyBench().fill()
     await reserve_persistently(bench, 1, kind)
     if allowed:
@@ -71,7 +70,7 @@ async def test_source_with_a_persistent_reservation(kind, allowed):
         assert (error.at_destination, error.status) == (False, ScsiStatus.RESERVATION_CONFLICT)
 
 
-async def test_a_reservation_that_comes_in_between_ends_it():
+async def test_reservation_taken_during_the_copy_aborts_it():
     bench = await CopyBench().fill()
     write = bench.units[1].volume.write
 
@@ -80,12 +79,15 @@ async def test_a_reservation_that_comes_in_between_ends_it():
         bench.units[1].reservation.reserve(NEXUS_B)
 
     bench.units[1].volume.write = write_and_reserve  # type: ignore[method-assign]
-    told = await bench.refused(segment(0, 1, SIZE // 512))
-    assert (segment_error(told).at_destination, segment_error(told).status) == (True, ScsiStatus.RESERVATION_CONFLICT)
+    sense_data = await bench.refused(segment(0, 1, SIZE // 512))
+    assert (segment_error(sense_data).at_destination, segment_error(sense_data).status) == (
+        True,
+        ScsiStatus.RESERVATION_CONFLICT,
+    )
     assert await bench.content(1) == PATTERN[: 1 << 20] + bytes(SIZE - (1 << 20))
 
 
-async def test_write_protected_destination():
+async def test_write_protected_destination_aborts_the_copy():
     bench = await CopyBench().fill()
     bench.units[1].is_write_protected = True
     error = await refusal(bench, TO_1)
@@ -93,14 +95,14 @@ async def test_write_protected_destination():
     await bench.good(FROM_1)
 
 
-async def test_a_nexus_that_may_only_read():
+async def test_read_only_nexus_cannot_copy():
     bench = await CopyBench().fill()
     bench.log_in(NEXUS_A, LunMask(None, read_only=True))
     error = await refusal(bench, TO_1)
     assert error.at_destination and str(decode_sense(error.sense)) == "7h 27h/00h"
 
 
-async def test_stopped_unit():
+async def test_stopped_source_or_destination_aborts_the_copy():
     bench = await CopyBench().fill()
     bench.units[1].is_started = False
     assert str(decode_sense((await refusal(bench, TO_1)).sense)) == "2h 04h/02h"
@@ -119,7 +121,7 @@ class Pair:
 
 
 @pytest.mark.parametrize(("one_segment", "writes"), [(TO_1, True), (FROM_1, False)])
-async def test_a_pair_is_asked(one_segment, writes):
+async def test_copy_is_subject_to_the_pair_access_check(one_segment, writes):
     bench = await CopyBench().fill()
     pair = Pair()
     bench.units[1].pair = pair  # type: ignore[assignment]
@@ -128,8 +130,7 @@ async def test_a_pair_is_asked(one_segment, writes):
     assert pair.asked == [(NEXUS_A, writes)]
 
 
-async def test_a_unit_attention_waits_for_the_host():
-    """The host hears at LUN 1 what happened there; the copy manager's commands do not."""
+async def test_copy_does_not_consume_the_unit_attention_of_the_host():
     bench = await CopyBench().fill()
     bench.units[1].unit_attentions.add_nexus(NEXUS_A)
     await bench.good(TO_1)

@@ -1,4 +1,4 @@
-"""SPC-4 6.4.3, 6.4.5, 6.4.6: a parameter list that is wrong is refused before anything is copied."""
+"""An invalid EXTENDED COPY parameter list is rejected before any data is copied (SPC-4 6.4.3, 6.4.5, 6.4.6)."""
 
 import struct
 
@@ -12,7 +12,7 @@ from storage_model.standards.scsi_copy import (
 )
 from tests.conformance.scsi.copy_bench import SIZE, CopyBench, segment, sense
 
-CSCD, SEGMENT = 16, 16 + 3 * 32  # where the first of each is in the bench's lists
+CSCD, SEGMENT = 16, 16 + 3 * 32  # offsets of the first CSCD and segment descriptors
 
 
 @pytest.fixture
@@ -21,20 +21,19 @@ def bench():
 
 
 async def refused(bench, data):
-    told = sense(await bench.copy(data))
+    sense_data = sense(await bench.copy(data))
     assert await bench.content(1) == bytes(SIZE)
-    return told
+    return sense_data
 
 
 @pytest.mark.parametrize("length", range(1, 16 + 3 * 32 + 28))
-async def test_cut_off_anywhere(bench, length):
-    """1Ah/00h PARAMETER LIST LENGTH ERROR, at every length from 1 up."""
+async def test_truncated_list_is_a_parameter_list_length_error(bench, length):
     whole = bench.request(segment(0, 1, 1))
     assert len(whole) == 16 + 3 * 32 + 28
     assert str(await refused(bench, whole[:length])) == "5h 1Ah/00h"
 
 
-async def test_longer_than_the_initiator_sent(bench):
+async def test_data_out_shorter_than_the_list_length_is_rejected(bench):
     task = bench.task(bench.request(segment(0, 1, 1)))
     task.data_out = task.data_out[:-1]
     assert str(sense(await bench.server.execute(task))) == "5h 1Ah/00h"
@@ -44,10 +43,10 @@ async def test_longer_than_the_initiator_sent(bench):
     ("offset", "value", "code", "pointer"),
     [
         (1, 0x08, "26h/00h", 1),  # LIST ID USAGE 01b
-        (1, 0x18, "26h/00h", 0),  # no list identifier, and one is there
-        (3, 95, "26h/00h", 2),  # CSCD DESCRIPTOR LIST LENGTH: it ends inside the third
+        (1, 0x18, "26h/00h", 0),  # LIST ID USAGE 11b with a nonzero list identifier
+        (3, 95, "26h/00h", 2),  # CSCD DESCRIPTOR LIST LENGTH ends inside the third descriptor
         (11, 27, "26h/00h", 8),
-        (15, 1, "1Ah/00h", None),  # inline data that are not there
+        (15, 1, "1Ah/00h", None),  # inline data is announced but missing
         (CSCD, 0xE0, "26h/07h", CSCD),  # a Fibre Channel descriptor
         (CSCD, 0x02, "26h/07h", CSCD),
         (CSCD + 5, 0x13, "26h/00h", CSCD + 5),  # ASSOCIATION: a target port's designator
@@ -57,16 +56,16 @@ async def test_longer_than_the_initiator_sent(bench):
         (SEGMENT + 3, 0x17, "26h/00h", SEGMENT + 2),
     ],
 )
-async def test_field(bench, offset, value, code, pointer):
+async def test_invalid_field_is_reported_with_sense_code_and_pointer(bench, offset, value, code, pointer):
     data = bytearray(bench.request(segment(0, 1, 1)))
     data[offset] = value
-    told = await refused(bench, data)
-    assert (str(told), told.field_pointer) == (f"5h {code}", pointer)
-    assert told.in_parameter_list is (pointer is not None)
+    sense_data = await refused(bench, data)
+    assert (str(sense_data), sense_data.field_pointer) == (f"5h {code}", pointer)
+    assert sense_data.in_parameter_list is (pointer is not None)
 
 
-async def test_inline_data(bench):
-    """26h/0Bh INLINE DATA LENGTH EXCEEDED: MAXIMUM INLINE DATA LENGTH is 0."""
+async def test_inline_data_is_rejected(bench):
+    """MAXIMUM INLINE DATA LENGTH is 0, so the result is INLINE DATA LENGTH EXCEEDED (26h/0Bh)."""
     data = bytearray(bench.request(segment(0, 1, 1)) + b"x")
     data[15] = 1
     assert str(await refused(bench, bytes(data))) == "5h 26h/0Bh"
@@ -79,18 +78,18 @@ def lists(bench, cscds, segments):
     return header + one_cscd * cscds + one_segment * segments
 
 
-async def test_too_many_descriptors(bench):
+async def test_too_many_descriptors_are_rejected(bench):
     assert str(await refused(bench, lists(bench, MAXIMUM_CSCD_DESCRIPTORS + 1, 1))) == "5h 26h/06h"
     assert str(await refused(bench, lists(bench, 1, MAXIMUM_SEGMENT_DESCRIPTORS + 1))) == "5h 26h/08h"
 
 
-async def test_longer_than_the_maximum_descriptor_list_length(bench):
+async def test_list_over_the_maximum_descriptor_list_length_is_rejected(bench):
     data = lists(bench, MAXIMUM_CSCD_DESCRIPTORS + 1, MAXIMUM_SEGMENT_DESCRIPTORS + 1)
     assert len(data) > 16 + MAXIMUM_DESCRIPTOR_LIST_LENGTH
     assert str(await refused(bench, data)) == "5h 1Ah/00h"
 
 
-async def test_as_much_as_is_allowed(bench):
+async def test_maximum_number_of_descriptors_is_accepted(bench):
     data = lists(bench, MAXIMUM_CSCD_DESCRIPTORS, MAXIMUM_SEGMENT_DESCRIPTORS)
     assert not (await bench.copy(data)).status
 
@@ -101,5 +100,5 @@ async def test_lu_id_type_is_ignored(bench):
     assert not (await bench.copy(bytes(data))).status
 
 
-async def test_no_list_identifier(bench):
+async def test_list_without_identifier_is_accepted(bench):
     assert not (await bench.copy(bench.request(segment(0, 1, 1), usage=ListIdUsage.NO_LIST_ID, list_id=0))).status

@@ -1,4 +1,4 @@
-"""What hosts hear of the faults that a tester asks for, and that none is met after the last one has ended."""
+"""Fault injection: the status and sense data of each fault, and normal operation after the last fault expires."""
 
 import asyncio
 from collections.abc import Callable
@@ -18,7 +18,7 @@ FLUSH = "35 00 00000000 00 0000 00"
 
 
 class Clock:
-    """``later`` keeps what is due, until :meth:`pass_on`."""
+    """A fake timer source: ``later`` records callbacks and :meth:`fire_timers` runs them."""
 
     def __init__(self) -> None:
         self.due: list[tuple[float, Callable[[], None]]] = []
@@ -54,32 +54,32 @@ def set_faults(bench: Bench, clock: Clock, *words: str) -> None:
         ("full", WRITE.format(0, 1), 1, (0x7, 0x2707, None)),
     ],
 )
-async def test_sense_data(bench, clock, fault, cdb, data, heard):
+async def test_injected_fault_returns_its_sense_data(bench, clock, fault, cdb, data, heard):
     set_faults(bench, clock, fault)
     sense = await bench.refused(cdb, bytes(512 * data) if isinstance(data, int) else data)
     assert (sense.sense_key, sense.asc_ascq, sense.information) == heard
 
 
-async def test_other_commands_meet_nothing(bench, clock):
+async def test_non_matching_commands_are_unaffected(bench, clock):
     set_faults(bench, clock, "fail,on=read,lba=5", "busy,on=write")
     for cdb in (READ.format(0, 5), READ.format(6, 1), FLUSH, "00" * 6, "12 00 00 00 60 00"):
         await bench.good(cdb)
 
 
-async def test_after_the_last_one_nothing_is_in_the_way(bench, clock):
+async def test_fault_wrapper_is_removed_after_the_last_fault_expires(bench, clock):
     set_faults(bench, clock, "fail,lba=5,times=1")
     assert bench.lu.volume is not bench.volume
     await bench.refused(READ.format(5, 1))
     assert bench.lu.volume is bench.volume and bench.lu.faults is None
 
 
-async def test_busy_so_many_times(bench, clock):
+async def test_busy_is_returned_the_configured_number_of_times(bench, clock):
     set_faults(bench, clock, "busy,times=2")
-    ends = [(await bench.run(READ.format(0, 1))).status for _ in range(3)]
-    assert ends == [ScsiStatus.BUSY, ScsiStatus.BUSY, ScsiStatus.GOOD]
+    statuses = [(await bench.run(READ.format(0, 1))).status for _ in range(3)]
+    assert statuses == [ScsiStatus.BUSY, ScsiStatus.BUSY, ScsiStatus.GOOD]
 
 
-async def test_delay(bench, clock):
+async def test_delay_postpones_the_command_and_its_failure(bench, clock):
     set_faults(bench, clock, "delay=7,on=write", "fail,on=write,lba=1")
     command = asyncio.create_task(bench.refused(WRITE.format(1, 1), bytes(512)))
     await clock.waiting.wait()
@@ -89,7 +89,7 @@ async def test_delay(bench, clock):
 
 
 async def test_a_delayed_command_can_be_aborted(bench, clock):
-    """It waits for nothing but time: who gives it up need not."""
+    """The abort must not wait for the delay to expire."""
     set_faults(bench, clock, "delay=3600")
     task = bench.task(WRITE.format(1, 1), b"x" * 512)
     command = asyncio.create_task(bench.server.execute(task))
@@ -101,8 +101,8 @@ async def test_a_delayed_command_can_be_aborted(bench, clock):
     assert await bench.good(READ.format(1, 1)) == bytes(512)
 
 
-async def test_the_unit_offers_what_it_did(clock):
-    """WRITE ATOMIC and CRYPTOGRAPHIC ERASE depend on what the volume can do."""
+async def test_faults_do_not_change_the_supported_commands(clock):
+    """WRITE ATOMIC and CRYPTOGRAPHIC ERASE depend on the capabilities of the volume."""
     bench = make_bench()
     bench.lu.volume = EncryptedVolume(bench.volume, MemoryKey())
     before = await bench.good("a3 0c 00 00 00000000 00001000 00 00")

@@ -39,34 +39,34 @@ async def test_a_thin_unit_is_unmapped(unit):
 
 
 @pytest.mark.parametrize("long", [False, True])
-async def test_initialization_pattern(unit, long):
+async def test_initialization_pattern_is_repeated_in_every_block(unit, long):
     unit.steps.let_on(STEPS)
     cdb = bytes((0x04, FMTDATA | (LONGLIST if long else 0)))
     await unit.bench.good(cdb, parameters(IP, b"abc", long=long))
     assert await unit.content() == (b"abc" * 171)[:512] * (SIZE // 512)
 
 
-async def test_immed_and_progress(unit):
+async def test_immed_returns_at_once_and_request_sense_reports_progress(unit):
     assert not (await unit.bench.run("04 10", parameters(IP | IMMED, b"x"))).status
     await unit.at_step()
     unit.steps.let_on(1)
     while not unit.lu.operation.build_sense().progress:
         await unit.lu.operation.wait_for_progress()
-    told = decode_sense(await unit.bench.good(REQUEST_SENSE))
-    assert (str(told), told.progress) == ("2h 04h/04h", 65536 // STEPS)
+    sense = decode_sense(await unit.bench.good(REQUEST_SENSE))
+    assert (str(sense), sense.progress) == ("2h 04h/04h", 65536 // STEPS)
     unit.steps.let_on(STEPS)
     await unit.done()
 
 
 @pytest.mark.parametrize("row", COMMAND_ROWS, ids=lambda row: row.name)
-async def test_each_command_while_it_runs(unit, row):
-    """INQUIRY, REPORT LUNS and REQUEST SENSE are processed, all others NOT READY (SBC-3 5.3.1)."""
+async def test_only_status_commands_are_accepted_during_a_format(unit, row):
+    """SBC-3 5.3.1: INQUIRY, REPORT LUNS and REQUEST SENSE are processed; other commands return NOT READY."""
     await unit.bench.run("04 10", parameters(IP | IMMED, b"x"))
     await unit.at_step()
     cdb = bytes((row.operation_code, row.service_action or 0)).ljust(16, b"\0")
     outcome = await unit.bench.run(cdb, nexus=NEXUS_B)
     refused = outcome.status is ScsiStatus.CHECK_CONDITION and str(decode_sense(outcome.sense)) == "2h 04h/04h"
-    # The pair status is the array's, not the medium's: a vendor command.
+    # The vendor-specific status commands describe the array, not the medium, so they are also processed.
     assert refused is (row.name not in ("INQUIRY", "REPORT_LUNS", "REQUEST_SENSE", "REPORT_STATUS", "REPORT_ARRAY"))
     unit.steps.let_on(STEPS)
     await unit.done()
@@ -90,21 +90,21 @@ async def test_each_command_while_it_runs(unit, row):
         (0x10, b"\0\x88\0\0", "1Ah/00h", None),  # IP, and no descriptor
         (0x10, b"\0\x88\0\0\x20\x01\0\x01x", "26h/00h", 4),  # SI
         (0x10, b"\0\x88\0\0\0\x02\0\x01x", "26h/00h", 5),
-        (0x10, b"\0\x88\0\0\0\0\0\x01x", "26h/00h", 6),  # the default pattern has no length
-        (0x10, b"\0\x88\0\0\0\x01\0\0", "26h/00h", 6),  # and a repeated one has
+        (0x10, b"\0\x88\0\0\0\0\0\x01x", "26h/00h", 6),  # the default pattern must have length 0
+        (0x10, b"\0\x88\0\0\0\x01\0\0", "26h/00h", 6),  # a repeated pattern must not have length 0
         (0x10, b"\0\x88\0\0\0\x01\x02\x01" + bytes(513), "26h/00h", 6),  # longer than a block
         (0x10, b"\0\x88\0\0\0\x01\0\x02x", "1Ah/00h", None),
     ],
 )
-async def test_refused(unit, byte_1, data, code, pointer):
-    told = await unit.bench.refused(bytes((0x04, byte_1)), data)
-    assert (str(told), told.field_pointer) == (f"5h {code}", pointer)
+async def test_invalid_cdb_or_parameter_list_is_rejected(unit, byte_1, data, code, pointer):
+    sense = await unit.bench.refused(bytes((0x04, byte_1)), data)
+    assert (str(sense), sense.field_pointer) == (f"5h {code}", pointer)
     assert unit.lu.operation is None and await unit.content() == b"k" * SIZE
 
 
 @pytest.mark.parametrize("flags", [0xF0, 0x80, 0x00])
-async def test_options_about_defects_mean_nothing_here(unit, flags):
-    """DPRY, DCRT and STPF: there are no defects."""
+async def test_defect_options_are_ignored(unit, flags):
+    """DPRY, DCRT and STPF have no effect because a volume has no defect list."""
     await unit.bench.good("04 18", bytes((0, flags, 0, 0)))
     assert await unit.content() == bytes(SIZE)
 
@@ -127,17 +127,17 @@ async def test_a_failed_format_leaves_a_corrupt_medium():
     for cdb in (READ_ONE, WRITE_ONE, "00"):
         assert str(await unit.bench.refused(cdb, bytes(512))) == "3h 31h/00h"
     assert str(decode_sense(await unit.bench.good(REQUEST_SENSE))) == "3h 31h/00h"
-    await unit.bench.good("1a 00 3f 00 ff")  # what does not touch the medium goes on
+    await unit.bench.good("1a 00 3f 00 ff")  # commands that do not access the medium still succeed
     volume.fails = False
     await unit.bench.good("04")
     await unit.bench.good(READ_ONE)
 
 
-async def test_reserved_by_another_nexus(unit):
+async def test_format_conflicts_with_a_reservation_of_another_nexus(unit):
     await unit.bench.good("16", nexus=NEXUS_B)
     assert (await unit.bench.run("04")).status is ScsiStatus.RESERVATION_CONFLICT
 
 
-async def test_write_protected():
+async def test_format_of_write_protected_lu_is_rejected():
     unit = await SanitizeBench(write_protected=True).fill()
     assert str(await unit.bench.refused("04")) == "7h 27h/00h"

@@ -1,4 +1,4 @@
-"""WRITE SAME to a fully provisioned unit: it writes, and does not unmap (SBC-3 4.7.2, 5.40)."""
+"""WRITE SAME on a fully provisioned LU writes but cannot unmap (SBC-3 4.7.2, 5.40)."""
 
 import pytest
 
@@ -9,7 +9,7 @@ BOTH = pytest.mark.parametrize("code", [Code.WRITE_SAME_10, Code.WRITE_SAME_16],
 
 
 @BOTH
-async def test_writes(full_bench, code):
+async def test_write_same_writes_the_pattern(full_bench, code):
     await full_bench.good(encode_block_cdb(code, 3, 5), b"s" * 512)
     assert await full_bench.good(encode_block_cdb(Code.READ_10, 3, 5)) == b"s" * 2560
 

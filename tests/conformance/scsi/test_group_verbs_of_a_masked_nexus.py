@@ -1,4 +1,4 @@
-"""PAIR CONTROL OUT for the whole group, from a nexus that may not see all of it: refused as a whole, for every verb."""
+"""A group-wide PAIR CONTROL OUT is rejected entirely if any LU of the group is masked from the nexus."""
 
 from typing import cast
 
@@ -24,7 +24,7 @@ GROUP_VERBS = (PairOut.CREATE, PairOut.SPLIT, PairOut.RESYNC, PairOut.SWAP_RESYN
 
 
 class Pair:
-    """Does nothing but note what it was asked for."""
+    """A fake pair that only records its requests."""
 
     epoch = 0
 
@@ -86,8 +86,8 @@ def asked(server):
 
 
 @pytest.mark.parametrize("verb", GROUP_VERBS, ids=lambda verb: verb.name)
-async def test_a_verb_for_a_group_with_a_hidden_unit_changes_nothing(server, verb):
-    """ACCESS DENIED, as SET TARGET PORT GROUPS answers a masked nexus."""
+async def test_group_request_with_a_masked_member_changes_nothing(server, verb):
+    """The result is ACCESS DENIED, as for SET TARGET PORT GROUPS from a masked nexus."""
     server.nexus_established(GUEST, LunMask(frozenset({1, 2})))
     outcome = await ask(server, GUEST, 1, verb)
     sense = decode_sense(outcome.sense)
@@ -99,29 +99,29 @@ async def test_a_verb_for_a_group_with_a_hidden_unit_changes_nothing(server, ver
 
 
 @pytest.mark.parametrize("verb", [PairOut.RESYNC, PairOut.SWAP_RESYNC, PairOut.TAKEOVER], ids=lambda verb: verb.name)
-async def test_a_claim_does_not_open_the_door(server, verb):
-    """And reserves nothing for the claimant."""
+async def test_claim_does_not_bypass_the_mask(server, verb):
+    """The rejected claim must not reserve the LU either."""
     server.nexus_established(GUEST, LunMask(frozenset({1})))
     outcome = await ask(server, GUEST, 1, verb, claim=encode_claim(GUEST))
     assert decode_sense(outcome.sense).asc_ascq == AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS
     assert asked(server) == set() and server.logical_units[1].reservation.holder is None
 
 
-async def test_the_pair_that_is_seen_can_be_changed_alone(server):
+async def test_visible_pair_can_be_changed_individually(server):
     server.nexus_established(GUEST, LunMask(frozenset({1})))
     assert (await ask(server, GUEST, 1, PairOut.SPLIT, PairOption.NONE)).status is ScsiStatus.GOOD
     assert asked(server) == {1}
 
 
-async def test_a_group_that_is_seen_whole_can_be_changed(server):
-    """What else is hidden does not matter."""
+async def test_fully_visible_group_can_be_changed(server):
+    """Masked LUs outside the group do not matter."""
     server.nexus_established(GUEST, LunMask(frozenset({0, 1, 2})))
     server.nexus_established(OPERATOR)
     for nexus in (GUEST, OPERATOR):
         assert (await ask(server, nexus, 1, PairOut.SPLIT)).status is ScsiStatus.GOOD
 
 
-async def test_who_may_only_read_changes_no_group(server):
+async def test_read_only_nexus_cannot_change_a_group(server):
     server.nexus_established(GUEST, LunMask(None, read_only=True))
     outcome = await ask(server, GUEST, 1, PairOut.SPLIT)
     assert decode_sense(outcome.sense).sense_key == SenseKey.DATA_PROTECT

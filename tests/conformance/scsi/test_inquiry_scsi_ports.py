@@ -19,7 +19,7 @@ async def test_scsi_ports_lists_every_port(bench):
     assert body == b""
 
 
-async def test_device_identification_names_the_port_that_was_asked(bench):
+async def test_device_identification_names_the_receiving_port(bench):
     with_two_ports(bench)
     for nexus, number in ((bench.nexus_a, 1), (PORT_2_A, 2)):
         designators = decode_designators(await bench.good("12 01 83 ff ff 00", nexus=nexus))
@@ -31,7 +31,7 @@ async def test_device_identification_names_the_port_that_was_asked(bench):
         }
 
 
-async def test_the_unit_is_the_same_on_both_ports(bench):
+async def test_lu_designators_are_the_same_on_both_ports(bench):
     with_two_ports(bench)
 
     async def unit(nexus):

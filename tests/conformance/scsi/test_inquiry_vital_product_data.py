@@ -1,4 +1,4 @@
-"""SPC-4 7.8, SBC-3 6.6."""
+"""INQUIRY vital product data (VPD) pages (SPC-4 7.8, SBC-3 6.6)."""
 
 import pytest
 
@@ -14,7 +14,7 @@ async def page(bench, code):
     return data
 
 
-async def test_supported_pages_are_sorted_and_all_answer(bench):
+async def test_supported_pages_are_sorted_and_readable(bench):
     codes = (await page(bench, 0x00))[4:]
     assert codes == bytes((0x00, 0x80, 0x83, 0x86, 0x88, 0x8F, 0xB0, 0xB1, 0xB2))
     for code in codes:
@@ -26,7 +26,7 @@ async def test_other_pages_are_refused(bench, code):
     assert (await bench.refused(bytes((0x12, 1, code, 0, 0xFF, 0)))).asc_ascq == 0x2400
 
 
-async def test_serial_number(bench):
+async def test_page_80h_contains_the_serial_number(bench):
     assert (await page(bench, 0x80))[4:] == b"30095-0"
 
 
@@ -35,9 +35,9 @@ async def test_designators_name_unit_port_and_device(bench):
     unit = {d.designator_type: d.value for d in designators if d.association == Association.LOGICAL_UNIT}
     assert len(unit[DesignatorType.NAA]) == 16 and unit[DesignatorType.NAA][0] >> 4 == 6
     company_id = int.from_bytes(unit[DesignatorType.NAA][:4]) >> 4 & 0xFFFFFF
-    assert company_id >> 16 & 0x03 == 0x02  # locally administered, and no group's
+    assert company_id >> 16 & 0x03 == 0x02  # locally administered, not a group address
     assert unit[DesignatorType.T10_VENDOR_ID].startswith(b"PAIRVOL ")
-    # The kernel would prefer it to the NAA designator, which udev and multipath-tools take: two names for one disk.
+    # Linux would prefer this designator, while udev and multipath-tools use NAA, giving one disk two identifiers.
     assert DesignatorType.SCSI_NAME_STRING not in unit
     port = {d.designator_type: d.value for d in designators if d.association == Association.TARGET_PORT}
     assert port[DesignatorType.RELATIVE_TARGET_PORT] == b"\0\0\0\x01"
@@ -52,7 +52,7 @@ async def test_equal_identities_give_equal_unit_designators(bench):
     assert decode_designators(await page(bench, 0x83)) != before
 
 
-async def test_block_limits_are_those_that_are_enforced(bench):
+async def test_reported_maximum_transfer_length_is_enforced(bench):
     limits = BLOCK_LIMITS.parse((await page(bench, 0xB0))[4:])
     assert len(await page(bench, 0xB0)) == 64
     assert limits.wsnz == 1
@@ -62,10 +62,10 @@ async def test_block_limits_are_those_that_are_enforced(bench):
 
 
 @pytest.mark.parametrize(("block_length", "physical"), [(512, 512), (512, 131072), (4096, 4096)])
-async def test_block_limits_show_no_stripes(block_length, physical):
-    """Linux makes io_min and io_opt of them, and mkfs.ext4 and mkfs.xfs a RAID of those when they differ.
+async def test_block_limits_do_not_suggest_raid_stripes(block_length, physical):
+    """Linux exports these limits as io_min and io_opt; mkfs.ext4 and mkfs.xfs assume RAID if they differ.
 
-    mkfs.xfs warns of a unit without a width, unless it is the physical sector.
+    mkfs.xfs warns about a stripe unit without a stripe width unless the unit is the physical sector size.
     """
     bench = make_bench(MemoryVolume(1 << 20, block_length), physical_block_length=physical)
     limits = BLOCK_LIMITS.parse((await page(bench, 0xB0))[4:])
@@ -73,5 +73,5 @@ async def test_block_limits_show_no_stripes(block_length, physical):
     assert limits.optimal_transfer_length == 0
 
 
-async def test_provisioning_page(bench):
+async def test_page_b2h_reports_thin_provisioning(bench):
     assert (await page(bench, 0xB2))[4:8] == b"\x00\xe6\x02\x00"

@@ -1,4 +1,4 @@
-"""SBC-3 4.5.2: every command on blocks refuses what lies beyond the last one."""
+"""Every block command rejects a range that extends beyond the last block (SBC-3 4.5.2)."""
 
 import pytest
 
@@ -14,7 +14,7 @@ CODES = [
 
 
 @pytest.mark.parametrize("code", CODES, ids=lambda code: code.name)
-async def test_beyond_the_end(bench, code):
+async def test_range_beyond_the_capacity_is_rejected(bench, code):
     top = {6: (1 << 21) - 1, 10: (1 << 32) - 1, 12: (1 << 32) - 1, 16: (1 << 64) - 1}[cdb_length(code)]
     for lba, count in ((2047, 2), (2048, 1), (2049, 1), (top, 2)):
         sense = await bench.refused(encode_block_cdb(code, lba, count), b"x" * 1024)
@@ -22,10 +22,10 @@ async def test_beyond_the_end(bench, code):
 
 
 @pytest.mark.parametrize("code", [Code.READ_10, Code.WRITE_16, Code.VERIFY_12, Code.PRE_FETCH_10], ids=lambda c: c.name)
-async def test_no_blocks_beyond_the_end(bench, code):
+async def test_zero_length_beyond_the_capacity_is_rejected(bench, code):
     assert (await bench.refused(encode_block_cdb(code, 2049, 0))).asc_ascq == 0x2100
 
 
-async def test_nothing_is_written_when_only_the_end_is_beyond(bench):
+async def test_partly_out_of_range_write_writes_nothing(bench):
     await bench.refused(encode_block_cdb(Code.WRITE_10, 2047, 2), b"x" * 1024)
     assert not any(await bench.good(encode_block_cdb(Code.READ_10, 2047, 1)))

@@ -1,4 +1,4 @@
-"""LOG SELECT (SPC-4 6.7): the counters can be reset, and nothing else."""
+"""LOG SELECT (SPC-4 6.7), which supports only resetting the counters."""
 
 import pytest
 
@@ -19,20 +19,19 @@ async def counted(bench, monkeypatch):
     return bench
 
 
-async def test_parameter_code_reset(counted):
-    """PCR: all of them."""
+async def test_parameter_code_reset_clears_all_counters(counted):
     await counted.good(log_select(reset=True))
     assert await uncorrected(counted, READ_ERRORS) == await uncorrected(counted, WRITE_ERRORS) == 0
 
 
-async def test_reset_of_one_page(counted):
+async def test_reset_of_one_page_keeps_the_other_pages(counted):
     """SPC-4 table 180."""
     await counted.good(log_select(READ_ERRORS, reset=True))
     assert await uncorrected(counted, READ_ERRORS) == 0
     assert await uncorrected(counted, WRITE_ERRORS) == 1
 
 
-async def test_default_cumulative_values(counted):
+async def test_default_cumulative_values_clear_the_counters(counted):
     """SPC-4 6.7: PC 11b without a list sets the defaults, which are 0."""
     await counted.good(log_select(control=3))
     assert await uncorrected(counted, READ_ERRORS) == 0
@@ -45,14 +44,14 @@ async def test_without_a_list_nothing_changes(counted):
     await counted.good("00", nexus=counted.nexus_b)
 
 
-async def test_the_others_hear_of_a_reset(counted):
-    """SPC-4 6.7: LOG PARAMETERS CHANGED, for every nexus but this one."""
+async def test_reset_raises_unit_attention_for_other_nexuses(counted):
+    """SPC-4 6.7: LOG PARAMETERS CHANGED."""
     await counted.good(log_select(reset=True))
     assert (await counted.refused("00", nexus=counted.nexus_b)).asc_ascq == 0x2A02
     await counted.good("00")
 
 
-async def test_values_of_the_initiator_are_refused(counted):
+async def test_parameter_list_is_refused(counted):
     sense = await counted.refused(log_select(READ_ERRORS, length=12), bytes(12))
     assert (sense.asc_ascq, sense.field_pointer) == (0x2400, 7)
     assert await uncorrected(counted, READ_ERRORS) == 1

@@ -1,4 +1,4 @@
-"""LOG SENSE (SPC-4 6.8) and the pages that it tells (SPC-4 7.3)."""
+"""LOG SENSE (SPC-4 6.8) and the log pages (SPC-4 7.3)."""
 
 import pytest
 
@@ -18,7 +18,7 @@ from tests.conformance.scsi.log_pages import (
 )
 
 
-async def test_supported_pages_are_sorted_and_all_answer(bench):
+async def test_supported_pages_are_sorted_and_readable(bench):
     """SPC-4 7.3.17."""
     code, subpage, body = await page_of(bench, 0x00)
     assert (code, subpage) == (0x00, 0x00)
@@ -27,7 +27,7 @@ async def test_supported_pages_are_sorted_and_all_answer(bench):
         assert (await page_of(bench, page))[0] == page
 
 
-async def test_supported_pages_and_subpages(bench):
+async def test_subpage_ffh_lists_pages_and_subpages(bench):
     """SPC-4 7.3.18: pairs of page code and subpage code."""
     data = await bench.good(log_sense(0x00, subpage=0xFF))
     assert data[0] == 0x40 and data[1] == 0xFF  # SPF
@@ -35,7 +35,7 @@ async def test_supported_pages_and_subpages(bench):
 
 
 async def test_pages_disable_saving(bench):
-    """SPC-4 7.3.2.1: DS is 1, nothing is saved; the list pages have no such bit."""
+    """SPC-4 7.3.2.1: DS is 1 because no parameter is saved. The supported-pages lists have no DS bit."""
     assert (await bench.good(log_sense(READ_ERRORS)))[0] == 0x80 | READ_ERRORS
     assert (await bench.good(log_sense(0x00)))[0] == 0x00
 
@@ -45,7 +45,7 @@ async def test_pages_disable_saving(bench):
     [("read", READ, READ_ERRORS), ("write", WRITE, WRITE_ERRORS), ("read", VERIFY, VERIFY_ERRORS)],
 )
 async def test_medium_errors_are_counted(bench, monkeypatch, method, cdb, page):
-    """SPC-4 7.3.7: on the page of their kind and on no other."""
+    """SPC-4 7.3.7: each error is counted only on the page for its operation."""
     monkeypatch.setattr(bench.volume, method, fail)
     for _ in range(2):
         assert (await bench.refused(cdb, b"x" * 512)).sense_key == 0x3
@@ -61,8 +61,8 @@ async def test_default_values_are_zero(bench, monkeypatch):
     assert await uncorrected(bench, READ_ERRORS, control=1) == 1
 
 
-async def test_no_informational_exception(bench):
-    """SPC-4 7.3.9: ASC and ASCQ 0, a temperature that is not known."""
+async def test_informational_exceptions_page_reports_no_exception(bench):
+    """SPC-4 7.3.9: ASC and ASCQ are 0, and the temperature is unknown."""
     _, _, body = await page_of(bench, EXCEPTIONS)
     assert decode_log_parameters(body) == [(0, b"\0\0\xff\xff")]
 
@@ -70,7 +70,7 @@ async def test_no_informational_exception(bench):
 @pytest.mark.parametrize(
     ("cdb", "pointer"),
     [
-        (log_sense(0x0D), 2),  # temperature: not known, not told
+        (log_sense(0x0D), 2),  # the temperature page is not supported
         (log_sense(0x3F), 2),
         (log_sense(READ_ERRORS, subpage=1), 3),
         (log_sense(READ_ERRORS, subpage=0xFF), 3),
@@ -82,7 +82,7 @@ async def test_no_informational_exception(bench):
     ],
     ids=lambda value: value.hex() if isinstance(value, bytes) else str(value),
 )
-async def test_what_is_not_there(bench, cdb, pointer):
+async def test_unsupported_page_or_field_is_rejected(bench, cdb, pointer):
     """SPC-4 6.8: INVALID FIELD IN CDB."""
     sense = await bench.refused(cdb)
     assert (sense.asc_ascq, sense.field_pointer) == (0x2400, pointer)
@@ -94,6 +94,6 @@ async def test_saving_is_refused(bench):
     assert (sense.asc_ascq, sense.field_pointer, sense.bit_pointer) == (0x2400, 1, 0)
 
 
-async def test_parameter_pointer(bench):
-    """SPC-4 6.8: the parameters from this one on."""
+async def test_parameter_pointer_includes_the_addressed_parameter(bench):
+    """SPC-4 6.8."""
     assert await uncorrected(bench, READ_ERRORS, pointer=6) == 0

@@ -1,4 +1,4 @@
-"""Unit attentions for a capacity, or an inventory of units, that changes while the target serves (SPC-4, SBC-3)."""
+"""Unit attentions for online changes of the capacity or the LUN inventory (SPC-4, SBC-3)."""
 
 import asyncio
 
@@ -16,8 +16,8 @@ def add_unit(bench, lun=1):
     return unit
 
 
-async def test_capacity_data_has_changed(bench):
-    """SBC-3 4.7: 2Ah/09h to every nexus; the new blocks can be read, those after them not."""
+async def test_resize_raises_capacity_data_has_changed(bench):
+    """SBC-3 4.7: every nexus gets 2Ah/09h. Blocks are readable up to the new capacity."""
     await bench.volume.grow(2 * bench.blocks * bench.block)
     bench.lu.on_capacity_changed()
     for nexus in (bench.nexus_a, bench.nexus_b):
@@ -30,8 +30,8 @@ async def test_capacity_data_has_changed(bench):
     assert (await bench.refused(b"\x28\0" + (2 * bench.blocks).to_bytes(4) + b"\0\0\1\0")).asc_ascq == 0x2100
 
 
-async def test_reported_luns_data_has_changed_for_a_new_unit(bench):
-    """SPC-4 6.35: 3Fh/0Eh at the units that were there; 29h/00h at the new one."""
+async def test_added_lu_raises_reported_luns_data_has_changed(bench):
+    """SPC-4 6.35: existing LUs report 3Fh/0Eh, and the new LU reports 29h/00h."""
     add_unit(bench)
     for nexus in (bench.nexus_a, bench.nexus_b):
         assert (await bench.refused("00", nexus=nexus)).asc_ascq == 0x3F0E
@@ -41,7 +41,7 @@ async def test_reported_luns_data_has_changed_for_a_new_unit(bench):
     assert (await bench.run("00", lun=1)).status == 0
 
 
-async def test_reported_luns_data_has_changed_for_a_unit_that_is_gone(bench):
+async def test_removed_lu_raises_reported_luns_data_has_changed(bench):
     add_unit(bench)
     bench.lu.unit_attentions.pending.clear()
     del bench.server.logical_units[1]
@@ -50,15 +50,15 @@ async def test_reported_luns_data_has_changed_for_a_unit_that_is_gone(bench):
     assert int.from_bytes((await bench.run("00", lun=1)).sense[12:14]) == 0x2500
 
 
-async def test_report_luns_tells_it_and_clears_it(bench):
+async def test_report_luns_lists_the_new_lu_and_clears_the_unit_attention(bench):
     add_unit(bench)
     assert int.from_bytes((await bench.good("a0 00 00 000000 00000100"))[:4]) == 16
     await bench.good("00")
 
 
 @pytest.mark.parametrize(("luns", "hears"), [({0, 1}, True), ({0}, False), ({1}, False)])
-async def test_who_may_not_see_a_unit_does_not_hear_of_it(bench, luns, hears):
-    """Neither about a unit that is hidden, nor at one that is."""
+async def test_masked_lu_raises_no_unit_attention(bench, luns, hears):
+    """No unit attention is raised about a masked LU or on a masked LU."""
     await bench.server.nexus_lost(bench.nexus_b)
     bench.server.nexus_established(bench.nexus_b, LunMask(frozenset(luns)))
     bench.lu.unit_attentions.pending.clear()
@@ -67,7 +67,7 @@ async def test_who_may_not_see_a_unit_does_not_hear_of_it(bench, luns, hears):
     assert (bench.nexus_b in unit.unit_attentions.nexuses) is (1 in luns)
 
 
-async def test_drained_waits_for_what_is_under_way(slow_bench, slow_volume):
+async def test_drain_waits_for_commands_in_flight(slow_bench, slow_volume):
     write = asyncio.create_task(slow_bench.run("2a 00 00000000 00 0001 00", bytes(512)))
     await slow_volume.waiting.wait()
     drained = asyncio.create_task(slow_bench.server.drain(slow_bench.lu))
@@ -78,8 +78,8 @@ async def test_drained_waits_for_what_is_under_way(slow_bench, slow_volume):
     assert (await write).status == 0
 
 
-async def test_a_nexus_that_is_being_lost_is_not_at_a_new_unit(slow_bench, slow_volume):
-    """The unit comes while the nexus's last write ends; else its unit attentions would wait there for ever."""
+async def test_nexus_being_torn_down_is_not_added_to_a_new_lu(slow_bench, slow_volume):
+    """The LU is added during the last write of the nexus. A unit attention for that nexus would never be cleared."""
     write = asyncio.create_task(slow_bench.run("2a 00 00000000 00 0001 00", bytes(512)))
     await slow_volume.waiting.wait()
     losing = asyncio.create_task(slow_bench.server.nexus_lost(slow_bench.nexus_a))

@@ -1,4 +1,4 @@
-"""A masked unit does not exist for the nexus that may not see it (SAM-5 4.7, SPC-4 6.4.1, 6.35.1, RFC 7143 §11.5.1)."""
+"""LUN masking: a masked LU appears not to exist (SAM-5 4.7, SPC-4 6.4.1, 6.35.1, RFC 7143 §11.5.1)."""
 
 import asyncio
 
@@ -20,7 +20,7 @@ MASKED = ITNexus("iqn.2026-11.org.example:masked", b"\x80\0\0\0\0\x01")
 OTHER = ITNexus("iqn.2026-11.org.example:other", b"\x80\0\0\0\0\x02")
 TEST_UNIT_READY, READ, WRITE = "00", "28000000000000000100", "2a000000000000000100"
 HIDDEN, SEEN = 0, 1
-ONLY_SEEN = LunMask(frozenset({SEEN, 9}))  # 9 does not exist, and is not made up
+ONLY_SEEN = LunMask(frozenset({SEEN, 9}))  # LUN 9 does not exist and must not be reported
 
 
 def unit(lun: int, volume: MemoryVolume | None = None) -> LogicalUnit:
@@ -29,7 +29,7 @@ def unit(lun: int, volume: MemoryVolume | None = None) -> LogicalUnit:
 
 @pytest.fixture
 def server() -> DeviceServer:
-    """``MASKED`` sees LUN 1 of 0 and 1, ``OTHER`` sees both."""
+    """A device server with LUNs 0 and 1. ``MASKED`` sees only LUN 1; ``OTHER`` sees both."""
     server = DeviceServer({HIDDEN: unit(HIDDEN), SEEN: unit(SEEN)})
     server.nexus_established(MASKED, ONLY_SEEN)
     server.nexus_established(OTHER)
@@ -53,60 +53,60 @@ async def luns(server: DeviceServer, nexus: ITNexus, lun: int, select_report: in
     return [lun_from_bytes(data[at : at + 8]) for at in range(8, len(data), 8)]
 
 
-# ---------------------------------------------------------------------------------------------------------- commands
+# Commands
 
 
 @pytest.mark.parametrize("addressed", [SEEN, HIDDEN, 5])
-async def test_report_luns_lists_what_the_nexus_sees(server: DeviceServer, addressed: int) -> None:
+async def test_report_luns_lists_only_visible_luns(server: DeviceServer, addressed: int) -> None:
     assert await luns(server, MASKED, addressed) == [SEEN]
     assert await luns(server, MASKED, addressed, 2) == [SEEN]
     assert await luns(server, OTHER, addressed) == [HIDDEN, SEEN]
 
 
-async def test_report_luns_of_a_nexus_that_sees_nothing(server: DeviceServer) -> None:
-    nobody = ITNexus("iqn.2026-11.org.example:nobody", bytes(6))
-    server.nexus_established(nobody, LunMask(frozenset()))
-    assert await luns(server, nobody, 0) == []
+async def test_report_luns_is_empty_if_every_lun_is_masked(server: DeviceServer) -> None:
+    blind_nexus = ITNexus("iqn.2026-11.org.example:nobody", bytes(6))
+    server.nexus_established(blind_nexus, LunMask(frozenset()))
+    assert await luns(server, blind_nexus, 0) == []
 
 
-async def test_inquiry_says_that_no_unit_is_there(server: DeviceServer) -> None:
+async def test_inquiry_of_masked_lun_reports_no_lu(server: DeviceServer) -> None:
     """SPC-4 6.4.2: peripheral qualifier 011b, device type 1Fh."""
     outcome = await run(server, "120000002400")
     assert outcome.status is ScsiStatus.GOOD and bytes(outcome.data_in)[0] == 0x7F
     assert bytes((await run(server, "120000002400", OTHER)).data_in)[0] == 0x00
 
 
-async def test_inquiry_tells_nothing_of_the_unit(server: DeviceServer) -> None:
+async def test_vpd_inquiry_of_masked_lun_is_rejected(server: DeviceServer) -> None:
     outcome = await run(server, "120180002400")  # its serial number
     assert outcome.status is ScsiStatus.CHECK_CONDITION
     assert (decode_sense(outcome.sense).sense_key, decode_sense(outcome.sense).asc_ascq) == (5, 0x2500)
 
 
-async def test_request_sense_says_that_no_unit_is_there(server: DeviceServer) -> None:
+async def test_request_sense_of_masked_lun_returns_lu_not_supported(server: DeviceServer) -> None:
     sense = decode_sense(bytes((await run(server, "030000001200")).data_in))
     assert (sense.sense_key, sense.asc_ascq) == (SenseKey.ILLEGAL_REQUEST, AscAscq.LOGICAL_UNIT_NOT_SUPPORTED)
 
 
 @pytest.mark.parametrize("operation_code", [code for code in range(256) if code not in (0x03, 0x12, 0xA0)])
-async def test_every_other_command_ends_with_25h(server: DeviceServer, operation_code: int) -> None:
-    """Pair control, reservations and reset of the unit included."""
+async def test_every_other_command_returns_lu_not_supported(server: DeviceServer, operation_code: int) -> None:
+    """This includes the pair control and reservation commands."""
     for service_action in (0x00, 0x01, 0x10):
         outcome = await run(server, f"{operation_code:02x}{service_action:02x}", data=bytes(512))
         sense = decode_sense(outcome.sense)
         assert (sense.sense_key, sense.asc_ascq) == (SenseKey.ILLEGAL_REQUEST, AscAscq.LOGICAL_UNIT_NOT_SUPPORTED)
 
 
-async def test_a_write_changes_nothing(server: DeviceServer) -> None:
+async def test_write_to_masked_lun_changes_nothing(server: DeviceServer) -> None:
     await run(server, WRITE, data=b"\xaa" * BLOCK)
     assert bytes((await run(server, READ, OTHER)).data_in) == bytes(BLOCK)
 
 
-async def test_the_units_that_are_seen_work_as_ever(server: DeviceServer) -> None:
+async def test_visible_lun_works_normally(server: DeviceServer) -> None:
     assert (await run(server, WRITE, lun=SEEN, data=b"\xaa" * BLOCK)).status is ScsiStatus.GOOD
     assert bytes((await run(server, READ, OTHER, SEEN)).data_in) == b"\xaa" * BLOCK
 
 
-async def test_a_unit_that_comes_later_is_seen_if_the_mask_has_it(server: DeviceServer) -> None:
+async def test_added_lu_is_visible_only_if_the_mask_includes_it(server: DeviceServer) -> None:
     units = server.logical_units
     assert isinstance(units, dict)
     units[9], units[10] = unit(9), unit(10)
@@ -114,20 +114,20 @@ async def test_a_unit_that_comes_later_is_seen_if_the_mask_has_it(server: Device
     assert await luns(server, OTHER, SEEN) == [HIDDEN, SEEN, 9, 10]
 
 
-async def test_the_mask_ends_with_the_nexus(server: DeviceServer) -> None:
-    """What the next login of the same initiator port may see, its own rule says."""
+async def test_nexus_loss_discards_the_mask(server: DeviceServer) -> None:
+    """The next login of the same initiator port gets the mask of the rule that it matches."""
     await server.nexus_lost(MASKED)
     server.nexus_established(MASKED)
     assert await luns(server, MASKED, SEEN) == [HIDDEN, SEEN]
 
 
-def test_without_masks_there_is_nothing_to_look_up(server: DeviceServer) -> None:
+def test_unmasked_nexus_uses_the_lu_table_directly(server: DeviceServer) -> None:
     bare = DeviceServer({HIDDEN: unit(HIDDEN)})
     bare.nexus_established(OTHER)
     assert not bare._masks and bare.visible_units(OTHER) is bare.logical_units
 
 
-# ---------------------------------------------------------------------------------------------- read-only for one nexus
+# Read-only access for one nexus
 
 
 @pytest.fixture
@@ -149,7 +149,7 @@ async def test_read_only_nexus_may_not_write(read_only_server: DeviceServer, cdb
     assert (await run(read_only_server, WRITE, OTHER, data=bytes(BLOCK))).status is ScsiStatus.GOOD
 
 
-async def test_read_only_nexus_may_read_and_is_told(read_only_server: DeviceServer) -> None:
+async def test_read_only_nexus_can_read_and_sees_the_wp_bit(read_only_server: DeviceServer) -> None:
     """MODE SENSE, WP in the device-specific parameter (SBC-3 6.5.1)."""
     assert (await run(read_only_server, READ)).status is ScsiStatus.GOOD
     assert bytes((await run(read_only_server, "1a003f00ff00")).data_in)[2] & 0x80
@@ -163,7 +163,7 @@ async def test_read_only_nexus_may_not_control_pairs(read_only_server: DeviceSer
     assert (await run(read_only_server, "c000000000000000000000000fff0000")).status is ScsiStatus.GOOD
 
 
-# --------------------------------------------------------------------------------------------------- task management
+# Task management
 
 
 @pytest.mark.parametrize(
@@ -175,13 +175,15 @@ async def test_read_only_nexus_may_not_control_pairs(read_only_server: DeviceSer
         TaskFunction.LOGICAL_UNIT_RESET,
     ],
 )
-async def test_task_management_of_a_masked_unit(server: DeviceServer, function: TaskFunction) -> None:
-    """RFC 7143 §11.6.1: LUN does not exist."""
+async def test_task_management_on_masked_lun_returns_lun_does_not_exist(
+    server: DeviceServer, function: TaskFunction
+) -> None:
+    """RFC 7143 §11.6.1."""
     assert await server.manage_tasks(MASKED, function, HIDDEN, 1) is TaskFunctionResponse.LUN_DOES_NOT_EXIST
     assert server.affected_luns(MASKED, function, HIDDEN) == ()
 
 
-async def test_target_warm_reset_reaches_only_the_units_that_are_seen(server: DeviceServer) -> None:
+async def test_target_warm_reset_affects_only_visible_lus(server: DeviceServer) -> None:
     """RFC 7143 §11.5.1: subject to access controls for the requesting initiator."""
     assert await server.manage_tasks(MASKED, TaskFunction.TARGET_WARM_RESET, 0, 0) is TaskFunctionResponse.COMPLETE
     units = server.logical_units
@@ -190,8 +192,8 @@ async def test_target_warm_reset_reaches_only_the_units_that_are_seen(server: De
     assert server.affected_luns(MASKED, TaskFunction.TARGET_WARM_RESET, 0) == {SEEN}
 
 
-async def test_target_cold_reset_is_not_for_a_masked_nexus(server: DeviceServer) -> None:
-    """It would end the sessions of those who use the units that it cannot see."""
+async def test_target_cold_reset_is_denied_to_a_masked_nexus(server: DeviceServer) -> None:
+    """A cold reset would end the sessions of initiators that use the masked LUs."""
     assert (
         await server.manage_tasks(MASKED, TaskFunction.TARGET_COLD_RESET, 0, 0)
         is TaskFunctionResponse.AUTHORIZATION_FAILED
@@ -208,7 +210,7 @@ async def test_a_reset_does_not_touch_a_command_on_a_masked_unit(slow_volume: Sl
     task = ScsiTask(OTHER, HIDDEN, 7, bytes.fromhex(WRITE).ljust(16, b"\0"), b"\xaa" * BLOCK, 0)
     writing = asyncio.create_task(server.execute(task))
     await slow_volume.waiting.wait()
-    async with asyncio.timeout(5):  # it does not wait for that command either
+    async with asyncio.timeout(5):  # the reset must not wait for the blocked write
         await server.manage_tasks(MASKED, TaskFunction.TARGET_WARM_RESET, 0, 0)
     assert not task.is_aborted
     slow_volume.let_go.set()

@@ -1,4 +1,4 @@
-"""SAM-5 4.7, SPC-4 annex F: LOGICAL UNIT NOT SUPPORTED."""
+"""Commands to an unknown LUN return LOGICAL UNIT NOT SUPPORTED (SAM-5 4.7, SPC-4 annex F)."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 
 
 @pytest.mark.parametrize("cdb", ["00", "28 00 00000000 00 0001", "25", "12 01 00 00 ff", "1a 00 3f 00 ff", "c0"])
-async def test_other_commands_are_refused(bench, cdb):
+async def test_command_to_unknown_lun_is_rejected(bench, cdb):
     outcome = await bench.run(cdb, lun=3)
     assert outcome.status is ScsiStatus.CHECK_CONDITION
     sense = decode_sense(outcome.sense)

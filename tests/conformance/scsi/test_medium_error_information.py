@@ -23,22 +23,21 @@ def failing_at(offset_bytes):
 
 
 @pytest.mark.parametrize(("method", "cdb", "code"), [("read", READ, 0x1100), ("write", WRITE, 0x0C00)])
-async def test_the_logical_block_address(bench, monkeypatch, method, cdb, code):
+async def test_information_field_holds_the_failing_lba(bench, monkeypatch, method, cdb, code):
     monkeypatch.setattr(bench.volume, method, failing_at(0x13 * 512 + 100))
     sense = await bench.refused(cdb, b"x" * 4096)
     assert (sense.sense_key, sense.asc_ascq, sense.information) == (0x3, code, 0x13)
 
 
-async def test_not_known_where(bench, monkeypatch):
-    """VALID is 0."""
+async def test_valid_bit_is_clear_if_the_failing_lba_is_unknown(bench, monkeypatch):
     monkeypatch.setattr(bench.volume, "read", failing_at(None))
     sense = await bench.refused(READ)
     assert (sense.asc_ascq, sense.information) == (0x1100, None)
 
 
 @pytest.mark.parametrize("descriptor_format", [False, True])
-async def test_an_address_of_more_than_four_bytes(bench, monkeypatch, descriptor_format):
-    """SPC-4 4.5.3: fixed format cannot tell it, and says so by VALID 0; descriptor format has eight bytes."""
+async def test_lba_over_32_bits_is_reported_only_in_descriptor_format(bench, monkeypatch, descriptor_format):
+    """SPC-4 4.5.3: INFORMATION has four bytes in fixed format, so VALID is 0. Descriptor format has eight."""
     lba = (1 << 32) + 5
     volume = MemoryVolume(8 << 40)
     bench.server = DeviceServer({0: LogicalUnit(0, volume, UnitIdentity("large"))})
@@ -51,7 +50,7 @@ async def test_an_address_of_more_than_four_bytes(bench, monkeypatch, descriptor
 
 @pytest.fixture
 async def cut_bench(bench, tmp_path):
-    """A volume of 2048 blocks whose file somebody has cut off inside block 18."""
+    """A bench with a 2048-block file volume whose file was truncated inside block 18."""
     path = tmp_path / "volume"
     volume = FileVolume.open(path, 2048 * 512, create=True)
     bench.server = DeviceServer({0: LogicalUnit(0, volume, UnitIdentity("cut"))})
@@ -60,8 +59,7 @@ async def cut_bench(bench, tmp_path):
     await volume.close()
 
 
-async def test_a_file_that_was_cut_short(cut_bench):
-    """The blocks before the cut are read; the first one that is not there whole is named."""
+async def test_read_of_truncated_file_reports_the_first_incomplete_block(cut_bench):
     await cut_bench.good("28 00 00000010 00 0002")
     sense = await cut_bench.refused(READ)
     assert (sense.sense_key, sense.asc_ascq, sense.information) == (0x3, 0x1100, 18)
@@ -69,7 +67,7 @@ async def test_a_file_that_was_cut_short(cut_bench):
     assert sense.information == 32
 
 
-async def test_verify_finds_it_too(cut_bench):
+async def test_verify_of_truncated_file_reports_the_first_incomplete_block(cut_bench):
     await cut_bench.good("2a 00 00000011 00 0001", b"d" * 512)
     outcome = await cut_bench.run("2f 02 00000011 00 0004", b"d" * 512 + bytes(1536))
     assert outcome.status is ScsiStatus.CHECK_CONDITION

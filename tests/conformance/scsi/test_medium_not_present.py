@@ -1,4 +1,4 @@
-"""Commands to a removable unit whose medium is out (SBC-3 4.4, table 4): those that need it end with 3Ah/00h."""
+"""After an eject, commands that need the medium return MEDIUM NOT PRESENT (3Ah/00h; SBC-3 4.4, table 4)."""
 
 import pytest
 
@@ -29,32 +29,32 @@ DO_NOT = {
 
 
 @pytest.mark.parametrize("cdb", NEED_THE_MEDIUM.values(), ids=NEED_THE_MEDIUM)
-async def test_is_not_ready(removable_bench, cdb):
+async def test_command_that_needs_the_medium_returns_not_ready(removable_bench, cdb):
     await removable_bench.good(EJECT)
     sense = await removable_bench.refused(cdb, bytes(512))
     assert (sense.sense_key, sense.asc_ascq) == (0x2, 0x3A00)
 
 
 @pytest.mark.parametrize("cdb", DO_NOT.values(), ids=DO_NOT)
-async def test_is_answered(removable_bench, cdb):
+async def test_command_that_needs_no_medium_succeeds(removable_bench, cdb):
     await removable_bench.good(EJECT)
     await removable_bench.good(cdb)
 
 
-async def test_request_sense_tells(removable_bench):
+async def test_request_sense_returns_medium_not_present(removable_bench):
     await removable_bench.good(EJECT)
     data = await removable_bench.good("03 00 00 00 12")
     assert (data[2] & 0x0F, data[12], data[13]) == (0x2, 0x3A, 0x00)
 
 
-async def test_a_reset_does_not_bring_it_back(removable_bench):
+async def test_reset_does_not_load_the_medium(removable_bench):
     await removable_bench.good(EJECT)
     removable_bench.lu.reset(0x2903)
     removable_bench.lu.unit_attentions.take(removable_bench.nexus_a)
     assert (await removable_bench.refused("00")).asc_ascq == 0x3A00
 
 
-async def test_what_was_written_is_there_when_it_is_back(removable_bench):
+async def test_data_survives_eject_and_load(removable_bench):
     await removable_bench.good("2a 00 00000000 00 0001", b"m" * 512)
     await removable_bench.good(EJECT)
     await removable_bench.good(LOAD)

@@ -21,35 +21,35 @@ async def control(bench, byte, bit):
     await bench.good(*select(bytes(page)))
 
 
-async def test_all_pages(bench):
+async def test_mode_sense_6_returns_header_block_descriptor_and_pages(bench):
     data = await bench.good(SENSE_6_ALL)
     assert data[0] == len(data) - 1 and data[2] == 0x10 and data[3] == 8
     assert data[4:12] == (2048).to_bytes(4, "big") + (512).to_bytes(4, "big")
     assert data[12] == 0x01
 
 
-async def test_ten_bytes_with_long_lba(bench):
+async def test_mode_sense_10_returns_a_long_lba_descriptor(bench):
     data = await bench.good("5a 10 3f 00 00 00 00 00 ff 00")
     assert int.from_bytes(data[:2], "big") == len(data) - 2
     assert data[4] == 1 and data[8:24] == (2048).to_bytes(8, "big") + bytes(4) + (512).to_bytes(4, "big")
 
 
 @pytest.mark.parametrize("cdb", ["1a 00 03 00 ff", "1a 00 0a 02 ff", "5a 00 3e 00 00 00 00 00 ff"])
-async def test_unknown_pages(bench, cdb):
+async def test_unknown_page_is_rejected(bench, cdb):
     assert (await bench.refused(cdb)).asc_ascq == 0x2400
 
 
-async def test_saved_values(bench):
+async def test_request_for_saved_values_is_rejected(bench):
     assert (await bench.refused("1a 00 ff 00 ff")).asc_ascq == 0x3900
 
 
-async def test_allocation_length(bench):
+async def test_data_is_truncated_to_the_allocation_length(bench):
     for length in range(0, 80, 7):
         outcome = await bench.run(bytes((0x1A, 0, 0x3F, 0, length, 0)))
         assert len(outcome.data_in) == min(length, 4 + 8 + 12 + 16 + 20 + 12 + 12)
 
 
-async def test_d_sense_changes_the_format_and_the_others_hear_of_it(bench):
+async def test_d_sense_changes_the_sense_format_and_raises_unit_attention(bench):
     await control(bench, 2, 0x04)
     outcome = await bench.run("ff")
     assert outcome.sense[0] == DESCRIPTOR_CURRENT
@@ -57,7 +57,7 @@ async def test_d_sense_changes_the_format_and_the_others_hear_of_it(bench):
     await bench.good("00")
 
 
-async def test_software_write_protect(bench):
+async def test_software_write_protect_rejects_writes_until_cleared(bench):
     await control(bench, 4, 0x08)
     assert (await bench.good(SENSE_6_CONTROL))[2] & 0x80
     sense = await bench.refused("2a 00 00000000 00 0001", b"x" * 512)
@@ -77,7 +77,7 @@ async def test_write_cache_off_makes_writes_durable(bench, monkeypatch):
     assert seen == [(512, False), (512, True)]
 
 
-async def test_what_is_not_changeable_is_refused_and_nothing_changes(bench):
+async def test_change_to_unchangeable_field_rejects_the_whole_list(bench):
     page = bytearray((await bench.good(SENSE_6_CONTROL))[4:])
     page[2] ^= 0x04
     page[8] ^= 0xFF
@@ -90,7 +90,7 @@ async def test_what_is_not_changeable_is_refused_and_nothing_changes(bench):
     ("cdb", "data", "code"),
     [
         ("15 00 00 00 10", bytes(16), 0x2400),  # PF 0
-        ("15 11 00 00 10", bytes(16), 0x2400),  # SP: nothing can be saved
+        ("15 11 00 00 10", bytes(16), 0x2400),  # SP: saving is not supported
         ("15 10 00 00 03", bytes(3), 0x1A00),
         ("15 10 00 00 10", bytes(15), 0x1A00),
         ("15 10 00 00 05", bytes(4) + b"\x0a", 0x1A00),
@@ -101,11 +101,11 @@ async def test_what_is_not_changeable_is_refused_and_nothing_changes(bench):
         ("55 10 00000000 00 0007", bytes(7), 0x1A00),
     ],
 )
-async def test_bad_parameter_lists(bench, cdb, data, code):
+async def test_invalid_mode_select_is_rejected(bench, cdb, data, code):
     assert (await bench.refused(cdb, data)).asc_ascq == code
 
 
-async def test_every_cut_of_a_good_list_is_answered(bench):
+async def test_every_truncation_of_a_valid_list_returns_a_status(bench):
     page = (await bench.good(SENSE_6_ALL))[4:]
     parameters = b"\0\0\0\x08" + page
     for length in range(len(parameters) + 1):
@@ -119,7 +119,7 @@ async def test_a_reset_restores_the_defaults(bench):
     assert not bench.lu.uses_descriptor_sense
 
 
-async def test_hardware_write_protection(write_protected_bench):
+async def test_hardware_write_protection_sets_wp_and_rejects_writes(write_protected_bench):
     bench = write_protected_bench
     assert (await bench.good(SENSE_6_ALL))[2] & 0x80
     for cdb in ("2a 00 00000000 00 0001", "42 00 0000000000 0008", "41 00 00000000 00 0001", "89"):

@@ -9,21 +9,21 @@ def select(page):
     return bytes((0x15, 0x10, 0, 0, 4 + len(page), 0)), bytes(4) + page
 
 
-async def test_what_was_sensed_is_taken_back(bench):
-    """sdparm sends all pages and subpages back unchanged; nobody hears of a change."""
+async def test_unchanged_mode_sense_data_is_accepted(bench):
+    """sdparm sends all pages and subpages back unchanged. This must not raise a unit attention."""
     sensed = (await bench.good("1a 08 3f ff ff"))[4:]
     await bench.good(*select(sensed))
     await bench.good("00", nexus=bench.nexus_b)
 
 
-async def test_a_change_beside_a_subpage(bench):
+async def test_page_after_a_subpage_is_applied(bench):
     control = bytearray((await bench.good("1a 08 0a 00 ff"))[4:])
     control[2] |= 0x04
     await bench.good(*select(EXTENSION + bytes(control)))
     assert bench.lu.uses_descriptor_sense
 
 
-async def test_what_cannot_be_changed(bench):
+async def test_change_to_unchangeable_subpage_field_is_rejected(bench):
     page = bytearray(EXTENSION)
     page[4] ^= 0x01  # IALUAE
     sense = await bench.refused(*select(bytes(page)))
@@ -47,6 +47,6 @@ async def test_what_cannot_be_changed(bench):
     ],
     ids=lambda value: value.hex()[:8] if isinstance(value, bytes) else "",
 )
-async def test_bad_pages(bench, page, code, pointer):
+async def test_malformed_page_is_rejected(bench, page, code, pointer):
     sense = await bench.refused(*select(page))
     assert (sense.asc_ascq, sense.field_pointer) == (code, pointer)

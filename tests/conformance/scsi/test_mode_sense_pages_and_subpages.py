@@ -1,4 +1,4 @@
-"""MODE SENSE: which pages PAGE CODE and SUBPAGE CODE ask for (SPC-4 table 189), and what is in them."""
+"""MODE SENSE: page selection by PAGE CODE and SUBPAGE CODE (SPC-4 table 189), and the page contents."""
 
 import pytest
 
@@ -31,7 +31,7 @@ def joined(*keys, values=PAGES):
 
 
 async def pages(bench, page, subpage, *, control=0):
-    """Without block descriptors; both command lengths agree."""
+    """Return the pages without block descriptors, and assert that MODE SENSE(6) and (10) agree."""
     six = await bench.good(bytes((0x1A, 0x08, control << 6 | page, subpage, 0xFF, 0)))
     ten = await bench.good(bytes((0x5A, 0x08, control << 6 | page, subpage, 0, 0, 0, 0xFF, 0xFF, 0)))
     assert six[0] == len(six) - 1 and int.from_bytes(ten[:2], "big") == len(ten) - 2
@@ -43,29 +43,26 @@ async def pages(bench, page, subpage, *, control=0):
 @pytest.mark.parametrize(
     ("control", "values"), [(0, PAGES), (1, CHANGEABLE), (2, PAGES)], ids=["current", "changeable", "default"]
 )
-async def test_one_page(bench, key, control, values):
+async def test_each_page_has_the_expected_contents(bench, key, control, values):
     assert await pages(bench, *key, control=control) == joined(key, values=values)
 
 
-async def test_all_pages(bench):
-    """3Fh with subpage 00h: every page, no subpages, in ascending order."""
+async def test_page_3fh_returns_all_pages_in_order_without_subpages(bench):
     assert await pages(bench, 0x3F, 0x00) == joined(*(key for key in PAGES if key[1] == 0))
 
 
-async def test_all_pages_and_subpages(bench):
-    """3Fh with subpage FFh."""
+async def test_page_3fh_subpage_ffh_returns_all_pages_and_subpages(bench):
     assert await pages(bench, 0x3F, 0xFF) == joined(*PAGES)
 
 
-async def test_all_subpages_of_one_page(bench):
-    """A page code with subpage FFh: the page and its subpages."""
+async def test_subpage_ffh_returns_the_page_and_its_subpages(bench):
     assert await pages(bench, 0x0A, 0xFF) == joined((0x0A, 0), (0x0A, 1))
     assert await pages(bench, 0x08, 0xFF) == joined((0x08, 0))
 
 
 @pytest.mark.parametrize("control", [0, 1, 2], ids=["current", "changeable", "default"])
 async def test_page_00h_is_the_header_and_the_block_descriptor(bench, control):
-    """Linux asks for it to learn of write protection, others by habit; tgt has it, too."""
+    """Linux requests page 00h to detect write protection, and other initiators request it too. tgt supports it."""
     assert await pages(bench, 0x00, 0x00, control=control) == b""
     all_pages = await bench.good("1a 00 3f 00 ff")
     assert await bench.good(bytes((0x1A, 0, control << 6, 0, 0xFF))) == b"\x0b" + all_pages[1:12]
@@ -75,6 +72,6 @@ async def test_page_00h_is_the_header_and_the_block_descriptor(bench, control):
     ("page", "subpage", "pointer"),
     [(0x03, 0, 2), (0x00, 1, 2), (0x00, 0xFF, 2), (0x3E, 0xFF, 2), (0x0A, 2, 3), (0x08, 1, 3), (0x3F, 1, 3)],
 )
-async def test_pages_that_are_not_there(bench, page, subpage, pointer):
+async def test_unsupported_page_or_subpage_is_rejected(bench, page, subpage, pointer):
     sense = await bench.refused(bytes((0x1A, 0, page, subpage, 0xFF, 0)))
     assert (sense.asc_ascq, sense.field_pointer) == (0x2400, pointer)

@@ -1,4 +1,4 @@
-"""SPC-4 4.2.5: each of 256 operation codes with each of 32 service actions is answered with the right sense."""
+"""Each of the 256 operation codes with each of the 32 service actions returns the correct sense (SPC-4 4.2.5)."""
 
 import pytest
 
@@ -17,7 +17,7 @@ async def sense_of(bench: Bench, code: int, action: int, lun: int = 0):
 
 
 @pytest.mark.parametrize("code", sorted(set(range(256)) - set(SUPPORTED)), ids=lambda code: f"{code:02X}h")
-async def test_unknown_operation_code(bench, code):
+async def test_unknown_operation_code_is_rejected(bench, code):
     """SPC-4 4.2.5.2: INVALID COMMAND OPERATION CODE, pointing at byte 0."""
     for action in range(32):
         sense = await sense_of(bench, code, action)
@@ -28,7 +28,7 @@ WITH_ACTIONS = sorted(code for code, actions in SUPPORTED.items() if actions)
 
 
 @pytest.mark.parametrize("code", WITH_ACTIONS, ids=lambda code: f"{code:02X}h")
-async def test_unknown_service_action(bench, code):
+async def test_unknown_service_action_is_rejected(bench, code):
     """SPC-4 4.2.5.2: INVALID FIELD IN CDB, pointing at the leftmost bit of SERVICE ACTION in byte 1."""
     for action in sorted(set(range(32)) - SUPPORTED[code]):
         sense = await sense_of(bench, code, action)
@@ -37,8 +37,8 @@ async def test_unknown_service_action(bench, code):
 
 
 @pytest.mark.parametrize("code", sorted(SUPPORTED), ids=lambda code: f"{code:02X}h")
-async def test_known_command(code):
-    """It is never called unknown; a unit of its own for each, as some of them change it."""
+async def test_supported_command_is_never_reported_as_unknown(code):
+    """Each command gets a new LU because some commands change its state."""
     for action in sorted(SUPPORTED[code]) or range(32):
         sense = await sense_of(make_bench(), code, action)
         if sense is not None:
@@ -47,8 +47,8 @@ async def test_known_command(code):
                 assert (sense.asc_ascq, sense.field_pointer, sense.bit_pointer) != (0x2400, 1, 4), f"{action:02X}h"
 
 
-async def test_where_no_unit_is(bench):
-    """SPC-4 6.4.1, SAM-5 4.7: LOGICAL UNIT NOT SUPPORTED, for whatever command."""
+async def test_unknown_lun_returns_lu_not_supported(bench):
+    """SPC-4 6.4.1, SAM-5 4.7."""
     for code in sorted(set(range(256)) - ANSWERED_WITHOUT_A_UNIT):
         for action in range(32):
             sense = await sense_of(bench, code, action, lun=9)
@@ -57,7 +57,7 @@ async def test_where_no_unit_is(bench):
             )
 
 
-async def test_commands_that_answer_where_no_unit_is(bench):
+async def test_request_sense_inquiry_and_report_luns_succeed_on_unknown_lun(bench):
     for cdb in ("03 00 0000 ff", "12 00 00 00ff", "a0 00 00 000000 000000ff"):
         outcome = await bench.run(cdb, lun=9)
         assert outcome.status is ScsiStatus.GOOD and outcome.data_in, cdb
@@ -65,12 +65,12 @@ async def test_commands_that_answer_where_no_unit_is(bench):
     assert decode_sense(outcome.sense).asc_ascq == 0x2500
 
 
-async def test_the_table_has_these_commands_and_no_others(bench):
-    """REPORT SUPPORTED OPERATION CODES tells what the sweep found (SPC-4 6.34.2)."""
+async def test_reported_operation_codes_match_the_sweep(bench):
+    """SPC-4 6.34.2."""
     data = await bench.good("a3 0c 00 00 0000 0000ffff")
-    told: dict[int, set[int]] = {}
+    reported: dict[int, set[int]] = {}
     for at in range(4, len(data), 8):
-        actions = told.setdefault(data[at], set())
+        actions = reported.setdefault(data[at], set())
         if data[at + 5] & 0x01:
             actions.add(data[at + 2] << 8 | data[at + 3])
-    assert told == {code: set(actions) for code, actions in SUPPORTED.items()}
+    assert reported == {code: set(actions) for code, actions in SUPPORTED.items()}

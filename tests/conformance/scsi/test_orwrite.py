@@ -20,14 +20,14 @@ def orwrite(lba, count, flags=0):
     return encode_block_cdb(Code.ORWRITE_16, lba, count, flags)
 
 
-async def test_a_bit_is_set_where_either_has_it(bench):
+async def test_result_is_the_bitwise_or_of_old_and_new_data(bench):
     await bench.good(encode_block_cdb(Code.WRITE_16, 8, 4), b"\x0c\xf0" * 1024)
     outcome = await bench.run(orwrite(9, 2), b"\x0a\x0f" * 512)
     assert outcome.status is ScsiStatus.GOOD and outcome.transfer_length_bytes == 1024
     assert await bench.good(READ) == b"\x0c\xf0" * 256 + b"\x0e\xff" * 512 + b"\x0c\xf0" * 256
 
 
-async def test_no_blocks_is_no_error(bench):
+async def test_zero_blocks_succeeds(bench):
     await bench.good(orwrite(0, 0))
 
 
@@ -37,23 +37,23 @@ async def test_protection_is_refused(bench, flags):
     assert (await bench.refused(orwrite(0, 1, flags), bytes(512))).asc_ascq == 0x2400
 
 
-async def test_force_unit_access(bench, monkeypatch):
-    """SBC-3 5.6: FUA makes what was written durable before the status."""
+async def test_fua_is_passed_to_the_volume(bench, monkeypatch):
+    """SBC-3 5.6: with FUA the data is durable before the status is sent."""
     seen = record_writes(bench.volume, monkeypatch)
     await bench.good(orwrite(0, 1), bytes(512))
     await bench.good(orwrite(0, 1, 0x08), bytes(512))
     assert seen == [(512, False), (512, True)]
 
 
-async def test_less_data_than_the_cdb_asks_for(bench):
-    """RFC 7143 §11.4.5.1: the bytes that came are used, the rest is the residual."""
+async def test_short_data_out_is_applied_as_far_as_received(bench):
+    """RFC 7143 §11.4.5.1: the missing bytes are reported as the residual."""
     outcome = await bench.run(orwrite(8, 3), b"\xff" * 1000)
     assert outcome.status is ScsiStatus.GOOD and outcome.transfer_length_bytes == 1536
     assert await bench.good(READ) == b"\xff" * 1000 + bytes(1048)
 
 
-async def test_of_two_at_once_no_bit_is_lost(slow_bench, slow_volume):
-    """SBC-3 5.6: an uninterrupted series of actions; neither reads what the other is about to change."""
+async def test_concurrent_commands_lose_no_bits(slow_bench, slow_volume):
+    """SBC-3 5.6: the read-modify-write is an uninterrupted series of actions."""
     first = asyncio.create_task(slow_bench.run(orwrite(8, 1), b"\x01" * 512))
     await slow_volume.waiting.wait()
     second = asyncio.create_task(slow_bench.run(orwrite(8, 1), b"\x80" * 512, slow_bench.nexus_b))
@@ -64,7 +64,7 @@ async def test_of_two_at_once_no_bit_is_lost(slow_bench, slow_volume):
     assert await slow_bench.good(encode_block_cdb(Code.READ_16, 8, 1)) == b"\x81" * 512
 
 
-async def test_a_long_one_goes_in_pieces(bench, monkeypatch):
+async def test_long_transfer_is_written_in_chunks(bench, monkeypatch):
     volume = MemoryVolume(4 * CHUNK_BYTES)
     bench.server = DeviceServer({0: LogicalUnit(0, volume, UnitIdentity("large"))})
     seen = record_writes(volume, monkeypatch)
@@ -75,7 +75,7 @@ async def test_a_long_one_goes_in_pieces(bench, monkeypatch):
     assert await bench.good(encode_block_cdb(Code.READ_16, 3, len(data) // 512)) == data
 
 
-async def test_nothing_is_written_once_it_is_aborted(bench, monkeypatch):
+async def test_abort_after_the_read_writes_nothing(bench, monkeypatch):
     """SAM-5 5.6: an abort may come between the read and the write."""
     task = bench.task(orwrite(8, 1), b"\xff" * 512)
     original = bench.volume.read

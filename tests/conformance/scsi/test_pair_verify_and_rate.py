@@ -1,4 +1,4 @@
-"""PAIR CONTROL OUT, VERIFY and SET COPY RATE: the fields of their CDBs, and whom they reach."""
+"""PAIR CONTROL OUT service actions VERIFY and SET COPY RATE: CDB validation and dispatch to the pair."""
 
 import pytest
 
@@ -41,7 +41,7 @@ def paired(pair):
     return make_bench(pair=pair)
 
 
-async def test_they_reach_the_pair(paired, pair):
+async def test_verify_and_set_copy_rate_reach_the_pair(paired, pair):
     await paired.good(VERIFY)
     await paired.good(RATE, (20 << 20).to_bytes(8))
     await paired.good(RATE, bytes(8))
@@ -49,14 +49,14 @@ async def test_they_reach_the_pair(paired, pair):
 
 
 @pytest.mark.parametrize("refusal", [Refusal.NOT_PAIRED, Refusal.IS_S_VOL, Refusal.BUSY])
-async def test_a_refusal_has_its_sense(paired, pair, refusal):
+async def test_pair_refusal_is_returned_as_sense_data(paired, pair, refusal):
     pair.refusal = refusal
     sense = await paired.refused(VERIFY)
     assert (sense.sense_key, sense.asc_ascq) == (refusal.sense_key, refusal.asc_ascq)
 
 
 @pytest.mark.parametrize(("index", "value"), [(2, 1), (3, 1), (7, 9), (13, 8)])
-async def test_no_other_field_of_verify_has_a_meaning(paired, pair, index, value):
+async def test_verify_with_an_unused_field_set_is_rejected(paired, pair, index, value):
     cdb = bytearray.fromhex(VERIFY)
     cdb[index] = value
     sense = await paired.refused(cdb.hex(" "), bytes(cdb[13]))
@@ -66,13 +66,13 @@ async def test_no_other_field_of_verify_has_a_meaning(paired, pair, index, value
 
 
 @pytest.mark.parametrize(("rate", "asc_ascq"), [(b"", 0x1A00), (bytes(7), 0x1A00), ((1).to_bytes(8), 0x2600)])
-async def test_a_rate_that_is_none(paired, pair, rate, asc_ascq):
+async def test_invalid_rate_is_rejected(paired, pair, rate, asc_ascq):
     sense = await paired.refused(RATE[:-7] + f"{len(rate):02x} 0000", rate)
     assert (sense.sense_key, sense.asc_ascq) == (5, asc_ascq)
     assert pair.rates == []
 
 
 @pytest.mark.parametrize(("cdb", "data"), [(VERIFY, b""), (RATE, bytes(8))])
-async def test_without_a_pair(bench, cdb, data):
+async def test_commands_are_rejected_on_an_unpaired_lu(bench, cdb, data):
     sense = await bench.refused(cdb, data)
     assert (sense.sense_key, sense.asc_ascq) == (5, 0x800A)

@@ -21,7 +21,7 @@ RESERVE_OR_RELEASE = ["16", "17", "56", "57"]
 
 @pytest.mark.parametrize("nexus", [NEXUS_A, NEXUS_B])
 @pytest.mark.parametrize("action", range(8))
-async def test_persistent_reserve_out_while_reserved(pr, action, nexus):
+async def test_pr_out_conflicts_with_scsi2_reserve(pr, action, nexus):
     """SPC-2 5.5.1: regardless of initiator or service action."""
     await pr.bench.good("16")
     status = await pr.move(nexus, NEXUS_C) if action == 7 else await pr.out(action, nexus, KEY_A, kind=WE)
@@ -31,14 +31,14 @@ async def test_persistent_reserve_out_while_reserved(pr, action, nexus):
 
 @pytest.mark.parametrize("nexus", [NEXUS_A, NEXUS_B])
 @pytest.mark.parametrize("action", range(4))
-async def test_persistent_reserve_in_while_reserved(pr, action, nexus):
+async def test_pr_in_conflicts_with_scsi2_reserve(pr, action, nexus):
     await pr.bench.good("16")
     outcome = await pr.bench.run(bytes((0x5E, action, 0, 0, 0, 0, 0, 0, 255)), nexus=nexus)
     assert outcome.status is CONFLICT and not outcome.data_in
 
 
 @pytest.mark.parametrize("cdb", RESERVE_OR_RELEASE)
-async def test_while_somebody_is_registered_and_nothing_reserved(pr, cdb):
+async def test_reserve_and_release_conflict_while_any_nexus_is_registered(pr, cdb):
     """SPC-2 5.5.1: all RESERVE and all RELEASE commands conflict, regardless of initiator."""
     await pr.register(NEXUS_A)
     for nexus in (NEXUS_A, NEXUS_B):
@@ -48,8 +48,8 @@ async def test_while_somebody_is_registered_and_nothing_reserved(pr, cdb):
 
 @pytest.mark.parametrize("cdb", RESERVE_OR_RELEASE)
 @pytest.mark.parametrize("kind", TYPES)
-async def test_by_whom_the_reservation_takes_in(pr, cdb, kind):
-    """SPC-4 5.13.3: GOOD, no effect. Else as SPC-2 has it."""
+async def test_reserve_and_release_are_no_ops_for_nexuses_with_reservation_access(pr, cdb, kind):
+    """SPC-4 5.13.3. For all other nexuses they conflict, as in SPC-2."""
     await pr.register(NEXUS_A, NEXUS_B)
     await pr.reserve(kind)
     before = await pr.reservation()
@@ -59,7 +59,7 @@ async def test_by_whom_the_reservation_takes_in(pr, cdb, kind):
     assert await pr.reservation() == before and pr.bench.lu.reservation.holder is None
 
 
-async def test_after_the_registrations_are_gone(pr):
+async def test_reserve_succeeds_after_registrations_are_cleared(pr):
     await pr.register(NEXUS_A)
     await pr.out(3, NEXUS_A)
     await pr.bench.good("16", nexus=NEXUS_B)
@@ -69,7 +69,7 @@ async def test_after_the_registrations_are_gone(pr):
 
 
 async def test_reserve_waits_for_a_register_that_is_being_made_durable(pr):
-    """Neither gets in between the other's check and its effect."""
+    """Neither command may run between the other's check and its update."""
     async with pr.bench.lu.aptpl.lock:
         waiting = asyncio.create_task(pr.bench.run("16", nexus=NEXUS_B))
         await asyncio.sleep(0)

@@ -1,4 +1,4 @@
-"""Resets and the loss of a nexus do not touch persistent reservations (SPC-4 5.13.1); a relogin is the same nexus."""
+"""Persistent reservations survive resets and nexus loss; a new login is the same nexus (SPC-4 5.13.1)."""
 
 import pytest
 
@@ -19,7 +19,7 @@ from tests.conformance.scsi.persistent_reserve import (
 
 @pytest.mark.parametrize("kind", TYPES)
 @pytest.mark.parametrize("function", ABORTING_FUNCTIONS)
-async def test_task_management(pr, kind, function):
+async def test_reservation_survives_task_management(pr, kind, function):
     await pr.register(NEXUS_A, NEXUS_B)
     await pr.reserve(kind)
     before = pr.bench.lu.reservation.persistent
@@ -27,7 +27,7 @@ async def test_task_management(pr, kind, function):
     assert pr.bench.lu.reservation.persistent == before and pr.bench.lu.reservation.is_reserved
 
 
-async def test_loss_of_the_holders_nexus_and_its_return(pr):
+async def test_holder_keeps_the_reservation_across_nexus_loss(pr):
     await pr.register(NEXUS_A)
     await pr.reserve(WE_RO)
     await pr.bench.server.nexus_lost(NEXUS_A)
@@ -39,8 +39,8 @@ async def test_loss_of_the_holders_nexus_and_its_return(pr):
 
 
 @pytest.mark.parametrize("action", [PREEMPT, CLEAR])
-async def test_who_is_away_hears_of_the_power_on_instead(pr, action):
-    """SAM-5 5.14: 29h/00h has the highest precedence, and comes with every new nexus."""
+async def test_nexus_preempted_while_logged_out_gets_only_power_on_attention(pr, action):
+    """SAM-5 5.14: 29h/00h has the highest precedence and is raised for every new nexus."""
     await pr.register(NEXUS_A, NEXUS_B)
     await pr.bench.server.nexus_lost(NEXUS_A)
     assert await pr.out(action, NEXUS_B, KEY_A) is GOOD

@@ -1,4 +1,4 @@
-"""A unit of a pair leaves persistent reservations to the pair, which decides them at both arrays (SPC-4 5.13)."""
+"""A paired LU delegates persistent reservations to its pair, which commits them on both arrays (SPC-4 5.13)."""
 
 from dataclasses import replace
 
@@ -18,7 +18,7 @@ IN = "5e 00 00 00 00 00 00 00 ff"
 
 
 class Pair:
-    """Answers what a test says, and keeps the orders."""
+    """A fake pair that records PR OUT requests and returns or raises ``answer``."""
 
     role = PairRole.P_VOL
     replicates_reserve = False
@@ -37,9 +37,9 @@ class Pair:
     def is_releasing_reserve(self):
         return False
 
-    async def persistent_reserve_out(self, order, aborted):
+    async def persistent_reserve_out(self, request, aborted):
         assert not aborted()
-        self.orders.append(order)
+        self.orders.append(request)
         if isinstance(self.answer, Exception):
             raise self.answer
         return self.answer
@@ -59,27 +59,32 @@ def paired(pair):
     return make_bench(pair=pair)
 
 
-async def test_the_order_goes_to_the_pair_as_it_came(paired, pair):
+async def test_pr_out_request_is_passed_to_the_pair_unchanged(paired, pair):
     data = BasicParameters(0, KEY_A).encode()
     await paired.good(out_cdb(REGISTER, 24, EA), data)
-    (order,) = pair.orders
-    assert (order.nexus, order.tag, order.service_action, order.scope_and_type) == (NEXUS_A, paired.tag, REGISTER, EA)
-    assert order.parameter_list == data and order.target_ports == (1,)
+    (request,) = pair.orders
+    assert (request.nexus, request.tag, request.service_action, request.scope_and_type) == (
+        NEXUS_A,
+        paired.tag,
+        REGISTER,
+        EA,
+    )
+    assert request.parameter_list == data and request.target_ports == (1,)
 
 
-async def test_a_conflict_of_the_pair(paired, pair):
+async def test_pair_conflict_returns_reservation_conflict(paired, pair):
     pair.answer = False
     assert (await paired.run(out_cdb(RESERVE, 24), bytes(24))).status is ScsiStatus.RESERVATION_CONFLICT
 
 
 @pytest.mark.parametrize("refusal", [Refusal.PEER_UNREACHABLE, Refusal.IN_DOUBT, Refusal.NO_VOTE, Refusal.NOT_PAIRED])
-async def test_what_the_pair_cannot_decide_says_why(paired, pair, refusal):
+async def test_pair_refusal_is_returned_as_sense_data(paired, pair, refusal):
     pair.answer = PairRefused(refusal)
     sense = await paired.refused(out_cdb(RESERVE, 24), bytes(24))
     assert (sense.sense_key, sense.asc_ascq) == (refusal.sense_key, refusal.asc_ascq)
 
 
-async def test_a_fault_of_the_list_and_of_the_medium(paired, pair):
+async def test_parameter_list_and_storage_errors_return_sense_data(paired, pair):
     pair.answer = CheckCondition(5, 0x2600, field_pointer=8, in_parameter_list=True)
     sense = await paired.refused(out_cdb(RESERVE, 24), bytes(24))
     assert (sense.asc_ascq, sense.field_pointer, sense.in_parameter_list) == (0x2600, 8, True)
@@ -88,20 +93,20 @@ async def test_a_fault_of_the_list_and_of_the_medium(paired, pair):
     assert (await paired.refused(out_cdb(RESERVE, 25), bytes(24))).asc_ascq == 0x1A00, "the pair is not asked"
 
 
-async def test_while_it_is_found_out_which_array_goes_on(paired, pair):
+async def test_pr_out_during_failover_returns_alua_transition(paired, pair):
     pair.answer = InTransition("a moment")
     sense = await paired.refused(out_cdb(RESERVE, 24), bytes(24))
     assert (sense.sense_key, sense.asc_ascq) == (2, 0x040A)
 
 
-async def test_keys_in_doubt_are_not_told(paired, pair):
+async def test_read_keys_fails_while_an_update_is_in_doubt(paired, pair):
     pair.unsettled = PairRefused(Refusal.IN_DOUBT)
     sense = await paired.refused(IN)
     assert (sense.sense_key, sense.asc_ascq) == (2, 0x8011)
 
 
-async def test_while_a_change_is_in_doubt_only_who_is_let_in_by_both_tables_is(paired):
-    """Neither the old holder nor the new one may write; whoever may read under both tables, may."""
+async def test_in_doubt_update_allows_only_access_that_both_states_allow(paired):
+    """Neither the old holder nor the new one may write. Both may read, because both states allow it."""
     states = []
     for nexus in (NEXUS_A, NEXUS_B):
         registered = PersistentReservation({nexus: Registration(KEY_A)})
@@ -116,8 +121,8 @@ async def test_while_a_change_is_in_doubt_only_who_is_let_in_by_both_tables_is(p
     assert (await paired.run("2a 00 00000000 00 0001", bytes(512), NEXUS_A)).status == 0
 
 
-async def test_it_is_reported_and_survives_a_loss_of_power(paired):
-    """SPC-4 6.15.4: PTPL_C is 1 without a state directory of the unit, as both arrays keep the table."""
+async def test_paired_lu_reports_pr_support_and_ptpl_capability(paired):
+    """SPC-4 6.15.4: PTPL_C is 1 even if the LU has no reservation store, because both arrays persist the state."""
     assert (await paired.good("a3 0c 02 5f 0000 00 00 ff ff"))[:2] == b"\x00\x03"
     assert (await paired.good("5e 02 00 00 00 00 00 00 ff"))[2:6].hex(" ") == "1d c0 ea 01"
     assert await paired.good(IN) == bytes(8)

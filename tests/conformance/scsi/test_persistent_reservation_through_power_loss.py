@@ -1,4 +1,4 @@
-"""APTPL (SPC-4 5.13.5, 6.16.3): what is kept, when, and that it is durable before GOOD."""
+"""APTPL (SPC-4 5.13.5, 6.16.3): which reservation state is persisted, and that it is durable before GOOD."""
 
 import asyncio
 
@@ -25,7 +25,7 @@ from tests.conformance.scsi.persistent_reserve import (
 
 
 class Store:
-    """Keeps what it is given; saves wait for ``let_go``."""
+    """An in-memory reservation store whose ``save`` blocks until ``proceed`` is set."""
 
     def __init__(self) -> None:
         self.kept: PersistentReservation | None = None
@@ -53,7 +53,7 @@ def pr(store):
 
 
 @pytest.mark.parametrize("action", [REGISTER, REGISTER_AND_IGNORE])
-async def test_registrations_and_reservation_are_kept(pr, store, action):
+async def test_aptpl_persists_registrations_and_reservation(pr, store, action):
     assert await pr.out(action, NEXUS_A, KEY_A, aptpl=True) is GOOD
     await pr.reserve(WE)
     assert store.kept is not None
@@ -61,15 +61,15 @@ async def test_registrations_and_reservation_are_kept(pr, store, action):
     assert (await pr.read(2)).hex(" ") == "00 08 1d c1 ea 01 00 00"  # PTPL_C, PTPL_A
 
 
-async def test_without_aptpl_nothing_is_kept(pr, store):
+async def test_nothing_is_persisted_without_aptpl(pr, store):
     await pr.register(NEXUS_A)
     await pr.reserve(WE)
     assert store.saves == 0
     assert (await pr.read(2)).hex(" ") == "00 08 1d c0 ea 01 00 00"
 
 
-async def test_the_last_one_to_register_decides(pr, store):
-    """SPC-4 6.16.3: the last valid APTPL bit value received; the other service actions' bits are ignored."""
+async def test_aptpl_bit_of_the_last_registration_applies(pr, store):
+    """SPC-4 6.16.3: only the service actions that register evaluate the APTPL bit."""
     await pr.out(REGISTER, NEXUS_A, KEY_A, aptpl=True)
     await pr.out(RESERVE, NEXUS_A, kind=WE)
     assert store.kept is not None
@@ -82,7 +82,7 @@ async def test_the_last_one_to_register_decides(pr, store):
     assert store.kept is not None and store.kept.holder == NEXUS_C
 
 
-async def test_current_and_future_registrations(pr, store):
+async def test_aptpl_covers_earlier_registrations_and_later_changes(pr, store):
     await pr.register(NEXUS_A)
     await pr.out(REGISTER, NEXUS_B, KEY_B, aptpl=True)
     assert list(store.kept.registrations) == [NEXUS_A, NEXUS_B]
@@ -90,17 +90,17 @@ async def test_current_and_future_registrations(pr, store):
     assert store.kept is not None and not store.kept.registrations
 
 
-async def test_durable_before_good_and_before_it_counts(pr, store):
+async def test_update_is_durable_before_it_takes_effect_or_returns_good(pr, store):
     await pr.out(REGISTER, NEXUS_A, KEY_A, aptpl=True)
     store.let_go.clear()
-    answer = asyncio.create_task(pr.out(RESERVE, NEXUS_A, kind=WE))
+    result = asyncio.create_task(pr.out(RESERVE, NEXUS_A, kind=WE))
     await asyncio.sleep(0)
-    assert not answer.done() and not pr.bench.lu.reservation.is_reserved
+    assert not result.done() and not pr.bench.lu.reservation.is_reserved
     store.let_go.set()
-    assert await answer is GOOD and pr.bench.lu.reservation.is_reserved
+    assert await result is GOOD and pr.bench.lu.reservation.is_reserved
 
 
-async def test_what_cannot_be_kept_is_not_done(pr, store):
+async def test_update_that_cannot_be_persisted_is_not_applied(pr, store):
     await pr.out(REGISTER, NEXUS_A, KEY_A, aptpl=True)
     store.fails = True
     sense = await pr.out(RESERVE, NEXUS_A, kind=WE)
@@ -120,7 +120,7 @@ async def test_a_repeated_reserve_writes_nothing(pr, store):
     assert store.saves == saves
 
 
-async def test_array_that_keeps_nothing_says_so(bench):
+async def test_aptpl_is_rejected_without_a_reservation_store(bench):
     """SPC-4 6.16.3, 6.16.4: INVALID FIELD IN PARAMETER LIST; PTPL_C is 0."""
     pr = Reservations(bench)
     sense = await pr.refused(REGISTER, NEXUS_A, KEY_A, aptpl=True)
@@ -128,7 +128,7 @@ async def test_array_that_keeps_nothing_says_so(bench):
     assert await pr.keys() == []
     await pr.register(NEXUS_A)
     await pr.reserve(WE)
-    answer = await pr.move(NEXUS_A, NEXUS_B, aptpl=True)
-    assert isinstance(answer, SenseData)
-    assert (answer.sense_key, answer.asc_ascq, answer.field_pointer) == (5, 0x2600, 17)
+    result = await pr.move(NEXUS_A, NEXUS_B, aptpl=True)
+    assert isinstance(result, SenseData)
+    assert (result.sense_key, result.asc_ascq, result.field_pointer) == (5, 0x2600, 17)
     assert await pr.reservation() == (KEY_A, WE)

@@ -22,11 +22,11 @@ READ_KEYS, READ_RESERVATION, REPORT_CAPABILITIES, READ_FULL_STATUS = range(4)
 
 
 @pytest.mark.parametrize("action", [READ_KEYS, READ_RESERVATION, READ_FULL_STATUS])
-async def test_nothing_registered(pr, action):
+async def test_lists_are_empty_without_registrations(pr, action):
     assert await pr.read(action) == bytes(8)
 
 
-async def test_keys_of_all_nexuses_with_equal_ones(pr):
+async def test_read_keys_reports_duplicate_keys(pr):
     """SPC-4 6.15.2: duplicate keys are reported as often as they are registered."""
     await pr.register(NEXUS_A, NEXUS_B)
     await pr.out(REGISTER, NEXUS_A_OTHER_ISID, KEY_A)
@@ -35,8 +35,8 @@ async def test_keys_of_all_nexuses_with_equal_ones(pr):
 
 @pytest.mark.parametrize("action", [READ_KEYS, READ_RESERVATION, READ_FULL_STATUS])
 @pytest.mark.parametrize("allocation", [0, 1, 7, 8, 12, 16, 23, 24, 30])
-async def test_the_additional_length_is_not_that_of_the_allocation(pr, action, allocation):
-    """SPC-4 4.2.5.6, 6.15.2: what is cut off is still counted."""
+async def test_additional_length_is_independent_of_the_allocation_length(pr, action, allocation):
+    """SPC-4 4.2.5.6, 6.15.2."""
     await pr.register(NEXUS_A, NEXUS_B)
     await pr.reserve(WE)
     whole = await pr.read(action)
@@ -45,8 +45,8 @@ async def test_the_additional_length_is_not_that_of_the_allocation(pr, action, a
 
 
 @pytest.mark.parametrize("kind", TYPES)
-async def test_reservation_with_its_key_scope_and_type(pr, kind):
-    """SPC-4 6.15.3.2; the key is 0 where everybody registered holds (5.13.10)."""
+async def test_read_reservation_returns_key_scope_and_type(pr, kind):
+    """SPC-4 6.15.3.2. The key is 0 for the All Registrants types (5.13.10)."""
     await pr.register(NEXUS_A, NEXUS_B)
     await pr.reserve(kind)
     key = 0 if kind in AR else KEY_A
@@ -55,7 +55,7 @@ async def test_reservation_with_its_key_scope_and_type(pr, kind):
 
 
 @pytest.mark.parametrize("kind", TYPES)
-async def test_full_status_says_who_holds(pr, kind):
+async def test_full_status_identifies_the_holders(pr, kind):
     """SPC-4 table 211."""
     await pr.register(NEXUS_A, NEXUS_B)
     await pr.reserve(kind)
@@ -67,7 +67,7 @@ async def test_full_status_says_who_holds(pr, kind):
     assert len(found) == 2
 
 
-async def test_full_status_to_the_byte(pr):
+async def test_full_status_has_the_specified_byte_layout(pr):
     """SPC-4 tables 210, 211 and 506; the TransportID is padded to a multiple of four."""
     await pr.register(NEXUS_A)
     await pr.reserve(EA)
@@ -81,13 +81,13 @@ async def test_full_status_to_the_byte(pr):
     )
 
 
-async def test_full_status_of_each_target_port(pr):
-    """SPC-4 6.15.5: a descriptor for each nexus, or one for all target ports where it is true of all of them."""
+async def test_full_status_merges_target_ports_only_if_their_status_is_equal(pr):
+    """SPC-4 6.15.5."""
     with_two_ports(pr.bench)
     assert await pr.out(REGISTER, NEXUS_A, KEY_A, every_port=True) == 0
     (one,) = decode_full_status(await pr.read(READ_FULL_STATUS))
     assert one.all_target_ports and not one.holder
-    await pr.reserve(WE)  # one of the two holds, so that they are not alike any more
+    await pr.reserve(WE)  # only port 1 holds the reservation, so the two descriptors now differ
     two = decode_full_status(await pr.read(READ_FULL_STATUS))
     assert [(status.relative_target_port, status.holder, status.all_target_ports) for status in two] == [
         (1, True, False),
@@ -95,7 +95,7 @@ async def test_full_status_of_each_target_port(pr):
     ]
 
 
-async def test_full_status_after_the_key_of_one_port_has_changed(pr):
+async def test_full_status_lists_ports_separately_after_one_key_changes(pr):
     with_two_ports(pr.bench)
     await pr.out(REGISTER, NEXUS_A, KEY_A, every_port=True)
     await pr.out(REGISTER, PORT_2_A, KEY_B)
@@ -103,8 +103,8 @@ async def test_full_status_after_the_key_of_one_port_has_changed(pr):
     assert [(status.key, status.all_target_ports) for status in two] == [(KEY_A, False), (KEY_B, False)]
 
 
-async def test_full_status_after_a_target_port_was_added(pr):
-    """It was registered at every port that there was: the new one is not among them."""
+async def test_target_port_added_later_is_not_registered(pr):
+    """ALL_TG_PT covers only the ports that existed at registration."""
     await pr.out(REGISTER, NEXUS_A, KEY_A, every_port=True)
     assert decode_full_status(await pr.read(READ_FULL_STATUS))[0].all_target_ports
     with_two_ports(pr.bench)
@@ -112,13 +112,13 @@ async def test_full_status_after_a_target_port_was_added(pr):
     assert (one.all_target_ports, one.relative_target_port) == (False, 1)
 
 
-async def test_capabilities(pr):
-    """SPC-4 table 207: CRH, SIP_C, ATP_C; TMV, ALLOW COMMANDS 100b; all six types. No APTPL where nothing is kept."""
+async def test_report_capabilities_lists_the_supported_features(pr):
+    """SPC-4 table 207: CRH, SIP_C, ATP_C, TMV, ALLOW COMMANDS 100b and all six types. PTPL_C is 0 without a store."""
     assert (await pr.read(REPORT_CAPABILITIES)).hex(" ") == "00 08 1c c0 ea 01 00 00"
 
 
-async def test_target_ports_are_not_mixed_up(pr):
-    """SPC-4 5.13.1: an initiator port is another nexus through another target port."""
+async def test_registration_applies_to_one_target_port(pr):
+    """SPC-4 5.13.1: the same initiator port forms a different nexus with each target port."""
     with_two_ports(pr.bench)
     await pr.register(NEXUS_A)
     assert replace(NEXUS_A, target_port=2) == PORT_2_A

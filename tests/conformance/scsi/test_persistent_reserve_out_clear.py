@@ -17,8 +17,8 @@ from tests.conformance.scsi.persistent_reserve import (
 
 
 @pytest.mark.parametrize("kind", [None, *TYPES])
-async def test_by_any_registrant(pr, kind):
-    """All registrations and the reservation go; the others hear RESERVATIONS PREEMPTED."""
+async def test_clear_by_any_registrant_removes_registrations_and_reservation(pr, kind):
+    """The other registrants get unit attention RESERVATIONS PREEMPTED."""
     await pr.register(NEXUS_A, NEXUS_B, NEXUS_C)
     if kind is not None:
         await pr.reserve(kind)
@@ -30,7 +30,7 @@ async def test_by_any_registrant(pr, kind):
 
 
 @pytest.mark.parametrize(("nexus", "key"), [(NEXUS_B, 0), (NEXUS_B, KEY_A), (NEXUS_A, KEY_B), (NEXUS_A, 0)])
-async def test_with_the_wrong_key_or_unregistered(pr, nexus, key):
+async def test_clear_with_wrong_key_or_without_registration_conflicts(pr, nexus, key):
     await pr.register(NEXUS_A)
     await pr.reserve(WE)
     assert await pr.out(CLEAR, nexus, key=key) is CONFLICT

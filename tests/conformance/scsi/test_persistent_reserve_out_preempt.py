@@ -32,8 +32,8 @@ def action(request):
 
 @pytest.mark.parametrize("kind", SINGLE)
 @pytest.mark.parametrize("new", TYPES)
-async def test_the_holder(pr, action, kind, new):
-    """It loses both, the one who preempts holds; the rest hear of it when the type has changed."""
+async def test_preempting_the_holder_transfers_the_reservation(pr, action, kind, new):
+    """The old holder also loses its registration. Other registrants get a unit attention only if the type changes."""
     await pr.register(NEXUS_A, NEXUS_B, NEXUS_C)
     await pr.reserve(kind)
     assert await pr.out(action, NEXUS_B, KEY_A, kind=new) is GOOD
@@ -47,7 +47,7 @@ async def test_the_holder(pr, action, kind, new):
     assert await write_status(pr.bench, NEXUS_B) is GOOD
 
 
-async def test_the_holder_and_all_who_have_its_key(pr, action):
+async def test_preempting_the_holder_removes_all_registrations_with_its_key(pr, action):
     await pr.register(NEXUS_A, NEXUS_B, NEXUS_C)
     await pr.out(REGISTER, NEXUS_A_OTHER_ISID, KEY_A)
     await pr.reserve(WE)
@@ -56,8 +56,8 @@ async def test_the_holder_and_all_who_have_its_key(pr, action):
     assert await pr.hears(NEXUS_A) == await pr.hears(NEXUS_A_OTHER_ISID) == [0x2A05]
 
 
-async def test_the_holder_by_a_nexus_with_the_same_key(pr, action):
-    """SPC-4 5.13.11.2.4.3 b): it keeps its own registration."""
+async def test_preemptor_with_the_holder_key_keeps_its_registration(pr, action):
+    """SPC-4 5.13.11.2.4.3 b)."""
     await pr.register(NEXUS_A)
     await pr.out(REGISTER, NEXUS_A_OTHER_ISID, KEY_A)
     await pr.reserve(WE)
@@ -67,8 +67,8 @@ async def test_the_holder_by_a_nexus_with_the_same_key(pr, action):
 
 
 @pytest.mark.parametrize("kind", SINGLE)
-async def test_the_holder_by_itself(pr, action, kind):
-    """No error: another type without a moment in between."""
+async def test_holder_can_preempt_itself_to_change_the_type(pr, action, kind):
+    """Unlike RELEASE followed by RESERVE, this never leaves the LU unreserved."""
     await pr.register(NEXUS_A, NEXUS_B)
     await pr.reserve(kind)
     assert await pr.out(action, NEXUS_A, KEY_A, kind=EA) is GOOD
@@ -78,8 +78,8 @@ async def test_the_holder_by_itself(pr, action, kind):
 
 
 @pytest.mark.parametrize("kind", [None, *TYPES])
-async def test_a_registration_only(pr, action, kind):
-    """Scope and type are ignored; the reservation is as it was."""
+async def test_preempting_another_registrant_keeps_the_reservation(pr, action, kind):
+    """Scope and type are ignored."""
     await pr.register(NEXUS_A, NEXUS_B, NEXUS_C)
     if kind is not None:
         await pr.reserve(kind)
@@ -92,8 +92,8 @@ async def test_a_registration_only(pr, action, kind):
 
 
 @pytest.mark.parametrize("kind", [None, *AR])
-async def test_ones_own_registration(pr, action, kind):
-    """SPC-4 5.13.11.2.5: no error, no unit attention for oneself, and the registration is removed."""
+async def test_preempting_own_key_unregisters_without_unit_attention(pr, action, kind):
+    """SPC-4 5.13.11.2.5."""
     await pr.register(NEXUS_A, NEXUS_B)
     if kind is not None:
         await pr.reserve(kind)
@@ -103,7 +103,7 @@ async def test_ones_own_registration(pr, action, kind):
 
 
 @pytest.mark.parametrize("kind", AR)
-async def test_the_last_of_all_registrants_by_itself(pr, action, kind):
+async def test_last_registrant_preempting_itself_releases_all_registrants_type(pr, action, kind):
     """SPC-4 table 71."""
     await pr.register(NEXUS_A)
     await pr.reserve(kind)
@@ -113,7 +113,7 @@ async def test_the_last_of_all_registrants_by_itself(pr, action, kind):
 
 @pytest.mark.parametrize("kind", AR)
 @pytest.mark.parametrize("new", TYPES)
-async def test_all_registrants_with_key_0(pr, action, kind, new):
+async def test_key_0_preempts_all_other_registrants_under_all_registrants_type(pr, action, kind, new):
     await pr.register(NEXUS_A, NEXUS_B, NEXUS_C)
     await pr.reserve(kind)
     assert await pr.out(action, NEXUS_C, 0, kind=new) is GOOD
@@ -123,7 +123,7 @@ async def test_all_registrants_with_key_0(pr, action, kind, new):
 
 
 @pytest.mark.parametrize("kind", SINGLE)
-async def test_key_0_under_another_type(pr, action, kind):
+async def test_key_0_is_rejected_under_single_holder_types(pr, action, kind):
     await pr.register(NEXUS_A, NEXUS_B)
     await pr.reserve(kind)
     sense = await pr.out(action, NEXUS_B, 0, kind=kind)
@@ -132,7 +132,7 @@ async def test_key_0_under_another_type(pr, action, kind):
 
 
 @pytest.mark.parametrize("kind", [None, *TYPES])
-async def test_a_key_that_nobody_has(pr, action, kind):
+async def test_preempting_an_unregistered_key_conflicts(pr, action, kind):
     await pr.register(NEXUS_A, NEXUS_B)
     if kind is not None:
         await pr.reserve(kind)
@@ -141,7 +141,7 @@ async def test_a_key_that_nobody_has(pr, action, kind):
 
 
 @pytest.mark.parametrize(("nexus", "key"), [(NEXUS_C, 0), (NEXUS_C, KEY_A), (NEXUS_B, KEY_A), (NEXUS_B, 0)])
-async def test_with_the_wrong_key_or_unregistered(pr, action, nexus, key):
+async def test_preempt_with_wrong_key_or_without_registration_conflicts(pr, action, nexus, key):
     await pr.register(NEXUS_A, NEXUS_B)
     await pr.reserve(WE)
     assert await pr.out(action, nexus, KEY_A, key=key, kind=WE) is CONFLICT
@@ -149,7 +149,7 @@ async def test_with_the_wrong_key_or_unregistered(pr, action, nexus, key):
 
 
 @pytest.mark.parametrize(("kind", "scope", "bit"), [(0, 0, 3), (2, 0, 3), (WE, 1, 7)])
-async def test_the_holder_with_a_type_or_scope_that_there_is_not(pr, action, kind, scope, bit):
+async def test_preempting_the_holder_with_invalid_type_or_scope_is_rejected(pr, action, kind, scope, bit):
     await pr.register(NEXUS_A, NEXUS_B)
     await pr.reserve(WE_RO)
     sense = await pr.out(action, NEXUS_B, KEY_A, kind=kind, scope=scope)

@@ -1,4 +1,4 @@
-"""PREEMPT AND ABORT ends the commands of the preempted before it answers (SPC-4 5.13.11.2.6)."""
+"""PREEMPT AND ABORT ends the commands of the preempted nexuses before it completes (SPC-4 5.13.11.2.6)."""
 
 import asyncio
 
@@ -27,7 +27,7 @@ WRITE, READ = "2a 00 00000000 00 0001", "28 00 00000000 00 0001"
 
 
 class SlowStore:
-    """Saves wait for ``let_go``."""
+    """A reservation store whose ``save`` blocks until ``proceed`` is set."""
 
     def __init__(self):
         self.let_go = asyncio.Event()
@@ -53,37 +53,36 @@ async def begin_write(pr, slow_volume, nexus=NEXUS_A, data=b"v"):
     return task, running
 
 
-async def test_answers_after_the_writes_of_the_preempted_have_ended(pr, slow_volume):
+async def test_status_is_returned_after_preempted_writes_have_ended(pr, slow_volume):
     await pr.register(NEXUS_A, NEXUS_B)
     await pr.reserve(WE_RO)
     victim, running = await begin_write(pr, slow_volume)
-    answer = asyncio.create_task(pr.out(PREEMPT_AND_ABORT, NEXUS_B, KEY_A, kind=WE_RO))
+    response = asyncio.create_task(pr.out(PREEMPT_AND_ABORT, NEXUS_B, KEY_A, kind=WE_RO))
     await wait_until(lambda: victim.is_aborted, what="the abort")
-    assert not answer.done()
+    assert not response.done()
     slow_volume.let_go.set()
-    assert await answer is GOOD
+    assert await response is GOOD
     assert running.done() or not pr.bench.lu.tasks.find_by_nexus(NEXUS_A)
     await running
 
 
-async def test_no_late_write(pr, slow_volume):
-    """A preempted command that has not begun to write when the answer comes never writes."""
+async def test_preempted_command_that_has_not_started_writing_never_writes(pr, slow_volume):
     await pr.register(NEXUS_A, NEXUS_B)
     await pr.reserve(WE_RO)
     _, first = await begin_write(pr, slow_volume)
     compare = pr.bench.task("89 00 0000000000000000 000000 01", bytes(512) + b"c" * 512, NEXUS_A)  # waits for the first
     second = start(pr, compare)
     await asyncio.sleep(0)
-    answer = asyncio.create_task(pr.out(PREEMPT_AND_ABORT, NEXUS_B, KEY_A, kind=WE_RO))
+    response = asyncio.create_task(pr.out(PREEMPT_AND_ABORT, NEXUS_B, KEY_A, kind=WE_RO))
     await wait_until(lambda: compare.is_aborted, what="the abort")
     slow_volume.let_go.set()
-    assert await answer is GOOD
+    assert await response is GOOD
     before = await pr.bench.good(READ, nexus=NEXUS_B)
     await asyncio.gather(first, second)
     assert await pr.bench.good(READ, nexus=NEXUS_B) == before != b"c" * 512
 
 
-async def test_the_others_go_on(pr, slow_volume):
+async def test_commands_of_other_nexuses_are_not_aborted(pr, slow_volume):
     await pr.register(NEXUS_A, NEXUS_B, NEXUS_C)
     await pr.reserve(WE_RO)
     task, running = await begin_write(pr, slow_volume, NEXUS_C)
@@ -104,7 +103,7 @@ async def test_preempt_alone_aborts_nothing(pr, slow_volume):
 
 
 async def test_a_command_that_has_begun_does_not_conflict_later(pr, slow_volume):
-    """SPC-4 5.13.1: after the check succeeds it is not completed with RESERVATION CONFLICT."""
+    """SPC-4 5.13.1: a command that passed the check is not completed with RESERVATION CONFLICT."""
     await pr.register(NEXUS_B)
     _, running = await begin_write(pr, slow_volume)
     await pr.reserve(WE, NEXUS_B)
@@ -112,8 +111,8 @@ async def test_a_command_that_has_begun_does_not_conflict_later(pr, slow_volume)
     assert (await running).status is GOOD
 
 
-async def test_a_command_that_waits_its_turn_meets_the_reservation(pr, slow_volume):
-    """SPC-4 5.13.1: the check is when its processing begins."""
+async def test_queued_command_conflicts_with_a_later_reservation(pr, slow_volume):
+    """SPC-4 5.13.1: the reservation is checked when processing of the command begins."""
     await pr.register(NEXUS_A, NEXUS_B)
     _, running = await begin_write(pr, slow_volume)
     ordered = pr.bench.task(WRITE, b"o" * 512, NEXUS_A)
@@ -129,28 +128,28 @@ async def test_a_command_that_waits_its_turn_meets_the_reservation(pr, slow_volu
 
 
 @pytest.mark.parametrize("attribute", [TaskAttribute.ORDERED, TaskAttribute.SIMPLE])
-async def test_a_preempted_command_that_waits_for_the_preempting_one(pr, slow_volume, attribute):
-    """It will not begin: waiting for its end would be waiting for oneself."""
+async def test_preempted_command_queued_behind_the_preempt_does_not_deadlock(pr, slow_volume, attribute):
+    """That command cannot start before the preempt ends, so the preempt must not wait for it."""
     await pr.register(NEXUS_A, NEXUS_B)
     await pr.reserve(WE_RO)
     _, running = await begin_write(pr, slow_volume)
     preempting = pr.task(PREEMPT_AND_ABORT, NEXUS_B, KEY_A, kind=WE_RO)
     preempting.attribute = attribute
-    answer = asyncio.create_task(pr.execute(preempting))
-    ordered = pr.bench.task(WRITE, b"o" * 512, NEXUS_C)  # waits for all of them, and the next one waits for it
+    response = asyncio.create_task(pr.execute(preempting))
+    ordered = pr.bench.task(WRITE, b"o" * 512, NEXUS_C)  # waits for all earlier commands and blocks the next one
     ordered.attribute = TaskAttribute.ORDERED
     behind = pr.bench.task(WRITE, b"l" * 512, NEXUS_A)
     waiting = [start(pr, ordered), start(pr, behind)]
     await asyncio.sleep(0)
     slow_volume.let_go.set()
     async with asyncio.timeout(5):
-        assert await answer is GOOD
+        assert await response is GOOD
         await asyncio.gather(running, *waiting)
     assert (await pr.bench.good(READ, nexus=NEXUS_B))[:1] != b"l"
 
 
-async def test_two_that_preempt_each_other(pr, slow_volume):
-    """The second finds itself preempted, and aborted: both end."""
+async def test_mutual_preemption_does_not_deadlock(pr, slow_volume):
+    """The first command preempts and aborts the second."""
     await pr.register(NEXUS_A, NEXUS_B)
     _, running = await begin_write(pr, slow_volume)
     _, other = await begin_write(pr, slow_volume, NEXUS_B)
@@ -165,8 +164,8 @@ async def test_two_that_preempt_each_other(pr, slow_volume):
     assert list(pr.bench.lu.reservation.persistent.registrations) == [NEXUS_A]
 
 
-async def test_an_aborted_one_that_waits_for_another_does_nothing(pr):
-    """Also when it is one that the preempted may send: REGISTER AND IGNORE EXISTING KEY."""
+async def test_aborted_pr_out_waiting_for_the_lock_has_no_effect(pr):
+    """This includes REGISTER AND IGNORE EXISTING KEY, which a preempted nexus is allowed to send."""
     await pr.register(NEXUS_A, NEXUS_B)
     async with pr.bench.lu.aptpl.lock:
         preempting = asyncio.create_task(pr.out(PREEMPT_AND_ABORT, NEXUS_B, KEY_A))
@@ -178,20 +177,20 @@ async def test_an_aborted_one_that_waits_for_another_does_nothing(pr):
     assert await pr.keys() == [KEY_B]
 
 
-async def test_ones_own_other_commands(pr, slow_volume):
-    """Those of every nexus with the key, but not the PERSISTENT RESERVE OUT itself."""
+async def test_preempting_with_key_0_aborts_own_other_commands(pr, slow_volume):
+    """The commands of every affected nexus are aborted, except the PERSISTENT RESERVE OUT itself."""
     await pr.register(NEXUS_A, NEXUS_B)
     await pr.reserve(WE_AR)
     task, running = await begin_write(pr, slow_volume, NEXUS_B)
-    answer = asyncio.create_task(pr.out(PREEMPT_AND_ABORT, NEXUS_B, 0, kind=WE_AR))
+    response = asyncio.create_task(pr.out(PREEMPT_AND_ABORT, NEXUS_B, 0, kind=WE_AR))
     await wait_until(lambda: task.is_aborted, what="the abort")
     slow_volume.let_go.set()
-    assert await answer is GOOD
+    assert await response is GOOD
     await running
 
 
-async def test_prevention_of_medium_removal_ends_with_it():
-    """SPC-4 5.13.11.2.6 h): as if the preempted had allowed it."""
+async def test_medium_removal_prevention_of_the_preempted_nexus_is_cleared():
+    """SPC-4 5.13.11.2.6 h)."""
     pr = Reservations(make_bench(removable=True))
     await pr.register(NEXUS_A, NEXUS_B)
     for nexus in (NEXUS_A, NEXUS_B, NEXUS_C):
@@ -204,21 +203,21 @@ async def test_prevention_of_medium_removal_ends_with_it():
     assert pr.bench.lu.removal_preventers == {NEXUS_B, NEXUS_C}
 
 
-async def test_commands_that_no_transport_has_handed_over(pr):
-    """What still waits for its data is aborted, too, at the unit of the command and of the preempted only."""
-    asked = []
+async def test_commands_still_queued_in_the_transport_are_aborted(pr):
+    """Commands that wait for Data-Out are aborted too, but only for this LU and the preempted nexuses."""
+    aborts = []
 
     class Transport:
         def abort_queued(self, nexuses, lun):
-            asked.append((set(nexuses), lun))
+            aborts.append((set(nexuses), lun))
 
     pr.bench.server.transports.append(Transport())
     await pr.register(NEXUS_A, NEXUS_B)
     await pr.out(PREEMPT, NEXUS_B, KEY_B)
-    assert asked == []
+    assert aborts == []
     await pr.register(NEXUS_B)
     await pr.out(PREEMPT_AND_ABORT, NEXUS_B, KEY_A)
-    assert asked == [({NEXUS_A}, 0)]
+    assert aborts == [({NEXUS_A}, 0)]
 
 
 @pytest.mark.parametrize(
@@ -226,21 +225,21 @@ async def test_commands_that_no_transport_has_handed_over(pr):
     ["9c 00 0000000000000000 0000 0001", "48 02", "04"],
     ids=["the first WRITE ATOMIC of the unit", "SANITIZE", "FORMAT UNIT"],
 )
-async def test_a_preempted_command_that_waits_for_older_ones(cdb):
-    """Those wait for the commands that were there before: not for the one that waits for them, or neither would end."""
+async def test_preempted_command_that_waits_for_older_commands_does_not_deadlock(cdb):
+    """These commands wait for all older commands, but must not wait for the preempt that is waiting for them."""
     store = SlowStore()
     pr = Reservations(make_bench(reservation_store=store))
     assert await pr.out(REGISTER, NEXUS_A, KEY_A, aptpl=True) is GOOD
     assert await pr.out(REGISTER, NEXUS_B, KEY_B, aptpl=True) is GOOD
     store.let_go.clear()
-    answer = asyncio.create_task(pr.out(PREEMPT_AND_ABORT, NEXUS_B, KEY_A))
+    response = asyncio.create_task(pr.out(PREEMPT_AND_ABORT, NEXUS_B, KEY_A))
     await asyncio.sleep(0)
     victim = pr.bench.task(cdb, b"n" * 512 if cdb.startswith("9c") else b"", NEXUS_A)
     running = start(pr, victim)
     await asyncio.sleep(0)
     store.let_go.set()
     async with asyncio.timeout(5):
-        assert await answer is GOOD
+        assert await response is GOOD
         await running
     await wait_until(lambda: pr.bench.lu.operation is None, what="the operation's end")
     await pr.bench.good(READ, nexus=NEXUS_B)

@@ -23,7 +23,7 @@ NEW = 0xFFFFFFFFFFFFFFFF
 @pytest.mark.parametrize(
     ("action", "key", "action_key", "status", "registered"),
     [
-        (REGISTER, 0, 0, GOOD, []),  # nothing is done
+        (REGISTER, 0, 0, GOOD, []),  # no effect
         (REGISTER, 0, NEW, GOOD, [NEW]),
         (REGISTER, 5, NEW, CONFLICT, []),
         (REGISTER, 5, 0, CONFLICT, []),
@@ -32,10 +32,10 @@ NEW = 0xFFFFFFFFFFFFFFFF
         (REGISTER_AND_IGNORE, 0, NEW, GOOD, [NEW]),
     ],
 )
-async def test_on_an_unregistered_nexus(pr, action, key, action_key, status, registered):
+async def test_register_from_unregistered_nexus_follows_the_spc_tables(pr, action, key, action_key, status, registered):
     assert await pr.out(action, NEXUS_A, action_key, key=key) is status
     assert await pr.keys() == registered
-    assert await pr.generation() == len(registered)  # only what was done counts
+    assert await pr.generation() == len(registered)  # only an effective request increments the generation
 
 
 @pytest.mark.parametrize(
@@ -51,22 +51,22 @@ async def test_on_an_unregistered_nexus(pr, action, key, action_key, status, reg
         (REGISTER_AND_IGNORE, KEY_B, 0, GOOD, []),
     ],
 )
-async def test_on_a_registered_nexus(pr, action, key, action_key, status, registered):
+async def test_register_from_registered_nexus_follows_the_spc_tables(pr, action, key, action_key, status, registered):
     await pr.register(NEXUS_A)
     assert await pr.out(action, NEXUS_A, action_key, key=key) is status
     assert await pr.keys() == registered
     assert await pr.generation() == (2 if status is GOOD else 1)
 
 
-async def test_a_registration_is_that_of_one_initiator_port(pr):
-    """SPC-4 5.13.7 d) B): its name, which has the ISID (RFC 7143 §4.4.4)."""
+async def test_registration_belongs_to_one_initiator_port(pr):
+    """SPC-4 5.13.7 d) B): the initiator port name includes the ISID (RFC 7143 §4.4.4)."""
     await pr.register(NEXUS_A)
     assert await pr.out(REGISTER, NEXUS_A_OTHER_ISID, NEW, key=KEY_A) is CONFLICT
     assert await pr.out(REGISTER, NEXUS_A_OTHER_ISID, NEW, key=0) is GOOD
     assert await pr.keys() == [KEY_A, NEW]
 
 
-async def test_it_has_no_effect_on_another_nexus_with_the_same_key(pr):
+async def test_key_change_does_not_affect_another_nexus_with_the_same_key(pr):
     await pr.register(NEXUS_A)
     await pr.out(REGISTER, NEXUS_B, KEY_A)
     await pr.out(REGISTER, NEXUS_B, NEW)
@@ -74,7 +74,7 @@ async def test_it_has_no_effect_on_another_nexus_with_the_same_key(pr):
 
 
 @pytest.mark.parametrize("kind", TYPES)
-async def test_a_new_key_leaves_the_reservation_as_it_is(pr, kind):
+async def test_key_change_keeps_the_reservation(pr, kind):
     await pr.register(NEXUS_A)
     await pr.reserve(kind)
     assert await pr.out(REGISTER, NEXUS_A, NEW) is GOOD
@@ -84,21 +84,21 @@ async def test_a_new_key_leaves_the_reservation_as_it_is(pr, kind):
 
 @pytest.mark.parametrize("kind", TYPES)
 @pytest.mark.parametrize("action", [REGISTER, REGISTER_AND_IGNORE])
-async def test_the_holder_unregisters(pr, kind, action):
-    """SPC-4 5.13.11.2.3, table 71: it is released; with Registrants Only the others hear of it."""
+async def test_unregistering_the_holder_releases_single_holder_types(pr, kind, action):
+    """SPC-4 5.13.11.2.3, table 71. Under Registrants Only types the other registrants get a unit attention."""
     await pr.register(NEXUS_A, NEXUS_B)
     await pr.reserve(kind)
     assert await pr.out(action, NEXUS_A, 0) is GOOD
     assert await pr.keys() == [KEY_B]
-    still_held = kind in (7, 8)  # by the one that is still registered
+    still_held = kind in (7, 8)  # by the remaining registrant
     assert (await pr.reservation() is not None) is still_held
     assert await pr.hears(NEXUS_B) == ([0x2A04] if kind in RO else [])
     assert await pr.hears(NEXUS_A) == []
 
 
 @pytest.mark.parametrize("kind", TYPES)
-async def test_the_last_one_unregisters(pr, kind):
-    """SPC-4 table 71: an All Registrants reservation goes with the last registration."""
+async def test_unregistering_the_last_registrant_releases_the_reservation(pr, kind):
+    """SPC-4 table 71: this includes the All Registrants types."""
     await pr.register(NEXUS_A)
     await pr.reserve(kind)
     assert await pr.out(REGISTER, NEXUS_A, 0) is GOOD
@@ -107,7 +107,7 @@ async def test_the_last_one_unregisters(pr, kind):
 
 
 @pytest.mark.parametrize("kind", [WE, EA])
-async def test_another_registrant_unregisters(pr, kind):
+async def test_unregistering_another_registrant_keeps_the_reservation(pr, kind):
     await pr.register(NEXUS_A, NEXUS_B)
     await pr.reserve(kind)
     assert await pr.out(REGISTER, NEXUS_B, 0) is GOOD
@@ -115,8 +115,8 @@ async def test_another_registrant_unregisters(pr, kind):
     assert await pr.hears(NEXUS_A) == []
 
 
-async def test_more_than_a_unit_can_hold(pr, monkeypatch):
-    """SPC-4 5.13.7: INSUFFICIENT REGISTRATION RESOURCES, and nothing has changed."""
+async def test_registration_over_the_limit_is_rejected(pr, monkeypatch):
+    """SPC-4 5.13.7: INSUFFICIENT REGISTRATION RESOURCES."""
     monkeypatch.setattr("storage_model.reservations.persistent.MAXIMUM_REGISTRATIONS", 1)
     await pr.register(NEXUS_A)
     sense = await pr.out(REGISTER, NEXUS_B, KEY_B)

@@ -27,8 +27,8 @@ ABSENT = ITNexus("iqn.2026-11.org.example:absent", b"\x80\0\0\0\0\x0f")
 
 @pytest.mark.parametrize("kind", SINGLE)
 @pytest.mark.parametrize("unregister", [False, True])
-async def test_to_an_unregistered_nexus(pr, kind, unregister):
-    """Same type; nobody hears of it."""
+async def test_move_to_unregistered_nexus_registers_it_as_holder(pr, kind, unregister):
+    """The type is unchanged, and no unit attention is raised."""
     await pr.register(NEXUS_A, NEXUS_B)
     await pr.reserve(kind)
     assert await pr.move(NEXUS_A, NEXUS_C, NEW, unregister=unregister) is GOOD
@@ -40,7 +40,7 @@ async def test_to_an_unregistered_nexus(pr, kind, unregister):
     assert await write_status(pr.bench, NEXUS_C) is GOOD
 
 
-async def test_to_a_registered_nexus_which_gets_the_new_key(pr):
+async def test_move_to_registered_nexus_replaces_its_key(pr):
     await pr.register(NEXUS_A, NEXUS_B)
     await pr.reserve(WE)
     assert await pr.move(NEXUS_A, NEXUS_B, NEW) is GOOD
@@ -49,7 +49,7 @@ async def test_to_a_registered_nexus_which_gets_the_new_key(pr):
     assert await write_status(pr.bench, NEXUS_B) is GOOD
 
 
-async def test_to_a_nexus_that_is_not_logged_in(pr):
+async def test_move_to_nexus_that_is_not_logged_in_succeeds(pr):
     await pr.register(NEXUS_A)
     await pr.reserve(WE)
     assert await pr.move(NEXUS_A, ABSENT, NEW) is GOOD
@@ -58,19 +58,19 @@ async def test_to_a_nexus_that_is_not_logged_in(pr):
 
 
 @pytest.mark.parametrize("kind", AR)
-async def test_all_registrants(pr, kind):
+async def test_move_of_all_registrants_reservation_conflicts(pr, kind):
     await pr.register(NEXUS_A)
     await pr.reserve(kind)
     assert await pr.move(NEXUS_A, NEXUS_B) is CONFLICT
 
 
-async def test_without_a_reservation(pr):
+async def test_move_without_a_reservation_is_rejected(pr):
     await pr.register(NEXUS_A)
     assert (await pr.move(NEXUS_A, NEXUS_B)).asc_ascq == 0x2400
     assert await pr.keys() == [KEY_A]
 
 
-async def test_by_who_does_not_hold(pr):
+async def test_move_by_non_holder_or_with_wrong_key_conflicts(pr):
     await pr.register(NEXUS_A, NEXUS_B)
     await pr.reserve(WE)
     assert await pr.move(NEXUS_B, NEXUS_C) is CONFLICT
@@ -78,7 +78,7 @@ async def test_by_who_does_not_hold(pr):
     assert await pr.move(NEXUS_A, NEXUS_C, key=KEY_B) is CONFLICT
 
 
-async def test_unregistered_and_without_a_reservation(pr):
+async def test_move_by_unregistered_nexus_without_a_reservation_conflicts(pr):
     assert await pr.move(NEXUS_A, NEXUS_B) is CONFLICT
 
 
@@ -97,7 +97,7 @@ async def test_unregistered_and_without_a_reservation(pr):
         (b"\xc5" + transport_id(NEXUS_B)[1:], NEW, 1, 24),  # a reserved format
     ],
 )
-async def test_what_is_wrong_in_the_list(pr, to, action_key, port, field):
+async def test_invalid_parameter_list_is_rejected(pr, to, action_key, port, field):
     with_two_ports(pr.bench)
     await pr.register(NEXUS_A)
     await pr.reserve(WE)
@@ -106,7 +106,7 @@ async def test_what_is_wrong_in_the_list(pr, to, action_key, port, field):
     assert await pr.keys() == [KEY_A] and await pr.reservation() == (KEY_A, WE)
 
 
-async def test_through_another_target_port(pr):
+async def test_move_to_another_target_port_grants_access_only_there(pr):
     with_two_ports(pr.bench)
     await pr.register(NEXUS_A)
     await pr.reserve(WE)
@@ -116,8 +116,8 @@ async def test_through_another_target_port(pr):
     assert await write_status(pr.bench, PORT_2_A) is CONFLICT
 
 
-async def test_device_name_with_one_port_that_is_known_or_with_two(pr):
-    """SPC-4 7.6.4.6, format code 00b: it can be moved to one initiator port only."""
+async def test_move_to_device_name_requires_exactly_one_known_port(pr):
+    """SPC-4 7.6.4.6, format code 00b: a reservation can move to only one initiator port."""
     await pr.register(NEXUS_B)
     await pr.reserve(WE, NEXUS_B)
     assert NEXUS_A_OTHER_ISID.initiator_name == NEXUS_A.initiator_name

@@ -20,8 +20,8 @@ from tests.conformance.scsi.persistent_reserve import (
 
 
 @pytest.mark.parametrize("kind", TYPES)
-async def test_by_the_holder(pr, kind):
-    """The registrations stay; of a type for registrants the others hear RESERVATIONS RELEASED."""
+async def test_release_by_the_holder_keeps_the_registrations(pr, kind):
+    """Under Registrants Only and All Registrants types, the other registrants get RESERVATIONS RELEASED."""
     await pr.register(NEXUS_A, NEXUS_B)
     await pr.reserve(kind)
     generation = await pr.generation()
@@ -34,21 +34,20 @@ async def test_by_the_holder(pr, kind):
 
 
 @pytest.mark.parametrize("kind", TYPES)
-async def test_by_another_registrant(pr, kind):
-    """GOOD, and nothing is released but where every registrant is a holder."""
+async def test_release_by_another_registrant_affects_only_all_registrants_types(pr, kind):
     await pr.register(NEXUS_A, NEXUS_B)
     await pr.reserve(kind)
     assert await pr.out(RELEASE, NEXUS_B, kind=kind) is GOOD
     assert (await pr.reservation() is None) is (kind in AR)
 
 
-async def test_when_there_is_no_reservation(pr):
+async def test_release_without_a_reservation_succeeds(pr):
     await pr.register(NEXUS_A)
     assert await pr.out(RELEASE, NEXUS_A, kind=WE) is GOOD
 
 
 @pytest.mark.parametrize("kind", [0, WE, 0xF])
-async def test_by_the_holder_with_another_type(pr, kind):
+async def test_release_with_wrong_type_is_rejected(pr, kind):
     """INVALID RELEASE OF PERSISTENT RESERVATION."""
     await pr.register(NEXUS_A)
     await pr.reserve(WE_RO)
@@ -57,7 +56,7 @@ async def test_by_the_holder_with_another_type(pr, kind):
     assert await pr.reservation() == (KEY_A, WE_RO)
 
 
-async def test_with_a_scope_that_there_is_not(pr):
+async def test_release_with_invalid_scope_is_rejected(pr):
     """SPC-4 6.16.1."""
     await pr.register(NEXUS_A)
     await pr.reserve(WE)
@@ -65,7 +64,7 @@ async def test_with_a_scope_that_there_is_not(pr):
     assert await pr.reservation() == (KEY_A, WE)
 
 
-async def test_with_the_wrong_key_or_unregistered(pr):
+async def test_release_with_wrong_key_or_without_registration_conflicts(pr):
     await pr.register(NEXUS_A)
     await pr.reserve(WE)
     assert await pr.out(RELEASE, NEXUS_A, kind=WE, key=KEY_B) is CONFLICT

@@ -1,4 +1,4 @@
-"""RESERVE (SPC-4 5.13.9) and what its six types keep whom from (table 65, SBC-3 table 13)."""
+"""PR OUT RESERVE (SPC-4 5.13.9) and the access rules of its six types (table 65, SBC-3 table 13)."""
 
 import pytest
 
@@ -22,19 +22,19 @@ from tests.conformance.scsi.persistent_reserve import (
 )
 
 
-async def test_by_an_unregistered_nexus(pr):
+async def test_reserve_by_unregistered_nexus_conflicts(pr):
     assert await pr.out(RESERVE, NEXUS_A, kind=WE, key=0) is CONFLICT
     assert await pr.reservation() is None
 
 
-async def test_with_another_key_than_the_registered_one(pr):
+async def test_reserve_with_wrong_key_conflicts(pr):
     await pr.register(NEXUS_A, NEXUS_B)
     assert await pr.out(RESERVE, NEXUS_A, kind=WE, key=KEY_B) is CONFLICT
     assert await pr.reservation() is None
 
 
 @pytest.mark.parametrize("kind", TYPES)
-async def test_repeated_by_the_holder(pr, kind):
+async def test_repeated_reserve_by_the_holder_succeeds(pr, kind):
     await pr.register(NEXUS_A)
     await pr.reserve(kind)
     generation = await pr.generation()
@@ -44,7 +44,7 @@ async def test_repeated_by_the_holder(pr, kind):
 
 @pytest.mark.parametrize("kind", TYPES)
 @pytest.mark.parametrize("other", TYPES)
-async def test_another_type_by_the_holder(pr, kind, other):
+async def test_reserve_by_the_holder_with_another_type_conflicts(pr, kind, other):
     await pr.register(NEXUS_A)
     await pr.reserve(kind)
     assert await pr.out(RESERVE, NEXUS_A, kind=other) is (GOOD if kind == other else CONFLICT)
@@ -52,8 +52,8 @@ async def test_another_type_by_the_holder(pr, kind, other):
 
 
 @pytest.mark.parametrize("kind", TYPES)
-async def test_by_another_registrant(pr, kind):
-    """SPC-4 5.13.10: under All Registrants that is a holder, too."""
+async def test_reserve_by_another_registrant_succeeds_only_for_all_registrants_types(pr, kind):
+    """SPC-4 5.13.10: under these types every registrant is a holder."""
     await pr.register(NEXUS_A, NEXUS_B)
     await pr.reserve(kind)
     assert await pr.out(RESERVE, NEXUS_B, kind=kind) is (GOOD if kind in AR else CONFLICT)
@@ -61,14 +61,14 @@ async def test_by_another_registrant(pr, kind):
 
 
 @pytest.mark.parametrize("kind", [0, 2, 4, 9, 0xF])
-async def test_a_type_that_there_is_not(pr, kind):
+async def test_invalid_type_is_rejected(pr, kind):
     await pr.register(NEXUS_A)
     sense = await pr.out(RESERVE, NEXUS_A, kind=kind)
     assert (sense.sense_key, sense.asc_ascq, sense.field_pointer, sense.bit_pointer) == (5, 0x2400, 2, 3)
 
 
 @pytest.mark.parametrize("scope", [1, 2, 0xF])
-async def test_a_scope_other_than_the_logical_unit(pr, scope):
+async def test_scope_other_than_lu_is_rejected(pr, scope):
     await pr.register(NEXUS_A)
     sense = await pr.out(RESERVE, NEXUS_A, kind=WE, scope=scope)
     assert (sense.sense_key, sense.asc_ascq, sense.field_pointer, sense.bit_pointer) == (5, 0x2400, 2, 7)
@@ -77,7 +77,7 @@ async def test_a_scope_other_than_the_logical_unit(pr, scope):
 
 
 @pytest.mark.parametrize("kind", TYPES)
-async def test_who_may_read_and_write(pr, kind):
+async def test_read_and_write_access_follows_the_reservation_type(pr, kind):
     """Another nexus with the holder's key is not the holder."""
     await pr.register(NEXUS_A, NEXUS_B)
     await pr.out(REGISTER, NEXUS_A_OTHER_ISID, KEY_A)
@@ -95,7 +95,7 @@ async def test_who_may_read_and_write(pr, kind):
 
 
 @pytest.mark.parametrize("kind", TYPES)
-async def test_nothing_is_written_or_unmapped_past_it(pr, kind):
+async def test_unregistered_nexus_cannot_write_or_unmap(pr, kind):
     bench = pr.bench
     await bench.good("2a 00 00000000 00 0001", b"k" * 512)
     await pr.register(NEXUS_A)
@@ -113,8 +113,8 @@ async def test_nothing_is_written_or_unmapped_past_it(pr, kind):
     assert await bench.good("28 00 00000000 00 0001") == b"k" * 512
 
 
-async def test_a_reset_of_the_nexus_is_told_before_the_conflict(pr):
-    """SAM-5 5.3.3; any other unit attention comes after it."""
+async def test_power_on_unit_attention_precedes_reservation_conflict(pr):
+    """SAM-5 5.3.3. Other unit attentions have lower precedence than the conflict."""
     await pr.register(NEXUS_A)
     await pr.reserve(WE)
     pr.bench.server.nexus_established(NEXUS_C)

@@ -1,4 +1,4 @@
-"""A unit that tells of physical blocks of several logical ones (SBC-3 4.6, 5.16.2, 6.6.4; SBC-4 6.6.4)."""
+"""An LU that reports several logical blocks per physical block (SBC-3 4.6, 5.16.2, 6.6.4; SBC-4 6.6.4)."""
 
 from storage_model.standards.scsi_pages import BLOCK_LIMITS
 
@@ -10,13 +10,13 @@ def write_atomic(lba, count):
     return b"\x9c\0" + lba.to_bytes(8, "big") + b"\0\0" + count.to_bytes(2, "big") + b"\0\0"
 
 
-async def test_without_it_a_physical_block_is_a_logical_one(bench):
+async def test_physical_block_equals_logical_block_by_default(bench):
     assert (await bench.good(READ_CAPACITY_16))[13] == 0
     limits = BLOCK_LIMITS.parse((await bench.good(PAGE))[4:])
     assert (limits.atomic_alignment, limits.atomic_transfer_length_granularity) == (0, 0)
 
 
-async def test_read_capacity_tells_the_exponent(physical_bench):
+async def test_read_capacity_reports_the_exponent(physical_bench):
     assert (await physical_bench.good(READ_CAPACITY_16))[13] == 3
 
 
@@ -25,7 +25,7 @@ async def test_any_block_can_still_be_written(physical_bench):
     assert await physical_bench.good("28 00 00000003 00 0001") == b"w" * 512
 
 
-async def test_atomic_writes_are_of_physical_blocks(physical_bench):
+async def test_atomic_writes_must_cover_whole_physical_blocks(physical_bench):
     limits = BLOCK_LIMITS.parse((await physical_bench.good(PAGE))[4:])
     assert (limits.atomic_alignment, limits.atomic_transfer_length_granularity) == (8, 8)
     await physical_bench.good(write_atomic(8, 16), b"a" * 512 * 16)

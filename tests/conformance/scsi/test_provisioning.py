@@ -25,34 +25,34 @@ async def test_unmapped_blocks_read_as_zeros_and_are_deallocated(bench):
     assert await status(bench, 2, 24) == [(2, 2, 1)]
 
 
-async def test_unmap_is_refused_as_a_whole(bench):
+async def test_unmap_with_one_invalid_range_unmaps_nothing(bench):
     await fill(bench)
     parameters = unmap_parameter_list([(0, 1), (2047, 2)])
     assert (await bench.refused(unmap_cdb(len(parameters)), parameters)).asc_ascq == 0x2100
     assert await read(bench, 0, 1) == b"f" * 512
 
 
-async def test_unmap_limits(bench):
+async def test_unmap_with_too_many_descriptors_is_rejected(bench):
     too_many = unmap_parameter_list([(0, 1)] * 257)
     assert (await bench.refused(unmap_cdb(len(too_many)), too_many)).asc_ascq == 0x2600
 
 
 @pytest.mark.parametrize("length", range(1, 8))
-async def test_unmap_list_shorter_than_its_header(bench, length):
+async def test_unmap_list_shorter_than_its_header_is_rejected(bench, length):
     assert (await bench.refused(unmap_cdb(length), bytes(length))).asc_ascq == 0x1A00
 
 
-async def test_unmap_with_less_data_than_announced(bench):
+async def test_unmap_with_short_data_out_is_rejected(bench):
     assert (await bench.refused(unmap_cdb(24), bytes(23))).asc_ascq == 0x1A00
 
 
-async def test_unmap_without_anything(bench):
+async def test_unmap_without_descriptors_succeeds(bench):
     await bench.good(unmap_cdb(0))
     await bench.good(unmap_cdb(8), bytes(8))
 
 
 @pytest.mark.parametrize("code", [Code.WRITE_SAME_10, Code.WRITE_SAME_16], ids=lambda code: code.name)
-async def test_write_same(bench, code):
+async def test_write_same_writes_the_pattern_and_unmaps_only_zeros(bench, code):
     await bench.good(encode_block_cdb(code, 3, 5), b"s" * 512)
     assert await read(bench, 2, 7) == bytes(512) + b"s" * 2560 + bytes(512)
     await bench.good(encode_block_cdb(code, 4, 2, 0x08), bytes(512))
@@ -62,14 +62,14 @@ async def test_write_same(bench, code):
 
 
 @pytest.mark.parametrize("code", [Code.WRITE_SAME_10, Code.WRITE_SAME_16], ids=lambda code: code.name)
-async def test_write_same_refuses(bench, code):
+async def test_write_same_with_invalid_fields_or_data_length_is_rejected(bench, code):
     assert (await bench.refused(encode_block_cdb(code, 0, 0), b"s" * 512)).asc_ascq == 0x2400  # WSNZ
     assert (await bench.refused(encode_block_cdb(code, 0, 1, 0x10), b"s" * 512)).asc_ascq == 0x2400  # ANCHOR
     for sent in (0, 511, 513, 1024):
         assert (await bench.refused(encode_block_cdb(code, 0, 1), b"s" * sent)).asc_ascq == 0x2400
 
 
-async def test_write_same_without_data(bench):
+async def test_write_same_with_ndob_writes_zeros_or_unmaps(bench):
     await fill(bench)
     await bench.good(encode_block_cdb(Code.WRITE_SAME_16, 0, 8, 0x01))
     await bench.good(encode_block_cdb(Code.WRITE_SAME_16, 8, 8, 0x09))
@@ -77,12 +77,12 @@ async def test_write_same_without_data(bench):
     assert await status(bench, 0, 40) == [(0, 8, 0), (8, 8, 1)]
 
 
-async def test_lba_status_beyond_the_end(bench):
+async def test_lba_status_beyond_the_capacity_is_rejected(bench):
     assert (await bench.refused(b"\x9e\x12" + (2048).to_bytes(8, "big") + b"\0\0\x04\0\0\0")).asc_ascq == 0x2100
 
 
-async def test_ranges_that_follow_each_other_are_unmapped_as_one(bench, monkeypatch):
-    """Each is a call of the file system, which can only free whole pages."""
+async def test_adjacent_ranges_are_unmapped_in_one_call(bench, monkeypatch):
+    """Each range costs a file system call, and the file system can free only whole pages."""
     await fill(bench)
     calls = []
 

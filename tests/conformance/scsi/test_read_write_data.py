@@ -1,4 +1,4 @@
-"""READ and WRITE 6, 10, 12, 16: what is written is read (SBC-3 5.9 to 5.12, 5.30 to 5.33)."""
+"""Data integrity of READ and WRITE (6), (10), (12) and (16) (SBC-3 5.9 to 5.12, 5.30 to 5.33)."""
 
 import pytest
 
@@ -14,7 +14,7 @@ PAIRS = [
 
 @pytest.mark.parametrize(("read", "write"), PAIRS)
 @pytest.mark.parametrize(("lba", "count"), [(0, 1), (5, 3), (120, 16), (2047, 1), (0, 255)])
-async def test_data_comes_back(bench, read, write, lba, count):
+async def test_read_returns_the_written_data(bench, read, write, lba, count):
     data = bytes(range(256)) * (2 * count)
     outcome = await bench.run(encode_block_cdb(write, lba, count), data)
     assert outcome.transfer_length_bytes == len(data)
@@ -27,12 +27,12 @@ async def test_six_byte_length_zero_is_256_blocks(bench):
 
 
 @pytest.mark.parametrize("code", [OperationCode.READ_10, OperationCode.READ_12, OperationCode.READ_16])
-async def test_no_blocks_is_no_error(bench, code):
+async def test_read_of_zero_blocks_succeeds(bench, code):
     assert await bench.good(encode_block_cdb(code, 0, 0)) == b""
 
 
 @pytest.mark.parametrize("flags", [0x10, 0x08, 0x18, 0x02])
-async def test_dpo_fua_and_obsolete_fua_nv_are_taken(bench, flags):
+async def test_dpo_fua_and_obsolete_fua_nv_are_accepted(bench, flags):
     await bench.good(encode_block_cdb(OperationCode.WRITE_10, 1, 1, flags), b"x" * 512)
     assert await bench.good(encode_block_cdb(OperationCode.READ_10, 1, 1, flags)) == b"x" * 512
 

@@ -1,4 +1,4 @@
-"""RECEIVE COPY RESULTS (SPC-4 6.3): what became of a copy, told to the nexus that asked for it."""
+"""RECEIVE COPY RESULTS (SPC-4 6.3): the result of a copy, available only to the nexus that started it."""
 
 import asyncio
 import struct
@@ -30,18 +30,18 @@ async def good(bench, action, list_id=7):
 
 
 async def unknown(bench, action, list_id=7, nexus=NEXUS_A):
-    told = sense(await ask(bench, action, list_id, nexus))
-    return (str(told), told.field_pointer) == ("5h 24h/00h", 2)
+    sense_data = sense(await ask(bench, action, list_id, nexus))
+    return (str(sense_data), sense_data.field_pointer) == ("5h 24h/00h", 2)
 
 
-async def test_status_of_a_completed_copy():
+async def test_status_of_completed_copy_reports_segments_and_bytes():
     bench = await CopyBench().fill()
     await bench.good(segment(0, 1, 4), segment(0, 1, 4))
     assert await good(bench, STATUS) == struct.pack(">IBHBI", 8, 0x01, 2, 0, 4096)
     assert await good(bench, STATUS) == struct.pack(">IBHBI", 8, 0x01, 2, 0, 4096), "it may be asked again"
 
 
-async def test_status_while_it_runs():
+async def test_status_of_running_copy_reports_progress():
     volume = SlowDestination()
     bench = await CopyBench(volume).fill()
     running = asyncio.create_task(bench.copy(bench.request(segment(0, 2, 8), segment(0, 1, 8))))
@@ -55,7 +55,7 @@ async def test_status_while_it_runs():
     assert not (await running).status
 
 
-async def test_details_of_a_failed_copy():
+async def test_failure_details_are_returned_once():
     bench = await CopyBench().fill()
     outcome = await bench.copy(bench.request(segment(0, 1, 4), segment(9, 1, 4)))
     assert await good(bench, STATUS) == struct.pack(">IBHBI", 8, 0x02, 1, 0, 2048)
@@ -66,7 +66,7 @@ async def test_details_of_a_failed_copy():
     assert await unknown(bench, FAILURE) and await unknown(bench, STATUS), "told once, then forgotten"
 
 
-async def test_no_failure_has_no_details():
+async def test_successful_copy_has_no_failure_details():
     bench = await CopyBench().fill()
     await bench.good(segment(0, 1, 4))
     assert (await good(bench, FAILURE))[:4] == bytes(4)
@@ -79,7 +79,7 @@ async def test_no_data_are_held():
 
 
 @pytest.mark.parametrize("action", [STATUS, DATA, FAILURE])
-async def test_a_copy_that_is_not_there(action):
+async def test_unknown_list_identifier_is_rejected(action):
     bench = await CopyBench().fill()
     assert await unknown(bench, action)
     await bench.good(segment(0, 1, 4))
@@ -88,14 +88,14 @@ async def test_a_copy_that_is_not_there(action):
 
 
 @pytest.mark.parametrize(("usage", "list_id"), [(ListIdUsage.DISCARD, 7), (ListIdUsage.NO_LIST_ID, 0)])
-async def test_a_copy_that_is_not_to_be_kept(usage, list_id):
+async def test_results_are_not_held_unless_requested(usage, list_id):
     bench = await CopyBench().fill()
     assert not (await bench.copy(bench.request(segment(0, 1, 4), usage=usage, list_id=list_id))).status
     assert await unknown(bench, STATUS, list_id)
 
 
 @pytest.mark.parametrize("how", ["lost", "reset"])
-async def test_forgotten_with_the_nexus_and_at_a_reset(how):
+async def test_nexus_loss_and_reset_discard_the_results(how):
     bench = await CopyBench().fill()
     await bench.good(segment(0, 1, 4))
     if how == "lost":
@@ -106,7 +106,7 @@ async def test_forgotten_with_the_nexus_and_at_a_reset(how):
     assert await unknown(bench, STATUS)
 
 
-async def test_operating_parameters_are_the_limits():
+async def test_operating_parameters_report_the_limits():
     data = await good(await CopyBench().fill(), PARAMETERS)
     fields = struct.unpack(">IB3xHHIIIII2xHBBBB3xB", data[:44])
     assert fields == (42, 1, 64, 64, 64 * 60, 256 << 20, 0, 0, 0, 16, 16, 9, 0, 0, 2)
@@ -115,7 +115,7 @@ async def test_operating_parameters_are_the_limits():
     assert len((await CopyBench().run(cdb(PARAMETERS, length=7))).data_in) == 7
 
 
-async def test_more_copies_at_a_time_than_told_are_sent_away():
+async def test_copy_over_the_concurrency_limit_returns_busy():
     volume = SlowDestination()
     bench = await CopyBench(volume).fill()
     lists = [bench.request(segment(0, 1, 8), list_id=number) for number in range(MAXIMUM_CONCURRENT_COPIES + 1)]
@@ -127,7 +127,7 @@ async def test_more_copies_at_a_time_than_told_are_sent_away():
     assert not (await bench.copy(lists[-1])).status
 
 
-async def test_only_so_many_are_remembered():
+async def test_oldest_results_are_evicted_at_the_retention_limit():
     bench = await CopyBench().fill()
     nexuses = [NEXUS_A, NEXUS_B]
     for number in range(MAX_RETAINED_COPIES + 10):
@@ -138,8 +138,8 @@ async def test_only_so_many_are_remembered():
     assert not (await ask(bench, STATUS, 5, NEXUS_B)).status
 
 
-async def test_descriptor_format_of_the_details():
-    """The sense data have the format that the control mode page asked for when the copy ended (D_SENSE)."""
+async def test_failure_details_follow_d_sense():
+    """The sense format is the one that the Control mode page selected when the copy ended."""
     bench = await CopyBench().fill()
     bench.units[0].uses_descriptor_sense = True
     await bench.copy(bench.request(segment(0, 9, 4)))

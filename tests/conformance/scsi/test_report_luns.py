@@ -1,4 +1,4 @@
-"""SPC-4 6.35."""
+"""REPORT LUNS (SPC-4 6.35)."""
 
 from storage_model.standards.scsi_task import ScsiStatus
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
@@ -21,6 +21,6 @@ async def test_unknown_select_report_is_refused(bench):
     assert (await bench.refused("a0 00 03 00 00 00 00 00 01 00 00 00")).field_pointer == 2
 
 
-async def test_answered_by_a_lun_that_does_not_exist(bench):
+async def test_report_luns_to_unknown_lun_succeeds(bench):
     outcome = await bench.run("a0 00 00 00 00 00 00 00 01 00 00 00", lun=5)
     assert outcome.status is ScsiStatus.GOOD and len(outcome.data_in) == 16

@@ -12,13 +12,13 @@ TWO_GROUPS = bytes.fromhex(
 )
 
 
-async def test_length_only_header(bench):
+async def test_length_only_format_has_the_specified_layout(bench):
     """Tables 308 and 310, byte by byte."""
     with_two_ports(bench, port_2=AccessState.STANDBY)
     assert await bench.good(REPORT) == TWO_GROUPS
 
 
-async def test_extended_header(bench):
+async def test_extended_header_format_has_the_specified_layout(bench):
     """Table 309: PARAMETER DATA FORMAT 001b adds FORMAT TYPE 001b and the implicit transition time."""
     with_two_ports(bench, port_2=AccessState.STANDBY)
     data = await bench.good("a3 2a" + REPORT[5:])
@@ -35,18 +35,18 @@ async def test_reserved_formats_are_refused(bench, data_format):
 
 
 @pytest.mark.parametrize("length", [0, 1, 4, 15, 28])
-async def test_allocation_length_cuts(bench, length):
-    """SPC-4 4.2.5.6; RETURN DATA LENGTH stays that of the whole."""
+async def test_data_is_truncated_to_the_allocation_length(bench, length):
+    """SPC-4 4.2.5.6: RETURN DATA LENGTH still gives the full length."""
     with_two_ports(bench, port_2=AccessState.STANDBY)
     assert await bench.good(bytes((0xA3, 0x0A, 0, 0, 0, 0, 0, 0, 0, length, 0, 0))) == TWO_GROUPS[:length]
 
 
-async def test_every_port_tells_the_same(bench):
+async def test_every_port_returns_the_same_data(bench):
     with_two_ports(bench)
     assert await bench.good(REPORT, nexus=PORT_2_A) == await bench.good(REPORT)
 
 
-async def test_status_code_says_who_changed_the_state(bench):
+async def test_status_code_distinguishes_explicit_from_implicit_changes(bench):
     """Table 314."""
     with_two_ports(bench)
     assert {group.status for group in (await report(bench)).values()} == {StatusCode.NONE}
@@ -58,7 +58,7 @@ async def test_status_code_says_who_changed_the_state(bench):
     assert groups[2].status is StatusCode.ALTERED_IMPLICITLY and groups[1].status is StatusCode.NONE
 
 
-async def test_standard_inquiry_announces_it(bench):
+async def test_standard_inquiry_reports_tpgs_and_multip(bench):
     """SPC-4 6.4.2: TPGS 11b, implicit and explicit; MULTIP with more than one port."""
 
     async def tpgs_and_multip():

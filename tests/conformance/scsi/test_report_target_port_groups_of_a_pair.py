@@ -1,4 +1,4 @@
-"""REPORT TARGET PORT GROUPS of a unit that belongs to a pair: the ports of both arrays lead to it (SPC-4 6.37)."""
+"""REPORT TARGET PORT GROUPS on a paired LU, which is reachable through the ports of both arrays (SPC-4 6.37)."""
 
 import pytest
 
@@ -10,7 +10,7 @@ OPTIMIZED, NON_OPTIMIZED, _, UNAVAILABLE = (AccessState(state) for state in rang
 
 
 class Pair:
-    """``states``: the best ones here and at the other array."""
+    """A fake pair. ``states`` holds the best ALUA state that it allows on this array and on the peer."""
 
     def __init__(self):
         self.states = (OPTIMIZED, None)
@@ -32,7 +32,7 @@ def pair():
 
 @pytest.fixture
 def paired(pair):
-    """Groups 1 and 2; 3 and 4 at the other array."""
+    """A paired LU with local groups 1 and 2 and peer groups 3 and 4."""
     bench = with_two_ports(make_bench(pair=pair))
     bench.server.peer_port_groups.replace({3: OPTIMIZED, 4: UNAVAILABLE})
     return bench
@@ -42,8 +42,8 @@ async def states(bench):
     return {number: group.state for number, group in (await report(bench)).items()}
 
 
-async def test_the_groups_of_both_arrays(paired, pair):
-    """Tables 308 and 310, byte by byte: 02h, altered implicitly, where the pair is the reason for the state."""
+async def test_groups_of_both_arrays_are_reported(paired, pair):
+    """Tables 308 and 310. The status code is 02h (altered implicitly) if the pair caused the state."""
     pair.states = (NON_OPTIMIZED, OPTIMIZED)
     assert await paired.good(REPORT) == bytes.fromhex(
         "00000030"
@@ -54,26 +54,26 @@ async def test_the_groups_of_both_arrays(paired, pair):
     )
 
 
-async def test_a_worse_state_of_a_group_stays(paired, pair):
+async def test_group_keeps_a_state_worse_than_the_pair_allows(paired, pair):
     await set_states(paired, {2: UNAVAILABLE})
     pair.states = (NON_OPTIMIZED, NON_OPTIMIZED)
     assert await states(paired) == {1: NON_OPTIMIZED, 2: UNAVAILABLE, 3: NON_OPTIMIZED, 4: UNAVAILABLE}
     assert (await report(paired))[2].status is StatusCode.ALTERED_BY_COMMAND
 
 
-async def test_without_a_pair_only_the_own_groups(paired, pair):
+async def test_only_local_groups_are_reported_without_a_pair(paired, pair):
     assert await states(paired) == {1: OPTIMIZED, 2: OPTIMIZED}
     paired.lu.pair = None
     assert await states(paired) == {1: OPTIMIZED, 2: OPTIMIZED}
 
 
-async def test_groups_of_the_other_array_with_a_number_that_is_used_here_are_left_out(paired, pair):
-    """A host that keeps one state for both would take the S-VOL's for the P-VOL's."""
+async def test_peer_group_with_a_local_group_number_is_omitted(paired, pair):
+    """A host keeps one state per group number, so it would confuse the states of the S-VOL and the P-VOL."""
     paired.server.peer_port_groups.replace({2: OPTIMIZED, 3: OPTIMIZED})
     pair.states = (NON_OPTIMIZED, OPTIMIZED)
     assert await states(paired) == {1: NON_OPTIMIZED, 2: NON_OPTIMIZED, 3: OPTIMIZED}
 
 
-async def test_while_the_other_array_cannot_be_heard_only_the_own_groups(paired, pair):
+async def test_only_local_groups_are_reported_while_the_peer_is_unreachable(paired, pair):
     pair.states = (NON_OPTIMIZED, None)
     assert await states(paired) == {1: NON_OPTIMIZED, 2: NON_OPTIMIZED}

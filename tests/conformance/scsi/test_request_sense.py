@@ -1,4 +1,4 @@
-"""SPC-4 6.39."""
+"""REQUEST SENSE (SPC-4 6.39)."""
 
 import pytest
 
@@ -14,18 +14,18 @@ async def test_no_sense_when_nothing_is_pending(bench):
     assert (decode_sense(data).sense_key, decode_sense(data).asc_ascq) == (0, 0)
 
 
-async def test_descriptor_format_when_asked(bench):
+async def test_desc_bit_selects_descriptor_format(bench):
     assert (await bench.good("03 01 00 00 fc 00"))[0] == 0x72
 
 
-async def test_unit_attention_is_told_as_data_and_cleared(bench):
+async def test_unit_attention_is_returned_as_data_and_cleared(bench):
     bench.lu.unit_attentions.establish(AscAscq.BUS_DEVICE_RESET_FUNCTION_OCCURRED)
-    told = decode_sense(await bench.good("03 00 00 00 fc 00"))
-    assert (told.sense_key, told.asc_ascq) == (0x6, 0x2903)
+    sense = decode_sense(await bench.good("03 00 00 00 fc 00"))
+    assert (sense.sense_key, sense.asc_ascq) == (0x6, 0x2903)
     await bench.good("00 00 00 00 00 00")
 
 
-async def test_unknown_lun(bench):
+async def test_unknown_lun_returns_lu_not_supported_as_data(bench):
     outcome = await bench.run("03 00 00 00 fc 00", lun=9)
     assert outcome.status is ScsiStatus.GOOD
     assert decode_sense(bytes(outcome.data_in)).asc_ascq == 0x2500
@@ -34,10 +34,10 @@ async def test_unknown_lun(bench):
 @pytest.mark.parametrize(
     ("state", "asc_ascq"), [(AccessState.STANDBY, 0x040B), (AccessState.UNAVAILABLE, 0x040C)], ids=str
 )
-async def test_a_port_that_leads_to_no_data_says_so(bench, state, asc_ascq):
-    """REQUEST SENSE reports at that port what TEST UNIT READY ends with; the other port is ready."""
+async def test_standby_or_unavailable_port_reports_its_state(bench, state, asc_ascq):
+    """REQUEST SENSE returns the same sense as TEST UNIT READY on that port. The other port stays ready."""
     with_two_ports(bench, port_2=state)
-    told = decode_sense(await bench.good("03 00 00 00 fc 00", nexus=PORT_2_A))
-    assert (told.sense_key, told.asc_ascq) == (0x2, asc_ascq)
+    sense = decode_sense(await bench.good("03 00 00 00 fc 00", nexus=PORT_2_A))
+    assert (sense.sense_key, sense.asc_ascq) == (0x2, asc_ascq)
     assert (await bench.refused("00", nexus=PORT_2_A)).asc_ascq == asc_ascq
     assert decode_sense(await bench.good("03 00 00 00 fc 00")).sense_key == 0

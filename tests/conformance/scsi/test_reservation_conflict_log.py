@@ -1,4 +1,7 @@
-"""A changed ISID makes a conflict, and the log says so, once: the host's administrator sees a disk that is reserved."""
+"""Logging of reservation changes, and of conflicts caused by a changed ISID or target port.
+
+The host's administrator sees only a reserved disk, so the target logs the cause once.
+"""
 
 import logging
 
@@ -25,7 +28,7 @@ def warnings(caplog):
     return lambda: [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
 
 
-async def test_told_once_until_the_reservation_changes(pr, warnings):
+async def test_changed_isid_is_logged_once_until_the_reservation_changes(pr, warnings):
     await pr.register(NEXUS_A)
     await pr.reserve(WE_RO)
     for _ in range(3):
@@ -39,20 +42,20 @@ async def test_told_once_until_the_reservation_changes(pr, warnings):
     assert len(warnings()) == 2
 
 
-async def test_also_for_its_own_reservation_commands(pr, warnings):
-    """A host that comes back and reserves with the key that it had."""
+async def test_changed_isid_is_logged_for_pr_out_conflicts(pr, warnings):
+    """A host logs in again and sends RESERVE with its previous key."""
     await pr.register(NEXUS_A)
     assert await pr.out(RESERVE, NEXUS_A_OTHER_ISID, key=KEY_A, kind=WE_RO) is CONFLICT
     assert len(warnings()) == 1 and "changed ISID" in warnings()[0]
 
 
-async def test_reserve_6(pr, warnings):
+async def test_changed_isid_is_logged_under_scsi2_reserve(pr, warnings):
     await pr.bench.good("16")
     assert await write_status(pr.bench, NEXUS_A_OTHER_ISID) is CONFLICT
     assert len(warnings()) == 1 and "changed ISID" in warnings()[0]
 
 
-async def test_another_target_port(pr, warnings):
+async def test_conflict_on_another_target_port_is_logged_as_such(pr, warnings):
     with_two_ports(pr.bench)
     await pr.register(NEXUS_A)
     await pr.reserve(WE_RO)
@@ -60,14 +63,14 @@ async def test_another_target_port(pr, warnings):
     assert len(warnings()) == 1 and "the different target port" in warnings()[0] and "ISID" not in warnings()[0]
 
 
-async def test_a_stranger_is_no_news(pr, warnings):
+async def test_conflict_of_another_initiator_logs_no_warning(pr, warnings):
     await pr.register(NEXUS_A)
     await pr.reserve(WE_RO)
     assert await write_status(pr.bench, NEXUS_B) is CONFLICT
     assert warnings() == []
 
 
-async def test_a_flood_of_isids(pr, warnings):
+async def test_warnings_for_many_isids_are_limited(pr, warnings):
     await pr.register(NEXUS_A)
     await pr.reserve(WE_RO)
     for number in range(MAX_LOGGED_NEXUSES + 50):
@@ -76,7 +79,7 @@ async def test_a_flood_of_isids(pr, warnings):
     assert len(warnings()) == MAX_LOGGED_NEXUSES
 
 
-async def test_every_change_is_told(pr, caplog):
+async def test_every_reservation_change_is_logged(pr, caplog):
     caplog.set_level(logging.INFO, "pairvol.scsi")
     await pr.register(NEXUS_A)
     await pr.reserve(WE_RO)

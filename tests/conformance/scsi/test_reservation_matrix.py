@@ -1,6 +1,6 @@
-"""Every command under every reservation, by every kind of nexus: what the standards' tables say, written down here.
+"""The standards' conflict tables, checked for every command, reservation type and kind of nexus.
 
-A command of the table that has no line here fails: who adds one looks up its line first.
+Every command in the command table needs a line here. When you add a command, look up its line in the standard.
 """
 
 from dataclasses import dataclass
@@ -14,13 +14,13 @@ from storage_model.standards.scsi_task import ScsiStatus
 from target.scsi.commands.table import COMMAND_ROWS
 from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B, Bench, make_bench
 
-# Columns, A allowed, C conflict:
-#   RESERVE: the unit is reserved by RESERVE of another (SPC-2 table 10, SBC-3 table 4, SPC-2 table B.2)
-#   of a persistent reservation held by another (SPC-4 table 65, SBC-3 and SBC-4 table 13):
+# Columns (A: allowed, C: conflict):
+#   RESERVE: another nexus holds a SCSI-2 reservation (SPC-2 table 10, SBC-3 table 4, SPC-2 table B.2)
+# The other columns apply if another nexus holds a persistent reservation (SPC-4 table 65, SBC-3 and SBC-4 table 13):
 #   WE, EA: Write Exclusive, Exclusive Access, from any other nexus
 #   registered: from a registered nexus, under all Registrants Only and All Registrants types
-#   WE-RR, EA-RR: from a nexus that is not registered, under those
-# "at discovery": the tables would let it conflict, but a host asks once, and goes by the answer after a takeover, too.
+#   WE-RR, EA-RR: from an unregistered nexus, under those types
+# "at discovery": a conflict by the standard, but allowed because hosts query once and use the result after a takeover.
 TABLE = """
 code  action  RESERVE  WE  EA  registered  WE-RR  EA-RR   clause
 00    -       C        A   A   A           A      A       SPC-4 t65 TEST UNIT READY
@@ -107,12 +107,12 @@ C1    09      A        A   A   A           A      A       ours
 C1    0A      A        A   A   A           A      A       ours
 """
 
-# The commands that reserve, by who sends them. RESERVE: under that of another. Of the persistent ones, from a nexus
-# that holds, that is registered, that is not (SPC-4 table 66); a key is told that is the sender's own.
-# RESERVE and RELEASE conflict while anybody is registered (SPC-2 5.5.1) but from whom the reservation takes in
-# (SPC-4 5.13.3), which under Write Exclusive and Exclusive Access is the holder alone: "rr" is allowed but then. A
-# RELEASE that is not the holder's does nothing (SPC-2 7.18.2).
-# REGISTER AND MOVE by a holder that is one of all registrants conflicts (SPC-4 5.13.8): "c" conflicts then.
+# Reservation commands, by sender. Column RESERVE applies under a SCSI-2 reservation of another nexus; the others apply
+# under a persistent reservation (SPC-4 table 66). Each sender supplies its own key.
+# RESERVE and RELEASE conflict while any nexus is registered (SPC-2 5.5.1), unless the persistent reservation grants the
+# sender access (SPC-4 5.13.3). "rr" therefore means allowed except under Write Exclusive and Exclusive Access.
+# RELEASE from a nexus other than the holder has no effect (SPC-2 7.18.2).
+# "c" means allowed except under the All Registrants types, where REGISTER AND MOVE conflicts (SPC-4 5.13.8).
 RESERVING = """
 code  action  RESERVE  holder  registered  stranger  clause
 16    -       C        A       rr          C         SPC-4 5.13.3, SPC-2 5.5.1 RESERVE(6)
@@ -130,7 +130,7 @@ code  action  RESERVE  holder  registered  stranger  clause
 """
 
 State: TypeAlias = int | str
-"""A type of persistent reservation, or one of two words."""
+"""A persistent reservation type, "none" or "RESERVE"."""
 
 RESERVED_BY_RESERVE = "RESERVE"
 TYPES = {1: "WE", 3: "EA", 5: "WE-RO", 6: "EA-RO", 7: "WE-AR", 8: "EA-AR"}
@@ -154,7 +154,7 @@ KEYS = {
 
 @dataclass(frozen=True)
 class Line:
-    """One line of either table; ``byte_4`` of the CDB where the answer depends on it."""
+    """One line of either table. ``byte_4`` is byte 4 of the CDB, for commands whose result depends on it."""
 
     code: int
     action: int | None
@@ -194,11 +194,11 @@ def test_every_command_has_its_line():
 
 
 def expect(line: Line, state: State, role: str) -> str:
-    """A or C, of a command that does not itself reserve."""
+    """Return "A" (allowed) or "C" (conflict) for a line of ``TABLE``."""
     if state == "none":
         return "A"
     if isinstance(state, str):
-        persistent_reserve_in = line.code == 0x5E  # conflicts whoever asks (SPC-2 5.5.1)
+        persistent_reserve_in = line.code == 0x5E  # conflicts even for the holder (SPC-2 5.5.1)
         return "A" if role == "holder" and not persistent_reserve_in else line.columns["RESERVE"]
     if role == "holder":
         return "A"
@@ -209,10 +209,10 @@ def expect(line: Line, state: State, role: str) -> str:
 
 
 def expect_of_reserving(line: Line, state: State, role: str) -> str:
-    """A or C, of RESERVE, RELEASE and PERSISTENT RESERVE OUT."""
+    """Return "A" (allowed) or "C" (conflict) for RESERVE, RELEASE or PERSISTENT RESERVE OUT."""
     persistent = line.code == 0x5F
     if state == "none":
-        # Nobody is registered: what needs a registration conflicts (SPC-4 5.13.7).
+        # No nexus is registered, so service actions that need a registration conflict (SPC-4 5.13.7).
         return "C" if persistent and line.action not in (0x00, 0x06) else "A"
     if isinstance(state, str):
         return "A" if role == "holder" and not persistent else line.columns["RESERVE"]  # SPC-2 5.5.1
@@ -231,7 +231,7 @@ def expect_of_reserving(line: Line, state: State, role: str) -> str:
 async def persistent_reserve_out(
     bench: Bench, action: int, role: str, kind: int, key: int, action_key: int
 ) -> ScsiStatus:
-    """With the nexus's own key, and in everything else what makes it a correct command."""
+    """Send a well-formed PR OUT command from the nexus of ``role`` and return its status."""
     if action == 0x07:
         other_port = TransportId("iqn.2026-11.org.example:e", b"\x80\0\0\0\0\x05").encode()
         data = MoveParameters(key, action_key or 1, 1, other_port).encode()
@@ -270,12 +270,12 @@ async def status_of(bench: Bench, line: Line, state: State, role: str) -> ScsiSt
 
 
 async def status_of_reserving(bench: Bench, line: Line, state: State, role: str) -> ScsiStatus:
-    """The status of a command that is correct, so that all but conflicts end with GOOD."""
+    """Send a well-formed reservation command and return its status, which is GOOD unless it conflicts."""
     if line.code != 0x5F:
         return (await bench.run(bytes((line.code,)), b"", NEXUSES[role])).status
     assert line.action is not None
     key, kind = (KEYS[role], state) if isinstance(state, int) else (0, 1)
-    # REGISTER gives a new key, PREEMPT names one that is registered: the holder's.
+    # PREEMPT needs a registered key, so it uses the holder's. REGISTER sets a new key.
     action_key = OF_THE_HOLDER if line.action in (0x04, 0x05) else 0x3333
     return await persistent_reserve_out(bench, line.action, role, kind, key, action_key)
 
@@ -284,7 +284,7 @@ CASES = [(state, role) for state in STATES for role in ROLES]
 
 
 @pytest.mark.parametrize("line", [line for line in LINES if line.key in PRESENT], ids=str)
-async def test_command(line):
+async def test_command_conflicts_as_the_table_specifies(line):
     wrong = []
     for state, role in CASES:
         status = await status_of(await make_state(state), line, state, role)
@@ -294,7 +294,7 @@ async def test_command(line):
 
 
 @pytest.mark.parametrize("line", RESERVING_LINES, ids=str)
-async def test_command_that_reserves(line):
+async def test_reservation_command_conflicts_as_the_table_specifies(line):
     wrong = []
     for state, role in CASES:
         status = await status_of_reserving(await make_state(state), line, state, role)
@@ -304,8 +304,7 @@ async def test_command_that_reserves(line):
     assert not wrong, line.clause
 
 
-def test_each_clause_is_cited_for_the_command_it_has():
-    """No line twice, and every cell one of the two words."""
+def test_tables_have_no_duplicate_lines_or_invalid_cells():
     keys = [(line.code, line.action, line.byte_4) for line in (*LINES, *RESERVING_LINES)]
     assert len(keys) == len(set(keys))
     assert {cell for line in LINES for cell in line.columns.values()} == {"A", "C"}

@@ -1,4 +1,4 @@
-"""What a RESERVE keeps other nexuses from (SPC-2 table 10, SBC-3 table 4); test_reservation_matrix.py has the table."""
+"""Commands that conflict with RESERVE (SPC-2 table 10, SBC-3 table 4); the full table is test_reservation_matrix.py."""
 
 from storage_model.standards.scsi_task import ScsiStatus
 
@@ -16,7 +16,7 @@ async def test_starting_is_allowed_and_stopping_is_not(bench):
         assert (await bench.run(bytes((0x1B, 0, 0, 0, byte_4)))).status is ScsiStatus.RESERVATION_CONFLICT
 
 
-async def test_nothing_is_written_or_unmapped_past_a_reservation(bench):
+async def test_other_nexus_cannot_write_or_unmap(bench):
     await bench.good("2a 00 00000000 00 0001", b"k" * 512)
     await bench.good("16")
     for cdb, data in (

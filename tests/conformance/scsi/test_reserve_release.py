@@ -34,7 +34,7 @@ async def test_third_party_and_extents_are_refused(bench, code, byte_1):
 @pytest.mark.parametrize(
     "function", [TaskFunction.LOGICAL_UNIT_RESET, TaskFunction.TARGET_WARM_RESET, TaskFunction.TARGET_COLD_RESET]
 )
-async def test_a_reset_by_anybody_clears_it(bench, function):
+async def test_reset_from_any_nexus_releases_the_reservation(bench, function):
     await bench.good("16")
     await bench.server.manage_tasks(bench.nexus_b, function, 0, 0)
     assert bench.lu.reservation.holder is None
@@ -43,13 +43,13 @@ async def test_a_reset_by_anybody_clears_it(bench, function):
 @pytest.mark.parametrize(
     "function", [TaskFunction.ABORT_TASK_SET, TaskFunction.CLEAR_TASK_SET, TaskFunction.ABORT_TASK]
 )
-async def test_task_management_short_of_a_reset_does_not(bench, function):
+async def test_abort_and_clear_functions_keep_the_reservation(bench, function):
     await bench.good("16")
     await bench.server.manage_tasks(bench.nexus_b, function, 0, 0)
     assert bench.lu.reservation.holder == bench.nexus_a
 
 
-async def test_loss_of_the_nexus_clears_it_and_that_of_another_does_not(bench):
+async def test_only_loss_of_the_holder_nexus_releases_the_reservation(bench):
     await bench.good("16")
     await bench.server.nexus_lost(bench.nexus_b)
     assert bench.lu.reservation.holder == bench.nexus_a
@@ -64,8 +64,8 @@ async def test_a_second_session_of_the_same_port_is_the_holder(bench):
     await bench.good("00", nexus=again)
 
 
-async def test_a_host_is_not_in_conflict_with_its_former_session(slow_bench):
-    """That session is over, and a write of it is not: BUSY, which initiators repeat. RESERVATION CONFLICT they tell."""
+async def test_new_session_gets_busy_while_the_old_holder_session_drains(slow_bench):
+    """The old session has a write in flight. Initiators retry BUSY but report RESERVATION CONFLICT as an error."""
     again = ITNexus(slow_bench.nexus_a.initiator_name, b"\x80\0\0\0\0\x07")
     slow_bench.server.nexus_established(again)
     slow_bench.lu.unit_attentions.take(again)
@@ -82,15 +82,15 @@ async def test_a_host_is_not_in_conflict_with_its_former_session(slow_bench):
     await slow_bench.good("16", nexus=again)
 
 
-async def test_holder_is_asked_whether_it_is_there_when_it_keeps_its_own_host_out(bench):
-    """Its machine may have lost its power, and be back: nobody else would end the session that it had before."""
-    asked: list[ITNexus] = []
-    bench.server.transports.append(SimpleNamespace(probe_nexus=asked.append))
+async def test_holder_is_probed_when_it_conflicts_with_its_own_host(bench):
+    """The host may have rebooted after a power loss, and only the probe would end its old session."""
+    probed: list[ITNexus] = []
+    bench.server.transports.append(SimpleNamespace(probe_nexus=probed.append))
     again = ITNexus(bench.nexus_a.initiator_name, b"\x80\0\0\0\0\x07")
     bench.server.nexus_established(again)
     bench.lu.unit_attentions.take(again)
     await bench.good("16")
     assert (await bench.run("16", nexus=bench.nexus_b)).status is ScsiStatus.RESERVATION_CONFLICT
-    assert asked == []
+    assert probed == []
     assert (await bench.run("16", nexus=again)).status is ScsiStatus.RESERVATION_CONFLICT
-    assert asked == [bench.nexus_a]
+    assert probed == [bench.nexus_a]

@@ -20,8 +20,7 @@ async def goes_on(unit):
 
 
 @pytest.mark.parametrize("function", ABORTING_FUNCTIONS)
-async def test_task_management(function):
-    """The command ends at once, its operation does not."""
+async def test_task_management_aborts_the_command_but_not_the_operation(function):
     unit = await SanitizeBench().fill()
     running = asyncio.create_task(unit.overwrite(immed=False))
     await unit.at_step()
@@ -33,7 +32,7 @@ async def test_task_management(function):
     await goes_on(unit)
 
 
-async def test_lost_nexus():
+async def test_operation_continues_after_nexus_loss():
     unit = await SanitizeBench().fill()
     await unit.overwrite()
     await unit.at_step()
@@ -41,7 +40,7 @@ async def test_lost_nexus():
     await goes_on(unit)
 
 
-async def test_stop_and_start_do_not_make_it_accessible():
+async def test_stop_and_start_do_not_make_the_lu_accessible():
     unit = await SanitizeBench().fill()
     await unit.overwrite()
     await unit.at_step()
@@ -52,8 +51,8 @@ async def test_stop_and_start_do_not_make_it_accessible():
     assert unit.lu.is_accessible
 
 
-async def test_it_waits_for_the_writes_that_were_there_before():
-    """What an older write puts on the medium is sanitized, too."""
+async def test_operation_waits_for_earlier_writes():
+    """The data of an earlier write must be sanitized too."""
     volume = SlowVolume()
     unit = SanitizeBench(volume)
     write = asyncio.create_task(unit.bench.run("2a 00 00000000 00 0001", b"k" * 512))
@@ -70,7 +69,7 @@ async def test_it_waits_for_the_writes_that_were_there_before():
     assert bytes(await volume.read(0, 512)) == b"\xaa" * 512
 
 
-async def test_an_ordered_command_behind_it_does_not_hold_it_up():
+async def test_later_ordered_command_does_not_block_the_operation():
     unit = await SanitizeBench().fill()
     sanitize = asyncio.create_task(unit.overwrite(immed=False))
     await unit.at_step()
@@ -84,8 +83,8 @@ async def test_an_ordered_command_behind_it_does_not_hold_it_up():
         assert (await waiting).status is ScsiStatus.GOOD
 
 
-async def test_younger_commands_that_wait_for_it_are_not_waited_for():
-    """Between two ORDERED commands: the first has to end before it begins, the second waits for its end."""
+async def test_sanitize_between_two_ordered_commands_does_not_deadlock():
+    """SANITIZE starts after the first ORDERED command ends, and the second one waits for SANITIZE."""
     volume = SlowVolume()
     unit = SanitizeBench(volume)
     bench = unit.bench
@@ -107,8 +106,8 @@ async def test_younger_commands_that_wait_for_it_are_not_waited_for():
     assert bytes(await volume.read(0, 512)) == b"\xaa" * 512
 
 
-async def test_what_is_aborted_before_it_begins_does_not_begin():
-    """SAM-5 7.2: nothing is changed once the abort is confirmed."""
+async def test_command_aborted_while_waiting_starts_no_operation():
+    """SAM-5 7.2: a command must not change the medium after its abort is confirmed."""
     volume = SlowVolume()
     unit = SanitizeBench(volume)
     write = asyncio.create_task(unit.bench.run("2a 00 00000000 00 0001", b"k" * 512))

@@ -5,7 +5,7 @@ from tests.conformance.scsi.sanitize_bench import SIZE, SanitizeBench
 
 
 async def test_every_block_is_unmapped_and_reads_as_zeros():
-    """What LBPRZ and WABEREQ 01b promise of it."""
+    """LBPRZ and WABEREQ 01b require this."""
     unit = await SanitizeBench().fill()
     await unit.bench.good("48 02")
     assert await unit.content() == bytes(SIZE)
@@ -13,20 +13,20 @@ async def test_every_block_is_unmapped_and_reads_as_zeros():
     assert len(status) == 24 and status[8:] == bytes(8) + (SIZE // 512).to_bytes(4, "big") + b"\x01\0\0\0"
 
 
-async def test_waberq_tells_that_reads_are_good():
+async def test_wabereq_reports_that_reads_succeed_after_erase():
     unit = SanitizeBench()
     assert (await unit.bench.good("12 01 b1 00 ff 00"))[7] == 0x40
 
 
-async def test_there_is_no_parameter_list():
+async def test_parameter_list_is_rejected():
     unit = await SanitizeBench().fill()
-    told = await unit.bench.refused("48 02 0000000000 0008", bytes(8))
-    assert (str(told), told.field_pointer) == ("5h 24h/00h", 7)
+    sense = await unit.bench.refused("48 02 0000000000 0008", bytes(8))
+    assert (str(sense), sense.field_pointer) == ("5h 24h/00h", 7)
     assert await unit.content() == b"k" * SIZE
 
 
-async def test_a_fully_provisioned_unit_has_no_such_command():
-    """Its blocks stay where they are, so it does not list the command, and its WABEREQ is 00b."""
+async def test_fully_provisioned_lu_does_not_support_block_erase():
+    """Such an LU cannot deallocate blocks, so it does not list the command and reports WABEREQ 00b."""
     unit = await SanitizeBench(thin=False).fill()
     assert str(await unit.bench.refused("48 02")) == "5h 24h/00h"
     assert await unit.content() == b"k" * SIZE
@@ -35,6 +35,6 @@ async def test_a_fully_provisioned_unit_has_no_such_command():
     assert (await unit.bench.good("12 01 b1 00 ff 00"))[7] == 0x00
 
 
-async def test_write_protected():
+async def test_block_erase_of_write_protected_lu_is_rejected():
     unit = await SanitizeBench(write_protected=True).fill()
     assert str(decode_sense((await unit.bench.run("48 02")).sense)) == "7h 27h/00h"

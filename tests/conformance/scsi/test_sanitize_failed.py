@@ -1,4 +1,4 @@
-"""SBC-3 4.11.3, 5.24.2.5: a sanitize operation that fails keeps the data locked away, and how that is left."""
+"""Sanitize failure mode: data stays inaccessible until the mode is exited (SBC-3 4.11.3, 5.24.2.5)."""
 
 import asyncio
 
@@ -35,7 +35,7 @@ async def failed_unit(*, ause: bool, error: Exception | None = None) -> Sanitize
 
 
 @pytest.mark.parametrize("error", [MediumFailure("scratched"), SpaceExhausted("full"), OSError("a bug")])
-async def test_the_command_and_those_after_it(error):
+async def test_failure_is_returned_to_sanitize_and_later_commands(error):
     unit = await failed_unit(ause=False, error=error)
     for cdb in ("00", READ_ONE, WRITE_ONE, "1a 00 3f 00 ff", "1b 00 00 00 01", "04", "35"):
         assert str(await unit.bench.refused(cdb, bytes(512))) == FAILED
@@ -44,7 +44,7 @@ async def test_the_command_and_those_after_it(error):
     assert unit.notes.kept is not None and unit.notes.kept.has_failed
 
 
-async def test_the_restricted_mode_is_left_by_a_success_only():
+async def test_only_a_successful_sanitize_exits_restricted_failure_mode():
     unit = await failed_unit(ause=False)
     assert str(await unit.bench.refused(EXIT)) == "5h 24h/00h"
     unit.steps.let_on(STEPS)
@@ -55,7 +55,7 @@ async def test_the_restricted_mode_is_left_by_a_success_only():
     assert await unit.content() == b"\xaa" * SIZE and unit.notes.kept is None
 
 
-async def test_the_unrestricted_mode_can_be_left():
+async def test_exit_failure_mode_exits_unrestricted_failure_mode():
     unit = await failed_unit(ause=True)
     await unit.bench.good(EXIT)
     await unit.bench.good(READ_ONE)
@@ -66,12 +66,12 @@ async def test_exit_without_a_failure_is_no_error():
     await SanitizeBench().bench.good(EXIT)
 
 
-async def test_exit_has_no_parameter_list():
+async def test_exit_with_a_parameter_list_is_rejected():
     assert str(await SanitizeBench().bench.refused("48 1f 0000000000 0008", bytes(8))) == "5h 24h/00h"
 
 
-async def test_what_cannot_be_noted_does_not_begin():
-    """After a restart nobody would know of it."""
+async def test_operation_that_cannot_be_persisted_does_not_start():
+    """The operation could not be resumed after a restart."""
     unit = await SanitizeBench().fill()
     unit.notes.broken = True
     assert str(decode_sense((await unit.overwrite()).sense)) == "4h 44h/00h"
@@ -79,7 +79,7 @@ async def test_what_cannot_be_noted_does_not_begin():
     await unit.bench.good(READ_ONE)
 
 
-async def test_what_cannot_be_noted_does_not_undo_a_failure():
+async def test_failure_mode_remains_if_metadata_cannot_be_written():
     unit = await failed_unit(ause=True)
     unit.notes.broken = True
     assert (await unit.overwrite()).status is ScsiStatus.CHECK_CONDITION
@@ -88,8 +88,8 @@ async def test_what_cannot_be_noted_does_not_undo_a_failure():
     assert str(await unit.bench.refused(READ_ONE)) == FAILED
 
 
-async def test_exit_leaves_a_new_operation_alone():
-    """One that begins while the exit is being noted: no command may come between."""
+async def test_exit_does_not_clear_a_concurrently_started_operation():
+    """A new operation starts while the exit is being persisted. The LU must stay inaccessible throughout."""
     unit = await failed_unit(ause=True)
     save, permits = unit.notes.save, asyncio.Semaphore(0)
 

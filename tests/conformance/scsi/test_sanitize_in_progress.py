@@ -1,4 +1,4 @@
-"""SBC-3 4.11.2: while a unit is sanitized it answers what tells nothing of the medium, and how far it is."""
+"""During a sanitize operation, an LU reports progress and accepts only status commands (SBC-3 4.11.2)."""
 
 import pytest
 
@@ -36,7 +36,7 @@ async def unit():
 
 
 @pytest.mark.parametrize("row", COMMAND_ROWS, ids=lambda row: row.name)
-async def test_each_command(unit, row):
+async def test_only_the_allowed_commands_are_accepted(unit, row):
     cdb = bytes((row.operation_code, row.service_action or 0)).ljust(16, b"\0")
     outcome = await unit.bench.run(cdb, nexus=NEXUS_B)
     if row.name in ALLOWED:
@@ -45,40 +45,40 @@ async def test_each_command(unit, row):
         assert str(decode_sense(outcome.sense)) == IN_PROGRESS
 
 
-def test_the_allowed_ones_are_commands():
+def test_allowed_names_exist_in_the_command_table():
     assert {row.name for row in COMMAND_ROWS} >= ALLOWED
 
 
-async def test_request_sense_and_check_conditions_tell_the_progress(unit):
-    """In 65536ths of all passes: two of four steps, 8 in all."""
+async def test_request_sense_and_check_conditions_report_progress(unit):
+    """Progress is in 65536ths of the whole operation, here two passes of four steps."""
     for done in range(1, 6):
-        told = decode_sense(await unit.bench.good(REQUEST_SENSE))
-        assert (str(told), told.progress) == (IN_PROGRESS, (done - 1) * 65536 // 8)
+        sense_data = decode_sense(await unit.bench.good(REQUEST_SENSE))
+        assert (str(sense_data), sense_data.progress) == (IN_PROGRESS, (done - 1) * 65536 // 8)
         refused = await unit.bench.refused(READ_ONE)
         assert (str(refused), refused.progress) == (IN_PROGRESS, (done - 1) * 65536 // 8)
         unit.steps.let_on(1)
-        while unit.lu.operation.build_sense().progress == told.progress:
+        while unit.lu.operation.build_sense().progress == sense_data.progress:
             await unit.lu.operation.wait_for_progress()
         await unit.at_step()
 
 
-async def test_a_second_one_is_refused(unit):
+async def test_second_sanitize_is_rejected(unit):
     assert str(decode_sense((await unit.overwrite(nexus=NEXUS_B)).sense)) == IN_PROGRESS
 
 
-async def test_a_copy_from_there_or_to_there_is_refused():
-    """The copy manager's READ is a READ, its WRITE a WRITE."""
+async def test_extended_copy_from_or_to_the_lu_is_aborted():
+    """The copy manager's reads and writes get the same checks as host commands."""
     bench = CopyBench()
     bench.units[1].throttle = steps = Steps()
     await bench.run("48 81 0000000000 0005", Overwrite(b"x").encode(), lun=1)
     await wait_until(lambda: steps.waiting)
-    told = await bench.refused(segment(1, 0, 1))
-    assert str(told) == "Ah 0Dh/01h" and str(decode_sense(segment_error(told).sense)) == IN_PROGRESS
-    told = await bench.refused(segment(0, 1, 1))
-    assert str(told) == "Ah 0Dh/01h" and str(decode_sense(segment_error(told).sense)) == IN_PROGRESS
+    sense_data = await bench.refused(segment(1, 0, 1))
+    assert str(sense_data) == "Ah 0Dh/01h" and str(decode_sense(segment_error(sense_data).sense)) == IN_PROGRESS
+    sense_data = await bench.refused(segment(0, 1, 1))
+    assert str(sense_data) == "Ah 0Dh/01h" and str(decode_sense(segment_error(sense_data).sense)) == IN_PROGRESS
     steps.let_on(4)
     await wait_until(lambda: bench.units[1].operation is None)
 
 
-async def test_reserved_bits_come_first(unit):
+async def test_invalid_cdb_field_takes_precedence_over_sanitize_in_progress(unit):
     assert str(await unit.bench.refused("28 80 00000000 00 0001")) == "5h 24h/00h"

@@ -15,7 +15,7 @@ async def unit():
 
 
 async def test_every_block_becomes_the_pattern(unit):
-    """The pattern begins anew in each block."""
+    """The pattern restarts in each block."""
     pattern = bytes(range(100))
     unit.steps.let_on(STEPS)
     assert (await unit.overwrite(Overwrite(pattern), immed=False)).status is ScsiStatus.GOOD
@@ -24,8 +24,8 @@ async def test_every_block_becomes_the_pattern(unit):
 
 
 @pytest.mark.parametrize(("passes", "invert", "wanted"), [(1, True, [0x0F]), (3, True, [0x0F, 0xF0, 0x0F])])
-async def test_passes_and_inversion(unit, passes, invert, wanted):
-    """INVERT: consecutive passes are inverted, the last one is not."""
+async def test_invert_alternates_the_pattern_between_passes(unit, passes, invert, wanted):
+    """The last pass writes the pattern uninverted."""
     written = []
     write = unit.bench.volume.write
 
@@ -57,7 +57,7 @@ async def test_each_pass_is_flushed_before_the_next(unit):
     assert log == [*one_pass, "flush", *one_pass, "flush"]
 
 
-async def test_immed_is_answered_at_once(unit):
+async def test_immed_returns_before_the_operation_ends(unit):
     assert (await unit.overwrite(immed=True)).status is ScsiStatus.GOOD
     await unit.at_step()
     assert unit.lu.operation is not None
@@ -67,11 +67,11 @@ async def test_immed_is_answered_at_once(unit):
 
 
 @pytest.mark.parametrize("length", [0, 1, 4, 512 + 5, 0xFFFF])
-async def test_parameter_list_length(unit, length):
-    """It must be more than 4, and less than a block and 5 (SBC-3 table 105)."""
+async def test_invalid_parameter_list_length_is_rejected(unit, length):
+    """SBC-3 table 105: the length must be greater than 4 and less than the block length plus 5."""
     cdb = bytes((0x48, 0x01, 0, 0, 0, 0, 0)) + length.to_bytes(2, "big") + b"\0"
-    told = await unit.bench.refused(cdb, bytes(length))
-    assert (str(told), told.field_pointer) == ("5h 24h/00h", 7)
+    sense = await unit.bench.refused(cdb, bytes(length))
+    assert (str(sense), sense.field_pointer) == ("5h 24h/00h", 7)
     assert unit.lu.operation is None
 
 
@@ -82,40 +82,40 @@ async def test_parameter_list_length(unit, length):
         ("21 00 0001 aa", "26h/00h", 0),  # TEST
         ("01 00 0000 aa", "26h/00h", 2),  # no pattern
         ("01 00 0201 aa", "26h/00h", 2),  # longer than a block
-        ("01 00 0002 aa", "1Ah/00h", None),  # and there is less of it
+        ("01 00 0002 aa", "1Ah/00h", None),  # the pattern is shorter than its declared length
     ],
 )
-async def test_parameter_list(unit, data, code, byte):
+async def test_invalid_parameter_list_is_rejected(unit, data, code, byte):
     raw = bytes.fromhex(data)
-    told = await unit.bench.refused(bytes((0x48, 1, 0, 0, 0, 0, 0, 0, len(raw), 0)), raw)
-    assert (str(told), told.field_pointer) == (f"5h {code}", byte)
+    sense = await unit.bench.refused(bytes((0x48, 1, 0, 0, 0, 0, 0, 0, len(raw), 0)), raw)
+    assert (str(sense), sense.field_pointer) == (f"5h {code}", byte)
     assert unit.lu.operation is None and await unit.content() == b"k" * SIZE
 
 
-async def test_less_data_than_announced(unit):
+async def test_data_out_shorter_than_the_list_length_is_rejected(unit):
     assert str(await unit.bench.refused("48 01 0000000000 0005", b"\x01\0\0\x01")) == "5h 1Ah/00h"
 
 
 @pytest.mark.parametrize("cdb", ["48 41", "48 11", "48 01 01", "48 01 00 00 00 00 01"])
-async def test_reserved_bits(unit, cdb):
-    """ZNR is SBC-4's, for zoned devices; the others are reserved."""
+async def test_reserved_bits_are_rejected(unit, cdb):
+    """ZNR is defined by SBC-4 for zoned devices. The other bits are reserved."""
     assert str(await unit.bench.refused(bytes.fromhex(cdb).ljust(8, b"\0") + b"\x05\0", bytes(5))) == "5h 24h/00h"
 
 
 @pytest.mark.parametrize("action", [0x00, 0x03, 0x04, 0x1E])
-async def test_unknown_service_actions(unit, action):
-    """CRYPTOGRAPHIC ERASE (03h) would have to change a key, and nothing is encrypted."""
+async def test_unsupported_service_action_is_rejected(unit, action):
+    """CRYPTOGRAPHIC ERASE (03h) is unsupported because this LU is not encrypted."""
     assert str(await unit.bench.refused(bytes((0x48, action)))) == "5h 24h/00h"
 
 
-async def test_write_protected(unit):
+async def test_overwrite_of_write_protected_lu_is_rejected(unit):
     unit.lu.is_write_protected = True
     outcome = await unit.overwrite()
     assert str(decode_sense(outcome.sense)) == "7h 27h/02h"
     assert await unit.content() == b"k" * SIZE
 
 
-async def test_reserved_by_another_nexus(unit):
+async def test_overwrite_conflicts_with_a_reservation_of_another_nexus(unit):
     await unit.bench.good("16", nexus=NEXUS_B)
     assert (await unit.overwrite()).status is ScsiStatus.RESERVATION_CONFLICT
     assert unit.lu.operation is None

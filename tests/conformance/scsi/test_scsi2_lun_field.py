@@ -1,8 +1,8 @@
-"""SCSI-2 7.2.2 had the LUN in bits 7:5 of byte 1 of every CDB; some initiators still put it there.
+"""The SCSI-2 LUN field (SCSI-2 7.2.2) in bits 7:5 of CDB byte 1, which some initiators still set.
 
-Linux does so at a target of which it has not seen a unit yet, as it takes it for SCSI-2: that is a scan of a single LUN
-(``echo "0 0 2" >/sys/class/scsi_host/hostN/scan``), by which Kubernetes and OpenStack attach volumes. Of a LUN above 7
-it sends the last three bits. ReactOS puts it into every command, always.
+Linux assumes SCSI-2 until it has found an LU on the target, so it sets the field in a single-LUN scan (``echo "0 0 2"
+>/sys/class/scsi_host/hostN/scan``). Kubernetes and OpenStack attach volumes this way. For a LUN above 7, Linux sends
+the low three bits. ReactOS sets the field in every command.
 """
 
 import pytest
@@ -18,14 +18,13 @@ from tests.conformance.scsi.bench import BLOCK, BLOCKS, NEXUS_A, NEXUS_B, Bench,
 
 TEST_UNIT_READY, INQUIRY = bytes(6), bytes.fromhex("12 00 00 0024 00")
 OWN_FIELD = (Code.FORMAT_UNIT, Code.SANITIZE, Code.SEND_DIAGNOSTIC, (Code.MAINTENANCE_IN, 0x0A))
-"""Bits 7:5 have a meaning of ours there, which goes first: LONGLIST, IMMED and AUSE, SELF-TEST CODE, PARAMETER DATA
-FORMAT."""
+"""Commands whose own use of bits 7:5 takes precedence: LONGLIST, IMMED, AUSE, SELF-TEST CODE, PARAMETER DATA FORMAT."""
 COMMANDS = [
     (row.operation_code, row.service_action)
     for row in COMMAND_ROWS
     if row.operation_code not in OWN_FIELD
     and (row.operation_code, row.service_action) not in OWN_FIELD
-    and row.operation_code not in (Code.PAIR_CONTROL_IN, Code.PAIR_CONTROL_OUT)  # ours: nobody of SCSI-2 knows them
+    and row.operation_code not in (Code.PAIR_CONTROL_IN, Code.PAIR_CONTROL_OUT)  # vendor-specific, newer than SCSI-2
 ]
 
 
@@ -45,7 +44,7 @@ def with_lun(cdb: bytes, lun: int) -> bytes:
 
 @pytest.mark.parametrize("lun", [1, 2, 7, 10])
 @pytest.mark.parametrize("command", COMMANDS, ids=lambda command: f"{command[0]:02X}h-{command[1]}")
-async def test_it_changes_no_command(command, lun):
+async def test_lun_field_does_not_change_the_outcome(command, lun):
     code, action = command
     cdb = bytes((code, action or 0)).ljust(cdb_length(code), b"\0")
     expected = await bench_of(lun).run(cdb, lun=lun)
@@ -64,7 +63,7 @@ async def test_data_is_written_and_read(code):
 @pytest.mark.parametrize(
     "code", [Code.READ_10, Code.WRITE_10, Code.VERIFY_10, Code.WRITE_SAME_10], ids=lambda c: c.name
 )
-async def test_what_is_not_the_lun_asks_for_protection(code):
+async def test_bits_that_differ_from_the_lun_are_rejected_as_protection_bits(code):
     """SBC-3 table 37 and following: without protection information RDPROTECT, WRPROTECT and VRPROTECT have to be 0."""
     bench = bench_of(0, 1)
     for lun, bits in ((0, 1), (0, 5), (1, 2), (1, 5)):
@@ -107,7 +106,7 @@ async def test_scsi_2_initiator_is_not_affected_by_another_nexus():
 
 
 async def test_protection_information_between_the_blocks_is_never_written():
-    """WRPROTECT 001b at LUN 1 looks as the LUN does, but for 8 more bytes with each block (SBC-3 4.22.2)."""
+    """WRPROTECT 001b at LUN 1 differs from the LUN field only by 8 more data bytes per block (SBC-3 4.22.2)."""
     bench = bench_of(1)
     outcome = await bench.run(with_lun(encode_block_cdb(Code.WRITE_10, 0, 2), 1), b"d" * 1040, lun=1)
     sense = decode_sense(outcome.sense)
@@ -115,7 +114,7 @@ async def test_protection_information_between_the_blocks_is_never_written():
     assert not any((await bench.run(encode_block_cdb(Code.READ_10, 0, 3), lun=1)).data_in)
 
 
-async def test_where_no_unit_is():
-    """SPC-4 6.4.1: INQUIRY answers all the same, and Linux goes on by what it says."""
+async def test_inquiry_with_lun_field_succeeds_on_unknown_lun():
+    """SPC-4 6.4.1. Linux relies on the response to continue its scan."""
     outcome = await bench_of(0).run("12 40 00 0024", lun=2)
     assert outcome.status is ScsiStatus.GOOD and outcome.data_in[0] == 0x7F

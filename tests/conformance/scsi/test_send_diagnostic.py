@@ -1,4 +1,4 @@
-"""SEND DIAGNOSTIC (SPC-4 6.42): the default self-test, and nothing else."""
+"""SEND DIAGNOSTIC (SPC-4 6.42), which supports only the default self-test."""
 
 import pytest
 
@@ -7,13 +7,13 @@ from tests.conformance.scsi.bench import make_bench
 
 
 @pytest.mark.parametrize("byte_1", [0x04, 0x14, 0x07, 0x00, 0x10], ids=lambda byte: f"{byte:02X}h")
-async def test_default_self_test_and_no_parameter_list(bench, byte_1):
-    """SELFTEST with and without PF, DEVOFFL and UNITOFFL; a list of no bytes is no error."""
+async def test_default_self_test_and_empty_parameter_list_succeed(bench, byte_1):
+    """Covers SELFTEST with and without PF, DEVOFFL and UNITOFFL."""
     assert await bench.good(bytes((0x1D, byte_1))) == b""
 
 
-async def test_the_lun_of_scsi_2_beside_selftest():
-    """SELF-TEST CODE has to be 000b while SELFTEST is 1, so that bits 7:5 can only be the LUN of an old initiator."""
+async def test_scsi2_lun_field_is_accepted_with_selftest():
+    """SELF-TEST CODE must be 000b if SELFTEST is 1, so bits 7:5 can only be the SCSI-2 LUN field."""
     bench = make_bench()
     bench.server.logical_units = {3: bench.lu}
     outcome = await bench.run("1d 64", lun=3)
@@ -21,13 +21,13 @@ async def test_the_lun_of_scsi_2_beside_selftest():
 
 
 @pytest.mark.parametrize("code", range(1, 8))
-async def test_other_self_tests(bench, code):
+async def test_other_self_tests_are_rejected(bench, code):
     """Background and foreground tests would have to leave a result in log page 10h."""
     sense = await bench.refused(bytes((0x1D, code << 5)))
     assert (sense.sense_key, sense.asc_ascq, sense.field_pointer, sense.bit_pointer) == (0x5, 0x2400, 1, 7)
 
 
 @pytest.mark.parametrize("length", [1, 4, 256])
-async def test_diagnostic_pages(bench, length):
+async def test_diagnostic_pages_are_rejected(bench, length):
     sense = await bench.refused(b"\x1d\x10\0" + length.to_bytes(2, "big"), bytes(length))
     assert (sense.sense_key, sense.asc_ascq, sense.field_pointer) == (0x5, 0x2400, 3)

@@ -21,7 +21,7 @@ async def test_each_state_can_be_set(bench, state):
     assert await states(bench) == {1: AccessState.ACTIVE_OPTIMIZED, 2: state}
 
 
-async def test_several_groups_at_once(bench):
+async def test_several_groups_can_be_set_in_one_command(bench):
     with_two_ports(bench)
     await set_states(bench, {1: AccessState.ACTIVE_NON_OPTIMIZED, 2: AccessState.STANDBY})
     assert await states(bench) == {1: AccessState.ACTIVE_NON_OPTIMIZED, 2: AccessState.STANDBY}
@@ -37,7 +37,7 @@ async def test_without_descriptors_nothing_changes(bench, length):
 
 @pytest.mark.parametrize("state", [0x4, 0x5, 0xD, AccessState.OFFLINE, AccessState.TRANSITIONING])
 async def test_other_states_are_refused(bench, state):
-    """Table 351: 26h/00h, at the descriptor's state, and no descriptor of the list has an effect."""
+    """Table 351: 26h/00h points at the invalid state, and none of the descriptors is applied."""
     with_two_ports(bench)
     parameters = set_target_port_groups({1: AccessState.STANDBY, 2: state})
     sense = await bench.refused(set_cdb(len(parameters)), parameters)
@@ -55,7 +55,7 @@ async def test_unknown_groups_are_refused(bench, group):
     assert (await states(bench))[1] is AccessState.ACTIVE_OPTIMIZED
 
 
-async def test_a_group_that_is_there_twice_is_refused(bench):
+async def test_duplicate_group_is_refused(bench):
     with_two_ports(bench)
     parameters = bytes.fromhex("00000000 02 00 0002 00 00 0002")
     sense = await bench.refused(set_cdb(len(parameters)), parameters)
@@ -63,21 +63,20 @@ async def test_a_group_that_is_there_twice_is_refused(bench):
 
 
 @pytest.mark.parametrize("length", [1, 3, 5, 7, 9, 16, 0xFFFFFFFF])
-async def test_lengths_that_cut_a_descriptor_or_exceed_the_groups(bench, length):
-    """24h/00h, at the PARAMETER LIST LENGTH."""
+async def test_length_with_partial_or_excess_descriptors_is_rejected(bench, length):
     with_two_ports(bench)
     sense = await bench.refused(set_cdb(length), bytes(16))
     assert (sense.asc_ascq, sense.field_pointer) == (0x2400, 6)
 
 
-async def test_less_data_than_the_cdb_says(bench):
+async def test_data_out_shorter_than_the_list_length_is_rejected(bench):
     """SPC-4 4.2.5.5: 1Ah/00h."""
     with_two_ports(bench)
     assert (await bench.refused(set_cdb(8), bytes(7))).asc_ascq == 0x1A00
 
 
-async def test_the_other_nexuses_hear_of_it(bench):
-    """SPC-4 5.15.2.7: 2Ah/06h for every nexus but the one that asked, once."""
+async def test_explicit_change_raises_unit_attention_for_other_nexuses(bench):
+    """SPC-4 5.15.2.7: each nexus except the sender gets 2Ah/06h once."""
     with_two_ports(bench)
     await set_states(bench, {2: AccessState.ACTIVE_NON_OPTIMIZED})
     await bench.good("00")
@@ -87,13 +86,13 @@ async def test_the_other_nexuses_hear_of_it(bench):
         await bench.good("00", nexus=nexus)
 
 
-async def test_setting_what_is_set_already_is_no_change(bench):
+async def test_setting_the_current_state_raises_no_unit_attention(bench):
     with_two_ports(bench)
     await set_states(bench, {1: AccessState.ACTIVE_OPTIMIZED, 2: AccessState.ACTIVE_OPTIMIZED})
     await bench.good("00", nexus=bench.nexus_b)
 
 
-async def test_an_implicit_change_is_told_to_everybody(bench):
+async def test_implicit_change_raises_unit_attention_for_every_nexus(bench):
     """SPC-4 5.15.2.6."""
     with_two_ports(bench)
     bench.server.set_access_states({2: AccessState.ACTIVE_NON_OPTIMIZED})
@@ -102,8 +101,8 @@ async def test_an_implicit_change_is_told_to_everybody(bench):
 
 
 @pytest.mark.parametrize("mask", [LunMask(frozenset({0})), LunMask(read_only=True)])
-async def test_who_does_not_see_or_write_everything_changes_nothing(bench, mask):
-    """The states hold for all units: 20h/02h for a nexus with less than full access to them."""
+async def test_masked_or_read_only_nexus_cannot_set_states(bench, mask):
+    """The states apply to all LUs, so a nexus without full access gets ACCESS DENIED (20h/02h)."""
     with_two_ports(bench)
     await bench.server.nexus_lost(bench.nexus_b)
     bench.server.nexus_established(bench.nexus_b, mask)

@@ -1,6 +1,6 @@
-"""A LUN that has become another unit: who used the old one hears 25h/00h until it has asked which unit this is.
+"""Stale LUN mappings: after a LUN is reassigned, users of the old LU get 25h/00h until they read the new identity.
 
-One unit attention would not do: every initiator retries, and writes its old file system over the new unit.
+A unit attention is not enough: initiators retry the command and would write the old file system over the new LU.
 """
 
 from collections.abc import Awaitable, Callable
@@ -25,7 +25,7 @@ OLD, NEW = UnitIdentity("old"), UnitIdentity("new")
 
 
 def put(bench: Bench, identity: UnitIdentity | None) -> LogicalUnit | None:
-    """A unit of that identity at the LUN, or none, as a reload does it."""
+    """Replace the LU at ``LUN`` as a reload does. An identity of None only removes the old LU."""
     if bench.server.logical_units.pop(LUN, None):  # type: ignore[attr-defined]
         bench.server.on_inventory_changed(LUN)
     if identity is None:
@@ -37,7 +37,7 @@ def put(bench: Bench, identity: UnitIdentity | None) -> LogicalUnit | None:
 
 
 async def sense(bench: Bench, cdb: str, data_out: bytes = b"", nexus: ITNexus = NEXUS_A) -> str:
-    """Key and code of a command that is sent again after each unit attention; empty: GOOD."""
+    """Send a command, retrying after unit attentions. Return the sense key and code, or "" for GOOD."""
     while True:
         outcome = await bench.run(cdb, data_out, nexus, LUN)
         if outcome.status is ScsiStatus.GOOD:
@@ -49,32 +49,32 @@ async def sense(bench: Bench, cdb: str, data_out: bytes = b"", nexus: ITNexus = 
 
 @pytest.fixture
 async def changed(bench: Bench) -> Bench:
-    """Nexus A has used the unit that was there, nexus B has not."""
+    """A bench whose LU has been replaced. Nexus A used the old LU; nexus B did not."""
     put(bench, OLD)
     assert await sense(bench, WRITE, bytes(BLOCK)) == ""
     put(bench, NEW)
     return bench
 
 
-async def test_who_used_the_old_unit_is_refused_again_and_again(changed: Bench) -> None:
+async def test_stale_nexus_is_rejected_on_every_retry(changed: Bench) -> None:
     unit = changed.server.logical_units[LUN]
     for _ in range(8):
         assert await sense(changed, WRITE, b"x" * BLOCK) == NOT_SUPPORTED
     assert not any(await unit.volume.read(0, BLOCK))
 
 
-async def test_no_command_reaches_the_new_unit(changed: Bench) -> None:
-    """But for the three that tell what is at a LUN (SPC-4 6.4.1), and pair control, by which shims speak for hosts.
+async def test_stale_nexus_can_send_only_discovery_and_pair_control_commands(changed: Bench) -> None:
+    """INQUIRY, REPORT LUNS and REQUEST SENSE pass (SPC-4 6.4.1), as does pair control, which shims send for hosts.
 
-    Path checkers send TEST UNIT READY, which fails.
+    TEST UNIT READY fails, so path checkers detect the change.
     """
     for row in COMMAND_ROWS:
         cdb = bytes((row.operation_code, row.service_action or 0)).hex()
-        answered = row.name in ("INQUIRY", "REPORT_LUNS", "REQUEST_SENSE") or row.operation_code in PAIR_CONTROL
-        assert (await sense(changed, cdb) == NOT_SUPPORTED) is not answered, row.name
+        is_allowed = row.name in ("INQUIRY", "REPORT_LUNS", "REQUEST_SENSE") or row.operation_code in PAIR_CONTROL
+        assert (await sense(changed, cdb) == NOT_SUPPORTED) is not is_allowed, row.name
 
 
-async def test_request_sense_tells_it_and_clears_nothing(changed: Bench) -> None:
+async def test_request_sense_reports_the_stale_mapping_without_clearing_it(changed: Bench) -> None:
     for _ in range(2):
         data = (await changed.run(REQUEST_SENSE, lun=LUN)).data_in
         assert (data[2], data[12]) == (0x5, 0x25)
@@ -82,43 +82,43 @@ async def test_request_sense_tells_it_and_clears_nothing(changed: Bench) -> None
 
 
 @pytest.mark.parametrize("cdb", [SERIAL_NUMBER, IDENTIFICATION], ids=["80h", "83h"])
-async def test_who_has_asked_for_its_identity_may_use_it(changed: Bench, cdb: str) -> None:
+async def test_reading_the_identity_clears_the_stale_mapping(changed: Bench, cdb: str) -> None:
     assert (await changed.run(cdb, lun=LUN)).status is ScsiStatus.GOOD
     outcome = await changed.run(WRITE, bytes(BLOCK), lun=LUN)
-    assert outcome.sense[12:14] == b"\x29\0"  # as at every unit that is new
+    assert outcome.sense[12:14] == b"\x29\0"  # as for every new LU
     assert await sense(changed, WRITE, bytes(BLOCK)) == ""
 
 
 @pytest.mark.parametrize("cdb", [STANDARD_INQUIRY, "12 01 00 00ff", "12 01 b0 00ff", "a0 00 00 000000 00000100"])
-async def test_what_hosts_ask_all_the_time_is_no_look(changed: Bench, cdb: str) -> None:
+async def test_routine_inquiries_do_not_clear_the_stale_mapping(changed: Bench, cdb: str) -> None:
     """Standard INQUIRY data are the same for every disk, and multipath's ALUA prioritizer reads them each time."""
     assert (await changed.run(cdb, lun=LUN)).status is ScsiStatus.GOOD
     assert await sense(changed, WRITE, bytes(BLOCK)) == NOT_SUPPORTED
 
 
-async def test_a_rescan_by_linux_is_no_look(changed: Bench) -> None:
-    """``iscsiadm -m session -R``: it reads the identity of each disk that it has, and compares nothing."""
+async def test_linux_session_rescan_does_not_clear_the_stale_mapping(changed: Bench) -> None:
+    """``iscsiadm -m session -R`` reads the identity of each known disk but does not compare it."""
     for _ in range(2):
         for page in ("00", "80", "83", "b0"):
             assert (await changed.run(f"12 01 {page} 00ff", lun=LUN)).status is ScsiStatus.GOOD
         assert await sense(changed, TEST_UNIT_READY) == NOT_SUPPORTED
-    for cdb in (STANDARD_INQUIRY, "12 01 00 00ff", SERIAL_NUMBER):  # a search for disks
+    for cdb in (STANDARD_INQUIRY, "12 01 00 00ff", SERIAL_NUMBER):  # a scan for new disks
         await changed.run(cdb, lun=LUN)
     assert await sense(changed, WRITE, bytes(BLOCK)) == ""
 
 
-async def test_who_never_used_the_old_unit_is_not_bothered(changed: Bench) -> None:
+async def test_nexus_that_never_used_the_old_lu_is_unaffected(changed: Bench) -> None:
     assert await sense(changed, WRITE, bytes(BLOCK), NEXUS_B) == ""
 
 
-async def test_who_has_only_looked_at_the_old_unit_knows_it(bench: Bench) -> None:
+async def test_inquiry_of_the_old_lu_counts_as_use(bench: Bench) -> None:
     put(bench, OLD)
     await bench.run(STANDARD_INQUIRY, lun=LUN)
     put(bench, NEW)
     assert await sense(bench, WRITE, bytes(BLOCK)) == NOT_SUPPORTED
 
 
-async def test_the_lun_may_have_been_empty_meanwhile(bench: Bench) -> None:
+async def test_mapping_stays_stale_if_the_lun_was_empty_in_between(bench: Bench) -> None:
     put(bench, OLD)
     assert await sense(bench, WRITE, bytes(BLOCK)) == ""
     put(bench, None)
@@ -127,7 +127,7 @@ async def test_the_lun_may_have_been_empty_meanwhile(bench: Bench) -> None:
     assert await sense(bench, WRITE, bytes(BLOCK)) == NOT_SUPPORTED
 
 
-async def test_the_old_unit_comes_back(changed: Bench) -> None:
+async def test_restoring_the_old_lu_clears_the_stale_mapping(changed: Bench) -> None:
     put(changed, OLD)
     assert await sense(changed, WRITE, bytes(BLOCK)) == ""
 
@@ -140,7 +140,9 @@ async def test_reservations_of_the_old_unit_are_gone(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("function", [TaskFunction.LOGICAL_UNIT_RESET, TaskFunction.CLEAR_TASK_SET])
-async def test_its_resets_do_not_reach_the_new_unit(changed: Bench, function: TaskFunction) -> None:
+async def test_task_management_from_stale_nexus_does_not_reach_the_new_lu(
+    changed: Bench, function: TaskFunction
+) -> None:
     assert await sense(changed, RESERVE, nexus=NEXUS_B) == ""
     assert changed.server.affected_luns(NEXUS_A, function, LUN) == ()
     response = await changed.server.manage_tasks(NEXUS_A, function, LUN, 0)
@@ -148,7 +150,7 @@ async def test_its_resets_do_not_reach_the_new_unit(changed: Bench, function: Ta
     assert changed.server.logical_units[LUN].reservation.holder == NEXUS_B
 
 
-# --- over the end of a session
+# Across sessions
 
 Lose = Callable[[Bench], Awaitable[None]]
 
@@ -162,14 +164,14 @@ async def logged_out(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize(("lose", "answer"), [(connection_lost, NOT_SUPPORTED), (logged_out, "")])
-async def test_who_comes_back_by_itself_has_not_looked(changed: Bench, lose: Lose, answer: str) -> None:
-    """Linux keeps its disks when a connection breaks, logs in again and goes on. After a logout they are gone."""
+async def test_stale_mapping_survives_connection_loss_but_not_logout(changed: Bench, lose: Lose, answer: str) -> None:
+    """Linux keeps its disks across a connection loss and a new login. A logout removes them."""
     await lose(changed)
     changed.server.nexus_established(NEXUS_A)
     assert await sense(changed, WRITE, bytes(BLOCK)) == answer
 
 
-async def test_the_unit_changes_while_the_host_is_away(bench: Bench) -> None:
+async def test_replacement_while_disconnected_makes_the_mapping_stale(bench: Bench) -> None:
     put(bench, OLD)
     assert await sense(bench, WRITE, bytes(BLOCK)) == ""
     await bench.server.nexus_lost(NEXUS_A)
@@ -178,8 +180,7 @@ async def test_the_unit_changes_while_the_host_is_away(bench: Bench) -> None:
     assert await sense(bench, WRITE, bytes(BLOCK)) == NOT_SUPPORTED
 
 
-async def test_the_lun_is_hidden_and_shown_again(bench: Bench) -> None:
-    """By access rules; it has become another unit in between."""
+async def test_replacement_while_masked_makes_the_mapping_stale(bench: Bench) -> None:
     put(bench, OLD)
     assert await sense(bench, WRITE, bytes(BLOCK)) == ""
     bench.server.set_lun_mask(NEXUS_A, LunMask(frozenset({0})))

@@ -24,7 +24,7 @@ async def test_a_fixed_unit_ignores_eject(bench):
     await bench.good(READ)
 
 
-async def test_eject_and_load(removable_bench):
+async def test_medium_is_absent_between_eject_and_load(removable_bench):
     bench = removable_bench
     assert (await bench.good("12 00 00 00 60"))[1] == 0x80
     await bench.good(EJECT)
@@ -43,5 +43,5 @@ async def test_removal_is_prevented_until_every_nexus_allows_it(removable_bench)
     await bench.good(EJECT)
 
 
-async def test_obsolete_prevent_values(bench):
+async def test_obsolete_prevent_value_is_rejected(bench):
     assert (await bench.refused("1e 00 00 00 02")).asc_ascq == 0x2400

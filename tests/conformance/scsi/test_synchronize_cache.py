@@ -11,32 +11,32 @@ CODES = [Code.SYNCHRONIZE_CACHE_10, Code.SYNCHRONIZE_CACHE_16]
 
 @pytest.fixture
 def flushes(bench, monkeypatch):
-    made = []
+    recorded = []
 
     async def flush():
-        made.append("flush")
+        recorded.append("flush")
 
     monkeypatch.setattr(bench.volume, "flush", flush)
-    return made
+    return recorded
 
 
 @pytest.mark.parametrize("code", CODES, ids=lambda code: code.name)
 @pytest.mark.parametrize("flags", [0x00, 0x02], ids=["", "IMMED"])
 @pytest.mark.parametrize(("lba", "count"), [(0, 0), (5, 0), (5, 7), (2047, 1)])
-async def test_the_cache_is_on_the_medium_before_the_status(bench, flushes, code, flags, lba, count):
-    """A length of 0 is to the end of the medium. With IMMED the status may come earlier; it does not."""
+async def test_volume_is_flushed_before_the_status(bench, flushes, code, flags, lba, count):
+    """A length of 0 extends to the end of the medium. IMMED permits an earlier status, but the target still waits."""
     await bench.good(encode_block_cdb(code, lba, count, flags))
     assert flushes == ["flush"]
 
 
 @pytest.mark.parametrize("code", CODES, ids=lambda code: code.name)
-async def test_beyond_the_end(bench, flushes, code):
+async def test_range_beyond_the_capacity_is_rejected(bench, flushes, code):
     assert (await bench.refused(encode_block_cdb(code, 2047, 2))).asc_ascq == 0x2100
     assert not flushes
 
 
-async def test_the_medium_takes_it_not(bench, monkeypatch):
-    """SBC-3 5.26: what an earlier write could not do is told here, as a write error."""
+async def test_failed_flush_returns_write_error(bench, monkeypatch):
+    """SBC-3 5.26: this is how the failure of an earlier cached write is reported."""
 
     async def fail():
         raise MediumFailure("told")

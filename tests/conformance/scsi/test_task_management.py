@@ -1,4 +1,4 @@
-"""Task management functions do their work before they answer (SAM-5 7, RFC 7143 §11.5.1)."""
+"""Task management functions take full effect before they respond (SAM-5 7, RFC 7143 §11.5.1)."""
 
 import asyncio
 
@@ -16,37 +16,37 @@ def start(bench, task):
 
 
 @pytest.mark.parametrize("function", ABORTING_FUNCTIONS)
-async def test_answers_after_the_aborted_write_has_ended(slow_bench, slow_volume, function):
+async def test_response_is_sent_after_the_aborted_write_has_ended(slow_bench, slow_volume, function):
     task = slow_bench.task(WRITE, b"w" * 512)
     running = start(slow_bench, task)
     await slow_volume.waiting.wait()
-    answer = asyncio.create_task(slow_bench.server.manage_tasks(slow_bench.nexus_a, function, 0, task.tag))
+    response = asyncio.create_task(slow_bench.server.manage_tasks(slow_bench.nexus_a, function, 0, task.tag))
     await asyncio.sleep(0)
-    assert task.is_aborted and not answer.done()
+    assert task.is_aborted and not response.done()
     slow_volume.let_go.set()
-    assert await answer is TaskFunctionResponse.COMPLETE
+    assert await response is TaskFunctionResponse.COMPLETE
     assert running.done() or len(slow_bench.lu.tasks) == 0
     await running
 
 
-async def test_a_write_that_still_waits_its_turn_never_writes(slow_bench, slow_volume):
+async def test_aborted_queued_write_never_writes(slow_bench, slow_volume):
     first = start(slow_bench, slow_bench.task(WRITE, b"1" * 512))
     await slow_volume.waiting.wait()
     ordered = slow_bench.task(WRITE, b"2" * 512)
     ordered.attribute = TaskAttribute.ORDERED
     second = start(slow_bench, ordered)
     await asyncio.sleep(0)
-    answer = asyncio.create_task(
+    response = asyncio.create_task(
         slow_bench.server.manage_tasks(slow_bench.nexus_a, TaskFunction.ABORT_TASK, 0, ordered.tag)
     )
     await asyncio.sleep(0)
     slow_volume.let_go.set()
-    assert await answer is TaskFunctionResponse.COMPLETE
+    assert await response is TaskFunctionResponse.COMPLETE
     await asyncio.gather(first, second)
     assert await slow_bench.good(READ) == b"1" * 512
 
 
-async def test_ordered_waits_for_older_and_holds_younger_back(slow_bench, slow_volume):
+async def test_ordered_task_waits_for_older_tasks_and_blocks_newer_ones(slow_bench, slow_volume):
     """SAM-5 8.7.3."""
     first = start(slow_bench, slow_bench.task(WRITE, b"1" * 512))
     await slow_volume.waiting.wait()
@@ -75,8 +75,8 @@ async def test_abort_task_set_leaves_the_other_nexus_alone(slow_bench, slow_volu
     await asyncio.gather(*running)
 
 
-async def test_clear_task_set_tells_the_others(slow_bench, slow_volume):
-    """SAM-5 5.6: with TAS 0 their tasks end without status, and 2Fh/00h says so."""
+async def test_clear_task_set_raises_unit_attention_for_other_nexuses(slow_bench, slow_volume):
+    """SAM-5 5.6: with TAS 0, tasks of other nexuses end without status, and those nexuses get 2Fh/00h."""
     theirs = slow_bench.task(WRITE, b"2" * 512, slow_bench.nexus_b)
     running = start(slow_bench, theirs)
     await slow_volume.waiting.wait()
@@ -88,7 +88,7 @@ async def test_clear_task_set_tells_the_others(slow_bench, slow_volume):
     await slow_bench.good("00")
 
 
-async def test_the_reservation_falls_after_the_last_write_under_it(slow_bench, slow_volume):
+async def test_nexus_loss_releases_the_reservation_after_its_last_write(slow_bench, slow_volume):
     await slow_bench.good("16")
     running = start(slow_bench, slow_bench.task(WRITE, b"1" * 512))
     await slow_volume.waiting.wait()
@@ -111,12 +111,12 @@ async def test_the_reservation_falls_after_the_last_write_under_it(slow_bench, s
         (TaskFunction.TASK_REASSIGN, 0, TaskFunctionResponse.REASSIGN_NOT_SUPPORTED),
     ],
 )
-async def test_what_cannot_be_done_is_said(bench, function, lun, response):
+async def test_failed_function_returns_the_matching_response_code(bench, function, lun, response):
     assert await bench.server.manage_tasks(bench.nexus_a, function, lun, 99) is response
 
 
-async def test_a_full_task_set_says_so(bench):
-    """As one that is closed for a moment does."""
+async def test_closed_task_set_returns_task_set_full(bench):
+    """A temporarily closed task set returns the same status as a full one."""
     bench.lu.tasks.close()
     assert (await bench.run("00")).status is ScsiStatus.TASK_SET_FULL
     bench.lu.tasks.open()

@@ -1,4 +1,4 @@
-"""VPD page 8Fh (SPC-4 7.8.17) tells what is there, and standard INQUIRY says so with 3PC (SPC-4 6.4.2)."""
+"""The Third-party Copy VPD page 8Fh (SPC-4 7.8.17) and the 3PC bit of standard INQUIRY (SPC-4 6.4.2)."""
 
 import struct
 
@@ -17,11 +17,11 @@ async def descriptors(bench):
     return found
 
 
-async def test_3pc(bench):
+async def test_standard_inquiry_sets_3pc(bench):
     assert (await bench.good("12 00 00 00 ff 00"))[5] & 0x08
 
 
-async def test_supported_commands_are_those_of_the_table(bench):
+async def test_listed_commands_match_the_supported_commands(bench):
     listed = (await descriptors(bench))[0x0001]
     assert listed[: 1 + listed[0]] == bytes((9, 0x83, 1, 0x00, 0x84, 4, 0x00, 0x01, 0x03, 0x04))
     for opcode, action in ((0x83, 0x00), (0x84, 0x00), (0x84, 0x01), (0x84, 0x03), (0x84, 0x04)):
@@ -31,7 +31,7 @@ async def test_supported_commands_are_those_of_the_table(bench):
         assert outcome.status is ScsiStatus.CHECK_CONDITION and outcome.sense[12:14] == b"\x24\x00"
 
 
-async def test_parameter_data_and_descriptors_are_the_operating_parameters(bench):
+async def test_descriptors_match_the_operating_parameters(bench):
     found = await descriptors(bench)
     operating = await bench.good("84 03 00 00 00 00 00 00 00 00 00 00 ff ff 00 00")
     assert found[0x0004][4:16] == operating[8:16] + operating[20:24]

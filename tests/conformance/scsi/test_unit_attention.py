@@ -1,4 +1,4 @@
-"""SAM-5 5.14, and its place among the other conditions (SAM-5 5.3.3)."""
+"""Unit attentions (SAM-5 5.14) and their precedence over other conditions (SAM-5 5.3.3)."""
 
 from storage_model.nexus import ITNexus
 from storage_model.standards.scsi_sense import AscAscq
@@ -8,21 +8,21 @@ TEST_UNIT_READY = "00"
 NEW = ITNexus("iqn.2026-11.org.example:new", b"\x80\0\0\0\0\x09")
 
 
-async def test_a_new_nexus_hears_power_on_once(bench):
+async def test_new_nexus_gets_power_on_attention_once(bench):
     bench.server.nexus_established(NEW)
     sense = await bench.refused(TEST_UNIT_READY, nexus=NEW)
     assert (sense.sense_key, sense.asc_ascq) == (0x6, 0x2900)
     await bench.good(TEST_UNIT_READY, nexus=NEW)
 
 
-async def test_inquiry_report_luns_neither_report_nor_clear(bench):
+async def test_inquiry_and_report_luns_neither_report_nor_clear_unit_attention(bench):
     bench.server.nexus_established(NEW)
     await bench.good("12 00 00 00 60 00", nexus=NEW)
     await bench.good("a0 00 00 00 00 00 00 00 01 00 00 00", nexus=NEW)
     assert (await bench.refused(TEST_UNIT_READY, nexus=NEW)).asc_ascq == 0x2900
 
 
-async def test_unit_reset_is_heard_by_every_nexus(bench):
+async def test_lu_reset_raises_unit_attention_for_every_nexus(bench):
     await bench.server.manage_tasks(bench.nexus_a, TaskFunction.LOGICAL_UNIT_RESET, 0, 0)
     for nexus in (bench.nexus_a, bench.nexus_b):
         assert (await bench.refused(TEST_UNIT_READY, nexus=nexus)).asc_ascq == 0x2903
@@ -44,13 +44,13 @@ async def test_other_conditions_come_after_reservation_conflict(bench):
     assert (await bench.refused(TEST_UNIT_READY)).asc_ascq == 0x2A01
 
 
-async def test_unknown_operation_code_is_told_after_the_unit_attention(bench):
+async def test_unit_attention_precedes_invalid_operation_code(bench):
     bench.lu.unit_attentions.establish(AscAscq.SCSI_BUS_RESET_OCCURRED)
     assert (await bench.refused("ff")).asc_ascq == 0x2902
     assert (await bench.refused("ff")).asc_ascq == 0x2000
 
 
-async def test_a_lost_nexus_leaves_nothing_behind(bench):
+async def test_nexus_loss_discards_its_unit_attentions(bench):
     bench.server.nexus_established(NEW)
     await bench.server.nexus_lost(NEW)
     assert NEW not in bench.lu.unit_attentions.nexuses

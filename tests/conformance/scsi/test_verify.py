@@ -14,7 +14,7 @@ def data():
 
 
 @pytest.mark.parametrize("code", VERIFY, ids=lambda code: code.name)
-async def test_byte_check(bench, data, code):
+async def test_byte_check_reports_the_miscompare_offset(bench, data, code):
     await bench.good(encode_block_cdb(Code.WRITE_10, 8, 4), data)
     await bench.good(encode_block_cdb(code, 8, 4, 0x02), data)
     wrong = bytearray(data)
@@ -25,7 +25,7 @@ async def test_byte_check(bench, data, code):
 
 
 @pytest.mark.parametrize("code", VERIFY, ids=lambda code: code.name)
-async def test_one_block_against_each(bench, code):
+async def test_bytchk_11b_compares_one_block_with_each_block(bench, code):
     await bench.good(encode_block_cdb(Code.WRITE_10, 0, 4), b"z" * 2048)
     await bench.good(encode_block_cdb(code, 0, 4, 0x06), b"z" * 512)
     await bench.good(encode_block_cdb(Code.WRITE_10, 3, 1), b"z" * 511 + b"!")
@@ -34,7 +34,7 @@ async def test_one_block_against_each(bench, code):
 
 
 @pytest.mark.parametrize("code", [*VERIFY, Code.WRITE_AND_VERIFY_10], ids=lambda code: code.name)
-async def test_reserved_byte_check(bench, code):
+async def test_reserved_bytchk_value_is_rejected(bench, code):
     assert (await bench.refused(encode_block_cdb(code, 0, 1, 0x04), b"z" * 512)).asc_ascq == 0x2400
 
 
@@ -44,8 +44,8 @@ async def test_reserved_byte_check(bench, code):
     ids=lambda code: code.name,
 )
 @pytest.mark.parametrize("byte_check", [0b10, 0b11])
-async def test_write_and_verify_compares_all_or_nothing(bench, code, byte_check):
-    """SBC-3 table 96: there is no single block to compare with, unlike in VERIFY. Nothing is written."""
+async def test_write_and_verify_rejects_bytchk_10b_and_11b(bench, code, byte_check):
+    """SBC-3 table 96: unlike VERIFY, this command has no single-block comparison."""
     sense = await bench.refused(encode_block_cdb(code, 0, 1, byte_check << 1), b"z" * 512)
     assert (sense.asc_ascq, sense.field_pointer, sense.bit_pointer) == (0x2400, 1, 2)
     assert not any(await bench.good(encode_block_cdb(Code.READ_10, 0, 1)))

@@ -1,4 +1,4 @@
-"""What storage answers becomes sense data here and nowhere else (SPC-4 4.5, annex F)."""
+"""Translation of volume errors and pair access checks into status and sense data (SPC-4 4.5, annex F)."""
 
 import pytest
 
@@ -21,7 +21,7 @@ READ, WRITE = "28 00 00000000 00 0001", "2a 00 00000000 00 0001"
         (MediumFailure, WRITE, (0x3, 0x0C00)),
     ],
 )
-async def test_each(bench, monkeypatch, error, cdb, expected):
+async def test_volume_error_maps_to_sense_data(bench, monkeypatch, error, cdb, expected):
     async def fail(*_args, **_options):
         raise error("told")
 
@@ -30,7 +30,7 @@ async def test_each(bench, monkeypatch, error, cdb, expected):
     sense = await bench.refused(cdb, b"x" * 512)
     assert (sense.sense_key, sense.asc_ascq) == expected
     assert len(bench.lu.tasks) == 0
-    held = bench.lu.range_lock.acquire_shared_nowait(0, 1)  # the range was given back
+    held = bench.lu.range_lock.acquire_shared_nowait(0, 1)  # the range lock was released
     bench.lu.range_lock.release(held)
 
 
@@ -59,7 +59,7 @@ class _Pair:
         self.heard.append(nexus)
 
 
-async def test_the_pair_is_asked_before_the_medium_is_touched(bench):
+async def test_pair_access_check_precedes_volume_access(bench):
     bench.lu.pair = pair = _Pair()
     await bench.good(READ)
     await bench.good(WRITE, b"x" * 512)
@@ -76,7 +76,7 @@ async def test_the_pair_is_asked_before_the_medium_is_touched(bench):
     assert await bench.good(READ) == b"x" * 512
 
 
-async def test_the_pair_hears_of_every_release(bench):
+async def test_pair_is_notified_of_every_release(bench):
     bench.lu.pair = pair = _Pair()
     await bench.good("16")
     await bench.good("17", nexus=bench.nexus_b)

@@ -1,4 +1,4 @@
-"""SBC-4 4.29.3.2: no read and no write comes between an atomic write's blocks; nobody sees a part of it."""
+"""WRITE ATOMIC is isolated from concurrent reads and writes: no command sees a partial write (SBC-4 4.29.3.2)."""
 
 import asyncio
 
@@ -16,13 +16,13 @@ WRITE_ATOMIC = bytes((0x9C, 0)) + bytes(8) + b"\0\0\0\x04\0\0"
 
 
 class TornVolume(MemoryVolume):
-    """Reads and atomic writes go in halves, and let everybody else run so many times in between."""
+    """A volume that splits reads and atomic writes in two and yields to the event loop between the halves."""
 
     def __init__(self) -> None:
         super().__init__(BLOCKS * BLOCK, BLOCK)
         self.read_turns = self.write_turns = 1
         self.half = asyncio.Event()
-        """An atomic write has done the first half."""
+        """Set when an atomic write has written its first half."""
 
     async def read(self, offset_bytes, length_bytes):
         first = bytes(await super().read(offset_bytes, length_bytes // 2))
@@ -52,7 +52,7 @@ def bench(volume):
     return make_bench(volume)
 
 
-async def test_a_read_that_comes_while_it_runs(bench, volume):
+async def test_read_during_atomic_write_returns_the_new_data(bench, volume):
     volume.write_turns = SLOW
     await bench.good(encode_block_cdb(Code.WRITE_16, 0, 4), OLD)
     writing = asyncio.create_task(bench.run(WRITE_ATOMIC, NEW))
@@ -61,8 +61,8 @@ async def test_a_read_that_comes_while_it_runs(bench, volume):
     assert (await writing).status is ScsiStatus.GOOD
 
 
-async def test_a_read_that_was_there_before_the_first_one(bench, volume):
-    """It does not know yet that reads are to be kept apart: the first atomic write of a unit waits for it."""
+async def test_first_atomic_write_waits_for_an_earlier_read(bench, volume):
+    """Reads are not serialized until the LU's first atomic write, so that write must wait for reads in flight."""
     volume.read_turns = SLOW
     await bench.good(encode_block_cdb(Code.WRITE_16, 0, 4), OLD)
     reading = asyncio.create_task(bench.good(READ))
@@ -71,7 +71,7 @@ async def test_a_read_that_was_there_before_the_first_one(bench, volume):
     assert await reading == OLD
 
 
-async def test_a_read_that_was_there_before_another_one(bench, volume):
+async def test_later_atomic_write_waits_for_an_earlier_read(bench, volume):
     volume.read_turns = SLOW
     await bench.good(WRITE_ATOMIC, OLD)
     reading = asyncio.create_task(bench.good(READ))
@@ -80,7 +80,7 @@ async def test_a_read_that_was_there_before_another_one(bench, volume):
     assert await reading == OLD
 
 
-async def test_a_compare_that_comes_while_it_runs(bench, volume):
+async def test_verify_during_atomic_write_sees_the_new_data(bench, volume):
     volume.write_turns = SLOW
     await bench.good(encode_block_cdb(Code.WRITE_16, 0, 4), OLD)
     writing = asyncio.create_task(bench.run(WRITE_ATOMIC, NEW))
@@ -89,7 +89,7 @@ async def test_a_compare_that_comes_while_it_runs(bench, volume):
     await writing
 
 
-async def test_a_write_that_comes_while_it_runs(bench, volume):
+async def test_write_during_atomic_write_waits_for_it(bench, volume):
     volume.write_turns = SLOW
     writing = asyncio.create_task(bench.run(WRITE_ATOMIC, NEW))
     await volume.half.wait()
@@ -98,8 +98,8 @@ async def test_a_write_that_comes_while_it_runs(bench, volume):
     assert await bench.good(READ) == OLD
 
 
-async def test_two_at_once_do_not_mix(bench):
-    """Also with the first atomic writes of a unit, which settle among themselves who waits for whom."""
+async def test_concurrent_atomic_writes_do_not_interleave(bench):
+    """These are the LU's first atomic writes, which must also agree on an order between themselves."""
     outcomes = await asyncio.gather(
         bench.run(WRITE_ATOMIC, OLD), bench.run(WRITE_ATOMIC, NEW, bench.nexus_b), bench.good(READ), bench.good(READ)
     )
@@ -109,8 +109,8 @@ async def test_two_at_once_do_not_mix(bench):
     assert await bench.good(READ) in (OLD, NEW)
 
 
-async def test_an_ordered_one_does_not_wait_for_those_behind_it(bench, volume):
-    """SAM-5 8.7: the tasks after an ORDERED one wait for it, so that it must not wait for them."""
+async def test_ordered_atomic_write_does_not_wait_for_later_commands(bench, volume):
+    """SAM-5 8.7: later tasks wait for an ORDERED task, so waiting for them would deadlock."""
     volume.read_turns = SLOW
     reading = asyncio.create_task(bench.good(READ))
     await asyncio.sleep(0)
@@ -125,8 +125,8 @@ async def test_an_ordered_one_does_not_wait_for_those_behind_it(bench, volume):
         assert await behind == NEW
 
 
-async def test_it_writes_nothing_once_it_is_aborted(bench, volume):
-    """SAM-5 5.6: aborted while it waits for its turn."""
+async def test_atomic_write_aborted_while_waiting_writes_nothing(bench, volume):
+    """SAM-5 5.6."""
     volume.write_turns = SLOW
     first = asyncio.create_task(bench.run(WRITE_ATOMIC, OLD))
     await volume.half.wait()
@@ -138,8 +138,8 @@ async def test_it_writes_nothing_once_it_is_aborted(bench, volume):
     assert await bench.good(READ) == OLD
 
 
-async def test_a_younger_one_that_overtakes_does_not_wait_for_an_older_one(bench, volume):
-    """SAM-5 8.7: HEAD OF QUEUE passes by the tasks behind an ORDERED one, among them another atomic write."""
+async def test_head_of_queue_atomic_write_does_not_wait_for_a_blocked_older_one(bench, volume):
+    """SAM-5 8.7: HEAD OF QUEUE overtakes the tasks behind an ORDERED task, including another atomic write."""
     volume.read_turns = SLOW
     before, ordered = bench.task(READ), bench.task(READ)
     ordered.attribute = TaskAttribute.ORDERED
@@ -151,8 +151,8 @@ async def test_a_younger_one_that_overtakes_does_not_wait_for_an_older_one(bench
     assert await bench.good(READ) in (OLD, NEW)
 
 
-async def test_a_younger_one_does_not_wait_for_an_ordered_command_behind_an_older_one(bench, volume):
-    """SAM-5 8.7: it waits for the older atomic write, and that for all that the younger one waits for."""
+async def test_head_of_queue_atomic_write_does_not_wait_for_a_blocked_ordered_task(bench, volume):
+    """SAM-5 8.7: the ORDERED task waits for the older atomic write, which waits for the newer write's predecessors."""
     volume.read_turns = SLOW
     first, older = bench.task(READ), bench.task(WRITE_ATOMIC, OLD)
     ordered, younger = bench.task(READ), bench.task(WRITE_ATOMIC, NEW)

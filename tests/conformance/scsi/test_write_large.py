@@ -1,4 +1,4 @@
-"""A write up to MAXIMUM TRANSFER LENGTH (SBC-3 6.6.4) reaches the volume in pieces that a mirror can carry."""
+"""A write of up to MAXIMUM TRANSFER LENGTH (SBC-3 6.6.4) is split into chunks small enough to replicate."""
 
 from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
 from target.scsi.commands.block import MAX_VOLUME_WRITE_BYTES
@@ -8,7 +8,7 @@ from target.volumes.memory_volume import MemoryVolume
 from tests.conformance.scsi.bench import record_writes
 
 
-async def test_pieces(bench, monkeypatch):
+async def test_large_write_is_split_into_chunks(bench, monkeypatch):
     volume = MemoryVolume(2 * MAXIMUM_TRANSFER_BYTES)
     bench.server = DeviceServer({0: LogicalUnit(0, volume, UnitIdentity("large"))})
     seen = record_writes(volume, monkeypatch)

@@ -1,7 +1,7 @@
-"""RFC 7143 §11.4.5.1: Data-Out of another length than the CDB asks for: GOOD and the residual tell what is written.
+"""Data-Out whose length differs from the CDB's: GOOD and the residual show what was written (RFC 7143 §11.4.5.1).
 
-libiscsi's Write10, Write12, Write16 and WriteVerify*.Residuals want GOOD for whole blocks and for none, and since 2021
-let a target choose for 200 bytes: GOOD, or 5h 0Eh/03h with nothing written.
+libiscsi's Write10, Write12, Write16 and WriteVerify*.Residuals require GOOD for whole blocks and for no data. For 200
+bytes they have accepted two results since 2021: GOOD, or 5h 0Eh/03h with no data written.
 """
 
 import asyncio
@@ -29,7 +29,7 @@ WRITES = [
     ("count", "sent", "written"),
     [(1, 0, 0), (1, 200, 200), (2, 512, 512), (1, 1024, 512), (2, 900, 900), (2, 1023, 1023)],
 )
-async def test_each_byte_that_came_and_no_more(bench, code, count, sent, written):
+async def test_only_received_bytes_within_the_transfer_length_are_written(bench, code, count, sent, written):
     await bench.good(encode_block_cdb(Code.WRITE_10, 0, 3), b"a" * 1536)
     outcome = await bench.run(encode_block_cdb(code, 0, count), b"b" * sent)
     assert outcome.status is ScsiStatus.GOOD and outcome.transfer_length_bytes == 512 * count
@@ -37,20 +37,20 @@ async def test_each_byte_that_came_and_no_more(bench, code, count, sent, written
     assert after == b"b" * written + b"a" * (1536 - written)
 
 
-async def test_what_came_is_compared_after_a_write_and_verify(bench):
+async def test_write_and_verify_compares_only_the_received_bytes(bench):
     """BYTCHK 01b (SBC-3 5.34)."""
     await bench.good(encode_block_cdb(Code.WRITE_AND_VERIFY_16, 0, 2, 0x02), b"b" * 700)
     assert await bench.good(encode_block_cdb(Code.READ_10, 0, 2)) == b"b" * 700 + bytes(324)
 
 
-async def test_part_of_a_block_obeys_force_unit_access(bench, monkeypatch):
+async def test_partial_block_write_honors_fua(bench, monkeypatch):
     seen = record_writes(bench.volume, monkeypatch)
     await bench.good(encode_block_cdb(Code.WRITE_10, 0, 2, 0x08), b"b" * 700)
     assert seen == [(512, True), (512, True)]
 
 
-async def test_a_write_of_its_other_bytes_is_not_undone(slow_bench, slow_volume):
-    """The block is read, changed and written as one step: what another command writes there comes before or after."""
+async def test_partial_block_write_does_not_undo_a_concurrent_write(slow_bench, slow_volume):
+    """The read-modify-write is atomic, so another write to the block is ordered before or after it."""
     part = asyncio.create_task(slow_bench.run(encode_block_cdb(Code.WRITE_10, 8, 1), b"p" * 200))
     await slow_volume.waiting.wait()
     whole = asyncio.create_task(slow_bench.run(encode_block_cdb(Code.WRITE_10, 8, 1), b"w" * 512, slow_bench.nexus_b))
@@ -63,8 +63,8 @@ async def test_a_write_of_its_other_bytes_is_not_undone(slow_bench, slow_volume)
 
 @pytest.mark.parametrize("code", [Code.VERIFY_10, Code.VERIFY_12, Code.VERIFY_16], ids=lambda code: code.name)
 @pytest.mark.parametrize(("byte_check", "sent"), [(0x02, 0), (0x02, 512), (0x02, 1000), (0x06, 0), (0x06, 511)])
-async def test_a_comparison_wants_all_it_compares_with(bench, code, byte_check, sent):
-    """GOOD would say that blocks are as expected which nobody has compared (SBC-3 5.29)."""
+async def test_verify_with_short_data_out_is_rejected(bench, code, byte_check, sent):
+    """GOOD would confirm blocks that were never compared (SBC-3 5.29)."""
     sense = await bench.refused(encode_block_cdb(code, 0, 2, byte_check), bytes(sent))
     assert (sense.sense_key, sense.asc_ascq) == (0x5, 0x0E03)
 
@@ -87,8 +87,8 @@ async def test_a_comparison_wants_all_it_compares_with(bench, code, byte_check, 
         ("c1 03 00 00 00000000 0000 00000010", 16),  # PAIR CONTROL OUT with a claim
     ],
 )
-async def test_what_means_something_only_as_a_whole_is_refused(bench, cdb, right):
-    """SPC-4 4.2.5.5: nothing is done with part of a parameter list, nor with part of a pattern."""
+async def test_partial_parameter_list_or_pattern_is_rejected(bench, cdb, right):
+    """SPC-4 4.2.5.5."""
     await bench.good(encode_block_cdb(Code.WRITE_10, 0, 3), b"a" * 1536)
     for sent in (0, right // 2, right - 1):
         sense = await bench.refused(cdb, bytes(sent))
