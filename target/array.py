@@ -15,6 +15,7 @@ from storage_model.nexus import ITNexus
 from storage_model.options.address import format_address
 from storage_model.pair.dirty_bitmap import DirtyBitmap
 from storage_model.pair.record import PairRecord
+from storage_model.pair.replica_state import PairIdentity
 from storage_model.pair.states import PairRole, PairState
 from storage_model.pair.timeouts import RECONNECT_GRACE_SECONDS
 from storage_model.protocol.array_report import ArrayReport
@@ -56,7 +57,7 @@ from target.pairs.reservations import PairReservations
 from target.peer import Peer
 from target.remote_copy.dirty_regions import DirtyRegions
 from target.remote_copy.paired_volume import PairedVolume
-from target.remote_copy.replica import PairIdentity, Replica
+from target.remote_copy.replica import Replica, ReplicaHooks
 from target.remote_copy.status_report import build_pair_status
 from target.remote_copy.throttle import Throttle
 from target.scsi.device_server import DeviceServer
@@ -260,17 +261,11 @@ class Array:
     def _attach_pair(self, unit: LogicalUnit, config: VolumeConfig, pair: PairConfig) -> None:
         """The unit's volume is half of a pair from now on."""
         assert self.peer is not None
-        replica, control, reservations = self._make_pair(config, pair, self._volumes[config.name], unit.identity.serial)
+        replica, control, reservations = self._make_pair(unit, config, pair)
         set_paired(replica.volume, True)
         unit.pair, unit.identity = control, UnitIdentity(replica.wwid)
         unit.volume = PairedVolume(replica, control.pair.p_vol, control.pair.s_vol)
-        replica.is_busy = lambda: (
-            unit.operation is not None or _may_have_lost_writes(replica) or pair.name in self.reloading_pairs
-        )
-        replica.on_access_changed = unit.on_access_state_changed
-        replica.on_wwid_changed = lambda: self._server.set_identity(unit, UnitIdentity(replica.wwid))
-        replica.has_peer_paths = lambda: self._server.peer_port_groups.has_groups_outside(self._server.port_groups)
-        replica.owner.nexuses = ActiveNexuses(self._server, unit)
+        replica.owner.attach(ActiveNexuses(self._server, unit))
         reservations.attach(LocalReservations(self._server, unit))
         control.attach(PeerCommands(self._server, unit))
         self.peer.add(control)
@@ -344,8 +339,9 @@ class Array:
         )
 
     def _make_pair(
-        self, config: VolumeConfig, pair: PairConfig, volume: Volume, disk: str
+        self, unit: LogicalUnit, config: VolumeConfig, pair: PairConfig
     ) -> tuple[Replica, PairControl, PairReservations]:
+        volume, disk = self._volumes[config.name], unit.identity.serial
         remote_copy = self._config.remote_copy
         assert self._store and self._state_dir and self.peer and remote_copy
         identity = PairIdentity(
@@ -378,8 +374,26 @@ class Array:
         if group is None:
             group = PairGroup(name, self._store, _wait_shielded, lambda: int(time.time()))
             group.enable_auto_resync(asyncio.sleep)
-        replica = Replica(identity, volume, record, marks, group.replicas, self.peer.link, self._on_pair_changed)
-        replica.throttle, replica.grace_seconds = self._select_throttle(pair.copy_rate), RECONNECT_GRACE_SECONDS
+        hooks = ReplicaHooks(
+            is_busy=lambda: (
+                unit.operation is not None or _may_have_lost_writes(replica) or pair.name in self.reloading_pairs
+            ),
+            has_peer_paths=lambda: self._server.peer_port_groups.has_groups_outside(self._server.port_groups),
+            on_changed=self._on_pair_changed,
+            on_access_changed=unit.on_access_state_changed,
+            on_wwid_changed=lambda: self._server.set_identity(unit, UnitIdentity(replica.wwid)),
+        )
+        replica: Replica = Replica(
+            identity,
+            volume,
+            record,
+            marks,
+            group.replicas,
+            self.peer.link,
+            hooks,
+            throttle=self._select_throttle(pair.copy_rate),
+            grace_seconds=RECONNECT_GRACE_SECONDS,
+        )
         reservations = PairReservations(replica, self._store.load_pair_reservation(pair.name), self._store)
         return replica, PairControl(replica, group, reservations), reservations
 
@@ -521,7 +535,7 @@ class Array:
         self._shared_throttle.bytes_per_second = config.copy_rate
         for name, rate in changed_copy_rates(old, config).items():
             assert self.peer is not None
-            self.peer.controls[name].replica.throttle = self._select_throttle(rate)
+            self.peer.controls[name].replica.copy.set_throttle(self._select_throttle(rate))
         for group in all_portal_groups(config.portals, config.portal_groups):
             self.portal.redirect(group.tag, group.redirect)
             self.portal.advertise(group.tag, group.advertise)

@@ -165,7 +165,11 @@ def _check_pairs_can_change(array: Array, pairs: PairChanges, units: _UnitsByVol
                 f"{source}: pair {pair.name}, its group or a quorum volume's size cannot change in"
                 f" {replica.state.name}: pairctl delete {pair.name}, reload, and create it anew"
             )
-        if replica.pending_epoch is not None or replica.change_lock.locked() or (replica.is_in_doubt and not grows):
+        if (
+            replica.saving.pending_epoch is not None
+            or replica.change_lock.locked()
+            or (replica.is_in_doubt and not grows)
+        ):
             raise UserError(
                 f"{source}: pair {pair.name} is being created, or it is in doubt whether it was: reload again when"
                 " the arrays have met"

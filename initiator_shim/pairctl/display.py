@@ -8,10 +8,10 @@ from dataclasses import dataclass
 
 from initiator_shim.pairctl.hints import format_suspended_since, recovery_hints
 from storage_model.errors import UserError
-from storage_model.pair.states import PairRole, PairState
+from storage_model.pair.states import Arbiter, PairRole, PairState
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut
 from storage_model.protocol.pair_json import pair_as_json
-from storage_model.protocol.pair_status import Arbiter, PairStatus, StatusFlag
+from storage_model.protocol.pair_status import PairStatus, StatusFlag
 
 _HEADER = "(Port#,TID, LU),Seq#,LDEV#.P/S,Status,Fence, %,P-LDEV# M"
 STATES = {state.name: state for state in PairState} | {"SSUS": PairState.PSUS}

@@ -21,9 +21,8 @@ from scripts.failover_drill.web_ui import WebUi
 from scripts.harness.arrays import Array
 from scripts.harness.processes import free_port
 from scripts.harness.witness import EtcdProcess, WitnessKind, WitnessProcess
-from storage_model.pair.states import PairRole, PairState
+from storage_model.pair.states import Arbiter, PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOut
-from storage_model.protocol.pair_status import Arbiter
 
 LOST, LEFT = Site.A, Site.B
 """The lost site has the P-VOL, so that more has to happen than that the other one goes on."""

@@ -21,9 +21,9 @@ from scripts.harness.processes import blocking
 from scripts.harness.sites import OPERATOR, SERIALS, STATUS_SECONDS, SiteArray, TwoSites
 from scripts.harness.waiting import wait_until
 from scripts.harness.witness import EtcdProcess
-from storage_model.pair.states import PairState
+from storage_model.pair.states import Arbiter, PairState
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
-from storage_model.protocol.pair_status import Arbiter, PairStatus
+from storage_model.protocol.pair_status import PairStatus
 
 PAIRED, SIMPLE = 0, 1
 """LUNs, and places among the URLs."""

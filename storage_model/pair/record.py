@@ -217,6 +217,31 @@ class PairRecord:
             return Side.NONE
         return Side.S_VOL if self.committed.source is Side.P_VOL else Side.P_VOL
 
+    @property
+    def is_owner_in_doubt(self) -> bool:
+        """True if the in-doubt epoch changes the owner or the roles.
+
+        Writes are blocked until it is resolved, except on a writable S-VOL that is not a quorum volume.
+        """
+        prepared, committed = self.prepared, self.committed
+        return prepared is not None and (prepared.owner, prepared.p_serial) != (committed.owner, committed.p_serial)
+
+    @property
+    def is_source_in_doubt(self) -> bool:
+        """True if the in-doubt epoch resyncs from the S-VOL. The P-VOL blocks writes, which would be overwritten."""
+        prepared = self.prepared
+        return prepared is not None and prepared.state is PairState.COPY and prepared.source is Side.S_VOL
+
+    @property
+    def is_role_in_doubt(self) -> bool:
+        """True if the in-doubt epoch moves the P-VOL. The old P-VOL blocks reads, because its data may be stale."""
+        return self.prepared is not None and self.prepared.p_serial not in ("", self.committed.p_serial)
+
+    @property
+    def is_s_vol_writable(self) -> bool:
+        """True if the pair was split read-write and no swap, which would ignore later S-VOL writes, is in doubt."""
+        return self.state is PairState.PSUS and self.committed.s_vol_writable and not self.swap_in_doubt
+
     def alua_state_at(self, serial: str) -> AccessState:
         """The best state in which ports of the array ``serial`` lead to the volume (SPC-4 5.15.2.4).
 

@@ -47,6 +47,15 @@ class FenceLevel(IntEnum):
     """It fails only if the other array cannot be told that the pair is suspended."""
 
 
+class Arbiter(IntEnum):
+    """The arbiter that selects the surviving array if a stretched pair is partitioned while it is in PAIR."""
+
+    NONE = 0
+    P_VOL = 1
+    """The P-VOL's array survives, because the witness was lost before the partition."""
+    WITNESS = 2
+
+
 class Side(IntEnum):
     """A side of the pair, where a command has to name one."""
 

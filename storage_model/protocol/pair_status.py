@@ -6,7 +6,7 @@ from enum import IntEnum, IntFlag
 import construct as c
 
 from storage_model.nexus import ITNexus
-from storage_model.pair.states import FenceLevel, PairRole, PairState
+from storage_model.pair.states import Arbiter, FenceLevel, PairRole, PairState
 from storage_model.volume import Buffer
 
 
@@ -54,15 +54,6 @@ class VerifyState(IntEnum):
     ENDED = 2
     ABORTED = 3
     """The verify ended early because the pair changed state, the link went down or a disk failed."""
-
-
-class Arbiter(IntEnum):
-    """The arbiter that selects the surviving array if a stretched pair is partitioned while it is in PAIR."""
-
-    NONE = 0
-    P_VOL = 1
-    """The P-VOL's array survives, because the witness was lost before the partition."""
-    WITNESS = 2
 
 
 _STATUS = c.Struct(

@@ -54,7 +54,7 @@ class ForcedTakeover:
     async def _publish(self, replica: Replica) -> None:
         """That an operator has decided the epoch in which this array serves hosts alone; again, until it is there."""
         name, decided = replica.identity.name, replica.record.committed
-        if not decided.is_forced or replica.published_epoch == decided.epoch:
+        if not decided.is_forced or replica.peer.published_epoch == decided.epoch:
             return
         for arbiter in possible_arbiters(replica.record):
             # The other array, if it has yet to ask, does not even begin.
@@ -65,7 +65,7 @@ class ForcedTakeover:
                 return
             if not await self._append(_takeover_keys(arbiter, name), f"{replica.identity.serial} {decided.epoch}"):
                 return
-        replica.published_epoch = decided.epoch
+        replica.peer.on_takeover_published(decided.epoch)
 
     async def _append(self, registers: Callable[[int], str], word: str) -> bool:
         for number in count(1):

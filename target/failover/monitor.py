@@ -170,7 +170,7 @@ def enable_failover(
     ``is_isolated`` returns True while this array has dropped the link to self-fence, and so must not take over.
     """
     for replica in group.replicas.values():
-        replica.heartbeat = heartbeat
+        replica.peer.use_heartbeat(heartbeat)
     uses_leases = any(replica.identity.uses_leases for replica in group.replicas.values())
 
     def must_wait() -> bool:

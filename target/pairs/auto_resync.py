@@ -63,9 +63,8 @@ class AutoResync:
         await self._resync_all(to_bad_disk)
         for pair in self._pairs.values():
             # In PAIR it has failed only just now, and its own recovery is yet to come.
-            pair.replica.has_disk_fault = pair.replica.has_disk_fault and (
-                _needs_resync(pair.replica) or pair.replica.is_active_active
-            )
+            if not (_needs_resync(pair.replica) or pair.replica.is_active_active):
+                pair.replica.disk_health.clear_fault()
 
     async def _resync_all(self, to_bad_disk: bool) -> None:
         for _ in range(MAX_RESYNC_ATTEMPTS):
@@ -106,7 +105,7 @@ def _make_request(replica: Replica, group: bool) -> PairRequest:
     # Of a group's pairs whose copy broke off the complete side is good, whatever is named.
     good = Side.P_VOL if group and not replica.is_fenced else _resync_source(replica)
     verb, serial = PairVerb.RECOVER, replica.identity.serial
-    if replica.is_yielding:
+    if replica.group.is_yielding:
         verb, serial, good = PairVerb.SWAP_RECOVER, replica.identity.peer_serial, Side.S_VOL
     return PairRequest(verb, serial, replica.record.committed.epoch, good_side=good, group=group)
 
@@ -129,4 +128,4 @@ def _can_auto_resync(pair: Pair, to_bad_disk: bool) -> bool:
     replica, record = pair.replica, pair.replica.record
     source = replica.identity.serial if _resync_source(replica) is Side.P_VOL else replica.identity.peer_serial
     bad = source in record.disk_failed if to_bad_disk else bool(record.disk_failed)
-    return replica.is_yielding or not (record.rolled_back or bad or replica.saw_split_brain)
+    return replica.group.is_yielding or not (record.rolled_back or bad or replica.peer.saw_split_brain)

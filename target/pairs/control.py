@@ -99,7 +99,7 @@ class PairControl:
     @property
     def peer_heartbeat(self) -> int | None:
         """See :attr:`target.scsi.unit.logical_unit.PairCoordinator.beat`."""
-        return None if self.replica.heartbeat is None else self.replica.heartbeat.last_received
+        return None if self.replica.peer.heartbeat is None else self.replica.peer.heartbeat.last_received
 
     async def forward(self, command: ForwardedCommand, *, writes: bool, beat: int | None) -> ForwardedOutcome | None:
         """See :meth:`CommandForwarder.forward`."""
@@ -187,16 +187,15 @@ class PairControl:
             raise PairRefused(Refusal.IS_S_VOL, "copies are compared by the P-VOL's array")
         if replica.state is not PairState.PAIR:
             raise PairRefused(_VERIFY_REFUSALS[replica.state])
-        if replica.verify_progress is not None and not replica.verify_progress.is_done:
+        if replica.copy.verify_progress is not None and not replica.copy.verify_progress.is_done:
             raise PairRefused(Refusal.BUSY, "they are being compared")
         task = VerifyTask(replica)
-        replica.verify_progress = task.progress
         self.pair.tasks.add(create_task(task.run()))
         return task.progress
 
     def set_copy_rate(self, bytes_per_second: int) -> None:
         """Limit the copies of this pair alone from now on; 0: no limit."""
-        self.replica.throttle = self.replica.throttle.with_rate(bytes_per_second)
+        self.replica.copy.set_throttle(self.replica.copy.throttle.with_rate(bytes_per_second))
         log.info("pair %s: copy_rate is %d bytes/s now (0: unlimited)", self.replica.identity.name, bytes_per_second)
 
     # ------------------------------------------------------------------------------------------------ the other array
@@ -263,14 +262,14 @@ class PairControl:
         await self.stop()
         async with self.group.replicas.lock([replica.identity.name]):
             await replica.suspend("its volume grows")
-            replica.link_lost_at = replica.throttle.clock()
+            replica.peer.start_grace_period()
             async with ClosedGates([replica.peer_gate]):
-                replica.is_retired = True
+                replica.saving.retire()
 
     def inherit_from(self, before: "PairControl") -> None:
         """Take over from a retired one what is not on the disk."""
-        self.replica.throttle = before.replica.throttle
-        self.replica.link_lost_at = before.replica.link_lost_at
+        self.replica.copy.set_throttle(before.replica.copy.throttle)
+        self.replica.peer.inherit_grace_period(before.replica.peer)
         self.lu_sync.is_current = before.lu_sync.is_current
         if self.reservations is not None and before.reservations is not None:
             self.reservations.startup_version = before.reservations.startup_version

@@ -89,14 +89,14 @@ class CommandForwarder:
         ``beat``: the newest one heard when the command came; None: it comes now.
         """
         replica = self._replica
-        if replica.peer_pair is None or replica.heartbeat is None:
+        if replica.peer.pair is None or replica.peer.heartbeat is None:
             await replica.handle_link_loss("the other array is out of reach")
             await replica.group.wait_for_tiebreak()
             if replica.role is PairRole.S_VOL:
                 (check_write if writes else check_read)(replica)
             return _BUSY_OUTCOME if writes else None
         try:
-            beat = replica.heartbeat.last_received if beat is None else beat
+            beat = replica.peer.heartbeat.last_received if beat is None else beat
             payload = replace(command, reservation_version=replica.reservation_seq).encode()
             frame = replica.make_frame(FrameType.FORWARD, beat, command.data_in_length, payload=payload)
             size = await self._outgoing_limit.acquire(len(frame.payload) + frame.data_in_length)
@@ -117,7 +117,7 @@ class CommandForwarder:
         """The answer to FORWARD. Raises RemoteProtocolError."""
         replica = self._replica
         command = ForwardedCommand.decode(frame.payload, frame.data_in_length)
-        if self._unit is None or replica.heartbeat is None or replica.role is not PairRole.P_VOL:
+        if self._unit is None or replica.peer.heartbeat is None or replica.role is not PairRole.P_VOL:
             return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
         outcome = _BUSY_OUTCOME
         # Until they have met this array may make an owner alone, or preempt a host, whom the other one lets through.
@@ -126,7 +126,7 @@ class CommandForwarder:
             and frame.epoch >= replica.record.committed.epoch
             and command.reservation_version >= replica.reservation_seq
         )
-        if knows_all and replica.heartbeat.is_fresh(frame.heartbeat_ack) and not replica.is_fenced:
+        if knows_all and replica.peer.heartbeat.is_fresh(frame.heartbeat_ack) and not replica.is_fenced:
             outcome = await self._unit.execute(command)
         if replica.is_fenced:
             outcome = _BUSY_OUTCOME  # by the array of that host, which will soon know
@@ -140,10 +140,10 @@ class CommandForwarder:
         replica, unit = self._replica, self._unit
         writes = decode_forwarded_writes(frame.payload, frame.write_count)
         commands = [self._make_write_command(write) for write in writes]
-        if unit is None or replica.heartbeat is None or replica.role is not PairRole.P_VOL or replica.is_fenced:
+        if unit is None or replica.peer.heartbeat is None or replica.role is not PairRole.P_VOL or replica.is_fenced:
             replica.link.send(Frame(FrameType.ANSWER, request=frame.request, flags=Answer.STALE_EPOCH))
             return
-        welcome = replica.heartbeat.is_fresh(frame.heartbeat_ack) and unit.is_fast_path_eligible
+        welcome = replica.peer.heartbeat.is_fresh(frame.heartbeat_ack) and unit.is_fast_path_eligible
         size = self._incoming_limit.try_acquire(len(frame.payload)) if welcome else None
         if size is None:
             replica.link.send(Frame(FrameType.ANSWER, request=frame.request, flags=Answer.REFUSED))

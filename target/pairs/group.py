@@ -1,7 +1,6 @@
 """The pairs that are changed, suspended and met again as one; a pair alone is a group of one (I9). [C]"""
 
 from collections.abc import Awaitable, Callable, Mapping
-from functools import partial
 from typing import Any, Protocol
 
 from storage_model.errors import RemoteProtocolError
@@ -14,7 +13,6 @@ from target.pairs.pair import Pair
 from target.pairs.reconnection import Reconnection
 from target.pairs.requests import Requests
 from target.pairs.votes import Votes
-from target.remote_copy.replica import Replica
 from target.remote_copy.replica_group import RecordStore, ReplicaGroup, Tiebreaker
 from target.runtime.background_tasks import WaitWithTimeout
 
@@ -48,7 +46,7 @@ class PairGroup:
         self, name: str, store: RecordStore, within: WaitWithTimeout[Any], now: Callable[[], int] = lambda: 0
     ) -> None:
         self.name = name
-        self.replicas = ReplicaGroup(store, now)
+        self.replicas = ReplicaGroup(store, now, self)
         self.wait_for = within
         self.pairs: dict[str, Pair] = {}
         self.votes = Votes(self.pairs, self.replicas)
@@ -85,12 +83,9 @@ class PairGroup:
         """Before the link opens."""
         self.pairs[pair.replica.identity.name] = pair
         self.requests.tasks.label = ", ".join(self.pairs)
-        pair.replica.send_status = self.send_status
-        pair.replica.watched_disk.on_recovered = partial(self._on_disk_recovered, pair.replica)
 
-    def _on_disk_recovered(self, replica: Replica) -> None:
+    def on_disk_recovered(self) -> None:
         """It can be copied to, or go on where it was: either array may have waited for that."""
-        replica.has_disk_fault = False
         self.send_status()
         self.start_auto_resync()
 

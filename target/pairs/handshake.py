@@ -53,7 +53,8 @@ class Handshake:
 
     def on_link_down(self) -> None:
         """The other array is out of reach."""
-        self.peer_pair = self._replica.peer_pair = None
+        self.peer_pair = None
+        self._replica.peer.on_disconnected()
 
     def check_connected(self) -> None:
         """Raises PairRefused while the other half cannot be reached."""
@@ -118,7 +119,7 @@ class Handshake:
             flags |= PeerStatusFlag.WAS_IN_SYNC
         if identity.serial in record.disk_failed:
             flags |= PeerStatusFlag.DISK_FAILED
-        elif self._replica.is_repaired:
+        elif self._replica.disk_health.is_repaired:
             flags |= PeerStatusFlag.DISK_RECOVERED
         if identity.peer_serial in record.disk_failed:
             flags |= PeerStatusFlag.PEER_DISK_FAILED
@@ -172,7 +173,7 @@ class Handshake:
         # What the other array remembers of this half may be over: it has not heard that yet.
         replicas = (
             (replica.identity.peer_serial, told.sender_lost_writes),
-            (replica.identity.serial, told.receiver_lost_writes and not replica.is_repaired),
+            (replica.identity.serial, told.receiver_lost_writes and not replica.disk_health.is_repaired),
         )
         lost = [serial for serial, is_lost in replicas if is_lost]
         if lost:
@@ -188,8 +189,8 @@ class Handshake:
 
     def on_connected(self, told: PeerStatus) -> None:
         """This half agrees with what the other array has told: they are connected."""
-        self._replica.is_peer_suspended = told.state in (PairState.PSUS, PairState.PSUE)
-        self._replica.peer_pair, self._peer_superseded_serial = self.peer_pair, told.committed.superseded
+        self._replica.peer.on_connected(self.peer_pair, told.state)
+        self._peer_superseded_serial = told.committed.superseded
         self._lu_sync.on_connected()
 
     @property
@@ -205,18 +206,15 @@ class Handshake:
         replica = self._replica
         mine, decided = replica.record.committed, told.committed
         left_behind = mine.superseded == replica.identity.peer_serial
-        replica.saw_split_brain = left_behind and decided.epoch <= mine.epoch and told.has_unmirrored_writes
+        has_own_writes = left_behind and decided.epoch <= mine.epoch and told.has_unmirrored_writes
+        replica.peer.note_superseded_writes(has_any=has_own_writes)
         both_by_force = left_behind and decided.superseded == replica.identity.serial
         beside = _has_diverged(decided, mine, replica.has_nothing_prepared) or _has_diverged(
             mine, decided, told.has_nothing_prepared
         )
         if not (both_by_force or beside) and (decided.epoch != mine.epoch or decided == mine):
             return True
-        replica.saw_split_brain, replica.peer_pair = (
-            True,
-            None,
-        )  # they may have met, before this was durable here and told
-        replica.diverged_epoch = max(replica.diverged_epoch, decided.epoch)
+        replica.peer.on_diverged(decided.epoch)
         log.error(
             "pair %s: split brain: both arrays changed it by force, epoch %d here and %d there. pairctl delete --force"
             " at an array that has the pair ends it at both, the data stay; then create at the array that has the good"

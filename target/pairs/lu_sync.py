@@ -80,13 +80,13 @@ class LuSync:
         """One at a time: what waits here does not crowd the link."""
         replica = self._replica
         async with self._send_lock:
-            if replica.peer_pair is None or not replica.is_connected:
+            if replica.peer.pair is None or not replica.is_connected:
                 return 0
             if replica.role is PairRole.P_VOL:
                 change = UnitChange(unit.parameters(), change.reset)
             with suppress(LinkDown):  # what holds then is found out when they meet again
                 await replica.link.request(
-                    Frame(FrameType.UNIT_CHANGE, replica.peer_pair.ldev, payload=change.encode())
+                    Frame(FrameType.UNIT_CHANGE, replica.peer.pair.ldev, payload=change.encode())
                 )
         return 0
 
@@ -129,11 +129,11 @@ class LuSync:
         if (
             self._unit is not None
             and replica.is_connected
-            and replica.peer_pair is not None
+            and replica.peer.pair is not None
             and replica.role is not PairRole.SMPL
         ):
             payload = UnitState(self._unit.parameters(), self.is_current).encode()
-            replica.link.send(Frame(FrameType.UNIT_STATE, replica.peer_pair.ldev, payload=payload))
+            replica.link.send(Frame(FrameType.UNIT_STATE, replica.peer.pair.ldev, payload=payload))
 
     def _reconcile(self) -> None:
         """Where one array has been restarted the other one's hold, else the P-VOL's."""

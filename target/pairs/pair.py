@@ -63,7 +63,7 @@ def check_pairable(replica: Replica, *, good: bool) -> None:
 
 def check_not_busy(replica: Replica) -> None:
     """Raises PairRefused while the volume has something else to do than to be half of a pair."""
-    if replica.is_busy():
+    if replica.hooks.is_busy():
         why = "is being sanitized or formatted, flushed after a crash, or changed by a reload"
         raise PairRefused(Refusal.BUSY, f"the volume of pair {replica.identity.name} {why}")
 

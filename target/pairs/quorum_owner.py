@@ -58,7 +58,7 @@ class QuorumOwner:
                 raise
             with suppress(InTransition):
                 await replica.group.wait_for_tiebreak()
-            if request.claim in replica.withdrawn_claims:
+            if request.claim in replica.saving.withdrawn_claims:
                 raise
         return await self._request(request)
 
@@ -69,7 +69,7 @@ class QuorumOwner:
             await check_up_to_date(replica)
         except InTransition as error:
             raise PairRefused(Refusal.PEER_UNREACHABLE, str(error)) from None
-        if nexus in replica.withdrawn_claims or not self._is_owner(nexus):
+        if nexus in replica.saving.withdrawn_claims or not self._is_owner(nexus):
             raise PairRefused(Refusal.EPOCH_MOVED, "the nexus is not the owner any more")
 
     async def on_released(self, nexus: ITNexus) -> None:
@@ -93,16 +93,16 @@ class QuorumOwner:
         accepted, decided = replica.record.prepared, replica.record.committed
         claimant = accepted.owner if accepted is not None else None
         if claimant is not None and claimant != decided.owner and claimant.serial == replica.identity.serial:
-            replica.withdraw_claim(claimant.nexus)
+            replica.saving.withdraw_claim(claimant.nexus)
 
     async def _withdraw(self, name: ITNexus) -> None:
-        self._replica.withdraw_claim(name)
+        self._replica.saving.withdraw_claim(name)
         await self._replica.save_withdrawn(must_be_durable=False)
         await self._release(name)
 
     async def _release(self, nexus: ITNexus) -> None:
         replica = self._replica
-        while self._is_owner(nexus) and nexus in replica.withdrawn_claims:
+        while self._is_owner(nexus) and nexus in replica.saving.withdrawn_claims:
             state = replica.state
             try:
                 await self._request(PairRequest(PairVerb.RELEASE, replica.identity.serial, claim=nexus))
@@ -117,7 +117,7 @@ class QuorumOwner:
 
     def _release_if_withdrawn(self) -> None:
         owner = self._replica.record.committed.owner
-        if owner is not None and owner.nexus in self._replica.withdrawn_claims and self._is_owner(owner.nexus):
+        if owner is not None and owner.nexus in self._replica.saving.withdrawn_claims and self._is_owner(owner.nexus):
             self._pair.tasks.add(create_task(self._release(owner.nexus)))
 
     def _is_owner(self, nexus: ITNexus) -> bool:

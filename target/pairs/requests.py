@@ -84,7 +84,7 @@ class Requests:
         replica = self._replicas[addressed]
         claim = None if request.verb is PairVerb.RELEASE else request.claim
         if claim is not None and _is_owner_renewal(replica, request):
-            replica.withdrawn_claims.pop(claim, None)
+            replica.saving.renew_claim(claim)
             return replica.record.committed.epoch
         change = replace(self._make_change(replica, request), precondition=still_right)
         # What Figure 4 refuses by the own volumes' states needs nobody else's word.
@@ -93,7 +93,7 @@ class Requests:
         else:
             asked = proposed_epochs(self._name, self._effective_records(change), addressed, request, _check_transition)
         if claim is not None:
-            replica.withdrawn_claims.pop(claim, None)
+            replica.saving.renew_claim(claim)
         if self._is_forced(change) or self._find_leader(asked) == replica.identity.serial:
             return await self._lead(change)
         task = create_task(self._forward(change, list(asked)))
@@ -150,12 +150,12 @@ class Requests:
                 await self._replicas.save_swap_doubt(names)
                 # Of this epoch it is said whether the S-VOL was written, and of no later one.
                 request = replace(request, expected_epoch=request.expected_epoch or replica.record.committed.epoch)
-            if replica.peer_pair is None:
+            if replica.peer.pair is None:
                 raise PairRefused(Refusal.PEER_UNREACHABLE)
             written = [
                 each.identity.name for each in replicas if each.role is PairRole.S_VOL and each.has_unsynced_data
             ]
-            frame = Frame(FrameType.REQUEST, replica.peer_pair.ldev, payload=encode_request(request, written))
+            frame = Frame(FrameType.REQUEST, replica.peer.pair.ldev, payload=encode_request(request, written))
             asking = create_task(_send_request(frame, replicas, lambda: self._replicas.clear_swap_doubt(names)))
             self.tasks.add(asking)
             reply = await shield(asking)
@@ -346,7 +346,7 @@ class Requests:
                 raise ended
 
     async def _check_can_pair(self, pair: Pair, value: PairEpoch) -> None:
-        replica, peer = pair.replica, pair.replica.peer_pair
+        replica, peer = pair.replica, pair.replica.peer.pair
         if difference := pair.handshake.volume_mismatch:
             raise PairRefused(Refusal.VOLUMES_DIFFER, difference)
         if peer is None:
@@ -363,7 +363,7 @@ class Requests:
 
 
 def _is_owner_renewal(replica: Replica, request: PairRequest) -> bool:
-    return keeps_ownership(replica.record, request, replica.pending_epoch or replica.record.prepared)
+    return keeps_ownership(replica.record, request, replica.saving.pending_epoch or replica.record.prepared)
 
 
 def _check_not_superseded(replica: Replica, request: PairRequest) -> None:
@@ -371,14 +371,14 @@ def _check_not_superseded(replica: Replica, request: PairRequest) -> None:
     claim overtook."""
     if request.claim is None or request.serial != replica.identity.serial:
         return
-    if (request.claim in replica.withdrawn_claims) is not (request.verb is PairVerb.RELEASE):
+    if (request.claim in replica.saving.withdrawn_claims) is not (request.verb is PairVerb.RELEASE):
         raise PairRefused(Refusal.BUSY, "its nexus has asked for the contrary since")
 
 
 def _with_forced_flag(replica: Replica, value: PairEpoch) -> PairEpoch:
     """What follows a takeover is the operator's word, too, as long as the witness has not been told of it."""
     decided = replica.record.committed
-    untold = decided.is_forced and value.superseded and replica.published_epoch != decided.epoch
+    untold = decided.is_forced and value.superseded and replica.peer.published_epoch != decided.epoch
     return replace(value, is_forced=True) if untold else value
 
 
@@ -389,7 +389,7 @@ def _with_fence_level(replica: Replica, request: PairRequest) -> PairRequest:
     """
     if request.verb is not PairVerb.CREATE or request.fence is not None:
         return request
-    own, offer = replica.identity.fence, replica.peer_pair
+    own, offer = replica.identity.fence, replica.peer.pair
     if offer is not None and offer.fence is not own:
         raise PairRefused(Refusal.FENCES_DIFFER, f"{own.name} here, {offer.fence.name} at the other array")
     return replace(request, fence=own)
@@ -409,14 +409,14 @@ async def _send_request(frame: Frame, replicas: Sequence[Replica], no_doubt: Cal
     For a task of its own: what it says of a swap in doubt counts also when nobody waits for it any more.
     """
     for replica in replicas:
-        replica.pending_requests += 1
+        replica.peer.on_request_sent()
     try:
         reply = await replicas[0].link.request(frame)
     except LinkDown as error:
         raise PairRefused(Refusal.NO_VOTE, str(error)) from None
     finally:
         for replica in replicas:
-            replica.pending_requests -= 1
+            replica.peer.on_request_ended()
     if is_final_refusal(reply):
         await no_doubt()
     return reply

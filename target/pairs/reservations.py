@@ -260,7 +260,7 @@ class PairReservations:
         replica = self._replica
         if self._can_commit_alone:
             return await self._apply(proposal)
-        if not replica.is_connected or replica.peer_pair is None:
+        if not replica.is_connected or replica.peer.pair is None:
             raise PairRefused(Refusal.PEER_UNREACHABLE)
         await self._save(replace(self.record, prepared=proposal))
         return await self._propose(proposal)
@@ -303,9 +303,9 @@ class PairReservations:
 
     async def _request(self, kind: FrameType, payload: str = "") -> Frame:
         replica = self._replica
-        if replica.peer_pair is None:
+        if replica.peer.pair is None:
             raise PairRefused(Refusal.NO_VOTE, "the link went down")
-        frame = Frame(kind, replica.peer_pair.ldev, epoch=replica.record.committed.epoch, payload=payload.encode())
+        frame = Frame(kind, replica.peer.pair.ldev, epoch=replica.record.committed.epoch, payload=payload.encode())
         try:
             return await replica.link.request(frame)
         except LinkDown as error:
@@ -375,7 +375,7 @@ class PairReservations:
         async with self._forward_slots:
             if aborted():
                 return True  # nobody is told
-            if not replica.is_connected or replica.peer_pair is None:
+            if not replica.is_connected or replica.peer.pair is None:
                 raise PairRefused(Refusal.PEER_UNREACHABLE)
             return decode_pr_outcome(await self._request(FrameType.RESERVE_OUT, order.encode()))
 
@@ -439,7 +439,7 @@ class PairReservations:
 
     async def _save(self, record: ReservationRecord) -> None:
         before = self.record.committed
-        if self._replica.is_retired:
+        if self._replica.saving.is_retired:
             raise MediumFailure("a reload has changed the pair")
         await self._store.save_pair_reservation(self._replica.identity.name, record)
         self.record = record

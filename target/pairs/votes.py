@@ -81,7 +81,7 @@ class Votes:
     async def propose(self, values: EpochsByPair) -> None:
         """Ask the other array for its vote, which decides; this array's is durable. Raises PairRefused."""
         replicas = [self._replicas[name] for name in values]
-        peer = replicas[0].peer_pair
+        peer = replicas[0].peer.pair
         if peer is None:
             raise PairRefused(Refusal.NO_VOTE, "the link went down")
         follows = {name: self._replicas[name].record.committed for name in values}
@@ -134,7 +134,7 @@ class Votes:
     async def _finish_apply(self, values: EpochsByPair) -> None:
         replicas = [self._replicas[name] for name in values]
         for replica in replicas:
-            replica.is_peer_suspended = replica.state in (PairState.PSUS, PairState.PSUE)
+            replica.peer.note_state(replica.state)
         # Not earlier: a crash would leave a pair without its marks.
         await gather_all(replica.dirty.reset(marked=False) for replica in replicas if replica.state is PairState.SMPL)
         for replica in replicas:
@@ -153,7 +153,7 @@ class Votes:
             for name in proposal.epochs:
                 replica = self._replicas[name]
                 if (
-                    replica.peer_pair is None
+                    replica.peer.pair is None
                 ):  # what was entered may have outlasted its connection, though there is one again
                     await replica.handle_link_loss("the link went down while the pair changed")
         return Frame(FrameType.ANSWER, epoch=frame.epoch, payload=encode_dirty_bitmaps(mine)) if voted else refused
@@ -166,7 +166,7 @@ class Votes:
 
     async def _vote_for(self, proposal: Proposal) -> bool:
         values, replicas = proposal.epochs, [self._replicas[name] for name in proposal.epochs]
-        if any(replica.peer_pair is None for replica in replicas):
+        if any(replica.peer.pair is None for replica in replicas):
             return False  # what has not met stays apart: it is made on an epoch that is none of this half's
         if any(
             self._pairs[name].s_vol.is_stalled or replica.watched_disk.is_stalled
@@ -180,7 +180,7 @@ class Votes:
             mirrored = [
                 pair for name, pair in self._pairs.items() if name in values and values[name].state in MIRRORED_STATES
             ]
-            if any(pair.replica.is_busy() or pair.handshake.volume_mismatch for pair in mirrored):
+            if any(pair.replica.hooks.is_busy() or pair.handshake.volume_mismatch for pair in mirrored):
                 return False
             await self.apply(values, proposal.dirty_bitmaps)
         return reply is not ProposalVerdict.REJECT
@@ -192,9 +192,9 @@ class Votes:
     def _track_pending(self, values: Mapping[str, PairEpoch]) -> Iterator[None]:
         """They are being made durable."""
         for name, value in values.items():
-            self._replicas[name].pending_epoch = value
+            self._replicas[name].saving.begin_epoch(value)
         try:
             yield
         finally:
             for name in values:
-                self._replicas[name].pending_epoch = None
+                self._replicas[name].saving.end_epoch()

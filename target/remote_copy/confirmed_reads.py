@@ -70,7 +70,7 @@ class ConfirmedReads:
             return None  # what only this half has may be lost yet, and what it had may have been replaced
         if self.is_covered_by_lease(offset_bytes, length_bytes):
             return data
-        if replica.wins_by_default:  # though a write has begun there since
+        if replica.current.wins_by_default:  # though a write has begun there since
             return data
         future: Future[Frame | LinkDown] = Future()
         self._queue_confirm(offset_bytes, length_bytes, partial(_resolve_future, future))
@@ -130,11 +130,11 @@ class ConfirmedReads:
 
         The P-VOL is made first: so the S-VOL has nothing that it has not, but not the other way round.
         """
-        replica, beats = self._replica, self._replica.heartbeat
+        replica, beats = self._replica, self._replica.peer.heartbeat
         if (
             not replica.can_read_by_lease
             or beats is None
-            or not (beats.has_lease or replica.wins_by_default)
+            or not (beats.has_lease or replica.current.wins_by_default)
             or replica.group.is_partitioned
         ):
             return False
@@ -155,7 +155,7 @@ class ConfirmedReads:
 
     def _send_batch(self, batch: _Batch) -> None:
         replica = self._replica
-        if replica.peer_pair is None:
+        if replica.peer.pair is None:
             replica.link.call_soon(partial(self._on_reply, batch, LinkDown("the other array is out of reach")))
             return
         of_s_vol = replica.role is PairRole.S_VOL
@@ -200,9 +200,9 @@ def _is_authoritative(replica: Replica) -> bool:
     if replica.role is not PairRole.P_VOL:
         return replica.role is PairRole.SMPL
     return (
-        replica.wins_by_default
+        replica.current.wins_by_default
         if replica.is_failover_ready
-        else not (replica.is_fenced or replica.is_rolled_back or replica.is_role_in_doubt)
+        else not (replica.is_fenced or replica.is_rolled_back or replica.record.is_role_in_doubt)
     )
 
 

@@ -19,7 +19,7 @@ from storage_model.volume import Buffer, DirectVolume, VolumeError
 from target.link.interface import LinkDown
 from target.remote_copy.p_vol import PrimaryVolume
 from target.remote_copy.replica import Replica
-from target.remote_copy.throttle import CopyProgress, CopyWindow
+from target.remote_copy.throttle import CopyWindow
 
 CHUNK_REGIONS = 16
 """Neighbouring regions that are copied together: 1 MiB. A host's write there waits for so much at most."""
@@ -55,7 +55,7 @@ class CopyTask:
         self._below_flush_limit.set()
         self._is_done = False
         self._window = CopyWindow(MAX_CHUNKS_IN_FLIGHT, CHUNK_REGIONS)
-        self.progress = replica.copy_progress = CopyProgress(len(replica.dirty), replica.throttle.clock())
+        self.progress = replica.copy.begin_copy(len(replica.dirty))
         self._checkpoint_at = self.progress.started_at + CHECKPOINT_SECONDS
 
     async def run(self) -> bool:
@@ -97,7 +97,7 @@ class CopyTask:
         try:
             if replica.state is not PairState.COPY:
                 return
-            now = replica.throttle.clock()
+            now = replica.copy.throttle.clock()
             if now >= self._checkpoint_at:
                 self._checkpoint_at = now + CHECKPOINT_SECONDS
                 await self._primary.checkpoint()
@@ -144,7 +144,7 @@ class CopyTask:
             BUSY_CHUNK_REGIONS if replica.host_gate.in_flight > self._in_flight else CHUNK_REGIONS,
             self._window.chunk_regions,
         )
-        rate = replica.throttle.bytes_per_second
+        rate = replica.copy.throttle.bytes_per_second
         return run[: max(1, min(step, int(rate * CHUNK_SECONDS) // REGION_BYTES)) if rate else step]
 
     async def _split_at_holes(self, run: range) -> list[tuple[range, bool]]:
@@ -176,7 +176,7 @@ class CopyTask:
                 chunk = run if hole else self._next_chunk(run)
                 run = run[len(chunk) :]
                 if not hole:  # outside the gate: whoever waits here is in no way
-                    await replica.wait_for_throttle(len(chunk) * REGION_BYTES)
+                    await replica.copy.wait_for_throttle(len(chunk) * REGION_BYTES)
                     if replica.state is PairState.COPY:  # else there may be no flush any more that makes room
                         await self._below_flush_limit.wait()
                 if not await self._copy_chunk(chunk, hole=hole):
@@ -191,13 +191,13 @@ class CopyTask:
         try:
             if replica.state is not PairState.COPY:
                 return False
-            data, began = 0 if hole else len(chunk), replica.throttle.clock()
+            data, began = 0 if hole else len(chunk), replica.copy.throttle.clock()
             under_way = self._window.on_sent(data)
             try:
                 await self._transfer(chunk, hole=hole)
             finally:
-                self._window.on_acked(data, under_way, replica.throttle.clock() - began)
-            if replica.throttle.clock() >= self._checkpoint_at:
+                self._window.on_acked(data, under_way, replica.copy.throttle.clock() - began)
+            if replica.copy.throttle.clock() >= self._checkpoint_at:
                 self._flush_due.set()
         except (LinkDown, VolumeError) as error:
             # The others end by themselves: cancelled, one could leave the gate with its write still under way.
@@ -211,7 +211,7 @@ class CopyTask:
         start, length = self._byte_range(chunk)
         if replica.is_fetching:
             await self._primary.fetch(start, length)
-            self.progress.speed.add(length, replica.throttle.clock())
+            self.progress.speed.add(length, replica.copy.throttle.clock())
             self._count_unflushed(len(chunk))
             return
         held = await replica.range_lock.acquire_exclusive(start, start + length)
@@ -231,7 +231,7 @@ class CopyTask:
             for region in chunk:
                 replica.dirty.on_copied(region)
             self.progress.copied_regions += len(chunk)
-            self.progress.speed.add(length, replica.throttle.clock())
+            self.progress.speed.add(length, replica.copy.throttle.clock())
         finally:
             replica.range_lock.release(held)
 
@@ -251,10 +251,10 @@ class CopyTask:
         self, kind: FrameType, start: int = 0, length: int = 0, flags: int = 0, payload: Buffer = b""
     ) -> Awaitable[Frame]:
         replica = self._replica
-        if replica.peer_pair is None:
+        if replica.peer.pair is None:
             raise LinkDown("the other array does not serve the pair any more")
         return replica.link.request(
-            Frame(kind, replica.peer_pair.ldev, 0, replica.record.committed.epoch, start, length, flags, payload)
+            Frame(kind, replica.peer.pair.ldev, 0, replica.record.committed.epoch, start, length, flags, payload)
         )
 
 

@@ -48,10 +48,11 @@ class DiskWatchdog:
         volume: Volume,
         may_fail: Callable[[], bool],
         failed: Callable[[DiskStalled], Coroutine[Any, Any, None]],
+        on_recovered: Callable[[], None] = lambda: None,
         *,
         watched: bool,
     ) -> None:
-        self.on_recovered: Callable[[], None] = lambda: None
+        self.on_recovered = on_recovered
         """Called when a disk that was given up has ended all that it had."""
         self._name = name
         self._volume = volume

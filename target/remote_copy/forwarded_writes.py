@@ -62,8 +62,8 @@ class ForwardedWrites:
         replica = self._replica
         return (
             replica.forwards_writes
-            and replica.peer_pair is not None
-            and replica.heartbeat is not None
+            and replica.peer.pair is not None
+            and replica.peer.heartbeat is not None
             and not replica.group.is_partitioned
         )
 
@@ -80,7 +80,7 @@ class ForwardedWrites:
         ):
             return None
         self._last_id = number = (self._last_id + 1) % _WRITE_ID_MODULUS
-        heard = 0 if self._replica.heartbeat is None else self._replica.heartbeat.last_received
+        heard = 0 if self._replica.peer.heartbeat is None else self._replica.peer.heartbeat.last_received
         self._in_flight[number] = write = _PendingWrite(offset_bytes, data, result, heard)
         self._bytes_in_flight += length
         self._unsent.append(number)

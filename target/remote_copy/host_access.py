@@ -86,21 +86,21 @@ def classify_access(replica: Replica) -> AccessCase:
             return AccessCase.S_VOL_STRETCHED if reached else AccessCase.S_VOL_NOT_CURRENT
         if replica.state in (PairState.COPY, PairState.PSUE):
             return AccessCase.S_VOL_NOT_CURRENT
-        return AccessCase.S_VOL_WRITABLE if replica.is_writable_s_vol else AccessCase.S_VOL
-    if replica.role is PairRole.P_VOL and replica.is_role_in_doubt:
+        return AccessCase.S_VOL_WRITABLE if replica.record.is_s_vol_writable else AccessCase.S_VOL
+    if replica.role is PairRole.P_VOL and replica.record.is_role_in_doubt:
         return AccessCase.ROLE_IN_DOUBT
     if replica.state is PairState.PSUE and replica.is_fetching:
         return AccessCase.P_VOL_INCONSISTENT
-    if replica.is_owner_in_doubt or (replica.role is PairRole.P_VOL and replica.is_source_in_doubt):
+    if replica.record.is_owner_in_doubt or (replica.role is PairRole.P_VOL and replica.record.is_source_in_doubt):
         return AccessCase.OWNER_IN_DOUBT
     if replica.role is PairRole.SMPL:
         return AccessCase.SMPL
     if replica.state is not PairState.PSUE:
         return AccessCase.P_VOL
-    if replica.is_yielding:
+    if replica.group.is_yielding:
         return AccessCase.P_VOL_YIELDING
     fence = replica.record.committed.effective_fence
-    stops = fence is FenceLevel.DATA or (fence is FenceLevel.STATUS and not replica.is_peer_suspended)
+    stops = fence is FenceLevel.DATA or (fence is FenceLevel.STATUS and not replica.peer.is_suspended)
     return AccessCase.P_VOL_FENCE_LEVEL if stops else AccessCase.P_VOL
 
 
@@ -164,14 +164,14 @@ def write_rejection(replica: Replica) -> CheckCondition:
     Multipath software gives such a write up. So where hosts are told of paths to the P-VOL as well, they hear of a port
     in standby, and take the other path.
     """
-    if replica.has_peer_paths():
+    if replica.hooks.has_peer_paths():
         standby = AscAscq.LOGICAL_UNIT_NOT_ACCESSIBLE_TARGET_PORT_IN_STANDBY_STATE
         return CheckCondition(SenseKey.NOT_READY, standby)
     return CheckCondition(SenseKey.DATA_PROTECT, AscAscq.WRITE_PROTECTED)
 
 
 def _quorum_write_status(replica: Replica, nexus: ITNexus) -> ScsiStatus:
-    if replica.is_owner_in_doubt:
+    if replica.record.is_owner_in_doubt:
         return ScsiStatus.RESERVATION_CONFLICT
     return _GOOD if replica.record.committed.owner is None else replica.owner.write_status(nexus)
 
@@ -194,7 +194,7 @@ def _raise_in_transition(replica: Replica) -> None:
 
 def _raise_fence_level(replica: Replica) -> None:
     fence = replica.record.committed.effective_fence.name.lower()
-    if replica.is_in_grace_period:
+    if replica.peer.is_in_grace_period:
         raise InTransition(f"fence level {fence}: the write waits for the link")
     raise ReplicationRefused(f"fence level {fence}: the write cannot be mirrored")
 

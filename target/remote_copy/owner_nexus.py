@@ -61,9 +61,12 @@ class OwnerNexus:
     def __init__(self, pair: str) -> None:
         self.recorded: ITNexus | None = None
         self.current: ITNexus | None = None
-        self.nexuses: UnitNexuses = _NoNexuses()
-        """Set by the array, which makes the unit after the half."""
+        self._nexuses: UnitNexuses = _NoNexuses()
         self._pair_name = pair
+
+    def attach(self, nexuses: UnitNexuses) -> None:
+        """Attach the nexuses of the logical unit, before hosts are served."""
+        self._nexuses = nexuses
 
     def set_owner(self, won: ITNexus | None) -> None:
         """``won`` owns the volume from now on, or still does."""
@@ -85,9 +88,9 @@ class OwnerNexus:
         if nexus == present:
             return _GOOD
         if self._try_inherit(nexus):
-            self.nexuses.reserve_for(nexus)
+            self._nexuses.reserve_for(nexus)
             return _GOOD
-        if present is not None and _is_same_host(present, nexus) and self.nexuses.is_draining(present):
+        if present is not None and _is_same_host(present, nexus) and self._nexuses.is_draining(present):
             return ScsiStatus.BUSY  # again in a moment: a file system takes the conflict for the loss of its disk
         return ScsiStatus.RESERVATION_CONFLICT
 
@@ -95,10 +98,10 @@ class OwnerNexus:
         present = self.current
         if present is None or not _is_same_host(present, nexus):
             return False
-        if self.nexuses.is_active(present):
-            self.nexuses.ping(present)
+        if self._nexuses.is_active(present):
+            self._nexuses.ping(present)
             return False
-        if not self.nexuses.is_active(nexus):
+        if not self._nexuses.is_active(nexus):
             return False  # what comes late of a session that is over takes nothing from the next one
         log.info("pair %s: its owner is back, as %s", self._pair_name, nexus)
         self.current = nexus

@@ -47,7 +47,7 @@ class PrimaryVolume:
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
         """Never stale: what only the S-VOL has is fetched first, and nothing read while the P-VOL may have moved."""
         replica = self._replica
-        while replica.is_fetching or replica.is_role_in_doubt:
+        while replica.is_fetching or replica.record.is_role_in_doubt:
             await (
                 replica.host_gate.enter()
             )  # what is fetched is written here: no change of the pair may come in between
@@ -59,7 +59,7 @@ class PrimaryVolume:
                     await self.fetch(offset_bytes, length_bytes)
             finally:
                 replica.host_gate.leave()
-            if not replica.is_stretched_fetch:
+            if not (replica.is_fetching and replica.identity.is_stretched):
                 break
             data = await self._read_fetched(offset_bytes, length_bytes)
             if data is not None:
@@ -265,7 +265,7 @@ class PrimaryVolume:
         try:
             reply = await answer
             if fault := describe_mirror_failure(reply):
-                replica.note_rejection(reply)
+                replica.peer.note_rejection(reply)
         except LinkDown as error:
             fault = describe_mirror_failure(error)
         finally:
@@ -301,10 +301,9 @@ class PrimaryVolume:
         """Raises where the fence level stops hosts' writes after a fault, or where the other array goes on."""
         replica = self._replica
         await replica.group.wait_for_tiebreak(inside=True)
-        if replica.record.committed.effective_fence is FenceLevel.STATUS and not (
-            replica.is_fetching or replica.is_peer_suspended
-        ):
-            replica.is_peer_suspended = await replica.send_suspended() or replica.is_peer_suspended
+        is_status = replica.record.committed.effective_fence is FenceLevel.STATUS
+        if is_status and not (replica.is_fetching or replica.peer.is_suspended) and await replica.send_suspended():
+            replica.peer.note_state(PairState.PSUE)
         check_unmirrored_write(replica)
 
     def _check_fetched(self) -> None:
@@ -343,8 +342,7 @@ class PrimaryVolume:
                     await self._fetch_bytes(at, min(REGION_BYTES, replica.volume.size_bytes - at))
             for region in missing:
                 marks.on_copied(region)
-            if replica.copy_progress is not None:
-                replica.copy_progress.copied_regions += len(missing)
+            replica.copy.count_fetched(regions=len(missing))
         finally:
             replica.range_lock.release(held)
 
@@ -363,6 +361,5 @@ class PrimaryVolume:
         if reply.flags != Answer.DONE or len(reply.payload) != length:
             await replica.suspend(f"the other array answers a read with {reply.answer_name}")
             raise NotReady("the region is at the other array only, and it cannot be read there")
-        if replica.copy_progress is not None:
-            replica.copy_progress.fetched_bytes += length
+        replica.copy.count_fetched(length_bytes=length)
         await replica.volume.write(start, reply.payload)

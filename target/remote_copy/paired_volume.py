@@ -110,7 +110,7 @@ class PairedVolume:
             return data
         if replica.is_stretched_s_vol:
             raise InTransition("the P-VOL has moved: the host has to ask again")
-        if replica.is_fenced or replica.is_yielding:
+        if replica.is_fenced or replica.group.is_yielding:
             check_read(replica)
         if replica.role is PairRole.P_VOL:
             return await self._primary.read(offset_bytes, length_bytes)
@@ -123,7 +123,7 @@ class PairedVolume:
 
     def submit_read(self, offset_bytes: int, length_bytes: int, result: Callable[[Buffer], T]) -> Awaitable[T] | None:
         """Where the other array has to be asked, after the read, and for nothing else."""
-        if self._direct is None or not self._replica.is_active_active or self._replica.wins_by_default:
+        if self._direct is None or not self._replica.is_active_active or self._replica.current.wins_by_default:
             return None
         return self._confirmed_reads.submit_read(self._direct, offset_bytes, length_bytes, result)
 
@@ -178,7 +178,7 @@ class PairedVolume:
         try:
             if replica.role is PairRole.P_VOL:
                 await self._primary.flush()
-            elif replica.role is PairRole.S_VOL and not replica.is_writable_s_vol:
+            elif replica.role is PairRole.S_VOL and not replica.record.is_s_vol_writable:
                 await self._secondary.flush()
             else:
                 await replica.flush()

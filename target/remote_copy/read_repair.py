@@ -124,5 +124,5 @@ class ReadRepair:
         except LinkDown:
             return  # its loss is dealt with elsewhere
         if fault := describe_mirror_failure(reply):
-            replica.note_rejection(reply)
+            replica.peer.note_rejection(reply)
             await replica.suspend(fault)

@@ -28,6 +28,18 @@ class RecordStore(Protocol):
         ...
 
 
+class GroupListener(Protocol):
+    """The control plane of the group (``PairGroup``), as far as replicas call it."""
+
+    def send_status(self) -> None:
+        """Send the status of all pairs of the group to the peer, if the link is up."""
+        ...
+
+    def on_disk_recovered(self) -> None:
+        """Resume the work that was waiting for a stalled local disk."""
+        ...
+
+
 class Tiebreaker(Protocol):
     """Finds out who goes on alone (``target.failover.tiebreak``)."""
 
@@ -55,7 +67,8 @@ def _can_yield(replica: Replica) -> bool:
 class ReplicaGroup(dict[str, Replica]):
     """The local halves by pair name, in the order of locks (``half.ConsistencyGroup``); ``now`` tells seconds since 1970."""
 
-    def __init__(self, store: RecordStore, now: Callable[[], int]) -> None:
+    def __init__(self, store: RecordStore, now: Callable[[], int], listener: GroupListener) -> None:
+        self._listener = listener
         self._store = store
         self._now = now
         self.tiebreak: Tiebreaker | None = None
@@ -95,13 +108,13 @@ class ReplicaGroup(dict[str, Replica]):
         async with AsyncExitStack() as stack:
             before = self.records(pairs)
             for pair in before:
-                await stack.enter_async_context(self[pair].save_lock)
+                await stack.enter_async_context(self[pair].saving.lock)
             before = self.records(pairs)
             records = {}
             for pair, record in change(before).items():
                 replica = self[pair]
-                record = replace(record, withdrawn=tuple(replica.withdrawn_claims))
-                if not record == before[pair] == replica.saved_record:
+                record = replace(record, withdrawn=tuple(replica.saving.withdrawn_claims))
+                if not record == before[pair] == replica.saving.last_record:
                     records[pair] = record
             if records:
                 await self._save(before, records, must_be_durable)
@@ -109,14 +122,14 @@ class ReplicaGroup(dict[str, Replica]):
 
     async def _save(self, before: RecordsByPair, records: RecordsByPair, must_be_durable: bool) -> None:
         for pair, record in records.items():
-            self[pair].saved_record = record
+            self[pair].saving.on_save_started(record)
         try:
-            if any(self[pair].is_retired for pair in records):
+            if any(self[pair].saving.is_retired for pair in records):
                 raise MediumFailure("a reload has changed the pair")
             await self._store.save_pairs(records)
         except VolumeError as error:
             for pair in records:
-                self[pair].saved_record = None
+                self[pair].saving.on_save_failed()
             if must_be_durable:
                 raise
             news = any(record != before[pair] for pair, record in records.items())
@@ -132,7 +145,10 @@ class ReplicaGroup(dict[str, Replica]):
         """Nothing can come any more of what was asked for, and answered. If it cannot be saved it holds in memory."""
 
         def no_doubt(records: RecordsByPair) -> RecordsByPair:
-            return {pair: self[pair].clear_swap_doubt(record) for pair, record in records.items()}
+            return {
+                pair: record if self[pair].peer.pending_requests else replace(record, swap_in_doubt=False)
+                for pair, record in records.items()
+            }
 
         await self.save(no_doubt, pairs, must_be_durable=False)
 
@@ -146,7 +162,7 @@ class ReplicaGroup(dict[str, Replica]):
     @property
     def has_disk_fault(self) -> bool:
         """See ``half.ConsistencyGroup``."""
-        return any(replica.has_disk_fault for replica in self.values())
+        return any(replica.disk_health.has_fault for replica in self.values())
 
     @property
     def is_yielding(self) -> bool:
@@ -164,6 +180,15 @@ class ReplicaGroup(dict[str, Replica]):
         """See ``half.ConsistencyGroup``."""
         if self.tiebreak is not None:
             await self.tiebreak.wait_for_result(inside=inside)
+
+    def send_status(self) -> None:
+        """Send the status of all pairs of the group to the peer, if the link is up."""
+        self._listener.send_status()
+
+    def on_disk_recovered(self, replica: Replica) -> None:
+        """Clear the disk fault of ``replica``, whose stalled I/O has completed, and notify the control plane."""
+        replica.disk_health.clear_fault()
+        self._listener.on_disk_recovered()
 
     def wake_waiters(self) -> None:
         """See :meth:`Tiebreaker.wake_waiters`."""

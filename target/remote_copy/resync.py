@@ -2,7 +2,7 @@
 
 import logging
 import zlib
-from asyncio import create_task
+from asyncio import Task, create_task
 from collections.abc import Callable
 
 from storage_model.errors import RemoteProtocolError
@@ -33,6 +33,7 @@ class Resync:
         self._primary = primary
         self._tasks = tasks
         self._on_copy_done = mirroring
+        self.task: Task[None] | None = None
 
     def compress_bitmap(self) -> bytes:
         """The regions of this half that may differ, for the other array."""
@@ -47,7 +48,7 @@ class Resync:
         role = value.role_at(replica.identity.serial)
         source = PairRole.P_VOL if value.source is Side.P_VOL else PairRole.S_VOL
         if value.state is PairState.COPY and (role is not source or (value.is_forced and replica.has_lost_writes)):
-            replica.clear_lost_writes()  # it is marked, and copied from the other half; or an operator insists on this one
+            replica.disk_health.clear_lost_writes()  # it is marked, and copied from the other half; or an operator insists on this one
         if replica.role is PairRole.SMPL and value.state in (PairState.COPY, PairState.PSUS, PairState.PSUE):
             await replica.dirty.reset(marked=True)  # nothing is known of what these volumes have in common
         elif value.state is PairState.COPY:
@@ -64,14 +65,14 @@ class Resync:
         """``value`` was entered: the P-VOL's array copies."""
         replica = self._replica
         if replica.state is PairState.COPY and replica.role is PairRole.P_VOL:
-            replica.copy_task = create_task(self._copy(value))
-            self._tasks.add(replica.copy_task)
+            self.task = create_task(self._copy(value))
+            self._tasks.add(self.task)
 
     def stop(self) -> None:
         """The epoch that the copy belongs to is over."""
-        if self._replica.copy_task is not None:
-            self._replica.copy_task.cancel()
-            self._replica.copy_task = None
+        if self.task is not None:
+            self.task.cancel()
+            self.task = None
 
     async def _copy(self, value: PairEpoch) -> None:
         replica = self._replica
@@ -85,7 +86,7 @@ class Resync:
             if whole and (differing or replica.has_lost_writes):
                 await self._primary.checkpoint()
         finally:
-            said = copy.progress.summary(replica.throttle.clock())
+            said = copy.progress.summary(replica.copy.throttle.clock())
             left = f"; {len(replica.dirty)} of {differing} are left" if len(replica.dirty) else ""
             log.info("pair %s: %s%s", replica.identity.name, said, left)
         if replica.state is PairState.PSUE:  # else the other array shows COPY until a host writes
@@ -104,9 +105,9 @@ class Resync:
 
     async def _send_state(self, epoch: int, state: PairState) -> None:
         replica = self._replica
-        if replica.peer_pair is None:
+        if replica.peer.pair is None:
             return
-        frame = state_frame(replica.peer_pair.ldev, epoch, state)
+        frame = state_frame(replica.peer.pair.ldev, epoch, state)
         try:
             reply = await replica.link.request(frame)
         except LinkDown:

@@ -254,7 +254,7 @@ class SecondaryVolume:
                     return
         if replica.identity.is_stretched:  # the host has written here, too
             raise InTransition("the other array cannot flush now")
-        if replica.has_peer_paths():
+        if replica.hooks.has_peer_paths():
             raise write_rejection(replica)
 
     async def write(self, offset_bytes: int, length_bytes: int, data: Buffer | None, *, fua: bool) -> None:

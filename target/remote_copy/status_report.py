@@ -4,8 +4,7 @@ from typing import TypedDict
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairRole, PairState, Side
-from storage_model.pair.tiebreak import is_p_vol_arbiter
-from storage_model.protocol.pair_status import Arbiter, PairStatus, StatusFlag, VerifyState
+from storage_model.protocol.pair_status import PairStatus, StatusFlag, VerifyState
 from target.remote_copy.replica import Replica
 
 
@@ -56,7 +55,7 @@ def build_pair_status(replica: Replica) -> PairStatus:
         copy_percent=100 if not differing else min(99, 100 * (regions - differing) // regions),
         epoch=decided.epoch,
         ldev=identity.ldev,
-        peer_ldev=replica.peer_pair.ldev if replica.peer_pair is not None else 0,
+        peer_ldev=replica.peer.pair.ldev if replica.peer.pair is not None else 0,
         differing_bytes=min(differing * REGION_BYTES, replica.volume.size_bytes),
         size_bytes=replica.volume.size_bytes,
         serial=identity.serial,
@@ -67,21 +66,15 @@ def build_pair_status(replica: Replica) -> PairStatus:
         group_name=identity.group,
         volume_name=identity.volume_name,
         suspended_at=replica.record.suspended_at,
-        copy_rate=replica.throttle.bytes_per_second,
-        arbiter=_arbiter_kind(replica),
+        copy_rate=replica.copy.throttle.bytes_per_second,
+        arbiter=replica.current.arbiter,
         **_progress_fields(replica),
     )
 
 
-def _arbiter_kind(replica: Replica) -> Arbiter:
-    if not replica.is_failover_ready:
-        return Arbiter.NONE
-    return Arbiter.P_VOL if is_p_vol_arbiter(replica.record.committed.arbiter) else Arbiter.WITNESS
-
-
 def _progress_fields(replica: Replica) -> _ProgressFields:
     """Report the copy or the comparison under way, and what the last comparison found."""
-    verified, copied, now = replica.verify_progress, replica.copy_progress, replica.throttle.clock()
+    verified, copied, now = replica.copy.verify_progress, replica.copy.progress, replica.copy.throttle.clock()
     status = _ProgressFields(bytes_per_second=0)
     if replica.state is PairState.COPY and copied is not None:
         status["bytes_per_second"] = int(copied.speed.per_second(now))

@@ -199,3 +199,37 @@ class VerifyProgress:
             f"{self.compared} of {self.total_regions} regions compared, {self.differing} differ, {self.busy} were busy"
         )
         return f"{counts}; ended early: {self.abort_reason}" if self.abort_reason else counts
+
+
+class CopyControl:
+    """The throttle of one replica, and the progress of its current or last copy and verification."""
+
+    def __init__(self, throttle: Throttle) -> None:
+        self.throttle = throttle
+        self.progress: CopyProgress | None = None
+        self.verify_progress: VerifyProgress | None = None
+
+    def set_throttle(self, throttle: Throttle) -> None:
+        """Switch to ``throttle``, which may be shared with other pairs. This also affects a copy that is waiting."""
+        self.throttle = throttle
+
+    async def wait_for_throttle(self, count: int) -> None:
+        """Wait until ``count`` more bytes may be copied or verified."""
+        while not await (throttle := self.throttle).acquire(count, lambda: self.throttle is throttle):
+            pass
+
+    def begin_copy(self, regions: int) -> CopyProgress:
+        """Start and return the progress of a copy of ``regions`` regions."""
+        self.progress = CopyProgress(regions, self.throttle.clock())
+        return self.progress
+
+    def begin_verify(self, regions: int) -> VerifyProgress:
+        """Start and return the progress of a verification of ``regions`` regions."""
+        self.verify_progress = VerifyProgress(regions, self.throttle.clock())
+        return self.verify_progress
+
+    def count_fetched(self, *, regions: int = 0, length_bytes: int = 0) -> None:
+        """Add regions or bytes that were fetched from the S-VOL, by the copy or by a host command, to the progress."""
+        if self.progress is not None:
+            self.progress.copied_regions += regions
+            self.progress.fetched_bytes += length_bytes

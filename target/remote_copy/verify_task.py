@@ -40,7 +40,7 @@ class VerifyTask:
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self.progress = VerifyProgress(replica.dirty.bitmap.region_count, replica.throttle.clock())
+        self.progress = replica.copy.begin_verify(replica.dirty.bitmap.region_count)
         self._epoch = replica.record.committed.epoch
 
     async def run(self) -> VerifyProgress:
@@ -60,7 +60,7 @@ class VerifyTask:
         """The chunks that were busy, to be tried again."""
         again: list[range] = []
         for chunk in chunks:
-            await self._replica.wait_for_throttle(len(chunk) * REGION_BYTES)
+            await self._replica.copy.wait_for_throttle(len(chunk) * REGION_BYTES)
             if not await self._compare(chunk):
                 if len(again) < limit:
                     again.append(chunk)
@@ -95,9 +95,9 @@ class VerifyTask:
 
     async def _compare_locked(self, chunk: range, start: int, length: int) -> None:
         replica = self._replica
-        if replica.peer_pair is None:
+        if replica.peer.pair is None:
             raise LinkDown("the other array does not serve the pair any more")
-        answer = replica.link.request(Frame(FrameType.DIGEST, replica.peer_pair.ldev, 0, self._epoch, start, length))
+        answer = replica.link.request(Frame(FrameType.DIGEST, replica.peer.pair.ldev, 0, self._epoch, start, length))
         mine = compute_digests(await replica.watched_disk.read(start, length))
         reply = await answer
         if reply.flags != Answer.DONE or len(reply.payload) != len(mine):
@@ -109,4 +109,4 @@ class VerifyTask:
                 await replica.dirty.mark_out_of_sync(range(region, region + 1))
                 self.progress.differing += 1
         self.progress.compared += len(chunk)
-        self.progress.speed.add(length, replica.throttle.clock())
+        self.progress.speed.add(length, replica.copy.throttle.clock())

@@ -221,16 +221,16 @@ class WriteBatch:
 
     def _send(self) -> None:
         replica = self._replica
-        if self._failure_reason or replica.peer_pair is None:
+        if self._failure_reason or replica.peer.pair is None:
             self._on_reply(LinkDown("the other array does not serve the pair any more"))
             return
         extents = [(held.first, held.end - held.first) for held in self._locked_ranges]
         parts, self._parts = self._parts, []
         try:
             if self._is_forwarded:
-                frame = forwarded_frame(replica.peer_pair.ldev, replica.record.committed.epoch, parts)
+                frame = forwarded_frame(replica.peer.pair.ldev, replica.record.committed.epoch, parts)
             else:
-                frame = writes_frame(replica.peer_pair.ldev, replica.record.committed.epoch, extents, parts)
+                frame = writes_frame(replica.peer.pair.ldev, replica.record.committed.epoch, extents, parts)
             replica.link.send_request(frame, self._on_reply)
         except Exception as error:  # whatever it is: it is at this half only
             self._on_reply(LinkDown(f"a write cannot be sent: {error!r}"))
@@ -243,7 +243,7 @@ class WriteBatch:
         replica, marks = self._replica, self._replica.dirty
         if self._failure_reason or type(reply) is not Frame or reply.flags != _DONE:
             if isinstance(reply, Frame):
-                replica.note_rejection(reply)
+                replica.peer.note_rejection(reply)
             # In a task of its own: whoever waits may give up, but the pair has to know.
             self._owner.spawn(self._finish_unmirrored(self._failure_reason or describe_mirror_failure(reply)))
             return

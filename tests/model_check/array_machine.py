@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from storage_model.nexus import ITNexus
 from storage_model.pair.dirty_bitmap import PAGE_BYTES, DirtyBitmap
 from storage_model.pair.record import PairEpoch, PairRecord
+from storage_model.pair.replica_state import PairIdentity
 from storage_model.pair.states import FenceLevel, PairRole
 from storage_model.protocol.hello_frames import AdvertisedPair
 from storage_model.protocol.link_frames import Answer, Frame, FrameStream, FrameType, decode_parts
@@ -25,7 +26,7 @@ from target.pairs.control import PairControl
 from target.pairs.group import PairGroup
 from target.remote_copy.dirty_regions import DirtyRegions
 from target.remote_copy.paired_volume import PairedVolume
-from target.remote_copy.replica import PairIdentity, Replica
+from target.remote_copy.replica import Replica
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.active_nexuses import ActiveNexuses
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
@@ -244,7 +245,7 @@ class ArrayMachine:
         self.replica, self.unit = first.replica, first.unit
         self.server = DeviceServer({member.unit.lun: member.unit for member in self.members.values()})
         for member in self.members.values():
-            member.replica.owner.nexuses = ActiveNexuses(self.server, member.unit)
+            member.replica.owner.attach(ActiveNexuses(self.server, member.unit))
         owner = image.record.committed.owner
         self._hosts = {host: nexus_of(host, site) for host in hosts}
         for host, nexus in self._hosts.items():
@@ -527,7 +528,7 @@ class ArrayMachine:
         image, volume = self.image(with_pending=False), self.members[PAIRS[0]].volume
         idle = not self.loop.tasks and not self.loop.ready
         sessions = self.unit.tasks.all()
-        valid = not replica.is_owner_in_doubt
+        valid = not replica.record.is_owner_in_doubt
         # While a decision is made durable nobody writes: the gate is closed, and who waits there must look again.
         valid &= not replica.host_gate.close_count or replica.host_gate.in_flight > 0
         return View(

@@ -38,7 +38,7 @@ _NEUTRAL = {
     ),  # tickets: equal at rest, since the marks are saved at once
     "DirtyBitmap": frozenset({"_unsaved"}),  # the pages in which the bits are not those of the disk
     "ShimPortal": frozenset("receive_buffer _tasks _limits _unauthenticated_log _session_log _conflict_log".split()),
-    "Replica": frozenset({"copy_progress"}),  # of copies: for status and log
+    "CopyControl": frozenset({"progress"}),  # of copies: for status and log
     "ArbiterSelection": frozenset({"_failed_polls"}),  # where time is not counted, once is as good as often
     "Tiebreak": frozenset({"_result_text"}),  # for status
     "CopyTask": frozenset({"progress"}),

@@ -159,7 +159,7 @@ def _withdrawals_are_forgotten() -> Patches:
     honest = PairControl.start
 
     async def start(self: PairControl) -> None:
-        self.replica.withdrawn_claims.clear()
+        self.replica.saving.withdrawn_claims.clear()
         await honest(self)
 
     return [(PairControl, "start", start)]
@@ -187,14 +187,14 @@ def _acknowledged_without_the_mirror() -> Patches:
 
 
 def _doubt_grants_writes() -> Patches:
-    return [(Replica, "is_owner_in_doubt", property(lambda self: False))]
+    return [(PairRecord, "is_owner_in_doubt", property(lambda self: False))]
 
 
 def _suspension_is_not_told() -> Patches:
     honest = Handshake.send_status
 
     def tell(self: Handshake) -> None:
-        if self._replica.peer_pair is None:  # as the link opens, and never again
+        if self._replica.peer.pair is None:  # as the link opens, and never again
             honest(self)
 
     return [(Handshake, "send_status", tell)]

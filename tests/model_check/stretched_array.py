@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 from unittest.mock import patch
 
+from storage_model.pair.replica_state import PairIdentity
 from storage_model.pair.states import FenceLevel, PairRole, PairState
 from storage_model.pair.tiebreak import is_p_vol_arbiter
 from storage_model.protocol.link_frames import Frame, FrameStream, FrameType
@@ -22,7 +23,6 @@ from target.failover.monitor import enable_failover
 from target.link.heartbeat import Heartbeat
 from target.pairs import auto_resync
 from target.remote_copy.confirmed_reads import ConfirmedReads
-from target.remote_copy.replica import PairIdentity
 from target.scsi.peer_commands import PeerCommands
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 from target.witness.registers import GuardedResult

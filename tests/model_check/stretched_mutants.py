@@ -240,7 +240,7 @@ def _name_is_not_buried() -> Patches:
     honest = Tiebreak._resolve_with_peer
 
     async def over(self: Tiebreak, armed: list[Replica], reason: str) -> bool:
-        return not armed[0].is_peer_suspended or await honest(self, armed, reason)
+        return not armed[0].peer.is_suspended or await honest(self, armed, reason)
 
     return [(Tiebreak, "_resolve_with_peer", over)]
 

@@ -153,7 +153,7 @@ def _merged(original: Method) -> Method:
 def _always_reconcilable(original: Method) -> Method:
     def reconcilable(self: Any, told: Any) -> bool:
         original(self, told)
-        self._replica.saw_split_brain = False
+        self._replica.peer.note_superseded_writes(has_any=False)
         return True
 
     return reconcilable

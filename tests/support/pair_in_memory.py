@@ -16,6 +16,7 @@ from typing import Any
 from storage_model.nexus import ITNexus
 from storage_model.pair.dirty_bitmap import PAGE_BYTES, REGION_BYTES, DirtyBitmap
 from storage_model.pair.record import PairRecord, PairRefused
+from storage_model.pair.replica_state import PairIdentity
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.protocol.hello_frames import AdvertisedPair
@@ -29,7 +30,7 @@ from target.pairs.group import PairGroup
 from target.pairs.reservations import PairReservations
 from target.remote_copy.dirty_regions import DirtyRegions
 from target.remote_copy.paired_volume import PairedVolume
-from target.remote_copy.replica import PairIdentity, Replica
+from target.remote_copy.replica import Replica
 from target.scsi.device_server import DeviceServer
 from target.scsi.peer_commands import PeerCommands
 from target.scsi.unit.active_nexuses import ActiveNexuses
@@ -209,7 +210,7 @@ class Site(Station):
         self.volume = PairedVolume(self.replica, self.control.pair.p_vol, self.control.pair.s_vol)
         self.lu = LogicalUnit(0, self.volume, UnitIdentity(self.pair_name), self.control)
         self.server = DeviceServer({0: self.lu})
-        self.replica.owner.nexuses = ActiveNexuses(self.server, self.lu)
+        self.replica.owner.attach(ActiveNexuses(self.server, self.lu))
         self.reservations.attach(LocalReservations(self.server, self.lu))
         self.control.attach(PeerCommands(self.server, self.lu))
         self.end = end

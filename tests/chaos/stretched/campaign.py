@@ -15,9 +15,9 @@ from random import Random
 from scripts.harness.configuration import PairSpec
 from scripts.harness.waiting import wait_until
 from scripts.harness.witness import WitnessProcess
-from storage_model.pair.states import PairState
+from storage_model.pair.states import Arbiter, PairState
 from storage_model.pair.timeouts import P_VOL_HEAD_START_SECONDS, STARTUP_GRACE_SECONDS
-from storage_model.protocol.pair_status import Arbiter, StatusFlag
+from storage_model.protocol.pair_status import StatusFlag
 from target.link.proxy import CutMode
 from tests.chaos.stretched import pausable_array
 from tests.chaos.stretched.history import Operation, around, first_impossible

@@ -166,9 +166,9 @@ async def test_nothing_is_mirrored_before_the_first_flush_after_a_crash_has_ende
     await array.start()
     try:
         (replica,) = array._replicas()
-        assert replica.is_busy()
+        assert replica.hooks.is_busy()
         answers.set()
-        await wait_until(lambda: not replica.is_busy(), what="the end of the first flush")
+        await wait_until(lambda: not replica.hooks.is_busy(), what="the end of the first flush")
         assert not replica.record.disk_failed
     finally:
         answers.set()
@@ -236,16 +236,16 @@ async def test_a_pair_knows_what_its_volume_is_busy_with(tmp_path: Path) -> None
     await array.start()
     try:
         (replica,) = array._replicas()
-        assert not replica.is_busy()
+        assert not replica.hooks.is_busy()
         await sanitize(array, 0)
-        assert replica.is_busy()
+        assert replica.hooks.is_busy()
         operation = array.units[0].operation
         assert operation is not None
         await operation.stop()
         operation.operation = operation.operation.as_failed()
-        assert replica.is_busy(), "what has failed is not done"
+        assert replica.hooks.is_busy(), "what has failed is not done"
         array.units[0].operation = None
-        assert not replica.is_busy()
+        assert not replica.hooks.is_busy()
     finally:
         await array.stop()
 

@@ -5,7 +5,7 @@ from pathlib import Path
 from scripts.harness.configuration import PairSpec
 from scripts.harness.waiting import wait_until
 from scripts.harness.witness import WitnessProcess
-from storage_model.protocol.pair_status import Arbiter
+from storage_model.pair.states import Arbiter
 from tests.support.pair_of_arrays import BLOCK, PairOfArrays
 
 

@@ -10,8 +10,7 @@ import pytest
 from scripts.harness.configuration import PairSpec
 from scripts.harness.waiting import wait_until
 from scripts.harness.witness import WitnessProcess
-from storage_model.pair.states import PairRole, PairState
-from storage_model.protocol.pair_status import Arbiter
+from storage_model.pair.states import Arbiter, PairRole, PairState
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.support.frozen_disk import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
 from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays, sense_of

@@ -11,7 +11,7 @@ from initiator_shim.pairctl.takeover import TakeoverResult
 from scripts.harness.configuration import PairSpec
 from scripts.harness.waiting import wait_until
 from scripts.harness.witness import EtcdProcess, WitnessProcess
-from storage_model.protocol.pair_status import Arbiter
+from storage_model.pair.states import Arbiter
 from storage_model.standards.scsi_task import ScsiStatus
 from target.configuration.credentials import load_witness
 from target.configuration.witness import WitnessConfig

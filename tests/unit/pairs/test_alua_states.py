@@ -29,7 +29,7 @@ async def started(*, quorum: bool) -> AsyncIterator[Pair]:
     pair = Pair(quorum=quorum)
     await pair.start()
     for site, other in ((pair.a, pair.b), (pair.b, pair.a)):
-        site.replica.on_access_changed = site.lu.on_access_state_changed  # as the array does it
+        site.replica.hooks.on_access_changed = site.lu.on_access_state_changed  # as the array does it
         site.server.port_groups.replace({TAGS[site.name]: OPTIMIZED})
         site.server.peer_port_groups.replace({TAGS[other.name]: OPTIMIZED})
     yield pair

@@ -221,7 +221,7 @@ async def test_it_is_tried_again_while_the_volume_is_busy() -> None:
         await later.wait()
 
     pair.a.control.group.enable_auto_resync(sleep)
-    pair.b.replica.is_busy = lambda: not later.is_set()
+    pair.b.replica.hooks.is_busy = lambda: not later.is_set()
     await cut(pair)
     await pair.connect()
     assert pair.a.replica.state is PairState.PSUE and len(slept) == 1

@@ -24,12 +24,12 @@ async def pair() -> AsyncIterator[Pair]:
 async def test_a_pair_is_not_made_of_it(pair: Pair, asked: str, busy: str) -> None:
     """Nobody has voted, so that nothing is in doubt; once the volume is free, the pair can be made."""
     sites = {"a": pair.a, "b": pair.b}
-    sites[busy].replica.is_busy = lambda: True
+    sites[busy].replica.hooks.is_busy = lambda: True
     assert await refusal(sites[asked].do(PairVerb.CREATE)) is Refusal.BUSY
     for site in sites.values():
         assert site.replica.role is PairRole.SMPL and not site.replica.is_in_doubt
         assert site.disk.records == []
-    sites[busy].replica.is_busy = lambda: False
+    sites[busy].replica.hooks.is_busy = lambda: False
     assert await refusal(sites[asked].do(PairVerb.CREATE)) is None
     await pair.until(PairState.PAIR)
 
@@ -37,14 +37,14 @@ async def test_a_pair_is_not_made_of_it(pair: Pair, asked: str, busy: str) -> No
 async def test_a_volume_that_gets_busy_after_it_was_asked_gives_no_vote(pair: Pair) -> None:
     """The leader's vote stands, as always; it is decided when the link is opened anew and the volume is free."""
     answers = chain([False], repeat(True))
-    pair.b.replica.is_busy = lambda: next(answers)
+    pair.b.replica.hooks.is_busy = lambda: next(answers)
     assert await refusal(pair.a.do(PairVerb.CREATE)) is Refusal.NO_VOTE
     assert pair.b.replica.role is PairRole.SMPL and pair.b.disk.records == []
     assert pair.a.replica.is_in_doubt
     pair.wire.cut()
     await pair.connect()
     assert pair.b.replica.role is PairRole.SMPL
-    pair.b.replica.is_busy = lambda: False
+    pair.b.replica.hooks.is_busy = lambda: False
     pair.wire.cut()
     await pair.connect()
     await pair.until(PairState.PAIR)
@@ -52,7 +52,7 @@ async def test_a_volume_that_gets_busy_after_it_was_asked_gives_no_vote(pair: Pa
 
 async def test_a_volume_that_gets_busy_before_its_own_vote(pair: Pair) -> None:
     answers = chain([False], repeat(True))
-    pair.a.replica.is_busy = lambda: next(answers)
+    pair.a.replica.hooks.is_busy = lambda: next(answers)
     assert await refusal(pair.a.do(PairVerb.CREATE)) is Refusal.BUSY
     assert not pair.a.replica.is_in_doubt and pair.a.disk.records == []
 
@@ -81,7 +81,7 @@ async def test_from_its_vote_on_a_half_says_that_it_is_about_to_change(pair: Pai
 @pytest.mark.parametrize("verb", [PairVerb.DELETE, PairVerb.SPLIT])
 async def test_what_ends_mirroring_is_not_refused(pair: Pair, verb: PairVerb) -> None:
     await pair.mirror()
-    pair.a.replica.is_busy = pair.b.replica.is_busy = lambda: True
+    pair.a.replica.hooks.is_busy = pair.b.replica.hooks.is_busy = lambda: True
     assert await refusal(pair.a.do(verb)) is None
 
 
@@ -89,6 +89,6 @@ async def test_what_ends_mirroring_is_not_refused(pair: Pair, verb: PairVerb) ->
 async def test_a_half_that_is_busy_does_not_swap(pair: Pair, busy: str) -> None:
     """A failed format that an older program has left on a half."""
     await pair.arm()
-    {"a": pair.a, "b": pair.b}[busy].replica.is_busy = lambda: True
+    {"a": pair.a, "b": pair.b}[busy].replica.hooks.is_busy = lambda: True
     assert await refusal(pair.b.claim()) is (Refusal.BUSY if busy == "a" else Refusal.NO_VOTE)
     assert pair.a.replica.role is PairRole.P_VOL and pair.a.replica.state is PairState.PSUS

@@ -163,7 +163,7 @@ async def test_owner_whose_release_is_being_decided_is_not_told_good(pair: Pair)
     await pair.a.claim()
     await pair.until(PairState.PAIR)
     for disk in (pair.a.disk, pair.b.disk):
-        pair.a.replica.withdraw_claim(pair.a.nexus())
+        pair.a.replica.saving.withdraw_claim(pair.a.nexus())
         await pair.a.replica.save_withdrawn()  # so that what waits for the disk is the vote
         disk.running.clear()
         releasing = asyncio.create_task(pair.a.control.on_release(pair.a.nexus()))
@@ -184,13 +184,13 @@ async def test_claim_waits_for_no_save_but_that_of_what_was_withdrawn(pair: Pair
     voting = asyncio.create_task(pair.a.control.group.votes.prepare(vote))
     await pair.quiet()
     await asyncio.wait_for(replica.save_withdrawn(), 30)
-    replica.withdraw_claim(nexus)
+    replica.saving.withdraw_claim(nexus)
     withdrawing = asyncio.create_task(replica.save_withdrawn())
     pair.a.disk.running.set()
     await voting
     pair.a.disk.running.clear()
     await pair.quiet()
-    replica.withdrawn_claims.pop(
+    replica.saving.withdrawn_claims.pop(
         nexus
     )  # a new claim: nothing is withdrawn, nor in the record, but it is on its way there
     claiming = asyncio.create_task(replica.save_withdrawn())
@@ -415,7 +415,7 @@ async def test_second_vote_while_one_is_out_does_not_reach_the_medium(pair: Pair
     with pytest.raises(LocalProtocolError):
         await pair.a.control.group.votes.prepare({"quorum0": replace(first, state=PairState.SMPL)})
     assert pair.a.disk.record.prepared == first
-    assert pair.a.replica.pending_epoch is None
+    assert pair.a.replica.saving.pending_epoch is None
 
 
 @pytest.mark.parametrize("failing", ["a", "b"])
@@ -429,7 +429,7 @@ async def test_vote_that_cannot_be_saved_is_not_given(pair: Pair, failing: str) 
     disk.fails = None
     pair.wire.errors.clear()
     for site in (pair.a, pair.b):
-        assert site.replica.pending_epoch is None
+        assert site.replica.saving.pending_epoch is None
         assert site.owner is None
     pair.wire.cut()
     await pair.quiet()

@@ -13,7 +13,7 @@ from storage_model.pair.record import PairRecord
 from storage_model.pair.states import PairState, PairVerb, Refusal
 from storage_model.protocol.link_frames import FrameType
 from storage_model.volume import MediumFailure
-from target.remote_copy.replica import MAX_WITHDRAWN_CLAIMS
+from target.remote_copy.save_state import MAX_WITHDRAWN_CLAIMS
 from tests.support.pair_in_memory import Pair, Site, answers_proposal, is_type, refusal
 
 
@@ -141,7 +141,7 @@ async def test_withdrawal_is_durable_though_a_save_that_was_given_up_went_throug
     """A request that takes too long is cancelled, and what it saves is not."""
     replica, nexus = pair.b.replica, pair.b.nexus()
     await pair.b.control.withdraw(nexus)
-    del replica.withdrawn_claims[nexus]  # it claims anew
+    del replica.saving.withdrawn_claims[nexus]  # it claims anew
     saving = asyncio.create_task(pair.b.control.group.replicas.save_swap_doubt(["quorum0"]))
     put = pair.b.disk.put
 
@@ -171,4 +171,4 @@ async def test_oldest_withdrawal_is_forgotten_first(pair: Pair) -> None:
     for nexus in nexuses:
         await pair.a.control.withdraw(nexus)
     await restart(pair.a)
-    assert pair.a.replica.record.withdrawn == tuple(pair.a.replica.withdrawn_claims) == tuple(nexuses[1:])
+    assert pair.a.replica.record.withdrawn == tuple(pair.a.replica.saving.withdrawn_claims) == tuple(nexuses[1:])

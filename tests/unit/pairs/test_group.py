@@ -171,13 +171,13 @@ async def test_proposal_for_one_pair_that_comes_late_does_not_resolve_its_groups
     decided = there.replica.record.committed
     assert all(record.prepared is not None and record.committed.epoch < decided.epoch for record in before.values())
     marks = {"data": there.control.pair.resync.compress_bitmap()}
-    group.a.members["data"].replica.peer_pair = there.offer
+    group.a.members["data"].replica.peer.pair = there.offer
     following = replace(decided, epoch=decided.epoch + 1) if asks == "the next epoch" else before["data"].committed
     late = Proposal({"data": following}, {"data": decided}, marks).encode()
     reply = await group.a.members["data"].control.group.votes.handle_proposal(Frame(FrameType.PROPOSE, payload=late))
     assert reply.flags == (Answer.REFUSED if asks == "the next epoch" else Answer.DONE)
     assert {name: member.replica.record for name, member in group.a.members.items()} == before
-    group.a.members["data"].replica.peer_pair = None
+    group.a.members["data"].replica.peer.pair = None
     await group.connect()
     group.check_one_side()
     group.check_p_vols(group.b)
@@ -328,7 +328,7 @@ async def test_pairs_taken_over_at_both_arrays_stay_apart_whichever_epoch_is_the
     for site in (group.a, group.b):
         assert site.states == {(PairRole.P_VOL, PairState.PSUE)}
         assert all(
-            member.replica.saw_split_brain and not member.replica.is_connected for member in site.members.values()
+            member.replica.peer.saw_split_brain and not member.replica.is_connected for member in site.members.values()
         )
     await (group.a if wrong == "a" else group.b).do(PairVerb.DELETE, force=True)
     await group.until(PairState.SMPL)

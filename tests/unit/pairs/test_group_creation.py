@@ -105,9 +105,9 @@ async def test_one_volume_that_cannot_be_paired_keeps_all_from_it(
         return outcome
 
     for array in (site, other):
-        array.members["log"].replica.is_busy = lambda: True  # it is being formatted
+        array.members["log"].replica.hooks.is_busy = lambda: True  # it is being formatted
         assert await refused() is Refusal.BUSY
-        array.members["log"].replica.is_busy = lambda: False
+        array.members["log"].replica.hooks.is_busy = lambda: False
     group.wire.cut()
     await group.quiet()
     assert await refused() is Refusal.PEER_UNREACHABLE
@@ -249,7 +249,7 @@ async def test_split_brain_is_undone_by_deleting_one_side() -> None:
     for site in (group.a, group.b):
         await site.do(PairVerb.TAKEOVER)
     await group.connect()
-    assert all(member.replica.saw_split_brain for site in (group.a, group.b) for member in site.members.values())
+    assert all(member.replica.peer.saw_split_brain for site in (group.a, group.b) for member in site.members.values())
     await group.b.do(PairVerb.DELETE, force=True)
     await group.quiet()
     assert group.a.states == group.b.states == SMPL

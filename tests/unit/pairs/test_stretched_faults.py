@@ -162,8 +162,8 @@ async def test_what_is_promised_for_other_pairs_holds_up_none_that_does_not_meet
     await pair.wire.connect()
 
     def goes_on() -> bool:
-        assert pair.a.replica.heartbeat is not None and pair.a.replica.heartbeat.last_received
-        pair.a.replica.heartbeat.next_sequence()
+        assert pair.a.replica.peer.heartbeat is not None and pair.a.replica.peer.heartbeat.last_received
+        pair.a.replica.peer.heartbeat.next_sequence()
         return pair.a.replica.state is PairState.PSUE
 
     await wait_until(goes_on, within=5, what="A goes on")
@@ -218,14 +218,14 @@ async def test_the_disk_of_the_p_vol_has_one_bad_block() -> None:
 
 async def test_the_disk_of_the_p_vol_fails_while_the_pair_cannot_be_changed() -> None:
     async with stretched_pair() as pair:
-        pair.a.replica.is_busy = lambda: True
+        pair.a.replica.hooks.is_busy = lambda: True
         pair.a.disk.volume.broken = True
         before = len(pair.a.disk.records)
         writing = asyncio.create_task(try_on(pair, pair.a, 1, "a"))
         await wait_until(lambda: pair.a.replica.state is PairState.PSUE, what="the fault")
         writing.cancel()
         await pair.quiet()
-        pair.a.replica.is_busy = lambda: False
+        pair.a.replica.hooks.is_busy = lambda: False
         await wait_until(lambda: pair.b.replica.role is PairRole.P_VOL, what="the P-VOL at the disk that is good")
         copies = [record.committed for record in pair.a.disk.records[before:] if record.state is PairState.COPY]
         assert {value.p_serial for value in copies} <= {pair.b.serial}, "nothing is copied from a disk that fails"

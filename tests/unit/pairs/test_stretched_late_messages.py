@@ -151,7 +151,7 @@ async def test_a_read_asks_no_more_often_while_the_other_disk_is_slow() -> None:
     async with stretched_pair() as pair:
         pair.b.disk.running.clear()
         pair.registers.reach()
-        await wait_until(lambda: pair.b.replica.pending_epoch is not None, what="a proposal")
+        await wait_until(lambda: pair.b.replica.saving.pending_epoch is not None, what="a proposal")
         pair.a.disk.running.clear()
         pair.b.disk.running.set()
         await wait_until(lambda: pair.b.replica.has_nothing_prepared, what="the vote of B")

@@ -88,7 +88,7 @@ async def test_a_p_vol_that_may_have_moved_is_not_read_before_there_is_an_arbite
     async with stretched_pair(mirror=False, quorum=True) as pair:
         pair.registers.reach()
         await Pair.mirror(pair)
-        with pair.wire.slow_from(pair.b, once=lambda: pair.a.replica.is_role_in_doubt):
+        with pair.wire.slow_from(pair.b, once=lambda: pair.a.replica.record.is_role_in_doubt):
             claim = asyncio.create_task(refusal(pair.b.claim()))
             await wait_until(lambda: pair.b.replica.role is PairRole.P_VOL, what="the P-VOL at array B")
             reading = asyncio.create_task(read(pair.a, 0))

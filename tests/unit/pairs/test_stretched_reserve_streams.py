@@ -66,7 +66,7 @@ class Hosts:
 
     def beat(self) -> None:
         """The arrays have heard each other a moment ago."""
-        here, there = self.pair.a.replica.heartbeat, self.pair.b.replica.heartbeat
+        here, there = self.pair.a.replica.peer.heartbeat, self.pair.b.replica.peer.heartbeat
         assert here is not None and there is not None
         here.last_received, there.last_received = there.next_sequence(), here.next_sequence()
 

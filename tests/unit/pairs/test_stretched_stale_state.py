@@ -148,7 +148,7 @@ async def test_a_disk_that_answers_again_before_it_is_replaced_keeps_what_it_tak
     async with replica.change_lock:  # the swap has to wait
         pair.a.disk.volume.broken = True
         await write(pair.a, 1, "in vain")
-        await wait_until(lambda: replica.is_yielding, what="the P-VOL gives way")
+        await wait_until(lambda: replica.group.is_yielding, what="the P-VOL gives way")
         await pair.quiet()
         pair.a.disk.volume.broken = False
         replica.watched_disk.on_recovered()

@@ -232,14 +232,14 @@ async def test_a_vote_that_could_not_be_saved_leaves_no_doubt() -> None:
     claiming = asyncio.create_task(a.claim())
     await pair.quiet()  # it waits for the disk
     await pair.connect()
-    assert not b.replica.is_writable_s_vol
+    assert not b.replica.record.is_s_vol_writable
     a.disk.fails = MediumFailure("the metadata cannot be written")
     a.disk.running.set()
     with pytest.raises(MediumFailure):
         await claiming
     a.disk.fails = None
     await pair.quiet()
-    assert b.replica.is_writable_s_vol and not a.replica.is_in_doubt
+    assert b.replica.record.is_s_vol_writable and not a.replica.is_in_doubt
     await pair.stop()
 
 

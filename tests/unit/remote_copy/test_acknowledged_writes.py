@@ -14,7 +14,6 @@ from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb,
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.volume import InTransition, NotReady, ReplicationRefused
 from target.link.interface import LinkDown
-from target.remote_copy.throttle import Throttle
 from tests.support.pair_in_memory import Pair, is_type, refusal
 
 
@@ -338,7 +337,7 @@ async def test_write_that_the_fence_level_stops_is_to_be_retried_while_the_link_
     pair, now = Pair(fence), [100.0]
     await pair.start()
     await pair.mirror()
-    pair.a.replica.throttle, pair.a.replica.grace_seconds = Throttle(clock=lambda: now[0]), 20.0
+    pair.a.replica.peer.clock, pair.a.replica.peer.grace_seconds = lambda: now[0], 20.0
     pair.wire.cut_at(is_type(FrameType.WRITE), delivered=False)
     for now[0] in (100.0, 119.9):
         with pytest.raises(InTransition):

@@ -101,10 +101,10 @@ async def test_one_that_is_not_confirmed_is_read_anew(pair: Stretched, name: str
 async def test_a_lease_needs_no_question(leased: Stretched) -> None:
     questions = asked(leased)
     for site in (leased.a, leased.b):
-        assert site.replica.heartbeat is not None and site.volume.read_now(BLOCK, BLOCK) is None, (
+        assert site.replica.peer.heartbeat is not None and site.volume.read_now(BLOCK, BLOCK) is None, (
             "nobody has promised yet"
         )
-        site.replica.heartbeat.on_ack(site.replica.heartbeat.next_sequence())
+        site.replica.peer.heartbeat.on_ack(site.replica.peer.heartbeat.next_sequence())
         assert site.volume.read_now(BLOCK, BLOCK) == block("old")
     assert not questions
     held = await leased.a.replica.range_lock.acquire_exclusive(BLOCK, 2 * BLOCK)
@@ -123,7 +123,7 @@ class Clock:
 
 
 async def test_nobody_goes_on_while_he_promises_not_to(leased: Stretched, monkeypatch: pytest.MonkeyPatch) -> None:
-    beats, clock = leased.a.replica.heartbeat, Clock()
+    beats, clock = leased.a.replica.peer.heartbeat, Clock()
     monkeypatch.setattr(beats, "_clock", clock)
     leased.registers.reach(leased.a)
     leased.wire.cut()

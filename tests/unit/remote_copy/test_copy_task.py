@@ -42,7 +42,7 @@ def stop_after(chunks: int, site: Site) -> asyncio.Event:
         if next(turns, None) is None:
             await going_on.wait()
 
-    site.replica.wait_for_throttle = spend  # type: ignore[method-assign]
+    site.replica.copy.wait_for_throttle = spend  # type: ignore[method-assign]
     return going_on
 
 
@@ -61,7 +61,7 @@ async def test_a_resync_costs_what_changed(pair: Pair, direction: PairVerb, regi
     await pair.until(PairState.PAIR)
     assert data_sent(pair) == len(regions) * REGION_BYTES
     assert await equal(pair)
-    progress = pair.p_vol.replica.copy_progress
+    progress = pair.p_vol.replica.copy.progress
     assert progress is not None
     assert progress.copied_regions == len(regions)
     assert progress.sent_bytes + progress.fetched_bytes == len(regions) * REGION_BYTES
@@ -77,7 +77,7 @@ async def test_neighbours_travel_together_and_holes_as_holes(pair: Pair, monkeyp
     assert list(runs) == [(0, 2), (2, 3), (5, 4), (9, 1), (10, 2)]
     assert [run for run, frame in runs.items() if frame.flags & WriteFlag.ZEROS] == [(0, 2), (5, 4), (10, 2)]
     assert [run for run, frame in runs.items() if len(frame.payload)] == [(2, 3), (9, 1)]
-    assert pair.a.replica.copy_progress is not None and pair.a.replica.copy_progress.hole_regions == 8
+    assert pair.a.replica.copy.progress is not None and pair.a.replica.copy.progress.hole_regions == 8
     assert await equal(pair)
 
 
@@ -107,7 +107,7 @@ async def test_run_that_is_read_from_the_peer_comes_in_frames_of_bounded_length(
     async def spend(count: int) -> None:
         await turn.wait()
 
-    pair.b.replica.wait_for_throttle = spend  # type: ignore[method-assign]
+    pair.b.replica.copy.wait_for_throttle = spend  # type: ignore[method-assign]
     for module in (p_vol, s_vol):
         monkeypatch.setattr(module, "MAX_READ_LENGTH", 2 * REGION_BYTES)
     await pair.arm()
@@ -125,13 +125,13 @@ async def test_run_that_is_read_from_the_peer_comes_in_frames_of_bounded_length(
 
 async def test_hole_that_is_written_before_its_turn_is_not_sent_as_a_hole(pair: Pair) -> None:
     """The copy has looked at the volume; a host writes; the copy must not punch the S-VOL's new data away."""
-    pair.a.replica.throttle.bytes_per_second = 1
+    pair.a.replica.copy.throttle.bytes_per_second = 1
     turn = asyncio.Event()
 
     async def spend(count: int) -> None:
         await turn.wait()
 
-    pair.a.replica.wait_for_throttle = spend  # type: ignore[method-assign]
+    pair.a.replica.copy.wait_for_throttle = spend  # type: ignore[method-assign]
     await write_regions(pair.a, 0)
     await pair.a.do(PairVerb.CREATE)
     await pair.quiet()
@@ -272,7 +272,7 @@ async def test_copy_does_not_run_away_from_a_flush(pair: Pair, ends: str, monkey
         pair.wire.cut()
     flushed.set()
     await pair.until(PairState.PAIR if ends == "flushed" else PairState.PSUE)
-    assert pair.a.replica.copy_task is not None and pair.a.replica.copy_task.done()
+    assert pair.a.control.pair.resync.task is not None and pair.a.control.pair.resync.task.done()
 
 
 async def test_chunks_are_small_while_a_host_writes(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -290,7 +290,7 @@ async def test_chunks_are_small_while_a_host_writes(pair: Pair, monkeypatch: pyt
         if len(chunks) == 4:
             pair.a.replica.host_gate.leave()
 
-    pair.a.replica.wait_for_throttle = spend  # type: ignore[method-assign]
+    pair.a.replica.copy.wait_for_throttle = spend  # type: ignore[method-assign]
     await pair.a.do(PairVerb.RESYNC)
     await pair.until(PairState.PAIR)
     assert chunks == [3, 1, 1, 1, 3, 3]

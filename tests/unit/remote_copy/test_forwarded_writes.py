@@ -134,11 +134,11 @@ async def test_a_disk_that_hangs_leaves_room_on_the_link_for_other_pairs(pair: S
 
 async def test_an_array_that_keeps_to_no_limit_is_refused_until_there_is_room(pair: Stretched) -> None:
     replica, answers = pair.b.replica, list[object]()
-    assert replica.heartbeat is not None
+    assert replica.peer.heartbeat is not None
     held = await pair.a.replica.range_lock.acquire_exclusive(0, 2 * BLOCK)
     payload = encode_forwarded_writes([ForwardedWrite(1, BLOCK, block("many"))])
     for _ in range(130):
-        frame = replica.make_frame(FrameType.FORWARD_WRITES, replica.heartbeat.last_received, 1, payload=payload)
+        frame = replica.make_frame(FrameType.FORWARD_WRITES, replica.peer.heartbeat.last_received, 1, payload=payload)
         replica.link.send_request(
             frame, lambda reply: answers.append(reply.flags if isinstance(reply, Frame) else reply)
         )
@@ -209,8 +209,8 @@ async def test_a_disk_holds_them_up_and_a_command_begins_that_needs_their_blocks
 
 async def test_an_old_one_is_not_begun(pair: Stretched) -> None:
     """Its host may have tried at the other array meanwhile."""
-    assert pair.b.replica.heartbeat is not None
-    pair.b.replica.heartbeat.last_received = 0
+    assert pair.b.replica.peer.heartbeat is not None
+    pair.b.replica.peer.heartbeat.last_received = 0
     assert [type(outcome) for outcome in await outcomes(write(pair, 1, "new"))] == [NotStarted]
     assert texts(pair, 1) == {""}
 
@@ -233,8 +233,8 @@ async def test_one_that_has_waited_here_is_as_old_as_it_is(pair: Stretched) -> N
 
 async def test_an_old_one_is_not_made_another_way(pair: Stretched) -> None:
     """It is handed over by itself, and no younger then."""
-    assert pair.b.replica.heartbeat is not None
-    pair.b.replica.heartbeat.last_received = 0
+    assert pair.b.replica.peer.heartbeat is not None
+    pair.b.replica.peer.heartbeat.last_received = 0
 
     def next_beat(frame: Frame) -> bool:
         if frame.type is FrameType.FORWARD_WRITES:
@@ -265,8 +265,8 @@ async def test_an_old_one_whose_turn_comes_late(pair: Stretched) -> None:
 
 def beat(pair: Stretched) -> None:
     """Array B hears that A is there."""
-    assert pair.a.replica.heartbeat is not None and pair.b.replica.heartbeat is not None
-    pair.b.replica.heartbeat.last_received = pair.a.replica.heartbeat.next_sequence()
+    assert pair.a.replica.peer.heartbeat is not None and pair.b.replica.peer.heartbeat is not None
+    pair.b.replica.peer.heartbeat.last_received = pair.a.replica.peer.heartbeat.next_sequence()
 
 
 def beats_pass(pair: Stretched) -> None:

@@ -38,7 +38,7 @@ async def copying(pair: Pair) -> None:
         await never.wait()
 
     assert await pair.a.write(0, "to be copied")
-    pair.a.replica.wait_for_throttle = spend  # type: ignore[method-assign]
+    pair.a.replica.copy.wait_for_throttle = spend  # type: ignore[method-assign]
     await pair.a.do(PairVerb.CREATE)
     await pair.until(PairState.COPY)
 
@@ -116,7 +116,7 @@ async def half_fetched_and_in_doubt(pair: Pair) -> None:
     pair.wire.cut_at(answers_proposal(pair.wire), delivered=False)
     await refusal(pair.b.do(PairVerb.RECOVER, good_side=Side.S_VOL))
     await pair.quiet()
-    assert pair.b.replica.is_source_in_doubt
+    assert pair.b.replica.record.is_source_in_doubt
 
 
 TABLE: tuple[tuple[Step, FenceLevel, tuple[object, ...], tuple[object, ...]], ...] = (
@@ -149,7 +149,7 @@ async def pairs() -> AsyncIterator[Callable[[FenceLevel, bool], Awaitable[Pair]]
         made.append(pair)
         await pair.start()
         for site in (pair.a, pair.b):
-            site.replica.has_peer_paths = lambda: both_known
+            site.replica.hooks.has_peer_paths = lambda: both_known
         return pair
 
     yield make
@@ -201,7 +201,7 @@ async def test_a_change_under_way_makes_nobody_unready(pairs: Callable[[FenceLev
     pair.a.disk.running.clear()
     swap = asyncio.create_task(pair.b.do(PairVerb.SWAP_RESYNC))
     await pair.quiet()
-    assert pair.a.replica.is_role_in_doubt or pair.a.replica.host_gate.close_count
+    assert pair.a.replica.record.is_role_in_doubt or pair.a.replica.host_gate.close_count
     asking = asyncio.create_task(asker.answer(bytes(6)))
     await pair.quiet()
     pair.a.disk.running.set()

@@ -275,7 +275,7 @@ async def test_an_operator_who_has_not_heard_of_the_loss_has_not_insisted(pair: 
     await pair.quiet()
     await pair.connect()
     assert pair.a.replica.state is PairState.PSUE
-    pair.b.replica.send_status = lambda: None
+    pair.b.replica.send_status = lambda: None  # type: ignore[method-assign]
     await pair.volumes["b"].write(0, block("not flushed"))
     pair.volumes["b"].bad = True
     assert await outcome(pair.b.volume.flush()) is MediumFailure
@@ -357,7 +357,7 @@ async def test_a_half_that_loses_more_while_it_is_called_good_again_stays_bad(pa
     await lose_at_a(pair)
     replica, volume = pair.a.replica, pair.volumes["a"]
     await volume.write(7 * BLOCK, block("anew"))
-    async with replica.save_lock:
+    async with replica.saving.lock:
         healing = asyncio.create_task(replica.flush())
         await pair.quiet()
         await volume.write(0, block("another one"))

@@ -42,7 +42,7 @@ def hold_copies_back(site: Site) -> asyncio.Event:
     async def spend(count: int) -> None:
         await turn.wait()
 
-    site.replica.wait_for_throttle = spend  # type: ignore[method-assign]
+    site.replica.copy.wait_for_throttle = spend  # type: ignore[method-assign]
     return turn
 
 
@@ -136,7 +136,7 @@ async def test_halves_taken_for_equal_are_so_on_their_media(pair: VolatilePair) 
 
 async def test_a_flush_at_the_s_vol_is_of_both_media(pair: VolatilePair) -> None:
     """A host with paths to both arrays may flush on one what it has written on the other."""
-    pair.b.replica.has_peer_paths = lambda: True
+    pair.b.replica.hooks.has_peer_paths = lambda: True
     await pair.mirror()
     assert await pair.a.write(FETCHED, "flushed at B")
     await pair.b.volume.flush()
@@ -146,7 +146,7 @@ async def test_a_flush_at_the_s_vol_is_of_both_media(pair: VolatilePair) -> None
 
 
 async def test_a_flush_at_the_s_vol_does_not_hold_up_a_change_that_waits_for_it(pair: VolatilePair) -> None:
-    pair.b.replica.has_peer_paths = lambda: True
+    pair.b.replica.hooks.has_peer_paths = lambda: True
     await pair.mirror()
     pair.volumes["b"].hold_flush.clear()
     flushes = [asyncio.create_task(site.volume.flush()) for site in (pair.b, pair.a, pair.b)]

@@ -149,11 +149,12 @@ async def test_rate_of_one_pair_is_changed_while_it_is_compared(pair: Pair) -> N
 
     async def sleep(seconds: float) -> None:
         now[0] += seconds
-        if now[0] >= 105 and pair.a.replica.throttle is shared:
+        if now[0] >= 105 and pair.a.replica.copy.throttle is shared:
             pair.a.control.set_copy_rate(4 * REGION_BYTES)
         await asyncio.sleep(0)
 
-    shared = pair.a.replica.throttle = Throttle(REGION_BYTES // 100, lambda: now[0], sleep)
+    shared = Throttle(REGION_BYTES // 100, lambda: now[0], sleep)
+    pair.a.replica.copy.set_throttle(shared)
     progress = pair.a.control.verify()
     await pair.quiet()
     assert progress.is_done and progress.compared == REGIONS

@@ -42,9 +42,9 @@ from initiator_shim.pairctl.verify_and_rate import verify_outcome
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
 from storage_model.options.sizes import format_bytes
-from storage_model.pair.states import FenceLevel, PairRole, PairState, Refusal
+from storage_model.pair.states import Arbiter, FenceLevel, PairRole, PairState, Refusal
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
-from storage_model.protocol.pair_status import Arbiter, PairStatus, StatusFlag, VerifyState
+from storage_model.protocol.pair_status import PairStatus, StatusFlag, VerifyState
 from tests.support.pair_statuses import LINKED, P_VOL
 
 OWNER = ITNexus("iqn.2026-11.org.example:host", bytes.fromhex("800000000001"))

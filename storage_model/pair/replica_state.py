@@ -1,0 +1,176 @@
+"""The state machine of one replica: the state of its data, the paths of reads and writes, and its arbiter.
+
+:func:`compute_replica_state` derives the state from the pair record; the state itself is never stored. The axes are
+independent, like DRBD's role, disk state and replication state. The read and write modes select the path of a command
+that ``target.remote_copy.host_access`` has admitted; that check can also reject a command that has a path.
+"""
+
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from storage_model.pair.agreement import leader_serial
+from storage_model.pair.record import MIRRORED_STATES, PairRecord
+from storage_model.pair.states import Arbiter, FenceLevel, PairRole, PairState, Side
+from storage_model.pair.tiebreak import is_failover_ready, is_p_vol_arbiter, registers_to_win
+
+
+@dataclass(frozen=True, slots=True)
+class PairIdentity:
+    """The configuration of a pair and of its local replica."""
+
+    name: str
+    group: str
+    volume_name: str
+    serial: str
+    peer_serial: str
+    ldev: int
+    """The logical device number of the local volume."""
+    is_quorum: bool
+    fence: FenceLevel
+    volume_id: str = ""
+    """The WWID that the local volume has when it is not paired."""
+    is_stretched: bool = False
+    """True for an active/active pair, which hosts read and write through both arrays."""
+    uses_leases: bool = False
+    """True if an array of a stretched pair may serve reads under a lease, without a round trip to the peer."""
+
+
+class DataState(Enum):
+    """The condition of the replica's data. If several apply, the first one listed is used."""
+
+    ROLLED_BACK = auto()
+    """The replica was restored to an earlier state, for example from a backup. Hosts cannot use it."""
+    FAILED = auto()
+    """The disk has lost acknowledged writes."""
+    INCONSISTENT = auto()
+    """The replica is the target of a copy that has not finished."""
+    STALE = auto()
+    """The peer has taken over, or has acknowledged writes that this replica lacks (DRBD: Outdated)."""
+    UNKNOWN = auto()
+    """The replica is a suspended S-VOL. It is consistent, but the P-VOL may have newer data (DRBD: Consistent)."""
+    UP_TO_DATE = auto()
+
+
+class WriteMode(Enum):
+    """The path of a host's write."""
+
+    LOCAL = auto()
+    """Write the local volume only: an unpaired volume, a suspended P-VOL, or an S-VOL that was split read-write."""
+    MIRROR = auto()
+    """Write both replicas: a P-VOL in COPY or PAIR."""
+    FORWARD = auto()
+    """Forward the write to the P-VOL's array: the S-VOL of a stretched pair."""
+    BLOCK = auto()
+    """Reject the write: a read-only S-VOL, or a P-VOL that is fenced because the peer has taken over."""
+
+
+class ReadMode(Enum):
+    """The path of a host's read."""
+
+    LOCAL = auto()
+    """Read the local volume."""
+    RECHECK = auto()
+    """Read the local volume on the general path, which checks access again. An epoch is in doubt or a disk of the
+    group has failed, so the P-VOL may be moving to the peer."""
+    LEASE = auto()
+    """Read the local volume if this array holds the lease or wins by default; otherwise proceed as for CONFIRM."""
+    CONFIRM = auto()
+    """Read the local volume, then have the peer confirm that it has not taken over (as in Raft's ReadIndex)."""
+    FETCH = auto()
+    """Fetch out-of-sync regions from the S-VOL first: a P-VOL that is the target of a copy."""
+    FORWARD = auto()
+    """Forward the read to the P-VOL's array: the S-VOL of a stretched pair that is not in PAIR."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicaState:
+    """The state of one replica, as computed by :func:`compute_replica_state`."""
+
+    role: PairRole
+    data: DataState
+    write: WriteMode
+    read: ReadMode
+    arbiter: Arbiter
+    """NONE unless the pair is failover-ready. Otherwise the replica needs a tiebreak to become standalone."""
+    is_leader: bool
+    """True if this array orders the pair's requests and proposes its epochs."""
+    wins_by_default: bool
+    """True for a P-VOL that the peer cannot replace automatically, because no witness register is the arbiter and no
+    swap is in doubt."""
+
+
+def compute_replica_state(
+    record: PairRecord, identity: PairIdentity, *, has_lost_writes: bool = False, has_group_disk_fault: bool = False
+) -> ReplicaState:
+    """Return the state of the replica at the array ``identity.serial``.
+
+    The keyword arguments are the two inputs that are not stored: whether the local volume currently reports lost
+    writes, and whether the disk of any P-VOL in the consistency group has failed. Both affect only the read mode.
+    """
+    serial = identity.serial
+    role = record.committed.role_at(serial)
+    wins_by_default = role is PairRole.P_VOL and not record.is_role_in_doubt and registers_to_win(record, serial) == ()
+    arbiter = _arbiter(record)
+    may_lease = identity.uses_leases and arbiter is not Arbiter.NONE and record.prepared is None
+
+    if identity.is_stretched and record.state is PairState.PAIR:
+        read = ReadMode.LEASE if (may_lease or wins_by_default) and not has_lost_writes else ReadMode.CONFIRM
+    elif identity.is_stretched and role is PairRole.S_VOL:
+        read = ReadMode.FORWARD
+    elif role is PairRole.P_VOL and _is_copy_target(record, role):
+        read = ReadMode.FETCH
+    else:
+        read = ReadMode.RECHECK if record.prepared is not None or has_group_disk_fault else ReadMode.LOCAL
+
+    return ReplicaState(
+        role=role,
+        data=_data_state(record, serial, role),
+        write=_write_mode(record, identity, role),
+        read=read,
+        arbiter=arbiter,
+        is_leader=leader_serial(record.committed, (serial, identity.peer_serial)) == serial,
+        wins_by_default=wins_by_default,
+    )
+
+
+def _data_state(record: PairRecord, serial: str, role: PairRole) -> DataState:
+    if serial in record.rolled_back:
+        return DataState.ROLLED_BACK
+    if serial in record.disk_failed:
+        return DataState.FAILED
+    if _is_copy_target(record, role):
+        return DataState.INCONSISTENT
+    if record.committed.superseded == serial or _is_peer_ahead(record, serial):
+        return DataState.STALE
+    if role is PairRole.S_VOL and record.state not in MIRRORED_STATES:
+        return DataState.UNKNOWN
+    return DataState.UP_TO_DATE
+
+
+def _write_mode(record: PairRecord, identity: PairIdentity, role: PairRole) -> WriteMode:
+    if role is PairRole.S_VOL:
+        if identity.is_stretched:
+            return WriteMode.FORWARD
+        return WriteMode.LOCAL if record.is_s_vol_writable else WriteMode.BLOCK
+    if role is PairRole.SMPL:
+        return WriteMode.LOCAL
+    if record.state in MIRRORED_STATES:
+        return WriteMode.MIRROR
+    return WriteMode.BLOCK if _is_peer_ahead(record, identity.serial) else WriteMode.LOCAL
+
+
+def _arbiter(record: PairRecord) -> Arbiter:
+    if not is_failover_ready(record):
+        return Arbiter.NONE
+    return Arbiter.P_VOL if is_p_vol_arbiter(record.committed.arbiter) else Arbiter.WITNESS
+
+
+def _is_copy_target(record: PairRecord, role: PairRole) -> bool:
+    """Return True if the replica with this role is the target of a copy that is running or was interrupted."""
+    target = PairRole.P_VOL if record.committed.source is Side.S_VOL else PairRole.S_VOL
+    return role is target and not record.was_in_sync and record.state in (PairState.COPY, PairState.PSUE)
+
+
+def _is_peer_ahead(record: PairRecord, serial: str) -> bool:
+    """Return True if the peer is ahead after a fault. After a takeover epoch, ``superseded`` decides instead."""
+    return record.state is PairState.PSUE and not record.committed.superseded and record.is_stale(serial)
