@@ -19,7 +19,7 @@ from tests.support.iscsi_driver import Driver, good
 SECONDS = 3
 
 
-def asked(driver: Driver) -> AsyncMessagePdu:
+def request_logout(driver: Driver) -> AsyncMessagePdu:
     driver.connection.request_logout(SECONDS, driver.now)
     (message,) = driver.received()
     assert isinstance(message, AsyncMessagePdu)
@@ -34,7 +34,7 @@ def logged_in(**options: object) -> Driver:
 
 def test_logout_request_has_the_specified_fields() -> None:
     """§11.9: ITT is FFFFFFFFh, AsyncEvent is 1, Parameter3 is the timeout in seconds, and the rest is reserved."""
-    message = asked(logged_in())
+    message = request_logout(logged_in())
     assert (message.itt, message.async_event, message.parameter3) == (
         RESERVED_TAG,
         AsyncEvent.LOGOUT_REQUESTED,
@@ -46,21 +46,21 @@ def test_logout_request_has_the_specified_fields() -> None:
 def test_logout_request_consumes_a_stat_sn() -> None:
     """§4.2.2.2."""
     driver = logged_in()
-    message = asked(driver)
+    message = request_logout(driver)
     (pong,) = driver.send(NopOutPdu(immediate=True, itt=7, cmd_sn=driver.cmd_sn))
     assert isinstance(pong, NopInPdu) and pong.stat_sn == message.stat_sn + 1
 
 
 def test_commands_are_served_until_the_logout() -> None:
     driver = logged_in()
-    asked(driver)
+    request_logout(driver)
     (response,) = driver.send(driver.command(5))
     assert isinstance(response, ScsiResponsePdu) and response.status == 0
 
 
 def test_logout_before_the_deadline_ends_the_session_cleanly() -> None:
     driver = logged_in()
-    asked(driver)
+    request_logout(driver)
     driver.send(LogoutRequestPdu(itt=8, cid=7, cmd_sn=driver.cmd_sn))
     driver.connection.complete_logout()
     (response,) = driver.received()
@@ -71,7 +71,7 @@ def test_logout_before_the_deadline_ends_the_session_cleanly() -> None:
 def test_connection_is_dropped_at_the_deadline_without_logout() -> None:
     """§11.9.1: AsyncEvent 2 carries the CID; Time2Wait and Time2Retain are 0."""
     driver = logged_in()
-    asked(driver)
+    request_logout(driver)
     assert driver.connection.next_deadline() == SECONDS
     driver.connection.handle_deadline(SECONDS - 0.01)
     assert driver.received() == [] and driver.connection.phase is Phase.FULL_FEATURE
@@ -86,7 +86,7 @@ def test_connection_is_dropped_at_the_deadline_without_logout() -> None:
 def test_traffic_does_not_extend_the_logout_deadline() -> None:
     """Traffic postpones only the keepalive deadline."""
     driver = logged_in()
-    asked(driver)
+    request_logout(driver)
     driver.now = 2.0
     driver.send(driver.command(5))
     assert driver.connection.next_deadline() == SECONDS
@@ -94,7 +94,7 @@ def test_traffic_does_not_extend_the_logout_deadline() -> None:
 
 def test_second_logout_request_is_ignored() -> None:
     driver = logged_in()
-    asked(driver)
+    request_logout(driver)
     driver.connection.request_logout(100, 1.0)
     assert driver.received() == [] and driver.connection.next_deadline() == SECONDS
 

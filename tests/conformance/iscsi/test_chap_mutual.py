@@ -91,10 +91,10 @@ def test_reflected_challenge_in_upper_case_is_rejected() -> None:
 def test_challenge_reflected_from_another_connection_is_rejected(first_ends: bool) -> None:
     access = control(MUTUAL)
     first, second = ChapLogin(access), ChapLogin(access)
-    theirs = first.begin()
+    first_challenge = first.begin()
     if first_ends:
         first.driver.connection.end("gone")
-    second.prove(second.begin(), CHAP_I="1", CHAP_C=theirs["CHAP_C"])
+    second.prove(second.begin(), CHAP_I="1", CHAP_C=first_challenge["CHAP_C"])
     assert second.status == LoginStatus.AUTHENTICATION_FAILURE
 
 

@@ -8,32 +8,32 @@ from tests.support.chap_login import ONE_WAY, OPERATIONAL, SECURITY, USER, ChapL
 from tests.support.iscsi_driver import INITIATOR, NAMES, Driver
 
 DISCOVERY = {"InitiatorName": INITIATOR, "SessionType": "Discovery"}
-BOTH_KINDS = pytest.mark.parametrize("names", [NAMES, DISCOVERY], ids=["normal", "discovery"])
+BOTH_SESSION_TYPES = pytest.mark.parametrize("names", [NAMES, DISCOVERY], ids=["normal", "discovery"])
 
 
-def asked_for_both_kinds() -> ChapLogin:
+def login_requiring_chap() -> ChapLogin:
     access = control()
     access.discovery = ONE_WAY
     return ChapLogin(access)
 
 
-@BOTH_KINDS
+@BOTH_SESSION_TYPES
 def test_offering_only_auth_method_none_fails(names: dict[str, str]) -> None:
-    login = asked_for_both_kinds()
+    login = login_requiring_chap()
     login.say({**names, "AuthMethod": "None"}, transit=True)
     assert login.status == LoginStatus.AUTHENTICATION_FAILURE and login.ended
 
 
-@BOTH_KINDS
+@BOTH_SESSION_TYPES
 def test_offering_no_auth_method_fails(names: dict[str, str]) -> None:
-    login = asked_for_both_kinds()
+    login = login_requiring_chap()
     login.say(names, transit=True)
     assert login.status == LoginStatus.AUTHENTICATION_FAILURE and login.ended
 
 
-@BOTH_KINDS
+@BOTH_SESSION_TYPES
 def test_skipping_the_security_stage_fails(names: dict[str, str]) -> None:
-    login = asked_for_both_kinds()
+    login = login_requiring_chap()
     login.say(names, transit=True, stage=OPERATIONAL)
     assert login.status == LoginStatus.AUTHENTICATION_FAILURE and login.ended
 
@@ -98,7 +98,7 @@ def test_renegotiating_auth_method_fails() -> None:
     assert login.status == LoginStatus.INITIATOR_ERROR
 
 
-@BOTH_KINDS
+@BOTH_SESSION_TYPES
 @pytest.mark.parametrize("key", ["InitiatorName", "SessionType", "TargetName"])
 def test_names_may_be_repeated_but_not_changed_in_the_next_stage(names: dict[str, str], key: str) -> None:
     """libiscsi repeats the names after a security stage with AuthMethod=None (§6.3.1)."""

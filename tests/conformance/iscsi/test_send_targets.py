@@ -10,10 +10,10 @@ from tests.support.iscsi_driver import INITIATOR, IQN, TARGET, Driver
 
 PORTALS = (("127.0.0.1:3260", 1), ("[::1]:3260", 1), ("127.0.0.1:3270", 2))
 TWO_GROUPS = replace(TARGET, portals=PORTALS)
-EVERYTHING = [("TargetName", IQN), *(("TargetAddress", f"{address},{tag}") for address, tag in PORTALS)]
+ALL_PORTALS = [("TargetName", IQN), *(("TargetAddress", f"{address},{tag}") for address, tag in PORTALS)]
 
 
-def ask(driver: Driver, value: str) -> list[tuple[str, str]]:
+def send_targets(driver: Driver, value: str) -> list[tuple[str, str]]:
     (response,) = driver.send(TextRequestPdu(itt=4, cmd_sn=100, data=format_text({"SendTargets": value})))
     assert isinstance(response, TextResponsePdu) and response.final
     return parse_pairs(response.data)
@@ -28,31 +28,31 @@ def discovery() -> Driver:
 
 
 @pytest.mark.parametrize(
-    ("value", "answer"),
+    ("value", "expected"),
     [
-        ("All", EVERYTHING),
-        (IQN, EVERYTHING),
+        ("All", ALL_PORTALS),
+        (IQN, ALL_PORTALS),
         ("iqn.2026-11.org.example:other", []),
         ("", [("SendTargets", "Reject")]),  # means the session's target, but a discovery session has none
     ],
 )
-def test_discovery_session_accepts_all_or_a_target_name(value: str, answer: list[tuple[str, str]]) -> None:
-    assert ask(discovery(), value) == answer
+def test_discovery_session_accepts_all_or_a_target_name(value: str, expected: list[tuple[str, str]]) -> None:
+    assert send_targets(discovery(), value) == expected
 
 
 @pytest.mark.parametrize(
-    ("value", "answer"),
+    ("value", "expected"),
     [
-        ("", EVERYTHING),
-        (IQN, EVERYTHING),
+        ("", ALL_PORTALS),
+        (IQN, ALL_PORTALS),
         ("iqn.2026-11.org.example:other", []),
         ("All", [("SendTargets", "Reject")]),  # MUST NOT be supported here
     ],
 )
-def test_normal_session_accepts_an_empty_value_or_a_target_name(value: str, answer: list[tuple[str, str]]) -> None:
+def test_normal_session_accepts_an_empty_value_or_a_target_name(value: str, expected: list[tuple[str, str]]) -> None:
     driver = Driver(target=TWO_GROUPS)
     driver.login()
-    assert ask(driver, value) == answer
+    assert send_targets(driver, value) == expected
 
 
 def test_login_returns_the_tag_of_the_connected_portal_group() -> None:

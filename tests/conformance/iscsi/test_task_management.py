@@ -31,8 +31,8 @@ def manage(driver: Driver, function: int, itt: int = 50, **fields: Any) -> list[
     return driver.send(TaskManagementRequestPdu(function=function, itt=itt, cmd_sn=driver.cmd_sn, **fields))
 
 
-def response_of(answers: list[Pdu]) -> int:
-    (response,) = answers
+def response_of(responses: list[Pdu]) -> int:
+    (response,) = responses
     assert isinstance(response, TaskManagementResponsePdu)
     return response.response
 

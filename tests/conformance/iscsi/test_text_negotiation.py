@@ -27,7 +27,7 @@ class Negotiator:
         self.driver.login(MaxRecvDataSegmentLength="1024")
         self.ttt = RESERVED_TAG
 
-    def ask(self, text: bytes = b"", *, final: bool = True, cont: bool = False, new: bool = False) -> Pdu:
+    def send_text(self, text: bytes = b"", *, final: bool = True, cont: bool = False, new: bool = False) -> Pdu:
         driver = self.driver
         ttt = RESERVED_TAG if new else self.ttt
         request = TextRequestPdu(False, final, cont, itt=9, ttt=ttt, cmd_sn=driver.cmd_sn, data=text)
@@ -48,10 +48,10 @@ def is_protocol_error(response: Pdu) -> bool:
 def test_value_takes_effect_only_when_the_negotiation_ends() -> None:
     """§6.4: a negotiation ends when both sides have set the F bit."""
     session = Negotiator()
-    response = session.ask(b"MaxRecvDataSegmentLength=512\0", final=False)
+    response = session.send_text(b"MaxRecvDataSegmentLength=512\0", final=False)
     assert isinstance(response, TextResponsePdu) and not response.final
     assert session.segment_length() == 1024
-    response = session.ask()
+    response = session.send_text()
     assert isinstance(response, TextResponsePdu) and response.final
     assert session.segment_length() == 512
 
@@ -59,19 +59,19 @@ def test_value_takes_effect_only_when_the_negotiation_ends() -> None:
 def test_abandoned_negotiation_has_no_effect() -> None:
     """§6.4: a request without the Target Transfer Tag resets the negotiation."""
     session = Negotiator()
-    session.ask(b"MaxRecvDataSegmentLength=512\0", final=False)
-    response = session.ask(b"MaxRecvDataSegmentLength=2048\0", final=False, new=True)
+    session.send_text(b"MaxRecvDataSegmentLength=512\0", final=False)
+    response = session.send_text(b"MaxRecvDataSegmentLength=2048\0", final=False, new=True)
     assert isinstance(response, TextResponsePdu)  # not treated as a duplicate key
-    session.ask(b"X-nothing=1\0", new=True)
+    session.send_text(b"X-nothing=1\0", new=True)
     assert session.segment_length() == 1024
 
 
 def test_request_with_both_c_and_f_bits_is_rejected() -> None:
     """§11.10.2."""
     session = Negotiator()
-    assert is_protocol_error(session.ask(b"MaxRecvDataSegmentLength=512\0", cont=True))
+    assert is_protocol_error(session.send_text(b"MaxRecvDataSegmentLength=512\0", cont=True))
     assert session.segment_length() == 1024
-    assert isinstance(session.ask(b"MaxRecvDataSegmentLength=512\0"), TextResponsePdu)
+    assert isinstance(session.send_text(b"MaxRecvDataSegmentLength=512\0"), TextResponsePdu)
 
 
 @pytest.mark.parametrize("final", [False, True])
@@ -79,25 +79,25 @@ def test_duplicate_key_in_one_negotiation_is_rejected(final: bool) -> None:
     """§6.4: this holds within one request and across requests. The Reject resets the negotiation."""
     session = Negotiator()
     key = b"MaxRecvDataSegmentLength=512\0"
-    assert is_protocol_error(session.ask(key + key, final=final))
-    session.ask(key, final=False)
-    assert is_protocol_error(session.ask(key, final=final))
+    assert is_protocol_error(session.send_text(key + key, final=final))
+    session.send_text(key, final=False)
+    assert is_protocol_error(session.send_text(key, final=final))
     assert session.segment_length() == 1024
 
 
 def test_text_sent_during_a_continued_response_is_rejected() -> None:
     """§6.2: after a response with the C bit, the initiator's next request must be empty."""
     session = Negotiator()
-    response = session.ask(b"".join(b"X-%02d=1\0" % number for number in range(80)))
+    response = session.send_text(b"".join(b"X-%02d=1\0" % number for number in range(80)))
     assert isinstance(response, TextResponsePdu) and response.cont
-    assert is_protocol_error(session.ask(b"MaxRecvDataSegmentLength=512\0"))
+    assert is_protocol_error(session.send_text(b"MaxRecvDataSegmentLength=512\0"))
 
 
 @pytest.mark.parametrize(("value", "length"), [("512", 512), ("16777215", 4096), ("511", 1024), ("16777216", 1024)])
 def test_segment_length_is_accepted_only_within_its_range(value: str, length: int) -> None:
     """§13.12: the range is 512 to 2**24 - 1. Any other value gets Reject, and the old value stays in effect."""
     session = Negotiator()
-    response = session.ask(f"MaxRecvDataSegmentLength={value}\0".encode())
+    response = session.send_text(f"MaxRecvDataSegmentLength={value}\0".encode())
     assert isinstance(response, TextResponsePdu) and response.final
     assert parse_pairs(response.data) == ([("MaxRecvDataSegmentLength", "Reject")] if length == 1024 else [])
     assert session.segment_length() == length
@@ -118,7 +118,7 @@ def test_final_nul_may_be_missing_in_a_discovery_session() -> None:
 
 def test_the_last_nul_may_be_missing_in_a_normal_session() -> None:
     session = Negotiator()
-    assert isinstance(session.ask(b"MaxRecvDataSegmentLength=512"), TextResponsePdu)
+    assert isinstance(session.send_text(b"MaxRecvDataSegmentLength=512"), TextResponsePdu)
     assert session.segment_length() == 512
     driver = Driver()
     driver.send(driver.login_request(data=format_text({**NAMES, "MaxBurstLength": "8192"})[:-1]))

@@ -81,12 +81,12 @@ class SlowVolume(MemoryVolume):
 
     def __init__(self) -> None:
         super().__init__(BLOCKS * BLOCK, BLOCK)
-        self.let_go = asyncio.Event()
+        self.proceed = asyncio.Event()
         self.waiting = asyncio.Event()
 
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
         self.waiting.set()
-        await self.let_go.wait()
+        await self.proceed.wait()
         await super().write(offset_bytes, data, fua=fua)
 
 

@@ -18,11 +18,11 @@ async def page_of(bench, page, **options):
 
 
 async def uncorrected(bench, page, **options):
-    """TOTAL UNCORRECTED ERRORS, parameter 0006h (SPC-4 table 362)."""
+    """Return TOTAL UNCORRECTED ERRORS, parameter 0006h (SPC-4 table 362)."""
     parameters = dict(decode_log_parameters((await page_of(bench, page, **options))[2]))
     assert list(parameters) == [0x0006]
     return int.from_bytes(parameters[0x0006], "big")
 
 
 async def fail(*_args, **_options):
-    raise MediumFailure("told")
+    raise MediumFailure("injected")

@@ -105,7 +105,7 @@ class Reservations:
     async def reserve(self, kind: int, nexus: ITNexus = NEXUS_A) -> None:
         assert await self.out(RESERVE, nexus, kind=kind) is GOOD
 
-    async def hears(self, nexus: ITNexus) -> list[int]:
+    async def unit_attentions(self, nexus: ITNexus) -> list[int]:
         """Clear the pending unit attentions of the nexus with TEST UNIT READY and return their ASC/ASCQ codes."""
         codes = []
         while (outcome := await self.bench.run("00", nexus=nexus)).status is ScsiStatus.CHECK_CONDITION:

@@ -18,18 +18,18 @@ WRITE_ONE = "2a 00 00000000 00 0001"
 REQUEST_SENSE = "03 00 00 00 fc 00"
 
 
-class Notes:
+class FakeOperationStore:
     """In-memory stand-in for the metadata record of the operation. ``save`` fails while ``broken`` is set."""
 
     def __init__(self) -> None:
-        self.kept: MediumOperation | None = None
+        self.current: MediumOperation | None = None
         self.saved: list[MediumOperation | None] = []
         self.broken = False
 
     async def save(self, operation: MediumOperation | None) -> None:
         if self.broken:
             raise MediumFailure("metadata")
-        self.kept = operation
+        self.current = operation
         self.saved.append(operation)
 
 
@@ -45,7 +45,7 @@ class Steps:
         await self._permits.acquire()
         self.waiting -= 1
 
-    def let_on(self, steps: int) -> None:
+    def allow(self, steps: int) -> None:
         for _ in range(steps):
             self._permits.release()
 
@@ -56,8 +56,8 @@ class SanitizeBench:
     def __init__(self, volume: Volume | None = None, **options: object) -> None:
         self.bench: Bench = make_bench(volume or MemoryVolume(SIZE, BLOCK), **options)  # type: ignore[arg-type]
         self.lu = self.bench.lu
-        self.notes, self.steps = Notes(), Steps()
-        self.lu.operation_store, self.lu.throttle = self.notes, self.steps
+        self.store, self.steps = FakeOperationStore(), Steps()
+        self.lu.operation_store, self.lu.throttle = self.store, self.steps
 
     async def fill(self) -> "SanitizeBench":
         await self.bench.volume.write(0, b"k" * SIZE)

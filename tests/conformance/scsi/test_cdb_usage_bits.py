@@ -48,17 +48,17 @@ REFUSED: Bits = (
 )
 """Unused bits that commands which modify no state reject. Every command rejects bits in CONTROL, the last byte."""
 
-CHANGING = bytes.fromhex("04 0a 15 2a 2e 2f 3b 41 42 48 4c 55 5f 83 89 8a 8b 8e 8f 93 9c a4 aa ae af c1")
+STATE_CHANGING = bytes.fromhex("04 0a 15 2a 2e 2f 3b 41 42 48 4c 55 5f 83 89 8a 8b 8e 8f 93 9c a4 aa ae af c1")
 
 
 def is_ignored(code: int, action: int | None, byte: int, bit: int, last: int) -> bool:
     if byte == last:
         return False
-    fields = IGNORED if code in CHANGING else REFUSED
+    fields = IGNORED if code in STATE_CHANGING else REFUSED
     listed = any(
         bits.get(byte, 0) >> bit & 1 for commands, bits in fields if code in commands or (code, action) in commands
     )
-    return listed is (code in CHANGING)
+    return listed is (code in STATE_CHANGING)
 
 
 async def usage_of(bench: Bench, code: int, action: int | None) -> bytes:
@@ -126,10 +126,10 @@ async def test_usage_data_contains_the_operation_code_and_service_action(bench, 
     assert usage[-1] == 0, "CONTROL: NACA and the vendor's bits are refused (SAM-5 5.2)"
 
 
-ON_BLOCKS = [code for code in SUPPORTED if code in (*TEN, *TWELVE, *SIXTEEN) and code != 0x42]
+BLOCK_COMMANDS = [code for code in SUPPORTED if code in (*TEN, *TWELVE, *SIXTEEN) and code != 0x42]
 
 
-@pytest.mark.parametrize("code", ON_BLOCKS, ids=lambda code: f"{code:02X}h")
+@pytest.mark.parametrize("code", BLOCK_COMMANDS, ids=lambda code: f"{code:02X}h")
 async def test_every_high_lba_bit_is_evaluated(bench, code):
     """SBC-3 4.5.2: each LBA bit that the usage data marks as used must count. The capacity is 2048 blocks."""
     usage = await usage_of(bench, code, None)

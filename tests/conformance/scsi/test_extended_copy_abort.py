@@ -25,8 +25,8 @@ async def slow():
 
 async def finish(volume, running, managing):
     await asyncio.sleep(0)
-    assert not managing.done(), "the write that has begun cannot be called back: the function waits for it"
-    volume.let_go.set()
+    assert not managing.done(), "the function must wait for the write in flight"
+    volume.proceed.set()
     outcome = await running
     writes = volume.waiting
     writes.clear()
@@ -48,11 +48,11 @@ async def test_abort_stops_the_copy_after_the_current_chunk(slow, function):
 async def test_abort_during_the_read_writes_nothing():
     bench = await CopyBench().fill()
     source = bench.units[0].volume
-    read, reading, let_go = source.read, asyncio.Event(), asyncio.Event()
+    read, reading, proceed = source.read, asyncio.Event(), asyncio.Event()
 
     async def slow_read(offset_bytes, length_bytes):
         reading.set()
-        await let_go.wait()
+        await proceed.wait()
         return await read(offset_bytes, length_bytes)
 
     source.read = slow_read  # type: ignore[method-assign]
@@ -61,7 +61,7 @@ async def test_abort_during_the_read_writes_nothing():
     await reading.wait()
     aborting = asyncio.create_task(bench.server.manage_tasks(NEXUS_A, TaskFunction.ABORT_TASK, 0, task.tag))
     await asyncio.sleep(0)
-    let_go.set()
+    proceed.set()
     assert await aborting is TaskFunctionResponse.COMPLETE
     await running
     assert await bench.content(1) == bytes(SIZE)
@@ -104,12 +104,12 @@ async def test_an_ordered_command_waits_for_the_copy(slow):
     waiting = asyncio.create_task(bench.server.execute(ordered))
     await asyncio.sleep(0)
     assert not waiting.done()
-    volume.let_go.set()
+    volume.proceed.set()
     assert not (await running).status
     assert not (await waiting).status
 
 
-@pytest.mark.parametrize("gone", [0, 1], ids=["the copy manager's own", "the destination"])
+@pytest.mark.parametrize("gone", [0, 1], ids=["the addressed LU", "the destination"])
 async def test_replacing_an_lu_aborts_the_copy_without_writing_to_the_new_lu(slow, gone):
     """SPC-4 6.4.4: the CSCD descriptor identifies the old LU, which is now unreachable, not its LUN."""
     bench, volume, _, running = slow
@@ -119,8 +119,10 @@ async def test_replacing_an_lu_aborts_the_copy_without_writing_to_the_new_lu(slo
     other = LogicalUnit(gone, MemoryVolume(SIZE), UnitIdentity("another"))
     server.logical_units[gone] = other
     server.on_inventory_changed(gone)
-    volume.let_go.set()
+    volume.proceed.set()
     outcome = await running
     assert str(decode_sense(outcome.sense)) == "Ah 0Dh/02h"
     assert await other.volume.read(0, SIZE) == bytes(SIZE)
-    assert (await volume.read(1 << 20, SIZE - (1 << 20))) == bytes(SIZE - (1 << 20)), "only the piece under way"
+    assert (await volume.read(1 << 20, SIZE - (1 << 20))) == bytes(SIZE - (1 << 20)), (
+        "only the chunk in flight may be written"
+    )

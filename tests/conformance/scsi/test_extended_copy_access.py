@@ -19,7 +19,7 @@ async def reserve_persistently(bench, lun, kind, nexus=NEXUS_B):
     assert not outcome.status
 
 
-async def refusal(bench, one_segment):
+async def copy_error(bench, one_segment):
     sense_data = await bench.refused(one_segment)
     assert str(sense_data) == "Ah 0Dh/01h"
     assert await bench.content(1) == bytes(SIZE) and await bench.content(0) == PATTERN
@@ -31,7 +31,7 @@ async def test_source_or_destination_reserved_by_another_nexus_aborts_the_copy(o
     """RESERVE blocks both reads and writes (SPC-2 table 10)."""
     bench = await CopyBench().fill()
     await bench.run("16", nexus=NEXUS_B, lun=1)
-    error = await refusal(bench, one_segment)
+    error = await copy_error(bench, one_segment)
     assert (error.at_destination, error.status) == (at_destination, ScsiStatus.RESERVATION_CONFLICT)
 
 
@@ -55,7 +55,7 @@ async def test_persistent_reservation_on_the_destination_aborts_the_copy(kind):
     """SPC-4 tables 66 and 67: every type blocks writes from an unregistered nexus."""
     bench = await CopyBench().fill()
     await reserve_persistently(bench, 1, kind)
-    error = await refusal(bench, TO_1)
+    error = await copy_error(bench, TO_1)
     assert (error.at_destination, error.status) == (True, ScsiStatus.RESERVATION_CONFLICT)
 
 
@@ -66,7 +66,7 @@ async def test_source_is_readable_under_write_exclusive_but_not_exclusive_access
     if allowed:
         await bench.good(FROM_1)
     else:
-        error = await refusal(bench, FROM_1)
+        error = await copy_error(bench, FROM_1)
         assert (error.at_destination, error.status) == (False, ScsiStatus.RESERVATION_CONFLICT)
 
 
@@ -90,7 +90,7 @@ async def test_reservation_taken_during_the_copy_aborts_it():
 async def test_write_protected_destination_aborts_the_copy():
     bench = await CopyBench().fill()
     bench.units[1].is_write_protected = True
-    error = await refusal(bench, TO_1)
+    error = await copy_error(bench, TO_1)
     assert str(decode_sense(error.sense)) == "7h 27h/02h"
     await bench.good(FROM_1)
 
@@ -98,25 +98,25 @@ async def test_write_protected_destination_aborts_the_copy():
 async def test_read_only_nexus_cannot_copy():
     bench = await CopyBench().fill()
     bench.log_in(NEXUS_A, LunMask(None, read_only=True))
-    error = await refusal(bench, TO_1)
+    error = await copy_error(bench, TO_1)
     assert error.at_destination and str(decode_sense(error.sense)) == "7h 27h/00h"
 
 
 async def test_stopped_source_or_destination_aborts_the_copy():
     bench = await CopyBench().fill()
     bench.units[1].is_started = False
-    assert str(decode_sense((await refusal(bench, TO_1)).sense)) == "2h 04h/02h"
-    assert str(decode_sense((await refusal(bench, FROM_1)).sense)) == "2h 04h/02h"
+    assert str(decode_sense((await copy_error(bench, TO_1)).sense)) == "2h 04h/02h"
+    assert str(decode_sense((await copy_error(bench, FROM_1)).sense)) == "2h 04h/02h"
 
 
 class Pair:
     peer_heartbeat = None
 
     def __init__(self):
-        self.asked = []
+        self.access_checks = []
 
     def access_status(self, nexus, *, writes):
-        self.asked.append((nexus, writes))
+        self.access_checks.append((nexus, writes))
         return ScsiStatus.RESERVATION_CONFLICT
 
 
@@ -125,9 +125,9 @@ async def test_copy_is_subject_to_the_pair_access_check(one_segment, writes):
     bench = await CopyBench().fill()
     pair = Pair()
     bench.units[1].pair = pair  # type: ignore[assignment]
-    error = await refusal(bench, one_segment)
+    error = await copy_error(bench, one_segment)
     assert error.status == ScsiStatus.RESERVATION_CONFLICT
-    assert pair.asked == [(NEXUS_A, writes)]
+    assert pair.access_checks == [(NEXUS_A, writes)]
 
 
 async def test_copy_does_not_consume_the_unit_attention_of_the_host():

@@ -93,7 +93,7 @@ async def test_source_error_is_reported_as_third_party_device_failure():
     bench = await CopyBench().fill()
 
     async def fails(offset_bytes, length_bytes):
-        raise MediumFailure("scratched")
+        raise MediumFailure("injected")
 
     bench.units[0].volume.read = fails  # type: ignore[method-assign]
     sense_data = await bench.refused(replace(segment(0, 1, 8), source_lba=1))

@@ -29,7 +29,7 @@ class Clock:
         self.waiting.set()
         return asyncio.get_running_loop().call_later(3600, call)
 
-    def pass_on(self) -> None:
+    def fire_timers(self) -> None:
         for _, call in self.due:
             call()
 
@@ -39,12 +39,12 @@ def clock() -> Clock:
     return Clock()
 
 
-def set_faults(bench: Bench, clock: Clock, *words: str) -> None:
-    bench.lu.set_faults([parse_fault(each, "fault") for each in words], clock.later)
+def set_faults(bench: Bench, clock: Clock, *specs: str) -> None:
+    bench.lu.set_faults([parse_fault(each, "fault") for each in specs], clock.later)
 
 
 @pytest.mark.parametrize(
-    ("fault", "cdb", "data", "heard"),
+    ("fault", "cdb", "data", "expected"),
     [
         ("fail,on=read,lba=5", READ.format(3, 4), 0, (0x3, 0x1100, 5)),
         ("fail,on=write,lba=5,blocks=2", WRITE.format(6, 1), 1, (0x3, 0x0C00, 6)),
@@ -54,10 +54,10 @@ def set_faults(bench: Bench, clock: Clock, *words: str) -> None:
         ("full", WRITE.format(0, 1), 1, (0x7, 0x2707, None)),
     ],
 )
-async def test_injected_fault_returns_its_sense_data(bench, clock, fault, cdb, data, heard):
+async def test_injected_fault_returns_its_sense_data(bench, clock, fault, cdb, data, expected):
     set_faults(bench, clock, fault)
     sense = await bench.refused(cdb, bytes(512 * data) if isinstance(data, int) else data)
-    assert (sense.sense_key, sense.asc_ascq, sense.information) == heard
+    assert (sense.sense_key, sense.asc_ascq, sense.information) == expected
 
 
 async def test_non_matching_commands_are_unaffected(bench, clock):
@@ -84,7 +84,7 @@ async def test_delay_postpones_the_command_and_its_failure(bench, clock):
     command = asyncio.create_task(bench.refused(WRITE.format(1, 1), bytes(512)))
     await clock.waiting.wait()
     assert not command.done() and clock.due[0][0] == 7
-    clock.pass_on()
+    clock.fire_timers()
     assert (await command).asc_ascq == 0x0C00
 
 

@@ -40,7 +40,7 @@ async def test_a_thin_unit_is_unmapped(unit):
 
 @pytest.mark.parametrize("long", [False, True])
 async def test_initialization_pattern_is_repeated_in_every_block(unit, long):
-    unit.steps.let_on(STEPS)
+    unit.steps.allow(STEPS)
     cdb = bytes((0x04, FMTDATA | (LONGLIST if long else 0)))
     await unit.bench.good(cdb, parameters(IP, b"abc", long=long))
     assert await unit.content() == (b"abc" * 171)[:512] * (SIZE // 512)
@@ -49,12 +49,12 @@ async def test_initialization_pattern_is_repeated_in_every_block(unit, long):
 async def test_immed_returns_at_once_and_request_sense_reports_progress(unit):
     assert not (await unit.bench.run("04 10", parameters(IP | IMMED, b"x"))).status
     await unit.at_step()
-    unit.steps.let_on(1)
+    unit.steps.allow(1)
     while not unit.lu.operation.build_sense().progress:
         await unit.lu.operation.wait_for_progress()
     sense = decode_sense(await unit.bench.good(REQUEST_SENSE))
     assert (str(sense), sense.progress) == ("2h 04h/04h", 65536 // STEPS)
-    unit.steps.let_on(STEPS)
+    unit.steps.allow(STEPS)
     await unit.done()
 
 
@@ -68,7 +68,7 @@ async def test_only_status_commands_are_accepted_during_a_format(unit, row):
     refused = outcome.status is ScsiStatus.CHECK_CONDITION and str(decode_sense(outcome.sense)) == "2h 04h/04h"
     # The vendor-specific status commands describe the array, not the medium, so they are also processed.
     assert refused is (row.name not in ("INQUIRY", "REPORT_LUNS", "REQUEST_SENSE", "REPORT_STATUS", "REPORT_ARRAY"))
-    unit.steps.let_on(STEPS)
+    unit.steps.allow(STEPS)
     await unit.done()
 
 
@@ -114,7 +114,7 @@ class Failing(MemoryVolume):
 
     async def unmap(self, offset_bytes, length_bytes):
         if self.fails:
-            raise MediumFailure("scratched")
+            raise MediumFailure("injected")
         await super().unmap(offset_bytes, length_bytes)
 
 

@@ -75,13 +75,13 @@ def server():
     return DeviceServer(units)
 
 
-async def ask(server, nexus, lun, verb, options=PairOption.GROUP, claim=b"") -> TaskOutcome:
+async def pair_control_out(server, nexus, lun, verb, options=PairOption.GROUP, claim=b"") -> TaskOutcome:
     server.logical_units[lun].unit_attentions.take(nexus)
     cdb = bytes((0xC1, verb, options)) + bytes(7) + len(claim).to_bytes(4, "big") + bytes(2)
     return await server.execute(ScsiTask(nexus, lun, 1, cdb, claim, 0))
 
 
-def asked(server):
+def luns_with_requests(server):
     return {lun for lun, unit in server.logical_units.items() if unit.pair.requests}
 
 
@@ -89,28 +89,28 @@ def asked(server):
 async def test_group_request_with_a_masked_member_changes_nothing(server, verb):
     """The result is ACCESS DENIED, as for SET TARGET PORT GROUPS from a masked nexus."""
     server.nexus_established(GUEST, LunMask(frozenset({1, 2})))
-    outcome = await ask(server, GUEST, 1, verb)
+    outcome = await pair_control_out(server, GUEST, 1, verb)
     sense = decode_sense(outcome.sense)
     assert (sense.sense_key, sense.asc_ascq) == (
         SenseKey.ILLEGAL_REQUEST,
         AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS,
     )
-    assert asked(server) == set()
+    assert luns_with_requests(server) == set()
 
 
 @pytest.mark.parametrize("verb", [PairOut.RESYNC, PairOut.SWAP_RESYNC, PairOut.TAKEOVER], ids=lambda verb: verb.name)
 async def test_claim_does_not_bypass_the_mask(server, verb):
     """The rejected claim must not reserve the LU either."""
     server.nexus_established(GUEST, LunMask(frozenset({1})))
-    outcome = await ask(server, GUEST, 1, verb, claim=encode_claim(GUEST))
+    outcome = await pair_control_out(server, GUEST, 1, verb, claim=encode_claim(GUEST))
     assert decode_sense(outcome.sense).asc_ascq == AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS
-    assert asked(server) == set() and server.logical_units[1].reservation.holder is None
+    assert luns_with_requests(server) == set() and server.logical_units[1].reservation.holder is None
 
 
 async def test_visible_pair_can_be_changed_individually(server):
     server.nexus_established(GUEST, LunMask(frozenset({1})))
-    assert (await ask(server, GUEST, 1, PairOut.SPLIT, PairOption.NONE)).status is ScsiStatus.GOOD
-    assert asked(server) == {1}
+    assert (await pair_control_out(server, GUEST, 1, PairOut.SPLIT, PairOption.NONE)).status is ScsiStatus.GOOD
+    assert luns_with_requests(server) == {1}
 
 
 async def test_fully_visible_group_can_be_changed(server):
@@ -118,11 +118,11 @@ async def test_fully_visible_group_can_be_changed(server):
     server.nexus_established(GUEST, LunMask(frozenset({0, 1, 2})))
     server.nexus_established(OPERATOR)
     for nexus in (GUEST, OPERATOR):
-        assert (await ask(server, nexus, 1, PairOut.SPLIT)).status is ScsiStatus.GOOD
+        assert (await pair_control_out(server, nexus, 1, PairOut.SPLIT)).status is ScsiStatus.GOOD
 
 
 async def test_read_only_nexus_cannot_change_a_group(server):
     server.nexus_established(GUEST, LunMask(None, read_only=True))
-    outcome = await ask(server, GUEST, 1, PairOut.SPLIT)
+    outcome = await pair_control_out(server, GUEST, 1, PairOut.SPLIT)
     assert decode_sense(outcome.sense).sense_key == SenseKey.DATA_PROTECT
-    assert asked(server) == set()
+    assert luns_with_requests(server) == set()

@@ -56,14 +56,14 @@ async def test_report_luns_lists_the_new_lu_and_clears_the_unit_attention(bench)
     await bench.good("00")
 
 
-@pytest.mark.parametrize(("luns", "hears"), [({0, 1}, True), ({0}, False), ({1}, False)])
-async def test_masked_lu_raises_no_unit_attention(bench, luns, hears):
+@pytest.mark.parametrize(("luns", "is_notified"), [({0, 1}, True), ({0}, False), ({1}, False)])
+async def test_masked_lu_raises_no_unit_attention(bench, luns, is_notified):
     """No unit attention is raised about a masked LU or on a masked LU."""
     await bench.server.nexus_lost(bench.nexus_b)
     bench.server.nexus_established(bench.nexus_b, LunMask(frozenset(luns)))
     bench.lu.unit_attentions.pending.clear()
     unit = add_unit(bench)
-    assert (bench.lu.unit_attentions.peek(bench.nexus_b) == 0x3F0E) is hears
+    assert (bench.lu.unit_attentions.peek(bench.nexus_b) == 0x3F0E) is is_notified
     assert (bench.nexus_b in unit.unit_attentions.nexuses) is (1 in luns)
 
 
@@ -73,7 +73,7 @@ async def test_drain_waits_for_commands_in_flight(slow_bench, slow_volume):
     drained = asyncio.create_task(slow_bench.server.drain(slow_bench.lu))
     await asyncio.sleep(0)
     assert not drained.done()
-    slow_volume.let_go.set()
+    slow_volume.proceed.set()
     await drained
     assert (await write).status == 0
 
@@ -85,6 +85,6 @@ async def test_nexus_being_torn_down_is_not_added_to_a_new_lu(slow_bench, slow_v
     losing = asyncio.create_task(slow_bench.server.nexus_lost(slow_bench.nexus_a))
     await asyncio.sleep(0)
     unit = add_unit(slow_bench)
-    slow_volume.let_go.set()
+    slow_volume.proceed.set()
     await asyncio.gather(write, losing)
     assert unit.unit_attentions.nexuses == {slow_bench.nexus_b}

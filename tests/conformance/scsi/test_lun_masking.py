@@ -213,6 +213,6 @@ async def test_a_reset_does_not_touch_a_command_on_a_masked_unit(slow_volume: Sl
     async with asyncio.timeout(5):  # the reset must not wait for the blocked write
         await server.manage_tasks(MASKED, TaskFunction.TARGET_WARM_RESET, 0, 0)
     assert not task.is_aborted
-    slow_volume.let_go.set()
+    slow_volume.proceed.set()
     await wait_until(writing.done, within=5, what="the write's end")
     assert writing.result().status is ScsiStatus.GOOD and not task.is_aborted

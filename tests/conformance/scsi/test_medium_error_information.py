@@ -17,7 +17,7 @@ READ, WRITE = "28 00 00000010 00 0008", "2a 00 00000010 00 0008"
 
 def failing_at(offset_bytes):
     async def fail(*_args, **_options):
-        raise MediumFailure("told", offset_bytes=offset_bytes)
+        raise MediumFailure("injected", offset_bytes=offset_bytes)
 
     return fail
 
@@ -49,7 +49,7 @@ async def test_lba_over_32_bits_is_reported_only_in_descriptor_format(bench, mon
 
 
 @pytest.fixture
-async def cut_bench(bench, tmp_path):
+async def truncated_bench(bench, tmp_path):
     """A bench with a 2048-block file volume whose file was truncated inside block 18."""
     path = tmp_path / "volume"
     volume = FileVolume.open(path, 2048 * 512, create=True)
@@ -59,16 +59,16 @@ async def cut_bench(bench, tmp_path):
     await volume.close()
 
 
-async def test_read_of_truncated_file_reports_the_first_incomplete_block(cut_bench):
-    await cut_bench.good("28 00 00000010 00 0002")
-    sense = await cut_bench.refused(READ)
+async def test_read_of_truncated_file_reports_the_first_incomplete_block(truncated_bench):
+    await truncated_bench.good("28 00 00000010 00 0002")
+    sense = await truncated_bench.refused(READ)
     assert (sense.sense_key, sense.asc_ascq, sense.information) == (0x3, 0x1100, 18)
-    sense = await cut_bench.refused("28 00 00000020 00 0001")
+    sense = await truncated_bench.refused("28 00 00000020 00 0001")
     assert sense.information == 32
 
 
-async def test_verify_of_truncated_file_reports_the_first_incomplete_block(cut_bench):
-    await cut_bench.good("2a 00 00000011 00 0001", b"d" * 512)
-    outcome = await cut_bench.run("2f 02 00000011 00 0004", b"d" * 512 + bytes(1536))
+async def test_verify_of_truncated_file_reports_the_first_incomplete_block(truncated_bench):
+    await truncated_bench.good("2a 00 00000011 00 0001", b"d" * 512)
+    outcome = await truncated_bench.run("2f 02 00000011 00 0004", b"d" * 512 + bytes(1536))
     assert outcome.status is ScsiStatus.CHECK_CONDITION
     assert decode_sense(outcome.sense).information == 18

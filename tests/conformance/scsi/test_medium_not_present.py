@@ -18,7 +18,7 @@ NEED_THE_MEDIUM = {
     "GET LBA STATUS": "9e 12 0000000000000000 000000ff",
     "START STOP UNIT that starts": START,
 }
-DO_NOT = {
+NEED_NO_MEDIUM = {
     "INQUIRY": "12 00 00 00 60",
     "REPORT LUNS": "a0 00 00 000000 00000100",
     "MODE SENSE(6)": "1a 00 3f 00 ff",
@@ -35,7 +35,7 @@ async def test_command_that_needs_the_medium_returns_not_ready(removable_bench, 
     assert (sense.sense_key, sense.asc_ascq) == (0x2, 0x3A00)
 
 
-@pytest.mark.parametrize("cdb", DO_NOT.values(), ids=DO_NOT)
+@pytest.mark.parametrize("cdb", NEED_NO_MEDIUM.values(), ids=NEED_NO_MEDIUM)
 async def test_command_that_needs_no_medium_succeeds(removable_bench, cdb):
     await removable_bench.good(EJECT)
     await removable_bench.good(cdb)

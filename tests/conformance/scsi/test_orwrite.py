@@ -58,7 +58,7 @@ async def test_concurrent_commands_lose_no_bits(slow_bench, slow_volume):
     await slow_volume.waiting.wait()
     second = asyncio.create_task(slow_bench.run(orwrite(8, 1), b"\x80" * 512, slow_bench.nexus_b))
     await asyncio.sleep(0)
-    slow_volume.let_go.set()
+    slow_volume.proceed.set()
     for outcome in await asyncio.gather(first, second):
         assert outcome.status is ScsiStatus.GOOD
     assert await slow_bench.good(encode_block_cdb(Code.READ_16, 8, 1)) == b"\x81" * 512

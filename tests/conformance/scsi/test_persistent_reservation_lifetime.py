@@ -44,7 +44,7 @@ async def test_nexus_preempted_while_logged_out_gets_only_power_on_attention(pr,
     await pr.register(NEXUS_A, NEXUS_B)
     await pr.bench.server.nexus_lost(NEXUS_A)
     assert await pr.out(action, NEXUS_B, KEY_A) is GOOD
-    assert NEXUS_A not in pr.bench.lu.unit_attentions.pending, "nothing is kept for who may never come"
+    assert NEXUS_A not in pr.bench.lu.unit_attentions.pending, "no unit attention is queued for a lost nexus"
     pr.bench.server.nexus_established(NEXUS_A)
-    assert await pr.hears(NEXUS_A) == [0x2900]
+    assert await pr.unit_attentions(NEXUS_A) == [0x2900]
     assert await pr.keys() == ([KEY_B] if action == PREEMPT else [])

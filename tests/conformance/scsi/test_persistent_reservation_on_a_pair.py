@@ -26,7 +26,7 @@ class Pair:
     def __init__(self):
         self.answer = True
         self.unsettled = None
-        self.orders = []
+        self.requests = []
 
     def must_forward(self, *, writes):
         return False
@@ -39,7 +39,7 @@ class Pair:
 
     async def persistent_reserve_out(self, request, aborted):
         assert not aborted()
-        self.orders.append(request)
+        self.requests.append(request)
         if isinstance(self.answer, Exception):
             raise self.answer
         return self.answer
@@ -62,7 +62,7 @@ def paired(pair):
 async def test_pr_out_request_is_passed_to_the_pair_unchanged(paired, pair):
     data = BasicParameters(0, KEY_A).encode()
     await paired.good(out_cdb(REGISTER, 24, EA), data)
-    (request,) = pair.orders
+    (request,) = pair.requests
     assert (request.nexus, request.tag, request.service_action, request.scope_and_type) == (
         NEXUS_A,
         paired.tag,
@@ -90,11 +90,13 @@ async def test_parameter_list_and_storage_errors_return_sense_data(paired, pair)
     assert (sense.asc_ascq, sense.field_pointer, sense.in_parameter_list) == (0x2600, 8, True)
     pair.answer = MediumFailure("no space")
     assert (await paired.refused(out_cdb(RESERVE, 24), bytes(24))).asc_ascq == 0x4400
-    assert (await paired.refused(out_cdb(RESERVE, 25), bytes(24))).asc_ascq == 0x1A00, "the pair is not asked"
+    assert (await paired.refused(out_cdb(RESERVE, 25), bytes(24))).asc_ascq == 0x1A00, (
+        "rejected before it reaches the pair"
+    )
 
 
 async def test_pr_out_during_failover_returns_alua_transition(paired, pair):
-    pair.answer = InTransition("a moment")
+    pair.answer = InTransition("failover")
     sense = await paired.refused(out_cdb(RESERVE, 24), bytes(24))
     assert (sense.sense_key, sense.asc_ascq) == (2, 0x040A)
 

@@ -28,18 +28,18 @@ class Store:
     """An in-memory reservation store whose ``save`` blocks until ``proceed`` is set."""
 
     def __init__(self) -> None:
-        self.kept: PersistentReservation | None = None
+        self.persisted: PersistentReservation | None = None
         self.saves = 0
         self.fails = False
-        self.let_go = asyncio.Event()
-        self.let_go.set()
+        self.proceed = asyncio.Event()
+        self.proceed.set()
 
     async def save(self, reservation: PersistentReservation | None) -> None:
-        await self.let_go.wait()
+        await self.proceed.wait()
         if self.fails:
             raise MediumFailure("the disk is full")
         self.saves += 1
-        self.kept = reservation
+        self.persisted = reservation
 
 
 @pytest.fixture
@@ -56,8 +56,8 @@ def pr(store):
 async def test_aptpl_persists_registrations_and_reservation(pr, store, action):
     assert await pr.out(action, NEXUS_A, KEY_A, aptpl=True) is GOOD
     await pr.reserve(WE)
-    assert store.kept is not None
-    assert list(store.kept.registrations) == [NEXUS_A] and store.kept.holder == NEXUS_A
+    assert store.persisted is not None
+    assert list(store.persisted.registrations) == [NEXUS_A] and store.persisted.holder == NEXUS_A
     assert (await pr.read(2)).hex(" ") == "00 08 1d c1 ea 01 00 00"  # PTPL_C, PTPL_A
 
 
@@ -72,31 +72,31 @@ async def test_aptpl_bit_of_the_last_registration_applies(pr, store):
     """SPC-4 6.16.3: only the service actions that register evaluate the APTPL bit."""
     await pr.out(REGISTER, NEXUS_A, KEY_A, aptpl=True)
     await pr.out(RESERVE, NEXUS_A, kind=WE)
-    assert store.kept is not None
+    assert store.persisted is not None
     await pr.out(REGISTER, NEXUS_B, KEY_B, aptpl=False)
-    assert store.kept is None
+    assert store.persisted is None
     await pr.out(RELEASE, NEXUS_A, kind=WE, aptpl=True)
-    assert store.kept is None
+    assert store.persisted is None
     await pr.reserve(WE)
     assert await pr.move(NEXUS_A, NEXUS_C, aptpl=True) is GOOD
-    assert store.kept is not None and store.kept.holder == NEXUS_C
+    assert store.persisted is not None and store.persisted.holder == NEXUS_C
 
 
 async def test_aptpl_covers_earlier_registrations_and_later_changes(pr, store):
     await pr.register(NEXUS_A)
     await pr.out(REGISTER, NEXUS_B, KEY_B, aptpl=True)
-    assert list(store.kept.registrations) == [NEXUS_A, NEXUS_B]
+    assert list(store.persisted.registrations) == [NEXUS_A, NEXUS_B]
     await pr.out(CLEAR, NEXUS_A)
-    assert store.kept is not None and not store.kept.registrations
+    assert store.persisted is not None and not store.persisted.registrations
 
 
 async def test_update_is_durable_before_it_takes_effect_or_returns_good(pr, store):
     await pr.out(REGISTER, NEXUS_A, KEY_A, aptpl=True)
-    store.let_go.clear()
+    store.proceed.clear()
     result = asyncio.create_task(pr.out(RESERVE, NEXUS_A, kind=WE))
     await asyncio.sleep(0)
     assert not result.done() and not pr.bench.lu.reservation.is_reserved
-    store.let_go.set()
+    store.proceed.set()
     assert await result is GOOD and pr.bench.lu.reservation.is_reserved
 
 

@@ -24,8 +24,8 @@ async def test_clear_by_any_registrant_removes_registrations_and_reservation(pr,
         await pr.reserve(kind)
     assert await pr.out(CLEAR, NEXUS_B, kind=0xF, scope=0xF) is GOOD  # scope and type are ignored
     assert await pr.keys() == [] and await pr.reservation() is None and await pr.generation() == 4
-    assert await pr.hears(NEXUS_A) == await pr.hears(NEXUS_C) == [0x2A03]
-    assert await pr.hears(NEXUS_B) == []
+    assert await pr.unit_attentions(NEXUS_A) == await pr.unit_attentions(NEXUS_C) == [0x2A03]
+    assert await pr.unit_attentions(NEXUS_B) == []
     assert await write_status(pr.bench, NEXUS_C) is GOOD
 
 

@@ -40,9 +40,9 @@ async def test_preempting_the_holder_transfers_the_reservation(pr, action, kind,
     assert await pr.keys() == [KEY_B, KEY_C]
     assert await pr.reservation() == (0 if new in AR else KEY_B, new)
     assert await pr.generation() == 4
-    assert await pr.hears(NEXUS_A) == [0x2A05]
-    assert await pr.hears(NEXUS_B) == []
-    assert await pr.hears(NEXUS_C) == ([] if new == kind else [0x2A04])
+    assert await pr.unit_attentions(NEXUS_A) == [0x2A05]
+    assert await pr.unit_attentions(NEXUS_B) == []
+    assert await pr.unit_attentions(NEXUS_C) == ([] if new == kind else [0x2A04])
     assert await write_status(pr.bench, NEXUS_A) is CONFLICT
     assert await write_status(pr.bench, NEXUS_B) is GOOD
 
@@ -53,7 +53,7 @@ async def test_preempting_the_holder_removes_all_registrations_with_its_key(pr, 
     await pr.reserve(WE)
     assert await pr.out(action, NEXUS_B, KEY_A, kind=WE) is GOOD
     assert await pr.keys() == [KEY_B, KEY_C]
-    assert await pr.hears(NEXUS_A) == await pr.hears(NEXUS_A_OTHER_ISID) == [0x2A05]
+    assert await pr.unit_attentions(NEXUS_A) == await pr.unit_attentions(NEXUS_A_OTHER_ISID) == [0x2A05]
 
 
 async def test_preemptor_with_the_holder_key_keeps_its_registration(pr, action):
@@ -73,8 +73,8 @@ async def test_holder_can_preempt_itself_to_change_the_type(pr, action, kind):
     await pr.reserve(kind)
     assert await pr.out(action, NEXUS_A, KEY_A, kind=EA) is GOOD
     assert await pr.reservation() == (KEY_A, EA) and await pr.keys() == [KEY_A, KEY_B]
-    assert await pr.hears(NEXUS_A) == []
-    assert await pr.hears(NEXUS_B) == ([] if kind == EA else [0x2A04])
+    assert await pr.unit_attentions(NEXUS_A) == []
+    assert await pr.unit_attentions(NEXUS_B) == ([] if kind == EA else [0x2A04])
 
 
 @pytest.mark.parametrize("kind", [None, *TYPES])
@@ -87,8 +87,8 @@ async def test_preempting_another_registrant_keeps_the_reservation(pr, action, k
     assert await pr.out(action, NEXUS_B, KEY_C, kind=0xF, scope=0xF) is GOOD
     assert await pr.keys() == [KEY_A, KEY_B] and await pr.reservation() == before
     assert await pr.generation() == 4
-    assert await pr.hears(NEXUS_C) == [0x2A05]
-    assert await pr.hears(NEXUS_A) == await pr.hears(NEXUS_B) == []
+    assert await pr.unit_attentions(NEXUS_C) == [0x2A05]
+    assert await pr.unit_attentions(NEXUS_A) == await pr.unit_attentions(NEXUS_B) == []
 
 
 @pytest.mark.parametrize("kind", [None, *AR])
@@ -99,7 +99,7 @@ async def test_preempting_own_key_unregisters_without_unit_attention(pr, action,
         await pr.reserve(kind)
     assert await pr.out(action, NEXUS_B, KEY_B) is GOOD
     assert await pr.keys() == [KEY_A]
-    assert await pr.hears(NEXUS_A) == await pr.hears(NEXUS_B) == []
+    assert await pr.unit_attentions(NEXUS_A) == await pr.unit_attentions(NEXUS_B) == []
 
 
 @pytest.mark.parametrize("kind", AR)
@@ -118,8 +118,8 @@ async def test_key_0_preempts_all_other_registrants_under_all_registrants_type(p
     await pr.reserve(kind)
     assert await pr.out(action, NEXUS_C, 0, kind=new) is GOOD
     assert await pr.keys() == [KEY_C] and (await pr.reservation())[1] == new
-    assert await pr.hears(NEXUS_A) == await pr.hears(NEXUS_B) == [0x2A05]
-    assert await pr.hears(NEXUS_C) == []
+    assert await pr.unit_attentions(NEXUS_A) == await pr.unit_attentions(NEXUS_B) == [0x2A05]
+    assert await pr.unit_attentions(NEXUS_C) == []
 
 
 @pytest.mark.parametrize("kind", SINGLE)

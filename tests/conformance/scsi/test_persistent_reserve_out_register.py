@@ -92,8 +92,8 @@ async def test_unregistering_the_holder_releases_single_holder_types(pr, kind, a
     assert await pr.keys() == [KEY_B]
     still_held = kind in (7, 8)  # by the remaining registrant
     assert (await pr.reservation() is not None) is still_held
-    assert await pr.hears(NEXUS_B) == ([0x2A04] if kind in RO else [])
-    assert await pr.hears(NEXUS_A) == []
+    assert await pr.unit_attentions(NEXUS_B) == ([0x2A04] if kind in RO else [])
+    assert await pr.unit_attentions(NEXUS_A) == []
 
 
 @pytest.mark.parametrize("kind", TYPES)
@@ -112,7 +112,7 @@ async def test_unregistering_another_registrant_keeps_the_reservation(pr, kind):
     await pr.reserve(kind)
     assert await pr.out(REGISTER, NEXUS_B, 0) is GOOD
     assert await pr.reservation() == (KEY_A, kind)
-    assert await pr.hears(NEXUS_A) == []
+    assert await pr.unit_attentions(NEXUS_A) == []
 
 
 async def test_registration_over_the_limit_is_rejected(pr, monkeypatch):

@@ -36,7 +36,12 @@ async def test_move_to_unregistered_nexus_registers_it_as_holder(pr, kind, unreg
     assert pr.bench.lu.reservation.persistent.holder == NEXUS_C
     assert await pr.keys() == ([KEY_B, NEW] if unregister else [KEY_A, KEY_B, NEW])
     assert await pr.generation() == 3
-    assert await pr.hears(NEXUS_A) == await pr.hears(NEXUS_B) == await pr.hears(NEXUS_C) == []
+    assert (
+        await pr.unit_attentions(NEXUS_A)
+        == await pr.unit_attentions(NEXUS_B)
+        == await pr.unit_attentions(NEXUS_C)
+        == []
+    )
     assert await write_status(pr.bench, NEXUS_C) is GOOD
 
 

@@ -29,8 +29,8 @@ async def test_release_by_the_holder_keeps_the_registrations(pr, kind):
     assert await pr.reservation() is None
     assert await pr.keys() == [KEY_A, KEY_B] and await pr.generation() == generation
     assert await write_status(pr.bench, NEXUS_C) is GOOD
-    assert await pr.hears(NEXUS_B) == ([0x2A04] if kind in RO + AR else [])
-    assert await pr.hears(NEXUS_A) == await pr.hears(NEXUS_C) == []
+    assert await pr.unit_attentions(NEXUS_B) == ([0x2A04] if kind in RO + AR else [])
+    assert await pr.unit_attentions(NEXUS_A) == await pr.unit_attentions(NEXUS_C) == []
 
 
 @pytest.mark.parametrize("kind", TYPES)

@@ -19,18 +19,18 @@ def cdb(action, list_id=7, length=0xFFFF):
     return (bytes((0x84, action, list_id)) + bytes(7) + length.to_bytes(4, "big")).hex()
 
 
-async def ask(bench, action, list_id=7, nexus=NEXUS_A):
+async def receive_results(bench, action, list_id=7, nexus=NEXUS_A):
     return await bench.run(cdb(action, list_id), nexus=nexus)
 
 
 async def good(bench, action, list_id=7):
-    outcome = await ask(bench, action, list_id)
+    outcome = await receive_results(bench, action, list_id)
     assert not outcome.status, outcome
     return bytes(outcome.data_in)
 
 
-async def unknown(bench, action, list_id=7, nexus=NEXUS_A):
-    sense_data = sense(await ask(bench, action, list_id, nexus))
+async def is_unknown(bench, action, list_id=7, nexus=NEXUS_A):
+    sense_data = sense(await receive_results(bench, action, list_id, nexus))
     return (str(sense_data), sense_data.field_pointer) == ("5h 24h/00h", 2)
 
 
@@ -38,7 +38,7 @@ async def test_status_of_completed_copy_reports_segments_and_bytes():
     bench = await CopyBench().fill()
     await bench.good(segment(0, 1, 4), segment(0, 1, 4))
     assert await good(bench, STATUS) == struct.pack(">IBHBI", 8, 0x01, 2, 0, 4096)
-    assert await good(bench, STATUS) == struct.pack(">IBHBI", 8, 0x01, 2, 0, 4096), "it may be asked again"
+    assert await good(bench, STATUS) == struct.pack(">IBHBI", 8, 0x01, 2, 0, 4096), "the status can be read repeatedly"
 
 
 async def test_status_of_running_copy_reports_progress():
@@ -47,11 +47,11 @@ async def test_status_of_running_copy_reports_progress():
     running = asyncio.create_task(bench.copy(bench.request(segment(0, 2, 8), segment(0, 1, 8))))
     await volume.waiting.wait()
     assert await good(bench, STATUS) == struct.pack(">IBHBI", 8, 0x00, 1, 0, 4096)
-    assert await unknown(bench, FAILURE) and await unknown(bench, DATA)
+    assert await is_unknown(bench, FAILURE) and await is_unknown(bench, DATA)
     again = sense(await bench.copy(bench.request(segment(0, 2, 8))))
-    assert str(again) == "5h 00h/16h", "OPERATION IN PROGRESS: a list identifier twice"
-    assert not (await bench.copy(bench.request(segment(0, 2, 8)), NEXUS_B)).status, "another nexus has its own"
-    volume.let_go.set()
+    assert str(again) == "5h 00h/16h", "OPERATION IN PROGRESS: duplicate list identifier"
+    assert not (await bench.copy(bench.request(segment(0, 2, 8)), NEXUS_B)).status, "list identifiers are per nexus"
+    volume.proceed.set()
     assert not (await running).status
 
 
@@ -63,7 +63,9 @@ async def test_failure_details_are_returned_once():
     available, status, length = struct.unpack(">I52xBxH", details[:60])
     assert (available, status, length) == (len(details) - 4, 0x02, len(details) - 60)
     assert details[60:] == outcome.sense
-    assert await unknown(bench, FAILURE) and await unknown(bench, STATUS), "told once, then forgotten"
+    assert await is_unknown(bench, FAILURE) and await is_unknown(bench, STATUS), (
+        "results are discarded once the details are read"
+    )
 
 
 async def test_successful_copy_has_no_failure_details():
@@ -81,17 +83,17 @@ async def test_no_data_are_held():
 @pytest.mark.parametrize("action", [STATUS, DATA, FAILURE])
 async def test_unknown_list_identifier_is_rejected(action):
     bench = await CopyBench().fill()
-    assert await unknown(bench, action)
+    assert await is_unknown(bench, action)
     await bench.good(segment(0, 1, 4))
-    assert await unknown(bench, action, list_id=8)
-    assert await unknown(bench, action, nexus=NEXUS_B), "another nexus's copy"
+    assert await is_unknown(bench, action, list_id=8)
+    assert await is_unknown(bench, action, nexus=NEXUS_B), "another nexus's copy"
 
 
 @pytest.mark.parametrize(("usage", "list_id"), [(ListIdUsage.DISCARD, 7), (ListIdUsage.NO_LIST_ID, 0)])
 async def test_results_are_not_held_unless_requested(usage, list_id):
     bench = await CopyBench().fill()
     assert not (await bench.copy(bench.request(segment(0, 1, 4), usage=usage, list_id=list_id))).status
-    assert await unknown(bench, STATUS, list_id)
+    assert await is_unknown(bench, STATUS, list_id)
 
 
 @pytest.mark.parametrize("how", ["lost", "reset"])
@@ -103,7 +105,7 @@ async def test_nexus_loss_and_reset_discard_the_results(how):
     else:
         bench.units[0].reset(AscAscq.BUS_DEVICE_RESET_FUNCTION_OCCURRED)
     bench.units[0].unit_attentions.pending.clear()
-    assert await unknown(bench, STATUS)
+    assert await is_unknown(bench, STATUS)
 
 
 async def test_operating_parameters_report_the_limits():
@@ -122,7 +124,7 @@ async def test_copy_over_the_concurrency_limit_returns_busy():
     running = [asyncio.create_task(bench.copy(one)) for one in lists[:-1]]
     await volume.waiting.wait()
     assert (await bench.copy(lists[-1])).status is ScsiStatus.BUSY
-    volume.let_go.set()
+    volume.proceed.set()
     assert {(await one).status for one in running} == {ScsiStatus.GOOD}
     assert not (await bench.copy(lists[-1])).status
 
@@ -134,8 +136,8 @@ async def test_oldest_results_are_evicted_at_the_retention_limit():
         request = bench.request(segment(0, 1, 1), list_id=number % 256)
         assert not (await bench.copy(request, nexuses[number // 256])).status
     assert len(bench.units[0].copies._by_list_id) == MAX_RETAINED_COPIES
-    assert await unknown(bench, STATUS, list_id=0), "the oldest is forgotten"
-    assert not (await ask(bench, STATUS, 5, NEXUS_B)).status
+    assert await is_unknown(bench, STATUS, list_id=0), "the oldest result is evicted"
+    assert not (await receive_results(bench, STATUS, 5, NEXUS_B)).status
 
 
 async def test_failure_details_follow_d_sense():

@@ -24,7 +24,7 @@ from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B, Bench, make_bench
 TABLE = """
 code  action  RESERVE  WE  EA  registered  WE-RR  EA-RR   clause
 00    -       C        A   A   A           A      A       SPC-4 t65 TEST UNIT READY
-01    -       C        C   C   A           C      C       SPC-2 tB.2 SEEK, of which it is one
+01    -       C        C   C   A           C      C       SPC-2 tB.2 SEEK (REZERO UNIT is a seek)
 03    -       A        A   A   A           A      A       SPC-4 t65 REQUEST SENSE
 04    -       C        C   C   A           C      C       SBC-3 t13 FORMAT UNIT
 08    -       C        A   C   A           A      C       SBC-3 t13 READ
@@ -32,7 +32,7 @@ code  action  RESERVE  WE  EA  registered  WE-RR  EA-RR   clause
 0B    -       C        C   C   A           C      C       SPC-2 tB.2 SEEK
 12    -       A        A   A   A           A      A       SPC-4 t65 INQUIRY
 15    -       C        C   C   A           C      C       SPC-4 t65 MODE SELECT
-1A    -       A        A   A   A           A      A       ours: at discovery, MODE SENSE
+1A    -       A        A   A   A           A      A       deviation: at discovery, MODE SENSE
 1B/00 -       C        C   C   A           C      C       SBC-3 t13 START STOP UNIT, START 0
 1B/01 -       A        A   A   A           A      A       SBC-3 t13 START STOP UNIT, START 1, POWER CONDITION 0h
 1B/11 -       C        C   C   A           C      C       SBC-3 t13 START STOP UNIT, START 1, POWER CONDITION 1h
@@ -59,7 +59,7 @@ code  action  RESERVE  WE  EA  registered  WE-RR  EA-RR   clause
 4C    -       C        C   C   A           C      C       SPC-4 t65 LOG SELECT
 4D    -       A        A   A   A           A      A       SPC-4 t65 LOG SENSE
 55    -       C        C   C   A           C      C       SPC-4 t65 MODE SELECT
-5A    -       A        A   A   A           A      A       ours: at discovery, MODE SENSE
+5A    -       A        A   A   A           A      A       deviation: at discovery, MODE SENSE
 5E    00      C        A   A   A           A      A       SPC-4 t65 PERSISTENT RESERVE IN
 5E    01      C        A   A   A           A      A       SPC-4 t65 PERSISTENT RESERVE IN
 5E    02      C        A   A   A           A      A       SPC-4 t65 PERSISTENT RESERVE IN
@@ -84,27 +84,27 @@ code  action  RESERVE  WE  EA  registered  WE-RR  EA-RR   clause
 9E    12      C        A   C   A           A      C       SBC-3 t13 GET LBA STATUS
 A0    -       A        A   A   A           A      A       SPC-4 t65 REPORT LUNS
 A3    0A      A        A   A   A           A      A       SPC-4 t65 REPORT TARGET PORT GROUPS
-A3    0C      A        A   A   A           A      A       ours: at discovery, REPORT SUPPORTED OPERATION CODES
-A3    0D      A        A   A   A           A      A       ours: at discovery, REPORT SUPPORTED TASK MANAGEMENT FUNCTIONS
+A3    0C      A        A   A   A           A      A       deviation: at discovery, REPORT SUPPORTED OPERATION CODES
+A3    0D      A        A   A   A           A      A       deviation: at discovery, REPORT SUPPORTED TMFs
 A4    0A      C        C   C   A           C      C       SPC-4 t65 SET TARGET PORT GROUPS
 A8    -       C        A   C   A           A      C       SBC-3 t13 READ
 AA    -       C        C   C   A           C      C       SBC-3 t13 WRITE
 AE    -       C        C   C   A           C      C       SBC-3 t13 WRITE AND VERIFY
 AF    -       C        A   C   A           A      C       SBC-3 t13 VERIFY
 B7    -       C        A   C   A           A      C       SBC-3 t13 READ DEFECT DATA
-C0    00      A        A   A   A           A      A       ours: how a reservation comes to be decided
-C0    01      A        A   A   A           A      A       ours: says how the array is doing
-C1    00      A        A   A   A           A      A       ours
-C1    01      A        A   A   A           A      A       ours
-C1    02      A        A   A   A           A      A       ours
-C1    03      A        A   A   A           A      A       ours
-C1    04      A        A   A   A           A      A       ours
-C1    05      A        A   A   A           A      A       ours
-C1    06      A        A   A   A           A      A       ours
-C1    07      A        A   A   A           A      A       ours
-C1    08      A        A   A   A           A      A       ours
-C1    09      A        A   A   A           A      A       ours
-C1    0A      A        A   A   A           A      A       ours
+C0    00      A        A   A   A           A      A       vendor-specific: pair status
+C0    01      A        A   A   A           A      A       vendor-specific: array status
+C1    00      A        A   A   A           A      A       vendor-specific
+C1    01      A        A   A   A           A      A       vendor-specific
+C1    02      A        A   A   A           A      A       vendor-specific
+C1    03      A        A   A   A           A      A       vendor-specific
+C1    04      A        A   A   A           A      A       vendor-specific
+C1    05      A        A   A   A           A      A       vendor-specific
+C1    06      A        A   A   A           A      A       vendor-specific
+C1    07      A        A   A   A           A      A       vendor-specific
+C1    08      A        A   A   A           A      A       vendor-specific
+C1    09      A        A   A   A           A      A       vendor-specific
+C1    0A      A        A   A   A           A      A       vendor-specific
 """
 
 # Reservation commands, by sender. Column RESERVE applies under a SCSI-2 reservation of another nexus; the others apply
@@ -114,19 +114,19 @@ C1    0A      A        A   A   A           A      A       ours
 # RELEASE from a nexus other than the holder has no effect (SPC-2 7.18.2).
 # "c" means allowed except under the All Registrants types, where REGISTER AND MOVE conflicts (SPC-4 5.13.8).
 RESERVING = """
-code  action  RESERVE  holder  registered  stranger  clause
-16    -       C        A       rr          C         SPC-4 5.13.3, SPC-2 5.5.1 RESERVE(6)
-17    -       A        A       rr          C         SPC-4 5.13.3, SPC-2 5.5.1 RELEASE(6)
-56    -       C        A       rr          C         SPC-4 5.13.3, SPC-2 5.5.1 RESERVE(10)
-57    -       A        A       rr          C         SPC-4 5.13.3, SPC-2 5.5.1 RELEASE(10)
-5F    00      C        A       A           A         SPC-4 t66 REGISTER
-5F    01      C        A       C           C         SPC-4 t66 RESERVE
-5F    02      C        A       A           C         SPC-4 t66 RELEASE
-5F    03      C        A       A           C         SPC-4 t66 CLEAR
-5F    04      C        A       A           C         SPC-4 t66 PREEMPT
-5F    05      C        A       A           C         SPC-4 t66 PREEMPT AND ABORT
-5F    06      C        A       A           A         SPC-4 t66 REGISTER AND IGNORE EXISTING KEY
-5F    07      C        c       C           C         SPC-4 t66, 5.13.8 REGISTER AND MOVE
+code  action  RESERVE  holder  registered  unregistered  clause
+16    -       C        A       rr          C             SPC-4 5.13.3, SPC-2 5.5.1 RESERVE(6)
+17    -       A        A       rr          C             SPC-4 5.13.3, SPC-2 5.5.1 RELEASE(6)
+56    -       C        A       rr          C             SPC-4 5.13.3, SPC-2 5.5.1 RESERVE(10)
+57    -       A        A       rr          C             SPC-4 5.13.3, SPC-2 5.5.1 RELEASE(10)
+5F    00      C        A       A           A             SPC-4 t66 REGISTER
+5F    01      C        A       C           C             SPC-4 t66 RESERVE
+5F    02      C        A       A           C             SPC-4 t66 RELEASE
+5F    03      C        A       A           C             SPC-4 t66 CLEAR
+5F    04      C        A       A           C             SPC-4 t66 PREEMPT
+5F    05      C        A       A           C             SPC-4 t66 PREEMPT AND ABORT
+5F    06      C        A       A           A             SPC-4 t66 REGISTER AND IGNORE EXISTING KEY
+5F    07      C        c       C           C             SPC-4 t66, 5.13.8 REGISTER AND MOVE
 """
 
 State: TypeAlias = int | str
@@ -135,20 +135,20 @@ State: TypeAlias = int | str
 RESERVED_BY_RESERVE = "RESERVE"
 TYPES = {1: "WE", 3: "EA", 5: "WE-RO", 6: "EA-RO", 7: "WE-AR", 8: "EA-AR"}
 STATES: tuple[State, ...] = ("none", RESERVED_BY_RESERVE, *TYPES)
-ROLES = ("holder", "registrant", "registrant with the holder's key", "stranger")
+ROLES = ("holder", "registrant", "registrant with the holder's key", "unregistered")
 
-OF_THE_HOLDER, OF_ANOTHER = 0x1111, 0x2222
+HOLDER_KEY, OTHER_KEY = 0x1111, 0x2222
 NEXUSES = {
     "holder": NEXUS_A,
     "registrant": NEXUS_B,
     "registrant with the holder's key": ITNexus("iqn.2026-11.org.example:c", b"\x80\0\0\0\0\x03"),
-    "stranger": ITNexus("iqn.2026-11.org.example:d", b"\x80\0\0\0\0\x04"),
+    "unregistered": ITNexus("iqn.2026-11.org.example:d", b"\x80\0\0\0\0\x04"),
 }
 KEYS = {
-    "holder": OF_THE_HOLDER,
-    "registrant": OF_ANOTHER,
-    "registrant with the holder's key": OF_THE_HOLDER,
-    "stranger": 0,
+    "holder": HOLDER_KEY,
+    "registrant": OTHER_KEY,
+    "registrant with the holder's key": HOLDER_KEY,
+    "unregistered": 0,
 }
 
 
@@ -205,7 +205,7 @@ def expect(line: Line, state: State, role: str) -> str:
     kind = TYPES[state]
     if kind in ("WE", "EA"):
         return line.columns[kind]
-    return line.columns[f"{kind[:2]}-RR"] if role == "stranger" else line.columns["registered"]
+    return line.columns[f"{kind[:2]}-RR"] if role == "unregistered" else line.columns["registered"]
 
 
 def expect_of_reserving(line: Line, state: State, role: str) -> str:
@@ -217,8 +217,8 @@ def expect_of_reserving(line: Line, state: State, role: str) -> str:
     if isinstance(state, str):
         return "A" if role == "holder" and not persistent else line.columns["RESERVE"]  # SPC-2 5.5.1
     kind = TYPES[state]
-    if role == "stranger":
-        return line.columns["stranger"]
+    if role == "unregistered":
+        return line.columns["unregistered"]
     holds = role == "holder" or kind.endswith("AR")
     cell = line.columns["holder" if holds else "registered"]
     if cell == "rr":
@@ -253,7 +253,7 @@ async def make_state(state: State) -> Bench:
         for role, key in KEYS.items():
             if key:
                 assert await persistent_reserve_out(bench, 0x06, role, 0, 0, key) is ScsiStatus.GOOD
-        assert await persistent_reserve_out(bench, 0x01, "holder", state, OF_THE_HOLDER, 0) is ScsiStatus.GOOD
+        assert await persistent_reserve_out(bench, 0x01, "holder", state, HOLDER_KEY, 0) is ScsiStatus.GOOD
     return bench
 
 
@@ -276,7 +276,7 @@ async def status_of_reserving(bench: Bench, line: Line, state: State, role: str)
     assert line.action is not None
     key, kind = (KEYS[role], state) if isinstance(state, int) else (0, 1)
     # PREEMPT needs a registered key, so it uses the holder's. REGISTER sets a new key.
-    action_key = OF_THE_HOLDER if line.action in (0x04, 0x05) else 0x3333
+    action_key = HOLDER_KEY if line.action in (0x04, 0x05) else 0x3333
     return await persistent_reserve_out(bench, line.action, role, kind, key, action_key)
 
 

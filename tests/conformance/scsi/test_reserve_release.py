@@ -77,7 +77,7 @@ async def test_new_session_gets_busy_while_the_old_holder_session_drains(slow_be
     for cdb in ("16", "00"):
         assert (await slow_bench.run(cdb, nexus=again)).status is ScsiStatus.BUSY
     assert (await slow_bench.run("16", nexus=slow_bench.nexus_b)).status is ScsiStatus.RESERVATION_CONFLICT
-    slow_bench.volume.let_go.set()
+    slow_bench.volume.proceed.set()
     await asyncio.gather(writing, losing)
     await slow_bench.good("16", nexus=again)
 

@@ -11,10 +11,10 @@ from tests.conformance.scsi.bench import ABORTING_FUNCTIONS, NEXUS_A, NEXUS_B, S
 from tests.conformance.scsi.sanitize_bench import REQUEST_SENSE, SIZE, STEPS, SanitizeBench
 
 
-async def goes_on(unit):
+async def assert_operation_completes(unit):
     unit.lu.unit_attentions.pending.clear()
     assert str(decode_sense(await unit.bench.good(REQUEST_SENSE, nexus=NEXUS_B))) == "2h 04h/1Bh"
-    unit.steps.let_on(STEPS)
+    unit.steps.allow(STEPS)
     await unit.done()
     assert await unit.content() == b"\xaa" * SIZE
 
@@ -29,7 +29,7 @@ async def test_task_management_aborts_the_command_but_not_the_operation(function
         assert await managing is TaskFunctionResponse.COMPLETE
         await running
     assert not unit.lu.tasks
-    await goes_on(unit)
+    await assert_operation_completes(unit)
 
 
 async def test_operation_continues_after_nexus_loss():
@@ -37,7 +37,7 @@ async def test_operation_continues_after_nexus_loss():
     await unit.overwrite()
     await unit.at_step()
     await unit.bench.server.nexus_lost(NEXUS_A)
-    await goes_on(unit)
+    await assert_operation_completes(unit)
 
 
 async def test_stop_and_start_do_not_make_the_lu_accessible():
@@ -47,7 +47,7 @@ async def test_stop_and_start_do_not_make_the_lu_accessible():
     for started in (False, True):
         unit.lu.is_started = started
         assert not unit.lu.is_accessible
-    await goes_on(unit)
+    await assert_operation_completes(unit)
     assert unit.lu.is_accessible
 
 
@@ -62,8 +62,8 @@ async def test_operation_waits_for_earlier_writes():
     await asyncio.sleep(0)
     assert str(decode_sense((await unit.bench.run("2a 00 00000000 00 0001", b"l" * 512)).sense)) == "2h 04h/1Bh"
     assert not volume.waiting.is_set(), "nothing is written before the older write has ended"
-    unit.steps.let_on(STEPS)
-    volume.let_go.set()
+    unit.steps.allow(STEPS)
+    volume.proceed.set()
     assert (await write).status is ScsiStatus.GOOD
     assert (await sanitize).status is ScsiStatus.GOOD
     assert bytes(await volume.read(0, 512)) == b"\xaa" * 512
@@ -77,7 +77,7 @@ async def test_later_ordered_command_does_not_block_the_operation():
     waiting = asyncio.create_task(unit.bench.server.execute(ordered))
     await asyncio.sleep(0)
     assert not waiting.done()
-    unit.steps.let_on(STEPS)
+    unit.steps.allow(STEPS)
     async with asyncio.timeout(5):
         assert (await sanitize).status is ScsiStatus.GOOD
         assert (await waiting).status is ScsiStatus.GOOD
@@ -98,8 +98,8 @@ async def test_sanitize_between_two_ordered_commands_does_not_deadlock():
     waiting = asyncio.create_task(bench.server.execute(second))
     await asyncio.sleep(0)
     assert unit.lu.operation is None
-    unit.steps.let_on(STEPS)
-    volume.let_go.set()
+    unit.steps.allow(STEPS)
+    volume.proceed.set()
     async with asyncio.timeout(5):
         for running in (writing, sanitize, waiting):
             assert (await running).status is ScsiStatus.GOOD
@@ -116,8 +116,8 @@ async def test_command_aborted_while_waiting_starts_no_operation():
     await asyncio.sleep(0)
     aborting = asyncio.create_task(unit.bench.server.manage_tasks(NEXUS_A, TaskFunction.ABORT_TASK, 0, unit.bench.tag))
     await asyncio.sleep(0)
-    volume.let_go.set()
+    volume.proceed.set()
     assert await aborting is TaskFunctionResponse.COMPLETE
     await asyncio.gather(write, sanitize)
-    assert unit.lu.operation is None and unit.lu.is_accessible and unit.notes.kept is None
+    assert unit.lu.operation is None and unit.lu.is_accessible and unit.store.current is None
     assert bytes(await volume.read(0, 512)) == b"k" * 512

@@ -26,40 +26,40 @@ class Failing(MemoryVolume):
 async def failed_unit(*, ause: bool, error: Exception | None = None) -> SanitizeBench:
     volume = Failing(SIZE, 512)
     unit = await SanitizeBench(volume).fill()
-    volume.error = error or MediumFailure("scratched")
-    unit.steps.let_on(STEPS)
+    volume.error = error or MediumFailure("injected")
+    unit.steps.allow(STEPS)
     outcome = await unit.overwrite(immed=False, ause=ause)
     assert str(decode_sense(outcome.sense)) == FAILED, "SANITIZE COMMAND FAILED"
     volume.error = None
     return unit
 
 
-@pytest.mark.parametrize("error", [MediumFailure("scratched"), SpaceExhausted("full"), OSError("a bug")])
+@pytest.mark.parametrize("error", [MediumFailure("injected"), SpaceExhausted("full"), OSError("a bug")])
 async def test_failure_is_returned_to_sanitize_and_later_commands(error):
     unit = await failed_unit(ause=False, error=error)
     for cdb in ("00", READ_ONE, WRITE_ONE, "1a 00 3f 00 ff", "1b 00 00 00 01", "04", "35"):
         assert str(await unit.bench.refused(cdb, bytes(512))) == FAILED
     assert str(decode_sense(await unit.bench.good(REQUEST_SENSE))) == FAILED
     await unit.bench.good("12 00 00 00 60")
-    assert unit.notes.kept is not None and unit.notes.kept.has_failed
+    assert unit.store.current is not None and unit.store.current.has_failed
 
 
 async def test_only_a_successful_sanitize_exits_restricted_failure_mode():
     unit = await failed_unit(ause=False)
     assert str(await unit.bench.refused(EXIT)) == "5h 24h/00h"
-    unit.steps.let_on(STEPS)
+    unit.steps.allow(STEPS)
     outcome = await unit.overwrite(immed=False, ause=True)
-    assert str(decode_sense(outcome.sense)) == "5h 24h/00h", "nor by way of the unrestricted one"
+    assert str(decode_sense(outcome.sense)) == "5h 24h/00h", "AUSE cannot leave the restricted mode"
     assert (await unit.overwrite(immed=False)).status is ScsiStatus.GOOD
     await unit.bench.good(READ_ONE)
-    assert await unit.content() == b"\xaa" * SIZE and unit.notes.kept is None
+    assert await unit.content() == b"\xaa" * SIZE and unit.store.current is None
 
 
 async def test_exit_failure_mode_exits_unrestricted_failure_mode():
     unit = await failed_unit(ause=True)
     await unit.bench.good(EXIT)
     await unit.bench.good(READ_ONE)
-    assert unit.notes.kept is None
+    assert unit.store.current is None
 
 
 async def test_exit_without_a_failure_is_no_error():
@@ -73,7 +73,7 @@ async def test_exit_with_a_parameter_list_is_rejected():
 async def test_operation_that_cannot_be_persisted_does_not_start():
     """The operation could not be resumed after a restart."""
     unit = await SanitizeBench().fill()
-    unit.notes.broken = True
+    unit.store.broken = True
     assert str(decode_sense((await unit.overwrite()).sense)) == "4h 44h/00h"
     assert unit.lu.operation is None and await unit.content() == b"k" * SIZE
     await unit.bench.good(READ_ONE)
@@ -81,7 +81,7 @@ async def test_operation_that_cannot_be_persisted_does_not_start():
 
 async def test_failure_mode_remains_if_metadata_cannot_be_written():
     unit = await failed_unit(ause=True)
-    unit.notes.broken = True
+    unit.store.broken = True
     assert (await unit.overwrite()).status is ScsiStatus.CHECK_CONDITION
     assert str(await unit.bench.refused(READ_ONE)) == FAILED
     assert (await unit.bench.run(EXIT)).status is ScsiStatus.CHECK_CONDITION
@@ -91,13 +91,13 @@ async def test_failure_mode_remains_if_metadata_cannot_be_written():
 async def test_exit_does_not_clear_a_concurrently_started_operation():
     """A new operation starts while the exit is being persisted. The LU must stay inaccessible throughout."""
     unit = await failed_unit(ause=True)
-    save, permits = unit.notes.save, asyncio.Semaphore(0)
+    save, permits = unit.store.save, asyncio.Semaphore(0)
 
     async def slow(operation):
         await permits.acquire()
         await save(operation)
 
-    unit.notes.save = slow  # type: ignore[method-assign]
+    unit.store.save = slow  # type: ignore[method-assign]
     leaving = asyncio.create_task(unit.bench.run(EXIT))
     await asyncio.sleep(0)
     again = asyncio.create_task(unit.overwrite(ause=True))
@@ -108,5 +108,5 @@ async def test_exit_does_not_clear_a_concurrently_started_operation():
     for _ in range(STEPS):
         permits.release()
     assert (await again).status is ScsiStatus.GOOD
-    unit.steps.let_on(STEPS)
+    unit.steps.allow(STEPS)
     await unit.done()

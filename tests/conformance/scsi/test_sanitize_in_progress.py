@@ -31,7 +31,7 @@ async def unit():
     await unit.overwrite(Overwrite(b"\xaa", 2))
     await unit.at_step()
     yield unit
-    unit.steps.let_on(2 * STEPS)
+    unit.steps.allow(2 * STEPS)
     await unit.done()
 
 
@@ -56,7 +56,7 @@ async def test_request_sense_and_check_conditions_report_progress(unit):
         assert (str(sense_data), sense_data.progress) == (IN_PROGRESS, (done - 1) * 65536 // 8)
         refused = await unit.bench.refused(READ_ONE)
         assert (str(refused), refused.progress) == (IN_PROGRESS, (done - 1) * 65536 // 8)
-        unit.steps.let_on(1)
+        unit.steps.allow(1)
         while unit.lu.operation.build_sense().progress == sense_data.progress:
             await unit.lu.operation.wait_for_progress()
         await unit.at_step()
@@ -76,7 +76,7 @@ async def test_extended_copy_from_or_to_the_lu_is_aborted():
     assert str(sense_data) == "Ah 0Dh/01h" and str(decode_sense(segment_error(sense_data).sense)) == IN_PROGRESS
     sense_data = await bench.refused(segment(0, 1, 1))
     assert str(sense_data) == "Ah 0Dh/01h" and str(decode_sense(segment_error(sense_data).sense)) == IN_PROGRESS
-    steps.let_on(4)
+    steps.allow(4)
     await wait_until(lambda: bench.units[1].operation is None)
 
 

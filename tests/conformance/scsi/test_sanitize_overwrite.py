@@ -17,7 +17,7 @@ async def unit():
 async def test_every_block_becomes_the_pattern(unit):
     """The pattern restarts in each block."""
     pattern = bytes(range(100))
-    unit.steps.let_on(STEPS)
+    unit.steps.allow(STEPS)
     assert (await unit.overwrite(Overwrite(pattern), immed=False)).status is ScsiStatus.GOOD
     assert await unit.content() == (pattern * 6)[:512] * (SIZE // 512)
     assert unit.lu.operation is None
@@ -35,7 +35,7 @@ async def test_invert_alternates_the_pattern_between_passes(unit, passes, invert
         await write(offset_bytes, data, fua=fua)
 
     unit.bench.volume.write = watched
-    unit.steps.let_on(passes * STEPS)
+    unit.steps.allow(passes * STEPS)
     assert not (await unit.overwrite(Overwrite(b"\x0f", passes, invert), immed=False)).status
     assert written == wanted
     assert await unit.content() == b"\x0f" * SIZE
@@ -51,7 +51,7 @@ async def test_each_pass_is_flushed_before_the_next(unit):
         log.append(offset_bytes)
 
     unit.bench.volume.flush, unit.bench.volume.write = flush, write
-    unit.steps.let_on(2 * STEPS)
+    unit.steps.allow(2 * STEPS)
     await unit.overwrite(Overwrite(b"x", 2), immed=False)
     one_pass = [step << 20 for step in range(STEPS)]
     assert log == [*one_pass, "flush", *one_pass, "flush"]
@@ -61,7 +61,7 @@ async def test_immed_returns_before_the_operation_ends(unit):
     assert (await unit.overwrite(immed=True)).status is ScsiStatus.GOOD
     await unit.at_step()
     assert unit.lu.operation is not None
-    unit.steps.let_on(STEPS)
+    unit.steps.allow(STEPS)
     await unit.done()
     assert await unit.content() == b"\xaa" * SIZE
 

@@ -8,10 +8,10 @@ async def test_sanitize_erases_the_atomic_write_journal(monkeypatch):
     unit = SanitizeBench()
     erased = []
 
-    async def forget():
+    async def erase_journal():
         erased.append("log")
 
-    monkeypatch.setattr(unit.bench.volume, "erase_atomic_journal", forget)
-    unit.steps.let_on(STEPS)
+    monkeypatch.setattr(unit.bench.volume, "erase_atomic_journal", erase_journal)
+    unit.steps.allow(STEPS)
     assert not (await unit.overwrite(Overwrite(b"\0"), immed=False)).status
     assert erased == ["log"]

@@ -24,7 +24,7 @@ PAIR_CONTROL = (0xC0, 0xC1)
 OLD, NEW = UnitIdentity("old"), UnitIdentity("new")
 
 
-def put(bench: Bench, identity: UnitIdentity | None) -> LogicalUnit | None:
+def replace_lu(bench: Bench, identity: UnitIdentity | None) -> LogicalUnit | None:
     """Replace the LU at ``LUN`` as a reload does. An identity of None only removes the old LU."""
     if bench.server.logical_units.pop(LUN, None):  # type: ignore[attr-defined]
         bench.server.on_inventory_changed(LUN)
@@ -50,9 +50,9 @@ async def sense(bench: Bench, cdb: str, data_out: bytes = b"", nexus: ITNexus = 
 @pytest.fixture
 async def changed(bench: Bench) -> Bench:
     """A bench whose LU has been replaced. Nexus A used the old LU; nexus B did not."""
-    put(bench, OLD)
+    replace_lu(bench, OLD)
     assert await sense(bench, WRITE, bytes(BLOCK)) == ""
-    put(bench, NEW)
+    replace_lu(bench, NEW)
     return bench
 
 
@@ -112,30 +112,30 @@ async def test_nexus_that_never_used_the_old_lu_is_unaffected(changed: Bench) ->
 
 
 async def test_inquiry_of_the_old_lu_counts_as_use(bench: Bench) -> None:
-    put(bench, OLD)
+    replace_lu(bench, OLD)
     await bench.run(STANDARD_INQUIRY, lun=LUN)
-    put(bench, NEW)
+    replace_lu(bench, NEW)
     assert await sense(bench, WRITE, bytes(BLOCK)) == NOT_SUPPORTED
 
 
 async def test_mapping_stays_stale_if_the_lun_was_empty_in_between(bench: Bench) -> None:
-    put(bench, OLD)
+    replace_lu(bench, OLD)
     assert await sense(bench, WRITE, bytes(BLOCK)) == ""
-    put(bench, None)
+    replace_lu(bench, None)
     assert await sense(bench, WRITE, bytes(BLOCK)) == NOT_SUPPORTED
-    put(bench, NEW)
+    replace_lu(bench, NEW)
     assert await sense(bench, WRITE, bytes(BLOCK)) == NOT_SUPPORTED
 
 
 async def test_restoring_the_old_lu_clears_the_stale_mapping(changed: Bench) -> None:
-    put(changed, OLD)
+    replace_lu(changed, OLD)
     assert await sense(changed, WRITE, bytes(BLOCK)) == ""
 
 
 async def test_reservations_of_the_old_unit_are_gone(bench: Bench) -> None:
-    put(bench, OLD)
+    replace_lu(bench, OLD)
     assert await sense(bench, RESERVE) == ""
-    put(bench, NEW)
+    replace_lu(bench, NEW)
     assert await sense(bench, WRITE, bytes(BLOCK), NEXUS_B) == ""
 
 
@@ -172,19 +172,19 @@ async def test_stale_mapping_survives_connection_loss_but_not_logout(changed: Be
 
 
 async def test_replacement_while_disconnected_makes_the_mapping_stale(bench: Bench) -> None:
-    put(bench, OLD)
+    replace_lu(bench, OLD)
     assert await sense(bench, WRITE, bytes(BLOCK)) == ""
     await bench.server.nexus_lost(NEXUS_A)
-    put(bench, NEW)
+    replace_lu(bench, NEW)
     bench.server.nexus_established(NEXUS_A)
     assert await sense(bench, WRITE, bytes(BLOCK)) == NOT_SUPPORTED
 
 
 async def test_replacement_while_masked_makes_the_mapping_stale(bench: Bench) -> None:
-    put(bench, OLD)
+    replace_lu(bench, OLD)
     assert await sense(bench, WRITE, bytes(BLOCK)) == ""
     bench.server.set_lun_mask(NEXUS_A, LunMask(frozenset({0})))
-    put(bench, NEW)
+    replace_lu(bench, NEW)
     assert await sense(bench, WRITE, bytes(BLOCK)) == NOT_SUPPORTED
     bench.server.set_lun_mask(NEXUS_A, None)
     assert (await bench.run("00")).sense[12:14] == b"\x3f\x0e"

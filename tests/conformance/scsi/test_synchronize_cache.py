@@ -39,7 +39,7 @@ async def test_failed_flush_returns_write_error(bench, monkeypatch):
     """SBC-3 5.26: this is how the failure of an earlier cached write is reported."""
 
     async def fail():
-        raise MediumFailure("told")
+        raise MediumFailure("injected")
 
     monkeypatch.setattr(bench.volume, "flush", fail)
     for code in CODES:

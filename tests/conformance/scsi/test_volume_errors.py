@@ -23,7 +23,7 @@ READ, WRITE = "28 00 00000000 00 0001", "2a 00 00000000 00 0001"
 )
 async def test_volume_error_maps_to_sense_data(bench, monkeypatch, error, cdb, expected):
     async def fail(*_args, **_options):
-        raise error("told")
+        raise error("injected")
 
     monkeypatch.setattr(bench.volume, "read", fail)
     monkeypatch.setattr(bench.volume, "write", fail)
@@ -39,14 +39,14 @@ class _Pair:
 
     def __init__(self):
         self.answer: ScsiStatus | CheckCondition = ScsiStatus.GOOD
-        self.asked = []
-        self.heard = []
+        self.access_checks = []
+        self.releases = []
 
     def must_forward(self, *, writes):
         return False
 
     def access_status(self, nexus, *, writes):
-        self.asked.append(writes)
+        self.access_checks.append(writes)
         if isinstance(self.answer, Exception):
             raise self.answer
         return self.answer
@@ -56,7 +56,7 @@ class _Pair:
             raise self.answer
 
     async def on_release(self, nexus):
-        self.heard.append(nexus)
+        self.releases.append(nexus)
 
 
 async def test_pair_access_check_precedes_volume_access(bench):
@@ -64,13 +64,13 @@ async def test_pair_access_check_precedes_volume_access(bench):
     await bench.good(READ)
     await bench.good(WRITE, b"x" * 512)
     await bench.good("00")
-    assert pair.asked == [False, True]
+    assert pair.access_checks == [False, True]
     pair.answer = ScsiStatus.RESERVATION_CONFLICT
     assert (await bench.run(WRITE, b"y" * 512)).status is ScsiStatus.RESERVATION_CONFLICT
     pair.answer = CheckCondition(0x7, 0x2700)
     assert (await bench.refused(WRITE, b"y" * 512)).asc_ascq == 0x2700
     pair.answer = CheckCondition(0x2, 0x040C)
-    assert (await bench.refused("00")).asc_ascq == 0x040C, "TEST UNIT READY, in the place of a READ"
+    assert (await bench.refused("00")).asc_ascq == 0x040C, "TEST UNIT READY, instead of a READ"
     assert str(decode_sense(await bench.good("03 00 00 00 12"))) == "2h 04h/0Ch"
     pair.answer = ScsiStatus.GOOD
     assert await bench.good(READ) == b"x" * 512
@@ -81,4 +81,4 @@ async def test_pair_is_notified_of_every_release(bench):
     await bench.good("16")
     await bench.good("17", nexus=bench.nexus_b)
     await bench.good("57")
-    assert pair.heard == [bench.nexus_b, bench.nexus_a]
+    assert pair.releases == [bench.nexus_b, bench.nexus_a]

@@ -161,4 +161,4 @@ async def test_head_of_queue_atomic_write_does_not_wait_for_a_blocked_ordered_ta
     async with asyncio.timeout(5):
         outcomes = await asyncio.gather(*(bench.server.execute(task) for task in (first, older, ordered, younger)))
     assert [outcome.status for outcome in outcomes] == [ScsiStatus.GOOD] * 4
-    assert outcomes[2].data_in in (OLD, NEW), "the ordered command finds what the older one, at least, has written"
+    assert outcomes[2].data_in in (OLD, NEW), "the ORDERED read must see at least the older write"

@@ -55,7 +55,7 @@ async def test_partial_block_write_does_not_undo_a_concurrent_write(slow_bench, 
     await slow_volume.waiting.wait()
     whole = asyncio.create_task(slow_bench.run(encode_block_cdb(Code.WRITE_10, 8, 1), b"w" * 512, slow_bench.nexus_b))
     await asyncio.sleep(0)
-    slow_volume.let_go.set()
+    slow_volume.proceed.set()
     for outcome in await asyncio.gather(part, whole):
         assert outcome.status is ScsiStatus.GOOD
     assert await slow_bench.good(encode_block_cdb(Code.READ_10, 8, 1)) == b"w" * 512

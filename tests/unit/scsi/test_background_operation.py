@@ -31,14 +31,14 @@ async def unit(monkeypatch: pytest.MonkeyPatch) -> SanitizeBench:
 async def three_steps(unit: SanitizeBench) -> None:
     """Three steps are written, two of them noted; the fourth has not begun."""
     await unit.overwrite()
-    unit.steps.let_on(2)
-    await wait_until(lambda: len(unit.notes.saved) == 2, within=5, what="the checkpoint")
+    unit.steps.allow(2)
+    await wait_until(lambda: len(unit.store.saved) == 2, within=5, what="the checkpoint")
     await unit.at_step()
 
 
 async def test_checkpoints_are_flushed_first(unit: SanitizeBench) -> None:
     order = []
-    save = unit.notes.save
+    save = unit.store.save
 
     async def flush() -> None:
         order.append("flush")
@@ -47,8 +47,8 @@ async def test_checkpoints_are_flushed_first(unit: SanitizeBench) -> None:
         order.append("end" if operation is None else str(operation.done_bytes // STEP))
         await save(operation)
 
-    unit.bench.volume.flush, unit.notes.save = flush, noted  # type: ignore[method-assign]
-    unit.steps.let_on(STEPS)
+    unit.bench.volume.flush, unit.store.save = flush, noted  # type: ignore[method-assign]
+    unit.steps.allow(STEPS)
     await unit.overwrite(immed=False)
     assert order == ["0", "flush", "2", "flush", "4", "end"]
 
@@ -57,17 +57,17 @@ async def test_it_goes_on_from_the_last_checkpoint(unit: SanitizeBench) -> None:
     await three_steps(unit)
     assert unit.lu.operation is not None
     await unit.lu.operation.stop()
-    kept = unit.notes.kept
+    kept = unit.store.current
     assert kept is not None and kept.done_bytes == 2 * STEP
     await unit.bench.volume.write(0, b"not again" * 512)
     again = BackgroundOperation(unit.lu, kept)
     again.resume()
     assert str(decode_sense((await unit.bench.run(READ_ONE)).sense)) == "2h 04h/1Bh"
-    unit.steps.let_on(2)
+    unit.steps.allow(2)
     await unit.done()
     content = await unit.content()
     assert content[:9] == b"not again" and content[2 * STEP :] == b"\xaa" * (SIZE - 2 * STEP)
-    assert unit.notes.kept is None
+    assert unit.store.current is None
 
 
 async def test_stopping_leaves_no_task(unit: SanitizeBench) -> None:
