@@ -1,4 +1,9 @@
-"""Who would be asked if the arrays of a stretched group lost each other: agreed by both while its pairs mirror. [C]"""
+"""Arbiter selection: the arrays of a stretched group agree in advance on how to break a tie. [C]
+
+The arbiter is either a fresh register at the witness or the P-VOL's array. It is part of the pair's epoch, so it
+changes only by two-phase commit while the pairs are in PAIR. An array never chooses the arbiter on its own during a
+partition.
+"""
 
 import logging
 from collections.abc import Awaitable, Callable
@@ -17,25 +22,25 @@ log = logging.getLogger("pairvol.pair")
 
 
 class WitnessHealth(Protocol):
-    """The witness, as both arrays see it."""
+    """The state of the witness as seen by each array."""
 
     @property
     def is_usable(self) -> bool:
-        """True while this array reaches it, and it has forgotten nothing."""
+        """True if this array reaches the witness and has not detected a rollback."""
         ...
 
     @property
     def is_usable_by_peer(self) -> bool:
-        """The same of the other array, by its own word."""
+        """True if the peer reported in its last heartbeat that it can use the witness."""
         ...
 
     def new_register(self) -> str:
-        """A name that no register has had."""
+        """Return a register name that has never been used."""
         ...
 
 
 class ArbiterSelection:
-    """For the pairs of one group; ``sleep`` waits for seconds."""
+    """The polling loop that proposes the arbiter of one group. Only the P-VOL's array proposes."""
 
     def __init__(
         self,
@@ -59,7 +64,7 @@ class ArbiterSelection:
             await self._sleep(ARBITER_POLL_SECONDS)
 
     def _choose_arbiter(self) -> str:
-        """The arbiter to be appointed; "": none, for now."""
+        """Return the arbiter to propose, or an empty string if no change is due."""
         replicas = list(self._replicas.values())
         ready = (replica.is_leader and replica.state is PairState.PAIR and replica.is_connected for replica in replicas)
         if self._replicas.is_partitioned or not all(ready):
@@ -68,11 +73,11 @@ class ArbiterSelection:
         alike = all(replica.record.committed.arbiter == now for replica in replicas)
         here, there = self._witness.is_usable, self._witness.is_usable_by_peer
         if not now and not (here and there) and self._failed_polls < ARBITER_MAX_FAILED_POLLS:
-            # Who has not found it yet could not ask it when the other array is lost.
+            # Wait for both arrays to reach the witness: an array that has not could not win a tiebreak there.
             self._failed_polls += 1
             return ""
         self._failed_polls = 0
-        # The witness becomes the arbiter when both reach it, and stays that until neither does.
+        # Hysteresis: the witness becomes the arbiter when both arrays reach it, and remains so until neither does.
         if now and alike and (not (here and there) if is_p_vol_arbiter(now) else here or there):
             return ""
         register = self._witness.new_register()

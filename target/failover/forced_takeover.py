@@ -1,8 +1,11 @@
-"""A takeover by force is told to the witness, too: so the other array hears of it also while the link is down. [C]
+"""Exchange of forced takeovers through the witness, so that the peer learns of one while the link is down. [C]
 
-The operator does not wait for that, nor for a witness that is out of reach. Behind the register of a parting there are
-others for each pair, numbered from 1. Each takeover takes the next, and the last one counts: whoever serves hosts alone
-looks there now and then, and stops when an operator has put the other array in its place.
+For each arbiter and pair, the witness holds an append-only log of write-once registers, ``ARBITER/PAIR/1``, ``/2`` and
+so on. A forced takeover appends ``SERIAL EPOCH``, and the last entry wins. A standalone array polls the log and
+self-fences if the last entry names its peer.
+
+This is best effort: the takeover command does not wait for the witness, and both arrays may accept writes until the
+poll.
 """
 
 import logging
@@ -20,19 +23,19 @@ log = logging.getLogger("pairvol.pair")
 
 
 class TakeoverRegisters(Protocol):
-    """The registers; each keeps the first value that it is given."""
+    """Write-once registers at the witness."""
 
     async def set_if_absent(self, register: str, value: str) -> str | None:
-        """What it has: ``value``, unless there was another one. None: nobody knows, ask again."""
+        """Write ``value`` if the register is empty. Return its content, or None if the outcome is unknown."""
         ...
 
     async def read(self, register: str) -> str | None:
-        """What it has, "" if nothing. None: nobody knows."""
+        """Return the register's content, an empty string if it is unset, or None if the witness is unusable."""
         ...
 
 
 class ForcedTakeover:
-    """For the pairs of one group, all of which are stretched; ``sleep`` waits for seconds."""
+    """The polling loop that publishes and detects forced takeovers for one stretched group."""
 
     def __init__(
         self, replicas: ReplicaGroup, witness: TakeoverRegisters, sleep: Callable[[float], Awaitable[None]]
@@ -42,7 +45,7 @@ class ForcedTakeover:
         self._sleep = sleep
 
     async def watch(self) -> None:
-        """For as long as the group is there."""
+        """Publish and poll for every standalone replica until cancelled."""
         for tries in count():
             for replica in list(self._replicas.values()):
                 if replica.is_standalone and not replica.is_rolled_back:
@@ -52,12 +55,12 @@ class ForcedTakeover:
             await self._sleep(TAKEOVER_PUBLISH_RETRY_SECONDS)
 
     async def _publish(self, replica: Replica) -> None:
-        """That an operator has decided the epoch in which this array serves hosts alone; again, until it is there."""
+        """Record the committed epoch at the witness if it was forced. After a failure, the next call retries."""
         name, decided = replica.identity.name, replica.record.committed
         if not decided.is_forced or replica.peer.published_epoch == decided.epoch:
             return
         for arbiter in possible_arbiters(replica.record):
-            # The other array, if it has yet to ask, does not even begin.
+            # Claim the tiebreak register too, so that a peer that has not run its tiebreak yet loses it.
             if (
                 not is_p_vol_arbiter(arbiter)
                 and await self._witness.set_if_absent(arbiter, replica.identity.serial) is None
@@ -68,6 +71,7 @@ class ForcedTakeover:
         replica.peer.on_takeover_published(decided.epoch)
 
     async def _append(self, registers: Callable[[int], str], word: str) -> bool:
+        """Append an entry to the log unless it is already there. Return False if the outcome is unknown."""
         for number in count(1):
             found = await self._witness.set_if_absent(registers(number), word)
             if found in (None, word):
@@ -75,6 +79,7 @@ class ForcedTakeover:
         raise AssertionError("there is always a next number")
 
     async def _poll(self, replica: Replica) -> None:
+        """Self-fence if the last forced takeover at the witness is the peer's."""
         for arbiter in possible_arbiters(replica.record):
             registers, last = _takeover_keys(arbiter, replica.identity.name), ""
             for number in count(1):
@@ -89,8 +94,11 @@ class ForcedTakeover:
                 return
 
     async def _self_fence(self, replica: Replica) -> None:
-        """Durable on return, or tried again. An array that had itself been put in the place of the other one stays out
-        until an operator says whose data are good."""
+        """Stop serving hosts and record that in the pair record; the next poll retries if the replica still serves.
+
+        A replica that had itself superseded the peer is marked as rolled back, so it stays offline until an operator
+        names the resync source. Any other replica is marked as stale.
+        """
         log.warning(
             "pair %s: an operator has put array %s in the place of this one, which serves no hosts any more",
             replica.identity.name,

@@ -1,8 +1,8 @@
-"""An array that cannot save its own state can agree to nothing, and so must not keep the other one from going on. [C]
+"""Self-fencing of an array whose state directory is stalled. [C]
 
-Its votes are in its state directory, and so are the marks of regions that hosts write. Where the disk with those hangs,
-often the same as that of the volumes, the array keeps away from the other one of its stretched pairs: that finds it
-lost, and asks the witness.
+The state directory holds the prepared epochs and the dirty bitmaps, so an array that cannot write to it can neither
+commit a pair change nor track writes. It would still answer heartbeats, which would keep the peer from taking over. The
+array therefore drops the replication link until the stalled write completes, and the peer wins the tiebreak.
 """
 
 import logging
@@ -18,33 +18,33 @@ log = logging.getLogger("pairvol.pair")
 
 
 class GenerationSaver(Protocol):
-    """What an array at work saves again and again."""
+    """The source of the generation number, whose periodic saves serve as a probe of the state directory."""
 
     pending_save: Generation | None
 
 
 class DisableableLink(Protocol):
-    """The way to the other array."""
+    """A replication link that can be taken offline."""
 
     def set_offline(self, reason: str) -> None:
-        """There is no link any more, until this is called with an empty reason."""
+        """Close the link and keep it down. An empty ``reason`` allows connections again."""
         ...
 
 
 class SelfFencing:
-    """``controls`` are all pairs of this array."""
+    """Watchdog for the state directory. ``controls`` is the live mapping of all pairs of the array, by name."""
 
     def __init__(self, counts: GenerationSaver, link: DisableableLink, controls: Mapping[str, PairControl]) -> None:
         self._generations = counts
         self._link = link
         self._controls = controls
         self._pending_save: Generation | None = None
-        self._ticks = 0  # that this has taken
+        self._ticks = 0  # age of the pending save
         self.is_isolated = False
-        """True while this array keeps away from the other one, and so must not ask who goes on."""
+        """True while this array keeps the link down. It must not attempt a tiebreak in that state."""
 
     def tick(self) -> None:
-        """Half a second has passed."""
+        """Drop the link if a save has timed out, or allow it again once none is pending. Call once per heartbeat."""
         saving = self._generations.pending_save
         self._ticks = self._ticks + 1 if saving is not None and saving is self._pending_save else 0
         self._pending_save = saving
@@ -62,6 +62,6 @@ class SelfFencing:
 
 def _timeout_ticks(control: PairControl) -> float:
     if not control.replica.is_failover_ready:
-        return inf  # the other array could not go on
+        return inf  # the peer could not take over, so self-fencing would not help
     hangs = control.replica.watched_disk.is_stalled or control.pair.s_vol.is_stalled
     return STALLED_STATE_SAVE_TIMEOUT_TICKS if hangs else STATE_SAVE_TIMEOUT_TICKS

@@ -1,7 +1,14 @@
-"""Who goes on alone: for the pairs of a stretched group, when the arrays cannot reach each other. [C]
+"""The tiebreak: decides which array of a stretched group continues when the two lose contact. [C]
 
-Until it is known nobody is answered, at either array. The array with the P-VOL asks first, so that it goes on if both
-live. Whoever finds that the other one has been named steps back, durably, before its hosts hear anything.
+Each array tries to write its serial number to the group's write-once register at the witness (compare-and-set). The
+array named in the register takes over; the other self-fences. The P-VOL's array has a head start, so it normally wins
+if both are alive. If the agreed arbiter is the P-VOL's array, that array wins without the witness.
+
+Invariants:
+
+- While the tiebreak is undecided, neither array acknowledges a write that the other lacks.
+- An array must win every arbiter that the peer may rely on: that of the committed epoch and that of an in-doubt one.
+- The loser records its defeat durably before its held commands fail.
 """
 
 import logging
@@ -30,23 +37,23 @@ log = logging.getLogger("pairvol.pair")
 
 
 class Witness(Protocol):
-    """The third one, which keeps registers."""
+    """Write-once registers at the witness, each holding the serial number of the array that won a tiebreak."""
 
     async def set_if_absent(self, register: str, value: str) -> str | None:
-        """Whom the register names: the array ``value``, unless the other one was first. None: nobody knows, ask
-        again."""
+        """Write the serial number ``value`` if the register is empty. Return the winner, or None if unknown."""
         ...
 
     async def read(self, register: str) -> str | None:
-        """Whom the register names, "" if nobody yet. None: nobody knows, ask again."""
+        """Return the winner, an empty string if there is none yet, or None if the witness is unusable."""
         ...
 
 
 class Tiebreak:
-    """For the pairs of one group, all of which are stretched; ``sleep`` waits for seconds.
+    """The tiebreak of one stretched group; at most one runs at a time.
 
-    ``ended`` is called when the arrays have met again before anybody went on alone: the pairs are suspended, equal but
-    for what was under way. Nobody goes on while ``must_wait`` is true.
+    ``on_reconnected`` is called at the P-VOL's array if the arrays reconnect before either has taken over. The pairs
+    are then suspended, and differ only in the writes that were in flight. While the link is down and ``must_wait``
+    returns True, for example during a lease grant, the array does not attempt the tiebreak.
     """
 
     def __init__(
@@ -70,15 +77,13 @@ class Tiebreak:
         self._task: Task[None] | None = None
         self._resolved = Event()
         self._is_stopping = False
-        self._result_text = ""  # in words
+        self._result_text = ""
         self._tasks = BackgroundTasks(", ".join(replicas))
-        self._grace_seconds = (
-            STARTUP_GRACE_SECONDS if self._ready_replicas() else LINK_FLAP_SECONDS
-        )  # it was restarted, or is new
+        self._grace_seconds = STARTUP_GRACE_SECONDS if self._ready_replicas() else LINK_FLAP_SECONDS
 
     @property
     def problem(self) -> str:
-        """For an operator, while the arrays are apart: what the arbiter has said since this array's start."""
+        """The progress or result of the tiebreak, for the operator. Empty once the result no longer applies."""
         if self._replicas.is_partitioned:
             return "hosts wait until the witness, or the other array, says which one goes on"
         over = any(
@@ -88,24 +93,28 @@ class Tiebreak:
         return "" if over else self._result_text
 
     def on_connected(self) -> None:
-        """What the arbiter has said is over, and so is this array's start."""
+        """Discard the last result and end the startup grace period, because the arrays have connected."""
         self._result_text, self._grace_seconds = "", LINK_FLAP_SECONDS
 
     def start(self, reason: str) -> None:
-        """See ``halves.Tiebreaker``."""
+        """Mark the group as partitioned and start the tiebreak, unless one is running or the array is stopping."""
         if self._task is None and not self._is_stopping:
             self._resolved, self._replicas.is_partitioned = Event(), True
             self._task = create_task(self._run(reason))
             self._tasks.add(self._task)
 
     async def hand_over(self) -> None:
-        """This array is about to stop, and names the other one, if that is there: its hosts need not wait."""
+        """Before a planned shutdown, write the peer's serial number to the registers and self-fence.
+
+        The peer then wins its own tiebreak. Nothing is handed over if the peer is disconnected, if the arbiter is the
+        P-VOL's array, or if the witness does not confirm. No new tiebreak starts after this call.
+        """
         self._is_stopping = True
         armed = self._ready_replicas()
         if not armed or not all(replica.is_connected for replica in armed):
             return
         if len(armed) < len(self._replicas) and any(replica.is_leader for replica in armed):
-            return  # named or not, that one does not go on with S-VOLs of a part of the group
+            return  # the peer would not take over the S-VOLs of only part of a group
         peer = armed[0].identity.peer_serial
         for register in {register: None for replica in armed for register in possible_arbiters(replica.record)}:
             if is_p_vol_arbiter(register) or await self._witness.set_if_absent(register, peer) != peer:
@@ -113,16 +122,21 @@ class Tiebreak:
         await self._replicas.self_fence(peer)
 
     async def stop(self) -> None:
-        """Nobody is named any more by this array."""
+        """Cancel a running tiebreak and start no new one."""
         self._is_stopping = True
         await self._tasks.stop()
 
     def wake_waiters(self) -> None:
-        """See ``halves.Tiebreaker``."""
+        """Release the commands that wait inside a write gate, so that a pair change can drain the gate."""
         self._resolved.set()
 
     async def wait_for_result(self, *, inside: bool) -> None:
-        """See ``half.ConsistencyGroup``."""
+        """Hold a host command until the running tiebreak ends, for at most ``MAX_IO_HOLD_SECONDS``.
+
+        Raises InTransition if the result is still unknown. ``inside`` is True if the caller is inside a write gate.
+        Such a caller does not wait during a handshake, which needs the gate drained, and gets InTransition whenever the
+        group is still failover-ready.
+        """
         task = self._task
         meeting = any(replica.link.is_up and not replica.is_connected for replica in self._replicas.values())
         if task is not None and not (inside and meeting):
@@ -135,6 +149,7 @@ class Tiebreak:
             raise InTransition("it is not known yet which array goes on")
 
     async def _run(self, reason: str) -> None:
+        """Retry until the arrays have reconnected, or this array has won or lost."""
         log.warning("pair %s: %s: hosts wait until it is known which array goes on", ", ".join(self._replicas), reason)
         patience, self._grace_seconds = self._grace_seconds, LINK_FLAP_SECONDS
         head_start = (
@@ -147,7 +162,7 @@ class Tiebreak:
             while armed := self._ready_replicas():
                 connected = all(replica.is_connected for replica in armed)
                 linked = any(replica.link.is_up for replica in armed)
-                # Nobody reads by a lease what does not meet: the promises that go on are for other pairs.
+                # If the link is up, lease grants continue for other pairs; an unconnected pair cannot use them.
                 delay = (HANDSHAKE_TIMEOUT_SECONDS if linked else patience) + head_start
                 waits = apart < delay or (not linked and self._must_wait())
                 try:
@@ -155,7 +170,7 @@ class Tiebreak:
                         return
                     if not (connected or waits) and await self._try_to_win(armed, reason):
                         return
-                except VolumeError as error:  # what is not durable does not count
+                except VolumeError as error:  # the result could not be saved, so retry
                     log.warning("pair %s: %s", ", ".join(self._replicas), error)
                 await self._sleep(TIEBREAK_RETRY_SECONDS)
                 apart = 0.0 if connected else apart + TIEBREAK_RETRY_SECONDS
@@ -167,7 +182,7 @@ class Tiebreak:
         return [replica for replica in self._replicas.values() if replica.is_failover_ready]
 
     async def _try_to_win(self, armed: Sequence[Replica], reason: str) -> bool:
-        """False: it has to be tried again."""
+        """Make one attempt at the tiebreak. Return True if this array has taken over or self-fenced, False to retry."""
         registers = _required_registers(armed)
         serial, p_vols = armed[0].identity.serial, any(replica.role is PairRole.P_VOL for replica in armed)
         if not self._can_take_over(armed) or (registers is None and not p_vols):
@@ -175,7 +190,7 @@ class Tiebreak:
             return True
         if registers is None:
             return False
-        # While a disk here does not answer the other array may have the name; if it has not, the disk has to come back.
+        # With a stalled disk, only read the register: let the peer win, or wait for the disk to recover.
         hangs = any(replica.watched_disk.is_stalled for replica in armed)
         for register in registers:
             asked = self._witness.read(register) if hangs else self._witness.set_if_absent(register, serial)
@@ -186,12 +201,12 @@ class Tiebreak:
                 await self._replicas.self_fence(named, register)
                 self._result_text = f"the witness has voted for array {named}, which goes on without this one"
                 if any(replica.is_connected for replica in armed):
-                    armed[0].send_status()  # they have met meanwhile
+                    armed[0].send_status()  # the peer reconnected during the tiebreak
                 return True
         return not hangs and await self._take_over(armed, registers, reason)
 
     def _is_unchanged(self, armed: Sequence[Replica], registers: Collection[str]) -> bool:
-        """False if the arrays have met while the witness was asked: its answer may be about what is over."""
+        """Return False if the group changed or reconnected during a witness request, whose reply is then obsolete."""
         return (
             self._ready_replicas() == armed
             and _required_registers(armed) == registers
@@ -199,9 +214,10 @@ class Tiebreak:
         )
 
     def _can_take_over(self, armed: Sequence[Replica]) -> bool:
-        """False where the other array alone may have everything, as of a group that is not whole here.
+        """Return False if this array may lack data, and so must concede: by winning it would only block the peer.
 
-        Named for nothing, this one would keep it from going on.
+        That is the case if a replica was rolled back or its disk has failed, or if only part of the group is
+        failover-ready and that part includes an S-VOL.
         """
         whole = len(armed) == len(self._replicas) or all(replica.role is PairRole.P_VOL for replica in armed)
         return whole and not any(
@@ -209,9 +225,11 @@ class Tiebreak:
         )
 
     async def _resolve_with_peer(self, armed: Sequence[Replica], reason: str) -> bool:
-        """The arrays can reach each other. The P-VOL's has the mirror stop by agreement, and begin anew.
+        """End the tiebreak over the restored link, without the witness. Return True if it is over.
 
-        The other one asks whether it still counts: its parting may have begun late, or the mirror anew already.
+        The P-VOL's array suspends the pairs at the peer, then locally, and starts a resync. The S-VOL's array only
+        confirms with the peer that its epoch is still mirrored: it may have noticed the link loss late, or the resync
+        may already have finished.
         """
         p_vols = [replica for replica in armed if replica.role is PairRole.P_VOL]
         for replica in p_vols or armed:
@@ -220,12 +238,16 @@ class Tiebreak:
         if p_vols:
             await self._replicas.stop_mirroring(p_vols[0], reason)
             self._on_reconnected()
-        return len(p_vols) in (0, len(armed))  # those of a divided group are suspended by either array
+        return len(p_vols) in (0, len(armed))  # with P-VOLs at both arrays, each array suspends its own
 
     async def _take_over(self, armed: Sequence[Replica], registers: Collection[str], reason: str) -> bool:
+        """Continue as the standalone array after winning ``registers``. Return False to retry.
+
+        P-VOLs are suspended. S-VOLs and in-doubt pairs also need a new epoch, which is committed without the peer.
+        """
         names = [replica.identity.name for replica in armed]
         p_vols = all(replica.role is PairRole.P_VOL for replica in armed)
-        if p_vols:  # first: what its hosts have under way must end before anybody can change the pair
+        if p_vols:  # first, because held writes must finish before the gates can drain for an epoch change
             await self._replicas.stop_mirroring(armed[0], f"{reason}; this array goes on")
             self._resolved.set()
         if not p_vols or any(replica.is_in_doubt for replica in armed):
@@ -240,7 +262,7 @@ class Tiebreak:
                     log.error("pair %s: this array should go on, but it cannot: %s", ", ".join(names), refused)
                     return False
             if any(replica.is_connected for replica in armed):
-                armed[0].send_status()  # they have met meanwhile, and the other array does not know this epoch
+                armed[0].send_status()  # the peer has reconnected and does not know the new epoch
         why = "the witness has voted for it" if registers else "both had agreed on that without a witness"
         self._result_text = f"this array goes on without the other one: {why}"
         if any(replica.role is PairRole.S_VOL for replica in armed):
@@ -260,7 +282,7 @@ class Tiebreak:
 
 
 def _required_registers(armed: Sequence[Replica]) -> list[str] | None:
-    """All that must have this array's name before it goes on; None: it must not."""
+    """Return the registers that this array must win, or None if an arbiter is the peer's array."""
     needed: dict[str, None] = {}
     for replica in armed:
         registers = registers_to_win(replica.record, replica.identity.serial)

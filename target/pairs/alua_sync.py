@@ -1,4 +1,4 @@
-"""What two arrays tell each other of their target port groups: ports of both lead to a pair (SPC-4 6.37). [C]"""
+"""Exchange of ALUA target port group states, so that each array can report the ports of both (SPC-4 6.37). [C]"""
 
 import logging
 from collections.abc import Callable
@@ -11,13 +11,14 @@ from target.scsi.unit.alua import TargetPortGroups
 log = logging.getLogger("pairvol.pair")
 
 _MAX_PAYLOAD_BYTES = 4096
-"""Bytes; the groups that an array can have take a fifth of it."""
+"""Limit on the decoded part of a PORT_GROUPS frame; about five times what an array's groups can need."""
 
 
 class AluaSync:
-    """``own`` are told when the link opens and whenever a state changes; ``other`` are what the other array told last.
+    """Sender of the local port groups and receiver of the peer's.
 
-    Over a loss of the link the latter stay as they were: whose numbers they are does not change by it.
+    The local groups are sent when the link opens and whenever a state changes. The peer's groups are retained after a
+    link loss, because their numbers remain the peer's.
     """
 
     def __init__(self, own: TargetPortGroups, other: TargetPortGroups, send: Callable[[Frame], None]) -> None:
@@ -27,11 +28,11 @@ class AluaSync:
         own.on_change = self.send_states
 
     def send_states(self) -> None:
-        """Tell the other array, if the link is up. To be called when it has opened."""
+        """Send the local port groups to the peer, if the link is up."""
         self._send(Frame(FrameType.PORT_GROUPS, payload=encode_target_port_groups(self._local_groups.descriptors())))
 
     def receive(self, frame: Frame) -> None:
-        """Raises RemoteProtocolError."""
+        """Store the peer's port groups, and warn if both arrays use the same number. Raises RemoteProtocolError."""
         try:
             groups = decode_target_port_groups(bytes(frame.payload[:_MAX_PAYLOAD_BYTES]))
         except ValueError as error:

@@ -1,10 +1,10 @@
-"""After a fault the pairs mirror again by themselves, where no operator is needed to say which data are good. [C]
+"""Automatic resync after a fault, in the cases that need no operator to choose the resync source. [C]
 
-That is where only one side was written, or can have what the other one lacks (¶31): the arrays meet again, and what
-differs is copied. An operator is needed where both have data of their own, or a half is not good any more.
+If only one replica can have data that the other lacks (¶31), the dirty regions are copied when the arrays reconnect. An
+operator is needed if both replicas were written, if one was rolled back, or if a disk has lost writes.
 
-A stretched pair is tried again and again, also where the disk that is copied to has failed: nobody says when that has
-room again, or is mended, and until then the pair survives no loss of a site.
+Stretched pairs also retry with exponential backoff, even if the destination's disk has failed. No event signals that a
+disk has been repaired or has free space again, and until the resync succeeds the pair cannot survive a site loss.
 """
 
 import logging
@@ -31,7 +31,7 @@ _TRANSIENT_REFUSALS = (Refusal.BUSY, Refusal.IN_DOUBT, Refusal.NO_VOTE, Refusal.
 
 
 class AutoResync:
-    """For the pairs of one group, by name; ``sleep`` waits for so many seconds."""
+    """Automatic resync of one group. ``pairs`` is the live mapping of its pairs, by name."""
 
     def __init__(
         self, pairs: Mapping[str, Pair], requests: Requests, sleep: Callable[[float], Awaitable[None]]
@@ -41,11 +41,11 @@ class AutoResync:
         self._sleep = sleep
 
     def start(self) -> None:
-        """The arrays have met, and agree."""
+        """Resync the eligible pairs in the background. Call once both arrays agree on the pairs' state."""
         self._requests.tasks.add(create_task(self._recover()))
 
     async def retry_forever(self) -> None:
-        """Of stretched pairs, for as long as the array runs."""
+        """Retry the resync of suspended stretched pairs with exponential backoff, until cancelled."""
         pause = RESYNC_MIN_BACKOFF_SECONDS
         while True:
             replicas = [pair.replica for pair in self._pairs.values()]
@@ -53,25 +53,24 @@ class AutoResync:
                 await self._sleep(pause)
                 pause = min(2 * pause, RESYNC_MAX_BACKOFF_SECONDS)
                 await self._recover(to_bad_disk=True)
-            elif all(
-                replica.state is PairState.PAIR for replica in replicas
-            ):  # by and by: it may fail with the next write
+            elif all(replica.state is PairState.PAIR for replica in replicas):
                 pause = max(pause - RESYNC_MIN_BACKOFF_SECONDS, RESYNC_MIN_BACKOFF_SECONDS)
             await self._sleep(RESYNC_MIN_BACKOFF_SECONDS)
 
     async def _recover(self, *, to_bad_disk: bool = False) -> None:
         await self._resync_all(to_bad_disk)
         for pair in self._pairs.values():
-            # In PAIR it has failed only just now, and its own recovery is yet to come.
+            # Keep the flag in PAIR: that disk has only just failed, and its own recovery has not run yet.
             if not (_needs_resync(pair.replica) or pair.replica.is_active_active):
                 pair.replica.disk_health.clear_fault()
 
     async def _resync_all(self, to_bad_disk: bool) -> None:
+        """Resync the eligible pairs, retrying after transient refusals. ``to_bad_disk`` allows a failed destination."""
         for _ in range(MAX_RESYNC_ATTEMPTS):
             broken = [name for name, pair in self._pairs.items() if _needs_resync(pair.replica)]
             if not broken:
                 return
-            # As one: the S-VOLs of a group stay an image of one moment until all of them are copied to.
+            # Resync a group in one commit, so that its S-VOLs stay mutually consistent until the copy starts.
             replicas = [pair.replica for pair in self._pairs.values()]
             whole = all(replica.is_leader and replica.state is not PairState.PSUS for replica in replicas)
             good = [name for name in broken if _can_auto_resync(self._pairs[name], to_bad_disk)]
@@ -85,6 +84,7 @@ class AutoResync:
             await self._sleep(RESYNC_RETRY_SECONDS)
 
     async def _resync(self, name: str, *, group: bool) -> PairRefused | None:
+        """Request one resync of a pair or of its whole group. Return the refusal, or None on success."""
         pair = self._pairs[name]
         request = _make_request(pair.replica, group)
         log.info("pair %s: only one side was written since the mirror stopped: it is resynced", name)
@@ -96,13 +96,14 @@ class AutoResync:
             )
         except PairRefused as refused:
             return refused
-        except VolumeError as error:  # the metadata cannot be written: it may be in doubt now
+        except VolumeError as error:  # the metadata write failed, so the epoch may be in doubt
             return PairRefused(Refusal.NO_VOTE, str(error))
         return None
 
 
 def _make_request(replica: Replica, group: bool) -> PairRequest:
-    # Of a group's pairs whose copy broke off the complete side is good, whatever is named.
+    """Build the resync request: a swap on the peer's behalf if the P-VOL's disk has failed, else a plain resync."""
+    # In a group request, a pair with an interrupted copy uses its complete side, whichever side is named.
     good = Side.P_VOL if group and not replica.is_fenced else _resync_source(replica)
     verb, serial = PairVerb.RECOVER, replica.identity.serial
     if replica.group.is_yielding:
@@ -112,17 +113,17 @@ def _make_request(replica: Replica, group: bool) -> PairRequest:
 
 def _resync_source(replica: Replica) -> Side:
     if replica.is_fenced:
-        return Side.S_VOL  # whose array was named to go on, though it may not have
+        return Side.S_VOL  # its array won the tiebreak, even if it has not taken over
     return Side.P_VOL if replica.record.was_in_sync else replica.record.committed.source
 
 
 def _needs_resync(replica: Replica) -> bool:
-    """Led here, and suspended by a fault that is over."""
+    """Return True if the pair is in PSUE, this array is its leader, and the peer is connected."""
     return replica.state is PairState.PSUE and replica.is_leader and replica.is_connected
 
 
 def _can_auto_resync(pair: Pair, to_bad_disk: bool) -> bool:
-    """True if nothing of what either half has would be given up."""
+    """Return True if a resync would discard no acknowledged write of either replica."""
     if pair.handshake.may_peer_still_write:
         return False
     replica, record = pair.replica, pair.replica.record

@@ -1,4 +1,4 @@
-"""One pair as its logical unit and the other array's frames reach it (Figures 3 to 5, ¶29-¶48). [C]"""
+"""The entry point of one pair, for its logical unit and for the peer's frames (Figures 3 to 5, ¶29-¶48). [C]"""
 
 import logging
 from asyncio import create_task
@@ -40,15 +40,15 @@ _VERIFY_REFUSALS = {
     PairState.PSUS: Refusal.ALREADY_SUSPENDED,
     PairState.PSUE: Refusal.SUSPENDED_BY_ERROR,
 }
-"""What keeps a comparison from being asked for."""
+"""The refusal of a verify request, for each state other than PAIR."""
 
 
 class PairedUnit(SharedUnit, ForwardingUnit, Protocol):
-    """What the other array may do to the logical unit of the local half."""
+    """The local logical unit, as the peer's forwarded commands, resets and parameter changes use it."""
 
 
 class PairControl:
-    """Implements the logical unit's ``PairCoordinator``; the array hands it the frames for its pair."""
+    """The facade of one pair: implements ``PairCoordinator`` for the LU and dispatches the pair's link frames."""
 
     def __init__(self, replica: Replica, group: PairGroup, reservations: PairReservations | None = None) -> None:
         self.replica = replica
@@ -61,11 +61,11 @@ class PairControl:
         group.add(self.pair)
 
     def attach(self, unit: PairedUnit) -> None:
-        """The logical unit of the local half; before hosts are served."""
+        """Connect the pair to its local logical unit. Call before hosts are served."""
         self.lu_sync.attach(unit)
         self.forwarding.attach(unit)
 
-    # ----------------------------------------------------------------------------------------- what the SCSI side asks
+    # PairCoordinator: called by the logical unit
 
     @property
     def serial(self) -> str:
@@ -79,52 +79,56 @@ class PairControl:
 
     @property
     def replicates_reserve(self) -> bool:
-        """Not of a quorum volume: there it makes an owner, whom both arrays know."""
+        """True if SCSI-2 RESERVE is replicated: on stretched pairs, except quorum volumes, which record an owner."""
         return self.replica.identity.is_stretched and not self.replica.identity.is_quorum
 
     @property
     def allows_all_access(self) -> bool:
-        """See :attr:`Replica.allows_all_access`."""
+        """True while :meth:`access_status` returns GOOD for every nexus."""
         return self.replica.allows_all_access
 
     def access_status(self, nexus: ITNexus, *, writes: bool) -> ScsiStatus:
-        """See :func:`host_access.refuse`."""
+        """Return GOOD if the pair admits a read or write from ``nexus``; else return or raise the command's error."""
         replica = self.replica
         return _GOOD if replica.allows_all_access else host_access.access_status(replica, nexus, writes=writes)
 
     def must_forward(self, *, writes: bool) -> bool:
-        """See :meth:`CommandForwarder.must_forward`."""
+        """Return True if reads (or writes, if ``writes`` is set) must execute at the peer."""
         return self.forwarding.must_forward(writes=writes)
 
     @property
     def peer_heartbeat(self) -> int | None:
-        """See :attr:`target.scsi.unit.logical_unit.PairCoordinator.beat`."""
+        """The sequence number of the peer's latest heartbeat, or None unless the pair is stretched."""
         return None if self.replica.peer.heartbeat is None else self.replica.peer.heartbeat.last_received
 
     async def forward(self, command: ForwardedCommand, *, writes: bool, beat: int | None) -> ForwardedOutcome | None:
-        """See :meth:`CommandForwarder.forward`."""
+        """Execute a command at the peer. Return its outcome, or None if the caller must route it again."""
         return await self.forwarding.forward(command, writes=writes, beat=beat)
 
     async def check_ready(self) -> None:
-        """See :func:`host_access.check_ready`."""
+        """Raise the error that TEST UNIT READY reports if the replica cannot serve hosts."""
         await host_access.check_ready(self.replica)
 
     def status(self) -> PairStatus:
-        """What REPORT PAIR STATUS answers."""
+        """Return the data for REPORT PAIR STATUS."""
         return build_pair_status(self.replica)
 
     @property
     def is_change_pending(self) -> bool:
-        """True from before this half's vote until it is decided: what is only allowed without a pair must not begin."""
+        """True while an epoch is being saved or is in doubt. Operations that need SMPL must not start then."""
         return not self.replica.has_nothing_prepared
 
     def access_states(self, near: bool | None = None) -> tuple[AccessState, AccessState | None]:
-        """See :meth:`target.scsi.unit.logical_unit.PairCoordinator.access_states`."""
+        """Return the best ALUA states for the local ports and for the peer's ports (None if unpaired or disconnected).
+
+        ``near`` is True if the host is at this array's site, False if it is at the peer's, and None if unknown.
+        """
         replica, identity = self.replica, self.replica.identity
         there = replica.is_connected and replica.role is not PairRole.SMPL
         if (
             replica.is_active_active and there and near is not None
-        ):  # either takes everything: the nearer one does it sooner
+            # Both arrays accept all I/O, so prefer the one at the host's site.
+        ):
             best, other = AccessState.ACTIVE_OPTIMIZED, AccessState.ACTIVE_NON_OPTIMIZED
             return (best, other) if near else (other, best)
         return replica.record.alua_state_at(identity.serial), replica.record.alua_state_at(
@@ -133,54 +137,61 @@ class PairControl:
 
     @property
     def epoch(self) -> int:
-        """The number of the last epoch that is decided."""
+        """The number of the last committed epoch."""
         return self.replica.record.committed.epoch
 
     async def persistent_reserve_out(self, order: PrOutRequest, aborted: Callable[[], bool]) -> bool:
-        """See :meth:`PairReservations.execute`."""
+        """Execute a PR OUT request at both arrays. Return True for GOOD, False for RESERVATION CONFLICT.
+
+        Raises CheckCondition, PairRefused or VolumeError.
+        """
         if self.reservations is None:
             raise PairRefused(Refusal.NOT_CONFIGURED)
         return await self.reservations.execute(order, aborted)
 
     async def wait_reservations_settled(self) -> None:
-        """See :meth:`PairReservations.settled`."""
+        """Wait until the local reservation state is current. Raises PairRefused if it is in doubt or may be stale."""
         if self.reservations is not None:
             await self.reservations.wait_until_current()
 
     def is_releasing_reserve(self) -> bool:
-        """See :meth:`ReserveHolder.release_if_orphaned`."""
+        """Start releasing a SCSI-2 reservation whose holder is gone. Return True if there is such a reservation."""
         return self.pair.reserve_holder is not None and self.pair.reserve_holder.release_if_orphaned()
 
     async def wait_reserve_released(self) -> None:
-        """See :meth:`ReserveHolder.wait_for_release`."""
+        """Wait for the release that :meth:`is_releasing_reserve` started, up to the commit timeout."""
         if self.pair.reserve_holder is not None:
             await self.pair.reserve_holder.wait_for_release()
 
     async def on_release(self, nexus: ITNexus) -> None:
-        """See :meth:`QuorumOwner.released`."""
+        """Handle a successful SCSI-2 RELEASE: if ``nexus`` owns the quorum volume, end its ownership."""
         await self.quorum_owner.on_released(nexus)
 
     async def withdraw(self, nexus: ITNexus) -> None:
-        """See :meth:`QuorumOwner.withdraw`."""
+        """Withdraw the ownership claim of ``nexus``, which lost or timed out at its host."""
         await self.quorum_owner.withdraw(nexus)
 
     async def replicate_unit_change(self, change: UnitChange) -> None:
-        """See :meth:`LuSync.change`."""
+        """Replicate a parameter change or a reset to the peer.
+
+        A reset also releases a replicated SCSI-2 reservation.
+        """
         reserving = None if self.reservations is None else self.reservations.record.scsi2_reserve_update
         await self.lu_sync.replicate(change)
         if change.reset is not None and reserving is not None and self.pair.reserve_holder is not None:
             await self.pair.reserve_holder.release(reserving)
 
     async def request(self, request: PairRequest) -> int:
-        """Carry out a pair-control command; the epoch it led to. Raises PairRefused, also when it takes too long."""
+        """Execute a pair-control command and return the resulting epoch. Raises PairRefused, also on timeout."""
         if request.claim is None or request.verb is PairVerb.RELEASE:
             return await self.group.requests.request(self.replica.identity.name, request)
         return await self.quorum_owner.claim(request)
 
     def verify(self) -> VerifyProgress:
-        """Compare both copies, in the background; what differs is marked, for the next resync. Raises PairRefused.
+        """Start comparing the replicas in the background, and return the live progress.
 
-        At the P-VOL's array, in PAIR; one at a time. The progress goes on counting, and is ``half.verified`` as well.
+        Regions that differ are marked dirty for the next resync. Raises PairRefused unless this array has the P-VOL,
+        the pair is in PAIR, and no other verify is running.
         """
         replica = self.replica
         if replica.role is PairRole.S_VOL:
@@ -194,20 +205,23 @@ class PairControl:
         return task.progress
 
     def set_copy_rate(self, bytes_per_second: int) -> None:
-        """Limit the copies of this pair alone from now on; 0: no limit."""
+        """Give this pair its own copy rate limit; 0 means unlimited."""
         self.replica.copy.set_throttle(self.replica.copy.throttle.with_rate(bytes_per_second))
         log.info("pair %s: copy_rate is %d bytes/s now (0: unlimited)", self.replica.identity.name, bytes_per_second)
 
-    # ------------------------------------------------------------------------------------------------ the other array
+    # Link events and life cycle
 
     async def on_link_down(self, reason: str) -> None:
-        """The other array is out of reach: mirroring stops (¶31)."""
+        """Handle a link loss: suspend the pair (¶31), or start the tiebreak if it is failover-ready."""
         self.pair.handshake.on_link_down()
         self.forwarding.on_link_down()
         await self.replica.handle_link_loss(reason)
 
     async def receive(self, frame: Frame) -> None:
-        """A frame of the other array for this pair. Raises RemoteProtocolError, after which the link is cut."""
+        """Dispatch a frame from the peer and send the reply, if any.
+
+        Raises RemoteProtocolError, which closes the link.
+        """
         replica = self.replica
         if frame.type is FrameType.FORWARD_WRITES:
             await self.forwarding.handle_writes(frame)
@@ -232,7 +246,7 @@ class PairControl:
             reply = await self.reservations.receive(frame)
         else:
             if frame.epoch > replica.record.committed.epoch:
-                # After a swap the new P-VOL may act before this half, which led the change, has saved the decision.
+                # After a swap the new P-VOL may send I/O before the former leader has saved the commit.
                 async with replica.change_lock:
                     pass
             reply = await self.pair.s_vol.receive(frame)
@@ -240,6 +254,7 @@ class PairControl:
         replica.link.send(reply)
 
     def _handle_ready(self, flags: ReadyFlag) -> Frame:
+        """Answer the peer's query whether the local volume can be paired."""
         try:
             check_pairable(self.replica, good=ReadyFlag.IS_SOURCE in flags)
         except PairRefused as error:
@@ -247,15 +262,15 @@ class PairControl:
         return Frame(FrameType.ANSWER)
 
     async def start(self) -> None:
-        """After the array's start: what was mirroring when it stopped is suspended until somebody resyncs."""
+        """Recover after a start or reload: withdraw an in-doubt claim, then proceed as after a link loss."""
         self.quorum_owner.on_restart()
         await self.replica.handle_link_loss("the array was restarted")
 
     async def retire(self) -> None:
-        """A reload puts another half in the place of this one; it takes over the record, marks and table on the disk.
+        """Shut the pair down so that a reload can replace it. The caller must hold off host commands.
 
-        On return nothing writes to the volume, and nothing is kept any more that is yet asked of this half. To be
-        called when hosts are held off.
+        On return this object writes neither to the volume nor to the state directory. Its successor loads the pair
+        record, the dirty bitmap and the reservations from there.
         """
         replica = self.replica
         await self.group.stop()
@@ -267,7 +282,7 @@ class PairControl:
                 replica.saving.retire()
 
     def inherit_from(self, before: "PairControl") -> None:
-        """Take over from a retired one what is not on the disk."""
+        """Copy the volatile state of the retired predecessor ``before``."""
         self.replica.copy.set_throttle(before.replica.copy.throttle)
         self.replica.peer.inherit_grace_period(before.replica.peer)
         self.lu_sync.is_current = before.lu_sync.is_current
@@ -275,5 +290,5 @@ class PairControl:
             self.reservations.startup_version = before.reservations.startup_version
 
     async def stop(self) -> None:
-        """End the tasks of this pair."""
+        """Cancel the pair's background tasks and wait for them."""
         await self.pair.tasks.stop()

@@ -1,6 +1,10 @@
-"""Commands of hosts at the S-VOL's array of a stretched pair: the P-VOL's array carries them out, and orders them. [C]
+"""Command forwarding in a stretched pair: the P-VOL's array executes and orders the writes of both sites. [C]
 
-While one is forwarded it holds nothing here: neither blocks nor the gate, for which the P-VOL's own writes may wait.
+A forwarded command holds neither a range lock nor the write gate at the S-VOL's array. It would otherwise deadlock with
+the replicated write that it causes.
+
+Each command carries the last heartbeat received from the P-VOL's array, which rejects the command if that heartbeat is
+too old. A delayed write therefore does not overwrite data that its host has since written through another path.
 """
 
 import asyncio
@@ -33,39 +37,38 @@ from target.runtime.completion import Completion
 log = logging.getLogger("pairvol.pair")
 
 _BUSY_OUTCOME = ForwardedOutcome(ScsiStatus.BUSY)
-"""Whether it was done nobody knows, or it has waited so long that the host may have tried elsewhere: it sends it again,
-if it still wants it."""
+"""The outcome of a command that may or may not have executed, or that has expired. The host retries it."""
 
 _WRITE_16: Final = Struct(">BxQI2x")
 _OUTGOING_LIMITS = 128, 8 << 20
-"""Commands at a time, and bytes of their data: the disk of one must not hold up what is forwarded of another."""
+"""Commands and data bytes in flight per pair, so that one slow disk does not block the forwarding of other pairs."""
 _INCOMING_LIMITS = 128, 16 << 20
-"""Frames of writes, and their bytes: twice what the other array sends of one pair over one connection."""
+"""FORWARD_WRITES frames and payload bytes in flight per pair: twice what the peer sends over one connection."""
 
 
 class ForwardingUnit(Protocol):
-    """The logical unit of the P-VOL."""
+    """The P-VOL's logical unit, which executes forwarded commands."""
 
     async def execute(self, command: ForwardedCommand) -> ForwardedOutcome:
-        """Do what a host at the other array has asked for, which was let through there."""
+        """Execute a forwarded command. The peer has already checked the sender's access rights."""
         ...
 
     @property
     def is_fast_path_eligible(self) -> bool:
-        """True while writes may be made beside whatever else is done with it."""
+        """True if forwarded writes may bypass the device server."""
         ...
 
     def track_write(self, soon: Completion[None], command: ForwardedCommand) -> Completion[ForwardedOutcome]:
-        """A write was begun: whoever must wait for it finds it here, until ``soon`` ends."""
+        """Keep a fast-path write in the task set until it completes, so that aborts and resets wait for it."""
         ...
 
     def abort_forwarded(self) -> None:
-        """None of that begins any more, and what is under way ends soon."""
+        """Abort all forwarded commands in flight, without waiting for them to end."""
         ...
 
 
 class CommandForwarder:
-    """One half of a stretched pair; :meth:`attach` its unit before hosts are served."""
+    """Both ends of forwarding for one pair: sends commands at the S-VOL and executes them at the P-VOL."""
 
     def __init__(self, replica: Replica, p_vol: PrimaryVolume) -> None:
         self._replica = replica
@@ -75,18 +78,18 @@ class CommandForwarder:
         self._incoming_limit = InflightLimit(*_INCOMING_LIMITS)
 
     def attach(self, unit: ForwardingUnit) -> None:
-        """See the class."""
+        """Set the logical unit that executes the peer's commands. Call before hosts are served."""
         self._unit = unit
 
     def must_forward(self, *, writes: bool) -> bool:
-        """True of what must not be done here: every change, and of an S-VOL that is not equal the reads, too."""
+        """Return True at a stretched S-VOL for every write, and for reads unless the pair is in PAIR."""
         return self._replica.is_stretched_s_vol and (writes or self._replica.state is not PairState.PAIR)
 
     async def forward(self, command: ForwardedCommand, *, writes: bool, beat: int | None) -> ForwardedOutcome | None:
-        """None: the pair has changed, and what becomes of the command has to be asked anew. Raises CheckCondition,
-        VolumeError.
+        """Execute a command at the P-VOL's array and return its outcome. Raises CheckCondition or VolumeError.
 
-        ``beat``: the newest one heard when the command came; None: it comes now.
+        If the link fails or the P-VOL has moved, a write ends with BUSY, and a read returns None so that the caller
+        routes it again. ``beat`` is the peer's latest heartbeat when the command arrived; None means now.
         """
         replica = self._replica
         if replica.peer.pair is None or replica.peer.heartbeat is None:
@@ -106,21 +109,25 @@ class CommandForwarder:
                 self._outgoing_limit.release(size)
         except LinkDown as error:
             await replica.handle_link_loss(str(error) or "the link went down")
-            await asyncio.sleep(0)  # who deals with the loss may not have had its turn yet
+            await asyncio.sleep(0)  # let the link's own handler of the loss run first
             return _BUSY_OUTCOME if writes else None
         if reply.flags == Answer.DONE:
             return ForwardedOutcome.decode(reply.payload)
-        async with replica.change_lock:  # the P-VOL has moved, or is about to
+        async with replica.change_lock:  # wait for the swap that made the peer refuse
             return _BUSY_OUTCOME if writes else None
 
     async def handle_command(self, frame: Frame) -> Frame:
-        """The answer to FORWARD. Raises RemoteProtocolError."""
+        """Execute a FORWARD frame and return the reply. Raises RemoteProtocolError.
+
+        The outcome is BUSY if the command has expired, if the peer admitted it under an outdated epoch or reservation
+        state, or if this replica is fenced.
+        """
         replica = self._replica
         command = ForwardedCommand.decode(frame.payload, frame.data_in_length)
         if self._unit is None or replica.peer.heartbeat is None or replica.role is not PairRole.P_VOL:
             return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
         outcome = _BUSY_OUTCOME
-        # Until they have met this array may make an owner alone, or preempt a host, whom the other one lets through.
+        # While standalone, this array may have changed the owner or preempted a host that the peer still admits.
         knows_all = (
             replica.is_connected
             and frame.epoch >= replica.record.committed.epoch
@@ -129,13 +136,14 @@ class CommandForwarder:
         if knows_all and replica.peer.heartbeat.is_fresh(frame.heartbeat_ack) and not replica.is_fenced:
             outcome = await self._unit.execute(command)
         if replica.is_fenced:
-            outcome = _BUSY_OUTCOME  # by the array of that host, which will soon know
+            outcome = _BUSY_OUTCOME  # the peer won the tiebreak, and will serve the retry
         return Frame(FrameType.ANSWER, payload=outcome.encode())
 
     async def handle_writes(self, frame: Frame) -> None:
-        """FORWARD_WRITES, which is answered when its last write has ended. Raises RemoteProtocolError.
+        """Start the batch of writes in a FORWARD_WRITES frame. Raises RemoteProtocolError.
 
-        As a rule that is after the return: a task to wait in makes a lone write some 7 % slower.
+        The reply is sent when the last write completes, normally after this method has returned. Waiting in a task
+        would make a single write about 7 % slower.
         """
         replica, unit = self._replica, self._unit
         writes = decode_forwarded_writes(frame.payload, frame.write_count)
@@ -165,7 +173,7 @@ class CommandForwarder:
         self._replica.link.send(Frame(FrameType.ANSWER, request=request, payload=codes if any(codes) else b""))
 
     def _make_write_command(self, write: ForwardedWrite) -> ForwardedCommand:
-        """WRITE (16). Raises RemoteProtocolError."""
+        """Build the WRITE (16) for a forwarded write. Raises RemoteProtocolError if its range is invalid."""
         volume, (_, offset, data) = self._replica.volume, write
         (lba, odd), (count, rest) = divmod(offset, volume.block_length), divmod(len(data), volume.block_length)
         if odd or rest or not count or offset + len(data) > volume.size_bytes:
@@ -173,13 +181,13 @@ class CommandForwarder:
         return ForwardedCommand(_WRITE_16.pack(OperationCode.WRITE_16, lba, count), data)
 
     def on_link_down(self) -> None:
-        """The hosts that have sent what is being carried out here hear nothing of it any more, and send it again."""
+        """Abort the peer's commands, whose replies can no longer be delivered. Their hosts retry them."""
         if self._unit is not None:
             self._unit.abort_forwarded()
 
 
 class _WriteResults:
-    """An ``Answer`` for each of ``count`` writes; ``complete`` is called with all of them."""
+    """Collector of one ``Answer`` code per write of a batch; calls ``complete`` with all ``count`` codes."""
 
     __slots__ = ("_codes", "_on_complete", "_remaining")
 
@@ -204,6 +212,7 @@ class _WriteResults:
 
 
 def _result_code(outcome: ForwardedOutcome | Exception) -> int:
+    """Map a write's outcome to an ``Answer`` code. Any status without a code of its own becomes DISK_STALLED."""
     if isinstance(outcome, Exception):
         log.error("a write of a host at the other array could not be handled", exc_info=outcome)
         return Answer.MEDIUM_FAILURE

@@ -1,4 +1,7 @@
-"""The pairs that are changed, suspended and met again as one; a pair alone is a group of one (I9). [C]"""
+"""Consistency group: pairs that change state, suspend and reconnect atomically (invariant I9). [C]
+
+An ungrouped pair is treated as a group of one.
+"""
 
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Protocol
@@ -39,8 +42,11 @@ class GroupTiebreak(Tiebreaker, Protocol):
 
 
 class PairGroup:
-    """``name`` is that of the consistency group, "" for a pair alone. ``halves`` are made first, and join by
-    themselves; :meth:`add` the pair of each. ``now`` tells seconds since 1970."""
+    """The control plane of one consistency group: requests, two-phase commit, reconnection and automatic resync.
+
+    ``name`` is empty for an ungrouped pair. Each ``Replica`` joins ``replicas`` when it is constructed; its ``Pair`` is
+    then passed to :meth:`add`. ``now`` returns Unix time in seconds.
+    """
 
     def __init__(
         self, name: str, store: RecordStore, within: WaitWithTimeout[Any], now: Callable[[], int] = lambda: 0
@@ -56,13 +62,13 @@ class PairGroup:
         self.auto_resync: AutoResync | None = None
 
     def enable_auto_resync(self, sleep: Callable[[float], Awaitable[None]]) -> None:
-        """Mirror again after a fault, without an operator where that gives up nothing; ``sleep`` waits for seconds."""
+        """Resync automatically after a fault whenever that discards no data."""
         self.auto_resync = AutoResync(self.pairs, self.requests, sleep)
         self._reconnection.on_connected = self._on_connected
 
     @property
     def problem(self) -> str:
-        """See :attr:`Tiebreak.trouble`."""
+        """The progress or result of the tiebreak, for the operator; empty if there is nothing to report."""
         return "" if self.tiebreak is None else self.tiebreak.problem
 
     def _on_connected(self) -> None:
@@ -80,48 +86,48 @@ class PairGroup:
         self.tiebreak = self.replicas.tiebreak = tiebreak
 
     def add(self, pair: Pair) -> None:
-        """Before the link opens."""
+        """Add a pair. Call before the pair is advertised to the peer."""
         self.pairs[pair.replica.identity.name] = pair
         self.requests.tasks.label = ", ".join(self.pairs)
 
     def on_disk_recovered(self) -> None:
-        """It can be copied to, or go on where it was: either array may have waited for that."""
+        """Notify the peer that a stalled disk has recovered, and start a resync: either array may be waiting for it."""
         self.send_status()
         self.start_auto_resync()
 
     def on_link_up(self, offers: Mapping[str, AdvertisedPair]) -> None:
-        """The link is up; ``offers`` are all that the other array has."""
-        self.replicas.wake_waiters()  # to meet is a change, too
+        """Start the handshake of each pair, given all pairs that the peer advertises, by name."""
+        self.replicas.wake_waiters()  # the handshake must drain the write gates
         self._reconnection.on_link_up(offers)
 
     def send_status(self) -> None:
-        """What this array knows of all its pairs, if the other one is there."""
+        """Send PAIR_STATUS for every pair of the group that the peer has advertised."""
         self._reconnection.send_status()
 
     async def handle_status(self, name: str, frame: Frame) -> None:
-        """PAIR_STATUS of one pair. Raises RemoteProtocolError."""
+        """Process the peer's PAIR_STATUS for pair ``name``. Raises RemoteProtocolError."""
         await self._reconnection.handle_status(name, PeerStatus.decode(frame))
 
     async def receive(self, name: str, frame: Frame) -> Frame:
-        """Answer a PROPOSE or a REQUEST. Raises RemoteProtocolError."""
+        """Handle a PROPOSE or REQUEST frame and return the reply. Raises RemoteProtocolError."""
         if frame.type is FrameType.PROPOSE:
             vote = await self.votes.handle_proposal(frame)
             if self.tiebreak and any(
                 replica.is_leader and replica.state is PairState.PSUE for replica in self.replicas.values()
             ):
-                self.start_auto_resync()  # the P-VOL has come here by a vote from before the fault
+                self.start_auto_resync()  # a swap that was prepared before the fault has moved the P-VOL here
             return vote
         if frame.type is FrameType.REQUEST:
             return await self.requests.receive(name, frame)
         raise RemoteProtocolError(f"{frame.type.name} is no frame about a group", 0)
 
     async def hand_over(self) -> None:
-        """The array is about to stop: see :meth:`Tiebreak.leave`."""
+        """Concede the tiebreak to the peer before a planned shutdown. Does nothing unless the group is stretched."""
         if self.tiebreak is not None:
             await self.tiebreak.hand_over()
 
     async def stop(self) -> None:
-        """End the requests under way."""
+        """Cancel the tiebreak, the requests in flight and the group's polling loops."""
         if self.tiebreak is not None:
             await self.tiebreak.stop()
         await self.requests.tasks.stop()

@@ -1,4 +1,7 @@
-"""What the two halves of one pair tell each other of themselves, and what either makes of it. [C]"""
+"""The handshake of one pair: sends the local PAIR_STATUS and merges the peer's into the pair record. [C]
+
+``Reconnection`` runs these steps for all pairs of a group. The replica counts as connected only after the last step.
+"""
 
 import logging
 
@@ -19,7 +22,7 @@ _SUSPENDED_OFFLINE_REASON = "it broke off while the arrays could not reach each 
 
 
 class Handshake:
-    """``offer`` is what the other array says of its half while the link is up, if it has one for this pair."""
+    """One pair's handshake state. ``peer_pair`` is the peer's advertisement; None if absent or rejected."""
 
     def __init__(self, replica: Replica, resync: Resync, reservations: PairReservations | None, unit: LuSync) -> None:
         self._replica = replica
@@ -28,36 +31,37 @@ class Handshake:
         self._lu_sync = unit
         self.peer_pair: AdvertisedPair | None = None
         self.reject_reason = ""
-        """What keeps the halves of a pair from meeting although both arrays have one: :attr:`volume_mismatch`."""
+        """The :attr:`volume_mismatch` that keeps an existing pair from connecting; empty if there is none."""
         self._last_sent = (
             replica.record.committed.epoch,
             replica.state,
             b"",
             True,
             PeerStatusFlag.NONE,
-        )  # in the last PAIR_STATUS
-        self._peer_superseded_serial = ""  # in the last one of the other array
+        )
+        """Epoch, state, reservation state, nothing-prepared flag and health flags of the last PAIR_STATUS sent."""
+        self._peer_superseded_serial = ""  # from the peer's last PAIR_STATUS
 
     def on_link_up(self, offer: AdvertisedPair | None) -> None:
-        """The link is up; ``offer`` is what the other array says of its half, if it has one for this pair."""
+        """Check the peer's advertised pair (None if it has none), and send the local status unless it is rejected."""
         replica = self._replica
         self.peer_pair, self.reject_reason = offer, ""
         if offer is None:
             return
         if difference := self.volume_mismatch:
             log.warning("pair %s: its two volumes do not match: %s", replica.identity.name, difference)
-            if replica.state is not PairState.SMPL:  # made alike, and changed since
+            if replica.state is not PairState.SMPL:  # the volumes matched when the pair was created
                 self.peer_pair, self.reject_reason = None, difference
                 return
         self.send_status()
 
     def on_link_down(self) -> None:
-        """The other array is out of reach."""
+        """Mark the pair as disconnected."""
         self.peer_pair = None
         self._replica.peer.on_disconnected()
 
     def check_connected(self) -> None:
-        """Raises PairRefused while the other half cannot be reached."""
+        """Raise PairRefused, with the most specific reason, unless the pair is connected."""
         replica = self._replica
         if replica.is_connected:
             return
@@ -68,13 +72,13 @@ class Handshake:
         )
 
     def check_unreachable(self) -> None:
-        """Raises PairRefused where the other array must be asked, and not passed over."""
+        """Raise PairRefused if the link is up and the peer has this pair, which rules out a forced takeover."""
         if self._replica.link.is_up and (self.peer_pair is not None or self.reject_reason):
             raise PairRefused(Refusal.PEER_REACHABLE)
 
     @property
     def volume_mismatch(self) -> str:
-        """What keeps the two volumes from being paired, while the other array has one; "" if nothing does."""
+        """A description of how the peer's volume differs in size, block length or mode; empty if it does not."""
         replica, offer = self._replica, self.peer_pair
         if offer is None:
             return ""
@@ -91,9 +95,10 @@ class Handshake:
         return "" if here == there else f"{here} here, {there} at array {replica.identity.peer_serial}"
 
     def send_status(self) -> None:
-        """Tell the other array, if it is there, what is known by now. It waits for the word of every pair of a group.
+        """Send PAIR_STATUS: the committed epoch, state, flags, dirty bitmap and reservation state.
 
-        The flags of PAIR_STATUS say whether this outdated half has data of its own, and whether the vote is free.
+        Does nothing unless the peer has advertised the pair. The peer acts only once it has the status of every pair of
+        the group.
         """
         replica, offer = self._replica, self.peer_pair
         if offer is None:
@@ -109,7 +114,7 @@ class Handshake:
         replica.link.send(pair_status_frame(offer.ldev, replica.state, flags, payload))
 
     def _health_flags(self) -> PeerStatusFlag:
-        """Tell which halves were turned back, and whose disk has lost writes; NONE if there is no such half."""
+        """Return the flags that report rolled-back replicas and failed or recovered disks."""
         record, identity, flags = self._replica.record, self._replica.identity, PeerStatusFlag.NONE
         if identity.serial in record.rolled_back:
             flags |= PeerStatusFlag.SENDER_ROLLED_BACK
@@ -126,30 +131,35 @@ class Handshake:
         return flags
 
     def stays_rolled_back(self, told: PeerStatus) -> bool:
-        """True if what this half is about to adopt was decided without it, and so not about its earlier state."""
+        """Return True if this replica is rolled back and had not prepared the peer's committed epoch.
+
+        Such an epoch was committed without knowledge of the rollback, so adopting it must not clear the flag.
+        """
         return self._replica.is_rolled_back and told.committed != self._replica.record.prepared
 
     async def merge_rollback_flags(self, told: PeerStatus, *, stays: bool) -> None:
-        """Which halves were turned back both arrays know from here on. With ``half.changing`` held.
+        """Durably merge the peer's view of which replicas were rolled back. The caller holds ``change_lock``.
 
-        ``stays`` is :meth:`stays_rolled_back` from before what was told was adopted.
+        ``stays`` is the result of :meth:`stays_rolled_back` before the peer's epoch was adopted.
         """
         replica, doubts = self._replica, told.rollback_flags
         if stays:
             await replica.save_rolled_back({replica.identity.serial})
         if told.committed.epoch != replica.record.committed.epoch:
-            return  # the array with the earlier epoch tells of one that is over
+            return  # the peer's flags belong to a past epoch
         back = {replica.identity.peer_serial} if PeerStatusFlag.SENDER_ROLLED_BACK in doubts else set()
         if PeerStatusFlag.RECEIVER_ROLLED_BACK in doubts:
-            # Nor does this half know whether a copy had come to its end.
+            # A rolled-back replica cannot know whether the last copy finished, so take that from the peer too.
             await replica.save_rolled_back({replica.identity.serial}, equal=PeerStatusFlag.WAS_IN_SYNC in doubts)
         await replica.save_rolled_back(back)
 
     @property
     def needs_resend(self) -> bool:
-        """True when something was yet to become durable as the link opened: an epoch, a suspension, a vote that failed
-        to, or that a half is not good any more; or when the P-VOL's array has changed the table of reservations alone
-        since."""
+        """True if the local status has changed since it was last sent, in a way that the peer must learn.
+
+        Such changes are a later epoch, a suspension, a new health flag, the end of a prepared epoch and, at the leader,
+        a different reservation state.
+        """
         epoch, state, table, free, doubts = self._last_sent
         replica = self._replica
         decided = replica.record.committed
@@ -164,13 +174,13 @@ class Handshake:
         return epoch < decided.epoch or suspended or changed or freed or bool(doubted)
 
     async def merge_faults(self, told: PeerStatus) -> None:
-        """What broke off for one array has for both, and whose half is not good any more."""
+        """Adopt the peer's suspension, disk-failed flags and unmirrored writes, if the epochs match."""
         replica = self._replica
         if told.committed.epoch != replica.record.committed.epoch:
             return
         if told.is_repaired:
             await replica.save_repaired(replica.identity.peer_serial)
-        # What the other array remembers of this half may be over: it has not heard that yet.
+        # Ignore the peer's disk-failed flag for this replica if the disk has been repaired since.
         replicas = (
             (replica.identity.peer_serial, told.sender_lost_writes),
             (replica.identity.serial, told.receiver_lost_writes and not replica.disk_health.is_repaired),
@@ -184,24 +194,25 @@ class Handshake:
                 await replica.save_ahead(replica.identity.peer_serial)
 
     def resolves_swap_doubt(self, told: PeerStatus) -> bool:
-        """True if nothing comes any more of a swap that was asked for over an earlier connection."""
+        """Return True if a swap that was requested over an earlier connection can no longer commit."""
         return told.has_nothing_prepared and told.committed == self._replica.record.committed
 
     def on_connected(self, told: PeerStatus) -> None:
-        """This half agrees with what the other array has told: they are connected."""
+        """Mark the pair as connected, once the peer's status has been merged."""
         self._replica.peer.on_connected(self.peer_pair, told.state)
         self._peer_superseded_serial = told.committed.superseded
         self._lu_sync.on_connected()
 
     @property
     def may_peer_still_write(self) -> bool:
-        """True until a half that was left behind has told that it knows: only then is it known what it has written."""
+        """True until a superseded peer has reported the takeover epoch; only then are all its writes known."""
         return self._replica.record.committed.superseded not in ("", self._peer_superseded_serial)
 
     def try_reconcile(self, told: PeerStatus) -> bool:
-        """False when both arrays went on alone, one or both on an operator's word: nothing is merged, or mirrored.
+        """Return False on a split brain, in which both arrays committed epochs without each other.
 
-        Whichever has the higher number: who was promoted at either array serves hosts, and is not demoted behind them.
+        The pair then stays disconnected and nothing is merged. The higher epoch does not win, because each array may be
+        serving hosts and must not be demoted without an operator.
         """
         replica = self._replica
         mine, decided = replica.record.committed, told.committed
@@ -226,14 +237,18 @@ class Handshake:
         return False
 
     async def adopt_reservations(self, told: PeerStatus) -> None:
-        """The later table counts at both arrays; waits for nobody else. With ``half.changing`` held."""
+        """Merge the peer's reservation state. The caller holds ``change_lock``; this never waits for the peer."""
         if self._reservations is not None and told.reservations:
             await self._reservations.adopt(told.reservations, told.committed.epoch)
 
 
 def _has_diverged(later: PairEpoch, forced: PairEpoch, nothing_voted: bool) -> bool:
-    """True if ``later`` was made alone, as for an owner, by the array that ``forced`` has left behind: its number says
-    nothing. Not so if the array of ``forced`` has voted for something since."""
+    """Return True if the array that ``forced`` superseded went on to commit ``later`` alone.
+
+    That happens, for example, when it grants ownership of a quorum volume. The higher number of ``later`` then does not
+    make it a successor. If the array that committed ``forced`` has since prepared an epoch, ``later`` may be that
+    epoch, and the result is False.
+    """
     alone = later.state is PairState.PSUE and later.p_serial == forced.superseded
     return alone and nothing_voted and later.epoch > forced.epoch
 

@@ -1,9 +1,9 @@
-"""A pair is one logical unit at two arrays: what a host does to it at either is done at both (SAM-5 4.7). [C]
+"""Replication of logical unit state, so that a pair behaves as one LU at two arrays (SAM-5 4.7). [C]
 
-That is MODE SELECT, START STOP UNIT and resets. Where two changes cross, the array with the P-VOL says what holds.
-While the arrays cannot reach each other each goes on alone; then the P-VOL's parameters hold. Only where its array has
-been restarted meanwhile, and so has the defaults, the other one's do. A restart of both leaves the defaults, as that of
-one array does for a unit without a pair (SPC-4 7.5.1).
+This covers MODE SELECT, START STOP UNIT and resets. If two changes cross on the link, the P-VOL's array decides the
+result. While disconnected, each array applies changes alone. On reconnection the P-VOL's parameters win, unless its
+array has restarted and still has the defaults. A restart of both arrays restores the defaults, as a restart does for an
+unpaired LU (SPC-4 7.5.1).
 """
 
 from asyncio import Lock, create_task
@@ -21,23 +21,26 @@ from target.runtime.background_tasks import BackgroundTasks, WaitWithTimeout
 
 
 class SharedUnit(Protocol):
-    """The logical unit of the local half, for what is done to it at the other array."""
+    """The local logical unit, to which the peer's changes are applied."""
 
     def parameters(self) -> UnitParameters:
-        """All of them, as they are."""
+        """Return all current mode pages and the started state."""
         ...
 
     def set_parameters(self, parameters: UnitParameters, *, tell: bool) -> None:
-        """Take over those that differ; ``tell``: every nexus hears of it (SPC-4 6.9)."""
+        """Apply the parameters.
+
+        With ``tell``, a changed mode page raises a unit attention for every nexus (SPC-4 6.9).
+        """
         ...
 
     async def reset(self, condition: AscAscq) -> None:
-        """Returns when its commands have ended."""
+        """Reset the LU with the unit attention ``condition``, and wait until its commands have ended."""
         ...
 
 
 class LuSync:
-    """Does nothing before :meth:`attach`."""
+    """Replication of one pair's mode pages, started state and resets. Inactive until :meth:`attach`."""
 
     def __init__(self, replica: Replica, tasks: BackgroundTasks, within: WaitWithTimeout[int]) -> None:
         self._replica = replica
@@ -45,22 +48,23 @@ class LuSync:
         self._wait_for = within
         self._unit: SharedUnit | None = None
         self.is_current = False
-        """See :class:`UnitState`; without a pair nothing is."""
+        """True once a host or the peer has set the parameters since the array started. False in SMPL."""
         self._peer_state: UnitState | None = None
-        """By the other array, before the halves have met here."""
+        """The peer's parameters, held until the local handshake has finished."""
         self._send_lock = Lock()
         self._receive_lock = Lock()
-        """Changes of the other array take effect one by one, as they have come."""
+        """Applies the peer's changes one at a time, in order of arrival."""
 
     def attach(self, unit: SharedUnit) -> None:
-        """Before hosts are served."""
+        """Set the local logical unit. Call before hosts are served."""
         self._unit = unit
 
     async def replicate(self, change: UnitChange) -> None:
-        """A host has made it here: returns when it is made at the other array, too, or that takes too long.
+        """Send a host's change to the peer, and wait up to the commit timeout until the peer has applied it.
 
-        Of a quorum volume nobody waits, and a reset stays here but for the parameters: it comes right before a RESERVE,
-        in a race of both sites, and neither may lose its commands, its reservation or its GOOD by the other's.
+        For a quorum volume this does not wait, and a reset replicates only the resulting parameters. Hosts at both
+        sites reset that LU just before they race to RESERVE it, and one site's reset must not abort the other's
+        commands, clear its reservation or replace its GOOD status.
         """
         replica = self._replica
         if self._unit is None or replica.role is PairRole.SMPL:
@@ -77,21 +81,21 @@ class LuSync:
                 await self._wait_for(task, COMMIT_TIMEOUT_SECONDS)
 
     async def _send_change(self, unit: SharedUnit, change: UnitChange) -> int:
-        """One at a time: what waits here does not crowd the link."""
+        """Send one change at a time, so that queued changes do not fill the link. The result is always 0."""
         replica = self._replica
         async with self._send_lock:
             if replica.peer.pair is None or not replica.is_connected:
                 return 0
             if replica.role is PairRole.P_VOL:
                 change = UnitChange(unit.parameters(), change.reset)
-            with suppress(LinkDown):  # what holds then is found out when they meet again
+            with suppress(LinkDown):  # the next handshake reconciles the parameters
                 await replica.link.request(
                     Frame(FrameType.UNIT_CHANGE, replica.peer.pair.ldev, payload=change.encode())
                 )
         return 0
 
     async def handle_change(self, frame: Frame) -> Frame:
-        """A host has made a change at the other array. Raises RemoteProtocolError."""
+        """Apply a UNIT_CHANGE from the peer and return the reply. Raises RemoteProtocolError."""
         change = UnitChange.decode(frame.payload)
         async with self._receive_lock:
             if self._unit is not None and self._replica.role is not PairRole.SMPL:
@@ -99,25 +103,25 @@ class LuSync:
                     await self._unit.reset(change.reset)
                 self._apply(self._unit, change.parameters)
                 if self._replica.role is PairRole.P_VOL:
-                    self._send_state()  # it may have crossed a change made here
+                    self._send_state()  # the peer's change may have crossed a local one
         return Frame(FrameType.ANSWER)
 
-    # ------------------------------------------------------------------------------------------------- the halves meet
+    # Reconnection and epoch changes
 
     def on_connected(self) -> None:
-        """The halves agree about the pair, and are connected, as far as this one knows."""
+        """Send the local parameters, and reconcile with the peer's if they have arrived."""
         self._send_state()
         self._reconcile()
 
     def on_epoch_applied(self) -> None:
-        """An epoch was entered: there may be a pair now, or none any more."""
+        """Exchange the parameters if the pair is new, or discard the replication state if it was deleted."""
         if self._replica.role is PairRole.SMPL:
             self.is_current, self._peer_state = False, None
         elif not self.is_current:
             self.on_connected()
 
     async def handle_state(self, frame: Frame) -> None:
-        """The other array's parameters. Raises RemoteProtocolError."""
+        """Store the peer's UNIT_STATE, and reconcile if the pair is connected. Raises RemoteProtocolError."""
         state = UnitState.decode(frame.payload)
         async with self._receive_lock:
             self._peer_state = state
@@ -136,7 +140,7 @@ class LuSync:
             replica.link.send(Frame(FrameType.UNIT_STATE, replica.peer.pair.ldev, payload=payload))
 
     def _reconcile(self) -> None:
-        """Where one array has been restarted the other one's hold, else the P-VOL's."""
+        """Use the parameters of the only array that is current; if both or neither are, use the P-VOL's."""
         theirs, replica = self._peer_state, self._replica
         if theirs is None or self._unit is None or replica.role is PairRole.SMPL:
             return
@@ -145,6 +149,6 @@ class LuSync:
         self._apply(self._unit, theirs.parameters if theirs_hold else UnitParameters())
 
     def _apply(self, unit: SharedUnit, parameters: UnitParameters) -> None:
-        """A unit attention could come in the place of GOOD for a RESERVE of a quorum volume (``Replica.put``)."""
+        """Apply parameters. A quorum volume raises no unit attention, which could replace GOOD for a RESERVE."""
         unit.set_parameters(parameters, tell=not self._replica.identity.is_quorum)
         self.is_current = True

@@ -1,7 +1,4 @@
-"""What the two halves of a pair write into their frames: epochs, PAIR_STATUS, and the answer to a request.
-
-How the outcome of a PERSISTENT RESERVE OUT travels from the array that decided it to the one that was asked.
-"""
+"""Payloads of pair frames: PAIR_STATUS, refusals of requests, and outcomes of forwarded PR OUT requests."""
 
 import json
 from dataclasses import dataclass
@@ -18,11 +15,15 @@ ROLLBACK_FLAGS = PeerStatusFlag.SENDER_ROLLED_BACK | PeerStatusFlag.RECEIVER_ROL
 
 @dataclass(frozen=True, slots=True)
 class PeerStatus:
-    """A PAIR_STATUS: what the other array knows of its half. ``written``: it has data of its own. ``has_nothing_prepared``: see
-    :attr:`PeerStatusFlag.NOTHING_PREPARED`. ``doubts``: the flags about halves that were turned back. ``lost``, ``receiver_lost_writes``:
-    the disk there, or here, could not keep acknowledged writes. ``is_repaired``: the one there has them again.
+    """A decoded PAIR_STATUS frame: the peer's view of one pair.
 
-    ``reservations`` is the ReservationEntry in force there.
+    - ``committed``, ``state``: its last committed epoch and its current pair state.
+    - ``has_unmirrored_writes``: its replica has acknowledged writes that it did not replicate.
+    - ``dirty_bitmap``, ``reservations``: its compressed dirty bitmap and its encoded ``ReservationUpdate``.
+    - ``has_nothing_prepared``: it has no epoch in doubt, and will prepare no request from an earlier connection.
+    - ``rollback_flags``: the ``ROLLBACK_FLAGS`` of the frame.
+    - ``sender_lost_writes``, ``receiver_lost_writes``: the peer's disk, or the local one, lost acknowledged writes.
+    - ``is_repaired``: the writes that the peer's disk lost have all been overwritten.
     """
 
     committed: PairEpoch
@@ -38,7 +39,7 @@ class PeerStatus:
 
     @classmethod
     def decode(cls, frame: Frame) -> "PeerStatus":
-        """Raises RemoteProtocolError."""
+        """Decode a PAIR_STATUS frame. Raises RemoteProtocolError."""
         decided, marks, table = decode_parts(frame.payload, 3)
         flags = PeerStatusFlag(frame.flags)
         written, free = PeerStatusFlag.WRITTEN in flags, PeerStatusFlag.NOTHING_PREPARED in flags
@@ -59,7 +60,7 @@ class PeerStatus:
 
 
 def decode_epoch(text: bytes) -> PairEpoch:
-    """An epoch out of a frame; raises RemoteProtocolError."""
+    """Decode an epoch from a frame payload. Raises RemoteProtocolError."""
     try:
         return PairEpoch.decode(text.decode())
     except ValueError as error:
@@ -67,19 +68,19 @@ def decode_epoch(text: bytes) -> PairEpoch:
 
 
 def encode_refusal(error: PairRefused, *, vote_is_free: bool = False) -> Frame:
-    """The answer to a REQUEST or READY."""
+    """Build the reply that refuses a REQUEST or READY. ``vote_is_free`` means that no epoch is prepared."""
     document = {"refusal": error.refusal.name, "vote_is_free": vote_is_free}
     return Frame(FrameType.ANSWER, flags=Answer.REFUSED, payload=json.dumps(document).encode())
 
 
 def decode_refusal(reply: Frame) -> PairRefused:
-    """The reverse of :func:`encode_refusal`."""
+    """Return the error in a reply from :func:`encode_refusal`. An unknown refusal becomes NO_VOTE."""
     name = decode_json(reply.payload).get("refusal", "") if reply.payload else ""
     return PairRefused(Refusal.__members__.get(str(name), Refusal.NO_VOTE))
 
 
 def is_final_refusal(reply: Frame) -> bool:
-    """True of a refusal by which nothing can come of the request any more."""
+    """Return True if the peer refused with no epoch prepared, so that the request can never commit."""
     return reply.flags == Answer.REFUSED and decode_json(reply.payload).get("vote_is_free") is True
 
 
@@ -91,12 +92,12 @@ def _decode_state(number: int) -> PairState:
 
 
 def encode_pr_refusal(**why: Any) -> Frame:
-    """An ANSWER that says why in JSON."""
+    """Build the reply that refuses a reservation frame, with the keyword arguments as its JSON payload."""
     return Frame(FrameType.ANSWER, flags=Answer.REFUSED, payload=json.dumps(why).encode())
 
 
 def encode_pr_error(error: CheckCondition | PairRefused) -> Frame:
-    """An ANSWER out of which :func:`decode_pr_outcome` makes the same error."""
+    """Build the reply from which :func:`decode_pr_outcome` raises the same error at the peer."""
     if isinstance(error, PairRefused):
         return encode_pr_refusal(refusal=error.refusal.name)
     where = error.field_pointer, error.bit_pointer, error.in_parameter_list
@@ -104,7 +105,7 @@ def encode_pr_error(error: CheckCondition | PairRefused) -> Frame:
 
 
 def decode_pr_outcome(answer: Frame) -> bool:
-    """True for GOOD, False for RESERVATION CONFLICT; raises CheckCondition, PairRefused, MediumFailure."""
+    """Return True for GOOD, False for RESERVATION CONFLICT. Raises CheckCondition, PairRefused or MediumFailure."""
     if answer.flags == Answer.DONE:
         return True
     if answer.flags != Answer.REFUSED:

@@ -1,4 +1,4 @@
-"""One pair at this array: its half, and all that acts on it. [C]"""
+"""The components of one pair at this array, and the checks that a volume must pass before a pair change. [C]"""
 
 from collections.abc import Callable
 
@@ -17,7 +17,10 @@ from target.runtime.background_tasks import BackgroundTasks, WaitWithTimeout
 
 
 class Pair:
-    """``reservations`` None: hosts cannot register with the volume (tests and models without them)."""
+    """A replica with its data path, handshake, resync and reservations.
+
+    ``reservations`` is None in tests and models that have no persistent reservations.
+    """
 
     def __init__(self, replica: Replica, reservations: PairReservations | None, within: WaitWithTimeout[int]) -> None:
         self.replica = replica
@@ -33,12 +36,12 @@ class Pair:
         )
         self.handshake = Handshake(replica, self.resync, reservations, self.lu_sync)
         self.release_if_withdrawn: Callable[[], None] = lambda: None
-        """Called when the pair may have been given to a nexus that does not want it any more."""
+        """Callback that releases the quorum volume if a withdrawn claim has made its nexus the owner."""
         self.on_copy_done: Callable[[PairEpoch], None] = lambda value: None
-        """Called when an epoch's copy has become PAIR."""
+        """Callback for the transition COPY -> PAIR; receives the epoch that started the copy."""
 
     def on_epoch_applied(self, value: PairEpoch) -> None:
-        """An epoch was entered: what follows of itself."""
+        """Start the work that follows a committed epoch: its copy, reservation cleanup, LU sync and owner release."""
         self.resync.start(value)
         if self.reservations is not None:
             self.reservations.on_epoch_applied()
@@ -46,30 +49,33 @@ class Pair:
         self.release_if_withdrawn()
 
     async def resolve_reservations(self) -> None:
-        """Have decided what this array voted for: whoever stops to lead the pair has no vote out. Raises PairRefused.
+        """Commit or abort the in-doubt reservation update, so that none is pending when the leader changes.
 
-        With ``half.changing`` held; may wait for the other array, if this one leads.
+        The caller holds ``change_lock``. At the leader this may wait for the peer. Raises PairRefused if the update
+        stays in doubt.
         """
         if self.reservations is not None:
             await self.reservations.resolve_in_doubt()
 
 
 def check_pairable(replica: Replica, *, good: bool) -> None:
-    """Raises PairRefused where this volume cannot become half of a pair. With ``good`` the pair begins with it."""
+    """Raise PairRefused if the volume is busy, or if it has lost writes and would be a source of the new pair."""
     check_not_busy(replica)
     if good and replica.has_lost_writes:
         raise PairRefused(Refusal.LOST_WRITES)
 
 
 def check_not_busy(replica: Replica) -> None:
-    """Raises PairRefused while the volume has something else to do than to be half of a pair."""
+    """Raise PairRefused during a SANITIZE, a FORMAT UNIT, the flush after a crash, or a reload of the pair."""
     if replica.hooks.is_busy():
         why = "is being sanitized or formatted, flushed after a crash, or changed by a reload"
         raise PairRefused(Refusal.BUSY, f"the volume of pair {replica.identity.name} {why}")
 
 
 def check_disk_not_stalled(replica: Replica) -> None:
-    """Raises PairRefused while writes that a hanging disk was given up with may yet land: over newer ones, unless this
-    half is copied to afterwards."""
+    """Raise PairRefused while timed-out writes are still pending on a stalled disk.
+
+    They could overwrite newer data when they complete, unless this replica is resynced afterwards.
+    """
     if replica.watched_disk.is_stalled:
         raise PairRefused(Refusal.BUSY, f"the disk of pair {replica.identity.name} does not answer")

@@ -1,7 +1,7 @@
-"""Who may own a quorum pair: what a host has claimed, and what it has given up since. [C]
+"""Ownership of a quorum volume: claims by hosts, their withdrawal, and release. [C]
 
-A claim may be decided after its host was refused, or has released: as long as it is remembered as withdrawn, the pair
-is given up again as soon as that host turns out to own it.
+A claim can commit after its host has been refused or has released the volume. Withdrawn claims are therefore persisted,
+and the volume is released as soon as a nexus with a withdrawn claim turns out to be the owner.
 """
 
 import logging
@@ -22,7 +22,7 @@ log = logging.getLogger("pairvol.pair")
 
 
 class QuorumOwner:
-    """Claims one quorum volume for hosts of this array, and gives it back."""
+    """Claims and releases one quorum volume on behalf of this array's hosts."""
 
     def __init__(self, pair: Pair, requests: Requests) -> None:
         self._pair = pair
@@ -32,11 +32,14 @@ class QuorumOwner:
         pair.on_copy_done = self._split_if_armed
 
     async def claim(self, request: PairRequest) -> int:
-        """A RESYNC or SWAP RESYNC for a nexus, or a takeover in its name; see :meth:`Requests.request`."""
+        """Execute a resync, swap resync or takeover that makes ``request.claim`` the owner.
+
+        Returns the resulting epoch. Raises PairRefused, also on timeout.
+        """
         replica = self._replica
         name = request.claim
         assert name is not None
-        if request.verb is not PairVerb.TAKEOVER:  # there an operator names the owner, who need not be logged in
+        if request.verb is not PairVerb.TAKEOVER:  # a takeover may name an owner that is not logged in
             name = replica.owner.resolve(name)
             if name is None:
                 raise PairRefused(Refusal.OWNED, "its host is there as another nexus")
@@ -45,11 +48,11 @@ class QuorumOwner:
         epoch = await self._claim_with_retry(request)
         if epoch == before and replica.identity.is_stretched:
             await self._check_still_owner(name)
-        await replica.save_withdrawn()  # what a restart remembers must not take from it what it is told it has
+        await replica.save_withdrawn()  # a stale withdrawal on disk would revoke the ownership after a restart
         return epoch
 
     async def _claim_with_retry(self, request: PairRequest) -> int:
-        """Where the arrays have just lost each other it is tried again when it is known who goes on."""
+        """Submit a claim. If it fails because of a partition, retry once after the tiebreak."""
         replica = self._replica
         try:
             return await self._request(request)
@@ -63,7 +66,7 @@ class QuorumOwner:
         return await self._request(request)
 
     async def _check_still_owner(self, nexus: ITNexus) -> None:
-        """The owner has asked again, and nobody has voted. Raises PairRefused where it may have been left behind."""
+        """Confirm a repeated claim that committed no epoch. Raises PairRefused if the peer may have taken over."""
         replica = self._replica
         try:
             await check_up_to_date(replica)
@@ -73,22 +76,23 @@ class QuorumOwner:
             raise PairRefused(Refusal.EPOCH_MOVED, "the nexus is not the owner any more")
 
     async def on_released(self, nexus: ITNexus) -> None:
-        """A RELEASE took effect; if it was the owner's, the pair has no owner any more."""
+        """Handle a successful RELEASE: withdraw the claim of ``nexus`` if it is the owner or an epoch is in doubt."""
         name = self._replica.owner.resolve(nexus)
         if name is not None and (self._is_owner(name) or self._replica.is_in_doubt):
             await self._withdraw(name)
 
     async def withdraw(self, nexus: ITNexus) -> None:
-        """The claim lost or ran out of time at its host: it must not own the pair, now or once a doubt is resolved.
+        """Withdraw a claim that lost or timed out at its host, and release the volume if the claim has committed.
 
-        Durable on return. If it cannot be saved it holds in memory.
+        The withdrawal also applies if an in-doubt claim commits later. It is durable on return, or held in memory if it
+        cannot be saved.
         """
         name = self._replica.owner.resolve(nexus)
-        if name is not None:  # else it is of a session that the owner had before
+        if name is not None:  # None: the nexus belongs to an earlier session of the owner
             await self._withdraw(name)
 
     def on_restart(self) -> None:
-        """The command that this array had voted for ended with the array, and not with GOOD."""
+        """Withdraw a local claim that was in doubt when the array stopped, because its host never received GOOD."""
         replica = self._replica
         accepted, decided = replica.record.prepared, replica.record.committed
         claimant = accepted.owner if accepted is not None else None
@@ -108,8 +112,8 @@ class QuorumOwner:
                 await self._request(PairRequest(PairVerb.RELEASE, replica.identity.serial, claim=nexus))
             except PairRefused as error:
                 if replica.state is not state:
-                    continue  # a fault came first and suspended the pair: the release is wanted all the same
-                if self._is_owner(nexus):  # tried again when the link is back
+                    continue  # a fault suspended the pair first; retry in the new state
+                if self._is_owner(nexus):  # retried after the next handshake
                     log.warning(
                         "pair %s: %s keeps the ownership: %s", replica.identity.name, nexus.initiator_name, error
                     )
@@ -124,7 +128,7 @@ class QuorumOwner:
         return self._replica.record.committed.is_owned_by(self._replica.identity.serial, nexus)
 
     def _split_if_armed(self, value: PairEpoch) -> None:
-        """The owner released in mid-copy: now that the halves are equal the pair can be suspended for the next race."""
+        """Arm the pair for the next race by splitting it, if its owner released it before the copy had finished."""
         if value.should_arm:
             self._pair.tasks.add(create_task(self._split_armed(value.epoch)))
 

@@ -1,4 +1,7 @@
-"""What happens when the link opens: both arrays tell what they know, and what is in doubt is decided. [C]"""
+"""Reconnection of a group: exchange PAIR_STATUS, catch up on missed commits, resolve in-doubt ones. [C]
+
+This is the recovery phase of the two-phase commit in ``target.pairs.votes``.
+"""
 
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping
@@ -15,7 +18,7 @@ log = logging.getLogger("pairvol.pair")
 
 
 class Reconnection:
-    """For the pairs of one group, by name; ``group`` is its name, "" for a pair alone."""
+    """The handshake of all pairs of one group. ``group`` is its name, or empty for an ungrouped pair."""
 
     def __init__(self, group: str, pairs: Mapping[str, Pair], replicas: ReplicaGroup, votes: Votes) -> None:
         self._group_name = group
@@ -24,10 +27,13 @@ class Reconnection:
         self._votes = votes
         self._peer_statuses: dict[str, PeerStatus] = {}
         self.on_connected: Callable[[], None] = lambda: None
-        """Called when the arrays have met, and nothing is in doubt any more that can be decided."""
+        """Callback for when both arrays have the same committed epochs, after the attempt to resolve in-doubt ones."""
 
     def on_link_up(self, offers: Mapping[str, AdvertisedPair]) -> None:
-        """``offers`` are all that the other array has. It must have the same pairs in the group."""
+        """Start the handshakes, given all pairs that the peer advertises.
+
+        No pair connects unless the group has the same members at both arrays.
+        """
         self._peer_statuses.clear()
         there = {name: offer for name, offer in offers.items() if offer.group == self._group_name}
         if not self._group_name:
@@ -45,12 +51,12 @@ class Reconnection:
             pair.handshake.on_link_up(offers[name] if alike else None)
 
     def send_status(self) -> None:
-        """What this array knows of all its pairs."""
+        """Send PAIR_STATUS for every pair of the group that the peer has advertised."""
         for pair in self._pairs.values():
             pair.handshake.send_status()
 
     async def handle_status(self, name: str, told: PeerStatus) -> None:
-        """PAIR_STATUS of one pair. The other array tells of all, one behind the other: compared when all are there."""
+        """Store the peer's status of pair ``name``, and reconcile the group once every pair's status has arrived."""
         self._peer_statuses[name] = told
         if len(self._peer_statuses) == len(self._pairs):
             heard, self._peer_statuses = self._peer_statuses, {}
@@ -60,17 +66,20 @@ class Reconnection:
                 pair.release_if_withdrawn()
                 if pair.reserve_holder is not None:
                     pair.reserve_holder.release_if_orphaned()
-            # Else the other array has to adopt something, and tells again: also if its half has an earlier state.
+            # Otherwise the peer must catch up first. It then sends its status again, with any rollback flags.
             if agreed:
                 self.on_connected()
 
     async def _reconcile(self, told: Mapping[str, PeerStatus]) -> bool:
-        """Adopt as one what the other array has decided, and suspend alike. True if it has nothing to adopt itself."""
+        """Adopt the peer's later epochs in one transaction, then merge its faults, rollback flags and reservations.
+
+        Returns True if both arrays now have the same committed epochs.
+        """
         async with self._replicas.lock_and_quiesce(self._pairs):
             agreed = {name: pair for name, pair in self._pairs.items() if pair.handshake.try_reconcile(told[name])}
             stays = {name: pair.handshake.stays_rolled_back(told[name]) for name, pair in agreed.items()}
             for name, pair in agreed.items():
-                # First: what it adopts now may leave this half behind, with data of its own.
+                # Record the unmirrored writes first, because the adopted epoch supersedes this replica.
                 if (
                     told[name].committed.superseded == pair.replica.identity.serial
                     and pair.replica.has_unmirrored_writes
@@ -89,11 +98,15 @@ class Reconnection:
                 pair.handshake.on_connected(told[name])
             if any(pair.handshake.needs_resend for pair in self._pairs.values()):
                 self.send_status()
-            # Before anybody else may change a pair: what is decided from here on both arrays know.
+            # Compare while the locks are held; the peer takes part in every later commit.
             return all(each.committed == self._replicas[name].record.committed for name, each in told.items())
 
     async def _resolve_in_doubt(self) -> None:
-        """Have decided what is still in doubt, as it was voted; only with the locks of pairs that this array leads."""
+        """Propose the in-doubt epochs and reservation updates again.
+
+        To avoid a distributed deadlock, this waits for the peer only while holding locks of pairs that this array
+        leads.
+        """
         for ballot in in_doubt_proposals(self._replicas.records(self._pairs)):
             async with self._replicas.lock_and_quiesce(ballot):
                 replicas = [self._replicas[name] for name in ballot]

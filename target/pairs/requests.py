@@ -1,8 +1,10 @@
-"""One pair-control verb for one or several pairs of a group: checked here, then led here or forwarded. [C]
+"""Execution of pair-control requests: validate, then commit as the leader or forward to the leader. [C]
 
-The array that holds the P-VOLs of the pairs to be changed serialises. While it waits for the other array it holds the
-locks of pairs that it leads itself and of no others, and whoever votes waits for nobody: so neither waits for the other
-in a circle.
+The leader of a pair is the array with its P-VOL or, in SMPL, the array with the lower serial number. It serializes all
+changes of the pair.
+
+There is no distributed deadlock: an array that waits for the peer holds the change locks only of pairs that it leads,
+and an array that answers a proposal never waits for its peer.
 """
 
 import logging
@@ -40,9 +42,10 @@ log = logging.getLogger("pairvol.pair")
 
 @dataclass(frozen=True, slots=True)
 class _Change:
-    """A request, and what it is about: ``half`` is the addressed one, ``names`` are all its pairs.
+    """A request with its scope: ``replica`` is the addressed replica, ``names`` are all pairs that it may affect.
 
-    ``written`` names the pairs whose S-VOL took writes of its own since the split.
+    ``written_s_vols`` are the pairs whose S-VOL was written since the split. ``precondition`` is evaluated just before
+    the prepare.
     """
 
     replica: Replica
@@ -57,7 +60,7 @@ class _Change:
 
 
 class Requests:
-    """For the pairs of one group, by name. ``tell`` says to the other array what is known here by now."""
+    """The request handler of one group. ``send_status`` sends the group's PAIR_STATUS to the peer."""
 
     def __init__(
         self,
@@ -76,18 +79,21 @@ class Requests:
         self._send_status = tell
         self.tasks = BackgroundTasks(name)
 
-    # -------------------------------------------------------------------------------------------------- asked here
+    # Local requests
 
     async def request(self, addressed: str, request: PairRequest, still_right: Callable[[], bool] | None = None) -> int:
-        """Carry it out; the epoch of the addressed pair that it led to. Raises PairRefused, also when it takes too
-        long. Of what is led here ``precondition`` is asked last before the vote, when no host writes."""
+        """Execute a request for the pair ``addressed`` and return that pair's resulting epoch.
+
+        Raises PairRefused, also on timeout; a prepared request may still commit after that. If this array is the
+        leader, ``precondition`` is evaluated just before the prepare, with host writes quiesced.
+        """
         replica = self._replicas[addressed]
         claim = None if request.verb is PairVerb.RELEASE else request.claim
         if claim is not None and _is_owner_renewal(replica, request):
             replica.saving.renew_claim(claim)
             return replica.record.committed.epoch
         change = replace(self._make_change(replica, request), precondition=still_right)
-        # What Figure 4 refuses by the own volumes' states needs nobody else's word.
+        # Refuse locally what the transition table (Figure 4) forbids; that needs no round trip.
         if replica.identity.is_stretched and request.claim is not None:
             asked: EpochsByPair = self._next_epochs(change)
         else:
@@ -100,7 +106,10 @@ class Requests:
         return await self._wait(task, COMMIT_TIMEOUT_SECONDS + FORWARD_MARGIN_SECONDS, request)
 
     def _make_change(self, replica: Replica, request: PairRequest, written: Collection[str] = ()) -> _Change:
-        """Where the group's one quorum volume changes its owner and its side, all the others go with it."""
+        """Determine the pairs that a request affects.
+
+        A swap that claims a group's only quorum volume moves them all.
+        """
         quorum = [each for each in self._replicas.values() if each.identity.is_quorum]
         follow = request.claim is not None and request.verb in SWAP_VERBS and quorum == [replica]
         names = list(self._replicas) if request.group or follow else [replica.identity.name]
@@ -111,14 +120,14 @@ class Requests:
         return common_leader(self._replicas.records(names), (identity.serial, identity.peer_serial))
 
     def _is_forced(self, change: _Change) -> bool:
-        """True where an operator insists: on a takeover, or on the end of the pairs while none is connected."""
+        """Return True for a forced takeover, and for a forced delete while none of the pairs is connected."""
         if change.request.verb is PairVerb.TAKEOVER:
             return True
         ends = change.request.verb is PairVerb.DELETE and change.request.force
         return ends and not any(self._replicas[name].is_connected for name in change.names)
 
     def _effective_records(self, change: _Change) -> dict[str, PairRecord]:
-        """Where an operator says who goes on, a pair that waits for its arbiter's word counts as broken."""
+        """Return the affected records. For a forced change, a pair that awaits its tiebreak counts as suspended."""
         records = self._replicas.records(change.names)
         if self._is_forced(change) and self._replicas.is_partitioned:
             return {
@@ -128,27 +137,32 @@ class Requests:
         return records
 
     async def _wait(self, task: Task[int], seconds: float, request: PairRequest) -> int:
+        """Wait for a request's task and return its epoch.
+
+        On timeout, raise PairRefused and cancel the task, unless it is irrevocable or a release.
+        """
         self.tasks.add(task)
         try:
             return await self._wait_for(task, seconds)
         except (TimeoutError, PairRefused) as error:
             if not self._votes.is_irrevocable(task) and request.verb is not PairVerb.RELEASE:
-                task.cancel()  # nothing is voted for yet, so nothing may come of it any more
+                task.cancel()  # nothing is prepared, so the request must not commit later
             if isinstance(error, PairRefused):
                 raise
             raise PairRefused(Refusal.NO_VOTE, f"{COMMIT_TIMEOUT_SECONDS:g} s passed") from None
 
-    # ------------------------------------------------------------------------------------------- the other one leads
+    # Forwarding between the arrays
 
     async def _forward(self, change: _Change, names: Sequence[str]) -> int:
+        """Send a request to the peer, which leads the pairs ``names``, and return the resulting epoch."""
         replica, request, replicas = change.replica, change.request, [self._replicas[name] for name in names]
         self._check_connected(names)
-        # The S-VOLs' own writes stop first: which side has the good data must not change while the swap is decided.
+        # Quiesce the S-VOLs first: the resync source must not change while the swap is being committed.
         async with self._replicas.quiesce(names):
             _check_not_superseded(replica, request)
             if request.verb in SWAP_VERBS:
                 await self._replicas.save_swap_doubt(names)
-                # Of this epoch it is said whether the S-VOL was written, and of no later one.
+                # Pin the epoch, because the list of written S-VOLs is valid for this epoch only.
                 request = replace(request, expected_epoch=request.expected_epoch or replica.record.committed.epoch)
             if replica.peer.pair is None:
                 raise PairRefused(Refusal.PEER_UNREACHABLE)
@@ -164,7 +178,7 @@ class Requests:
         return reply.epoch
 
     async def receive(self, addressed: str, frame: Frame) -> Frame:
-        """Answer a REQUEST of the other array. Raises RemoteProtocolError."""
+        """Execute a REQUEST that the peer has forwarded, and return the reply. Raises RemoteProtocolError."""
         request, written = decode_request(frame.payload)
         replica = self._replicas[addressed]
         if request.serial != replica.identity.peer_serial or request.verb is PairVerb.TAKEOVER:
@@ -177,7 +191,7 @@ class Requests:
                 error, vote_is_free=all(self._replicas[name].has_nothing_prepared for name in change.names)
             )
 
-    # -------------------------------------------------------------------------------------------------- led here
+    # Requests that this array leads
 
     async def _lead(self, change: _Change) -> int:
         replica, request = change.replica, change.request
@@ -196,7 +210,7 @@ class Requests:
             async with self._replicas.lock_and_quiesce(change.names):
                 return await self._commit_forced(change)
         led = [name for name in change.names if self._replicas[name].is_leader]
-        # What is in doubt is settled first, for all that it was voted for.
+        # In-doubt proposals are resolved first, which needs the locks of all their pairs.
         led += [name for ballot in self._in_doubt_proposals(led) for name in ballot if name not in led]
         async with self._replicas.lock(led):
             if not replica.is_leader:
@@ -206,11 +220,15 @@ class Requests:
                 return replica.record.committed.epoch
             writes = any(self._replicas[name].host_gate.in_flight for name in led)
             if writes and not any(self._replicas[name].is_in_doubt for name in led):
-                self._next_epochs(change)  # what is refused now need not wait for them
+                self._next_epochs(change)  # refuse an invalid request without waiting for the writes to drain
             async with self._replicas.quiesce(led):
                 return await self._commit(change, led)
 
     async def _commit(self, change: _Change, led: Collection[str]) -> int:
+        """Commit a change with the pairs ``led`` locked and quiesced, and return the addressed pair's epoch.
+
+        Without the peer, a standalone array commits alone; any other array can only renew the current owner.
+        """
         await self._resolve_in_doubt(led)
         values = self._next_epochs(change)
         if not all(name in led and self._replicas[name].is_leader for name in values):
@@ -230,6 +248,8 @@ class Requests:
         return values[change.pair_name].epoch
 
     def _next_epochs(self, change: _Change) -> dict[str, PairEpoch]:
+        """Compute the epochs that the change would commit, by pair name. Raises PairRefused if it is not allowed."""
+
         def value(name: str, record: PairRecord, asked: PairRequest) -> PairEpoch:
             replica = self._replicas[name]
             identity = replica.identity
@@ -247,9 +267,10 @@ class Requests:
         return proposed_epochs(self._name, self._effective_records(change), change.pair_name, change.request, value)
 
     async def _resolve_in_doubt(self, led: Collection[str]) -> None:
-        """No vote is out when the pairs move: neither for an epoch nor for an entry of their reservations.
+        """Resolve the in-doubt epochs and reservation updates of ``led``, so that none is pending during the change.
 
-        What an epoch led to may not have been carried out here, as a medium failed.
+        An epoch can be in doubt while the link is up, if a disk error kept this array from applying it. Raises
+        PairRefused if one stays in doubt.
         """
         for ballot in self._in_doubt_proposals(led):
             if not all(name in led and self._replicas[name].is_connected for name in ballot):
@@ -260,16 +281,17 @@ class Requests:
                 await self._pairs[name].resolve_reservations()
 
     def _in_doubt_proposals(self, names: Collection[str]) -> list[dict[str, PairEpoch]]:
-        """Those that some of these pairs are on."""
+        """Return the in-doubt proposals that include any of the pairs ``names``."""
         if not any(self._replicas[name].is_in_doubt for name in names):
             return []
         ballots = in_doubt_proposals(self._replicas.records(self._replicas))
         return [ballot for ballot in ballots if not ballot.keys().isdisjoint(names)]
 
     async def _keep_ownership(self, change: _Change, values: EpochsByPair) -> None:
-        """Without the link the present owner keeps it: nobody can have won without this array's vote, and nobody will,
-        since the vote of the next epoch is the owner's from here on. It is decided when the link is back. Raises
-        PairRefused for everybody else.
+        """Renew the current owner's claim while disconnected. Raises PairRefused for any other request.
+
+        This is safe because no other host can have won without this array's vote, and preparing the next epoch for the
+        owner keeps it so. The epoch commits after the reconnection.
         """
         decided, request = change.replica.record.committed, change.request
         if not decided.is_owned_by(request.serial, request.claim) or values[change.pair_name].owner != decided.owner:
@@ -278,7 +300,7 @@ class Requests:
             await self._votes.prepare(values)
 
     async def _commit_forced(self, change: _Change) -> int:
-        """The operator's word counts as the other array's vote, as long as that cannot be had."""
+        """Commit a forced takeover or delete at this array alone; the operator's decision replaces the peer's vote."""
         verb = change.request.verb
         if not self._is_forced(change):
             raise PairRefused(Refusal.BUSY, "the other array is back")
@@ -296,21 +318,21 @@ class Requests:
         with self._votes.make_irrevocable():
             await self._votes.apply(values, {})
             for name in values:
-                with suppress(PairRefused):  # it is taken over; who asks for the reservations has this tried again
+                with suppress(PairRefused):  # the change stands; the next reservation command retries
                     await self._pairs[name].resolve_reservations()
         if verb is PairVerb.DELETE:
-            self._send_status()  # a split brain: the link may be up, but the halves are strangers
+            self._send_status()  # in a split brain the link may be up although the pair is disconnected
         return values[change.pair_name].epoch
 
-    # ------------------------------------------------------------------------------- what keeps it from being made
+    # Preconditions
 
     def _check_before_vote(self, change: _Change, values: EpochsByPair) -> None:
-        """The last moment: after the vote there is no way back."""
+        """Raise PairRefused if the change has become invalid. This is the last check: a prepare cannot be undone."""
         _check_not_superseded(change.replica, change.request)
         if change.precondition is not None and not change.precondition():
             raise PairRefused(Refusal.BUSY, "its reason is gone")
         if change.request.serial != change.replica.identity.serial:
-            self._check_connected(values)  # it may not count on what was asked for over a connection that is gone
+            self._check_connected(values)  # the peer assumes that requests from a closed connection are void
         for name, value in values.items():
             if value.state in MIRRORED_STATES:
                 check_not_busy(self._replicas[name])
@@ -322,10 +344,11 @@ class Requests:
             self._pairs[name].handshake.check_connected()
 
     def _check_not_reserved(self, change: _Change, names: Iterable[str]) -> None:
-        """Raises PairRefused for a claim, or the end of the pair, while hosts are registered: a unit is reserved in one
-        way at a time, and who owns a pair has it by RESERVE (SPC-2 5.5.1); without a pair anybody may use the volume.
+        """Raise PairRefused for a claim or an unforced delete while hosts have registrations or a reservation.
 
-        A claim is of the addressed volume: those that move with it keep their tables.
+        Ownership amounts to a SCSI-2 RESERVE, which excludes persistent reservations (SPC-2 5.5.1), and a delete would
+        drop the reservations. A claim checks only the addressed pair; the pairs that move with it keep their
+        reservations.
         """
         request = change.request
         claims = request.claim is not None and request.verb is not PairVerb.RELEASE
@@ -336,7 +359,7 @@ class Requests:
                 raise PairRefused(Refusal.RESERVED)
 
     async def _check_new_pairs(self, values: EpochsByPair) -> None:
-        """Raises PairRefused where volumes that are to be paired cannot be."""
+        """Raise PairRefused unless both arrays can pair every volume that is still in SMPL."""
         names = [name for name in values if self._replicas[name].role is PairRole.SMPL]
         checks = (self._check_can_pair(self._pairs[name], values[name]) for name in names)
         for name, ended in zip(names, await gather(*checks, return_exceptions=True), strict=True):
@@ -367,8 +390,7 @@ def _is_owner_renewal(replica: Replica, request: PairRequest) -> bool:
 
 
 def _check_not_superseded(replica: Replica, request: PairRequest) -> None:
-    """Raises PairRefused: what a nexus asked for last counts, not a claim withdrawn since, nor a release that a new
-    claim overtook."""
+    """Raise PairRefused for a local claim that was withdrawn since, or a release that a later claim has overtaken."""
     if request.claim is None or request.serial != replica.identity.serial:
         return
     if (request.claim in replica.saving.withdrawn_claims) is not (request.verb is PairVerb.RELEASE):
@@ -376,16 +398,17 @@ def _check_not_superseded(replica: Replica, request: PairRequest) -> None:
 
 
 def _with_forced_flag(replica: Replica, value: PairEpoch) -> PairEpoch:
-    """What follows a takeover is the operator's word, too, as long as the witness has not been told of it."""
+    """Carry the forced flag over to the next epoch until the forced takeover has been recorded at the witness."""
     decided = replica.record.committed
     untold = decided.is_forced and value.superseded and replica.peer.published_epoch != decided.epoch
     return replace(value, is_forced=True) if untold else value
 
 
 def _with_fence_level(replica: Replica, request: PairRequest) -> PairRequest:
-    """A new pair has the fence level that is asked for, or the one that both arrays are configured with.
+    """Fill in the configured fence level if a create request names none.
 
-    Raises PairRefused where these are two: which array is asked must not make the difference.
+    Raises PairRefused if the arrays are configured with different levels, because the result must not depend on which
+    array received the request.
     """
     if request.verb is not PairVerb.CREATE or request.fence is not None:
         return request
@@ -396,7 +419,7 @@ def _with_fence_level(replica: Replica, request: PairRequest) -> PairRequest:
 
 
 def _check_transition(name: str, record: PairRecord, request: PairRequest) -> PairEpoch:
-    """The transition table's word alone (Figure 4)."""
+    """Raise PairRefused if the transition table (Figure 4) forbids the request; else return the current epoch."""
     outcome = TRANSITIONS[(record.committed.role_at(request.serial), record.state), request.verb]
     if isinstance(outcome, Refusal):
         raise PairRefused(outcome)
@@ -404,9 +427,9 @@ def _check_transition(name: str, record: PairRecord, request: PairRequest) -> Pa
 
 
 async def _send_request(frame: Frame, replicas: Sequence[Replica], no_doubt: Callable[[], Awaitable[None]]) -> Frame:
-    """The other array's answer to a request; raises PairRefused if the link goes down before.
+    """Send a REQUEST and return the reply. Raises PairRefused if the link goes down first.
 
-    For a task of its own: what it says of a swap in doubt counts also when nobody waits for it any more.
+    Runs as its own task, so that a final refusal clears the swap-in-doubt flag even after the requester has timed out.
     """
     for replica in replicas:
         replica.peer.on_request_sent()

@@ -1,10 +1,14 @@
-"""The persistent reservations of one pair at one array: orders, votes, reconnection (SPC-4 5.13). [C]
+"""Replicated persistent reservations of one pair (SPC-4 5.13), changed by two-phase commit. [C]
 
-The array that holds the P-VOL makes the entries, the other one forwards its hosts' orders. Entries and epochs are
-decided one at a time, in one order: both are made with ``half.changing`` held. ``pair_reservation`` says what a vote
-means; while one is out whose entry may or may not be decided, who asks is told so, and nobody new is let in.
+The leader (the P-VOL's array) turns each PR OUT request into a numbered update; the peer forwards its hosts' requests.
+The leader prepares the update durably, the peer commits it, and then the leader commits it.
+``storage_model.reservations.replicated`` defines the records.
 
-What a pair's persistent reservations are given: the unit whose commands obey them, and a place to keep them.
+Invariants:
+
+- Updates and epochs are totally ordered, because both are committed under ``Replica.change_lock``.
+- While an update is in doubt, the leader admits only nexuses that both the old and the new state admit.
+- After GOOD for PREEMPT AND ABORT, no write of a preempted nexus is still in flight at a connected array (I6).
 """
 
 import logging
@@ -43,11 +47,14 @@ from target.remote_copy.replica import Replica
 log = logging.getLogger("pairvol.pair")
 
 MAX_LEADER_ATTEMPTS = 3
-"""How often an order looks for the array that serialises the pair, which may move meanwhile."""
+"""Number of attempts to deliver a PR OUT request to the leader, which can move between attempts."""
 
 MAX_FORWARDED_REQUESTS = 16
-"""Orders at the other array at a time: it reads nothing more from the link while too many frames wait there, and one
-of those may wait for a vote that comes over the link."""
+"""Limit on the PR OUT requests in flight to the peer.
+
+The peer stops reading from the link while too many frames are pending. Without the limit, the requests could block the
+vote that one of them is waiting for.
+"""
 
 RESERVATION_FRAMES = (FrameType.RESERVE_OUT, FrameType.RESERVATION, FrameType.ABORTED)
 
@@ -55,46 +62,49 @@ T = TypeVar("T")
 
 
 class ReservationUnit(Protocol):
-    """The logical unit of the local half; nexuses in this array's numbers."""
+    """The local logical unit, which enforces the reservations. Nexuses use this array's port numbers."""
 
     @property
     def lock(self) -> Lock:
-        """Held by whoever reads the reservation to change it, RESERVE included."""
+        """The lock around every read-modify-write of the reservation state, including SCSI-2 RESERVE."""
         ...
 
     @property
     def is_reserved(self) -> bool:
-        """True while it is reserved by RESERVE, at this array alone."""
+        """True while the LU has a SCSI-2 reservation that is local to this array."""
         ...
 
     def is_active(self, nexus: ITNexus) -> bool:
-        """True while it is logged in, or has commands that have not ended."""
+        """Return True if ``nexus`` is logged in or has commands in flight."""
         ...
 
     def set_state(self, state: PersistentReservation, doubtful: PersistentReservation | None) -> None:
-        """What commands obey from now on."""
+        """Set the committed reservation state to enforce, and the in-doubt state, if any, to enforce with it."""
         ...
 
     def establish_attentions(self, attentions: Iterable[tuple[ITNexus, AscAscq]]) -> None:
-        """Establish unit attentions."""
+        """Establish a unit attention for each nexus."""
         ...
 
     def abort(self, preempted: Collection[ITNexus], requester: ITNexus, tag: int) -> Event:
-        """Abort the commands of some nexuses but the one of ``requester`` with ``tag``; set when they have ended."""
+        """Abort the commands of ``preempted``, except task ``tag`` of ``requester``.
+
+        Returns an event that is set when they have ended.
+        """
         ...
 
 
 class ReservationRecordStore(Protocol):
-    """Keeps the tables of pairs; forgets the table of a pair when its record becomes SMPL."""
+    """Durable storage of reservation records. A pair's record is dropped when the pair becomes SMPL."""
 
     async def save_pair_reservation(self, name: str, record: ReservationRecord) -> None:
-        """Durable on return; raises VolumeError, and then nothing has changed."""
+        """Save the record of pair ``name`` durably. Raises VolumeError, leaving the old record in place."""
         ...
 
 
 @dataclass(slots=True)
 class _PeerRequest:
-    """An order of the other array that waits here."""
+    """A PR OUT request from the peer that is in flight here; PREEMPT AND ABORT can abort it."""
 
     requester: ITNexus
     tag: int
@@ -102,11 +112,11 @@ class _PeerRequest:
 
 
 class _ReservationConflict(Exception):
-    """The other array's unit is reserved by RESERVE."""
+    """The peer rejected an update because its LU has a local SCSI-2 reservation."""
 
 
 class PairReservations:
-    """``unit`` is set before hosts are served."""
+    """The replicated reservation state of one pair. Call :meth:`attach` before hosts are served."""
 
     unit: ReservationUnit
 
@@ -119,10 +129,10 @@ class PairReservations:
         self._forward_slots = Semaphore(MAX_FORWARDED_REQUESTS)
         self._pending_aborts: list[Event] = []
         self.startup_version = record.updates[0].version
-        """The order of the last entry before the array's start."""
+        """The version of the latest update, committed or prepared, when the array started."""
 
     def attach(self, unit: ReservationUnit) -> None:
-        """Put into force what was kept over a restart. Without a pair nothing is."""
+        """Enforce the persisted reservations on ``unit``. In SMPL they are discarded."""
         self.unit = unit
         if self._replica.role is PairRole.SMPL:
             self.record = ReservationRecord()
@@ -130,13 +140,14 @@ class PairReservations:
 
     @property
     def is_in_use(self) -> bool:
-        """True if anybody is registered, or may be."""
+        """True if the committed or the in-doubt state has a registration or a SCSI-2 reservation."""
         return self.record.is_in_use
 
     def is_holder_gone(self, entry: ReservationUpdate) -> bool:
-        """True of a RESERVE whose session is over: then it is, too (SPC-2 5.5.1).
+        """Return True if the update has a SCSI-2 reservation whose session has ended, which ends it too (SPC-2 5.5.1).
 
-        That is so of what an array reserved before its start, and of all at an array that this one goes on without.
+        A local session has ended if it is inactive or predates the array's start. A session at the peer counts as ended
+        while this array can commit alone.
         """
         if entry.state.scsi2_holder is None:
             return False
@@ -145,15 +156,18 @@ class PairReservations:
             return self._can_commit_alone
         return entry.version <= self.startup_version or not self.unit.is_active(holder)
 
-    # --------------------------------------------------------------------------------------------------- hosts ask
+    # Commands of local hosts
 
     async def execute(self, order: PrOutRequest, aborted: Callable[[], bool]) -> bool:
-        """See :meth:`target.scsi.unit.logical_unit.PairCoordinator.persistent_reserve_out`."""
+        """Execute a PR OUT request, as the leader or by forwarding. Return True for GOOD, False for a conflict.
+
+        ``aborted`` returns True once the command has been aborted. Raises CheckCondition, PairRefused or VolumeError.
+        """
         replica = self._replica
         order = replace(order, port_offset=self._first_port)
         for _ in range(MAX_LEADER_ATTEMPTS):
             if aborted():
-                return True  # nobody is told
+                return True  # an aborted command returns no status
             await check_up_to_date(replica)
             if replica.role is PairRole.SMPL:
                 raise PairRefused(Refusal.NOT_PAIRED)
@@ -168,11 +182,14 @@ class PairReservations:
                 if refused.refusal is not Refusal.BUSY and not parted:
                     raise
             async with replica.change_lock:
-                pass  # the P-VOL moved, or is moving
+                pass  # wait for the swap that is moving the leader
         raise PairRefused(Refusal.BUSY)
 
     def _try_without_vote(self, order: PrOutRequest) -> bool | None:
-        """A conflict, or what is so already: that needs no vote, as nobody changes the table without this array's."""
+        """Decide a request locally if it conflicts (False) or changes nothing (True); else return None.
+
+        This is safe because the state cannot change without this array's vote, unless the array has been superseded.
+        """
         replica = self._replica
         if self.unit.is_reserved:
             return False
@@ -185,16 +202,16 @@ class PairReservations:
         return True if change.state is self.record.committed.state else None
 
     def _evaluate(self, order: PrOutRequest) -> ReservationChange | None:
-        """What it makes of the table in force; None for RESERVATION CONFLICT."""
+        """Compute a request's effect on the committed state. Return None for RESERVATION CONFLICT."""
         decided, action = self.record.committed, order.service_action
         if decided.state.scsi2_holder is not None and not isinstance(action, Scsi2Action):
-            return None  # SPC-2 5.5.1, whoever it comes from
+            return None  # PR OUT conflicts with a SCSI-2 reservation even for its holder (SPC-2 5.5.1)
         if action is Scsi2Action.END and order.tag != decided.number:
             return ReservationChange(decided.state)
         return order.parse_action(self._registered_isids)[0](decided.state)
 
     async def wait_until_current(self) -> None:
-        """Until no entry is being decided; raises PairRefused while one stays in doubt, or the table may be old."""
+        """Wait until no update is in progress. Raises PairRefused if one stays in doubt or the state may be stale."""
         await check_up_to_date(self._replica)
         if self.record.prepared is None:
             return
@@ -202,27 +219,31 @@ class PairReservations:
             await self.resolve_in_doubt()
 
     def _registered_isids(self, name: TransportId) -> list[bytes]:
-        """One array does not know all ports of a device: a TransportID has to name the port, or one registered."""
+        """Return the registered ISIDs of an initiator, to resolve a TransportID that has no ISID.
+
+        Sessions cannot be used for this, because one array does not see all of a host's sessions.
+        """
         registered = self.record.committed.state.registrations
         return sorted({nexus.isid for nexus in registered if nexus.initiator_name == name.initiator_name})
 
-    # ------------------------------------------------------------------------------------ the array with the P-VOL
+    # The leader's side
 
     async def _lead(self, order: PrOutRequest, aborted: Callable[[], bool]) -> bool:
+        """Serialize and commit a PR OUT request. Return True for GOOD, False for RESERVATION CONFLICT."""
         replica, unit = self._replica, self.unit
         async with replica.change_lock:
             if not replica.is_leader or replica.role is PairRole.SMPL:
                 raise PairRefused(Refusal.BUSY)
             if replica.is_in_doubt:
-                raise PairRefused(Refusal.IN_DOUBT)  # the vote that is out may make an owner, or move the P-VOL
+                raise PairRefused(Refusal.IN_DOUBT)  # the in-doubt epoch may set an owner or move the P-VOL
             if replica.is_mirror_source and not replica.is_connected:
-                await replica.suspend("the other array is out of reach")  # as it is about to be: then this one is alone
+                await replica.suspend("the other array is out of reach")  # imminent anyway; allows a commit alone
             await self.resolve_in_doubt()
             if aborted():
-                raise PairRefused(Refusal.BUSY)  # an order that came to its array after the preemption is given again
+                raise PairRefused(Refusal.BUSY)  # the peer retries if the request arrived after the preemption
             async with unit.lock:
                 if unit.is_reserved or replica.record.committed.owner is not None:
-                    return False  # reserved by RESERVE, here or by what became of one (SPC-2 5.5.1)
+                    return False  # a local SCSI-2 reservation, or a quorum owner (SPC-2 5.5.1)
                 proposal = self._make_proposal(order)
                 if proposal is None:
                     return False
@@ -238,7 +259,7 @@ class PairReservations:
         return True
 
     def _make_proposal(self, order: PrOutRequest) -> ReservationProposal | None:
-        """None for RESERVATION CONFLICT. Where the order changes nothing, the entry is the one in force."""
+        """Build the proposal for a request, or return None for a conflict. A no-op proposes the committed update."""
         decided, change = self.record.committed, self._evaluate(order)
         if change is None:
             return None
@@ -251,12 +272,18 @@ class PairReservations:
 
     @property
     def _can_commit_alone(self) -> bool:
-        """Cut off, the P-VOL's array decides alone while its hosts write on: a cluster has to fence the site that is
-        lost. The S-VOL's array changes nothing meanwhile, and adopts the table when the link is back."""
+        """True at a disconnected P-VOL that still accepts writes.
+
+        A cluster must be able to fence the lost site, so that array commits updates without the peer. The S-VOL's array
+        changes nothing while disconnected, and adopts the state when it reconnects.
+        """
         return not self._replica.is_connected and self._replica.accepts_unmirrored_writes
 
     async def _commit(self, proposal: ReservationProposal) -> Event:
-        """With ``half.changing`` and the unit's lock held. Raises PairRefused, VolumeError, _Conflict."""
+        """Commit a proposal, and return an event that is set when the local commands that it aborts have ended.
+
+        The caller holds ``change_lock`` and the unit's lock. Raises PairRefused, VolumeError or _ReservationConflict.
+        """
         replica = self._replica
         if self._can_commit_alone:
             return await self._apply(proposal)
@@ -266,7 +293,10 @@ class PairReservations:
         return await self._propose(proposal)
 
     async def resolve_in_doubt(self) -> None:
-        """Have decided what is in doubt. With ``half.changing`` held; raises PairRefused while that cannot be."""
+        """Commit or abort the in-doubt update, if any.
+
+        The caller holds ``change_lock``. Raises PairRefused if the update stays in doubt.
+        """
         proposal, replica = self.record.prepared, self._replica
         if proposal is None:
             return
@@ -276,12 +306,15 @@ class PairReservations:
             try:
                 await (self._apply(proposal) if self._can_commit_alone else self._propose(proposal))
             except _ReservationConflict:
-                return  # it is decided: there is no such entry
+                return  # resolved: the update was aborted
             except VolumeError:
                 raise PairRefused(Refusal.IN_DOUBT) from None
 
     async def _propose(self, proposal: ReservationProposal) -> Event:
-        """Our vote is durable; the other array's decides. Only its own word that it did not vote takes ours back."""
+        """Send a durably prepared update to the peer, and apply it if the peer commits it.
+
+        Only an explicit refusal aborts the update; after a link loss or a failed save it stays in doubt.
+        """
         reply = await self._request(FrameType.RESERVATION, proposal.encode())
         if reply.flags == Answer.DONE:
             return await self._apply(proposal)
@@ -297,7 +330,7 @@ class PairReservations:
         raise PairRefused(Refusal.BUSY)
 
     async def _wait_for_peer_aborts(self) -> None:
-        """GOOD for PREEMPT AND ABORT: no command of the preempted writes any more, at either array (I6)."""
+        """Wait until the preempted commands have ended at the peer too, as PREEMPT AND ABORT requires (I6)."""
         if not self._can_commit_alone:
             await self._request(FrameType.ABORTED)
 
@@ -311,10 +344,10 @@ class PairReservations:
         except LinkDown as error:
             raise PairRefused(Refusal.NO_VOTE, str(error)) from None
 
-    # ----------------------------------------------------------------------------------------- the other array asks
+    # Frames from the peer, and forwarding
 
     async def receive(self, frame: Frame) -> Frame:
-        """The answer to one of RESERVATION_FRAMES. Raises RemoteProtocolError."""
+        """Handle one of the ``RESERVATION_FRAMES`` and return the reply. Raises RemoteProtocolError."""
         if frame.type is FrameType.RESERVE_OUT:
             return await self._handle_request(frame)
         return await (
@@ -322,12 +355,12 @@ class PairReservations:
         )
 
     async def _handle_request(self, frame: Frame) -> Frame:
-        """An order of one of its hosts. Raises RemoteProtocolError."""
+        """Execute a PR OUT request that the peer has forwarded. Raises RemoteProtocolError."""
         order = _decode_payload(PrOutRequest.decode, frame)
         if order.port_offset == self._first_port:
             raise RemoteProtocolError("an order of a nexus of this array", 0)
         waiting = _PeerRequest(order.requester, order.tag)
-        self._peer_requests.append(waiting)  # no more than FORWARDED_LIMIT
+        self._peer_requests.append(waiting)  # the peer sends at most MAX_FORWARDED_REQUESTS
         try:
             good = await self._lead(order, lambda: waiting.is_aborted)
             return Frame(FrameType.ANSWER) if good else encode_pr_refusal(conflict=True)
@@ -339,13 +372,16 @@ class PairReservations:
             self._peer_requests = [each for each in self._peer_requests if each is not waiting]
 
     async def _handle_proposal(self, frame: Frame) -> Frame:
-        """Its proposal: durable and in force when it is answered. Raises RemoteProtocolError."""
+        """Vote on the leader's update and return the reply.
+
+        A DONE reply means that it is durable and enforced. Raises RemoteProtocolError.
+        """
         replica = self._replica
         proposal = _decode_payload(ReservationProposal.decode, frame)
         async with replica.change_lock, self.unit.lock:
             mine = self.record.committed
             if proposal.update == mine:
-                return Frame(FrameType.ANSWER)  # asked again after a lost answer
+                return Frame(FrameType.ANSWER)  # a retry after a lost reply
             stale = frame.epoch != replica.record.committed.epoch or replica.is_leader or replica.role is PairRole.SMPL
             if stale or proposal.previous_version != mine.version or self.is_holder_gone(proposal.update):
                 return encode_pr_refusal(entry=mine.encode())
@@ -363,7 +399,10 @@ class PairReservations:
         return Frame(FrameType.ANSWER, flags=Answer.MEDIUM_FAILURE)
 
     async def _handle_abort_wait(self) -> Frame:
-        """See :attr:`FrameType.ABORTED`. What an earlier connection brought may still be on its way to the medium."""
+        """Reply once the aborted commands have ended and the peer's writes have drained.
+
+        That includes writes from an earlier connection that the disk has not completed yet.
+        """
         for ended in self._pending_aborts:
             await ended.wait()
         await self._replica.peer_gate.close()
@@ -374,22 +413,22 @@ class PairReservations:
         replica = self._replica
         async with self._forward_slots:
             if aborted():
-                return True  # nobody is told
+                return True  # an aborted command returns no status
             if not replica.is_connected or replica.peer.pair is None:
                 raise PairRefused(Refusal.PEER_UNREACHABLE)
             return decode_pr_outcome(await self._request(FrameType.RESERVE_OUT, order.encode()))
 
-    # ------------------------------------------------------------------------------------- reconnection, new epochs
+    # Reconnection and epoch changes
 
     def encode_state(self) -> bytes:
-        """What PAIR_STATUS says of the table here."""
+        """Encode the committed update for PAIR_STATUS."""
         return self.record.committed.encode().encode()
 
     async def adopt(self, told: bytes, epoch: int) -> None:
-        """What the other array told, out of the pair's ``epoch``; with ``half.changing`` held. Raises VolumeError.
+        """Merge the reservation state from the peer's PAIR_STATUS, if its ``epoch`` is the committed one.
 
-        The later entry is in force at both, but of an array that an operator left behind nothing counts. Of a vote of
-        this array nothing came if it no longer serialises the pair: the other one makes the entries, and has not voted.
+        The later version wins, except that a superseded array's state always loses. If this array is no longer the
+        leader, its prepared update is aborted. The caller holds ``change_lock``. Raises VolumeError.
         """
         replica, decided = self._replica, self._replica.record.committed
         theirs = _decode_update(told.decode(errors="replace"))
@@ -406,7 +445,11 @@ class PairReservations:
                 await self._adopt(theirs if left_behind or theirs.version > mine.version else mine)
 
     async def _adopt(self, entry: ReservationUpdate) -> None:
-        """``entry`` is in force, and no vote of ours is out; whoever lost its registration has lost its commands."""
+        """Make an update the committed one and clear any prepared update.
+
+        Unless it is the prepared update, its side effects are inferred: nexuses that have lost their registration get a
+        unit attention, and their commands are aborted.
+        """
         old, accepted = self.record.committed.state, self.record.prepared
         if self.record.committed == entry and accepted is None:
             return
@@ -419,7 +462,7 @@ class PairReservations:
         self._abort(lost, None)
 
     def on_epoch_applied(self) -> None:
-        """An epoch was entered. Without a pair there is no table any more, on the medium neither."""
+        """Clear the reservations if the pair was deleted. Their nexuses get RESERVATIONS PREEMPTED (6/2A/03)."""
         if self._replica.role is not PairRole.SMPL or self.record == ReservationRecord():
             return
         state = self.record.committed.state
@@ -428,10 +471,13 @@ class PairReservations:
         self._update_unit()
         self._establish_attentions((nexus, AscAscq.RESERVATIONS_PREEMPTED) for nexus in using)
 
-    # ---------------------------------------------------------------------------------------------------- in force
+    # Applying updates
 
     async def _apply(self, proposal: ReservationProposal) -> Event:
-        """The entry is decided: durable first, then in force, then told. Set when aborted commands have ended."""
+        """Save a committed update, enforce it, then establish its unit attentions and abort the preempted commands.
+
+        Returns an event that is set when those commands have ended.
+        """
         effects = proposal.effects
         await self._save(ReservationRecord(proposal.update))
         self._establish_attentions(effects.attentions)
@@ -466,7 +512,7 @@ class PairReservations:
         )
 
     def _abort(self, nexuses: Collection[ITNexus], by: ReservationEffects | None) -> Event:
-        """All commands of some nexuses but the one that asked for it; also those that came from the other array."""
+        """Abort the commands and forwarded PR OUT requests of ``nexuses``, except the command that caused the abort."""
         requester, tag = (ITNexus("", bytes(6)), 0) if by is None else (by.requester, by.tag)
         for waiting in self._peer_requests:
             if waiting.requester in nexuses and (waiting.requester, waiting.tag) != (requester, tag):

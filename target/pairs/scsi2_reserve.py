@@ -1,7 +1,8 @@
-"""Who holds a stretched pair by RESERVE, and how that ends without a RELEASE: at both arrays (SPC-2 5.5.1). [C]
+"""Implicit release of a SCSI-2 reservation on a stretched pair, after a session loss or a reset (SPC-2 5.5.1). [C]
 
-The holder stands in the pair's table of persistent reservations, without a key. The array of its session frees the pair
-when that is over. Where that array is lost, the one that goes on does, for the first host that is kept out.
+The holder is part of the replicated reservation state, without a key. The array that had the holder's session releases
+the reservation when the session ends. If that array is lost, the survivor releases it when the first host conflicts
+with it.
 """
 
 import logging
@@ -24,7 +25,7 @@ _NULL_NEXUS = ITNexus("", bytes(6))
 
 
 class ReserveHolder:
-    """Of one pair. Where nobody holds it by RESERVE this does nothing."""
+    """Releases one pair's replicated SCSI-2 reservation on behalf of its holder."""
 
     def __init__(
         self, name: str, reservations: PairReservations, tasks: BackgroundTasks, within: WaitWithTimeout[Any]
@@ -36,7 +37,7 @@ class ReserveHolder:
         self._release_task: Task[None] | None = None
 
     def release_if_orphaned(self) -> bool:
-        """True if the holder is lost: then the pair is about to be free."""
+        """If the holder's session has ended, start the release in the background and return True."""
         entry = self._reservations.record.scsi2_reserve_update
         if entry is None or not self._reservations.is_holder_gone(entry):
             return False
@@ -45,12 +46,12 @@ class ReserveHolder:
         return True
 
     async def wait_for_release(self) -> None:
-        """Returns when it is, or that takes too long."""
+        """Wait up to the commit timeout for the release that :meth:`release_if_orphaned` started."""
         if self._release_task is not None:
             await self._wait(self._release_task)
 
     async def release(self, entry: ReservationUpdate) -> None:
-        """What ``entry`` reserved is free on return, unless that takes too long. A later RESERVE stays."""
+        """Release the reservation made by the given update, waiting up to the commit timeout. A later one is kept."""
         await self._wait(self._start_release(entry))
 
     def _start_release(self, entry: ReservationUpdate) -> Task[None]:
@@ -66,5 +67,5 @@ class ReserveHolder:
         order = PrOutRequest(_NULL_NEXUS, entry.number, Scsi2Action.END)
         try:
             await self._reservations.execute(order, lambda: False)
-        except (PairRefused, VolumeError) as error:  # tried again when the arrays have met, or for who is kept out
+        except (PairRefused, VolumeError) as error:  # retried after the next handshake or conflict
             log.info("pair %s: still %s: %s", self._name, entry.state, error)

@@ -1,8 +1,12 @@
-"""How one array takes part in deciding the next epochs of one or several pairs: one ballot, one transaction. [C]
+"""Two-phase commit of pair epochs between the two arrays. [C]
 
-``storage_model.pair.agreement`` says who votes for what. Here votes and decisions are made durable, and what is decided
-becomes what host I/O obeys. Every call but :meth:`Votes.handle_proposal` is made inside ``ReplicaGroup.changing`` for the pairs
-that it is about: nobody writes to them meanwhile.
+1. The leader durably prepares the new epochs (:meth:`Votes.prepare`) and sends PROPOSE.
+2. The peer validates them, commits them durably and replies (:meth:`Votes.handle_proposal`). This is the commit point.
+3. The leader commits (:meth:`Votes.apply`). Without a reply it stays in doubt, and proposes the same epochs again.
+
+One proposal covers one or more pairs of a group, and each step saves all of them in one transaction.
+``storage_model.pair.agreement`` has the voting rules. Callers hold ``ReplicaGroup.lock_and_quiesce`` for the pairs,
+except for :meth:`Votes.handle_proposal`, which takes it itself.
 """
 
 import logging
@@ -27,7 +31,7 @@ log = logging.getLogger("pairvol.pair")
 
 
 class Votes:
-    """For the pairs of one group, by name; ``halves`` are theirs."""
+    """Both roles of the two-phase commit for one group. ``pairs`` is the live mapping of its pairs, by name."""
 
     def __init__(self, pairs: Mapping[str, Pair], replicas: ReplicaGroup) -> None:
         self._pairs = pairs
@@ -36,7 +40,7 @@ class Votes:
 
     @contextmanager
     def make_irrevocable(self) -> Iterator[None]:
-        """This task's vote may be out from here on: whoever waits for it may give up, it does not."""
+        """Mark the current task as past the point of no return, so that a requester's timeout does not cancel it."""
         task = current_task()
         self._irrevocable_tasks[task] = None
         try:
@@ -45,13 +49,14 @@ class Votes:
             del self._irrevocable_tasks[task]
 
     def is_irrevocable(self, task: Task[Any]) -> bool:
-        """True while something may yet come of what the task asks for."""
+        """Return True if ``task`` is inside :meth:`make_irrevocable`, and so must not be cancelled."""
         return task in self._irrevocable_tasks
 
     async def commit(self, values: EpochsByPair, check_wanted: Callable[[], None]) -> None:
-        """Have all ``values`` decided by both arrays, or none. Raises PairRefused; then they may be in doubt.
+        """Commit all the epochs at both arrays, or none. Raises PairRefused; the epochs may then be in doubt.
 
-        ``check_wanted`` raises PairRefused when nobody wants them any more; asked last before the vote.
+        P-VOLs in PAIR are checkpointed first. ``check_wanted`` runs just before the prepare, and raises PairRefused to
+        abort.
         """
         pairs = [self._pairs[name] for name in values]
         states = [pair.replica.state for pair in pairs]
@@ -67,7 +72,7 @@ class Votes:
             await self.propose(values)
 
     async def prepare(self, values: EpochsByPair) -> None:
-        """Give this array's vote, as the leader; durable on return."""
+        """Phase 1: durably record the epochs as prepared. Only the leader prepares."""
         records = self._replicas.records(values)
         if not can_prepare(records, values):
             raise LocalProtocolError(f"no vote to give for {', '.join(values)}")
@@ -79,7 +84,7 @@ class Votes:
             await self._replicas.save(voted, values)
 
     async def propose(self, values: EpochsByPair) -> None:
-        """Ask the other array for its vote, which decides; this array's is durable. Raises PairRefused."""
+        """Phase 2: send the prepared epochs to the peer, and apply them once it has committed. Raises PairRefused."""
         replicas = [self._replicas[name] for name in values]
         peer = replicas[0].peer.pair
         if peer is None:
@@ -98,7 +103,7 @@ class Votes:
         await self.apply(values, decode_dirty_bitmaps(reply.payload, values))
 
     async def retry_proposal(self, values: EpochsByPair) -> None:
-        """Propose once more what is in doubt although the link is up. Raises PairRefused when it stays so."""
+        """Propose in-doubt epochs again. Raises PairRefused if they stay in doubt."""
         with self.make_irrevocable():
             try:
                 await self.propose(values)
@@ -106,9 +111,10 @@ class Votes:
                 raise PairRefused(Refusal.IN_DOUBT, str(refused)) from None
 
     async def apply(self, values: EpochsByPair, marks: Mapping[str, bytes], void: Collection[str] = ()) -> None:
-        """Act on decided epochs: marks of all pairs first, then one transaction, then their copies.
+        """Apply committed epochs: persist the dirty bitmaps, save all records in one transaction, start the copies.
 
-        ``marks`` are the other array's differing regions; ``aborted`` names the pairs whose vote can never be decided.
+        ``peer_bitmaps`` are the peer's compressed dirty bitmaps, by pair name. ``aborted`` names further pairs whose
+        prepared epoch can never commit and is dropped.
         """
         if not values:
             return
@@ -121,7 +127,7 @@ class Votes:
         with self._track_pending(values):
             for pair in pairs.values():
                 pair.resync.stop()
-            # Nor may a write of the epoch before, late on this medium, land in this one.
+            # Drain the peer's writes, so that none from the old epoch reaches the disk in the new one.
             async with ClosedGates([pair.replica.peer_gate for pair in pairs.values()]):
                 await gather_all(pair.resync.prepare(values[name], marks.get(name)) for name, pair in pairs.items())
                 await self._replicas.save(decided, [*values, *void])
@@ -135,14 +141,14 @@ class Votes:
         replicas = [self._replicas[name] for name in values]
         for replica in replicas:
             replica.peer.note_state(replica.state)
-        # Not earlier: a crash would leave a pair without its marks.
+        # Clear the bitmap only after the commit; otherwise a crash could leave a pair without its dirty bits.
         await gather_all(replica.dirty.reset(marked=False) for replica in replicas if replica.state is PairState.SMPL)
         for replica in replicas:
             if not replica.link.is_up:
                 await replica.handle_link_loss("the link went down while the pair changed")
 
     async def handle_proposal(self, frame: Frame) -> Frame:
-        """Answer a PROPOSE. Raises RemoteProtocolError."""
+        """Vote on a PROPOSE frame, commit it if it is valid, and return the reply. Raises RemoteProtocolError."""
         proposal = Proposal.decode(frame.payload)
         refused = Frame(FrameType.ANSWER, flags=Answer.REFUSED)
         if not proposal.epochs.keys() <= self._pairs.keys():
@@ -154,25 +160,30 @@ class Votes:
                 replica = self._replicas[name]
                 if (
                     replica.peer.pair is None
-                ):  # what was entered may have outlasted its connection, though there is one again
+                    # The connection may have closed during the commit, even if a new one is up by now.
+                ):
                     await replica.handle_link_loss("the link went down while the pair changed")
         return Frame(FrameType.ANSWER, epoch=frame.epoch, payload=encode_dirty_bitmaps(mine)) if voted else refused
 
     def _is_obsolete(self, values: EpochsByPair) -> bool:
-        """True if this array leads by now, unknown to the other one. Nothing can come of that, and it must wait for no
-        lock: who has that may be waiting for the other array, which holds its own."""
+        """Return True if the proposal is for a past epoch and this array has since become the leader.
+
+        Such a proposal must be answered without the locks: their holder may be waiting for the peer, which holds its
+        own.
+        """
         replicas = [(self._replicas[name], value) for name, value in values.items()]
         return any(replica.is_leader and value.epoch <= replica.record.committed.epoch for replica, value in replicas)
 
     async def _vote_for(self, proposal: Proposal) -> bool:
+        """Commit a valid proposal. Return True if it is committed, now or earlier."""
         values, replicas = proposal.epochs, [self._replicas[name] for name in proposal.epochs]
         if any(replica.peer.pair is None for replica in replicas):
-            return False  # what has not met stays apart: it is made on an epoch that is none of this half's
+            return False  # without a handshake, the proposal may build on an epoch that this replica lacks
         if any(
             self._pairs[name].s_vol.is_stalled or replica.watched_disk.is_stalled
             for name, replica in zip(values, replicas, strict=True)
         ):
-            return False  # it would wait for a write of the epoch before, or that might land in the new one
+            return False  # a stalled write would block the commit, or complete in the new epoch
         identity, records = replicas[0].identity, self._replicas.records(values)
         serials = identity.serial, identity.peer_serial
         reply = evaluate_proposal(records, values, proposal.previous, identity.peer_serial, serials)
@@ -190,7 +201,7 @@ class Votes:
 
     @contextmanager
     def _track_pending(self, values: Mapping[str, PairEpoch]) -> Iterator[None]:
-        """They are being made durable."""
+        """Expose the epochs as ``pending_epoch`` while they are being saved."""
         for name, value in values.items():
             self._replicas[name].saving.begin_epoch(value)
         try:
