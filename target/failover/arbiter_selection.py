@@ -69,19 +69,23 @@ class ArbiterSelection:
         ready = (replica.is_leader and replica.state is PairState.PAIR and replica.is_connected for replica in replicas)
         if self._replicas.is_partitioned or not all(ready):
             return ""
-        now = replicas[0].record.committed.arbiter
-        alike = all(replica.record.committed.arbiter == now for replica in replicas)
-        here, there = self._witness.is_usable, self._witness.is_usable_by_peer
-        if not now and not (here and there) and self._failed_polls < ARBITER_MAX_FAILED_POLLS:
+        current = replicas[0].record.committed.arbiter
+        is_uniform = all(replica.record.committed.arbiter == current for replica in replicas)
+        usable_here, usable_by_peer = self._witness.is_usable, self._witness.is_usable_by_peer
+        if not current and not (usable_here and usable_by_peer) and self._failed_polls < ARBITER_MAX_FAILED_POLLS:
             # Wait for both arrays to reach the witness: an array that has not could not win a tiebreak there.
             self._failed_polls += 1
             return ""
         self._failed_polls = 0
         # Hysteresis: the witness becomes the arbiter when both arrays reach it, and remains so until neither does.
-        if now and alike and (not (here and there) if is_p_vol_arbiter(now) else here or there):
+        if (
+            current
+            and is_uniform
+            and (not (usable_here and usable_by_peer) if is_p_vol_arbiter(current) else usable_here or usable_by_peer)
+        ):
             return ""
         register = self._witness.new_register()
-        return register if here and there else p_vol_arbiter(register)
+        return register if usable_here and usable_by_peer else p_vol_arbiter(register)
 
     async def _set_arbiter(self, arbiter: str) -> None:
         replica = next(iter(self._replicas.values()))

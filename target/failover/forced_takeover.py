@@ -46,18 +46,18 @@ class ForcedTakeover:
 
     async def watch(self) -> None:
         """Publish and poll for every standalone replica until cancelled."""
-        for tries in count():
+        for attempt in count():
             for replica in list(self._replicas.values()):
                 if replica.is_standalone and not replica.is_rolled_back:
                     await self._publish(replica)
-                    if tries % TAKEOVER_RETRIES_PER_POLL == 0:
+                    if attempt % TAKEOVER_RETRIES_PER_POLL == 0:
                         await self._poll(replica)
             await self._sleep(TAKEOVER_PUBLISH_RETRY_SECONDS)
 
     async def _publish(self, replica: Replica) -> None:
         """Record the committed epoch at the witness if it was forced. After a failure, the next call retries."""
-        name, decided = replica.identity.name, replica.record.committed
-        if not decided.is_forced or replica.peer.published_epoch == decided.epoch:
+        name, committed = replica.identity.name, replica.record.committed
+        if not committed.is_forced or replica.peer.published_epoch == committed.epoch:
             return
         for arbiter in possible_arbiters(replica.record):
             # Claim the tiebreak register too, so that a peer that has not run its tiebreak yet loses it.
@@ -66,16 +66,16 @@ class ForcedTakeover:
                 and await self._witness.set_if_absent(arbiter, replica.identity.serial) is None
             ):
                 return
-            if not await self._append(_takeover_keys(arbiter, name), f"{replica.identity.serial} {decided.epoch}"):
+            if not await self._append(_takeover_keys(arbiter, name), f"{replica.identity.serial} {committed.epoch}"):
                 return
-        replica.peer.on_takeover_published(decided.epoch)
+        replica.peer.on_takeover_published(committed.epoch)
 
-    async def _append(self, registers: Callable[[int], str], word: str) -> bool:
+    async def _append(self, registers: Callable[[int], str], entry: str) -> bool:
         """Append an entry to the log unless it is already there. Return False if the outcome is unknown."""
         for number in count(1):
-            found = await self._witness.set_if_absent(registers(number), word)
-            if found in (None, word):
-                return found == word
+            found = await self._witness.set_if_absent(registers(number), entry)
+            if found in (None, entry):
+                return found == entry
         raise AssertionError("there is always a next number")
 
     async def _poll(self, replica: Replica) -> None:

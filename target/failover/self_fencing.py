@@ -34,8 +34,10 @@ class DisableableLink(Protocol):
 class SelfFencing:
     """Watchdog for the state directory. ``controls`` is the live mapping of all pairs of the array, by name."""
 
-    def __init__(self, counts: GenerationSaver, link: DisableableLink, controls: Mapping[str, PairControl]) -> None:
-        self._generations = counts
+    def __init__(
+        self, generations: GenerationSaver, link: DisableableLink, controls: Mapping[str, PairControl]
+    ) -> None:
+        self._generations = generations
         self._link = link
         self._controls = controls
         self._pending_save: Generation | None = None
@@ -63,5 +65,5 @@ class SelfFencing:
 def _timeout_ticks(control: PairControl) -> float:
     if not control.replica.is_failover_ready:
         return inf  # the peer could not take over, so self-fencing would not help
-    hangs = control.replica.watched_disk.is_stalled or control.pair.s_vol.is_stalled
-    return STALLED_STATE_SAVE_TIMEOUT_TICKS if hangs else STATE_SAVE_TIMEOUT_TICKS
+    is_stalled = control.replica.watched_disk.is_stalled or control.pair.s_vol.is_stalled
+    return STALLED_STATE_SAVE_TIMEOUT_TICKS if is_stalled else STATE_SAVE_TIMEOUT_TICKS

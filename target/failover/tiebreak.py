@@ -62,8 +62,8 @@ class Tiebreak:
         votes: Votes,
         witness: Witness,
         sleep: Callable[[float], Awaitable[None]],
-        within: WaitWithTimeout[Any],
-        ended: Callable[[], None],
+        wait_for: WaitWithTimeout[Any],
+        on_reconnected: Callable[[], None],
         *,
         must_wait: Callable[[], bool] = lambda: False,
     ) -> None:
@@ -71,8 +71,8 @@ class Tiebreak:
         self._votes = votes
         self._witness = witness
         self._sleep = sleep
-        self._wait_for = within
-        self._on_reconnected = ended
+        self._wait_for = wait_for
+        self._on_reconnected = on_reconnected
         self._must_wait = must_wait
         self._task: Task[None] | None = None
         self._resolved = Event()
@@ -86,11 +86,11 @@ class Tiebreak:
         """The progress or result of the tiebreak, for the operator. Empty once the result no longer applies."""
         if self._replicas.is_partitioned:
             return "hosts wait until the witness, or the other array, says which one goes on"
-        over = any(
+        is_obsolete = any(
             replica.is_connected or replica.record.committed.is_forced or replica.role is PairRole.SMPL
             for replica in self._replicas.values()
         )
-        return "" if over else self._result_text
+        return "" if is_obsolete else self._result_text
 
     def on_connected(self) -> None:
         """Discard the last result and end the startup grace period, because the arrays have connected."""
@@ -110,13 +110,13 @@ class Tiebreak:
         P-VOL's array, or if the witness does not confirm. No new tiebreak starts after this call.
         """
         self._is_stopping = True
-        armed = self._ready_replicas()
-        if not armed or not all(replica.is_connected for replica in armed):
+        ready = self._ready_replicas()
+        if not ready or not all(replica.is_connected for replica in ready):
             return
-        if len(armed) < len(self._replicas) and any(replica.is_leader for replica in armed):
+        if len(ready) < len(self._replicas) and any(replica.is_leader for replica in ready):
             return  # the peer would not take over the S-VOLs of only part of a group
-        peer = armed[0].identity.peer_serial
-        for register in {register: None for replica in armed for register in possible_arbiters(replica.record)}:
+        peer = ready[0].identity.peer_serial
+        for register in {register: None for replica in ready for register in possible_arbiters(replica.record)}:
             if is_p_vol_arbiter(register) or await self._witness.set_if_absent(register, peer) != peer:
                 return
         await self._replicas.self_fence(peer)
@@ -138,8 +138,8 @@ class Tiebreak:
         group is still failover-ready.
         """
         task = self._task
-        meeting = any(replica.link.is_up and not replica.is_connected for replica in self._replicas.values())
-        if task is not None and not (inside and meeting):
+        in_handshake = any(replica.link.is_up and not replica.is_connected for replica in self._replicas.values())
+        if task is not None and not (inside and in_handshake):
             waiting = create_task(self._resolved.wait() if inside else wait([task]))
             try:
                 await self._wait_for(waiting, MAX_IO_HOLD_SECONDS)
@@ -151,29 +151,29 @@ class Tiebreak:
     async def _run(self, reason: str) -> None:
         """Retry until the arrays have reconnected, or this array has won or lost."""
         log.warning("pair %s: %s: hosts wait until it is known which array goes on", ", ".join(self._replicas), reason)
-        patience, self._grace_seconds = self._grace_seconds, LINK_FLAP_SECONDS
+        grace_seconds, self._grace_seconds = self._grace_seconds, LINK_FLAP_SECONDS
         head_start = (
             P_VOL_HEAD_START_SECONDS
             if any(replica.role is PairRole.S_VOL for replica in self._ready_replicas())
             else 0.0
         )
-        apart = 0.0
+        disconnected_seconds = 0.0
         try:
-            while armed := self._ready_replicas():
-                connected = all(replica.is_connected for replica in armed)
-                linked = any(replica.link.is_up for replica in armed)
+            while ready := self._ready_replicas():
+                connected = all(replica.is_connected for replica in ready)
+                linked = any(replica.link.is_up for replica in ready)
                 # If the link is up, lease grants continue for other pairs; an unconnected pair cannot use them.
-                delay = (HANDSHAKE_TIMEOUT_SECONDS if linked else patience) + head_start
-                waits = apart < delay or (not linked and self._must_wait())
+                delay = (HANDSHAKE_TIMEOUT_SECONDS if linked else grace_seconds) + head_start
+                is_waiting = disconnected_seconds < delay or (not linked and self._must_wait())
                 try:
-                    if connected and await self._resolve_with_peer(armed, reason):
+                    if connected and await self._resolve_with_peer(ready, reason):
                         return
-                    if not (connected or waits) and await self._try_to_win(armed, reason):
+                    if not (connected or is_waiting) and await self._try_to_win(ready, reason):
                         return
                 except VolumeError as error:  # the result could not be saved, so retry
                     log.warning("pair %s: %s", ", ".join(self._replicas), error)
                 await self._sleep(TIEBREAK_RETRY_SECONDS)
-                apart = 0.0 if connected else apart + TIEBREAK_RETRY_SECONDS
+                disconnected_seconds = 0.0 if connected else disconnected_seconds + TIEBREAK_RETRY_SECONDS
         finally:
             self._task, self._replicas.is_partitioned = None, False
             self._resolved.set()
@@ -181,110 +181,110 @@ class Tiebreak:
     def _ready_replicas(self) -> list[Replica]:
         return [replica for replica in self._replicas.values() if replica.is_failover_ready]
 
-    async def _try_to_win(self, armed: Sequence[Replica], reason: str) -> bool:
+    async def _try_to_win(self, ready: Sequence[Replica], reason: str) -> bool:
         """Make one attempt at the tiebreak. Return True if this array has taken over or self-fenced, False to retry."""
-        registers = _required_registers(armed)
-        serial, p_vols = armed[0].identity.serial, any(replica.role is PairRole.P_VOL for replica in armed)
-        if not self._can_take_over(armed) or (registers is None and not p_vols):
-            await self._replicas.self_fence(armed[0].identity.peer_serial)
+        registers = _required_registers(ready)
+        serial, p_vols = ready[0].identity.serial, any(replica.role is PairRole.P_VOL for replica in ready)
+        if not self._can_take_over(ready) or (registers is None and not p_vols):
+            await self._replicas.self_fence(ready[0].identity.peer_serial)
             return True
         if registers is None:
             return False
         # With a stalled disk, only read the register: let the peer win, or wait for the disk to recover.
-        hangs = any(replica.watched_disk.is_stalled for replica in armed)
+        is_stalled = any(replica.watched_disk.is_stalled for replica in ready)
         for register in registers:
-            asked = self._witness.read(register) if hangs else self._witness.set_if_absent(register, serial)
-            named = await asked
-            if named is None or not self._is_unchanged(armed, registers):
+            request = self._witness.read(register) if is_stalled else self._witness.set_if_absent(register, serial)
+            winner = await request
+            if winner is None or not self._is_unchanged(ready, registers):
                 return False
-            if named not in (serial, ""):
-                await self._replicas.self_fence(named, register)
-                self._result_text = f"the witness has voted for array {named}, which goes on without this one"
-                if any(replica.is_connected for replica in armed):
-                    armed[0].send_status()  # the peer reconnected during the tiebreak
+            if winner not in (serial, ""):
+                await self._replicas.self_fence(winner, register)
+                self._result_text = f"the witness has voted for array {winner}, which goes on without this one"
+                if any(replica.is_connected for replica in ready):
+                    ready[0].send_status()  # the peer reconnected during the tiebreak
                 return True
-        return not hangs and await self._take_over(armed, registers, reason)
+        return not is_stalled and await self._take_over(ready, registers, reason)
 
-    def _is_unchanged(self, armed: Sequence[Replica], registers: Collection[str]) -> bool:
+    def _is_unchanged(self, ready: Sequence[Replica], registers: Collection[str]) -> bool:
         """Return False if the group changed or reconnected during a witness request, whose reply is then obsolete."""
         return (
-            self._ready_replicas() == armed
-            and _required_registers(armed) == registers
-            and not all(replica.is_connected for replica in armed)
+            self._ready_replicas() == ready
+            and _required_registers(ready) == registers
+            and not all(replica.is_connected for replica in ready)
         )
 
-    def _can_take_over(self, armed: Sequence[Replica]) -> bool:
+    def _can_take_over(self, ready: Sequence[Replica]) -> bool:
         """Return False if this array may lack data, and so must concede: by winning it would only block the peer.
 
         That is the case if a replica was rolled back or its disk has failed, or if only part of the group is
         failover-ready and that part includes an S-VOL.
         """
-        whole = len(armed) == len(self._replicas) or all(replica.role is PairRole.P_VOL for replica in armed)
-        return whole and not any(
-            replica.is_rolled_back or replica.identity.serial in replica.record.disk_failed for replica in armed
+        is_complete = len(ready) == len(self._replicas) or all(replica.role is PairRole.P_VOL for replica in ready)
+        return is_complete and not any(
+            replica.is_rolled_back or replica.identity.serial in replica.record.disk_failed for replica in ready
         )
 
-    async def _resolve_with_peer(self, armed: Sequence[Replica], reason: str) -> bool:
+    async def _resolve_with_peer(self, ready: Sequence[Replica], reason: str) -> bool:
         """End the tiebreak over the restored link, without the witness. Return True if it is over.
 
         The P-VOL's array suspends the pairs at the peer, then locally, and starts a resync. The S-VOL's array only
         confirms with the peer that its epoch is still mirrored: it may have noticed the link loss late, or the resync
         may already have finished.
         """
-        p_vols = [replica for replica in armed if replica.role is PairRole.P_VOL]
-        for replica in p_vols or armed:
+        p_vols = [replica for replica in ready if replica.role is PairRole.P_VOL]
+        for replica in p_vols or ready:
             if not await (replica.send_suspended() if p_vols else replica.confirm_epoch()):
                 return False
         if p_vols:
             await self._replicas.stop_mirroring(p_vols[0], reason)
             self._on_reconnected()
-        return len(p_vols) in (0, len(armed))  # with P-VOLs at both arrays, each array suspends its own
+        return len(p_vols) in (0, len(ready))  # with P-VOLs at both arrays, each array suspends its own
 
-    async def _take_over(self, armed: Sequence[Replica], registers: Collection[str], reason: str) -> bool:
+    async def _take_over(self, ready: Sequence[Replica], registers: Collection[str], reason: str) -> bool:
         """Continue as the standalone array after winning ``registers``. Return False to retry.
 
         P-VOLs are suspended. S-VOLs and in-doubt pairs also need a new epoch, which is committed without the peer.
         """
-        names = [replica.identity.name for replica in armed]
-        p_vols = all(replica.role is PairRole.P_VOL for replica in armed)
+        names = [replica.identity.name for replica in ready]
+        p_vols = all(replica.role is PairRole.P_VOL for replica in ready)
         if p_vols:  # first, because held writes must finish before the gates can drain for an epoch change
-            await self._replicas.stop_mirroring(armed[0], f"{reason}; this array goes on")
+            await self._replicas.stop_mirroring(ready[0], f"{reason}; this array goes on")
             self._resolved.set()
-        if not p_vols or any(replica.is_in_doubt for replica in armed):
+        if not p_vols or any(replica.is_in_doubt for replica in ready):
             async with self._replicas.lock_and_quiesce(names):
                 if not p_vols and (
-                    any(replica.is_connected for replica in armed) or not self._is_unchanged(armed, registers)
+                    any(replica.is_connected for replica in ready) or not self._is_unchanged(ready, registers)
                 ):
                     return False
                 try:
-                    await self._votes.apply(self._standalone_epochs(armed), {})
+                    await self._votes.apply(self._standalone_epochs(ready), {})
                 except PairRefused as refused:
                     log.error("pair %s: this array should go on, but it cannot: %s", ", ".join(names), refused)
                     return False
-            if any(replica.is_connected for replica in armed):
-                armed[0].send_status()  # the peer has reconnected and does not know the new epoch
-        why = "the witness has voted for it" if registers else "both had agreed on that without a witness"
-        self._result_text = f"this array goes on without the other one: {why}"
-        if any(replica.role is PairRole.S_VOL for replica in armed):
+            if any(replica.is_connected for replica in ready):
+                ready[0].send_status()  # the peer has reconnected and does not know the new epoch
+        cause = "the witness has voted for it" if registers else "both had agreed on that without a witness"
+        self._result_text = f"this array goes on without the other one: {cause}"
+        if any(replica.role is PairRole.S_VOL for replica in ready):
             self._result_text = (
                 "the arrays have lost each other during a swap: hosts wait for the link, or for a takeover"
             )
         log.warning("pair %s: %s", ", ".join(names), self._result_text)
         return True
 
-    def _standalone_epochs(self, armed: Sequence[Replica]) -> Mapping[str, PairEpoch]:
+    def _standalone_epochs(self, ready: Sequence[Replica]) -> Mapping[str, PairEpoch]:
         return {
             replica.identity.name: make_standalone_epoch(
                 replica.record, replica.identity.serial, replica.identity.peer_serial, replica.next_standalone_epoch
             )
-            for replica in armed
+            for replica in ready
         }
 
 
-def _required_registers(armed: Sequence[Replica]) -> list[str] | None:
+def _required_registers(ready: Sequence[Replica]) -> list[str] | None:
     """Return the registers that this array must win, or None if an arbiter is the peer's array."""
     needed: dict[str, None] = {}
-    for replica in armed:
+    for replica in ready:
         registers = registers_to_win(replica.record, replica.identity.serial)
         if registers is None:
             return None

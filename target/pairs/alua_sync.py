@@ -21,11 +21,13 @@ class AluaSync:
     link loss, because their numbers remain the peer's.
     """
 
-    def __init__(self, own: TargetPortGroups, other: TargetPortGroups, send: Callable[[Frame], None]) -> None:
-        self._local_groups = own
-        self._peer_groups = other
+    def __init__(
+        self, local_groups: TargetPortGroups, peer_groups: TargetPortGroups, send: Callable[[Frame], None]
+    ) -> None:
+        self._local_groups = local_groups
+        self._peer_groups = peer_groups
         self._send = send
-        own.on_change = self.send_states
+        local_groups.on_change = self.send_states
 
     def send_states(self) -> None:
         """Send the local port groups to the peer, if the link is up."""

@@ -46,15 +46,16 @@ class AutoResync:
 
     async def retry_forever(self) -> None:
         """Retry the resync of suspended stretched pairs with exponential backoff, until cancelled."""
-        pause = RESYNC_MIN_BACKOFF_SECONDS
+        backoff = RESYNC_MIN_BACKOFF_SECONDS
         while True:
             replicas = [pair.replica for pair in self._pairs.values()]
             if any(map(_needs_resync, replicas)):
-                await self._sleep(pause)
-                pause = min(2 * pause, RESYNC_MAX_BACKOFF_SECONDS)
+                await self._sleep(backoff)
+                backoff = min(2 * backoff, RESYNC_MAX_BACKOFF_SECONDS)
                 await self._recover(to_bad_disk=True)
             elif all(replica.state is PairState.PAIR for replica in replicas):
-                pause = max(pause - RESYNC_MIN_BACKOFF_SECONDS, RESYNC_MIN_BACKOFF_SECONDS)
+                # Reduce the backoff gradually, because the next write may suspend the pair again.
+                backoff = max(backoff - RESYNC_MIN_BACKOFF_SECONDS, RESYNC_MIN_BACKOFF_SECONDS)
             await self._sleep(RESYNC_MIN_BACKOFF_SECONDS)
 
     async def _recover(self, *, to_bad_disk: bool = False) -> None:
@@ -67,15 +68,15 @@ class AutoResync:
     async def _resync_all(self, to_bad_disk: bool) -> None:
         """Resync the eligible pairs, retrying after transient refusals. ``to_bad_disk`` allows a failed destination."""
         for _ in range(MAX_RESYNC_ATTEMPTS):
-            broken = [name for name, pair in self._pairs.items() if _needs_resync(pair.replica)]
-            if not broken:
+            suspended = [name for name, pair in self._pairs.items() if _needs_resync(pair.replica)]
+            if not suspended:
                 return
             # Resync a group in one commit, so that its S-VOLs stay mutually consistent until the copy starts.
             replicas = [pair.replica for pair in self._pairs.values()]
-            whole = all(replica.is_leader and replica.state is not PairState.PSUS for replica in replicas)
-            good = [name for name in broken if _can_auto_resync(self._pairs[name], to_bad_disk)]
-            due = ([] if len(good) < len(broken) else good[:1]) if whole else good
-            refused = [each for name in due if (each := await self._resync(name, group=whole))]
+            as_group = all(replica.is_leader and replica.state is not PairState.PSUS for replica in replicas)
+            eligible = [name for name in suspended if _can_auto_resync(self._pairs[name], to_bad_disk)]
+            due = ([] if len(eligible) < len(suspended) else eligible[:1]) if as_group else eligible
+            refused = [each for name in due if (each := await self._resync(name, group=as_group))]
             if not refused:
                 return
             if not all(error.refusal in _TRANSIENT_REFUSALS for error in refused):
@@ -104,11 +105,11 @@ class AutoResync:
 def _make_request(replica: Replica, group: bool) -> PairRequest:
     """Build the resync request: a swap on the peer's behalf if the P-VOL's disk has failed, else a plain resync."""
     # In a group request, a pair with an interrupted copy uses its complete side, whichever side is named.
-    good = Side.P_VOL if group and not replica.is_fenced else _resync_source(replica)
+    source = Side.P_VOL if group and not replica.is_fenced else _resync_source(replica)
     verb, serial = PairVerb.RECOVER, replica.identity.serial
     if replica.group.is_yielding:
-        verb, serial, good = PairVerb.SWAP_RECOVER, replica.identity.peer_serial, Side.S_VOL
-    return PairRequest(verb, serial, replica.record.committed.epoch, good_side=good, group=group)
+        verb, serial, source = PairVerb.SWAP_RECOVER, replica.identity.peer_serial, Side.S_VOL
+    return PairRequest(verb, serial, replica.record.committed.epoch, good_side=source, group=group)
 
 
 def _resync_source(replica: Replica) -> Side:

@@ -124,30 +124,30 @@ class PairControl:
         ``near`` is True if the host is at this array's site, False if it is at the peer's, and None if unknown.
         """
         replica, identity = self.replica, self.replica.identity
-        there = replica.is_connected and replica.role is not PairRole.SMPL
+        has_peer_replica = replica.is_connected and replica.role is not PairRole.SMPL
         if (
-            replica.is_active_active and there and near is not None
+            replica.is_active_active and has_peer_replica and near is not None
             # Both arrays accept all I/O, so prefer the one at the host's site.
         ):
             best, other = AccessState.ACTIVE_OPTIMIZED, AccessState.ACTIVE_NON_OPTIMIZED
             return (best, other) if near else (other, best)
         return replica.record.alua_state_at(identity.serial), replica.record.alua_state_at(
             identity.peer_serial
-        ) if there else None
+        ) if has_peer_replica else None
 
     @property
     def epoch(self) -> int:
         """The number of the last committed epoch."""
         return self.replica.record.committed.epoch
 
-    async def persistent_reserve_out(self, order: PrOutRequest, aborted: Callable[[], bool]) -> bool:
+    async def persistent_reserve_out(self, request: PrOutRequest, aborted: Callable[[], bool]) -> bool:
         """Execute a PR OUT request at both arrays. Return True for GOOD, False for RESERVATION CONFLICT.
 
         Raises CheckCondition, PairRefused or VolumeError.
         """
         if self.reservations is None:
             raise PairRefused(Refusal.NOT_CONFIGURED)
-        return await self.reservations.execute(order, aborted)
+        return await self.reservations.execute(request, aborted)
 
     async def wait_reservations_settled(self) -> None:
         """Wait until the local reservation state is current. Raises PairRefused if it is in doubt or may be stale."""
@@ -176,10 +176,10 @@ class PairControl:
 
         A reset also releases a replicated SCSI-2 reservation.
         """
-        reserving = None if self.reservations is None else self.reservations.record.scsi2_reserve_update
+        reserve_update = None if self.reservations is None else self.reservations.record.scsi2_reserve_update
         await self.lu_sync.replicate(change)
-        if change.reset is not None and reserving is not None and self.pair.reserve_holder is not None:
-            await self.pair.reserve_holder.release(reserving)
+        if change.reset is not None and reserve_update is not None and self.pair.reserve_holder is not None:
+            await self.pair.reserve_holder.release(reserve_update)
 
     async def request(self, request: PairRequest) -> int:
         """Execute a pair-control command and return the resulting epoch. Raises PairRefused, also on timeout."""
@@ -256,7 +256,7 @@ class PairControl:
     def _handle_ready(self, flags: ReadyFlag) -> Frame:
         """Answer the peer's query whether the local volume can be paired."""
         try:
-            check_pairable(self.replica, good=ReadyFlag.IS_SOURCE in flags)
+            check_pairable(self.replica, is_source=ReadyFlag.IS_SOURCE in flags)
         except PairRefused as error:
             return encode_refusal(error)
         return Frame(FrameType.ANSWER)

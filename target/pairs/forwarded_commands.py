@@ -58,7 +58,7 @@ class ForwardingUnit(Protocol):
         """True if forwarded writes may bypass the device server."""
         ...
 
-    def track_write(self, soon: Completion[None], command: ForwardedCommand) -> Completion[ForwardedOutcome]:
+    def track_write(self, completion: Completion[None], command: ForwardedCommand) -> Completion[ForwardedOutcome]:
         """Keep a fast-path write in the task set until it completes, so that aborts and resets wait for it."""
         ...
 
@@ -128,12 +128,12 @@ class CommandForwarder:
             return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
         outcome = _BUSY_OUTCOME
         # While standalone, this array may have changed the owner or preempted a host that the peer still admits.
-        knows_all = (
+        peer_is_current = (
             replica.is_connected
             and frame.epoch >= replica.record.committed.epoch
             and command.reservation_version >= replica.reservation_seq
         )
-        if knows_all and replica.peer.heartbeat.is_fresh(frame.heartbeat_ack) and not replica.is_fenced:
+        if peer_is_current and replica.peer.heartbeat.is_fresh(frame.heartbeat_ack) and not replica.is_fenced:
             outcome = await self._unit.execute(command)
         if replica.is_fenced:
             outcome = _BUSY_OUTCOME  # the peer won the tiebreak, and will serve the retry
@@ -151,18 +151,18 @@ class CommandForwarder:
         if unit is None or replica.peer.heartbeat is None or replica.role is not PairRole.P_VOL or replica.is_fenced:
             replica.link.send(Frame(FrameType.ANSWER, request=frame.request, flags=Answer.STALE_EPOCH))
             return
-        welcome = replica.peer.heartbeat.is_fresh(frame.heartbeat_ack) and unit.is_fast_path_eligible
-        size = self._incoming_limit.try_acquire(len(frame.payload)) if welcome else None
+        is_admissible = replica.peer.heartbeat.is_fresh(frame.heartbeat_ack) and unit.is_fast_path_eligible
+        size = self._incoming_limit.try_acquire(len(frame.payload)) if is_admissible else None
         if size is None:
             replica.link.send(Frame(FrameType.ANSWER, request=frame.request, flags=Answer.REFUSED))
             return
         codes = _WriteResults(len(writes), partial(self._send_write_results, frame.request, size))
         slow = []
-        for at, soon in enumerate(self._p_vol.apply_forwarded(writes)):
-            if soon is None:
-                slow.append(asyncio.create_task(codes.wait_for(at, unit.execute(commands[at]))))
+        for index, completion in enumerate(self._p_vol.apply_forwarded(writes)):
+            if completion is None:
+                slow.append(asyncio.create_task(codes.wait_for(index, unit.execute(commands[index]))))
             else:
-                unit.track_write(soon, commands[at]).callback = partial(codes.set_outcome, at)
+                unit.track_write(completion, commands[index]).callback = partial(codes.set_outcome, index)
         for task in slow:
             await task
 
@@ -175,8 +175,11 @@ class CommandForwarder:
     def _make_write_command(self, write: ForwardedWrite) -> ForwardedCommand:
         """Build the WRITE (16) for a forwarded write. Raises RemoteProtocolError if its range is invalid."""
         volume, (_, offset, data) = self._replica.volume, write
-        (lba, odd), (count, rest) = divmod(offset, volume.block_length), divmod(len(data), volume.block_length)
-        if odd or rest or not count or offset + len(data) > volume.size_bytes:
+        (lba, misalignment), (count, remainder) = (
+            divmod(offset, volume.block_length),
+            divmod(len(data), volume.block_length),
+        )
+        if misalignment or remainder or not count or offset + len(data) > volume.size_bytes:
             raise RemoteProtocolError(f"a forwarded write of {len(data)} bytes at {offset}", 0)
         return ForwardedCommand(_WRITE_16.pack(OperationCode.WRITE_16, lba, count), data)
 
@@ -196,19 +199,19 @@ class _WriteResults:
         self._remaining = count
         self._on_complete = complete
 
-    def set_outcome(self, at: int, outcome: ForwardedOutcome | Exception) -> None:
-        self._codes[at] = _result_code(outcome)
+    def set_outcome(self, index: int, outcome: ForwardedOutcome | Exception) -> None:
+        self._codes[index] = _result_code(outcome)
         self._remaining -= 1
         if not self._remaining:
             self._on_complete(bytes(self._codes))
 
-    async def wait_for(self, at: int, write: Awaitable[ForwardedOutcome]) -> None:
+    async def wait_for(self, index: int, write: Awaitable[ForwardedOutcome]) -> None:
         outcome: ForwardedOutcome | Exception
         try:
             outcome = await write
         except Exception as error:
             outcome = error
-        self.set_outcome(at, outcome)
+        self.set_outcome(index, outcome)
 
 
 def _result_code(outcome: ForwardedOutcome | Exception) -> int:

@@ -49,14 +49,14 @@ class PairGroup:
     """
 
     def __init__(
-        self, name: str, store: RecordStore, within: WaitWithTimeout[Any], now: Callable[[], int] = lambda: 0
+        self, name: str, store: RecordStore, wait_for: WaitWithTimeout[Any], now: Callable[[], int] = lambda: 0
     ) -> None:
         self.name = name
         self.replicas = ReplicaGroup(store, now, self)
-        self.wait_for = within
+        self.wait_for = wait_for
         self.pairs: dict[str, Pair] = {}
         self.votes = Votes(self.pairs, self.replicas)
-        self.requests = Requests(name, self.pairs, self.replicas, self.votes, within, self.send_status)
+        self.requests = Requests(name, self.pairs, self.replicas, self.votes, wait_for, self.send_status)
         self._reconnection = Reconnection(name, self.pairs, self.replicas, self.votes)
         self.tiebreak: GroupTiebreak | None = None
         self.auto_resync: AutoResync | None = None
@@ -95,10 +95,10 @@ class PairGroup:
         self.send_status()
         self.start_auto_resync()
 
-    def on_link_up(self, offers: Mapping[str, AdvertisedPair]) -> None:
+    def on_link_up(self, advertised: Mapping[str, AdvertisedPair]) -> None:
         """Start the handshake of each pair, given all pairs that the peer advertises, by name."""
         self.replicas.wake_waiters()  # the handshake must drain the write gates
-        self._reconnection.on_link_up(offers)
+        self._reconnection.on_link_up(advertised)
 
     def send_status(self) -> None:
         """Send PAIR_STATUS for every pair of the group that the peer has advertised."""

@@ -42,11 +42,11 @@ class Handshake:
         """Epoch, state, reservation state, nothing-prepared flag and health flags of the last PAIR_STATUS sent."""
         self._peer_superseded_serial = ""  # from the peer's last PAIR_STATUS
 
-    def on_link_up(self, offer: AdvertisedPair | None) -> None:
+    def on_link_up(self, advertised: AdvertisedPair | None) -> None:
         """Check the peer's advertised pair (None if it has none), and send the local status unless it is rejected."""
         replica = self._replica
-        self.peer_pair, self.reject_reason = offer, ""
-        if offer is None:
+        self.peer_pair, self.reject_reason = advertised, ""
+        if advertised is None:
             return
         if difference := self.volume_mismatch:
             log.warning("pair %s: its two volumes do not match: %s", replica.identity.name, difference)
@@ -79,20 +79,23 @@ class Handshake:
     @property
     def volume_mismatch(self) -> str:
         """A description of how the peer's volume differs in size, block length or mode; empty if it does not."""
-        replica, offer = self._replica, self.peer_pair
-        if offer is None:
+        replica, advertised = self._replica, self.peer_pair
+        if advertised is None:
             return ""
         volume, identity = replica.volume, replica.identity
-        here = _describe_volume(
+        local = _describe_volume(
             volume.size_bytes,
             volume.block_length,
             quorum=identity.is_quorum,
-            how=_describe_mode(identity.is_stretched, identity.uses_leases),
+            mode=_describe_mode(identity.is_stretched, identity.uses_leases),
         )
-        there = _describe_volume(
-            offer.size_bytes, offer.block_length, quorum=offer.quorum, how=_describe_mode(offer.stretched, offer.leased)
+        remote = _describe_volume(
+            advertised.size_bytes,
+            advertised.block_length,
+            quorum=advertised.quorum,
+            mode=_describe_mode(advertised.stretched, advertised.leased),
         )
-        return "" if here == there else f"{here} here, {there} at array {replica.identity.peer_serial}"
+        return "" if local == remote else f"{local} here, {remote} at array {replica.identity.peer_serial}"
 
     def send_status(self) -> None:
         """Send PAIR_STATUS: the committed epoch, state, flags, dirty bitmap and reservation state.
@@ -100,18 +103,18 @@ class Handshake:
         Does nothing unless the peer has advertised the pair. The peer acts only once it has the status of every pair of
         the group.
         """
-        replica, offer = self._replica, self.peer_pair
-        if offer is None:
+        replica, advertised = self._replica, self.peer_pair
+        if advertised is None:
             return
-        decided = replica.record.committed
-        table = b"" if self._reservations is None else self._reservations.encode_state()
-        free = replica.has_nothing_prepared
-        doubts = self._health_flags()
-        self._last_sent = decided.epoch, replica.state, table, free, doubts
-        flags = (PeerStatusFlag.WRITTEN if replica.has_unmirrored_writes else PeerStatusFlag.NONE) | doubts
-        flags |= PeerStatusFlag.NOTHING_PREPARED if free else PeerStatusFlag.NONE
-        payload = encode_parts(decided.encode().encode(), self._resync.compress_bitmap(), table)
-        replica.link.send(pair_status_frame(offer.ldev, replica.state, flags, payload))
+        committed = replica.record.committed
+        reservation_state = b"" if self._reservations is None else self._reservations.encode_state()
+        nothing_prepared = replica.has_nothing_prepared
+        health_flags = self._health_flags()
+        self._last_sent = committed.epoch, replica.state, reservation_state, nothing_prepared, health_flags
+        flags = (PeerStatusFlag.WRITTEN if replica.has_unmirrored_writes else PeerStatusFlag.NONE) | health_flags
+        flags |= PeerStatusFlag.NOTHING_PREPARED if nothing_prepared else PeerStatusFlag.NONE
+        payload = encode_parts(committed.encode().encode(), self._resync.compress_bitmap(), reservation_state)
+        replica.link.send(pair_status_frame(advertised.ldev, replica.state, flags, payload))
 
     def _health_flags(self) -> PeerStatusFlag:
         """Return the flags that report rolled-back replicas and failed or recovered disks."""
@@ -130,28 +133,28 @@ class Handshake:
             flags |= PeerStatusFlag.PEER_DISK_FAILED
         return flags
 
-    def stays_rolled_back(self, told: PeerStatus) -> bool:
+    def stays_rolled_back(self, status: PeerStatus) -> bool:
         """Return True if this replica is rolled back and had not prepared the peer's committed epoch.
 
         Such an epoch was committed without knowledge of the rollback, so adopting it must not clear the flag.
         """
-        return self._replica.is_rolled_back and told.committed != self._replica.record.prepared
+        return self._replica.is_rolled_back and status.committed != self._replica.record.prepared
 
-    async def merge_rollback_flags(self, told: PeerStatus, *, stays: bool) -> None:
+    async def merge_rollback_flags(self, status: PeerStatus, *, stays: bool) -> None:
         """Durably merge the peer's view of which replicas were rolled back. The caller holds ``change_lock``.
 
         ``stays`` is the result of :meth:`stays_rolled_back` before the peer's epoch was adopted.
         """
-        replica, doubts = self._replica, told.rollback_flags
+        replica, health_flags = self._replica, status.rollback_flags
         if stays:
             await replica.save_rolled_back({replica.identity.serial})
-        if told.committed.epoch != replica.record.committed.epoch:
+        if status.committed.epoch != replica.record.committed.epoch:
             return  # the peer's flags belong to a past epoch
-        back = {replica.identity.peer_serial} if PeerStatusFlag.SENDER_ROLLED_BACK in doubts else set()
-        if PeerStatusFlag.RECEIVER_ROLLED_BACK in doubts:
+        rolled_back = {replica.identity.peer_serial} if PeerStatusFlag.SENDER_ROLLED_BACK in health_flags else set()
+        if PeerStatusFlag.RECEIVER_ROLLED_BACK in health_flags:
             # A rolled-back replica cannot know whether the last copy finished, so take that from the peer too.
-            await replica.save_rolled_back({replica.identity.serial}, equal=PeerStatusFlag.WAS_IN_SYNC in doubts)
-        await replica.save_rolled_back(back)
+            await replica.save_rolled_back({replica.identity.serial}, equal=PeerStatusFlag.WAS_IN_SYNC in health_flags)
+        await replica.save_rolled_back(rolled_back)
 
     @property
     def needs_resend(self) -> bool:
@@ -160,47 +163,47 @@ class Handshake:
         Such changes are a later epoch, a suspension, a new health flag, the end of a prepared epoch and, at the leader,
         a different reservation state.
         """
-        epoch, state, table, free, doubts = self._last_sent
+        epoch, state, reservation_state, nothing_prepared, health_flags = self._last_sent
         replica = self._replica
-        decided = replica.record.committed
+        committed = replica.record.committed
         suspended = replica.state is PairState.PSUE and state is not PairState.PSUE
         changed = (
             replica.is_leader
             and self._reservations is not None
-            and table not in (b"", self._reservations.encode_state())
+            and reservation_state not in (b"", self._reservations.encode_state())
         )
-        doubted = self._health_flags() & ~doubts
-        freed = replica.has_nothing_prepared and not free
-        return epoch < decided.epoch or suspended or changed or freed or bool(doubted)
+        new_flags = self._health_flags() & ~health_flags
+        was_resolved = replica.has_nothing_prepared and not nothing_prepared
+        return epoch < committed.epoch or suspended or changed or was_resolved or bool(new_flags)
 
-    async def merge_faults(self, told: PeerStatus) -> None:
+    async def merge_faults(self, status: PeerStatus) -> None:
         """Adopt the peer's suspension, disk-failed flags and unmirrored writes, if the epochs match."""
         replica = self._replica
-        if told.committed.epoch != replica.record.committed.epoch:
+        if status.committed.epoch != replica.record.committed.epoch:
             return
-        if told.is_repaired:
+        if status.is_repaired:
             await replica.save_repaired(replica.identity.peer_serial)
         # Ignore the peer's disk-failed flag for this replica if the disk has been repaired since.
         replicas = (
-            (replica.identity.peer_serial, told.sender_lost_writes),
-            (replica.identity.serial, told.receiver_lost_writes and not replica.disk_health.is_repaired),
+            (replica.identity.peer_serial, status.sender_lost_writes),
+            (replica.identity.serial, status.receiver_lost_writes and not replica.disk_health.is_repaired),
         )
         lost = [serial for serial, is_lost in replicas if is_lost]
         if lost:
             await replica.save_lost_writes(lost)
-        if told.state is PairState.PSUE:
+        if status.state is PairState.PSUE:
             await replica.suspend("the other array says so" if lost else _SUSPENDED_OFFLINE_REASON)
-            if told.has_unmirrored_writes and replica.role is PairRole.S_VOL:
+            if status.has_unmirrored_writes and replica.role is PairRole.S_VOL:
                 await replica.save_ahead(replica.identity.peer_serial)
 
-    def resolves_swap_doubt(self, told: PeerStatus) -> bool:
+    def resolves_swap_doubt(self, status: PeerStatus) -> bool:
         """Return True if a swap that was requested over an earlier connection can no longer commit."""
-        return told.has_nothing_prepared and told.committed == self._replica.record.committed
+        return status.has_nothing_prepared and status.committed == self._replica.record.committed
 
-    def on_connected(self, told: PeerStatus) -> None:
+    def on_connected(self, status: PeerStatus) -> None:
         """Mark the pair as connected, once the peer's status has been merged."""
-        self._replica.peer.on_connected(self.peer_pair, told.state)
-        self._peer_superseded_serial = told.committed.superseded
+        self._replica.peer.on_connected(self.peer_pair, status.state)
+        self._peer_superseded_serial = status.committed.superseded
         self._lu_sync.on_connected()
 
     @property
@@ -208,41 +211,43 @@ class Handshake:
         """True until a superseded peer has reported the takeover epoch; only then are all its writes known."""
         return self._replica.record.committed.superseded not in ("", self._peer_superseded_serial)
 
-    def try_reconcile(self, told: PeerStatus) -> bool:
+    def try_reconcile(self, status: PeerStatus) -> bool:
         """Return False on a split brain, in which both arrays committed epochs without each other.
 
         The pair then stays disconnected and nothing is merged. The higher epoch does not win, because each array may be
         serving hosts and must not be demoted without an operator.
         """
         replica = self._replica
-        mine, decided = replica.record.committed, told.committed
-        left_behind = mine.superseded == replica.identity.peer_serial
-        has_own_writes = left_behind and decided.epoch <= mine.epoch and told.has_unmirrored_writes
+        local_epoch, peer_epoch = replica.record.committed, status.committed
+        peer_is_superseded = local_epoch.superseded == replica.identity.peer_serial
+        has_own_writes = peer_is_superseded and peer_epoch.epoch <= local_epoch.epoch and status.has_unmirrored_writes
         replica.peer.note_superseded_writes(has_any=has_own_writes)
-        both_by_force = left_behind and decided.superseded == replica.identity.serial
-        beside = _has_diverged(decided, mine, replica.has_nothing_prepared) or _has_diverged(
-            mine, decided, told.has_nothing_prepared
+        both_superseded = peer_is_superseded and peer_epoch.superseded == replica.identity.serial
+        has_diverged = _has_diverged(peer_epoch, local_epoch, replica.has_nothing_prepared) or _has_diverged(
+            local_epoch, peer_epoch, status.has_nothing_prepared
         )
-        if not (both_by_force or beside) and (decided.epoch != mine.epoch or decided == mine):
+        if not (both_superseded or has_diverged) and (
+            peer_epoch.epoch != local_epoch.epoch or peer_epoch == local_epoch
+        ):
             return True
-        replica.peer.on_diverged(decided.epoch)
+        replica.peer.on_diverged(peer_epoch.epoch)
         log.error(
             "pair %s: split brain: both arrays changed it by force, epoch %d here and %d there. pairctl delete --force"
             " at an array that has the pair ends it at both, the data stay; then create at the array that has the good"
             " data",
             replica.identity.name,
-            mine.epoch,
-            decided.epoch,
+            local_epoch.epoch,
+            peer_epoch.epoch,
         )
         return False
 
-    async def adopt_reservations(self, told: PeerStatus) -> None:
+    async def adopt_reservations(self, status: PeerStatus) -> None:
         """Merge the peer's reservation state. The caller holds ``change_lock``; this never waits for the peer."""
-        if self._reservations is not None and told.reservations:
-            await self._reservations.adopt(told.reservations, told.committed.epoch)
+        if self._reservations is not None and status.reservations:
+            await self._reservations.adopt(status.reservations, status.committed.epoch)
 
 
-def _has_diverged(later: PairEpoch, forced: PairEpoch, nothing_voted: bool) -> bool:
+def _has_diverged(later: PairEpoch, forced: PairEpoch, nothing_prepared: bool) -> bool:
     """Return True if the array that ``forced`` superseded went on to commit ``later`` alone.
 
     That happens, for example, when it grants ownership of a quorum volume. The higher number of ``later`` then does not
@@ -250,11 +255,11 @@ def _has_diverged(later: PairEpoch, forced: PairEpoch, nothing_voted: bool) -> b
     epoch, and the result is False.
     """
     alone = later.state is PairState.PSUE and later.p_serial == forced.superseded
-    return alone and nothing_voted and later.epoch > forced.epoch
+    return alone and nothing_prepared and later.epoch > forced.epoch
 
 
-def _describe_volume(size_bytes: int, block_length: int, *, quorum: bool, how: str) -> str:
-    return f"{size_bytes} bytes in blocks of {block_length}{', for a quorum' if quorum else ''}{how}"
+def _describe_volume(size_bytes: int, block_length: int, *, quorum: bool, mode: str) -> str:
+    return f"{size_bytes} bytes in blocks of {block_length}{', for a quorum' if quorum else ''}{mode}"
 
 
 def _describe_mode(stretched: bool, leased: bool) -> str:

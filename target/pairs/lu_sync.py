@@ -42,10 +42,10 @@ class SharedUnit(Protocol):
 class LuSync:
     """Replication of one pair's mode pages, started state and resets. Inactive until :meth:`attach`."""
 
-    def __init__(self, replica: Replica, tasks: BackgroundTasks, within: WaitWithTimeout[int]) -> None:
+    def __init__(self, replica: Replica, tasks: BackgroundTasks, wait_for: WaitWithTimeout[int]) -> None:
         self._replica = replica
         self._tasks = tasks
-        self._wait_for = within
+        self._wait_for = wait_for
         self._unit: SharedUnit | None = None
         self.is_current = False
         """True once a host or the peer has set the parameters since the array started. False in SMPL."""
@@ -141,12 +141,14 @@ class LuSync:
 
     def _reconcile(self) -> None:
         """Use the parameters of the only array that is current; if both or neither are, use the P-VOL's."""
-        theirs, replica = self._peer_state, self._replica
-        if theirs is None or self._unit is None or replica.role is PairRole.SMPL:
+        peer_state, replica = self._peer_state, self._replica
+        if peer_state is None or self._unit is None or replica.role is PairRole.SMPL:
             return
-        theirs_hold = replica.role is PairRole.S_VOL if theirs.is_current is self.is_current else theirs.is_current
+        peer_wins = (
+            replica.role is PairRole.S_VOL if peer_state.is_current is self.is_current else peer_state.is_current
+        )
         self._peer_state = None
-        self._apply(self._unit, theirs.parameters if theirs_hold else UnitParameters())
+        self._apply(self._unit, peer_state.parameters if peer_wins else UnitParameters())
 
     def _apply(self, unit: SharedUnit, parameters: UnitParameters) -> None:
         """Apply parameters. A quorum volume raises no unit attention, which could replace GOOD for a RESERVE."""

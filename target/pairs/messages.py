@@ -40,23 +40,23 @@ class PeerStatus:
     @classmethod
     def decode(cls, frame: Frame) -> "PeerStatus":
         """Decode a PAIR_STATUS frame. Raises RemoteProtocolError."""
-        decided, marks, table = decode_parts(frame.payload, 3)
+        committed, bitmap, reservations = decode_parts(frame.payload, 3)
         flags = PeerStatusFlag(frame.flags)
-        written, free = PeerStatusFlag.WRITTEN in flags, PeerStatusFlag.NOTHING_PREPARED in flags
-        known = (
-            decode_epoch(decided),
+        written, nothing_prepared = PeerStatusFlag.WRITTEN in flags, PeerStatusFlag.NOTHING_PREPARED in flags
+        fields = (
+            decode_epoch(committed),
             _decode_state(frame.pair_state),
             written,
-            marks,
-            table,
-            free,
+            bitmap,
+            reservations,
+            nothing_prepared,
             flags & ROLLBACK_FLAGS,
         )
-        lost, peer_lost, healed = (
+        lost, peer_lost, repaired = (
             flag in flags
             for flag in (PeerStatusFlag.DISK_FAILED, PeerStatusFlag.PEER_DISK_FAILED, PeerStatusFlag.DISK_RECOVERED)
         )
-        return cls(*known, sender_lost_writes=lost, receiver_lost_writes=peer_lost, is_repaired=healed)
+        return cls(*fields, sender_lost_writes=lost, receiver_lost_writes=peer_lost, is_repaired=repaired)
 
 
 def decode_epoch(text: bytes) -> PairEpoch:
@@ -91,9 +91,9 @@ def _decode_state(number: int) -> PairState:
         raise RemoteProtocolError(f"{number} is not a pair state", 0) from None
 
 
-def encode_pr_refusal(**why: Any) -> Frame:
+def encode_pr_refusal(**details: Any) -> Frame:
     """Build the reply that refuses a reservation frame, with the keyword arguments as its JSON payload."""
-    return Frame(FrameType.ANSWER, flags=Answer.REFUSED, payload=json.dumps(why).encode())
+    return Frame(FrameType.ANSWER, flags=Answer.REFUSED, payload=json.dumps(details).encode())
 
 
 def encode_pr_error(error: CheckCondition | PairRefused) -> Frame:
@@ -110,12 +110,12 @@ def decode_pr_outcome(answer: Frame) -> bool:
         return True
     if answer.flags != Answer.REFUSED:
         raise MediumFailure("the other array could not keep it")
-    why = decode_json(answer.payload)
-    if why.get("conflict"):
+    details = decode_json(answer.payload)
+    if details.get("conflict"):
         return False
-    if "sense" in why:
-        raise _decode_pr_sense(why["sense"])
-    raise PairRefused(Refusal.__members__.get(str(why.get("refusal")), Refusal.NO_VOTE))
+    if "sense" in details:
+        raise _decode_pr_sense(details["sense"])
+    raise PairRefused(Refusal.__members__.get(str(details.get("refusal")), Refusal.NO_VOTE))
 
 
 def _decode_pr_sense(fields: Any) -> CheckCondition:

@@ -22,17 +22,17 @@ class Pair:
     ``reservations`` is None in tests and models that have no persistent reservations.
     """
 
-    def __init__(self, replica: Replica, reservations: PairReservations | None, within: WaitWithTimeout[int]) -> None:
+    def __init__(self, replica: Replica, reservations: PairReservations | None, wait_for: WaitWithTimeout[int]) -> None:
         self.replica = replica
         self.reservations = reservations
         self.tasks = BackgroundTasks(replica.identity.name)
         self.p_vol = PrimaryVolume(replica)
         self.forwarding = CommandForwarder(replica, self.p_vol)
         self.s_vol = SecondaryVolume(replica)
-        self.lu_sync = LuSync(replica, self.tasks, within)
+        self.lu_sync = LuSync(replica, self.tasks, wait_for)
         self.resync = Resync(replica, self.p_vol, self.tasks, lambda value: self.on_copy_done(value))
         self.reserve_holder = (
-            None if reservations is None else ReserveHolder(replica.identity.name, reservations, self.tasks, within)
+            None if reservations is None else ReserveHolder(replica.identity.name, reservations, self.tasks, wait_for)
         )
         self.handshake = Handshake(replica, self.resync, reservations, self.lu_sync)
         self.release_if_withdrawn: Callable[[], None] = lambda: None
@@ -58,18 +58,18 @@ class Pair:
             await self.reservations.resolve_in_doubt()
 
 
-def check_pairable(replica: Replica, *, good: bool) -> None:
+def check_pairable(replica: Replica, *, is_source: bool) -> None:
     """Raise PairRefused if the volume is busy, or if it has lost writes and would be a source of the new pair."""
     check_not_busy(replica)
-    if good and replica.has_lost_writes:
+    if is_source and replica.has_lost_writes:
         raise PairRefused(Refusal.LOST_WRITES)
 
 
 def check_not_busy(replica: Replica) -> None:
     """Raise PairRefused during a SANITIZE, a FORMAT UNIT, the flush after a crash, or a reload of the pair."""
     if replica.hooks.is_busy():
-        why = "is being sanitized or formatted, flushed after a crash, or changed by a reload"
-        raise PairRefused(Refusal.BUSY, f"the volume of pair {replica.identity.name} {why}")
+        activity = "is being sanitized or formatted, flushed after a crash, or changed by a reload"
+        raise PairRefused(Refusal.BUSY, f"the volume of pair {replica.identity.name} {activity}")
 
 
 def check_disk_not_stalled(replica: Replica) -> None:

@@ -94,9 +94,9 @@ class QuorumOwner:
     def on_restart(self) -> None:
         """Withdraw a local claim that was in doubt when the array stopped, because its host never received GOOD."""
         replica = self._replica
-        accepted, decided = replica.record.prepared, replica.record.committed
-        claimant = accepted.owner if accepted is not None else None
-        if claimant is not None and claimant != decided.owner and claimant.serial == replica.identity.serial:
+        prepared, committed = replica.record.prepared, replica.record.committed
+        claimant = prepared.owner if prepared is not None else None
+        if claimant is not None and claimant != committed.owner and claimant.serial == replica.identity.serial:
             replica.saving.withdraw_claim(claimant.nexus)
 
     async def _withdraw(self, name: ITNexus) -> None:

@@ -29,38 +29,40 @@ class Reconnection:
         self.on_connected: Callable[[], None] = lambda: None
         """Callback for when both arrays have the same committed epochs, after the attempt to resolve in-doubt ones."""
 
-    def on_link_up(self, offers: Mapping[str, AdvertisedPair]) -> None:
+    def on_link_up(self, advertised: Mapping[str, AdvertisedPair]) -> None:
         """Start the handshakes, given all pairs that the peer advertises.
 
         No pair connects unless the group has the same members at both arrays.
         """
         self._peer_statuses.clear()
-        there = {name: offer for name, offer in offers.items() if offer.group == self._group_name}
+        peer_members = {
+            name: pair_info for name, pair_info in advertised.items() if pair_info.group == self._group_name
+        }
         if not self._group_name:
-            there = {name: offer for name, offer in there.items() if name in self._pairs}
-        if alike := there.keys() == self._pairs.keys():
+            peer_members = {name: pair_info for name, pair_info in peer_members.items() if name in self._pairs}
+        if members_match := peer_members.keys() == self._pairs.keys():
             pass
         elif self._group_name:
-            here, others = ", ".join(self._pairs), ", ".join(sorted(there)) or "nothing"
+            here, others = ", ".join(self._pairs), ", ".join(sorted(peer_members)) or "nothing"
             log.warning(
                 "group %s: %s here, %s at the other array: its pairs stay apart", self._group_name, here, others
             )
         else:
             log.warning("pair %s: the other array has no such pair, or has it in a group", ", ".join(self._pairs))
         for name, pair in self._pairs.items():
-            pair.handshake.on_link_up(offers[name] if alike else None)
+            pair.handshake.on_link_up(advertised[name] if members_match else None)
 
     def send_status(self) -> None:
         """Send PAIR_STATUS for every pair of the group that the peer has advertised."""
         for pair in self._pairs.values():
             pair.handshake.send_status()
 
-    async def handle_status(self, name: str, told: PeerStatus) -> None:
+    async def handle_status(self, name: str, status: PeerStatus) -> None:
         """Store the peer's status of pair ``name``, and reconcile the group once every pair's status has arrived."""
-        self._peer_statuses[name] = told
+        self._peer_statuses[name] = status
         if len(self._peer_statuses) == len(self._pairs):
-            heard, self._peer_statuses = self._peer_statuses, {}
-            agreed = await self._reconcile(heard)
+            statuses, self._peer_statuses = self._peer_statuses, {}
+            agreed = await self._reconcile(statuses)
             await self._resolve_in_doubt()
             for pair in self._pairs.values():
                 pair.release_if_withdrawn()
@@ -70,36 +72,42 @@ class Reconnection:
             if agreed:
                 self.on_connected()
 
-    async def _reconcile(self, told: Mapping[str, PeerStatus]) -> bool:
+    async def _reconcile(self, statuses: Mapping[str, PeerStatus]) -> bool:
         """Adopt the peer's later epochs in one transaction, then merge its faults, rollback flags and reservations.
 
         Returns True if both arrays now have the same committed epochs.
         """
         async with self._replicas.lock_and_quiesce(self._pairs):
-            agreed = {name: pair for name, pair in self._pairs.items() if pair.handshake.try_reconcile(told[name])}
-            stays = {name: pair.handshake.stays_rolled_back(told[name]) for name, pair in agreed.items()}
+            agreed = {name: pair for name, pair in self._pairs.items() if pair.handshake.try_reconcile(statuses[name])}
+            stays = {name: pair.handshake.stays_rolled_back(statuses[name]) for name, pair in agreed.items()}
             for name, pair in agreed.items():
                 # Record the unmirrored writes first, because the adopted epoch supersedes this replica.
                 if (
-                    told[name].committed.superseded == pair.replica.identity.serial
+                    statuses[name].committed.superseded == pair.replica.identity.serial
                     and pair.replica.has_unmirrored_writes
                 ):
                     await pair.replica.save_ahead(pair.replica.identity.serial)
-            news = plan_catch_up(self._replicas.records(agreed), {name: told[name].committed for name in agreed})
-            await self._votes.apply(news.epochs, {name: each.dirty_bitmap for name, each in told.items()}, news.aborted)
+            catch_up = plan_catch_up(
+                self._replicas.records(agreed), {name: statuses[name].committed for name in agreed}
+            )
+            await self._votes.apply(
+                catch_up.epochs, {name: each.dirty_bitmap for name, each in statuses.items()}, catch_up.aborted
+            )
             for name, pair in agreed.items():
-                await pair.handshake.merge_faults(told[name])
-            undoubted = [name for name, pair in agreed.items() if pair.handshake.resolves_swap_doubt(told[name])]
-            await self._replicas.clear_swap_doubt(undoubted)
+                await pair.handshake.merge_faults(statuses[name])
+            swap_resolved = [
+                name for name, pair in agreed.items() if pair.handshake.resolves_swap_doubt(statuses[name])
+            ]
+            await self._replicas.clear_swap_doubt(swap_resolved)
             for name, pair in agreed.items():
-                await pair.handshake.merge_rollback_flags(told[name], stays=stays[name])
-                await pair.handshake.adopt_reservations(told[name])
+                await pair.handshake.merge_rollback_flags(statuses[name], stays=stays[name])
+                await pair.handshake.adopt_reservations(statuses[name])
             for name, pair in agreed.items():
-                pair.handshake.on_connected(told[name])
+                pair.handshake.on_connected(statuses[name])
             if any(pair.handshake.needs_resend for pair in self._pairs.values()):
                 self.send_status()
             # Compare while the locks are held; the peer takes part in every later commit.
-            return all(each.committed == self._replicas[name].record.committed for name, each in told.items())
+            return all(each.committed == self._replicas[name].record.committed for name, each in statuses.items())
 
     async def _resolve_in_doubt(self) -> None:
         """Propose the in-doubt epochs and reservation updates again.
@@ -107,18 +115,18 @@ class Reconnection:
         To avoid a distributed deadlock, this waits for the peer only while holding locks of pairs that this array
         leads.
         """
-        for ballot in in_doubt_proposals(self._replicas.records(self._pairs)):
-            async with self._replicas.lock_and_quiesce(ballot):
-                replicas = [self._replicas[name] for name in ballot]
-                still = ballot in in_doubt_proposals(self._replicas.records(ballot))
-                if still and all(replica.is_connected and replica.is_leader for replica in replicas):
-                    await self._try_resolve(self._votes.retry_proposal(ballot), ballot)
+        for proposal in in_doubt_proposals(self._replicas.records(self._pairs)):
+            async with self._replicas.lock_and_quiesce(proposal):
+                replicas = [self._replicas[name] for name in proposal]
+                is_still_in_doubt = proposal in in_doubt_proposals(self._replicas.records(proposal))
+                if is_still_in_doubt and all(replica.is_connected and replica.is_leader for replica in replicas):
+                    await self._try_resolve(self._votes.retry_proposal(proposal), proposal)
         for name, pair in self._pairs.items():
             async with self._replicas.lock_and_quiesce([name]):
                 await self._try_resolve(pair.resolve_reservations(), [name])
 
-    async def _try_resolve(self, settling: Awaitable[None], names: Iterable[str]) -> None:
+    async def _try_resolve(self, resolution: Awaitable[None], names: Iterable[str]) -> None:
         try:
-            await settling
+            await resolution
         except PairRefused as error:
             log.warning("pair %s: still in doubt: %s", ", ".join(names), error)

@@ -68,20 +68,22 @@ class Requests:
         pairs: Mapping[str, Pair],
         replicas: ReplicaGroup,
         votes: Votes,
-        within: WaitWithTimeout[int],
-        tell: Callable[[], None],
+        wait_for: WaitWithTimeout[int],
+        send_status: Callable[[], None],
     ) -> None:
         self._name = name
         self._pairs = pairs
         self._replicas = replicas
         self._votes = votes
-        self._wait_for = within
-        self._send_status = tell
+        self._wait_for = wait_for
+        self._send_status = send_status
         self.tasks = BackgroundTasks(name)
 
     # Local requests
 
-    async def request(self, addressed: str, request: PairRequest, still_right: Callable[[], bool] | None = None) -> int:
+    async def request(
+        self, addressed: str, request: PairRequest, precondition: Callable[[], bool] | None = None
+    ) -> int:
         """Execute a request for the pair ``addressed`` and return that pair's resulting epoch.
 
         Raises PairRefused, also on timeout; a prepared request may still commit after that. If this array is the
@@ -92,7 +94,7 @@ class Requests:
         if claim is not None and _is_owner_renewal(replica, request):
             replica.saving.renew_claim(claim)
             return replica.record.committed.epoch
-        change = replace(self._make_change(replica, request), precondition=still_right)
+        change = replace(self._make_change(replica, request), precondition=precondition)
         # Refuse locally what the transition table (Figure 4) forbids; that needs no round trip.
         if replica.identity.is_stretched and request.claim is not None:
             asked: EpochsByPair = self._next_epochs(change)
@@ -170,9 +172,9 @@ class Requests:
                 each.identity.name for each in replicas if each.role is PairRole.S_VOL and each.has_unsynced_data
             ]
             frame = Frame(FrameType.REQUEST, replica.peer.pair.ldev, payload=encode_request(request, written))
-            asking = create_task(_send_request(frame, replicas, lambda: self._replicas.clear_swap_doubt(names)))
-            self.tasks.add(asking)
-            reply = await shield(asking)
+            reply_task = create_task(_send_request(frame, replicas, lambda: self._replicas.clear_swap_doubt(names)))
+            self.tasks.add(reply_task)
+            reply = await shield(reply_task)
         if reply.flags != Answer.DONE:
             raise decode_refusal(reply)
         return reply.epoch
@@ -211,7 +213,7 @@ class Requests:
                 return await self._commit_forced(change)
         led = [name for name in change.names if self._replicas[name].is_leader]
         # In-doubt proposals are resolved first, which needs the locks of all their pairs.
-        led += [name for ballot in self._in_doubt_proposals(led) for name in ballot if name not in led]
+        led += [name for proposal in self._in_doubt_proposals(led) for name in proposal if name not in led]
         async with self._replicas.lock(led):
             if not replica.is_leader:
                 raise PairRefused(Refusal.BUSY)  # the P-VOL moved while the request waited
@@ -230,22 +232,22 @@ class Requests:
         Without the peer, a standalone array commits alone; any other array can only renew the current owner.
         """
         await self._resolve_in_doubt(led)
-        values = self._next_epochs(change)
-        if not all(name in led and self._replicas[name].is_leader for name in values):
-            self._find_leader(values)
+        epochs = self._next_epochs(change)
+        if not all(name in led and self._replicas[name].is_leader for name in epochs):
+            self._find_leader(epochs)
             raise PairRefused(Refusal.BUSY)
-        self._check_not_reserved(change, values)
-        if not all(self._replicas[name].is_connected for name in values):
+        self._check_not_reserved(change, epochs)
+        if not all(self._replicas[name].is_connected for name in epochs):
             if change.replica.is_standalone:
-                alone = {name: _with_forced_flag(self._replicas[name], value) for name, value in values.items()}
+                alone = {name: _with_forced_flag(self._replicas[name], value) for name, value in epochs.items()}
                 with self._votes.make_irrevocable():
                     await self._votes.apply(alone, {})
             else:
-                await self._keep_ownership(change, values)
+                await self._keep_ownership(change, epochs)
             return change.replica.record.committed.epoch
-        await self._check_new_pairs(values)
-        await self._votes.commit(values, lambda: self._check_before_vote(change, values))
-        return values[change.pair_name].epoch
+        await self._check_new_pairs(epochs)
+        await self._votes.commit(epochs, lambda: self._check_before_vote(change, epochs))
+        return epochs[change.pair_name].epoch
 
     def _next_epochs(self, change: _Change) -> dict[str, PairEpoch]:
         """Compute the epochs that the change would commit, by pair name. Raises PairRefused if it is not allowed."""
@@ -272,10 +274,10 @@ class Requests:
         An epoch can be in doubt while the link is up, if a disk error kept this array from applying it. Raises
         PairRefused if one stays in doubt.
         """
-        for ballot in self._in_doubt_proposals(led):
-            if not all(name in led and self._replicas[name].is_connected for name in ballot):
+        for proposal in self._in_doubt_proposals(led):
+            if not all(name in led and self._replicas[name].is_connected for name in proposal):
                 raise PairRefused(Refusal.IN_DOUBT)
-            await self._votes.retry_proposal(ballot)
+            await self._votes.retry_proposal(proposal)
         for name in led:
             if self._replicas[name].is_connected:
                 await self._pairs[name].resolve_reservations()
@@ -284,20 +286,23 @@ class Requests:
         """Return the in-doubt proposals that include any of the pairs ``names``."""
         if not any(self._replicas[name].is_in_doubt for name in names):
             return []
-        ballots = in_doubt_proposals(self._replicas.records(self._replicas))
-        return [ballot for ballot in ballots if not ballot.keys().isdisjoint(names)]
+        proposals = in_doubt_proposals(self._replicas.records(self._replicas))
+        return [proposal for proposal in proposals if not proposal.keys().isdisjoint(names)]
 
-    async def _keep_ownership(self, change: _Change, values: EpochsByPair) -> None:
+    async def _keep_ownership(self, change: _Change, epochs: EpochsByPair) -> None:
         """Renew the current owner's claim while disconnected. Raises PairRefused for any other request.
 
         This is safe because no other host can have won without this array's vote, and preparing the next epoch for the
         owner keeps it so. The epoch commits after the reconnection.
         """
-        decided, request = change.replica.record.committed, change.request
-        if not decided.is_owned_by(request.serial, request.claim) or values[change.pair_name].owner != decided.owner:
-            self._check_connected(values)
+        committed, request = change.replica.record.committed, change.request
+        if (
+            not committed.is_owned_by(request.serial, request.claim)
+            or epochs[change.pair_name].owner != committed.owner
+        ):
+            self._check_connected(epochs)
         with self._votes.make_irrevocable():
-            await self._votes.prepare(values)
+            await self._votes.prepare(epochs)
 
     async def _commit_forced(self, change: _Change) -> int:
         """Commit a forced takeover or delete at this array alone; the operator's decision replaces the peer's vote."""
@@ -307,33 +312,33 @@ class Requests:
         if verb is PairVerb.TAKEOVER:
             for name in change.names:
                 self._pairs[name].handshake.check_unreachable()
-        values = {
+        epochs = {
             name: make_forced_epoch(self._replicas[name].record, value, self._replicas[name].next_standalone_epoch)
             for name, value in self._next_epochs(change).items()
         }
-        self._check_not_reserved(change, values)
-        for name in values if verb is PairVerb.DELETE else ():
+        self._check_not_reserved(change, epochs)
+        for name in epochs if verb is PairVerb.DELETE else ():
             check_disk_not_stalled(self._replicas[name])
-        log.warning("pair %s: %s by force, without the other array", ", ".join(values), verb.name.lower())
+        log.warning("pair %s: %s by force, without the other array", ", ".join(epochs), verb.name.lower())
         with self._votes.make_irrevocable():
-            await self._votes.apply(values, {})
-            for name in values:
+            await self._votes.apply(epochs, {})
+            for name in epochs:
                 with suppress(PairRefused):  # the change stands; the next reservation command retries
                     await self._pairs[name].resolve_reservations()
         if verb is PairVerb.DELETE:
             self._send_status()  # in a split brain the link may be up although the pair is disconnected
-        return values[change.pair_name].epoch
+        return epochs[change.pair_name].epoch
 
     # Preconditions
 
-    def _check_before_vote(self, change: _Change, values: EpochsByPair) -> None:
+    def _check_before_vote(self, change: _Change, epochs: EpochsByPair) -> None:
         """Raise PairRefused if the change has become invalid. This is the last check: a prepare cannot be undone."""
         _check_not_superseded(change.replica, change.request)
         if change.precondition is not None and not change.precondition():
             raise PairRefused(Refusal.BUSY, "its reason is gone")
         if change.request.serial != change.replica.identity.serial:
-            self._check_connected(values)  # the peer assumes that requests from a closed connection are void
-        for name, value in values.items():
+            self._check_connected(epochs)  # the peer assumes that requests from a closed connection are void
+        for name, value in epochs.items():
             if value.state in MIRRORED_STATES:
                 check_not_busy(self._replicas[name])
             if value.role_at(change.replica.identity.serial) is not PairRole.S_VOL:
@@ -358,15 +363,15 @@ class Requests:
             if reservations is not None and reservations.is_in_use:
                 raise PairRefused(Refusal.RESERVED)
 
-    async def _check_new_pairs(self, values: EpochsByPair) -> None:
+    async def _check_new_pairs(self, epochs: EpochsByPair) -> None:
         """Raise PairRefused unless both arrays can pair every volume that is still in SMPL."""
-        names = [name for name in values if self._replicas[name].role is PairRole.SMPL]
-        checks = (self._check_can_pair(self._pairs[name], values[name]) for name in names)
-        for name, ended in zip(names, await gather(*checks, return_exceptions=True), strict=True):
-            if isinstance(ended, PairRefused) and len(values) > 1:
-                raise PairRefused(ended.refusal, f"pair {name}, so none of group {self._name}")
-            if ended is not None:
-                raise ended
+        names = [name for name in epochs if self._replicas[name].role is PairRole.SMPL]
+        checks = (self._check_can_pair(self._pairs[name], epochs[name]) for name in names)
+        for name, result in zip(names, await gather(*checks, return_exceptions=True), strict=True):
+            if isinstance(result, PairRefused) and len(epochs) > 1:
+                raise PairRefused(result.refusal, f"pair {name}, so none of group {self._name}")
+            if result is not None:
+                raise result
 
     async def _check_can_pair(self, pair: Pair, value: PairEpoch) -> None:
         replica, peer = pair.replica, pair.replica.peer.pair
@@ -374,9 +379,9 @@ class Requests:
             raise PairRefused(Refusal.VOLUMES_DIFFER, difference)
         if peer is None:
             raise PairRefused(Refusal.PEER_UNREACHABLE)
-        p_vol_here, both_good = value.p_serial == replica.identity.serial, value.state is PairState.PAIR
-        check_pairable(replica, good=p_vol_here or both_good)
-        flags = ReadyFlag.IS_SOURCE if both_good or not p_vol_here else ReadyFlag.NONE
+        p_vol_here, both_are_sources = value.p_serial == replica.identity.serial, value.state is PairState.PAIR
+        check_pairable(replica, is_source=p_vol_here or both_are_sources)
+        flags = ReadyFlag.IS_SOURCE if both_are_sources or not p_vol_here else ReadyFlag.NONE
         try:
             reply = await replica.link.request(Frame(FrameType.READY, peer.ldev, flags=flags))
         except LinkDown:
@@ -399,9 +404,9 @@ def _check_not_superseded(replica: Replica, request: PairRequest) -> None:
 
 def _with_forced_flag(replica: Replica, value: PairEpoch) -> PairEpoch:
     """Carry the forced flag over to the next epoch until the forced takeover has been recorded at the witness."""
-    decided = replica.record.committed
-    untold = decided.is_forced and value.superseded and replica.peer.published_epoch != decided.epoch
-    return replace(value, is_forced=True) if untold else value
+    committed = replica.record.committed
+    is_unpublished = committed.is_forced and value.superseded and replica.peer.published_epoch != committed.epoch
+    return replace(value, is_forced=True) if is_unpublished else value
 
 
 def _with_fence_level(replica: Replica, request: PairRequest) -> PairRequest:
@@ -412,9 +417,9 @@ def _with_fence_level(replica: Replica, request: PairRequest) -> PairRequest:
     """
     if request.verb is not PairVerb.CREATE or request.fence is not None:
         return request
-    own, offer = replica.identity.fence, replica.peer.pair
-    if offer is not None and offer.fence is not own:
-        raise PairRefused(Refusal.FENCES_DIFFER, f"{own.name} here, {offer.fence.name} at the other array")
+    own, advertised = replica.identity.fence, replica.peer.pair
+    if advertised is not None and advertised.fence is not own:
+        raise PairRefused(Refusal.FENCES_DIFFER, f"{own.name} here, {advertised.fence.name} at the other array")
     return replace(request, fence=own)
 
 
@@ -426,7 +431,9 @@ def _check_transition(name: str, record: PairRecord, request: PairRequest) -> Pa
     return record.committed
 
 
-async def _send_request(frame: Frame, replicas: Sequence[Replica], no_doubt: Callable[[], Awaitable[None]]) -> Frame:
+async def _send_request(
+    frame: Frame, replicas: Sequence[Replica], clear_swap_doubt: Callable[[], Awaitable[None]]
+) -> Frame:
     """Send a REQUEST and return the reply. Raises PairRefused if the link goes down first.
 
     Runs as its own task, so that a final refusal clears the swap-in-doubt flag even after the requester has timed out.
@@ -441,5 +448,5 @@ async def _send_request(frame: Frame, replicas: Sequence[Replica], no_doubt: Cal
         for replica in replicas:
             replica.peer.on_request_ended()
     if is_final_refusal(reply):
-        await no_doubt()
+        await clear_swap_doubt()
     return reply

@@ -78,7 +78,7 @@ class ReservationUnit(Protocol):
         """Return True if ``nexus`` is logged in or has commands in flight."""
         ...
 
-    def set_state(self, state: PersistentReservation, doubtful: PersistentReservation | None) -> None:
+    def set_state(self, state: PersistentReservation, in_doubt: PersistentReservation | None) -> None:
         """Set the committed reservation state to enforce, and the in-doubt state, if any, to enforce with it."""
         ...
 
@@ -143,49 +143,49 @@ class PairReservations:
         """True if the committed or the in-doubt state has a registration or a SCSI-2 reservation."""
         return self.record.is_in_use
 
-    def is_holder_gone(self, entry: ReservationUpdate) -> bool:
+    def is_holder_gone(self, update: ReservationUpdate) -> bool:
         """Return True if the update has a SCSI-2 reservation whose session has ended, which ends it too (SPC-2 5.5.1).
 
         A local session has ended if it is inactive or predates the array's start. A session at the peer counts as ended
         while this array can commit alone.
         """
-        if entry.state.scsi2_holder is None:
+        if update.state.scsi2_holder is None:
             return False
-        holder = translate_nexus(entry.state.scsi2_holder, self._first_port)
+        holder = translate_nexus(update.state.scsi2_holder, self._first_port)
         if holder.target_port >= SECOND_ARRAY_PORT_OFFSET:
             return self._can_commit_alone
-        return entry.version <= self.startup_version or not self.unit.is_active(holder)
+        return update.version <= self.startup_version or not self.unit.is_active(holder)
 
     # Commands of local hosts
 
-    async def execute(self, order: PrOutRequest, aborted: Callable[[], bool]) -> bool:
+    async def execute(self, request: PrOutRequest, aborted: Callable[[], bool]) -> bool:
         """Execute a PR OUT request, as the leader or by forwarding. Return True for GOOD, False for a conflict.
 
         ``aborted`` returns True once the command has been aborted. Raises CheckCondition, PairRefused or VolumeError.
         """
         replica = self._replica
-        order = replace(order, port_offset=self._first_port)
+        request = replace(request, port_offset=self._first_port)
         for _ in range(MAX_LEADER_ATTEMPTS):
             if aborted():
                 return True  # an aborted command returns no status
             await check_up_to_date(replica)
             if replica.role is PairRole.SMPL:
                 raise PairRefused(Refusal.NOT_PAIRED)
-            known = self._try_without_vote(order)
-            if known is not None:
-                return known
+            result = self._try_without_vote(request)
+            if result is not None:
+                return result
             leads = replica.is_leader
             try:
-                return await (self._lead(order, aborted) if leads else self._forward(order, aborted))
+                return await (self._lead(request, aborted) if leads else self._forward(request, aborted))
             except PairRefused as refused:
-                parted = refused.refusal is Refusal.PEER_UNREACHABLE and replica.group.is_partitioned
-                if refused.refusal is not Refusal.BUSY and not parted:
+                is_partitioned = refused.refusal is Refusal.PEER_UNREACHABLE and replica.group.is_partitioned
+                if refused.refusal is not Refusal.BUSY and not is_partitioned:
                     raise
             async with replica.change_lock:
                 pass  # wait for the swap that is moving the leader
         raise PairRefused(Refusal.BUSY)
 
-    def _try_without_vote(self, order: PrOutRequest) -> bool | None:
+    def _try_without_vote(self, request: PrOutRequest) -> bool | None:
         """Decide a request locally if it conflicts (False) or changes nothing (True); else return None.
 
         This is safe because the state cannot change without this array's vote, unless the array has been superseded.
@@ -193,22 +193,22 @@ class PairReservations:
         replica = self._replica
         if self.unit.is_reserved:
             return False
-        left_behind = replica.record.committed.superseded == replica.identity.serial
-        if self.record.prepared is not None or (left_behind and not replica.is_connected):
+        is_superseded = replica.record.committed.superseded == replica.identity.serial
+        if self.record.prepared is not None or (is_superseded and not replica.is_connected):
             return None
-        change = self._evaluate(order)
+        change = self._evaluate(request)
         if change is None:
             return False
         return True if change.state is self.record.committed.state else None
 
-    def _evaluate(self, order: PrOutRequest) -> ReservationChange | None:
+    def _evaluate(self, request: PrOutRequest) -> ReservationChange | None:
         """Compute a request's effect on the committed state. Return None for RESERVATION CONFLICT."""
-        decided, action = self.record.committed, order.service_action
-        if decided.state.scsi2_holder is not None and not isinstance(action, Scsi2Action):
+        committed, action = self.record.committed, request.service_action
+        if committed.state.scsi2_holder is not None and not isinstance(action, Scsi2Action):
             return None  # PR OUT conflicts with a SCSI-2 reservation even for its holder (SPC-2 5.5.1)
-        if action is Scsi2Action.END and order.tag != decided.number:
-            return ReservationChange(decided.state)
-        return order.parse_action(self._registered_isids)[0](decided.state)
+        if action is Scsi2Action.END and request.tag != committed.number:
+            return ReservationChange(committed.state)
+        return request.parse_action(self._registered_isids)[0](committed.state)
 
     async def wait_until_current(self) -> None:
         """Wait until no update is in progress. Raises PairRefused if one stays in doubt or the state may be stale."""
@@ -228,7 +228,7 @@ class PairReservations:
 
     # The leader's side
 
-    async def _lead(self, order: PrOutRequest, aborted: Callable[[], bool]) -> bool:
+    async def _lead(self, request: PrOutRequest, aborted: Callable[[], bool]) -> bool:
         """Serialize and commit a PR OUT request. Return True for GOOD, False for RESERVATION CONFLICT."""
         replica, unit = self._replica, self.unit
         async with replica.change_lock:
@@ -244,31 +244,31 @@ class PairReservations:
             async with unit.lock:
                 if unit.is_reserved or replica.record.committed.owner is not None:
                     return False  # a local SCSI-2 reservation, or a quorum owner (SPC-2 5.5.1)
-                proposal = self._make_proposal(order)
+                proposal = self._make_proposal(request)
                 if proposal is None:
                     return False
                 if proposal.update is self.record.committed:
                     return True
                 try:
-                    ended = await self._commit(proposal)
+                    aborts_done = await self._commit(proposal)
                 except _ReservationConflict:
                     return False
         if proposal.effects.aborts:
-            await ended.wait()
+            await aborts_done.wait()
             await self._wait_for_peer_aborts()
         return True
 
-    def _make_proposal(self, order: PrOutRequest) -> ReservationProposal | None:
+    def _make_proposal(self, request: PrOutRequest) -> ReservationProposal | None:
         """Build the proposal for a request, or return None for a conflict. A no-op proposes the committed update."""
-        decided, change = self.record.committed, self._evaluate(order)
+        committed, change = self.record.committed, self._evaluate(request)
         if change is None:
             return None
-        aborts = change.preempted if order.service_action is PersistentReserveOut.PREEMPT_AND_ABORT else frozenset()
-        effects = ReservationEffects(order.requester, order.tag, change.attentions, aborts)
-        if change.state is decided.state:
-            return ReservationProposal(decided, decided.version, effects)
-        entry = ReservationUpdate(self._replica.record.committed.epoch, decided.number + 1, change.state)
-        return ReservationProposal(entry, decided.version, effects)
+        aborts = change.preempted if request.service_action is PersistentReserveOut.PREEMPT_AND_ABORT else frozenset()
+        effects = ReservationEffects(request.requester, request.tag, change.attentions, aborts)
+        if change.state is committed.state:
+            return ReservationProposal(committed, committed.version, effects)
+        update = ReservationUpdate(self._replica.record.committed.epoch, committed.number + 1, change.state)
+        return ReservationProposal(update, committed.version, effects)
 
     @property
     def _can_commit_alone(self) -> bool:
@@ -320,12 +320,12 @@ class PairReservations:
             return await self._apply(proposal)
         if reply.flags != Answer.REFUSED:
             raise PairRefused(Refusal.NO_VOTE, "the other array cannot save its vote")
-        why = decode_json(reply.payload)
-        theirs = self.record.committed
-        if "entry" in why:
-            theirs = max(theirs, _decode_update(str(why["entry"])), key=lambda entry: entry.version)
-        await self._adopt(theirs)
-        if why.get("reserved"):
+        details = decode_json(reply.payload)
+        peer_update = self.record.committed
+        if "entry" in details:
+            peer_update = max(peer_update, _decode_update(str(details["entry"])), key=lambda update: update.version)
+        await self._adopt(peer_update)
+        if details.get("reserved"):
             raise _ReservationConflict
         raise PairRefused(Refusal.BUSY)
 
@@ -356,13 +356,13 @@ class PairReservations:
 
     async def _handle_request(self, frame: Frame) -> Frame:
         """Execute a PR OUT request that the peer has forwarded. Raises RemoteProtocolError."""
-        order = _decode_payload(PrOutRequest.decode, frame)
-        if order.port_offset == self._first_port:
+        request = _decode_payload(PrOutRequest.decode, frame)
+        if request.port_offset == self._first_port:
             raise RemoteProtocolError("an order of a nexus of this array", 0)
-        waiting = _PeerRequest(order.requester, order.tag)
+        waiting = _PeerRequest(request.requester, request.tag)
         self._peer_requests.append(waiting)  # the peer sends at most MAX_FORWARDED_REQUESTS
         try:
-            good = await self._lead(order, lambda: waiting.is_aborted)
+            good = await self._lead(request, lambda: waiting.is_aborted)
             return Frame(FrameType.ANSWER) if good else encode_pr_refusal(conflict=True)
         except (CheckCondition, PairRefused) as error:
             return encode_pr_error(error)
@@ -379,19 +379,19 @@ class PairReservations:
         replica = self._replica
         proposal = _decode_payload(ReservationProposal.decode, frame)
         async with replica.change_lock, self.unit.lock:
-            mine = self.record.committed
-            if proposal.update == mine:
+            local_update = self.record.committed
+            if proposal.update == local_update:
                 return Frame(FrameType.ANSWER)  # a retry after a lost reply
             stale = frame.epoch != replica.record.committed.epoch or replica.is_leader or replica.role is PairRole.SMPL
-            if stale or proposal.previous_version != mine.version or self.is_holder_gone(proposal.update):
-                return encode_pr_refusal(entry=mine.encode())
+            if stale or proposal.previous_version != local_update.version or self.is_holder_gone(proposal.update):
+                return encode_pr_refusal(entry=local_update.encode())
             if self.unit.is_reserved:
                 return encode_pr_refusal(reserved=True)
             try:
-                ended = await self._apply(proposal)
+                aborts_done = await self._apply(proposal)
             except VolumeError as error:
                 return self._report_save_failure(error)
-        self._pending_aborts = [event for event in (*self._pending_aborts, ended) if not event.is_set()]
+        self._pending_aborts = [event for event in (*self._pending_aborts, aborts_done) if not event.is_set()]
         return Frame(FrameType.ANSWER)
 
     def _report_save_failure(self, error: VolumeError) -> Frame:
@@ -403,20 +403,20 @@ class PairReservations:
 
         That includes writes from an earlier connection that the disk has not completed yet.
         """
-        for ended in self._pending_aborts:
-            await ended.wait()
+        for aborts_done in self._pending_aborts:
+            await aborts_done.wait()
         await self._replica.peer_gate.close()
         self._replica.peer_gate.open()
         return Frame(FrameType.ANSWER)
 
-    async def _forward(self, order: PrOutRequest, aborted: Callable[[], bool]) -> bool:
+    async def _forward(self, request: PrOutRequest, aborted: Callable[[], bool]) -> bool:
         replica = self._replica
         async with self._forward_slots:
             if aborted():
                 return True  # an aborted command returns no status
             if not replica.is_connected or replica.peer.pair is None:
                 raise PairRefused(Refusal.PEER_UNREACHABLE)
-            return decode_pr_outcome(await self._request(FrameType.RESERVE_OUT, order.encode()))
+            return decode_pr_outcome(await self._request(FrameType.RESERVE_OUT, request.encode()))
 
     # Reconnection and epoch changes
 
@@ -424,40 +424,42 @@ class PairReservations:
         """Encode the committed update for PAIR_STATUS."""
         return self.record.committed.encode().encode()
 
-    async def adopt(self, told: bytes, epoch: int) -> None:
+    async def adopt(self, encoded: bytes, epoch: int) -> None:
         """Merge the reservation state from the peer's PAIR_STATUS, if its ``epoch`` is the committed one.
 
         The later version wins, except that a superseded array's state always loses. If this array is no longer the
         leader, its prepared update is aborted. The caller holds ``change_lock``. Raises VolumeError.
         """
-        replica, decided = self._replica, self._replica.record.committed
-        theirs = _decode_update(told.decode(errors="replace"))
+        replica, committed = self._replica, self._replica.record.committed
+        peer_update = _decode_update(encoded.decode(errors="replace"))
         if (
-            epoch != decided.epoch
+            epoch != committed.epoch
             or replica.role is PairRole.SMPL
-            or decided.superseded == replica.identity.peer_serial
+            or committed.superseded == replica.identity.peer_serial
         ):
             return
-        mine = self.record.committed
-        left_behind = decided.superseded == replica.identity.serial and theirs != mine
-        if left_behind or theirs.version > mine.version or not replica.is_leader:
+        local_update = self.record.committed
+        is_superseded = committed.superseded == replica.identity.serial and peer_update != local_update
+        if is_superseded or peer_update.version > local_update.version or not replica.is_leader:
             async with self.unit.lock:
-                await self._adopt(theirs if left_behind or theirs.version > mine.version else mine)
+                await self._adopt(
+                    peer_update if is_superseded or peer_update.version > local_update.version else local_update
+                )
 
-    async def _adopt(self, entry: ReservationUpdate) -> None:
+    async def _adopt(self, update: ReservationUpdate) -> None:
         """Make an update the committed one and clear any prepared update.
 
         Unless it is the prepared update, its side effects are inferred: nexuses that have lost their registration get a
         unit attention, and their commands are aborted.
         """
-        old, accepted = self.record.committed.state, self.record.prepared
-        if self.record.committed == entry and accepted is None:
+        old, prepared = self.record.committed.state, self.record.prepared
+        if self.record.committed == update and prepared is None:
             return
-        if accepted is not None and accepted.update == entry:
-            await self._apply(accepted)
+        if prepared is not None and prepared.update == update:
+            await self._apply(prepared)
             return
-        await self._save(ReservationRecord(entry))
-        attentions, lost = infer_unit_attentions(old, entry.state)
+        await self._save(ReservationRecord(update))
+        attentions, lost = infer_unit_attentions(old, update.state)
         self._establish_attentions(attentions)
         self._abort(lost, None)
 
@@ -502,9 +504,9 @@ class PairReservations:
 
     def _update_unit(self) -> None:
         self._replica.reservation_seq = self.record.committed.number
-        accepted = self.record.prepared
-        doubtful = None if accepted is None else translate_ports(accepted.update.state, self._first_port)
-        self.unit.set_state(translate_ports(self.record.committed.state, self._first_port), doubtful)
+        prepared = self.record.prepared
+        in_doubt = None if prepared is None else translate_ports(prepared.update.state, self._first_port)
+        self.unit.set_state(translate_ports(self.record.committed.state, self._first_port), in_doubt)
 
     def _establish_attentions(self, attentions: Iterable[tuple[ITNexus, AscAscq]]) -> None:
         self.unit.establish_attentions(

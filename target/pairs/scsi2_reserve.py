@@ -28,21 +28,21 @@ class ReserveHolder:
     """Releases one pair's replicated SCSI-2 reservation on behalf of its holder."""
 
     def __init__(
-        self, name: str, reservations: PairReservations, tasks: BackgroundTasks, within: WaitWithTimeout[Any]
+        self, name: str, reservations: PairReservations, tasks: BackgroundTasks, wait_for: WaitWithTimeout[Any]
     ) -> None:
         self._name = name
         self._reservations = reservations
         self._tasks = tasks
-        self._wait_for = within
+        self._wait_for = wait_for
         self._release_task: Task[None] | None = None
 
     def release_if_orphaned(self) -> bool:
         """If the holder's session has ended, start the release in the background and return True."""
-        entry = self._reservations.record.scsi2_reserve_update
-        if entry is None or not self._reservations.is_holder_gone(entry):
+        update = self._reservations.record.scsi2_reserve_update
+        if update is None or not self._reservations.is_holder_gone(update):
             return False
         if self._release_task is None or self._release_task.done():
-            self._release_task = self._start_release(entry)
+            self._release_task = self._start_release(update)
         return True
 
     async def wait_for_release(self) -> None:
@@ -50,12 +50,12 @@ class ReserveHolder:
         if self._release_task is not None:
             await self._wait(self._release_task)
 
-    async def release(self, entry: ReservationUpdate) -> None:
+    async def release(self, update: ReservationUpdate) -> None:
         """Release the reservation made by the given update, waiting up to the commit timeout. A later one is kept."""
-        await self._wait(self._start_release(entry))
+        await self._wait(self._start_release(update))
 
-    def _start_release(self, entry: ReservationUpdate) -> Task[None]:
-        task = create_task(self._release(entry))
+    def _start_release(self, update: ReservationUpdate) -> Task[None]:
+        task = create_task(self._release(update))
         self._tasks.add(task)
         return task
 
@@ -63,9 +63,9 @@ class ReserveHolder:
         with suppress(TimeoutError):
             await self._wait_for(task, COMMIT_TIMEOUT_SECONDS)
 
-    async def _release(self, entry: ReservationUpdate) -> None:
-        order = PrOutRequest(_NULL_NEXUS, entry.number, Scsi2Action.END)
+    async def _release(self, update: ReservationUpdate) -> None:
+        request = PrOutRequest(_NULL_NEXUS, update.number, Scsi2Action.END)
         try:
-            await self._reservations.execute(order, lambda: False)
+            await self._reservations.execute(request, lambda: False)
         except (PairRefused, VolumeError) as error:  # retried after the next handshake or conflict
-            log.info("pair %s: still %s: %s", self._name, entry.state, error)
+            log.info("pair %s: still %s: %s", self._name, update.state, error)

@@ -52,13 +52,13 @@ class Votes:
         """Return True if ``task`` is inside :meth:`make_irrevocable`, and so must not be cancelled."""
         return task in self._irrevocable_tasks
 
-    async def commit(self, values: EpochsByPair, check_wanted: Callable[[], None]) -> None:
+    async def commit(self, epochs: EpochsByPair, check_wanted: Callable[[], None]) -> None:
         """Commit all the epochs at both arrays, or none. Raises PairRefused; the epochs may then be in doubt.
 
         P-VOLs in PAIR are checkpointed first. ``check_wanted`` runs just before the prepare, and raises PairRefused to
         abort.
         """
-        pairs = [self._pairs[name] for name in values]
+        pairs = [self._pairs[name] for name in epochs]
         states = [pair.replica.state for pair in pairs]
         mirroring = [
             pair for pair in pairs if pair.replica.state is PairState.PAIR and pair.replica.role is PairRole.P_VOL
@@ -68,30 +68,30 @@ class Votes:
             raise PairRefused(Refusal.BUSY, "a fault came first")
         check_wanted()
         with self.make_irrevocable():
-            await self.prepare(values)
-            await self.propose(values)
+            await self.prepare(epochs)
+            await self.propose(epochs)
 
-    async def prepare(self, values: EpochsByPair) -> None:
+    async def prepare(self, epochs: EpochsByPair) -> None:
         """Phase 1: durably record the epochs as prepared. Only the leader prepares."""
-        records = self._replicas.records(values)
-        if not can_prepare(records, values):
-            raise LocalProtocolError(f"no vote to give for {', '.join(values)}")
+        records = self._replicas.records(epochs)
+        if not can_prepare(records, epochs):
+            raise LocalProtocolError(f"no vote to give for {', '.join(epochs)}")
 
-        def voted(records: RecordsByPair) -> RecordsByPair:
-            return {name: replace(record, prepared=values[name]) for name, record in records.items()}
+        def prepared(records: RecordsByPair) -> RecordsByPair:
+            return {name: replace(record, prepared=epochs[name]) for name, record in records.items()}
 
-        with self._track_pending(values):
-            await self._replicas.save(voted, values)
+        with self._track_pending(epochs):
+            await self._replicas.save(prepared, epochs)
 
-    async def propose(self, values: EpochsByPair) -> None:
+    async def propose(self, epochs: EpochsByPair) -> None:
         """Phase 2: send the prepared epochs to the peer, and apply them once it has committed. Raises PairRefused."""
-        replicas = [self._replicas[name] for name in values]
+        replicas = [self._replicas[name] for name in epochs]
         peer = replicas[0].peer.pair
         if peer is None:
             raise PairRefused(Refusal.NO_VOTE, "the link went down")
-        follows = {name: self._replicas[name].record.committed for name in values}
-        proposal = Proposal(values, follows, self._compress_bitmaps(values))
-        epoch = max(value.epoch for value in values.values())
+        previous = {name: self._replicas[name].record.committed for name in epochs}
+        proposal = Proposal(epochs, previous, self._compress_bitmaps(epochs))
+        epoch = max(value.epoch for value in epochs.values())
         try:
             reply = await replicas[0].link.request(
                 Frame(FrameType.PROPOSE, peer.ldev, epoch=epoch, payload=proposal.encode())
@@ -100,45 +100,49 @@ class Votes:
             raise PairRefused(Refusal.NO_VOTE, str(error)) from None
         if reply.flags != Answer.DONE:
             raise PairRefused(Refusal.NO_VOTE, "the other array refuses")
-        await self.apply(values, decode_dirty_bitmaps(reply.payload, values))
+        await self.apply(epochs, decode_dirty_bitmaps(reply.payload, epochs))
 
-    async def retry_proposal(self, values: EpochsByPair) -> None:
+    async def retry_proposal(self, epochs: EpochsByPair) -> None:
         """Propose in-doubt epochs again. Raises PairRefused if they stay in doubt."""
         with self.make_irrevocable():
             try:
-                await self.propose(values)
+                await self.propose(epochs)
             except PairRefused as refused:
                 raise PairRefused(Refusal.IN_DOUBT, str(refused)) from None
 
-    async def apply(self, values: EpochsByPair, marks: Mapping[str, bytes], void: Collection[str] = ()) -> None:
+    async def apply(
+        self, epochs: EpochsByPair, peer_bitmaps: Mapping[str, bytes], aborted: Collection[str] = ()
+    ) -> None:
         """Apply committed epochs: persist the dirty bitmaps, save all records in one transaction, start the copies.
 
         ``peer_bitmaps`` are the peer's compressed dirty bitmaps, by pair name. ``aborted`` names further pairs whose
         prepared epoch can never commit and is dropped.
         """
-        if not values:
+        if not epochs:
             return
 
-        def decided(records: RecordsByPair) -> RecordsByPair:
-            dropped = {name: replace(records[name], prepared=None) for name in void}
-            return dropped | {name: commit_epoch(records[name], value) for name, value in values.items()}
+        def committed(records: RecordsByPair) -> RecordsByPair:
+            dropped = {name: replace(records[name], prepared=None) for name in aborted}
+            return dropped | {name: commit_epoch(records[name], value) for name, value in epochs.items()}
 
-        pairs = {name: self._pairs[name] for name in values}
-        with self._track_pending(values):
+        pairs = {name: self._pairs[name] for name in epochs}
+        with self._track_pending(epochs):
             for pair in pairs.values():
                 pair.resync.stop()
             # Drain the peer's writes, so that none from the old epoch reaches the disk in the new one.
             async with ClosedGates([pair.replica.peer_gate for pair in pairs.values()]):
-                await gather_all(pair.resync.prepare(values[name], marks.get(name)) for name, pair in pairs.items())
-                await self._replicas.save(decided, [*values, *void])
-                await self._finish_apply(values)
-        if group := next(iter(values.values())).group:
-            log.info("group %s: decided as one: %s", group, ", ".join(values))
+                await gather_all(
+                    pair.resync.prepare(epochs[name], peer_bitmaps.get(name)) for name, pair in pairs.items()
+                )
+                await self._replicas.save(committed, [*epochs, *aborted])
+                await self._finish_apply(epochs)
+        if group := next(iter(epochs.values())).group:
+            log.info("group %s: decided as one: %s", group, ", ".join(epochs))
         for name, pair in pairs.items():
-            pair.on_epoch_applied(values[name])
+            pair.on_epoch_applied(epochs[name])
 
-    async def _finish_apply(self, values: EpochsByPair) -> None:
-        replicas = [self._replicas[name] for name in values]
+    async def _finish_apply(self, epochs: EpochsByPair) -> None:
+        replicas = [self._replicas[name] for name in epochs]
         for replica in replicas:
             replica.peer.note_state(replica.state)
         # Clear the bitmap only after the commit; otherwise a crash could leave a pair without its dirty bits.
@@ -154,7 +158,7 @@ class Votes:
         if not proposal.epochs.keys() <= self._pairs.keys():
             return refused
         async with self._replicas.lock_and_quiesce(() if self._is_obsolete(proposal.epochs) else proposal.epochs):
-            mine = self._compress_bitmaps(proposal.epochs)
+            local_bitmaps = self._compress_bitmaps(proposal.epochs)
             voted = await self._vote_for(proposal)
             for name in proposal.epochs:
                 replica = self._replicas[name]
@@ -163,49 +167,53 @@ class Votes:
                     # The connection may have closed during the commit, even if a new one is up by now.
                 ):
                     await replica.handle_link_loss("the link went down while the pair changed")
-        return Frame(FrameType.ANSWER, epoch=frame.epoch, payload=encode_dirty_bitmaps(mine)) if voted else refused
+        return (
+            Frame(FrameType.ANSWER, epoch=frame.epoch, payload=encode_dirty_bitmaps(local_bitmaps))
+            if voted
+            else refused
+        )
 
-    def _is_obsolete(self, values: EpochsByPair) -> bool:
+    def _is_obsolete(self, epochs: EpochsByPair) -> bool:
         """Return True if the proposal is for a past epoch and this array has since become the leader.
 
         Such a proposal must be answered without the locks: their holder may be waiting for the peer, which holds its
         own.
         """
-        replicas = [(self._replicas[name], value) for name, value in values.items()]
+        replicas = [(self._replicas[name], value) for name, value in epochs.items()]
         return any(replica.is_leader and value.epoch <= replica.record.committed.epoch for replica, value in replicas)
 
     async def _vote_for(self, proposal: Proposal) -> bool:
         """Commit a valid proposal. Return True if it is committed, now or earlier."""
-        values, replicas = proposal.epochs, [self._replicas[name] for name in proposal.epochs]
+        epochs, replicas = proposal.epochs, [self._replicas[name] for name in proposal.epochs]
         if any(replica.peer.pair is None for replica in replicas):
             return False  # without a handshake, the proposal may build on an epoch that this replica lacks
         if any(
             self._pairs[name].s_vol.is_stalled or replica.watched_disk.is_stalled
-            for name, replica in zip(values, replicas, strict=True)
+            for name, replica in zip(epochs, replicas, strict=True)
         ):
             return False  # a stalled write would block the commit, or complete in the new epoch
-        identity, records = replicas[0].identity, self._replicas.records(values)
+        identity, records = replicas[0].identity, self._replicas.records(epochs)
         serials = identity.serial, identity.peer_serial
-        reply = evaluate_proposal(records, values, proposal.previous, identity.peer_serial, serials)
+        reply = evaluate_proposal(records, epochs, proposal.previous, identity.peer_serial, serials)
         if reply is ProposalVerdict.COMMIT:
             mirrored = [
-                pair for name, pair in self._pairs.items() if name in values and values[name].state in MIRRORED_STATES
+                pair for name, pair in self._pairs.items() if name in epochs and epochs[name].state in MIRRORED_STATES
             ]
             if any(pair.replica.hooks.is_busy() or pair.handshake.volume_mismatch for pair in mirrored):
                 return False
-            await self.apply(values, proposal.dirty_bitmaps)
+            await self.apply(epochs, proposal.dirty_bitmaps)
         return reply is not ProposalVerdict.REJECT
 
     def _compress_bitmaps(self, names: Collection[str]) -> dict[str, bytes]:
         return {name: self._pairs[name].resync.compress_bitmap() for name in names}
 
     @contextmanager
-    def _track_pending(self, values: Mapping[str, PairEpoch]) -> Iterator[None]:
+    def _track_pending(self, epochs: Mapping[str, PairEpoch]) -> Iterator[None]:
         """Expose the epochs as ``pending_epoch`` while they are being saved."""
-        for name, value in values.items():
+        for name, value in epochs.items():
             self._replicas[name].saving.begin_epoch(value)
         try:
             yield
         finally:
-            for name in values:
+            for name in epochs:
                 self._replicas[name].saving.end_epoch()
