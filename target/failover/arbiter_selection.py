@@ -95,4 +95,4 @@ class ArbiterSelection:
         try:
             await self._requests.request(replica.identity.name, request)
         except (PairRefused, VolumeError) as error:
-            log.debug("pair %s: no arbiter yet: %s", replica.identity.name, error)
+            log.debug("pair %s: arbiter selection failed: %s; retrying", replica.identity.name, error)

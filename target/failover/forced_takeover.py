@@ -100,7 +100,7 @@ class ForcedTakeover:
         names the resync source. Any other replica is marked as stale.
         """
         log.warning(
-            "pair %s: an operator has put array %s in the place of this one, which serves no hosts any more",
+            "pair %s: self-fencing: the witness shows a forced takeover by array %s; this replica stops serving hosts",
             replica.identity.name,
             replica.identity.peer_serial,
         )
@@ -110,7 +110,7 @@ class ForcedTakeover:
             else:
                 await replica.save_ahead(replica.identity.peer_serial)
         except VolumeError as error:
-            log.warning("pair %s: %s", replica.identity.name, error)
+            log.warning("pair %s: self-fencing: cannot save the pair record: %s", replica.identity.name, error)
 
 
 def _takeover_keys(arbiter: str, pair: str) -> Callable[[int], str]:

@@ -52,14 +52,14 @@ class SelfFencing:
         self._pending_save = saving
         if self.is_isolated and saving is None:
             self.is_isolated = False
-            log.warning("the state directory answers again: this array meets the other one")
+            log.warning("state directory: I/O has recovered; reconnecting to the peer")
             self._link.set_offline("")
         elif not self.is_isolated and any(
             self._ticks >= _timeout_ticks(control) for control in self._controls.values()
         ):
             self.is_isolated = True
-            log.error("the disk of the state directory does not answer: this array leaves the other one alone")
-            self._link.set_offline("its disk does not answer")
+            log.error("state directory: I/O is stalled; dropping the replication link so that the peer can take over")
+            self._link.set_offline("self-fenced because I/O to the state directory is stalled")
 
 
 def _timeout_ticks(control: PairControl) -> float:

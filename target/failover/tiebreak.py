@@ -85,7 +85,7 @@ class Tiebreak:
     def problem(self) -> str:
         """The progress or result of the tiebreak, for the operator. Empty once the result no longer applies."""
         if self._replicas.is_partitioned:
-            return "hosts wait until the witness, or the other array, says which one goes on"
+            return "host I/O is held until the witness decides the tiebreak or the peer reconnects"
         is_obsolete = any(
             replica.is_connected or replica.record.committed.is_forced or replica.role is PairRole.SMPL
             for replica in self._replicas.values()
@@ -146,11 +146,13 @@ class Tiebreak:
             except TimeoutError:
                 waiting.cancel()
         if self._ready_replicas() and (inside or self._is_stopping or (task is not None and self._task is task)):
-            raise InTransition("it is not known yet which array goes on")
+            raise InTransition("the tiebreak between the arrays is not decided yet")
 
     async def _run(self, reason: str) -> None:
         """Retry until the arrays have reconnected, or this array has won or lost."""
-        log.warning("pair %s: %s: hosts wait until it is known which array goes on", ", ".join(self._replicas), reason)
+        log.warning(
+            "pair %s: tiebreak started: %s; host I/O is held until it is decided", ", ".join(self._replicas), reason
+        )
         grace_seconds, self._grace_seconds = self._grace_seconds, LINK_FLAP_SECONDS
         head_start = (
             P_VOL_HEAD_START_SECONDS
@@ -171,7 +173,9 @@ class Tiebreak:
                     if not (connected or is_waiting) and await self._try_to_win(ready, reason):
                         return
                 except VolumeError as error:  # the result could not be saved, so retry
-                    log.warning("pair %s: %s", ", ".join(self._replicas), error)
+                    log.warning(
+                        "pair %s: cannot save the tiebreak result: %s; retrying", ", ".join(self._replicas), error
+                    )
                 await self._sleep(TIEBREAK_RETRY_SECONDS)
                 disconnected_seconds = 0.0 if connected else disconnected_seconds + TIEBREAK_RETRY_SECONDS
         finally:
@@ -199,7 +203,7 @@ class Tiebreak:
                 return False
             if winner not in (serial, ""):
                 await self._replicas.self_fence(winner, register)
-                self._result_text = f"the witness has voted for array {winner}, which goes on without this one"
+                self._result_text = f"array {winner} won the tiebreak at the witness; this array is fenced"
                 if any(replica.is_connected for replica in ready):
                     ready[0].send_status()  # the peer reconnected during the tiebreak
                 return True
@@ -248,7 +252,7 @@ class Tiebreak:
         names = [replica.identity.name for replica in ready]
         p_vols = all(replica.role is PairRole.P_VOL for replica in ready)
         if p_vols:  # first, because held writes must finish before the gates can drain for an epoch change
-            await self._replicas.stop_mirroring(ready[0], f"{reason}; this array goes on")
+            await self._replicas.stop_mirroring(ready[0], f"{reason}; this array won the tiebreak")
             self._resolved.set()
         if not p_vols or any(replica.is_in_doubt for replica in ready):
             async with self._replicas.lock_and_quiesce(names):
@@ -259,15 +263,17 @@ class Tiebreak:
                 try:
                     await self._votes.apply(self._standalone_epochs(ready), {})
                 except PairRefused as refused:
-                    log.error("pair %s: this array should go on, but it cannot: %s", ", ".join(names), refused)
+                    log.error(
+                        "pair %s: won the tiebreak, but cannot take over: %s; retrying", ", ".join(names), refused
+                    )
                     return False
             if any(replica.is_connected for replica in ready):
                 ready[0].send_status()  # the peer has reconnected and does not know the new epoch
-        cause = "the witness has voted for it" if registers else "both had agreed on that without a witness"
-        self._result_text = f"this array goes on without the other one: {cause}"
+        cause = "it won the tiebreak at the witness" if registers else "it was the agreed arbiter (no witness)"
+        self._result_text = f"this array is standalone: {cause}"
         if any(replica.role is PairRole.S_VOL for replica in ready):
             self._result_text = (
-                "the arrays have lost each other during a swap: hosts wait for the link, or for a takeover"
+                "the link was lost during a swap; host I/O is blocked until the peer reconnects or a takeover is forced"
             )
         log.warning("pair %s: %s", ", ".join(names), self._result_text)
         return True

@@ -44,7 +44,7 @@ class AluaSync:
         shared = [str(number) for number in self._local_groups.numbers if number in self._peer_groups]
         if shared and self._peer_groups.numbers != before:
             log.warning(
-                "both arrays have a portal group %s: hosts with paths to both cannot tell their access states apart."
-                " Give the groups of one array other tags (portal_groups.tag)",
+                "both arrays have a portal group %s: hosts with paths to both cannot distinguish their ALUA states;"
+                " change portal_groups.tag at one array",
                 ", ".join(shared),
             )

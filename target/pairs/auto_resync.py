@@ -80,7 +80,9 @@ class AutoResync:
             if not refused:
                 return
             if not all(error.refusal in _TRANSIENT_REFUSALS for error in refused):
-                log.warning("pair %s stays suspended: %s", ", ".join(due), refused[0])
+                log.warning(
+                    "pair %s: automatic resync refused: %s; the pair stays suspended", ", ".join(due), refused[0]
+                )
                 return
             await self._sleep(RESYNC_RETRY_SECONDS)
 
@@ -88,7 +90,7 @@ class AutoResync:
         """Request one resync of a pair or of its whole group. Return the refusal, or None on success."""
         pair = self._pairs[name]
         request = _make_request(pair.replica, group)
-        log.info("pair %s: only one side was written since the mirror stopped: it is resynced", name)
+        log.info("pair %s: starting automatic resync: at most one replica was written since the suspension", name)
         try:
             await self._requests.request(
                 name,

@@ -195,11 +195,11 @@ class PairControl:
         """
         replica = self.replica
         if replica.role is PairRole.S_VOL:
-            raise PairRefused(Refusal.IS_S_VOL, "copies are compared by the P-VOL's array")
+            raise PairRefused(Refusal.IS_S_VOL, "run the verify at the P-VOL's array")
         if replica.state is not PairState.PAIR:
             raise PairRefused(_VERIFY_REFUSALS[replica.state])
         if replica.copy.verify_progress is not None and not replica.copy.verify_progress.is_done:
-            raise PairRefused(Refusal.BUSY, "they are being compared")
+            raise PairRefused(Refusal.BUSY, "a verify is already running")
         task = VerifyTask(replica)
         self.pair.tasks.add(create_task(task.run()))
         return task.progress
@@ -207,7 +207,9 @@ class PairControl:
     def set_copy_rate(self, bytes_per_second: int) -> None:
         """Give this pair its own copy rate limit; 0 means unlimited."""
         self.replica.copy.set_throttle(self.replica.copy.throttle.with_rate(bytes_per_second))
-        log.info("pair %s: copy_rate is %d bytes/s now (0: unlimited)", self.replica.identity.name, bytes_per_second)
+        log.info(
+            "pair %s: copy_rate set to %d bytes/s (0 means unlimited)", self.replica.identity.name, bytes_per_second
+        )
 
     # Link events and life cycle
 
@@ -276,7 +278,7 @@ class PairControl:
         await self.group.stop()
         await self.stop()
         async with self.group.replicas.lock([replica.identity.name]):
-            await replica.suspend("its volume grows")
+            await replica.suspend("a reload is growing the volume")
             replica.peer.start_grace_period()
             async with ClosedGates([replica.peer_gate]):
                 replica.saving.retire()

@@ -93,7 +93,7 @@ class CommandForwarder:
         """
         replica = self._replica
         if replica.peer.pair is None or replica.peer.heartbeat is None:
-            await replica.handle_link_loss("the other array is out of reach")
+            await replica.handle_link_loss("the peer is unreachable")
             await replica.group.wait_for_tiebreak()
             if replica.role is PairRole.S_VOL:
                 (check_write if writes else check_read)(replica)
@@ -108,7 +108,7 @@ class CommandForwarder:
             finally:
                 self._outgoing_limit.release(size)
         except LinkDown as error:
-            await replica.handle_link_loss(str(error) or "the link went down")
+            await replica.handle_link_loss(str(error) or "the replication link went down")
             await asyncio.sleep(0)  # let the link's own handler of the loss run first
             return _BUSY_OUTCOME if writes else None
         if reply.flags == Answer.DONE:
@@ -180,7 +180,7 @@ class CommandForwarder:
             divmod(len(data), volume.block_length),
         )
         if misalignment or remainder or not count or offset + len(data) > volume.size_bytes:
-            raise RemoteProtocolError(f"a forwarded write of {len(data)} bytes at {offset}", 0)
+            raise RemoteProtocolError(f"forwarded write has an invalid range: {len(data)} bytes at offset {offset}", 0)
         return ForwardedCommand(_WRITE_16.pack(OperationCode.WRITE_16, lba, count), data)
 
     def on_link_down(self) -> None:
@@ -217,7 +217,7 @@ class _WriteResults:
 def _result_code(outcome: ForwardedOutcome | Exception) -> int:
     """Map a write's outcome to an ``Answer`` code. Any status without a code of its own becomes DISK_STALLED."""
     if isinstance(outcome, Exception):
-        log.error("a write of a host at the other array could not be handled", exc_info=outcome)
+        log.error("internal error in a write forwarded by the peer; failing the write", exc_info=outcome)
         return Answer.MEDIUM_FAILURE
     if outcome.status is ScsiStatus.GOOD:
         return Answer.DONE

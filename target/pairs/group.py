@@ -119,7 +119,7 @@ class PairGroup:
             return vote
         if frame.type is FrameType.REQUEST:
             return await self.requests.receive(name, frame)
-        raise RemoteProtocolError(f"{frame.type.name} is no frame about a group", 0)
+        raise RemoteProtocolError(f"{frame.type.name} is not a valid frame type for a consistency group", 0)
 
     async def hand_over(self) -> None:
         """Concede the tiebreak to the peer before a planned shutdown. Does nothing unless the group is stretched."""

@@ -18,7 +18,7 @@ from target.remote_copy.resync import Resync
 log = logging.getLogger("pairvol.pair")
 
 
-_SUSPENDED_OFFLINE_REASON = "it broke off while the arrays could not reach each other"
+_SUSPENDED_OFFLINE_REASON = "the peer suspended the pair while the arrays were disconnected"
 
 
 class Handshake:
@@ -49,7 +49,11 @@ class Handshake:
         if advertised is None:
             return
         if difference := self.volume_mismatch:
-            log.warning("pair %s: its two volumes do not match: %s", replica.identity.name, difference)
+            log.warning(
+                "pair %s: local and peer volumes do not match: %s; they cannot be mirrored",
+                replica.identity.name,
+                difference,
+            )
             if replica.state is not PairState.SMPL:  # the volumes matched when the pair was created
                 self.peer_pair, self.reject_reason = None, difference
                 return
@@ -192,7 +196,7 @@ class Handshake:
         if lost:
             await replica.save_lost_writes(lost)
         if status.state is PairState.PSUE:
-            await replica.suspend("the other array says so" if lost else _SUSPENDED_OFFLINE_REASON)
+            await replica.suspend("the peer reports a disk that has lost writes" if lost else _SUSPENDED_OFFLINE_REASON)
             if status.has_unmirrored_writes and replica.role is PairRole.S_VOL:
                 await replica.save_ahead(replica.identity.peer_serial)
 
@@ -232,9 +236,9 @@ class Handshake:
             return True
         replica.peer.on_diverged(peer_epoch.epoch)
         log.error(
-            "pair %s: split brain: both arrays changed it by force, epoch %d here and %d there. pairctl delete --force"
-            " at an array that has the pair ends it at both, the data stay; then create at the array that has the good"
-            " data",
+            "pair %s: split brain: both arrays changed the pair independently (local epoch %d, peer epoch %d);"
+            " replication is stopped. Run pairctl delete --force at an array that has the pair (the data is kept), then"
+            " pairctl create at the array with the good data",
             replica.identity.name,
             local_epoch.epoch,
             peer_epoch.epoch,
@@ -259,8 +263,8 @@ def _has_diverged(later: PairEpoch, forced: PairEpoch, nothing_prepared: bool) -
 
 
 def _describe_volume(size_bytes: int, block_length: int, *, quorum: bool, mode: str) -> str:
-    return f"{size_bytes} bytes in blocks of {block_length}{', for a quorum' if quorum else ''}{mode}"
+    return f"{size_bytes} bytes in blocks of {block_length}{', quorum' if quorum else ''}{mode}"
 
 
 def _describe_mode(stretched: bool, leased: bool) -> str:
-    return ", stretched, read by leases" if leased else ", stretched" if stretched else ""
+    return ", stretched, with read leases" if leased else ", stretched" if stretched else ""

@@ -109,7 +109,7 @@ def decode_pr_outcome(answer: Frame) -> bool:
     if answer.flags == Answer.DONE:
         return True
     if answer.flags != Answer.REFUSED:
-        raise MediumFailure("the other array could not keep it")
+        raise MediumFailure("the peer could not save the reservation update")
     details = decode_json(answer.payload)
     if details.get("conflict"):
         return False

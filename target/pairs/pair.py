@@ -78,4 +78,4 @@ def check_disk_not_stalled(replica: Replica) -> None:
     They could overwrite newer data when they complete, unless this replica is resynced afterwards.
     """
     if replica.watched_disk.is_stalled:
-        raise PairRefused(Refusal.BUSY, f"the disk of pair {replica.identity.name} does not answer")
+        raise PairRefused(Refusal.BUSY, f"disk I/O of pair {replica.identity.name} is stalled")

@@ -42,7 +42,7 @@ class QuorumOwner:
         if request.verb is not PairVerb.TAKEOVER:  # a takeover may name an owner that is not logged in
             name = replica.owner.resolve(name)
             if name is None:
-                raise PairRefused(Refusal.OWNED, "its host is there as another nexus")
+                raise PairRefused(Refusal.OWNED, "the owner's host now uses another I_T nexus")
             request = replace(request, claim=name)
         before = replica.record.committed.epoch
         epoch = await self._claim_with_retry(request)
@@ -73,7 +73,7 @@ class QuorumOwner:
         except InTransition as error:
             raise PairRefused(Refusal.PEER_UNREACHABLE, str(error)) from None
         if nexus in replica.saving.withdrawn_claims or not self._is_owner(nexus):
-            raise PairRefused(Refusal.EPOCH_MOVED, "the nexus is not the owner any more")
+            raise PairRefused(Refusal.EPOCH_MOVED, "this I_T nexus is no longer the owner")
 
     async def on_released(self, nexus: ITNexus) -> None:
         """Handle a successful RELEASE: withdraw the claim of ``nexus`` if it is the owner or an epoch is in doubt."""
@@ -115,7 +115,10 @@ class QuorumOwner:
                     continue  # a fault suspended the pair first; retry in the new state
                 if self._is_owner(nexus):  # retried after the next handshake
                     log.warning(
-                        "pair %s: %s keeps the ownership: %s", replica.identity.name, nexus.initiator_name, error
+                        "pair %s: release failed, so %s remains the owner: %s; retrying after the next handshake",
+                        replica.identity.name,
+                        nexus.initiator_name,
+                        error,
                     )
                 return
 
@@ -136,7 +139,11 @@ class QuorumOwner:
         try:
             await self._request(PairRequest(PairVerb.SPLIT, self._replica.identity.serial, expected_epoch=epoch))
         except PairRefused as error:
-            log.warning("pair %s stays mirroring after the owner's RELEASE: %s", self._replica.identity.name, error)
+            log.warning(
+                "pair %s: split after the owner's RELEASE failed: %s; the pair is not armed for the next RESERVE",
+                self._replica.identity.name,
+                error,
+            )
 
     async def _request(self, request: PairRequest) -> int:
         return await self._requests.request(self._replica.identity.name, request)

@@ -43,12 +43,18 @@ class Reconnection:
         if members_match := peer_members.keys() == self._pairs.keys():
             pass
         elif self._group_name:
-            here, others = ", ".join(self._pairs), ", ".join(sorted(peer_members)) or "nothing"
+            here, others = ", ".join(self._pairs), ", ".join(sorted(peer_members)) or "none"
             log.warning(
-                "group %s: %s here, %s at the other array: its pairs stay apart", self._group_name, here, others
+                "group %s: members differ: %s here, %s at the peer; its pairs stay disconnected until they match",
+                self._group_name,
+                here,
+                others,
             )
         else:
-            log.warning("pair %s: the other array has no such pair, or has it in a group", ", ".join(self._pairs))
+            log.warning(
+                "pair %s: not configured at the peer, or in a consistency group only there; it stays disconnected",
+                ", ".join(self._pairs),
+            )
         for name, pair in self._pairs.items():
             pair.handshake.on_link_up(advertised[name] if members_match else None)
 
@@ -129,4 +135,4 @@ class Reconnection:
         try:
             await resolution
         except PairRefused as error:
-            log.warning("pair %s: still in doubt: %s", ", ".join(names), error)
+            log.warning("pair %s: a prepared change is still in doubt after the handshake: %s", ", ".join(names), error)

@@ -151,7 +151,7 @@ class Requests:
                 task.cancel()  # nothing is prepared, so the request must not commit later
             if isinstance(error, PairRefused):
                 raise
-            raise PairRefused(Refusal.NO_VOTE, f"{COMMIT_TIMEOUT_SECONDS:g} s passed") from None
+            raise PairRefused(Refusal.NO_VOTE, f"timed out after {COMMIT_TIMEOUT_SECONDS:g} s") from None
 
     # Forwarding between the arrays
 
@@ -184,7 +184,7 @@ class Requests:
         request, written = decode_request(frame.payload)
         replica = self._replicas[addressed]
         if request.serial != replica.identity.peer_serial or request.verb is PairVerb.TAKEOVER:
-            raise RemoteProtocolError(f"a request of array {request.serial} to {request.verb.value}", 0)
+            raise RemoteProtocolError(f"invalid forwarded request: {request.verb.value} from array {request.serial}", 0)
         change = self._make_change(replica, request, written)
         try:
             return Frame(FrameType.ANSWER, epoch=await self._lead(change))
@@ -202,7 +202,7 @@ class Requests:
         except PairRefused as error:
             if replica.is_in_doubt and _is_owner_renewal(replica, request):
                 return replica.record.committed.epoch
-            log.info("%s of pair %s is refused: %s", request.verb.value, change.pair_name, error)
+            log.info("pair %s: %s refused: %s", change.pair_name, request.verb.value, error)
             raise
 
     async def _lock_and_commit(self, change: _Change) -> int:
@@ -308,7 +308,7 @@ class Requests:
         """Commit a forced takeover or delete at this array alone; the operator's decision replaces the peer's vote."""
         verb = change.request.verb
         if not self._is_forced(change):
-            raise PairRefused(Refusal.BUSY, "the other array is back")
+            raise PairRefused(Refusal.BUSY, "the peer has reconnected")
         if verb is PairVerb.TAKEOVER:
             for name in change.names:
                 self._pairs[name].handshake.check_unreachable()
@@ -319,7 +319,7 @@ class Requests:
         self._check_not_reserved(change, epochs)
         for name in epochs if verb is PairVerb.DELETE else ():
             check_disk_not_stalled(self._replicas[name])
-        log.warning("pair %s: %s by force, without the other array", ", ".join(epochs), verb.name.lower())
+        log.warning("pair %s: forced %s: committing without the peer", ", ".join(epochs), verb.name.lower())
         with self._votes.make_irrevocable():
             await self._votes.apply(epochs, {})
             for name in epochs:
@@ -335,7 +335,7 @@ class Requests:
         """Raise PairRefused if the change has become invalid. This is the last check: a prepare cannot be undone."""
         _check_not_superseded(change.replica, change.request)
         if change.precondition is not None and not change.precondition():
-            raise PairRefused(Refusal.BUSY, "its reason is gone")
+            raise PairRefused(Refusal.BUSY, "the precondition of the request no longer holds")
         if change.request.serial != change.replica.identity.serial:
             self._check_connected(epochs)  # the peer assumes that requests from a closed connection are void
         for name, value in epochs.items():
@@ -399,7 +399,7 @@ def _check_not_superseded(replica: Replica, request: PairRequest) -> None:
     if request.claim is None or request.serial != replica.identity.serial:
         return
     if (request.claim in replica.saving.withdrawn_claims) is not (request.verb is PairVerb.RELEASE):
-        raise PairRefused(Refusal.BUSY, "its nexus has asked for the contrary since")
+        raise PairRefused(Refusal.BUSY, "request superseded by a later RESERVE or RELEASE from the same I_T nexus")
 
 
 def _with_forced_flag(replica: Replica, value: PairEpoch) -> PairEpoch:
@@ -419,7 +419,7 @@ def _with_fence_level(replica: Replica, request: PairRequest) -> PairRequest:
         return request
     own, advertised = replica.identity.fence, replica.peer.pair
     if advertised is not None and advertised.fence is not own:
-        raise PairRefused(Refusal.FENCES_DIFFER, f"{own.name} here, {advertised.fence.name} at the other array")
+        raise PairRefused(Refusal.FENCES_DIFFER, f"{own.name} here, {advertised.fence.name} at the peer")
     return replace(request, fence=own)
 
 

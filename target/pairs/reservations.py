@@ -237,7 +237,7 @@ class PairReservations:
             if replica.is_in_doubt:
                 raise PairRefused(Refusal.IN_DOUBT)  # the in-doubt epoch may set an owner or move the P-VOL
             if replica.is_mirror_source and not replica.is_connected:
-                await replica.suspend("the other array is out of reach")  # imminent anyway; allows a commit alone
+                await replica.suspend("the peer is unreachable")  # imminent anyway; allows a commit alone
             await self.resolve_in_doubt()
             if aborted():
                 raise PairRefused(Refusal.BUSY)  # the peer retries if the request arrived after the preemption
@@ -319,7 +319,7 @@ class PairReservations:
         if reply.flags == Answer.DONE:
             return await self._apply(proposal)
         if reply.flags != Answer.REFUSED:
-            raise PairRefused(Refusal.NO_VOTE, "the other array cannot save its vote")
+            raise PairRefused(Refusal.NO_VOTE, "the peer could not save the reservation update")
         details = decode_json(reply.payload)
         peer_update = self.record.committed
         if "entry" in details:
@@ -337,7 +337,7 @@ class PairReservations:
     async def _request(self, kind: FrameType, payload: str = "") -> Frame:
         replica = self._replica
         if replica.peer.pair is None:
-            raise PairRefused(Refusal.NO_VOTE, "the link went down")
+            raise PairRefused(Refusal.NO_VOTE, "the replication link went down")
         frame = Frame(kind, replica.peer.pair.ldev, epoch=replica.record.committed.epoch, payload=payload.encode())
         try:
             return await replica.link.request(frame)
@@ -358,7 +358,7 @@ class PairReservations:
         """Execute a PR OUT request that the peer has forwarded. Raises RemoteProtocolError."""
         request = _decode_payload(PrOutRequest.decode, frame)
         if request.port_offset == self._first_port:
-            raise RemoteProtocolError("an order of a nexus of this array", 0)
+            raise RemoteProtocolError("forwarded PR OUT request names an I_T nexus of the receiving array", 0)
         waiting = _PeerRequest(request.requester, request.tag)
         self._peer_requests.append(waiting)  # the peer sends at most MAX_FORWARDED_REQUESTS
         try:
@@ -395,7 +395,11 @@ class PairReservations:
         return Frame(FrameType.ANSWER)
 
     def _report_save_failure(self, error: VolumeError) -> Frame:
-        log.error("pair %s: a persistent reservation could not be kept: %s", self._replica.identity.name, error)
+        log.error(
+            "pair %s: cannot save a reservation update: %s; the peer's request fails",
+            self._replica.identity.name,
+            error,
+        )
         return Frame(FrameType.ANSWER, flags=Answer.MEDIUM_FAILURE)
 
     async def _handle_abort_wait(self) -> Frame:
@@ -496,7 +500,7 @@ class PairReservations:
             registered = before.state.registrations or record.committed.state.registrations
             log.log(
                 logging.INFO if registered else logging.DEBUG,  # cluster software repeats RESERVE every few seconds
-                "pair %s: persistent reservations %d.%d: %s",
+                "pair %s: reservation update %d.%d committed: %s",
                 self._replica.identity.name,
                 *record.committed.version,
                 record.committed.state,

@@ -65,7 +65,7 @@ class Votes:
         ]
         await gather_all(pair.p_vol.checkpoint() for pair in mirroring)
         if [pair.replica.state for pair in pairs] != states:
-            raise PairRefused(Refusal.BUSY, "a fault came first")
+            raise PairRefused(Refusal.BUSY, "a fault changed the pair state before the prepare")
         check_wanted()
         with self.make_irrevocable():
             await self.prepare(epochs)
@@ -75,7 +75,7 @@ class Votes:
         """Phase 1: durably record the epochs as prepared. Only the leader prepares."""
         records = self._replicas.records(epochs)
         if not can_prepare(records, epochs):
-            raise LocalProtocolError(f"no vote to give for {', '.join(epochs)}")
+            raise LocalProtocolError(f"cannot prepare {', '.join(epochs)}: epoch is in doubt or out of sequence")
 
         def prepared(records: RecordsByPair) -> RecordsByPair:
             return {name: replace(record, prepared=epochs[name]) for name, record in records.items()}
@@ -88,7 +88,7 @@ class Votes:
         replicas = [self._replicas[name] for name in epochs]
         peer = replicas[0].peer.pair
         if peer is None:
-            raise PairRefused(Refusal.NO_VOTE, "the link went down")
+            raise PairRefused(Refusal.NO_VOTE, "the replication link went down")
         previous = {name: self._replicas[name].record.committed for name in epochs}
         proposal = Proposal(epochs, previous, self._compress_bitmaps(epochs))
         epoch = max(value.epoch for value in epochs.values())
@@ -99,7 +99,7 @@ class Votes:
         except LinkDown as error:
             raise PairRefused(Refusal.NO_VOTE, str(error)) from None
         if reply.flags != Answer.DONE:
-            raise PairRefused(Refusal.NO_VOTE, "the other array refuses")
+            raise PairRefused(Refusal.NO_VOTE, "the peer rejected the proposal")
         await self.apply(epochs, decode_dirty_bitmaps(reply.payload, epochs))
 
     async def retry_proposal(self, epochs: EpochsByPair) -> None:
@@ -137,7 +137,7 @@ class Votes:
                 await self._replicas.save(committed, [*epochs, *aborted])
                 await self._finish_apply(epochs)
         if group := next(iter(epochs.values())).group:
-            log.info("group %s: decided as one: %s", group, ", ".join(epochs))
+            log.info("group %s: committed atomically: %s", group, ", ".join(epochs))
         for name, pair in pairs.items():
             pair.on_epoch_applied(epochs[name])
 
@@ -149,7 +149,7 @@ class Votes:
         await gather_all(replica.dirty.reset(marked=False) for replica in replicas if replica.state is PairState.SMPL)
         for replica in replicas:
             if not replica.link.is_up:
-                await replica.handle_link_loss("the link went down while the pair changed")
+                await replica.handle_link_loss("the replication link went down during a pair change")
 
     async def handle_proposal(self, frame: Frame) -> Frame:
         """Vote on a PROPOSE frame, commit it if it is valid, and return the reply. Raises RemoteProtocolError."""
@@ -166,7 +166,7 @@ class Votes:
                     replica.peer.pair is None
                     # The connection may have closed during the commit, even if a new one is up by now.
                 ):
-                    await replica.handle_link_loss("the link went down while the pair changed")
+                    await replica.handle_link_loss("the replication link went down during a pair change")
         return (
             Frame(FrameType.ANSWER, epoch=frame.epoch, payload=encode_dirty_bitmaps(local_bitmaps))
             if voted

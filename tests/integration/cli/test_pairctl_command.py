@@ -216,7 +216,9 @@ async def test_a_group_is_ordered_and_taken_over_as_one(tmp_path: Path) -> None:
         for lun in (0, 1):
             await arrays.b.until(lun, PairState.PAIR)
         assert (await pairctl(b, "takeover", "-g", "g"))[0] == 1
-        assert arrays.a.log.count("group g: decided as one: data0, data1") == 2, "created; out of PAIR, without a split"
+        assert arrays.a.log.count("group g: committed atomically: data0, data1") == 2, (
+            "created; out of PAIR, without a split"
+        )
         for lun in (0, 1):
             assert (await arrays.b.until(lun, PairState.PAIR)).role is PairRole.P_VOL
         assert (await pairctl(a, "split", "-g", "g", "-rw"))[0] == 0

@@ -226,7 +226,7 @@ async def test_takeover_of_16_pairs_is_one_decision(tmp_path: Path) -> None:
             seconds.append(time.monotonic() - began)
             assert {status.role for status in await statuses(array)} == {PairRole.P_VOL}, "all, when one is told GOOD"
             await mirroring(arrays)
-        assert arrays.a.log.count("group db: decided as one") == 11
+        assert arrays.a.log.count("group db: committed atomically") == 11
         milliseconds = sorted(1000 * each for each in seconds)
         print(f"\ntakeover of 16 pairs: {milliseconds[5]:.1f} ms (median), {milliseconds[-1]:.1f} ms (longest)")
 

@@ -50,13 +50,13 @@ async def says(array: ArrayUnderTest, words: str) -> None:
 async def test_both_arrays_tell_its_vote(tmp_path: Path) -> None:
     async with WitnessProcess(tmp_path) as witness, stretched(tmp_path, witness.urls, Arbiter.WITNESS) as arrays:
         await arrays.a.kill()
-        await says(arrays.b, "data0: this array goes on without the other one: the witness has voted for it")
+        await says(arrays.b, "data0: this array is standalone: it won the tiebreak at the witness")
         await arrays.b.kill()
         await witness.kill()
         await arrays.a.start()
-        await says(arrays.a, "data0: hosts wait until")
+        await says(arrays.a, "data0: host I/O is held until")
         await witness.start()
-        await says(arrays.a, "data0: the witness has voted for array 30096")
+        await says(arrays.a, "data0: array 30096 won the tiebreak at the witness")
         assert "--incomplete" in (await pairctl(arrays.a.port, *BY_FORCE))[2], "B may have acknowledged writes"
         assert (await pairctl(arrays.a.port, *BY_FORCE, "--incomplete"))[0] == TakeoverResult.PVOL_PSUE
         assert "voted" not in (await pairctl(arrays.a.port, "status"))[1]
@@ -66,7 +66,7 @@ async def test_an_operator_ends_the_wait_for_it(tmp_path: Path) -> None:
     async with WitnessProcess(tmp_path) as witness, stretched(tmp_path, witness.urls, Arbiter.WITNESS) as arrays:
         await witness.kill()
         await arrays.b.kill()
-        await says(arrays.a, "data0: hosts wait until")
+        await says(arrays.a, "data0: host I/O is held until")
         assert (await pairctl(arrays.a.port, *BY_FORCE))[0] == TakeoverResult.PVOL_PSUE
         assert (await arrays.a.write(0, 0, bytes(512))).status == ScsiStatus.GOOD
 

@@ -119,7 +119,10 @@ async def test_one_volume_that_cannot_be_paired_keeps_all_from_it(
     group.b.link_opened(offers[group.a])
     await group.quiet()
     assert await refused() is Refusal.VOLUMES_DIFFER
-    assert "pair log: its two volumes do not match: " in caplog.text and " here, 512 bytes in blocks of " in caplog.text
+    assert (
+        "pair log: local and peer volumes do not match: " in caplog.text
+        and " here, 512 bytes in blocks of " in caplog.text
+    )
     group.wire.cut()
     await group.connect()
     await site.members["log"].do(PairVerb.CREATE)
