@@ -1,4 +1,4 @@
-"""The command ``pairvol-array``: arguments, signals, run. [IO]"""
+"""The ``pairvol-array`` command: argument parsing, signal handling, and running the array until it is stopped. [IO]"""
 
 import argparse
 import asyncio
@@ -52,7 +52,7 @@ from target.volumes.system_modules import NATIVE_CALLBACK_SOURCES
 log = logging.getLogger("pairvol.array")
 
 MAX_DESCRIPTORS = 1 << 16
-"""Files and connections that the array asks its system for: every volume and every session is one."""
+"""The RLIMIT_NOFILE soft limit that the array requests. Each volume and each connection needs a file descriptor."""
 
 _EPILOG = """\
 examples:
@@ -99,7 +99,7 @@ Exit status: 0 ended by a signal, or reloaded; 2 wrong configuration or argument
 
 
 class _Parser(argparse.ArgumentParser):
-    """A wrong word is one line, like every other error of the user; the usage text would bury it."""
+    """An argument parser that raises a one-line UserError instead of printing the usage text."""
 
     def error(self, message: str) -> NoReturn:
         _, unknown, words = message.partition("unrecognized arguments: ")
@@ -108,15 +108,15 @@ class _Parser(argparse.ArgumentParser):
 
 
 def find_examples() -> dict[str, Path]:
-    """The configurations with a comment per key, by name."""
+    """Return the paths of the commented example configurations, by name."""
     here = Path(__file__).parent
-    folder = here / "examples"  # of an installed package; in a checkout they are beside the commands that show them
+    folder = here / "examples"  # in an installed package; a checkout has them in scripts/examples
     folder = folder if folder.is_dir() else here.parent / "scripts" / "examples"
     return {file.stem: file for file in folder.glob("*.toml")}
 
 
 def argument_parser() -> argparse.ArgumentParser:
-    """The options, for the manual page and completion as well."""
+    """Build the argument parser, which is also the source of the manual page and the shell completion."""
     parser = _Parser(
         "pairvol-array",
         allow_abbrev=False,
@@ -197,7 +197,10 @@ def _add_operation_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def load_configuration(words: list[str] | None) -> tuple[ArrayConfig, str]:
-    """Configuration and log level from command-line words; raises UserError."""
+    """Return the configuration and the log level for these arguments (None: ``sys.argv``). Raises UserError.
+
+    Options override the corresponding settings of the ``--config`` file.
+    """
     options = argument_parser().parse_args(words)
     config = _config_from_file(options.config) if options.config else _config_from_options(options)
     if options.config and options.volume:
@@ -236,7 +239,7 @@ def load_configuration(words: list[str] | None) -> tuple[ArrayConfig, str]:
 
 
 def _override_portals(config: ArrayConfig, options: argparse.Namespace) -> ArrayConfig:
-    """A file's groups stay as they are, but for those that the command line names."""
+    """Apply ``--portal`` and ``--advertise``. Portal groups that they do not name keep the file's settings."""
     words = [parse_portal_option(text) for text in options.portal or ()]
     kept = config.portals if options.config or not words else ()
     portals, groups = replace_portals(kept, config.portal_groups, words, options.advertise or ())
@@ -267,7 +270,7 @@ def _config_from_options(options: argparse.Namespace) -> ArrayConfig:
 
 
 def _check_config(config: ArrayConfig) -> None:
-    """What is wrong without looking at volumes, secrets in files included. Raises UserError."""
+    """Run ``--check``: validate the secrets, certificates and fault files, but open no volume. Raises UserError."""
     load_access_rules(config.access, config.discovery)
     if config.remote_copy is not None:
         load_link_security(config.remote_copy)
@@ -279,7 +282,7 @@ def _check_config(config: ArrayConfig) -> None:
 
 
 def _load_web_token(config: WebConfig) -> Secret | None:
-    """Read the password of the web UI. Raises UserError; only a loopback address may be without one."""
+    """Read the web UI's password. Raises UserError if there is none and the listen address is not loopback."""
     if config.token is not None:
         return read_secret(config.token, "token")
     if not is_loopback(config.address.host):
@@ -301,7 +304,7 @@ async def _serve(config: ArrayConfig, reread: Callable[[], ArrayConfig], control
     ending = {number: partial(stop, number) for number in (signal.SIGINT, signal.SIGTERM)}
     with handle_signals({**ending, signal.SIGHUP: hang_up.set}):
         log_accept_failures(log)
-        read_fault_files(config)  # before anything is made
+        read_fault_files(config)  # validate before any file is created
         array = Array(config)
         await array.start()
         tune_gc()
@@ -319,14 +322,13 @@ async def _serve(config: ArrayConfig, reread: Callable[[], ArrayConfig], control
             faults.stop()
             reloading.cancel()
             await asyncio.gather(reloading, return_exceptions=True)
-            # Ctrl-C is for people, who wait for the prompt: initiators are asked to log out only when a service is
-            # stopped.
+            # Only SIGTERM (a service stop) requests an initiator logout. Ctrl-C should return to the prompt at once.
             await array.stop(gracefully=stopped.done() and stopped.result() is signal.SIGTERM)
 
 
 @asynccontextmanager
 async def _serve_web_ui(array: Array, config: WebConfig | None) -> AsyncIterator[None]:
-    """The array has pages within, if it shall have any. Raises UserError."""
+    """Serve the web UI, if it is configured, until the block ends. Raises UserError."""
     if config is None:
         yield
         return
@@ -357,9 +359,9 @@ def _request_reload(options: argparse.Namespace) -> int:
 
 
 def _raise_descriptor_limit() -> None:
-    """To what the system lets us have: the 1024 that a shell usually gives are fewer than a thousand sessions need.
+    """Raise the soft limit on file descriptors to the hard limit, but at most to ``MAX_DESCRIPTORS``.
 
-    Nothing here uses ``select``, for whose sake the usual limit is so low.
+    The usual limit of 1024 is too low for a thousand sessions. It exists for ``select``, which the array does not use.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = MAX_DESCRIPTORS if hard == resource.RLIM_INFINITY else min(hard, MAX_DESCRIPTORS)
@@ -368,9 +370,10 @@ def _raise_descriptor_limit() -> None:
 
 
 def main(words: list[str] | None = None) -> int:
-    """Entry point; the exit status."""
+    """Run ``pairvol-array`` with these arguments (None: ``sys.argv``) and return its exit status."""
     status = _run(words)
-    if NATIVE_CALLBACK_SOURCES and words is None:  # Ceph was too slow to be waited for; all else is closed
+    # If an RBD image did not close in time, a librbd callback could abort the interpreter's shutdown, so skip that.
+    if NATIVE_CALLBACK_SOURCES and words is None:
         os._exit(status)
     return status
 
@@ -394,7 +397,7 @@ def _run(words: list[str] | None) -> int:
             tune_malloc()
             with asyncio.Runner(loop_factory=new_event_loop) as runner:
                 runner.run(_serve(config, lambda: load_configuration(words)[0], options.control_socket))
-        except (UserError, VolumeError, OSError) as error:  # of a medium that fails as the array starts or ends
+        except (UserError, VolumeError, OSError) as error:  # including backing store errors at start or stop
             print(f"pairvol-array: {error}", file=sys.stderr)
             return 2
         return 0

@@ -1,4 +1,4 @@
-"""What an array tells of itself to a nexus: that nexus' volumes, and whose sessions it may know of. [IO]"""
+"""Construction of the array status report (LUs, sessions, problems), filtered by the requester's LUN mask. [IO]"""
 
 import time
 from collections.abc import Iterable, Mapping
@@ -23,9 +23,11 @@ def build_array_report(
     troubles: Iterable[str],
     nexus: ITNexus,
 ) -> ArrayReport:
-    """``base`` is where relative paths of volumes begin; ``since`` when the array has started, in seconds since 1970.
+    """Build the status report for ``nexus``.
 
-    Whoever does not see all volumes hears of no sessions but those of his own host, and of no ``troubles``.
+    ``base`` is the base directory of relative volume paths, and ``since`` the array's start time as a Unix timestamp.
+    If LUN masking restricts the nexus, the report has only its visible LUs, its own initiator's sessions, and no
+    array-wide problems.
     """
     visible = server.visible_units(nexus)
     everything = visible is server.logical_units

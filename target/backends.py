@@ -1,4 +1,4 @@
-"""Where the volumes of an array are kept: how each kind is opened, and what all kinds are asked. [IO]"""
+"""Opening of backing stores (memory, file, block device, NBD, Ceph RBD), and operations common to all of them. [IO]"""
 
 from pathlib import Path
 from typing import TypeAlias
@@ -30,7 +30,7 @@ BackingStore: TypeAlias = FileVolume | MemoryVolume | NbdVolume | RbdVolume
 
 
 class Backends:
-    """Opens the media of one array."""
+    """A factory for the backing stores of one array. It also holds their encryption keys and Ceph gateways."""
 
     def __init__(self) -> None:
         self._keys: dict[str, KeyFile | MemoryKey] = {}
@@ -38,7 +38,7 @@ class Backends:
         self._gateways: dict[BackingStore, Gateway] = {}
 
     async def open(self, config: VolumeConfig, array: ArrayConfig) -> BackingStore:
-        """Raises UserError."""
+        """Open the backing store of a volume, creating its file if necessary. Raises UserError."""
         if (
             config.remote_url is not None
             and [each.remote_url for each in array.volumes if each.ceph_conf == config.ceph_conf].count(
@@ -61,7 +61,7 @@ class Backends:
     def _open_file(self, config: VolumeConfig, path: Path) -> FileVolume:
         if config.encrypted and is_block_device(path):
             raise UserError(f"volume {config.name}: block device {config.file} has no place for a key beside it")
-        if config.encrypted:  # first: a file that is there without its key stays as it is
+        if config.encrypted:  # open the key first, so that an existing file without a key is not modified
             self._keys[config.name] = KeyFile.open(path)
         else:
             check_has_no_key(path)
@@ -94,46 +94,55 @@ class Backends:
         return gateway.volume
 
     def attach(self, unit: LogicalUnit, medium: BackingStore, server: DeviceServer) -> None:
-        """Make the unit one with those of the medium's other gateways, if it can have any."""
+        """Synchronize the LU's SCSI state with the other gateways if its backing store is an unpaired RBD image."""
         if gateway := self._gateways.pop(medium, None):
             GatewayUnit(gateway, server, unit)
 
     def wrap_volume(self, name: str, medium: Volume, *, encrypted: bool = False) -> Volume:
-        """The volume of that name, as hosts see it without a pair."""
+        """Return the ``Volume`` that serves host I/O for an unpaired volume.
+
+        An encrypted volume or a block device gets its filter; any other backing store is returned unchanged.
+        """
         if encrypted:
             assert isinstance(medium, FileVolume | MemoryVolume)
             return EncryptedVolume(medium, self._keys[name])
         return DeviceVolume(medium) if isinstance(medium, FileVolume) and is_block_device(medium.path) else medium
 
     def on_closed(self, medium: BackingStore) -> None:
-        """Remember what its disk could not keep, in case a reload brings the volume back."""
+        """Remember the lost writes of a closed file volume, in case a later reload adds the same file again."""
         if isinstance(medium, FileVolume) and medium.has_lost_writes:
             self._lost_writes[medium.path.resolve()] = medium.unflushed
 
 
 def persistent_volume_id(medium: Volume) -> str:
-    """What it is known by over a restart; "" for one in memory."""
+    """Return the volume ID, which is stable across restarts, or "" for an in-memory volume."""
     return medium.volume_id if isinstance(medium, FileVolume | NetworkVolume) else ""
 
 
 def get_volume_id(medium: BackingStore) -> str:
-    """What is in memory is new with each start, and so is its identity: hosts must not take it for the old one."""
+    """Return the persistent volume ID, or a new random ID for an in-memory volume.
+
+    An in-memory volume is empty after every start, so hosts must not mistake it for the previous disk.
+    """
     return persistent_volume_id(medium) or generate_volume_id()
 
 
 def is_stalled(medium: Volume) -> bool:
-    """True while its disk does not answer."""
+    """Return True while I/O to the backing store is stalled."""
     return isinstance(medium, FileVolume | NetworkVolume) and medium.is_stalled
 
 
 def set_paired(medium: Volume, paired: bool) -> None:
-    """A pair has its own rules for a disk that does not answer."""
+    """Disable a network volume's request timeout while it is paired, because the pair's disk watchdog applies."""
     if isinstance(medium, NetworkVolume):
         medium.timeout_seconds = None if paired else REQUEST_TIMEOUT_SECONDS
 
 
 def backing_size_bytes(medium: BackingStore, config: VolumeConfig) -> int:
-    """How large it is where it is kept, which may be more than is served."""
+    """Return the current size of the backing store in bytes, which may exceed the size served to hosts.
+
+    For a block device, the result is capped at the configured size.
+    """
     if isinstance(medium, NetworkVolume):
         return medium.backing_bytes
     if not isinstance(medium, FileVolume):

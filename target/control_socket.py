@@ -26,7 +26,7 @@ REQUEST_TIMEOUT_SECONDS = 5.0
 ACCEPT_RETRY_SECONDS = 1.0
 
 Command = Callable[[], Awaitable[str | None]]
-"""Executes a request, and returns None or the reason for its failure."""
+"""A handler that executes a request and returns None or the reason for its failure."""
 
 
 def send_command(path: str, command: str) -> None:
@@ -72,7 +72,7 @@ async def serving_commands(path: str | None, commands: Mapping[str, Command]) ->
 
 
 def _remove_stale_socket(path: str) -> None:
-    """Remove the socket of an array that was killed. Any other file stays, so that bind() fails."""
+    """Remove the socket of an array that was killed. Leave any other file in place, so that bind() fails."""
     with suppress(FileNotFoundError), socket.socket(socket.AF_UNIX) as probe:
         probe.setblocking(False)
         if stat.S_ISSOCK(os.lstat(path).st_mode) and probe.connect_ex(path) == errno.ECONNREFUSED:

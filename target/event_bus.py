@@ -1,13 +1,13 @@
-"""Publishes over MQTT what becomes of pairs, and whether the array is there, for whoever watches. [IO]
+"""Publication of pair states and array presence to an MQTT broker, for monitoring. [IO]
 
-Topics, JSON payloads, all retained:
+All messages are retained and have JSON payloads. The topics are:
 
-- ``pairvol/SERIAL/presence``: ``{"online"}``. The last will says false, and so does an array that is stopped. What the
-  other topics say was true when the array was last online.
-- ``pairvol/SERIAL/pair/NAME``: the latest state of the pair; nothing any more once a reload has removed it.
+- ``pairvol/SERIAL/presence``: ``{"online": true}``. The last will and a clean shutdown set it to false; the other
+  topics then show the last state published before the array went offline.
+- ``pairvol/SERIAL/pair/NAME``: the latest state of the pair. The message is deleted when a reload removes the pair.
 
-Never in the data path: a broker that is slow, gone or wrong changes no SCSI result. What it is told is the latest state
-of each pair, so that what waits for it is bounded.
+Publishing is outside the data path, so a slow or unreachable broker never affects a SCSI command. Only the latest state
+of each pair is queued, which bounds the backlog.
 """
 
 import asyncio
@@ -25,16 +25,16 @@ log = logging.getLogger("pairvol.events")
 
 MAX_PAIR_STATES = 4096
 _KEEPALIVE_SECONDS = 10
-"""The broker publishes the will of a machine without power after one and a half of them."""
+"""The MQTT keep-alive interval. The broker publishes the last will after 1.5 intervals of silence."""
 _DISCONNECT_TIMEOUT_SECONDS = 2.0
 _TOMBSTONE = ""
-"""As a retained message it has the broker forget the one before (MQTT 3.1.1, 3.3.1.3)."""
+"""An empty payload, which makes the broker delete the topic's retained message (MQTT 3.1.1, 3.3.1.3)."""
 
 
 class EventBus:
-    """A state that was not published before the next one of the same pair is not published at all.
+    """The MQTT publisher of one array. A newer state of a pair replaces any state that is still unpublished.
 
-    Raises UserError when the broker's password or certificates cannot be read.
+    The constructor raises UserError if the broker's password or certificates cannot be read.
     """
 
     def __init__(self, broker: Broker, serial: str) -> None:
@@ -47,8 +47,8 @@ class EventBus:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Connect in the background, again and again."""
-        # A new connection of the same name ends the old one, whose will so comes before what the new one says.
+        """Start a background task that connects to the broker and reconnects after failures."""
+        # Reusing the client ID closes the old connection, so its last will precedes the new connection's messages.
         identifier = f"pairvol-array-{self._serial}"
         running = self._connection.run(
             self._last_will, self._serve, keepalive=_KEEPALIVE_SECONDS, identifier=identifier
@@ -56,13 +56,13 @@ class EventBus:
         self._task = asyncio.create_task(running)
 
     async def stop(self) -> None:
-        """Say goodbye and disconnect; a broker that does not answer is left to find out by itself."""
+        """Publish the offline presence and disconnect. Wait at most 2 s; after that the last will applies."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait([self._task], timeout=_DISCONNECT_TIMEOUT_SECONDS)
 
     def publish(self, status: PairStatus) -> None:
-        """Tell the world; never waits."""
+        """Queue the pair's status for publication. Never blocks."""
         message = {
             "pair": status.pair_name,
             "role": status.role.label,
@@ -80,7 +80,7 @@ class EventBus:
         self._wakeup.set()
 
     def remove_pair(self, pair_name: str) -> None:
-        """The pair is gone: the broker forgets its state, if it can be told before the array ends."""
+        """Queue the deletion of the pair's retained message. The deletion is lost if the array exits first."""
         topic = f"pairvol/{self._serial}/pair/{pair_name}"
         if self._latest.pop(topic, None) is not None:
             self._unpublished[topic] = _TOMBSTONE
@@ -92,9 +92,9 @@ class EventBus:
         return aiomqtt.Will(self._presence_topic, _presence_payload(False), qos=1, retain=True)
 
     async def _serve(self, client: aiomqtt.Client) -> None:
-        """Publish until the connection breaks; reading, though nothing comes, is how an idle client learns that."""
+        """Publish until the connection fails. Also read, because an idle client detects a disconnect only that way."""
         gone = {topic: text for topic, text in self._unpublished.items() if text == _TOMBSTONE}
-        self._unpublished = gone | self._latest  # a broker that was restarted may have forgotten them
+        self._unpublished = gone | self._latest  # a restarted broker may have lost its retained messages
         sides = {asyncio.create_task(self._publish_loop(client)), asyncio.create_task(_discard_messages(client))}
         try:
             done, _ = await asyncio.wait(sides, return_when=asyncio.FIRST_COMPLETED)
@@ -108,7 +108,10 @@ class EventBus:
                 await client.publish(self._presence_topic, _presence_payload(False), qos=1, retain=True)
 
     async def _publish_loop(self, client: aiomqtt.Client) -> None:
-        """The states first: who reads that the array is online can rely on them."""
+        """Publish all pair states, then the online presence, then each update.
+
+        This order ensures that the states are current when a subscriber sees the array online.
+        """
         await self._publish_states(client)
         await client.publish(self._presence_topic, _presence_payload(True), qos=1, retain=True)
         while not is_cancelled():

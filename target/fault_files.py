@@ -1,4 +1,4 @@
-"""Faults of served volumes out of files, for those who test initiators against an array of their own. [IO]"""
+"""Fault injection from files (the ``faults`` setting of a volume), for testing initiators. [IO]"""
 
 import asyncio
 import logging
@@ -14,31 +14,31 @@ from target.configuration.config import ArrayConfig
 log = logging.getLogger("pairvol.array")
 
 POLL_SECONDS = 0.1
-"""A file that has changed holds so soon."""
+"""The interval at which fault files are checked for changes."""
 _MAX_LOGGED_FAULTS = 4
 
 
 def read_fault_files(config: ArrayConfig) -> Mapping[int, tuple[Fault, ...]]:
-    """By LUN, the faults of volumes that have a file for them; raises UserError."""
+    """Read the fault file of each volume that has one, and return the faults by LUN. Raises UserError."""
     return {lun: _read_faults(path) for lun, path in _fault_file_paths(config).items()}
 
 
 class FaultFileWatcher:
-    """Puts faults into force whenever their files change."""
+    """A poller that applies each volume's fault file to its LU whenever the file changes."""
 
     def __init__(self, array: Array) -> None:
         self._array = array
         self._poll_task: asyncio.Task[None] | None = None
 
     def watch(self, config: ArrayConfig) -> None:
-        """From now on the files of this configuration."""
+        """Apply the fault files of ``config`` now, and poll them instead of the previous ones."""
         self.stop()
         if files := _fault_file_paths(config):
             versions = {lun: self._reload(lun, path) for lun, path in files.items()}
             self._poll_task = asyncio.create_task(self._poll(files, versions))
 
     def stop(self) -> None:
-        """The volumes keep the faults that they have."""
+        """Stop polling. The injected faults remain active."""
         if self._poll_task is not None:
             self._poll_task.cancel()
 
@@ -78,7 +78,7 @@ def _read_faults(path: Path) -> tuple[Fault, ...]:
 
 
 def _file_version(path: Path) -> tuple[int, ...]:
-    """What tells one content of a file from the next."""
+    """Return the file's inode, modification time and size for change detection, or () if ``stat`` fails."""
     try:
         status = os.stat(path)
     except OSError:

@@ -32,7 +32,7 @@ _UnitsByVolume = Mapping[str, LogicalUnit]
 
 
 class Reloader:
-    """Handler of SIGHUP and ``--reload``; runs one reload at a time. ``read_config`` raises UserError."""
+    """The handler of SIGHUP and ``--reload``, which runs one reload at a time. ``read_config`` may raise UserError."""
 
     def __init__(self, array: Array, faults: FaultFileWatcher, read_config: Callable[[], ArrayConfig]) -> None:
         self._array = array

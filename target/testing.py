@@ -1,6 +1,20 @@
-"""An iSCSI array for each test that asks for one: in milliseconds, without root, with errors on demand. [IO]
+"""Pytest fixtures that give each test its own iSCSI target, with fault injection. [IO]
 
-One line in your ``conftest.py`` brings the fixtures: ``pytest_plugins = ["target.testing"]``
+An array runs in a thread of the test process, starts in milliseconds and needs no root. To enable the fixtures, add
+``pytest_plugins = ["target.testing"]`` to your ``conftest.py``.
+
+- ``iscsi_array``: an :class:`IscsiArray` with one 64 MiB volume in memory.
+- ``iscsi_array_factory``: a function that starts arrays with other volumes or access rules.
+- ``array_pair``: an :class:`ArrayPair`, two sites with synchronous replication.
+- ``witness_url``: the URL of an embedded witness.
+
+Example::
+
+    def test_client_retries_when_busy(iscsi_array):
+        iscsi_array.busy(times=2)
+        my_client.read(iscsi_array.url, lba=0)
+
+Without pytest's fixtures, call :func:`start_array` and then :meth:`IscsiArray.close`.
 """
 
 import asyncio
@@ -33,40 +47,50 @@ DEFAULT_VOLUMES = ("64MiB",)
 
 
 class IscsiArray:
-    """An array that runs in a thread of this process until it is closed.
+    """An array that runs in a background thread of this process until :meth:`close` is called.
 
-    Whatever is asked of it here has happened when the call returns.
+    All methods are synchronous: a change is in effect when the call returns.
+
+    The fault injection methods add to the faults that are already active, and share these arguments:
+
+    - ``on``: restrict the fault to ``"read"``, ``"write"`` or ``"flush"``. None matches reads and writes.
+    - ``times``: the number of commands to affect. None means all commands until :meth:`heal` is called.
+    - ``lun``: the LUN of the volume, 0 by default.
+
+    They raise UserError if an argument is invalid.
     """
 
     def __init__(self, config: ArrayConfig) -> None:
         self._exit_stack = ExitStack()
         self.thread = LoopThread("iSCSI array")
-        """Where it runs."""
+        """The thread that runs the array's event loop."""
         self._exit_stack.callback(self.thread.stop)
         try:
             self.array = self.thread.run(_start_array(config))
-            """To be used in :attr:`thread` only."""
+            """The underlying ``Array``. It is not thread-safe; use it only from :attr:`thread`."""
         except BaseException:
             self._exit_stack.close()
             raise
         self._exit_stack.callback(lambda: self.thread.run(self.array.stop()))
         self.urls: tuple[str, ...] = tuple(self.array.urls)
-        """``iscsi://HOST:PORT/TARGET/LUN`` of each volume, as libiscsi and QEMU take it."""
+        """The URL of each volume in LUN order, as ``iscsi://HOST:PORT/TARGET/LUN``; accepted by libiscsi and QEMU."""
 
     def close(self) -> None:
-        """Its devices first. More than once does no harm."""
+        """Close the devices opened through this object, then stop the array. May be called more than once."""
         self._exit_stack.close()
 
     @property
     def url(self) -> str:
-        """That of the first volume."""
+        """The ``iscsi://`` URL of the first volume."""
         return self.urls[0]
 
     def device(self, lun: int = 0, host: str = "host-a") -> PyscsiDevice:
-        """A pyscsi device, logged in. Another ``host`` is another initiator, as tests of reservations need it."""
-        return self._exit_stack.enter_context(PyscsiDevice(self.urls[lun], f"iqn.2026-11.org.pairvol:{host}"))
+        """Log in to ``lun`` and return a pyscsi device, which is closed together with the array.
 
-    # ------------------------------------------------------------------------------------------------ what goes wrong
+        The initiator name is ``iqn.2026-11.org.pairvol:HOST``. Use different values of ``host`` to act as different
+        initiators, for example in reservation tests.
+        """
+        return self._exit_stack.enter_context(PyscsiDevice(self.urls[lun], f"iqn.2026-11.org.pairvol:{host}"))
 
     def fail(
         self,
@@ -78,36 +102,37 @@ class IscsiArray:
         times: int | None = None,
         lun: int = 0,
     ) -> None:
-        """Commands that touch these blocks end with MEDIUM ERROR, and say which block it was.
+        """Fail commands that access ``blocks`` logical blocks starting at ``lba`` with MEDIUM ERROR.
 
-        ``on``: "read", "write" or "flush" alone. ``lba`` None: whichever blocks. ``sense``: another sense key, and
-        another additional sense code (ASC << 8 | ASCQ). ``times``: so many commands, and then no more.
+        If ``lba`` is None, all blocks fail. The sense data reports the first affected LBA. ``sense`` replaces the error
+        with ``(sense key, ASC << 8 | ASCQ)``, for example ``(0x4, 0x4400)`` for HARDWARE ERROR, internal target
+        failure. ``lba`` cannot be combined with ``on="flush"``.
         """
         self._add_fault(lun, Fault(FaultKind.FAIL, _parse_access(on), lba, blocks, times, sense=sense))
 
     def full(self, *, times: int | None = None, lun: int = 0) -> None:
-        """Writes find no space: DATA PROTECT, SPACE ALLOCATION FAILED WRITE PROTECT."""
+        """Fail writes as if the backing store were full: DATA PROTECT, space allocation failed (7/27/07)."""
         self._add_fault(lun, Fault(FaultKind.FULL, times=times))
 
     def busy(self, times: int | None = None, on: str | None = None, *, lun: int = 0) -> None:
-        """Reads and writes end with BUSY."""
+        """Complete reads and writes with BUSY status, without executing them."""
         self._add_fault(lun, Fault(FaultKind.BUSY, _parse_access(on), times=times))
 
     def delay(self, seconds: float, on: str | None = None, *, times: int | None = None, lun: int = 0) -> None:
-        """Reads and writes begin so much later. They can be aborted meanwhile."""
+        """Delay the start of each read and write by ``seconds`` (at most 3600). A delayed command can be aborted."""
         self._add_fault(lun, Fault(FaultKind.DELAY, _parse_access(on), times=times, seconds=seconds))
 
     def fault(self, words: str, *, lun: int = 0) -> None:
-        """The same in words, as in a file of faults: ``fail,on=read,lba=100``."""
+        """Add a fault given in the syntax of a fault file, such as ``fail,on=read,lba=100``."""
         self._add_fault(lun, parse_fault(words, "fault"))
 
     def heal(self) -> None:
-        """No volume has any faults left."""
+        """Remove all injected faults from all volumes."""
         for lun in range(len(self.urls)):
             self.thread.call(partial(self._set_faults, lun, ()))
 
     def drop_sessions(self) -> None:
-        """All connections break; initiators may log in again at once."""
+        """Close all iSCSI connections without a logout. Initiators may log in again immediately."""
         portal = self.array.portal
         assert portal is not None, "it has started"
         self.thread.call(lambda: portal.drop_all("a fault on demand"))
@@ -138,9 +163,11 @@ async def _start_array(config: ArrayConfig) -> Array:
 
 
 def start_array(volumes: Sequence[str] = DEFAULT_VOLUMES, access: Sequence[str] = ()) -> IscsiArray:
-    """On a free port of 127.0.0.1. ``volumes`` and ``access`` have the words of ``--volume`` and ``--access``.
+    """Start an array on a free port of 127.0.0.1. The caller must close the returned array.
 
-    See ``pairvol-array --help``. LUNs count from 0. Raises UserError.
+    Each element of ``volumes`` is a ``--volume`` value, such as ``"1GiB,block=4096"``; LUNs are numbered from 0. Each
+    element of ``access`` is an ``--access`` value, such as ``"read-only"``. ``pairvol-array --help`` lists the syntax.
+    Raises UserError if a value is invalid or a volume cannot be opened.
     """
     words = ["--portal", "127.0.0.1:0"]
     words += [word for volume in volumes for word in ("--volume", volume)]
@@ -149,7 +176,10 @@ def start_array(volumes: Sequence[str] = DEFAULT_VOLUMES, access: Sequence[str] 
 
 
 class Site(IscsiArray):
-    """An array with pairs, and the shim through which the hosts of its site go."""
+    """One site of an :class:`ArrayPair`: an array and the shim through which the site's hosts connect.
+
+    ``urls`` address the array directly, and ``shim_urls`` the same LUNs through the shim.
+    """
 
     def __init__(self, config: ArrayConfig) -> None:
         super().__init__(config)
@@ -157,25 +187,25 @@ class Site(IscsiArray):
         self.shim_urls: tuple[str, ...] = ()
 
     def start_shim(self) -> None:
-        """What logs in before its pairs are made knows other disks."""
+        """Start the shim and set ``shim_urls``. Create the pairs first, because that changes the S-VOLs' WWIDs."""
         shim = serve_shim(ShimConfig(Address("127.0.0.1", 0), parse_unit_url(self.url, "").address, 3.0, self._serial))
         self.shim_urls = self.thread.run(shim.__aenter__())
         self._exit_stack.callback(lambda: self.thread.run(shim.__aexit__(None, None, None)))
 
     @property
     def pairs(self) -> list[PairControl]:
-        """Its halves of them."""
+        """The controllers of this site's replicas, one per pair. Run their coroutines in :attr:`thread`."""
         assert self.array.peer is not None
         return list(self.array.peer.controls.values())
 
     @property
     def link_address(self) -> tuple[str, int]:
-        """For the other array."""
+        """The host and port on which this array listens for the replication link."""
         assert self.array.peer is not None
         return self.array.peer.link.listen_address
 
     def host(self, lun: int = 0) -> PyscsiDevice:
-        """A pyscsi device of a host at this site, logged in through the shim."""
+        """Log in to ``lun`` through the shim as this site's host, and return a pyscsi device."""
         name = f"iqn.2026-11.org.pairvol:host-{self._serial}"
         return self._exit_stack.enter_context(PyscsiDevice(self.shim_urls[lun], name))
 
@@ -209,15 +239,17 @@ volume = "{name}"
 
 
 class ArrayPair:
-    """Two sites, ``a`` and ``b``. LUN 0 is a quorum disk that no host has won; LUN 1 is mirrored from ``a`` to ``b``.
+    """Two connected sites, ``a`` and ``b`` (each a :class:`Site`), with two pairs of 16 MiB volumes.
 
-    State and volumes lie in ``directory``.
+    LUN 0 is a quorum disk that is armed (split), so that the first host to send RESERVE wins it. LUN 1 is a data volume
+    in state PAIR, with its P-VOL at ``a``. State and volume files are stored in ``directory``. Methods that wait for a
+    state raise TimeoutError after 10 s.
     """
 
     def __init__(self, directory: Path) -> None:
         self._exit_stack = ExitStack()
         try:
-            self.b = self._start_site("b", directory, ("127.0.0.1", 9))  # array A dials: it has the lower serial number
+            self.b = self._start_site("b", directory, ("127.0.0.1", 9))  # a dummy peer address: site A connects to B
             self._link_proxy = LinkProxy(self.b.link_address)
             peer = self.b.thread.run(self._link_proxy.listen())
             self._exit_stack.callback(lambda: self.b.thread.run(self._link_proxy.close()))
@@ -230,20 +262,20 @@ class ArrayPair:
             raise
 
     def close(self) -> None:
-        """More than once does no harm."""
+        """Stop both sites. May be called more than once."""
         self._exit_stack.close()
 
     def wait_until_mirrored(self) -> None:
-        """Both pairs are in PAIR on return: the host that has won the quorum disk keeps it there."""
+        """Wait until both pairs are in state PAIR at both sites. The quorum pair gets there once a host has won it."""
         self.a.thread.run(self._wait_until(lambda status: status.state is PairState.PAIR))
 
     def cut_link(self) -> None:
-        """The arrays can no longer reach each other; both have suspended their pairs on return."""
+        """Cut the replication link, and wait until both arrays have detected the loss and suspended their pairs."""
         self.b.thread.call(partial(self._link_proxy.cut, CutMode.RESET))
         self.a.thread.run(self._wait_until(_is_partitioned))
 
     def restore_link(self) -> None:
-        """They have met again on return. What becomes of the pairs takes its time."""
+        """Restore the replication link and wait until the arrays have reconnected. Does not wait for a resync."""
         self.b.thread.call(self._link_proxy.restore)
         self.a.thread.run(self._wait_until(lambda status: StatusFlag.LINK_UP in status.flags))
 
@@ -263,10 +295,10 @@ class ArrayPair:
             await pair.request(PairRequest(PairVerb.CREATE, _SERIALS["a"], no_copy=True))
         await self._wait_until(lambda status: status.state is PairState.PAIR)
         quorum, _ = self.a.pairs
-        await quorum.request(PairRequest(PairVerb.SPLIT, _SERIALS["a"]))  # so that a RESERVE can win it
+        await quorum.request(PairRequest(PairVerb.SPLIT, _SERIALS["a"]))  # arm the quorum disk for a RESERVE
 
     async def _wait_until(self, reached: Callable[[PairStatus], bool]) -> None:
-        """Both arrays say so of both pairs; theirs is looked at from another thread, and only read."""
+        """Poll until ``reached`` is true for both pairs at both sites. Reads site B's status from site A's thread."""
         async with asyncio.timeout(_PAIR_TIMEOUT_SECONDS):
             while not all(reached(pair.status()) for site in (self.a, self.b) for pair in site.pairs):  # noqa: ASYNC110
                 await asyncio.sleep(0.001)
@@ -292,25 +324,28 @@ def running_witness(directory: Path) -> Iterator[str]:
 
 
 ArrayFactory: TypeAlias = Callable[..., IscsiArray]
-"""Takes the arguments of :func:`start_array`."""
+"""The type of the ``iscsi_array_factory`` fixture: a function with the signature of :func:`start_array`."""
 
 
 @pytest.fixture
 def iscsi_array_factory() -> Iterator[ArrayFactory]:
-    """Starts arrays, as many as a test wants: ``iscsi_array_factory(["1GiB,block=4096"], ["read-only"])``."""
+    """A function that starts an array, with the arguments of :func:`start_array`. All arrays stop after the test.
+
+    Example: ``iscsi_array_factory(["1GiB,block=4096"], ["read-only"])``.
+    """
     with ExitStack() as arrays:
         yield lambda *arguments, **options: arrays.enter_context(closing(start_array(*arguments, **options)))
 
 
 @pytest.fixture
 def iscsi_array(iscsi_array_factory: ArrayFactory) -> IscsiArray:
-    """One array with a volume of 64 MiB in memory."""
+    """A running array with one 64 MiB in-memory volume at LUN 0. It stops after the test."""
     return iscsi_array_factory()
 
 
 @pytest.fixture
 def array_pair(tmp_path: Path) -> Iterator[ArrayPair]:
-    """Two sites, each with an array and a shim, and two mirrored volumes."""
+    """Two running sites, each with an array and a shim, that replicate a quorum disk and a data volume."""
     with closing(ArrayPair(tmp_path)) as pair:
         yield pair
 

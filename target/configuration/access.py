@@ -1,4 +1,7 @@
-"""Access rules as they are configured: ``[[access]]`` tables and ``--access`` words. Secrets are only named here."""
+"""Parsing of access rules: ``[[access]]``, ``[discovery]``, ``--access`` and ``--discovery``.
+
+A rule holds only the location of each CHAP secret; ``credentials.py`` reads the secrets.
+"""
 
 import re
 from collections.abc import Collection, Mapping, Sequence
@@ -13,7 +16,7 @@ from storage_model.standards.iscsi_chap import MAX_NAME_BYTES
 from target.configuration.table import ConfigTable
 
 MAX_RULES = 1024
-MAX_PATTERN_LENGTH = 223  # of an iSCSI name, RFC 7143 §4.2.7.1
+MAX_PATTERN_LENGTH = 223  # the maximum length of an iSCSI name (RFC 7143 §4.2.7.1)
 
 _REPEATABLE_KEYS = ("address", "lun")
 _ACCOUNT_KEYS = tuple(
@@ -26,13 +29,17 @@ Network = IPv4Network | IPv6Network
 
 @dataclass(frozen=True, slots=True)
 class AccountConfig:
+    """A CHAP user name and the location of its secret."""
     user: str
     secret: SecretSource
 
 
 @dataclass(frozen=True, slots=True)
 class AccessConfig:
-    """One rule. ``addresses`` empty: any; ``luns`` None: all of them."""
+    """One access rule: the initiators that it matches, the LUNs that they see, and their CHAP accounts.
+
+    Empty ``addresses`` match any source address. If ``luns`` is None, all LUNs are visible.
+    """
 
     initiator: str = "*"
     addresses: tuple[Network, ...] = ()
@@ -42,15 +49,21 @@ class AccessConfig:
     mutual: AccountConfig | None = None
     where: str = field(default="", compare=False)
     near: bool | None = None
-    """Whether these hosts are at this array's site: where a pair is stretched they are led to the array at theirs."""
+    """True if the matching hosts are at this array's site, False if at the peer's, None if unknown.
+
+    For a stretched pair, ALUA reports the array at the host's own site as active/optimized.
+    """
 
 
 NO_AUTH = AccessConfig()
-"""For discovery, by default."""
+"""The default rule for discovery sessions, which requires no authentication."""
 
 
 def parse_access(source: str, entries: Sequence[Any]) -> tuple[AccessConfig, ...]:
-    """The ``[[access]]`` tables of the file ``source``. Secret files are relative to that file's directory."""
+    """Parse the ``[[access]]`` tables of the file ``source``. Raises UserError.
+
+    Paths of secret files are relative to the directory of ``source``.
+    """
     if len(entries) > MAX_RULES:
         raise UserError(f"{source}: {len(entries)} access rules, at most {MAX_RULES} are possible")
     return tuple(_parse_rule(source, number, entry) for number, entry in enumerate(entries))
@@ -80,7 +93,7 @@ def _parse_rule(source: str, number: int, entry: Any) -> AccessConfig:
 
 
 def parse_discovery(source: str, values: Any) -> AccessConfig:
-    """The ``[discovery]`` table: with which account an initiator looks for targets; without one, with none."""
+    """Parse ``[discovery]``, the CHAP accounts for discovery sessions. An empty table disables authentication."""
     table = ConfigTable(source, "discovery", values)
     chap, mutual = _parse_table_accounts(table)
     table.reject_unknown_keys()
@@ -88,7 +101,7 @@ def parse_discovery(source: str, values: Any) -> AccessConfig:
 
 
 def _parse_table_accounts(table: ConfigTable) -> tuple[AccountConfig | None, AccountConfig | None]:
-    """That of the initiator, and that of the array, which proves itself to it."""
+    """Return the initiator's CHAP account and the target's mutual CHAP account, each None if not configured."""
     accounts: dict[str, AccountConfig | None] = {}
     for name in ("chap", "mutual"):
         user, file, variable = (table.take(f"{name}_{key}", str) for key in ("user", "secret_file", "secret_env"))
@@ -98,9 +111,10 @@ def _parse_table_accounts(table: ConfigTable) -> tuple[AccountConfig | None, Acc
 
 
 def parse_access_option(text: str, number: int = 0) -> AccessConfig:
-    """``--access initiator=PATTERN,address=NETWORK,lun=N,read-only,chap-user=NAME,chap-secret-file=PATH,…``.
+    """Parse ``--access initiator=PATTERN,address=NETWORK,lun=N,read-only,chap-user=NAME,chap-secret-file=PATH,…``.
 
-    ``address`` and ``lun`` may repeat. Errors never show a word's value: somebody may have put a secret there.
+    ``number`` is the zero-based position among the ``--access`` options. ``address`` and ``lun`` may repeat. Raises
+    UserError. The message does not echo the whole option or an account's values, because they may contain a secret.
     """
     where = f"--access (number {number + 1})"
     single, repeated = _split_option(text, where, ("initiator", *_ACCOUNT_KEYS), _REPEATABLE_KEYS, (_READ_ONLY,))
@@ -117,7 +131,7 @@ def parse_access_option(text: str, number: int = 0) -> AccessConfig:
 
 
 def parse_discovery_option(text: str) -> AccessConfig:
-    """``--discovery chap-user=NAME,chap-secret-file=PATH,mutual-user=NAME,…``."""
+    """Parse ``--discovery chap-user=NAME,chap-secret-file=PATH,mutual-user=NAME,…``. Raises UserError."""
     where = "--discovery"
     single, _ = _split_option(text, where, _ACCOUNT_KEYS)
     chap, mutual = _parse_option_accounts(single, where)
@@ -127,7 +141,7 @@ def parse_discovery_option(text: str) -> AccessConfig:
 def _split_option(
     text: str, where: str, once: Sequence[str], repeatable: Sequence[str] = (), flags: Sequence[str] = ()
 ) -> tuple[dict[str, str], dict[str, list[str]]]:
-    """The values of the words that may be there once, flags among them, and of those that may repeat."""
+    """Split a comma-separated option into its single values (a flag has the value "") and its repeatable values."""
     repeated: dict[str, list[str]] = {key: [] for key in repeatable}
     single: dict[str, str] = {}
     for word in text.split(","):
@@ -148,7 +162,7 @@ def _split_option(
 
 
 def _parse_option_accounts(words: Mapping[str, str], where: str) -> tuple[AccountConfig | None, AccountConfig | None]:
-    """Read the accounts for CHAP and mutual CHAP from the words of a command-line option."""
+    """Return the CHAP account and the mutual CHAP account from the settings of a command-line option."""
     accounts = {
         name: _parse_account(
             words.get(f"{name}-user"),
@@ -163,7 +177,7 @@ def _parse_option_accounts(words: Mapping[str, str], where: str) -> tuple[Accoun
 
 
 def check_luns(rules: Sequence[AccessConfig], luns: Collection[int]) -> None:
-    """A rule for a LUN that no volume has is a slip of the pen: UserError."""
+    """Raise UserError if a rule names a LUN that is not in ``luns``, because that is probably a typing error."""
     for rule in rules:
         for lun in rule.luns or ():
             if lun not in luns:
@@ -177,7 +191,7 @@ def _check_pattern(text: str, where: str) -> str:
 
 
 def _parse_network(text: object, where: str) -> Network:
-    """An address or a network, IPv4 or IPv6. An IPv4 one in IPv6's clothes (RFC 4291 §2.5.5.2) is IPv4."""
+    """Parse an IP address or network. An IPv4-mapped IPv6 address (RFC 4291 §2.5.5.2) is converted to IPv4."""
     try:
         network = ip_network(str(text))
     except ValueError:
@@ -199,7 +213,10 @@ def _parse_lun(value: object, where: str) -> int:
 def _parse_account(
     user: str | None, file: str | None, variable: str | None, where: str, separator: str
 ) -> AccountConfig | None:
-    """``where`` ends with the account's prefix, so that a key can be named by adding to it."""
+    """Validate the settings of one CHAP account; return None if none of them is given. Raises UserError.
+
+    ``where`` ends with the account's key prefix, such as ``chap_``; error messages append the rest of the key.
+    """
     secret_file, secret_env = f"secret{separator}file", f"secret{separator}env"
     if user is None:
         if file is not None or variable is not None:

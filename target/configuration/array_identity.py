@@ -1,4 +1,4 @@
-"""What an array is called that nobody has named: another one than any other array, and lasting. [IO]"""
+"""Default serial number and IQN for an array whose configuration has neither. [IO]"""
 
 import secrets
 from collections.abc import Sequence
@@ -8,18 +8,18 @@ from storage_model.options.address import Address, format_address
 from target.runtime.machine_identity import machine_identity
 
 _MIN_SERIAL = 10**11
-"""Twelve digits, which is what a serial number may have."""
+"""The smallest number with twelve digits, the maximum length of a serial number."""
 
 
 def generate_serial() -> str:
-    """A serial number that no other array has."""
+    """Return a random twelve-digit serial number."""
     return str(_MIN_SERIAL + secrets.randbelow(9 * _MIN_SERIAL))
 
 
 def serial_from_portals(portals: Sequence[Address]) -> str:
-    """The serial number of an array that keeps nothing: the same whenever it is started on this machine and portal.
+    """Derive the serial number of an array without a state directory from the machine's identity and the portals.
 
-    With a port that is free at the moment there is no such place, and it is drawn.
+    The result is stable across restarts. If a portal has port 0, the address is not stable, so the result is random.
     """
     if any(port == 0 for _, port in portals):
         return generate_serial()
@@ -28,5 +28,5 @@ def serial_from_portals(portals: Sequence[Address]) -> str:
 
 
 def default_iqn(serial: str) -> str:
-    """The iSCSI name of the array with this serial number."""
+    """Return the default iSCSI target name of the array with this serial number."""
     return f"iqn.2026-11.org.pairvol:array-{serial}"

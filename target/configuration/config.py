@@ -1,6 +1,6 @@
-"""What an array is told to be: TOML or command-line words to frozen dataclasses.
+"""The array's configuration as a frozen dataclass, and the parser of the TOML configuration file.
 
-Every error is one line that names the file, the key and the value.
+Every error is a one-line UserError that names the file, the key and the value.
 """
 
 import re
@@ -32,7 +32,11 @@ _IQN = re.compile(r"iqn\.\d{4}-\d{2}\.[a-z0-9.-]+(:[A-Za-z0-9.:_-]+)?|eui\.[0-9A
 
 @dataclass(frozen=True, slots=True)
 class ArrayConfig:
-    """One array. ``iqn`` and ``serial`` are empty where nobody has given them: see ``array_name``."""
+    """The configuration of one array.
+
+    ``iqn`` and ``serial`` are empty if not configured; ``Array.start`` then chooses defaults. ``source`` is the path of
+    the configuration file, used in error messages and to resolve relative paths.
+    """
 
     iqn: str = ""
     serial: str = ""
@@ -44,31 +48,37 @@ class ArrayConfig:
     broker: Broker | None = None
     source: str = field(default="command line", compare=False)
     access: tuple[AccessConfig, ...] = ()
-    """Who may log in, and to what; the first rule that fits holds. Empty: everybody, to everything."""
+    """The access rules; the first match applies. If there are none, every initiator may log in and use every LUN."""
     discovery: AccessConfig = NO_AUTH
-    """Only its accounts count: how initiators prove themselves for discovery."""
+    """The CHAP accounts for discovery sessions. The other fields of this rule are unused."""
     portal_groups: tuple[PortalGroupConfig, ...] = ()
-    """Further ones, and settings of group 1, whose portals ``portals`` are (see ``portals.all_portal_groups``)."""
+    """The portal groups other than group 1, and any settings of group 1, whose addresses are in ``portals``."""
     background_rate: int = DEFAULT_BACKGROUND_RATE
-    """Bytes per second that SANITIZE and FORMAT UNIT write, of all volumes together."""
+    """The write rate limit of SANITIZE and FORMAT UNIT in bytes per second, shared by all volumes."""
     witness: WitnessConfig | None = None
-    """Says which array goes on with stretched pairs."""
+    """The witness that decides which array takes over the stretched pairs after a link loss."""
     copy_rate: int = 0
-    """Bytes per second of the initial copies and resyncs that this array drives, together; 0: as fast as they go."""
+    """The rate limit of initial copies and resyncs in bytes per second, or 0 for no limit.
+
+    It is shared by all copies that this array drives for pairs without a ``copy_rate`` of their own.
+    """
     allow_faults: bool = False
-    """Whoever may write a volume may ask for faults that its commands meet, for tests (``pairctl fault``)."""
+    """Whether an initiator with write access to a volume may inject faults into it with ``pairctl fault``."""
     web: WebConfig | None = None
-    """Where the array shows itself."""
+    """The settings of the web UI and the metrics endpoint, or None if they are disabled."""
     trace: tuple[str, ...] = ()
-    """Where what hosts send and hear is written to; see ``traced_serving.Trace``."""
+    """The ``--trace`` destinations: ``cdb`` logs each SCSI command; any other value is the path of a pcapng file."""
 
     def is_paired(self, volume: VolumeConfig) -> bool:
-        """True if one of the pairs has that volume."""
+        """Return True if ``volume`` belongs to a configured pair."""
         return any(pair.volume == volume.name for pair in self.pairs)
 
 
 def parse_background_rate(text: str, where: str) -> int:
-    """Bytes per second. Below the minimum an operation would not come to an end, and its progress look like none."""
+    """Parse the write rate of SANITIZE and FORMAT UNIT, in bytes per second. Raises UserError.
+
+    The minimum is 1 MiB/s, because a slower operation would take too long and appear to make no progress.
+    """
     rate = parse_size(text, where)
     if rate < MINIMUM_BACKGROUND_RATE:
         raise UserError(f"{where}: {text} a second is too slow (at least 1MiB)")
@@ -76,7 +86,7 @@ def parse_background_rate(text: str, where: str) -> int:
 
 
 def assign_default_files(config: ArrayConfig) -> ArrayConfig:
-    """With a state directory, volumes that nobody has given a place live there, each in a file of its name."""
+    """Assign the file ``NAME.img`` in the state directory, if there is one, to each volume without a backing store."""
     if config.state_dir is None:
         return config
     volumes = (
@@ -89,22 +99,26 @@ def assign_default_files(config: ArrayConfig) -> ArrayConfig:
 
 
 def serial_from_iqn(iqn: str) -> str:
-    """An array serial number for an array that was given none: the same for the same name."""
+    """Derive a stable five-digit serial number from the IQN, for an array without a configured serial number."""
     return str(10_000 + int.from_bytes(sha256(iqn.encode()).digest()[:4], "big") % 90_000)
 
 
 def check_iqn(text: str, where: str) -> str:
-    """An iSCSI name (RFC 7143 §4.2.7)."""
+    """Return ``text`` if it is a valid iSCSI name (RFC 7143 §4.2.7); otherwise raise UserError."""
     if not _IQN.fullmatch(text) or len(text) > 223:
         raise UserError(f"{where}: {text!r} is not an iSCSI name (iqn.2026-11.org.example:array, lower case)")
     return text
 
 
 def parse_config(text: str, source: str, credentials_directory: str | None = None) -> ArrayConfig:
-    """A whole configuration file; ``source`` is its name for errors."""
+    """Parse and validate the TOML ``text`` of a configuration file. Raises UserError.
+
+    ``source`` is the file's path, for error messages and relative paths. ``credentials_directory`` is the value of
+    systemd's ``$CREDENTIALS_DIRECTORY``, if it is set.
+    """
     try:
         top = _Table(source, "", expand_credentials(tomllib.loads(text), credentials_directory, source))
-    except (ValueError, RecursionError) as error:  # RecursionError: thousands of brackets; ValueError: of digits
+    except (ValueError, RecursionError) as error:  # RecursionError: deep nesting; ValueError: also a huge integer
         raise UserError(f"{source}: not TOML: {error}") from None
     config = _parse_array(_Table(source, "array", top.take("array", dict, required=True)), source)
     volumes = parse_volumes(source, top.take("volumes", list, []))
@@ -150,7 +164,7 @@ def parse_config(text: str, source: str, credentials_directory: str | None = Non
 
 
 def _parse_array(array: _Table, source: str) -> ArrayConfig:
-    """What the [array] section says."""
+    """Parse the ``[array]`` section."""
     iqn = array.take("iqn", str)
     if iqn is not None:
         check_iqn(iqn, array.key_location("iqn"))
@@ -163,7 +177,7 @@ def _parse_array(array: _Table, source: str) -> ArrayConfig:
     )
     state_dir = array.take("state_dir", str)
     if state_dir is not None:
-        state_dir = array.resolve_path(state_dir)  # not to the working directory: the next start may have another one
+        state_dir = array.resolve_path(state_dir)  # not relative to the working directory, which may change
     rate = array.take("background_rate", str)
     background_rate = DEFAULT_BACKGROUND_RATE
     if rate is not None:

@@ -1,8 +1,7 @@
-"""The access rules of a configuration, with the secrets that it names. [IO]
+"""Loading of the secrets and certificates that the configuration refers to. [IO]
 
-The remote-copy link's key and certificates are read from where the configuration says they are.
-
-The witness's files are read from where the configuration says they are.
+These are the CHAP secrets of the access rules, the key and TLS files of the replication link, and the password and TLS
+files for the witness. Error messages name the configuration key or the file, never a secret.
 """
 
 import logging
@@ -31,9 +30,9 @@ from target.witness.registers import KeyValueStore, NoWitness
 def load_access_rules(
     configs: Sequence[AccessConfig], discovery: AccessConfig = NO_AUTH
 ) -> tuple[tuple[AccessRule, ...], AccessRule]:
-    """The rules, and the one with the accounts for discovery, with their secrets, read now.
+    """Read the CHAP secrets, and return the rules for normal sessions and the rule for discovery sessions.
 
-    Raises UserError, which names places and never a secret.
+    Raises UserError if a secret is unreadable or invalid, or is used for both CHAP and mutual CHAP.
     """
     configs = (*configs, discovery)
     rules = tuple(
@@ -60,7 +59,7 @@ def _load_account(config: AccountConfig | None) -> ChapAccount | None:
 
 
 def _check_secrets_differ(configs: Sequence[AccessConfig], rules: Sequence[AccessRule]) -> None:
-    """No secret may serve both directions: the target would answer an initiator's challenge (RFC 7143 §9.2.1)."""
+    """Raise UserError if a CHAP secret is also a mutual CHAP secret, which allows reflection (RFC 7143 §9.2.1)."""
     initiators = {rule.chap.secret: config.where for rule, config in zip(rules, configs, strict=True) if rule.chap}
     for rule, config in zip(rules, configs, strict=True):
         if rule.mutual is not None and rule.mutual.secret in initiators:
@@ -70,14 +69,14 @@ def _check_secrets_differ(configs: Sequence[AccessConfig], rules: Sequence[Acces
 
 @dataclass(frozen=True, slots=True)
 class LinkSecurity:
-    """What the link has of both."""
+    """The shared key and the TLS contexts of the replication link, each None if not configured."""
 
     key: Secret | None = None
     tls: LinkTls | None = None
 
 
 def load_link_security(config: RemoteCopyConfig) -> LinkSecurity:
-    """Read now. Raises UserError, which names places and never a secret."""
+    """Read the shared key and the TLS files of the replication link. Raises UserError."""
     key = None if config.key is None else read_secret(config.key, "link key", MIN_KEY_BYTES)
     return LinkSecurity(key, None if config.tls is None else _load_tls(config.tls))
 
@@ -104,10 +103,14 @@ _MIN_PASSWORD_BYTES = 1
 
 
 def load_witness(config: WitnessConfig, other_host: str) -> KeyValueStore:
-    """Read now; the other array is at ``other_host``. Raises UserError, which names places and never a secret."""
+    """Read the witness credentials and return an etcd client. ``other_host`` is the peer's host. Raises UserError.
+
+    Returns ``NoWitness`` if all endpoints are non-loopback addresses of this machine and the peer runs elsewhere,
+    because such a witness would fail together with this array.
+    """
     hosts = [endpoint.host for endpoint in config.endpoints]
     if all(map(is_this_machine, hosts)):
-        # It counts where all is tried on one machine, and behind loopback, which may be a tunnel.
+        # Accept a local witness in a single-machine test setup, and on a loopback address, which may be a tunnel.
         if not is_this_machine(other_host) and not any(host == "localhost" or is_loopback(host) for host in hosts):
             return NoWitness(_SAME_MACHINE_REASON)
         log.warning("witness: unless that is a tunnel, %s", _SAME_MACHINE_REASON)

@@ -1,7 +1,7 @@
-"""What a pair was made with. Its record keeps it, so that an edited configuration cannot turn it into another pair.
+"""The parameters with which a pair was created, and the checks that the configuration still matches them.
 
-At the other array, and in its hosts, the pair goes on as it was: a quorum volume that is none any more at one site has
-two winners, and a volume that is another one passes for the copy.
+The parameters are persisted because the peer and its hosts keep relying on them after a local configuration edit. For
+example, if one site drops ``quorum``, two hosts can win the RESERVE; and a substituted file would pass for the replica.
 """
 
 import json
@@ -17,16 +17,16 @@ from target.configuration.pairs import PairConfig
 from target.configuration.volumes import VolumeConfig
 
 MAX_PAIRED_BYTES = 4 << 40
-"""A volume with a pair has at most so many bytes: its differential bitmap travels in one frame."""
+"""The maximum size of a paired volume, limited because its dirty bitmap must fit in one link frame."""
 MAX_GROUP_BYTES = 12 << 40
-"""All volumes of a consistency group have at most so many bytes: their bitmaps travel in one frame."""
+"""The maximum total size of a consistency group, limited because its dirty bitmaps must fit in one link frame."""
 
 
 @dataclass(frozen=True, slots=True)
 class PairParameters:
-    """What the local half was made with.
+    """The parameters with which the local replica was created.
 
-    ``volume`` is the lasting identity of its medium, ``volume_name`` its name in the configuration.
+    ``volume`` is the persistent volume ID of the backing store; ``volume_name`` is the volume's configured name.
     """
 
     volume: str
@@ -38,12 +38,12 @@ class PairParameters:
     peer_serial: str
 
     def encode(self) -> str:
-        """One line of JSON: the form in the metadata store."""
+        """Return the parameters as one line of JSON, for the metadata store."""
         return json.dumps(asdict(self))
 
     @classmethod
     def decode(cls, text: str) -> "PairParameters":
-        """From :meth:`encode`'s form; raises ValueError on anything else."""
+        """Parse the output of :meth:`encode`. Raises ValueError if ``text`` is malformed."""
         try:
             fields: dict[str, Any] = json.loads(text)
             return cls(**{name: kind(fields[name]) for name, kind in _FIELD_TYPES.items()})
@@ -64,14 +64,17 @@ _FIELD_TYPES = {
 
 @dataclass(frozen=True, slots=True)
 class StoredPair:
-    """A pair in the metadata that is not SMPL."""
+    """The persisted state and creation parameters of a pair that is not SMPL."""
 
     state: PairState
     parameters: PairParameters
 
 
 def check_stored_pairs(config: ArrayConfig, known: Mapping[str, StoredPair]) -> None:
-    """Before any file is touched. Raises UserError, one line about the first thing that no longer fits its pair."""
+    """Raise UserError if ``config`` omits or contradicts a persisted pair, or has pairs but no state directory.
+
+    ``known`` holds the persisted pairs by name. Call this before opening any volume, so that no file is modified.
+    """
     if config.pairs and config.state_dir is None:
         raise UserError(f"{config.source}: array.state_dir is missing: pairs must survive a restart")
     pairs = {pair.name: (number, pair) for number, pair in enumerate(config.pairs)}
@@ -99,7 +102,7 @@ def _check_pair(
     facts = (
         (f"volumes[{volume_number}].quorum", volume.quorum, terms.quorum),
         (f"volumes[{volume_number}].block", volume.block_length, terms.block_length),
-        (f"volumes[{volume_number}].size", min(size, terms.size_bytes), terms.size_bytes),  # it may grow
+        (f"volumes[{volume_number}].size", min(size, terms.size_bytes), terms.size_bytes),  # growth is allowed
         (f"pairs[{number}].group", pair.group, terms.group),
         ("remote_copy.peer_serial", peer, terms.peer_serial),
     )
@@ -118,9 +121,10 @@ def _format_toml(value: object) -> str:
 def is_volume_replaced(
     config: ArrayConfig, pair: PairConfig, now: PairParameters, known: Mapping[str, StoredPair]
 ) -> bool:
-    """True if the volume's file is another one than the pair was made with, and nobody knows which.
+    """Return True if the pair's backing store has an unknown volume ID instead of the one it was created with.
 
-    Raises UserError where it is that of another pair, or has another size, unless it is the same one and has grown.
+    Raises UserError if the backing store belongs to another pair, or if its size has changed other than by growth of
+    the original volume.
     """
     was = known.get(pair.name)
     if was is None:
@@ -145,7 +149,7 @@ def is_volume_replaced(
 
 
 def check_sizes(config: ArrayConfig, sizes: Mapping[str, int]) -> None:
-    """``sizes`` of the volumes by their names, in bytes. Raises UserError where a pair or a group has too much."""
+    """Raise UserError if a paired volume or a consistency group is too large. ``sizes`` maps volume names to bytes."""
     for group in sorted({pair.group for pair in config.pairs}):
         volumes = [pair.volume for pair in config.pairs if pair.group == group]
         for volume in volumes:
@@ -163,10 +167,10 @@ def check_sizes(config: ArrayConfig, sizes: Mapping[str, int]) -> None:
 
 
 def first_new_region(was: StoredPair | None, now: PairParameters, *, p_vol: bool) -> int | None:
-    """From where on the halves may differ because the volume has grown; None: it has not.
+    """Return the first bitmap region to mark dirty because the volume has grown, or None if it has not grown.
 
-    Only the P-VOL's array marks what is new, and so for the other one that is nothing: marks at the S-VOL tell of
-    writes that the P-VOL lacks.
+    Only the P-VOL marks the added regions. For an S-VOL the result lies past the end of the volume, because dirty bits
+    on an S-VOL mean that it has writes that the P-VOL lacks.
     """
     if was is None or now.size_bytes <= was.parameters.size_bytes:
         return None

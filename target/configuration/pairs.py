@@ -1,4 +1,4 @@
-"""[[pairs]]: the volumes of which another array has a copy."""
+"""Parsing of ``[[pairs]]``, which lists the volumes that are replicated to the peer."""
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
@@ -15,21 +15,22 @@ from target.configuration.volumes import VolumeConfig, check_name
 
 @dataclass(frozen=True, slots=True)
 class PairConfig:
-    """A pair that this array has one half of."""
+    """The configuration of one pair. ``volume`` is the name of the volume that holds the local replica."""
 
     name: str
     group: str
     volume: str
     fence: FenceLevel
     copy_rate: int | None = None
-    """Bytes per second at which it is copied; None: its part of the array's. 0: as fast as it goes."""
+    """The copy rate limit in bytes per second; 0 for no limit, or None to share the array's limit."""
     is_stretched: bool = False
-    """Hosts read and write it at both arrays, and one of them goes on when they lose each other."""
+    """Whether the pair is active/active: hosts read and write at both arrays, and one takes over after a link loss."""
     uses_read_lease: bool = False
-    """Reads of a stretched pair do not ask the other array, but rely on a lease."""
+    """Whether reads of a stretched pair rely on a lease instead of a confirmation round trip to the peer."""
 
 
 def parse_pairs(source: str, entries: list[Any], volumes: Mapping[str, VolumeConfig]) -> tuple[PairConfig, ...]:
+    """Parse the ``[[pairs]]`` tables of the file ``source``. ``volumes`` is keyed by name. Raises UserError."""
     pairs: dict[str, PairConfig] = {}
     paired: set[str] = set()
     members = Counter[str]()
@@ -52,7 +53,7 @@ def parse_pairs(source: str, entries: list[Any], volumes: Mapping[str, VolumeCon
         if volumes[volume].memory:
             raise UserError(f"{table.key_location('volume')} = {volume!r} is in memory: a paired volume needs a file")
         if volumes[volume].write_protected or volumes[volume].removable:
-            # A copy is written by the other array, and its medium cannot be taken out at one site only.
+            # The peer must be able to write to a replica, and a medium cannot be ejected at only one site.
             kind = "write protected" if volumes[volume].write_protected else "removable"
             raise UserError(f"{table.key_location('volume')} = {volume!r} is {kind}, which a paired volume cannot be")
         if volumes[volume].encrypted:
@@ -85,5 +86,5 @@ def parse_pairs(source: str, entries: list[Any], volumes: Mapping[str, VolumeCon
 
 
 def consistency_groups(pairs: Iterable[PairConfig]) -> frozenset[str]:
-    """The groups of several pairs, which are decided as one."""
+    """Return the names of the groups with more than one pair. The pairs of such a group change state atomically."""
     return frozenset(group for group, count in Counter(pair.group for pair in pairs).items() if count > 1)

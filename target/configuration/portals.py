@@ -1,4 +1,4 @@
-"""The [[portal_groups]] of a configuration, and the portals of a command line."""
+"""Parsing of iSCSI portal groups: ``[[portal_groups]]``, ``--portal`` and ``--advertise``."""
 
 import re
 from collections.abc import Collection, Iterable, Sequence
@@ -12,18 +12,18 @@ from target.configuration.table import ConfigTable, parse_address
 
 MAX_PORTAL_GROUPS = 64
 MAX_PORTALS = 64
-"""One portal group has at most so many portals."""
+"""The maximum number of portals in one portal group."""
 DEFAULT_GROUP_TAG = 1
-"""Its portals are array.portals."""
+"""The tag of the portal group whose addresses are ``array.portals``."""
 
 
 @dataclass(frozen=True, slots=True)
 class PortalGroupConfig:
-    """One portal group: a SCSI target port, and a target port group, of the number ``tag``.
+    """One iSCSI portal group. ``tag`` is also the number of its SCSI target port and of its ALUA target port group.
 
-    ``access_state`` is its initial asymmetric access state; ``redirect``, unless empty, the ``host:port`` that its
-    logins are sent to. ``advertise`` has the ``host:port`` that initiators are told instead of the portals, where these
-    are behind address translation; empty: the portals.
+    ``access_state`` is the initial ALUA state. ``redirect``, unless empty, is the ``host:port`` to which logins are
+    redirected. ``advertise``, unless empty, lists the ``host:port`` addresses that discovery reports instead of
+    ``portals``, for an array behind NAT.
     """
 
     tag: int
@@ -34,14 +34,20 @@ class PortalGroupConfig:
 
 
 def all_portal_groups(portals: Sequence[Address], groups: Iterable[PortalGroupConfig]) -> tuple[PortalGroupConfig, ...]:
-    """The groups that have a portal, by tag. ``portals`` are those of group 1; ``groups`` may have its settings."""
+    """Return all portal groups that have a portal, sorted by tag.
+
+    Group 1 takes its addresses from ``portals``, and its other settings from ``groups`` if it is listed there.
+    """
     by_tag = {DEFAULT_GROUP_TAG: PortalGroupConfig(DEFAULT_GROUP_TAG)} | {group.tag: group for group in groups}
     by_tag[DEFAULT_GROUP_TAG] = replace(by_tag[DEFAULT_GROUP_TAG], portals=tuple(portals))
     return tuple(group for _, group in sorted(by_tag.items()) if group.portals)
 
 
 def parse_portal_groups(source: str, entries: list[Any], portals: Sequence[Address]) -> tuple[PortalGroupConfig, ...]:
-    """The sections of a file; ``portals`` are those of group 1, which none of these may use again."""
+    """Parse the ``[[portal_groups]]`` tables. Raises UserError.
+
+    ``portals`` are the addresses of group 1, which no other group may use.
+    """
     if len(entries) > MAX_PORTAL_GROUPS:
         raise UserError(f"{source}: {len(entries)} portal_groups, at most {MAX_PORTAL_GROUPS} are possible")
     groups: dict[int, PortalGroupConfig] = {}
@@ -94,7 +100,7 @@ def _parse_portal_group(table: ConfigTable) -> PortalGroupConfig:
 
 
 def _parse_reachable_address(text: str, where: str) -> str:
-    """``host:port`` of a place where initiators are sent."""
+    """Validate an address that initiators will connect to, and return it as ``host:port``. Raises UserError."""
     address = parse_address(text, where)
     if not address[1]:
         raise UserError(f"{where} = {text!r}: nobody can log in to port 0")
@@ -104,7 +110,7 @@ def _parse_reachable_address(text: str, where: str) -> str:
 
 
 def parse_portal_option(text: str, option: str = "--portal") -> tuple[Address, int]:
-    """``HOST:PORT[,TAG]`` of the command line; without a tag, group 1."""
+    """Parse ``HOST:PORT[,TAG]`` into an address and a portal group tag, which defaults to 1. Raises UserError."""
     where = f"{option} {text}"
     address, comma, tag = text.partition(",")
     if comma and not (re.fullmatch("[0-9]{1,5}", tag) and 1 <= int(tag) <= 0xFFFF):
@@ -118,9 +124,9 @@ def replace_portals(
     words: Iterable[tuple[Address, int]],
     advertise: Iterable[str] = (),
 ) -> tuple[tuple[Address, ...], tuple[PortalGroupConfig, ...]]:
-    """Portals of group 1 and further groups, where ``words`` replace all the portals of the groups that they name.
+    """Apply ``--portal`` and ``--advertise``; return the addresses of group 1 and the portal groups.
 
-    ``advertise`` has words, too; they replace what those groups advertise.
+    The options replace all portals, or all advertised addresses, of each group that they name. Raises UserError.
     """
     named: dict[int, tuple[Address, ...]] = {}
     for address, tag in words:

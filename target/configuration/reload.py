@@ -1,4 +1,4 @@
-"""What a new configuration changes of an array that runs, and what it must not change."""
+"""Comparison of two configurations for a reload: finds the changes, and rejects those that require a restart."""
 
 from collections.abc import Collection
 from dataclasses import dataclass, fields, replace
@@ -10,7 +10,7 @@ from target.configuration.pairs import PairConfig
 from target.configuration.portals import PortalGroupConfig, all_portal_groups
 from target.configuration.volumes import VolumeConfig
 
-# Or looked at more closely.
+# Some of these fields are only partly reloadable and have further checks below.
 _RELOADABLE_ARRAY_FIELDS = (
     "volumes",
     "pairs",
@@ -22,7 +22,7 @@ _RELOADABLE_ARRAY_FIELDS = (
     "source",
 )
 _RELOADABLE_VOLUME_FIELDS = ("size_bytes",)
-# Any other field is the key array.NAME.
+# The configuration keys to name in errors. Any other field is reported as array.FIELD.
 _CONFIG_KEY_BY_FIELD = {
     "remote_copy": "[remote_copy]",
     "witness": "[witness]",
@@ -33,7 +33,7 @@ _CONFIG_KEY_BY_FIELD = {
 
 @dataclass(frozen=True, slots=True)
 class VolumeChanges:
-    """Volumes as the new configuration has them, but for ``removed``, which it has not."""
+    """The volumes that a reload retains, adds and removes. ``retained`` holds their new configuration."""
 
     retained: tuple[VolumeConfig, ...]
     added: tuple[VolumeConfig, ...]
@@ -41,7 +41,7 @@ class VolumeChanges:
 
 
 def volume_changes(old: ArrayConfig, new: ArrayConfig) -> VolumeChanges:
-    """Raises UserError, one line about the first thing that cannot change while the array runs."""
+    """Compare the volumes of two configurations. Raises UserError for the first change that cannot be reloaded."""
     before = {volume.name: volume for volume in old.volumes}
     after = {volume.name: volume for volume in new.volumes}
     removed = tuple(volume for volume in old.volumes if volume.name not in after)
@@ -64,16 +64,19 @@ def volume_changes(old: ArrayConfig, new: ArrayConfig) -> VolumeChanges:
 
 @dataclass(frozen=True, slots=True)
 class PairChanges:
-    """A pair that is another one now is in both, and so are all of its group: a group is decided as one."""
+    """The pairs that a reload attaches (``added``) and detaches (``removed``).
+
+    A changed pair is in both. So are the other pairs of its consistency group, because a group changes atomically.
+    """
 
     added: tuple[PairConfig, ...]
     removed: tuple[PairConfig, ...]
     growing: frozenset[str]
-    """Names those in both of which nothing changes but the sizes of volumes."""
+    """The names of the pairs that are detached and attached again only because a volume of their group grows."""
 
 
 def pair_changes(old: ArrayConfig, new: ArrayConfig, growing: Collection[str]) -> PairChanges:
-    """``growing`` are the names of volumes."""
+    """Compare the pairs of two configurations, ignoring copy rates. ``growing`` names the volumes that will grow."""
     before, after = ({pair.name: replace(pair, copy_rate=None) for pair in config.pairs} for config in (old, new))
     pairs = {*before.values(), *after.values()}
     others = {pair.group for pair in pairs if before.get(pair.name) != after.get(pair.name)}
@@ -83,7 +86,10 @@ def pair_changes(old: ArrayConfig, new: ArrayConfig, growing: Collection[str]) -
 
 
 def changed_copy_rates(old: ArrayConfig, new: ArrayConfig) -> dict[str, int | None]:
-    """By pair: the rate in its configuration, if that is another one. One that an operator has set stays otherwise."""
+    """Return the new copy rate, by pair name, of each existing pair whose configured rate has changed.
+
+    The other pairs are omitted, so that a rate set with ``pairctl rate`` survives the reload.
+    """
     before = {pair.name: pair.copy_rate for pair in old.pairs}
     return {pair.name: pair.copy_rate for pair in new.pairs if pair.copy_rate != before.get(pair.name, pair.copy_rate)}
 
@@ -101,7 +107,7 @@ def _check_array_unchanged(old: ArrayConfig, new: ArrayConfig) -> None:
 def _check_volume_unchanged(before: VolumeConfig, after: VolumeConfig, source: str) -> None:
     for field in fields(VolumeConfig):
         if field.name not in _RELOADABLE_VOLUME_FIELDS and getattr(before, field.name) != getattr(after, field.name):
-            # Without numbers of its own a volume has its place's, which a volume removed before it changes.
+            # The default LUN and LDEV number depend on the volume's position, so removing an earlier one shifts them.
             kept = f" (lun = {before.lun} and ldev = {before.ldev} keep its numbers)"
             hint = kept if field.name in ("lun", "ldev") else ""
             raise _not_reloadable_error(source, f"{field.name} of volume {after.name}", hint)
@@ -116,7 +122,10 @@ def _portal_groups(config: ArrayConfig) -> tuple[PortalGroupConfig, ...]:
 
 
 def access_state_changes(old: ArrayConfig, new: ArrayConfig) -> dict[int, AccessState]:
-    """The groups whose configured access state is another one. One that a host has set stays, if the file did."""
+    """Return the new ALUA state, by tag, of each portal group whose configured state has changed.
+
+    The other groups are omitted, so that a state set by a host survives the reload.
+    """
     before = {group.tag: group.access_state for group in _portal_groups(old)}
     return {
         group.tag: group.access_state
@@ -126,9 +135,10 @@ def access_state_changes(old: ArrayConfig, new: ArrayConfig) -> dict[int, Access
 
 
 def check_new_size(config: VolumeConfig, size_bytes: int, file_bytes: int, source: str) -> int:
-    """The size that a volume of ``size_bytes`` shall have; ``file_bytes``: what its file has.
+    """Return the size in bytes that a volume will have after the reload.
 
-    Raises UserError for what is no growth.
+    ``size_bytes`` is the size now served, and ``file_bytes`` the size of the backing store. Raises UserError if the new
+    size is smaller than either, or is not a multiple of the block length.
     """
     wanted = file_bytes if config.size_bytes is None else config.size_bytes
     where = f"{source}: volume {config.name}"

@@ -1,4 +1,4 @@
-"""The ``[remote_copy]`` section: where the other array is, how the two prove who they are. Secrets are only named."""
+"""Parsing of ``[remote_copy]``: the addresses of the replication link and the locations of its credentials."""
 
 import re
 from dataclasses import dataclass, field
@@ -15,7 +15,7 @@ _TLS_KEYS = ("certificate_file", "private_key_file", "ca_file")
 
 @dataclass(frozen=True, slots=True)
 class LinkTlsConfig:
-    """Files in PEM. ``where`` leads to their keys, for errors."""
+    """The paths of the link's TLS files (PEM). ``where`` is the prefix of their keys in error messages."""
 
     certificate_file: str
     private_key_file: str
@@ -25,18 +25,21 @@ class LinkTlsConfig:
 
 @dataclass(frozen=True, slots=True)
 class RemoteCopyConfig:
-    """Where the other array is. The one with the lower serial number dials, the other listens."""
+    """The settings of the replication link. The array with the lower serial number connects; the other listens."""
 
     listen: Address
     peer: Address
     peer_serial: str
     key: SecretSource | None = None
-    """Says where the secret is that both arrays have."""
+    """The location of the shared secret with which the arrays authenticate each other."""
     tls: LinkTlsConfig | None = None
 
 
 def parse_remote_copy(source: str, values: dict[str, Any], serial: str) -> RemoteCopyConfig:
-    """Read ``[remote_copy]`` of array ``serial``; files are relative to the directory of the file ``source``."""
+    """Parse ``[remote_copy]`` for the array ``serial``. Raises UserError.
+
+    Paths are relative to the directory of the file ``source``.
+    """
     table = ConfigTable(source, "remote_copy", values)
     listen = parse_address(table.take("listen", str, required=True), table.key_location("listen"))
     peer = parse_address(table.take("peer", str, required=True), table.key_location("peer"))

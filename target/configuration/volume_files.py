@@ -1,4 +1,4 @@
-"""Where the files of volumes are, and that none is made new beside the one that was meant. [IO]"""
+"""Path resolution for volume files, and a check against creating an empty file when the data is elsewhere. [IO]"""
 
 import os
 import re
@@ -11,22 +11,25 @@ from target.configuration.config import ArrayConfig
 from target.configuration.volumes import VolumeConfig
 
 _AUTO_NAMED_FILE = re.compile(r"volume[0-9]+\.img")
-"""Matches the files of volumes that the command line counts: see ``config.assign_default_files``."""
+"""The default file names of ``--volume`` options without ``name=``, as chosen by ``config.assign_default_files``."""
 
 
 def make_paths_absolute(volume: VolumeConfig) -> VolumeConfig:
-    """What the command line says of a relative path."""
+    """Resolve the ``file`` and ``ceph_conf`` paths of a ``--volume`` option against the working directory."""
     volume = replace(volume, ceph_conf=volume.ceph_conf and os.path.abspath(volume.ceph_conf))
     return volume if volume.file is None else replace(volume, file=os.path.abspath(volume.file))
 
 
 def base_directory(config: ArrayConfig) -> Path:
-    """Where the relative paths of a configuration begin."""
+    """Return the base of relative volume paths: the state directory if any, else the configuration file's directory."""
     return Path(config.source).parent if config.state_dir is None else Path(config.state_dir)
 
 
 def check_no_misplaced_files(config: ArrayConfig) -> None:
-    """Raises ``UserError`` where a new, empty file would be served while the full one lies elsewhere."""
+    """Raise UserError if a volume's file is missing and a file that probably holds its data exists elsewhere.
+
+    Without this check, the array would create and serve an empty volume.
+    """
     base = base_directory(config)
     used = {(base / volume.file).name for volume in config.volumes if volume.file is not None}
     for volume in config.volumes:
@@ -42,18 +45,18 @@ def check_no_misplaced_files(config: ArrayConfig) -> None:
 
 def _candidate_paths(config: ArrayConfig, file: str, used: set[str]) -> Iterator[Path]:
     base = base_directory(config)
-    if _AUTO_NAMED_FILE.fullmatch(file):  # counted otherwise than before: one was left out, or came first
+    if _AUTO_NAMED_FILE.fullmatch(file):  # the numbering shifts if a --volume is removed or reordered
         yield from (
             path
             for path in sorted(base.glob("*.img"))
             if _AUTO_NAMED_FILE.fullmatch(path.name) and path.name not in used
         )
     elif not os.path.isabs(file):
-        yield Path(config.source).parent / file  # before there was a state directory
+        yield Path(config.source).parent / file  # the file's location before a state directory was configured
 
 
 def keep_equivalent_paths(old: ArrayConfig, new: ArrayConfig) -> ArrayConfig:
-    """The new configuration, with the old path of each file that it only spells otherwise."""
+    """Return ``new``, but keep a volume's old path if its new path refers to the same file."""
     before = {volume.name: volume.file for volume in old.volumes}
     volumes = (
         replace(volume, file=before[volume.name])

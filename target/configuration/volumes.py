@@ -1,4 +1,4 @@
-"""[[volumes]] and ``--volume``: what an array serves, and where it is kept."""
+"""Parsing of ``[[volumes]]`` and ``--volume``, which define the volumes and their backing stores."""
 
 import re
 from dataclasses import dataclass
@@ -11,7 +11,7 @@ from target.configuration.table import ConfigTable
 
 MAX_VOLUMES = 4096
 MAX_PHYSICAL_BLOCK_BYTES = 1 << 20
-# A pair's name is also a file name, part of an MQTT topic and a column of pairctl. CCI's names have 31 characters, too.
+# A pair name is also used in a file name, an MQTT topic and a pairctl column. The 31-character limit follows CCI.
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,30}")
 _IMAGE = re.compile(r"[^/@\0]+(/[^/@\0]+){1,2}")
 _NBD = re.compile(r"nbds?(\+unix|\+vsock)?://[^\0]+")
@@ -19,9 +19,11 @@ _NBD = re.compile(r"nbds?(\+unix|\+vsock)?://[^\0]+")
 
 @dataclass(frozen=True, slots=True)
 class VolumeConfig:
-    """One volume and the LUN it is served at.
+    """The configuration of one volume and its LUN.
 
-    Without ``file``, ``rbd`` or ``nbd``: in memory, gone when the array ends; ``memory`` says that this was asked for.
+    Without ``file``, ``rbd`` or ``nbd``, the volume is in memory and its data is lost when the array exits. ``memory``
+    requests that explicitly, even if there is a state directory. If ``size_bytes`` is None, the size is that of the
+    existing backing store.
     """
 
     name: str
@@ -31,28 +33,28 @@ class VolumeConfig:
     block_length: int = 512
     quorum: bool = False
     ldev: int = 0
-    """Its number inside the array, as operators of real arrays count volumes."""
+    """The logical device (LDEV) number, which identifies the volume within the array, as on Hitachi arrays."""
     thin: bool = True
-    """False: fully provisioned; all of its space is taken when it is made."""
+    """Whether the volume is thin provisioned. If False, all of its space is allocated at creation."""
     write_protected: bool = False
     removable: bool = False
     physical_block_length: int | None = None
-    """What hosts are told to align to, bytes; None: the block length."""
+    """The physical block length in bytes that is reported to hosts for alignment; None means ``block_length``."""
     encrypted: bool = False
-    """The medium holds it encrypted, under a key beside it that SANITIZE can replace."""
+    """Whether the data is encrypted at rest. The key is stored beside the volume's file; SANITIZE can replace it."""
     memory: bool = False
     faults: str | None = None
-    """A file with faults that its commands meet, for who tests initiators (``storage_model.fault``)."""
+    """The path of a file of faults to inject, in the syntax of ``storage_model.fault``."""
     rbd: str | None = None
-    """``POOL/IMAGE`` of Ceph, in the place of a file; reached by ``ceph_conf`` as ``ceph_user``."""
+    """The Ceph RBD image that backs the volume, as ``POOL/IMAGE``; opened with ``ceph_conf`` and ``ceph_user``."""
     ceph_conf: str | None = None
     ceph_user: str | None = None
     nbd: str | None = None
-    """The URI of an NBD server's export, in the place of a file."""
+    """The URI of the NBD export that backs the volume."""
 
     @property
     def remote_url(self) -> str | None:
-        """Where it is, if that is another machine's business."""
+        """The URL of the NBD export or RBD image, or None if the backing store is local."""
         return self.nbd if self.rbd is None else f"rbd:{self.rbd}"
 
 
@@ -62,7 +64,10 @@ _FLAG_KEYS = ("memory", "thin", "full", "write-protected", "removable", "encrypt
 
 
 def parse_volume_option(text: str, lun: int) -> VolumeConfig:
-    """``--volume 64MiB,file=PATH,block=4096,full``; a file that is there needs no size."""
+    """Parse an option such as ``--volume 64MiB,file=PATH,block=4096,full``. Raises UserError.
+
+    The size may be omitted for an existing file, and must be omitted for an RBD image or an NBD export.
+    """
     where = f"--volume {text}"
     words = text.split(",")
     size = words.pop(0) if words[0].partition("=")[0] not in _VALUE_KEYS else None
@@ -111,7 +116,7 @@ def parse_volume_option(text: str, lun: int) -> VolumeConfig:
 
 
 def parse_volumes(source: str, entries: list[Any]) -> tuple[VolumeConfig, ...]:
-    """[[volumes]]; raises UserError."""
+    """Parse the ``[[volumes]]`` tables of the file ``source``. Raises UserError."""
     if len(entries) > MAX_VOLUMES:
         raise UserError(f"{source}: {len(entries)} volumes, at most {MAX_VOLUMES} are possible")
     volumes: dict[str, VolumeConfig] = {}
@@ -186,7 +191,7 @@ def _parse_volume(table: ConfigTable, number: int) -> VolumeConfig:
 
 
 def _check_remote(volume: VolumeConfig, where: str) -> VolumeConfig:
-    """Raises UserError for what a volume on Ceph or on an NBD server cannot be."""
+    """Return ``volume`` if its RBD or NBD settings are valid and compatible with its others; else raise UserError."""
     if volume.rbd is None and (volume.ceph_conf or volume.ceph_user):
         raise UserError(f"{where}: Ceph's configuration and user belong to a volume with rbd=POOL/IMAGE")
     if volume.remote_url is None:
@@ -221,7 +226,10 @@ def _parse_block_length(value: object, where: str) -> int:
 
 
 def _check_physical_length(length: int | None, block_length: int, where: str) -> int | None:
-    """READ CAPACITY(16) tells it as a power of two of logical blocks (SBC-3 5.16.2)."""
+    """Validate and return a physical block length in bytes. Raises UserError.
+
+    It must be a power of two, because READ CAPACITY(16) reports it as an exponent (SBC-3 5.16.2).
+    """
     if length is not None and (length & (length - 1) or not block_length <= length <= MAX_PHYSICAL_BLOCK_BYTES):
         possible = f"a power of two from {block_length} to {MAX_PHYSICAL_BLOCK_BYTES}"
         raise UserError(f"{where}: a physical block of {length} bytes is not possible ({possible})")
@@ -234,7 +242,7 @@ def _check_whole_blocks(size_bytes: int, block_length: int, where: str) -> None:
 
 
 def check_name(text: str, where: str) -> str:
-    """Of a volume, a pair or a group; raises UserError."""
+    """Return ``text`` if it is a valid name for a volume, pair or group; otherwise raise UserError."""
     if not _NAME.fullmatch(text):
         raise UserError(f"{where}: {text!r} is not a name (1 to 31 letters, digits, '_', '-', '.')")
     return text

@@ -14,7 +14,7 @@ _OPTIONS = {"listen": "--http", "token_file": "--http-token-file", "other": "--h
 
 @dataclass(frozen=True, slots=True)
 class WebConfig:
-    """Without ``token`` no password is required. ``other`` is the URL of the peer's web UI, or ""."""
+    """The web UI's settings. Without ``token``, no password is required. ``peer_url`` is the peer's web UI, or ""."""
 
     address: Address
     token: SecretSource | None = None

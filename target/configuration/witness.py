@@ -1,4 +1,4 @@
-"""The ``[witness]`` section: the etcd that says which array goes on alone. Secrets are only named."""
+"""Parsing of ``[witness]``: the etcd cluster that decides which array takes over a stretched pair."""
 
 from dataclasses import dataclass
 from typing import Any
@@ -15,7 +15,7 @@ MAX_ENDPOINTS = 16
 
 @dataclass(frozen=True, slots=True)
 class WitnessConfig:
-    """``where`` leads to the keys of the section, for errors. Files are in PEM."""
+    """The witness's endpoints, TLS files (PEM) and account. ``where`` is the prefix of their keys in error messages."""
 
     endpoints: tuple[Endpoint, ...]
     ca_file: str | None = None
@@ -27,7 +27,7 @@ class WitnessConfig:
 
 
 def parse_witness(source: str, values: dict[str, Any]) -> WitnessConfig:
-    """Read ``[witness]``; files are relative to the directory of the file ``source``."""
+    """Parse ``[witness]``. Paths are relative to the directory of the file ``source``. Raises UserError."""
     table = ConfigTable(source, "witness", values)
     texts = table.take("endpoints", list, required=True)
     if not 0 < len(texts) <= MAX_ENDPOINTS:
