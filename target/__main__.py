@@ -102,8 +102,8 @@ class _Parser(argparse.ArgumentParser):
     """An argument parser that raises a one-line UserError instead of printing the usage text."""
 
     def error(self, message: str) -> NoReturn:
-        _, unknown, words = message.partition("unrecognized arguments: ")
-        guess = did_you_mean(words.split()[0], self._option_string_actions) if unknown else ""
+        _, unknown, unrecognized = message.partition("unrecognized arguments: ")
+        guess = did_you_mean(unrecognized.split()[0], self._option_string_actions) if unknown else ""
         raise UserError(f"{message}{guess} (see --help)")
 
 
@@ -196,12 +196,12 @@ def _add_operation_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--log-level", choices=["debug", "info", "warning", "error"], default="info", help="(info)")
 
 
-def load_configuration(words: list[str] | None) -> tuple[ArrayConfig, str]:
+def load_configuration(arguments: list[str] | None) -> tuple[ArrayConfig, str]:
     """Return the configuration and the log level for these arguments (None: ``sys.argv``). Raises UserError.
 
     Options override the corresponding settings of the ``--config`` file.
     """
-    options = argument_parser().parse_args(words)
+    options = argument_parser().parse_args(arguments)
     config = _config_from_file(options.config) if options.config else _config_from_options(options)
     if options.config and options.volume:
         raise UserError("--volume: volumes come from the file when --config is given")
@@ -240,9 +240,9 @@ def load_configuration(words: list[str] | None) -> tuple[ArrayConfig, str]:
 
 def _override_portals(config: ArrayConfig, options: argparse.Namespace) -> ArrayConfig:
     """Apply ``--portal`` and ``--advertise``. Portal groups that they do not name keep the file's settings."""
-    words = [parse_portal_option(text) for text in options.portal or ()]
-    kept = config.portals if options.config or not words else ()
-    portals, groups = replace_portals(kept, config.portal_groups, words, options.advertise or ())
+    overrides = [parse_portal_option(text) for text in options.portal or ()]
+    base_portals = config.portals if options.config or not overrides else ()
+    portals, groups = replace_portals(base_portals, config.portal_groups, overrides, options.advertise or ())
     return replace(config, portals=portals, portal_groups=groups)
 
 
@@ -301,8 +301,8 @@ async def _serve(config: ArrayConfig, reread: Callable[[], ArrayConfig], control
         if not stopped.done():
             stopped.set_result(number)
 
-    ending = {number: partial(stop, number) for number in (signal.SIGINT, signal.SIGTERM)}
-    with handle_signals({**ending, signal.SIGHUP: hang_up.set}):
+    stop_handlers = {number: partial(stop, number) for number in (signal.SIGINT, signal.SIGTERM)}
+    with handle_signals({**stop_handlers, signal.SIGHUP: hang_up.set}):
         log_accept_failures(log)
         read_fault_files(config)  # validate before any file is created
         array = Array(config)
@@ -369,25 +369,25 @@ def _raise_descriptor_limit() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
-def main(words: list[str] | None = None) -> int:
+def main(arguments: list[str] | None = None) -> int:
     """Run ``pairvol-array`` with these arguments (None: ``sys.argv``) and return its exit status."""
-    status = _run(words)
+    status = _run(arguments)
     # If an RBD image did not close in time, a librbd callback could abort the interpreter's shutdown, so skip that.
-    if NATIVE_CALLBACK_SOURCES and words is None:
+    if NATIVE_CALLBACK_SOURCES and arguments is None:
         os._exit(status)
     return status
 
 
-def _run(words: list[str] | None) -> int:
+def _run(arguments: list[str] | None) -> int:
     with non_blocking_streams():
         try:
-            options = argument_parser().parse_args(words)
+            options = argument_parser().parse_args(arguments)
             if options.example is not None:
                 print(find_examples()[options.example].read_text(encoding="utf-8"), end="")
                 return 0
             if options.reload:
                 return _request_reload(options)
-            config, log_level = load_configuration(words)
+            config, log_level = load_configuration(arguments)
             if options.check:
                 _check_config(config)
                 print(f"{config.source}: nothing wrong")
@@ -396,7 +396,7 @@ def _run(words: list[str] | None) -> int:
             _raise_descriptor_limit()
             tune_malloc()
             with asyncio.Runner(loop_factory=new_event_loop) as runner:
-                runner.run(_serve(config, lambda: load_configuration(words)[0], options.control_socket))
+                runner.run(_serve(config, lambda: load_configuration(arguments)[0], options.control_socket))
         except (UserError, VolumeError, OSError) as error:  # including backing store errors at start or stop
             print(f"pairvol-array: {error}", file=sys.stderr)
             return 2

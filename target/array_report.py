@@ -20,7 +20,7 @@ def build_array_report(
     since: float,
     server: DeviceServer,
     portal: IscsiPortal,
-    troubles: Iterable[str],
+    problems: Iterable[str],
     nexus: ITNexus,
 ) -> ArrayReport:
     """Build the status report for ``nexus``.
@@ -30,9 +30,9 @@ def build_array_report(
     array-wide problems.
     """
     visible = server.visible_units(nexus)
-    everything = visible is server.logical_units
+    sees_all_luns = visible is server.logical_units
     volumes = {volume.lun: volume for volume in config.volumes}
-    places: Mapping[int, str] = {
+    locations: Mapping[int, str] = {
         lun: volume.remote_url or "memory" if volume.file is None else str(base / volume.file)
         for lun, volume in volumes.items()
     }
@@ -43,25 +43,29 @@ def build_array_report(
         since,
         time.time(),
         tuple(
-            _build_unit_report(unit, volumes[lun].name, places[lun])
+            _build_unit_report(unit, volumes[lun].name, locations[lun])
             for lun, unit in sorted(visible.items())
             if lun in volumes
         ),
         tuple(
             SessionReport(
-                host.initiator_name, host.isid.hex(), serving.peer, serving.portal_group_tag, serving.login_time
+                host.initiator_name,
+                host.isid.hex(),
+                connection.peer,
+                connection.portal_group_tag,
+                connection.login_time,
             )
-            for serving in portal.logged_in
-            if (host := serving.nexus) is not None and (everything or host.initiator_name == nexus.initiator_name)
+            for connection in portal.logged_in
+            if (host := connection.nexus) is not None and (sees_all_luns or host.initiator_name == nexus.initiator_name)
         ),
-        tuple(troubles) if everything else (),
+        tuple(problems) if sees_all_luns else (),
     )
 
 
-def _build_unit_report(unit: LogicalUnit, name: str, place: str) -> UnitReport:
+def _build_unit_report(unit: LogicalUnit, name: str, location: str) -> UnitReport:
     if unit.io_stats is None:
         unit.io_stats = IoStatistics(time.monotonic)
-    traffic, reservation = unit.io_stats, unit.reservation
+    statistics, reservation = unit.io_stats, unit.reservation
     reserved = str(reservation.persistent) if reservation.persistent.is_in_use else ""
     if reservation.holder is not None:
         reserved = f"RESERVE by {reservation.holder.initiator_name}"
@@ -70,11 +74,11 @@ def _build_unit_report(unit: LogicalUnit, name: str, place: str) -> UnitReport:
         name,
         unit.volume.size_bytes,
         unit.block_length,
-        place if unit.gateway is None else f"{place} ({unit.gateway.role})",
+        location if unit.gateway is None else f"{location} ({unit.gateway.role})",
         "" if unit.pair is None else unit.pair.status().pair_name,
         reserved,
-        traffic.reads.commands,
-        traffic.reads.total_bytes,
-        traffic.writes.commands,
-        traffic.writes.total_bytes,
+        statistics.reads.commands,
+        statistics.reads.total_bytes,
+        statistics.writes.commands,
+        statistics.writes.total_bytes,
     )

@@ -81,72 +81,72 @@ class Backends:
         name = ImageName(
             config.rbd, config.ceph_conf and str(Path(array.source).parent / config.ceph_conf), config.ceph_user
         )
-        terms = {
+        settings = {
             "write_protected": config.write_protected,
             "physical": config.physical_block_length or config.block_length,
         }
         member = Member(
-            array.serial, [group.tag for group in all_portal_groups(array.portals, array.portal_groups)], terms
+            array.serial, [group.tag for group in all_portal_groups(array.portals, array.portal_groups)], settings
         )
         gateway = await Gateway.open(name, member, config.block_length, paired=array.is_paired(config))
         if not array.is_paired(config):
             self._gateways[gateway.volume] = gateway
         return gateway.volume
 
-    def attach(self, unit: LogicalUnit, medium: BackingStore, server: DeviceServer) -> None:
+    def attach(self, unit: LogicalUnit, store: BackingStore, server: DeviceServer) -> None:
         """Synchronize the LU's SCSI state with the other gateways if its backing store is an unpaired RBD image."""
-        if gateway := self._gateways.pop(medium, None):
+        if gateway := self._gateways.pop(store, None):
             GatewayUnit(gateway, server, unit)
 
-    def wrap_volume(self, name: str, medium: Volume, *, encrypted: bool = False) -> Volume:
+    def wrap_volume(self, name: str, store: Volume, *, encrypted: bool = False) -> Volume:
         """Return the ``Volume`` that serves host I/O for an unpaired volume.
 
         An encrypted volume or a block device gets its filter; any other backing store is returned unchanged.
         """
         if encrypted:
-            assert isinstance(medium, FileVolume | MemoryVolume)
-            return EncryptedVolume(medium, self._keys[name])
-        return DeviceVolume(medium) if isinstance(medium, FileVolume) and is_block_device(medium.path) else medium
+            assert isinstance(store, FileVolume | MemoryVolume)
+            return EncryptedVolume(store, self._keys[name])
+        return DeviceVolume(store) if isinstance(store, FileVolume) and is_block_device(store.path) else store
 
-    def on_closed(self, medium: BackingStore) -> None:
+    def on_closed(self, store: BackingStore) -> None:
         """Remember the lost writes of a closed file volume, in case a later reload adds the same file again."""
-        if isinstance(medium, FileVolume) and medium.has_lost_writes:
-            self._lost_writes[medium.path.resolve()] = medium.unflushed
+        if isinstance(store, FileVolume) and store.has_lost_writes:
+            self._lost_writes[store.path.resolve()] = store.unflushed
 
 
-def persistent_volume_id(medium: Volume) -> str:
+def persistent_volume_id(store: Volume) -> str:
     """Return the volume ID, which is stable across restarts, or "" for an in-memory volume."""
-    return medium.volume_id if isinstance(medium, FileVolume | NetworkVolume) else ""
+    return store.volume_id if isinstance(store, FileVolume | NetworkVolume) else ""
 
 
-def get_volume_id(medium: BackingStore) -> str:
+def get_volume_id(store: BackingStore) -> str:
     """Return the persistent volume ID, or a new random ID for an in-memory volume.
 
     An in-memory volume is empty after every start, so hosts must not mistake it for the previous disk.
     """
-    return persistent_volume_id(medium) or generate_volume_id()
+    return persistent_volume_id(store) or generate_volume_id()
 
 
-def is_stalled(medium: Volume) -> bool:
+def is_stalled(store: Volume) -> bool:
     """Return True while I/O to the backing store is stalled."""
-    return isinstance(medium, FileVolume | NetworkVolume) and medium.is_stalled
+    return isinstance(store, FileVolume | NetworkVolume) and store.is_stalled
 
 
-def set_paired(medium: Volume, paired: bool) -> None:
+def set_paired(store: Volume, paired: bool) -> None:
     """Disable a network volume's request timeout while it is paired, because the pair's disk watchdog applies."""
-    if isinstance(medium, NetworkVolume):
-        medium.timeout_seconds = None if paired else REQUEST_TIMEOUT_SECONDS
+    if isinstance(store, NetworkVolume):
+        store.timeout_seconds = None if paired else REQUEST_TIMEOUT_SECONDS
 
 
-def backing_size_bytes(medium: BackingStore, config: VolumeConfig) -> int:
+def backing_size_bytes(store: BackingStore, config: VolumeConfig) -> int:
     """Return the current size of the backing store in bytes, which may exceed the size served to hosts.
 
     For a block device, the result is capped at the configured size.
     """
-    if isinstance(medium, NetworkVolume):
-        return medium.backing_bytes
-    if not isinstance(medium, FileVolume):
-        return medium.size_bytes
-    if config.size_bytes is not None and is_block_device(medium.path):
-        return min(medium.file_bytes(), config.size_bytes)  # a volume may be smaller than its device
-    return medium.file_bytes()
+    if isinstance(store, NetworkVolume):
+        return store.backing_bytes
+    if not isinstance(store, FileVolume):
+        return store.size_bytes
+    if config.size_bytes is not None and is_block_device(store.path):
+        return min(store.file_bytes(), config.size_bytes)  # a volume may be smaller than its device
+    return store.file_bytes()

@@ -93,17 +93,17 @@ class EventBus:
 
     async def _serve(self, client: aiomqtt.Client) -> None:
         """Publish until the connection fails. Also read, because an idle client detects a disconnect only that way."""
-        gone = {topic: text for topic, text in self._unpublished.items() if text == _TOMBSTONE}
-        self._unpublished = gone | self._latest  # a restarted broker may have lost its retained messages
-        sides = {asyncio.create_task(self._publish_loop(client)), asyncio.create_task(_discard_messages(client))}
+        deletions = {topic: text for topic, text in self._unpublished.items() if text == _TOMBSTONE}
+        self._unpublished = deletions | self._latest  # a restarted broker may have lost its retained messages
+        tasks = {asyncio.create_task(self._publish_loop(client)), asyncio.create_task(_discard_messages(client))}
         try:
-            done, _ = await asyncio.wait(sides, return_when=asyncio.FIRST_COMPLETED)
-            for side in done:
-                side.result()
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            for task in done:
+                task.result()
         finally:
-            for side in sides:
-                side.cancel()
-            await asyncio.gather(*sides, return_exceptions=True)
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
             if is_cancelled():
                 await client.publish(self._presence_topic, _presence_payload(False), qos=1, retain=True)
 

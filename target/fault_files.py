@@ -58,8 +58,11 @@ class FaultFileWatcher:
             return version
         if lun in self._array.units:
             self._array.units[lun].set_faults(faults, asyncio.get_running_loop().call_later)
-            words = [*map(str, faults[:_MAX_LOGGED_FAULTS]), *(["…"] if len(faults) > _MAX_LOGGED_FAULTS else [])]
-            log.info("LUN %d: faults on demand: %s", lun, "; ".join(words) or "none")
+            descriptions = [
+                *map(str, faults[:_MAX_LOGGED_FAULTS]),
+                *(["…"] if len(faults) > _MAX_LOGGED_FAULTS else []),
+            ]
+            log.info("LUN %d: faults on demand: %s", lun, "; ".join(descriptions) or "none")
         return version
 
 

@@ -122,9 +122,9 @@ class IscsiArray:
         """Delay the start of each read and write by ``seconds`` (at most 3600). A delayed command can be aborted."""
         self._add_fault(lun, Fault(FaultKind.DELAY, _parse_access(on), times=times, seconds=seconds))
 
-    def fault(self, words: str, *, lun: int = 0) -> None:
+    def fault(self, spec: str, *, lun: int = 0) -> None:
         """Add a fault given in the syntax of a fault file, such as ``fail,on=read,lba=100``."""
-        self._add_fault(lun, parse_fault(words, "fault"))
+        self._add_fault(lun, parse_fault(spec, "fault"))
 
     def heal(self) -> None:
         """Remove all injected faults from all volumes."""
@@ -169,10 +169,10 @@ def start_array(volumes: Sequence[str] = DEFAULT_VOLUMES, access: Sequence[str] 
     element of ``access`` is an ``--access`` value, such as ``"read-only"``. ``pairvol-array --help`` lists the syntax.
     Raises UserError if a value is invalid or a volume cannot be opened.
     """
-    words = ["--portal", "127.0.0.1:0"]
-    words += [word for volume in volumes for word in ("--volume", volume)]
-    words += [word for rule in access for word in ("--access", rule)]
-    return IscsiArray(load_configuration(words)[0])
+    arguments = ["--portal", "127.0.0.1:0"]
+    arguments += [argument for volume in volumes for argument in ("--volume", volume)]
+    arguments += [argument for rule in access for argument in ("--access", rule)]
+    return IscsiArray(load_configuration(arguments)[0])
 
 
 class Site(IscsiArray):

@@ -30,6 +30,7 @@ Network = IPv4Network | IPv6Network
 @dataclass(frozen=True, slots=True)
 class AccountConfig:
     """A CHAP user name and the location of its secret."""
+
     user: str
     secret: SecretSource
 
@@ -144,8 +145,8 @@ def _split_option(
     """Split a comma-separated option into its single values (a flag has the value "") and its repeatable values."""
     repeated: dict[str, list[str]] = {key: [] for key in repeatable}
     single: dict[str, str] = {}
-    for word in text.split(","):
-        key, _, value = word.partition("=")
+    for item in text.split(","):
+        key, _, value = item.partition("=")
         if key not in (*repeatable, *once, *flags):
             known = ", ".join((*(f"{name}=…" for name in (*once, *repeatable)), *flags))
             guess = did_you_mean(key, (*repeatable, *once, *flags))
@@ -161,13 +162,15 @@ def _split_option(
     return single, repeated
 
 
-def _parse_option_accounts(words: Mapping[str, str], where: str) -> tuple[AccountConfig | None, AccountConfig | None]:
+def _parse_option_accounts(
+    settings: Mapping[str, str], where: str
+) -> tuple[AccountConfig | None, AccountConfig | None]:
     """Return the CHAP account and the mutual CHAP account from the settings of a command-line option."""
     accounts = {
         name: _parse_account(
-            words.get(f"{name}-user"),
-            words.get(f"{name}-secret-file"),
-            words.get(f"{name}-secret-env"),
+            settings.get(f"{name}-user"),
+            settings.get(f"{name}-secret-file"),
+            settings.get(f"{name}-secret-env"),
             f"{where}: {name}-",
             "-",
         )

@@ -23,8 +23,8 @@ def serial_from_portals(portals: Sequence[Address]) -> str:
     """
     if any(port == 0 for _, port in portals):
         return generate_serial()
-    place = " ".join((machine_identity(), *sorted(map(format_address, portals))))
-    return str(_MIN_SERIAL + int(sha256(place.encode()).hexdigest(), 16) % (9 * _MIN_SERIAL))
+    location = " ".join((machine_identity(), *sorted(map(format_address, portals))))
+    return str(_MIN_SERIAL + int(sha256(location.encode()).hexdigest(), 16) % (9 * _MIN_SERIAL))
 
 
 def default_iqn(serial: str) -> str:

@@ -102,8 +102,8 @@ _SAME_MACHINE_REASON = "it is on this array's machine, and would be lost with it
 _MIN_PASSWORD_BYTES = 1
 
 
-def load_witness(config: WitnessConfig, other_host: str) -> KeyValueStore:
-    """Read the witness credentials and return an etcd client. ``other_host`` is the peer's host. Raises UserError.
+def load_witness(config: WitnessConfig, peer_host: str) -> KeyValueStore:
+    """Read the witness credentials and return an etcd client. ``peer_host`` is the peer's host. Raises UserError.
 
     Returns ``NoWitness`` if all endpoints are non-loopback addresses of this machine and the peer runs elsewhere,
     because such a witness would fail together with this array.
@@ -111,7 +111,7 @@ def load_witness(config: WitnessConfig, other_host: str) -> KeyValueStore:
     hosts = [endpoint.host for endpoint in config.endpoints]
     if all(map(is_this_machine, hosts)):
         # Accept a local witness in a single-machine test setup, and on a loopback address, which may be a tunnel.
-        if not is_this_machine(other_host) and not any(host == "localhost" or is_loopback(host) for host in hosts):
+        if not is_this_machine(peer_host) and not any(host == "localhost" or is_loopback(host) for host in hosts):
             return NoWitness(_SAME_MACHINE_REASON)
         log.warning("witness: unless that is a tunnel, %s", _SAME_MACHINE_REASON)
     password = None if config.password is None else read_secret(config.password, "etcd password", _MIN_PASSWORD_BYTES)

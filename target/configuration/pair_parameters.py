@@ -70,47 +70,51 @@ class StoredPair:
     parameters: PairParameters
 
 
-def check_stored_pairs(config: ArrayConfig, known: Mapping[str, StoredPair]) -> None:
+def check_stored_pairs(config: ArrayConfig, stored_pairs: Mapping[str, StoredPair]) -> None:
     """Raise UserError if ``config`` omits or contradicts a persisted pair, or has pairs but no state directory.
 
-    ``known`` holds the persisted pairs by name. Call this before opening any volume, so that no file is modified.
+    ``stored_pairs`` is keyed by pair name. Call this before opening any volume, so that no file is modified.
     """
     if config.pairs and config.state_dir is None:
         raise UserError(f"{config.source}: array.state_dir is missing: pairs must survive a restart")
     pairs = {pair.name: (number, pair) for number, pair in enumerate(config.pairs)}
     volumes = {volume.name: (number, volume) for number, volume in enumerate(config.volumes)}
-    for name, was in known.items():
+    for name, stored in stored_pairs.items():
         if name not in pairs:
-            raise _missing_pair_error(config.source, name, was)
+            raise _missing_pair_error(config.source, name, stored)
         number, pair = pairs[name]
-        _check_pair(config, number, pair, *volumes[pair.volume], was)
+        _check_pair(config, number, pair, *volumes[pair.volume], stored)
 
 
-def _missing_pair_error(source: str, name: str, was: StoredPair) -> UserError:
+def _missing_pair_error(source: str, name: str, stored: StoredPair) -> UserError:
     return UserError(
-        f"{source}: [[pairs]] has no {name}, but this array has half of it, in {was.state.name}: put the section back"
-        f' (name = "{name}", volume = "{was.parameters.volume_name}"); to be rid of the pair: pairctl delete {name}, and'
+        f"{source}: [[pairs]] has no {name}, but this array has half of it, in {stored.state.name}: put the section back"
+        f' (name = "{name}", volume = "{stored.parameters.volume_name}"); to be rid of the pair: pairctl delete {name}, and'
         " then the section"
     )
 
 
 def _check_pair(
-    config: ArrayConfig, number: int, pair: PairConfig, volume_number: int, volume: VolumeConfig, was: StoredPair
+    config: ArrayConfig, number: int, pair: PairConfig, volume_number: int, volume: VolumeConfig, stored: StoredPair
 ) -> None:
-    terms, size = was.parameters, volume.size_bytes or was.parameters.size_bytes
+    parameters, size = stored.parameters, volume.size_bytes or stored.parameters.size_bytes
     peer = config.remote_copy.peer_serial if config.remote_copy is not None else ""
-    facts = (
-        (f"volumes[{volume_number}].quorum", volume.quorum, terms.quorum),
-        (f"volumes[{volume_number}].block", volume.block_length, terms.block_length),
-        (f"volumes[{volume_number}].size", min(size, terms.size_bytes), terms.size_bytes),  # growth is allowed
-        (f"pairs[{number}].group", pair.group, terms.group),
-        ("remote_copy.peer_serial", peer, terms.peer_serial),
+    comparisons = (
+        (f"volumes[{volume_number}].quorum", volume.quorum, parameters.quorum),
+        (f"volumes[{volume_number}].block", volume.block_length, parameters.block_length),
+        (
+            f"volumes[{volume_number}].size",
+            min(size, parameters.size_bytes),
+            parameters.size_bytes,
+        ),  # growth is allowed
+        (f"pairs[{number}].group", pair.group, parameters.group),
+        ("remote_copy.peer_serial", peer, parameters.peer_serial),
     )
-    for key, now, then in facts:
-        if now != then:
+    for key, current, original in comparisons:
+        if current != original:
             raise UserError(
-                f"{config.source}: {key} = {_format_toml(now)}, but pair {pair.name}, in {was.state.name}, was made with"
-                f" {_format_toml(then)}: put that back; to change it: pairctl delete {pair.name}, and create it anew"
+                f"{config.source}: {key} = {_format_toml(current)}, but pair {pair.name}, in {stored.state.name}, was made with"
+                f" {_format_toml(original)}: put that back; to change it: pairctl delete {pair.name}, and create it anew"
             )
 
 
@@ -119,28 +123,28 @@ def _format_toml(value: object) -> str:
 
 
 def is_volume_replaced(
-    config: ArrayConfig, pair: PairConfig, now: PairParameters, known: Mapping[str, StoredPair]
+    config: ArrayConfig, pair: PairConfig, current: PairParameters, stored_pairs: Mapping[str, StoredPair]
 ) -> bool:
     """Return True if the pair's backing store has an unknown volume ID instead of the one it was created with.
 
     Raises UserError if the backing store belongs to another pair, or if its size has changed other than by growth of
     the original volume.
     """
-    was = known.get(pair.name)
-    if was is None:
+    stored = stored_pairs.get(pair.name)
+    if stored is None:
         return False
     number, volume = next((n, each) for n, each in enumerate(config.volumes) if each.name == pair.volume)
     where = f"{config.source}: " + (volume.remote_url or f"volumes[{number}].file = {_format_toml(volume.file)}")
-    grown = now.size_bytes > was.parameters.size_bytes and now.volume == was.parameters.volume
-    if now.size_bytes != was.parameters.size_bytes and not grown:
+    grown = current.size_bytes > stored.parameters.size_bytes and current.volume == stored.parameters.volume
+    if current.size_bytes != stored.parameters.size_bytes and not grown:
         raise UserError(
-            f"{where} has {now.size_bytes} bytes, but pair {pair.name} was made with {was.parameters.size_bytes}: put the"
+            f"{where} has {current.size_bytes} bytes, but pair {pair.name} was made with {stored.parameters.size_bytes}: put the"
             " whole file back"
         )
-    if was.parameters.volume in ("", now.volume):
+    if stored.parameters.volume in ("", current.volume):
         return False
-    for name, other in known.items():
-        if other.parameters.volume == now.volume:
+    for name, other in stored_pairs.items():
+        if other.parameters.volume == current.volume:
             raise UserError(
                 f"{where} is the half of pair {name}, not of {pair.name}: give each its own file back (were two"
                 " exchanged?)"
@@ -166,12 +170,12 @@ def check_sizes(config: ArrayConfig, sizes: Mapping[str, int]) -> None:
             )
 
 
-def first_new_region(was: StoredPair | None, now: PairParameters, *, p_vol: bool) -> int | None:
+def first_new_region(stored: StoredPair | None, current: PairParameters, *, p_vol: bool) -> int | None:
     """Return the first bitmap region to mark dirty because the volume has grown, or None if it has not grown.
 
     Only the P-VOL marks the added regions. For an S-VOL the result lies past the end of the volume, because dirty bits
     on an S-VOL mean that it has writes that the P-VOL lacks.
     """
-    if was is None or now.size_bytes <= was.parameters.size_bytes:
+    if stored is None or current.size_bytes <= stored.parameters.size_bytes:
         return None
-    return (was.parameters.size_bytes if p_vol else now.size_bytes + REGION_BYTES) // REGION_BYTES
+    return (stored.parameters.size_bytes if p_vol else current.size_bytes + REGION_BYTES) // REGION_BYTES

@@ -51,20 +51,20 @@ def parse_portal_groups(source: str, entries: list[Any], portals: Sequence[Addre
     if len(entries) > MAX_PORTAL_GROUPS:
         raise UserError(f"{source}: {len(entries)} portal_groups, at most {MAX_PORTAL_GROUPS} are possible")
     groups: dict[int, PortalGroupConfig] = {}
-    taken = {address: DEFAULT_GROUP_TAG for address in portals if address[1]}
+    tag_by_address = {address: DEFAULT_GROUP_TAG for address in portals if address[1]}
     for number, entry in enumerate(entries):
         table = ConfigTable(source, f"portal_groups[{number}]", entry)
         group = _parse_portal_group(table)
         if group.tag in groups:
             raise UserError(f"{table.key_location('tag')} = {group.tag} is used twice")
         for address in group.portals:
-            if address in taken:
+            if address in tag_by_address:
                 where, text = table.key_location("portals"), format_address(address)
-                raise UserError(f"{where}: {text!r} belongs to portal group {taken[address]} already")
+                raise UserError(f"{where}: {text!r} belongs to portal group {tag_by_address[address]} already")
             if address[1]:
-                taken[address] = group.tag
-        own = portals if group.tag == DEFAULT_GROUP_TAG else group.portals
-        if group.redirect in (*map(format_address, own), *group.advertise):
+                tag_by_address[address] = group.tag
+        group_portals = portals if group.tag == DEFAULT_GROUP_TAG else group.portals
+        if group.redirect in (*map(format_address, group_portals), *group.advertise):
             raise UserError(f"{table.key_location('redirect')} = {group.redirect!r} is a portal of the group itself")
         groups[group.tag] = group
     return tuple(groups.values())
@@ -83,8 +83,8 @@ def _parse_portal_group(table: ConfigTable) -> PortalGroupConfig:
     name = table.take("alua", str, str(AccessState.ACTIVE_OPTIMIZED))
     state = parse_access_state(name)
     if state is None:
-        possible = ", ".join(map(str, SETTABLE_STATES))
-        raise UserError(f"{table.key_location('alua')} = {name!r} must be one of {possible}")
+        choices = ", ".join(map(str, SETTABLE_STATES))
+        raise UserError(f"{table.key_location('alua')} = {name!r} must be one of {choices}")
     redirect = table.take("redirect", str, "")
     if redirect:
         redirect = _parse_reachable_address(redirect, table.key_location("redirect"))
@@ -94,9 +94,9 @@ def _parse_portal_group(table: ConfigTable) -> PortalGroupConfig:
         raise UserError(
             f"{table.key_location('advertise')} has {len(texts)} addresses, at most {MAX_PORTALS} are possible"
         )
-    told = tuple(_parse_reachable_address(str(text), table.key_location("advertise")) for text in texts)
+    advertised = tuple(_parse_reachable_address(str(text), table.key_location("advertise")) for text in texts)
     table.reject_unknown_keys()
-    return PortalGroupConfig(tag, portals, state, redirect, told)
+    return PortalGroupConfig(tag, portals, state, redirect, advertised)
 
 
 def _parse_reachable_address(text: str, where: str) -> str:
@@ -121,7 +121,7 @@ def parse_portal_option(text: str, option: str = "--portal") -> tuple[Address, i
 def replace_portals(
     portals: tuple[Address, ...],
     groups: tuple[PortalGroupConfig, ...],
-    words: Iterable[tuple[Address, int]],
+    options: Iterable[tuple[Address, int]],
     advertise: Iterable[str] = (),
 ) -> tuple[tuple[Address, ...], tuple[PortalGroupConfig, ...]]:
     """Apply ``--portal`` and ``--advertise``; return the addresses of group 1 and the portal groups.
@@ -129,7 +129,7 @@ def replace_portals(
     The options replace all portals, or all advertised addresses, of each group that they name. Raises UserError.
     """
     named: dict[int, tuple[Address, ...]] = {}
-    for address, tag in words:
+    for address, tag in options:
         named[tag] = (*named.get(tag, ()), address)
     portals = named.pop(DEFAULT_GROUP_TAG, portals)
     by_tag = {group.tag: group for group in groups}
@@ -138,16 +138,16 @@ def replace_portals(
     if len(by_tag) > MAX_PORTAL_GROUPS or any(len(addresses) > MAX_PORTALS for addresses in named.values()):
         raise UserError(f"--portal: at most {MAX_PORTAL_GROUPS} groups of {MAX_PORTALS} portals are possible")
     tags = {group.tag for group in all_portal_groups(portals, by_tag.values())}
-    for tag, told in _parse_advertise_options(advertise, tags).items():
-        by_tag[tag] = replace(by_tag.get(tag, PortalGroupConfig(tag)), advertise=told)
+    for tag, advertised in _parse_advertise_options(advertise, tags).items():
+        by_tag[tag] = replace(by_tag.get(tag, PortalGroupConfig(tag)), advertise=advertised)
     return portals, tuple(by_tag.values())
 
 
-def _parse_advertise_options(words: Iterable[str], tags: Collection[int]) -> dict[int, tuple[str, ...]]:
-    told: dict[int, tuple[str, ...]] = {}
-    for text in words:
+def _parse_advertise_options(options: Iterable[str], tags: Collection[int]) -> dict[int, tuple[str, ...]]:
+    advertised: dict[int, tuple[str, ...]] = {}
+    for text in options:
         _, tag = parse_portal_option(text, "--advertise")
         if tag not in tags:
             raise UserError(f"--advertise {text}: there is no portal group {tag} (--portal HOST:PORT,{tag} makes it)")
-        told[tag] = (*told.get(tag, ()), _parse_reachable_address(text.partition(",")[0], "--advertise"))
-    return told
+        advertised[tag] = (*advertised.get(tag, ()), _parse_reachable_address(text.partition(",")[0], "--advertise"))
+    return advertised

@@ -79,10 +79,10 @@ def pair_changes(old: ArrayConfig, new: ArrayConfig, growing: Collection[str]) -
     """Compare the pairs of two configurations, ignoring copy rates. ``growing`` names the volumes that will grow."""
     before, after = ({pair.name: replace(pair, copy_rate=None) for pair in config.pairs} for config in (old, new))
     pairs = {*before.values(), *after.values()}
-    others = {pair.group for pair in pairs if before.get(pair.name) != after.get(pair.name)}
-    groups = others | {pair.group for pair in pairs if pair.volume in growing}
+    changed_groups = {pair.group for pair in pairs if before.get(pair.name) != after.get(pair.name)}
+    groups = changed_groups | {pair.group for pair in pairs if pair.volume in growing}
     added, removed = (tuple(pair for pair in config.pairs if pair.group in groups) for config in (new, old))
-    return PairChanges(added, removed, frozenset(pair.name for pair in removed if pair.group not in others))
+    return PairChanges(added, removed, frozenset(pair.name for pair in removed if pair.group not in changed_groups))
 
 
 def changed_copy_rates(old: ArrayConfig, new: ArrayConfig) -> dict[str, int | None]:
@@ -108,13 +108,13 @@ def _check_volume_unchanged(before: VolumeConfig, after: VolumeConfig, source: s
     for field in fields(VolumeConfig):
         if field.name not in _RELOADABLE_VOLUME_FIELDS and getattr(before, field.name) != getattr(after, field.name):
             # The default LUN and LDEV number depend on the volume's position, so removing an earlier one shifts them.
-            kept = f" (lun = {before.lun} and ldev = {before.ldev} keep its numbers)"
-            hint = kept if field.name in ("lun", "ldev") else ""
+            numbers_hint = f" (lun = {before.lun} and ldev = {before.ldev} keep its numbers)"
+            hint = numbers_hint if field.name in ("lun", "ldev") else ""
             raise _not_reloadable_error(source, f"{field.name} of volume {after.name}", hint)
 
 
-def _not_reloadable_error(source: str, what: str, hint: str = "") -> UserError:
-    return UserError(f"{source}: {what} cannot change while the array runs{hint}")
+def _not_reloadable_error(source: str, setting: str, hint: str = "") -> UserError:
+    return UserError(f"{source}: {setting} cannot change while the array runs{hint}")
 
 
 def _portal_groups(config: ArrayConfig) -> tuple[PortalGroupConfig, ...]:

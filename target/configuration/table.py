@@ -45,8 +45,8 @@ class ConfigTable:
         if kind is list and isinstance(value, dict):  # a common TOML mistake: [key] for [[key]]
             raise UserError(f"{self.key_location(f'[{key}]')} must be written with two brackets, [[{key}]]")
         if not isinstance(value, kind) or (kind is int and isinstance(value, bool)):
-            words = {str: "text", int: "a whole number", bool: "true or false", list: "a list", dict: "a table"}
-            raise UserError(f"{self.key_location(key)} = {value!r} must be {words[kind]}")
+            type_names = {str: "text", int: "a whole number", bool: "true or false", list: "a list", dict: "a table"}
+            raise UserError(f"{self.key_location(key)} = {value!r} must be {type_names[kind]}")
         return value
 
     def take_secret(self, name: str) -> SecretSource | None:

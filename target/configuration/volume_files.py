@@ -35,11 +35,11 @@ def check_no_misplaced_files(config: ArrayConfig) -> None:
     for volume in config.volumes:
         if volume.file is None or (base / volume.file).exists():
             continue
-        for place in _candidate_paths(config, volume.file, used):
-            if place.is_file():
+        for candidate in _candidate_paths(config, volume.file, used):
+            if candidate.is_file():
                 raise UserError(
-                    f"volume {volume.name}: {base / volume.file} is missing, but {place} is there."
-                    f" To serve that one: file={os.path.abspath(place)}; to have a new one: touch {base / volume.file}"
+                    f"volume {volume.name}: {base / volume.file} is missing, but {candidate} is there."
+                    f" To serve that one: file={os.path.abspath(candidate)}; to have a new one: touch {base / volume.file}"
                 )
 
 

@@ -69,15 +69,15 @@ def parse_volume_option(text: str, lun: int) -> VolumeConfig:
     The size may be omitted for an existing file, and must be omitted for an RBD image or an NBD export.
     """
     where = f"--volume {text}"
-    words = text.split(",")
-    size = words.pop(0) if words[0].partition("=")[0] not in _VALUE_KEYS else None
+    items = text.split(",")
+    size = items.pop(0) if items[0].partition("=")[0] not in _VALUE_KEYS else None
     options: dict[str, str] = {}
-    for word in words:
-        key, _, value = word.partition("=")
+    for item in items:
+        key, _, value = item.partition("=")
         if key not in _VALUE_KEYS + _FLAG_KEYS or bool(value) == (key in _FLAG_KEYS):
             known = ", ".join((_VALUE_USAGE, *_FLAG_KEYS))
             guess = did_you_mean(key, _VALUE_KEYS + _FLAG_KEYS) if key not in _VALUE_KEYS + _FLAG_KEYS else ""
-            raise UserError(f"{where}: {word!r} is not one of {known}{guess}")
+            raise UserError(f"{where}: {item!r} is not one of {known}{guess}")
         if key in options:
             raise UserError(f"{where}: {key} is there twice")
         options[key] = value
@@ -125,13 +125,13 @@ def parse_volumes(source: str, entries: list[Any]) -> tuple[VolumeConfig, ...]:
     files: dict[str | None, str] = {}
     for number, entry in enumerate(entries):
         volume = _parse_volume(ConfigTable(source, f"volumes[{number}]", entry), number)
-        for key, value, taken in (
+        for key, value, used in (
             ("name", volume.name, volumes),
             ("lun", volume.lun, luns),
             ("ldev", volume.ldev, ldevs),
             ("file", volume.file, files),
         ):
-            if value is not None and value in taken:
+            if value is not None and value in used:
                 raise UserError(f"{source}: volumes[{number}].{key} = {value!r} is used twice")
         volumes[volume.name] = volume
         luns[volume.lun] = ldevs[volume.ldev] = files[volume.file] = volume.name
@@ -196,7 +196,7 @@ def _check_remote(volume: VolumeConfig, where: str) -> VolumeConfig:
         raise UserError(f"{where}: Ceph's configuration and user belong to a volume with rbd=POOL/IMAGE")
     if volume.remote_url is None:
         return volume
-    for wrong, mend in (
+    for is_invalid, message in (
         (
             volume.file or volume.memory or (volume.rbd and volume.nbd),
             "a volume has one place: file, memory, rbd or nbd",
@@ -214,8 +214,8 @@ def _check_remote(volume: VolumeConfig, where: str) -> VolumeConfig:
         (not volume.thin, "it cannot be fully provisioned, as its server promises no space"),
         (volume.removable and volume.rbd, "an image is not removable: other gateways may serve it"),
     ):
-        if wrong:
-            raise UserError(f"{where}: {mend}")
+        if is_invalid:
+            raise UserError(f"{where}: {message}")
     return volume
 
 
@@ -231,8 +231,8 @@ def _check_physical_length(length: int | None, block_length: int, where: str) ->
     It must be a power of two, because READ CAPACITY(16) reports it as an exponent (SBC-3 5.16.2).
     """
     if length is not None and (length & (length - 1) or not block_length <= length <= MAX_PHYSICAL_BLOCK_BYTES):
-        possible = f"a power of two from {block_length} to {MAX_PHYSICAL_BLOCK_BYTES}"
-        raise UserError(f"{where}: a physical block of {length} bytes is not possible ({possible})")
+        valid_range = f"a power of two from {block_length} to {MAX_PHYSICAL_BLOCK_BYTES}"
+        raise UserError(f"{where}: a physical block of {length} bytes is not possible ({valid_range})")
     return length
 
 
