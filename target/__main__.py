@@ -61,40 +61,51 @@ examples:
   pairvol-array --volume 10GiB,file=data.img,full --volume file=install.iso,write-protected,removable
   pairvol-array --example site-a >site-a.toml && pairvol-array --config site-a.toml --state-dir state-a
 
-words of a volume (what fits it in a [[volumes]] section of the file, too):
-  file=PATH        in this file, or block device. One that is there needs no SIZE
-  rbd=POOL/IMAGE   in this image of Ceph, without a SIZE; with ceph-conf=FILE and ceph-user=NAME (as Ceph's own tools).
-                   Arrays with different portal group TAGs may serve one image: one is active, the others stand by
-  nbd=URI          at this NBD server, without a SIZE: nbd://HOST/NAME, nbd+unix://?socket=PATH
-  memory           in memory, gone when the array ends. Without such a word: in --state-dir, if that is given
-  block=512|4096   bytes of a logical block (512)
-  thin | full      thin: space is taken as it is written, given back by UNMAP; full: taken at creation (thin)
-  write-protected  read-only, also as a file: several arrays may serve it
-  removable        can be ejected and loaded
-  encrypted        on its medium, under a key beside it (PATH.key) that SANITIZE can replace; in memory, too
-  physical=SIZE    what hosts are told to align to (as block)
-  name=NAME        (volume0, volume1, ...)
-  quorum           the quorum volume of a cluster
-  faults=PATH      errors on demand, a line each: fail, full, busy or delay=SECONDS, with on=read|write|flush, lba=N,
-                   blocks=N, sense=KEY/ASC/ASCQ, times=N; the file is read again when it changes
+volume settings for --volume (a [[volumes]] section has equivalent keys):
+  SIZE             the capacity, such as 256MiB or 10GiB; must come first
+  file=PATH        store the data in this file or block device; SIZE is optional if it exists
+  rbd=POOL/IMAGE   serve this Ceph RBD image; omit SIZE. Optional: ceph-conf=FILE and ceph-user=NAME.
+                   Arrays with different portal group tags can share an image: one is active, the others standby
+  nbd=URI          serve this NBD export (nbd://HOST/NAME or nbd+unix://?socket=PATH); omit SIZE
+  memory           keep the data in memory; it is lost at exit. Without file, rbd, nbd or memory, the volume is
+                   a file in --state-dir if that is given, and otherwise in memory
+  block=512|4096   logical block size in bytes (default: 512)
+  physical=SIZE    physical block size reported to hosts for alignment (default: the logical block size)
+  thin | full      thin (default): allocate space on write and free it on UNMAP; full: allocate it at creation
+  write-protected  serve the volume read-only; several arrays can then share the file
+  removable        allow hosts to eject and load the medium
+  encrypted        encrypt the data with a key that SANITIZE can replace; a file's key is stored in PATH.key
+  name=NAME        the volume's name (default: volume0, volume1, ...)
+  quorum           mark the volume as a cluster's quorum disk
+  faults=PATH      inject the faults in this file, which is read again when it changes. Each line is fail, full,
+                   busy or delay=SECONDS, then optionally on=read|write|flush, lba=N, blocks=N,
+                   sense=KEY/ASC/ASCQ and times=N, separated by commas
 
-words of an access rule (with '_' for '-' and lists of addresses and luns, the keys of an [[access]] section):
-  initiator=PATTERN      an iSCSI name, or a shell pattern for names (*)
-  address=NETWORK        it comes from there, as 192.0.2.0/24 or ::1; repeatable (anywhere)
-  lun=N                  and sees this LUN; repeatable (all)
-  read-only              and may not write
-  chap-user=NAME         it proves itself with CHAP, under this name,
-  chap-secret-file=FILE  and the secret in a file that only its owner can read, or
-  chap-secret-env=NAME   in a variable of the environment
-  mutual-user=NAME, mutual-secret-file=FILE, mutual-secret-env=NAME
-                         the array proves itself, too, when the initiator asks for it
-words of --discovery (the keys of a [discovery] section): those with chap- and mutual-
+access rule settings for --access (an [[access]] section uses '_' for '-', and the lists addresses and luns):
+  initiator=PATTERN        match this iSCSI name or shell pattern (default: *)
+  address=NETWORK          match this source address, such as 192.0.2.0/24 or ::1; repeatable (default: any)
+  lun=N                    expose this LUN; repeatable (default: all)
+  read-only                reject writes
+  chap-user=NAME           require CHAP with this user name, and one of the next two settings
+  chap-secret-file=FILE    read the CHAP secret from this file, which must be readable only by its owner
+  chap-secret-env=NAME     read the CHAP secret from this environment variable
+  mutual-user=NAME         authenticate the target with this user name if the initiator requests mutual CHAP
+  mutual-secret-file=FILE  read the mutual CHAP secret from this file
+  mutual-secret-env=NAME   read the mutual CHAP secret from this environment variable
+  --discovery and the [discovery] section accept only the chap- and mutual- settings.
 
-Prints one iscsi:// URL per LUN, then a line "ready", and serves until SIGINT or SIGTERM; at SIGTERM, initiators are
-asked to log out first. SIGHUP reads --config again: volumes that have grown, come or go, access rules, and the states
-and redirections of portal groups change while the array serves. --reload does the same, returns when the reload is
-complete, and prints the reason if it is refused.
-Exit status: 0 ended by a signal, or reloaded; 2 wrong configuration or arguments, or reload refused.
+output:
+  one iscsi:// URL per LUN and portal, then the line "ready"
+
+signals:
+  SIGINT   stop
+  SIGTERM  request a logout from all initiators, then stop
+  SIGHUP   reload --config while serving: add, remove or grow volumes, and update pairs, access rules, copy rates,
+           ALUA states and redirects. --reload does the same, but waits for the result and prints any error
+
+exit status:
+  0  stopped by a signal, or --check or --reload succeeded
+  2  invalid arguments or configuration, a startup failure, or a rejected reload
 """
 
 
@@ -120,55 +131,64 @@ def argument_parser() -> argparse.ArgumentParser:
     parser = _Parser(
         "pairvol-array",
         allow_abbrev=False,
-        description="An iSCSI storage array in user space, with pair volumes mirrored to a second array.",
+        description="A user-space iSCSI target with optional synchronous replication to a second array.",
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--config", metavar="FILE", help="TOML file; the options below override what it says")
+    parser.add_argument("--config", metavar="FILE", help="read this TOML file; other options override its settings")
     names = sorted(find_examples())
-    parser.add_argument("--example", choices=names, metavar="NAME", help=f"print a configuration: {', '.join(names)}")
+    parser.add_argument(
+        "--example",
+        choices=names,
+        metavar="NAME",
+        help=f"print a commented example configuration and exit: {', '.join(names)}",
+    )
     parser.add_argument(
         "--portal",
         action="append",
         metavar="HOST:PORT[,TAG]",
-        help=f"listen here, for portal group TAG (1); repeatable; port 0: a free one ({DEFAULT_PORTAL})",
+        help=f"listen for iSCSI at this address (default: {DEFAULT_PORTAL}) in portal group TAG (default: 1);"
+        " port 0 picks a free port; repeatable",
     )
     parser.add_argument(
         "--advertise",
         action="append",
         metavar="HOST:PORT[,TAG]",
-        help="tell initiators this address of portal group TAG (1) instead of where it listens: for NAT, containers",
+        help="address that discovery reports for portal group TAG (default: 1), for NAT and containers; repeatable",
     )
     parser.add_argument(
         "--discovery",
-        metavar="WORD[,WORD...]",
-        help="initiators prove themselves before they are told of the target, words below (no: who may log in is told)",
+        metavar="SETTING[,...]",
+        help="require CHAP for discovery sessions; see the settings below (default: no authentication)",
     )
     parser.add_argument(
         "--volume",
         action="append",
-        metavar="SIZE[,WORD...]",
-        help="serve a volume, words below; repeatable, LUNs count from 0",
+        metavar="SIZE[,SETTING...]",
+        help="serve a volume; see the settings below; repeatable, with LUNs numbered from 0",
     )
     parser.add_argument(
         "--access",
         action="append",
-        metavar="WORD[,WORD...]",
-        help="who may log in, and to what, words below; repeatable, the first that fits holds (everybody, to all)",
+        metavar="SETTING[,...]",
+        help="add an access rule; see the settings below; repeatable, and the first matching rule applies"
+        " (default: every initiator may use every LUN)",
     )
-    parser.add_argument("--iqn", metavar="NAME", help="the target's iSCSI name (one of its own; see the URLs)")
-    parser.add_argument("--state-dir", metavar="DIR", help="volumes and what the array must not forget live here")
-    parser.add_argument("--copy-listen", metavar="HOST:PORT", help="with --config: listen here for the other array")
-    parser.add_argument("--copy-peer", metavar="HOST:PORT", help="with --config: the other array listens here")
+    parser.add_argument("--iqn", metavar="NAME", help="iSCSI target name (default: generated from the serial number)")
+    parser.add_argument("--state-dir", metavar="DIR", help="directory for persistent metadata and default volume files")
+    parser.add_argument("--copy-listen", metavar="HOST:PORT", help="override remote_copy.listen (replication link)")
+    parser.add_argument("--copy-peer", metavar="HOST:PORT", help="override remote_copy.peer (replication link)")
     parser.add_argument("--broker", metavar="mqtt://HOST:PORT", help="publish pair events to this MQTT broker")
     for key, (metavar, text) in BROKER_KEYS.items():
         parser.add_argument(broker_flag(key), metavar=metavar, help=text)
     parser.add_argument(broker_flag(FORBIDDEN_KEY), help=argparse.SUPPRESS)
     parser.add_argument(
-        "--background-rate", metavar="SIZE", help="what SANITIZE and FORMAT UNIT write a second, at least 1MiB (128MiB)"
+        "--background-rate",
+        metavar="SIZE",
+        help="bytes per second that SANITIZE and FORMAT UNIT may write; at least 1MiB (default: 128MiB)",
     )
     parser.add_argument(
-        "--allow-faults", action="store_true", help="hosts may ask for errors on demand (pairctl fault): for tests"
+        "--allow-faults", action="store_true", help="let initiators inject faults with pairctl fault; for tests only"
     )
     _add_operation_arguments(parser)
     return parser
@@ -179,21 +199,26 @@ def _add_operation_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--http", metavar="HOST:PORT", help="serve the web UI and metrics here; needs pairvol[web] (http.listen)"
     )
-    parser.add_argument("--http-token-file", metavar="FILE", help="the password of the web UI (http.token_file)")
+    parser.add_argument("--http-token-file", metavar="FILE", help="file with the web UI's password (http.token_file)")
     parser.add_argument("--http-other", metavar="URL", help="the peer's web UI, with the same password (http.other)")
     parser.add_argument(
         "--trace",
         action="append",
         metavar="cdb|FILE.pcapng",
-        help="log a line for each SCSI command, or write all that hosts send and hear for Wireshark; repeatable",
+        help="cdb: log each SCSI command; FILE.pcapng: capture the iSCSI traffic for Wireshark; repeatable",
     )
-    parser.add_argument("--check", action="store_true", help="look at the configuration, and serve nothing")
+    parser.add_argument("--check", action="store_true", help="validate the configuration and its secrets, then exit")
     parser.add_argument("--control-socket", metavar="PATH", help="accept --reload requests on this Unix socket")
     parser.add_argument(
         "--reload", action="store_true", help="reload the array that runs with --control-socket; wait for the result"
     )
     parser.add_argument("--version", action="version", version=f"%(prog)s {__version__}")
-    parser.add_argument("--log-level", choices=["debug", "info", "warning", "error"], default="info", help="(info)")
+    parser.add_argument(
+        "--log-level",
+        choices=["debug", "info", "warning", "error"],
+        default="info",
+        help="minimum severity to log (default: info)",
+    )
 
 
 def load_configuration(arguments: list[str] | None) -> tuple[ArrayConfig, str]:
@@ -229,8 +254,8 @@ def load_configuration(arguments: list[str] | None) -> tuple[ArrayConfig, str]:
         config = replace(config, broker=broker)
     listen, peer = options.copy_listen, options.copy_peer
     if config.remote_copy is None and (listen or peer):
-        where = f"{config.source} has none" if options.config else "they need --config"
-        raise UserError(f"--copy-listen, --copy-peer change a [remote_copy] section: {where}")
+        fix = f"add one to {config.source}" if options.config else "give --config FILE"
+        raise UserError(f"--copy-listen and --copy-peer require a [remote_copy] section; {fix}")
     if config.remote_copy is not None and listen:
         config = replace(config, remote_copy=replace(config.remote_copy, listen=parse_address(listen, "--copy-listen")))
     if config.remote_copy is not None and peer:
@@ -338,7 +363,7 @@ async def _serve_web_ui(array: Array, config: WebConfig | None) -> AsyncIterator
         raise UserError(f"the web UI ([http], --http) needs {error.name}: pip install 'pairvol[web]'") from None
     server = WebServer(array, _load_web_token(config), config.peer_url)
     try:
-        log.info("this array is shown at %s", await server.start(config.address))
+        log.info("web UI: listening at %s", await server.start(config.address))
         yield
     finally:
         await server.stop()
@@ -390,7 +415,7 @@ def _run(arguments: list[str] | None) -> int:
             config, log_level = load_configuration(arguments)
             if options.check:
                 _check_config(config)
-                print(f"{config.source}: nothing wrong")
+                print(f"{config.source}: configuration is valid")
                 return 0
             configure_logging(log_level)
             _raise_descriptor_limit()

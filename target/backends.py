@@ -53,14 +53,17 @@ class Backends:
             return await NbdVolume.open(config.nbd, config.block_length, array.serial, read_only=config.write_protected)
         if config.file is not None:
             return self._open_file(config, base_directory(array) / config.file)
-        assert config.size_bytes is not None, "the configuration gives a volume in memory its size"
+        assert config.size_bytes is not None, "the parser requires a size for an in-memory volume"
         if config.encrypted:
             self._keys[config.name] = MemoryKey()
         return MemoryVolume(config.size_bytes, config.block_length)
 
     def _open_file(self, config: VolumeConfig, path: Path) -> FileVolume:
         if config.encrypted and is_block_device(path):
-            raise UserError(f"volume {config.name}: block device {config.file} has no place for a key beside it")
+            raise UserError(
+                f"volume {config.name}: block device {config.file} cannot be encrypted, because the key file must be"
+                " stored beside the volume; use a regular file or dm-crypt"
+            )
         if config.encrypted:  # open the key first, so that an existing file without a key is not modified
             self._keys[config.name] = KeyFile.open(path)
         else:

@@ -76,7 +76,7 @@ class EventBus:
         }
         topic = f"pairvol/{self._serial}/pair/{status.pair_name}"
         self._latest[topic] = self._unpublished[topic] = json.dumps(message)
-        assert len(self._latest) <= MAX_PAIR_STATES, "one state per pair, and pairs are as many as volumes at most"
+        assert len(self._latest) <= MAX_PAIR_STATES, "there is one state per pair, and at most one pair per volume"
         self._wakeup.set()
 
     def remove_pair(self, pair_name: str) -> None:

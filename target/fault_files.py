@@ -54,7 +54,7 @@ class FaultFileWatcher:
         try:
             faults = _read_faults(path)
         except UserError as error:
-            log.error("LUN %d keeps the faults that it has: %s", lun, error)
+            log.error("LUN %d: cannot load the fault file: %s; the previous faults remain active", lun, error)
             return version
         if lun in self._array.units:
             self._array.units[lun].set_faults(faults, asyncio.get_running_loop().call_later)
@@ -62,7 +62,7 @@ class FaultFileWatcher:
                 *map(str, faults[:_MAX_LOGGED_FAULTS]),
                 *(["…"] if len(faults) > _MAX_LOGGED_FAULTS else []),
             ]
-            log.info("LUN %d: faults on demand: %s", lun, "; ".join(descriptions) or "none")
+            log.info("LUN %d: injected faults: %s", lun, "; ".join(descriptions) or "none")
         return version
 
 
@@ -76,7 +76,7 @@ def _read_faults(path: Path) -> tuple[Fault, ...]:
         text = path.read_text(encoding="utf-8")
     except (OSError, UnicodeDecodeError) as error:
         reason = error.strerror if isinstance(error, OSError) else "not UTF-8"
-        raise UserError(f"faults {path}: {reason}") from None
+        raise UserError(f"fault file {path}: {reason}") from None
     return parse_faults(text, str(path))
 
 

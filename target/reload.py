@@ -55,7 +55,7 @@ class Reloader:
                 await reload_array(self._array, config)
                 self._faults.watch(config)
             except (UserError, VolumeError) as error:
-                failure = f"configuration not reloaded, the old one holds: {error}"
+                failure = f"configuration not reloaded (the old one remains in effect): {error}"
             except Exception as error:  # a bug in the reload must not stop the array
                 failure = f"configuration not reloaded: internal error: {type(error).__name__}: {error}"
                 log.debug("reload", exc_info=error)
@@ -146,7 +146,7 @@ async def _drain(array: Array, unit: LogicalUnit, source: str) -> None:
     """Wait for the commands in flight on ``unit``. Raises UserError on timeout."""
     if not await array.try_drain(unit):
         raise UserError(
-            f"{source}: commands for LUN {unit.lun} are under way that do not end, so that its pair cannot change:"
+            f"{source}: LUN {unit.lun}: timed out waiting for commands in flight, so its pair cannot change;"
             " reload again later"
         )
 
@@ -162,8 +162,8 @@ def _check_pairs_can_change(array: Array, pairs: PairChanges, units: _UnitsByVol
         grows = pair.name in pairs.growing and not replica.identity.is_quorum
         if replica.role is not PairRole.SMPL and not grows:
             raise UserError(
-                f"{source}: pair {pair.name}, its group or a quorum volume's size cannot change in"
-                f" {replica.state.name}: pairctl delete {pair.name}, reload, and create it anew"
+                f"{source}: pair {pair.name} is in state {replica.state.name}, so its settings, its group and the size"
+                f" of a quorum volume cannot change; run pairctl delete {pair.name}, reload, and create the pair again"
             )
         if (
             replica.saving.pending_epoch is not None
@@ -171,8 +171,8 @@ def _check_pairs_can_change(array: Array, pairs: PairChanges, units: _UnitsByVol
             or (replica.is_in_doubt and not grows)
         ):
             raise UserError(
-                f"{source}: pair {pair.name} is being created, or it is in doubt whether it was: reload again when"
-                " the arrays have met"
+                f"{source}: pair {pair.name} has a state change in progress or in doubt; reload again when it has"
+                " completed and the peer is connected"
             )
     for pair in (*pairs.removed, *pairs.added):
         if pair.name not in pairs.growing and units[pair.volume].reservation.is_in_use:
@@ -181,7 +181,7 @@ def _check_pairs_can_change(array: Array, pairs: PairChanges, units: _UnitsByVol
                 " registered with it"
             )
     if stalled := [pair.volume for pair in pairs.removed if is_stalled(array.volumes[pair.volume])]:
-        raise UserError(f"{source}: the disk of volume {stalled[0]} does not answer: reload again later")
+        raise UserError(f"{source}: volume {stalled[0]}: disk I/O is stalled; reload again when it has recovered")
 
 
 async def _grow_volume(array: Array, config: VolumeConfig, size_bytes: int) -> None:
@@ -201,7 +201,8 @@ def _restore_pairs(
         array.set_config(old)
         array.attach_pairs(pairs, units)
     except UserError as error:
-        log.error("pair %s: not there until the next reload: %s", ", ".join(pair.name for pair in pairs), error)
+        names = ", ".join(pair.name for pair in pairs)
+        log.error("pair %s: cannot be restored after a failed reload: %s; detached until the next reload", names, error)
         array.set_config(replace(old, pairs=tuple(pair for pair in old.pairs if pair not in pairs)))
         return ()
     return pairs

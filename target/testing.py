@@ -134,12 +134,12 @@ class IscsiArray:
     def drop_sessions(self) -> None:
         """Close all iSCSI connections without a logout. Initiators may log in again immediately."""
         portal = self.array.portal
-        assert portal is not None, "it has started"
-        self.thread.call(lambda: portal.drop_all("a fault on demand"))
+        assert portal is not None, "the array has started"
+        self.thread.call(lambda: portal.drop_all("injected fault (drop_sessions)"))
 
     def _add_fault(self, lun: int, fault: Fault) -> None:
         if lun >= len(self.urls):
-            raise UserError(f"no LUN {lun}: the array has {len(self.urls)}")
+            raise UserError(f"no LUN {lun}: the array has LUNs 0 to {len(self.urls) - 1}")
         self.thread.call(lambda: self._set_faults(lun, (*self._get_faults(lun), fault)))
 
     def _get_faults(self, lun: int) -> Iterable[Fault]:
@@ -152,7 +152,7 @@ class IscsiArray:
 
 def _parse_access(on: str | None) -> Access | None:
     if on not in (None, *(access.value for access in Access)):
-        raise UserError(f"on={on!r}: a fault is met by read, write or flush")
+        raise UserError(f"on={on!r} must be read, write or flush")
     return None if on is None else Access(on)
 
 

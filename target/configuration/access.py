@@ -154,7 +154,7 @@ def _split_option(
         if bool(value) == (key in flags):
             raise UserError(f"{where}: {key} {'takes no value' if value else f'needs a value ({key}=…)'}")
         if key in single:
-            raise UserError(f"{where}: {key} is there twice")
+            raise UserError(f"{where}: {key} is given twice")
         if key in repeated:
             repeated[key].append(value)
         else:
@@ -184,7 +184,7 @@ def check_luns(rules: Sequence[AccessConfig], luns: Collection[int]) -> None:
     for rule in rules:
         for lun in rule.luns or ():
             if lun not in luns:
-                raise UserError(f"{rule.where}: LUN {lun} is none of the volumes'")
+                raise UserError(f"{rule.where}: no volume has LUN {lun}; add the volume or correct the rule")
 
 
 def _check_pattern(text: str, where: str) -> str:
@@ -198,7 +198,7 @@ def _parse_network(text: object, where: str) -> Network:
     try:
         network = ip_network(str(text))
     except ValueError:
-        raise UserError(f"{where}: {text!r} is not a network (as 192.0.2.0/24 or 2001:db8::/32)") from None
+        raise UserError(f"{where}: {text!r} is not a network (such as 192.0.2.0/24 or 2001:db8::/32)") from None
     if isinstance(network, IPv6Network) and network.prefixlen >= 96:
         mapped = network.network_address.ipv4_mapped
         if mapped is None:
@@ -223,14 +223,14 @@ def _parse_account(
     secret_file, secret_env = f"secret{separator}file", f"secret{separator}env"
     if user is None:
         if file is not None or variable is not None:
-            raise UserError(f"{where}user is missing: a secret is somebody's")
+            raise UserError(f"{where}user is missing; it is required when a secret is set")
         return None
     if not 0 < len(user.encode(errors="replace")) <= MAX_NAME_BYTES or not user.isprintable():
         raise UserError(f"{where}user must be 1 to {MAX_NAME_BYTES} bytes of printable text")
     if (file is None) == (variable is None):
         both = "" if file is None else ", not both"
         either = f"{where}{secret_file} or {where.rpartition(' ')[2]}{secret_env}"
-        raise UserError(f"{either} must say where the secret is{both}")
+        raise UserError(f"{either} must be set{both}")
     if file is not None:
         return AccountConfig(user, SecretSource(file=file, key_label=where + secret_file))
     if variable is None or not is_env_var_name(variable):
@@ -242,5 +242,5 @@ def _check_chap_account(
     accounts: Mapping[str, AccountConfig | None], where: str, chap_user: str
 ) -> AccountConfig | None:
     if accounts["mutual"] is not None and accounts["chap"] is None:
-        raise UserError(f"{where}: a target proves itself only to an initiator that does, too: {chap_user} is missing")
+        raise UserError(f"{where} requires {chap_user}, because mutual CHAP is an extension of one-way CHAP")
     return accounts["chap"]

@@ -81,7 +81,7 @@ def parse_background_rate(text: str, where: str) -> int:
     """
     rate = parse_size(text, where)
     if rate < MINIMUM_BACKGROUND_RATE:
-        raise UserError(f"{where}: {text} a second is too slow (at least 1MiB)")
+        raise UserError(f"{where}: {text} per second is too slow (at least 1MiB)")
     return rate
 
 
@@ -106,7 +106,7 @@ def serial_from_iqn(iqn: str) -> str:
 def check_iqn(text: str, where: str) -> str:
     """Return ``text`` if it is a valid iSCSI name (RFC 7143 §4.2.7); otherwise raise UserError."""
     if not _IQN.fullmatch(text) or len(text) > 223:
-        raise UserError(f"{where}: {text!r} is not an iSCSI name (iqn.2026-11.org.example:array, lower case)")
+        raise UserError(f"{where}: {text!r} is not an iSCSI name (such as iqn.2026-11.org.example:a, in lower case)")
     return text
 
 
@@ -139,14 +139,14 @@ def parse_config(text: str, source: str, credentials_directory: str | None = Non
         raise UserError(f"{source}: array.portals = [] must name at least one address")
     top.reject_unknown_keys()
     if remote_copy is not None and not config.serial:
-        raise UserError(f"{source}: array.serial is missing: the other array names it as its peer_serial")
+        raise UserError(f"{source}: array.serial is missing; set it to the value of peer_serial on the peer")
     if pairs and remote_copy is None:
-        raise UserError(f"{source}: pairs need a [remote_copy] section that says where the other array is")
+        raise UserError(f"{source}: pairs need a [remote_copy] section with the address of the peer")
     highest = max((group.tag for group in groups), default=0)
     if pairs and highest >= SECOND_ARRAY_PORT_OFFSET:
         raise UserError(
-            f"{source}: portal_groups.tag = {highest} must be below {SECOND_ARRAY_PORT_OFFSET} where pairs are: in the table of a"
-            " pair's persistent reservations the numbers above are those of the other array"
+            f"{source}: portal_groups.tag = {highest} must be below {SECOND_ARRAY_PORT_OFFSET} on an array with pairs,"
+            " because persistent reservations use the higher port numbers for the peer"
         )
     config = replace(
         config,
@@ -203,7 +203,7 @@ def _parse_events(events: _Table) -> Broker | None:
     events.reject_unknown_keys()
     for key, value in values.items():
         if value is not None and url is None:
-            raise UserError(f"{events.key_location(key)}: {events.key_location('broker')} is missing")
+            raise UserError(f"{events.key_location(key)} requires events.broker")
         if value is not None and key.endswith("_file"):
             values[key] = events.resolve_path(value)
     return None if url is None else parse_broker(url, values, events.key_location)

@@ -98,7 +98,7 @@ def _load_tls(config: LinkTlsConfig) -> LinkTls:
 
 log = logging.getLogger("pairvol.witness")
 
-_SAME_MACHINE_REASON = "it is on this array's machine, and would be lost with it"
+_SAME_MACHINE_REASON = "the witness runs on this array's machine and would fail with it; move it to a third site"
 _MIN_PASSWORD_BYTES = 1
 
 
@@ -113,7 +113,7 @@ def load_witness(config: WitnessConfig, peer_host: str) -> KeyValueStore:
         # Accept a local witness in a single-machine test setup, and on a loopback address, which may be a tunnel.
         if not is_this_machine(peer_host) and not any(host == "localhost" or is_loopback(host) for host in hosts):
             return NoWitness(_SAME_MACHINE_REASON)
-        log.warning("witness: unless that is a tunnel, %s", _SAME_MACHINE_REASON)
+        log.warning("witness: all endpoints are local; unless they are tunnels, %s", _SAME_MACHINE_REASON)
     password = None if config.password is None else read_secret(config.password, "etcd password", _MIN_PASSWORD_BYTES)
     tls = _load_tls_context(config) if any(endpoint.tls for endpoint in config.endpoints) else None
     return Etcd(config.endpoints, tls, config.user, password)

@@ -48,7 +48,7 @@ class PairParameters:
             fields: dict[str, Any] = json.loads(text)
             return cls(**{name: kind(fields[name]) for name, kind in _FIELD_TYPES.items()})
         except (KeyError, TypeError, ValueError, RecursionError) as error:
-            raise ValueError(f"not what a pair was made with: {text[:80]!r}: {error!r}") from None
+            raise ValueError(f"invalid stored pair parameters: {text[:80]!r}: {error!r}") from None
 
 
 _FIELD_TYPES = {
@@ -76,7 +76,7 @@ def check_stored_pairs(config: ArrayConfig, stored_pairs: Mapping[str, StoredPai
     ``stored_pairs`` is keyed by pair name. Call this before opening any volume, so that no file is modified.
     """
     if config.pairs and config.state_dir is None:
-        raise UserError(f"{config.source}: array.state_dir is missing: pairs must survive a restart")
+        raise UserError(f"{config.source}: array.state_dir is missing; pairs need it to persist their state")
     pairs = {pair.name: (number, pair) for number, pair in enumerate(config.pairs)}
     volumes = {volume.name: (number, volume) for number, volume in enumerate(config.volumes)}
     for name, stored in stored_pairs.items():
@@ -88,9 +88,9 @@ def check_stored_pairs(config: ArrayConfig, stored_pairs: Mapping[str, StoredPai
 
 def _missing_pair_error(source: str, name: str, stored: StoredPair) -> UserError:
     return UserError(
-        f"{source}: [[pairs]] has no {name}, but this array has half of it, in {stored.state.name}: put the section back"
-        f' (name = "{name}", volume = "{stored.parameters.volume_name}"); to be rid of the pair: pairctl delete {name}, and'
-        " then the section"
+        f"{source}: [[pairs]] has no {name}, but this array holds a replica of that pair in state {stored.state.name};"
+        f' restore the section (name = "{name}", volume = "{stored.parameters.volume_name}"). To remove the pair, run'
+        f" pairctl delete {name} before removing the section"
     )
 
 
@@ -102,19 +102,16 @@ def _check_pair(
     comparisons = (
         (f"volumes[{volume_number}].quorum", volume.quorum, parameters.quorum),
         (f"volumes[{volume_number}].block", volume.block_length, parameters.block_length),
-        (
-            f"volumes[{volume_number}].size",
-            min(size, parameters.size_bytes),
-            parameters.size_bytes,
-        ),  # growth is allowed
+        (f"volumes[{volume_number}].size", min(size, parameters.size_bytes), parameters.size_bytes),  # may grow
         (f"pairs[{number}].group", pair.group, parameters.group),
         ("remote_copy.peer_serial", peer, parameters.peer_serial),
     )
     for key, current, original in comparisons:
         if current != original:
             raise UserError(
-                f"{config.source}: {key} = {_format_toml(current)}, but pair {pair.name}, in {stored.state.name}, was made with"
-                f" {_format_toml(original)}: put that back; to change it: pairctl delete {pair.name}, and create it anew"
+                f"{config.source}: {key} = {_format_toml(current)}, but pair {pair.name} ({stored.state.name}) was"
+                f" created with {_format_toml(original)}; restore that value, or run pairctl delete {pair.name} before"
+                " changing it and then create the pair again"
             )
 
 
@@ -138,16 +135,16 @@ def is_volume_replaced(
     grown = current.size_bytes > stored.parameters.size_bytes and current.volume == stored.parameters.volume
     if current.size_bytes != stored.parameters.size_bytes and not grown:
         raise UserError(
-            f"{where} has {current.size_bytes} bytes, but pair {pair.name} was made with {stored.parameters.size_bytes}: put the"
-            " whole file back"
+            f"{where} has {current.size_bytes} bytes, but pair {pair.name} was created with"
+            f" {stored.parameters.size_bytes}; restore the complete original file"
         )
     if stored.parameters.volume in ("", current.volume):
         return False
     for name, other in stored_pairs.items():
         if other.parameters.volume == current.volume:
             raise UserError(
-                f"{where} is the half of pair {name}, not of {pair.name}: give each its own file back (were two"
-                " exchanged?)"
+                f"{where} is the replica of pair {name}, not of {pair.name}; check whether two files were swapped, and"
+                " give each volume its original file"
             )
     return True
 
@@ -159,14 +156,14 @@ def check_sizes(config: ArrayConfig, sizes: Mapping[str, int]) -> None:
         for volume in volumes:
             if sizes[volume] > MAX_PAIRED_BYTES:
                 raise UserError(
-                    f"{config.source}: volume {volume} has {sizes[volume]} bytes, {MAX_PAIRED_BYTES} are the limit for"
-                    " a volume with a pair"
+                    f"{config.source}: volume {volume} has {sizes[volume]} bytes; the limit for a paired volume is"
+                    f" {MAX_PAIRED_BYTES}"
                 )
         size = sum(sizes[volume] for volume in volumes)
         if size > MAX_GROUP_BYTES:
             raise UserError(
-                f"{config.source}: the volumes of group {group} have {size} bytes together, {MAX_GROUP_BYTES} are the"
-                " limit"
+                f"{config.source}: the volumes of group {group} have {size} bytes together; the limit is"
+                f" {MAX_GROUP_BYTES}"
             )
 
 

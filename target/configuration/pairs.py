@@ -57,13 +57,15 @@ def parse_pairs(source: str, entries: list[Any], volumes: Mapping[str, VolumeCon
             kind = "write protected" if volumes[volume].write_protected else "removable"
             raise UserError(f"{table.key_location('volume')} = {volume!r} is {kind}, which a paired volume cannot be")
         if volumes[volume].encrypted:
-            raise UserError(f"{table.key_location('volume')} = {volume!r} is encrypted: a paired volume is not")
+            raise UserError(
+                f"{table.key_location('volume')} = {volume!r} is encrypted, which a paired volume cannot be"
+            )
         if fence.upper() not in FenceLevel.__members__:
             raise UserError(f"{table.key_location('fence')} = {fence!r} must be never, data or status")
         if reads not in ("confirmed", "lease"):
             raise UserError(f"{table.key_location('reads')} = {reads!r} must be confirmed or lease")
         if reads == "lease" and not stretched:
-            raise UserError(f"{table.key_location('reads')} = 'lease' is for stretched pairs")
+            raise UserError(f"{table.key_location('reads')} = 'lease' requires stretched = true")
         if stretched and fence != "never":
             raise UserError(f"{table.key_location('stretched')} = true is not possible with fence = {fence!r}")
         if (
@@ -74,7 +76,7 @@ def parse_pairs(source: str, entries: list[Any], volumes: Mapping[str, VolumeCon
                 for each in (volume, *(pair.volume for pair in pairs.values() if pair.group == group))
             )
         ):
-            raise UserError(f"{table.key_location('stretched')} = true: a quorum volume has a group of its own then")
+            raise UserError(f"{table.key_location('stretched')} = true requires a separate group for the quorum volume")
         if any(pair.group == group and pair.is_stretched is not stretched for pair in pairs.values()):
             raise UserError(f"{table.key_location('stretched')} must be the same for all pairs of group {group}")
         paired.add(volume)

@@ -77,7 +77,7 @@ def _parse_portal_group(table: ConfigTable) -> PortalGroupConfig:
     where = table.key_location("portals")
     portals = tuple(parse_address(str(text), where) for text in table.take("portals", list, []))
     if tag == DEFAULT_GROUP_TAG and portals:
-        raise UserError(f"{where}: the portals of group {DEFAULT_GROUP_TAG} are array.portals")
+        raise UserError(f"{where}: set the portals of group {DEFAULT_GROUP_TAG} in array.portals instead")
     if tag != DEFAULT_GROUP_TAG and not 1 <= len(portals) <= MAX_PORTALS:
         raise UserError(f"{where} must name 1 to {MAX_PORTALS} addresses")
     name = table.take("alua", str, str(AccessState.ACTIVE_OPTIMIZED))
@@ -103,9 +103,9 @@ def _parse_reachable_address(text: str, where: str) -> str:
     """Validate an address that initiators will connect to, and return it as ``host:port``. Raises UserError."""
     address = parse_address(text, where)
     if not address[1]:
-        raise UserError(f"{where} = {text!r}: nobody can log in to port 0")
+        raise UserError(f"{where} = {text!r}: initiators cannot connect to port 0; give the actual port")
     if is_wildcard_address(address[0]):
-        raise UserError(f"{where} = {text!r}: that is any address, name the one that initiators reach")
+        raise UserError(f"{where} = {text!r}: wildcard address; give the address that initiators connect to")
     return format_address(address)
 
 
@@ -148,6 +148,6 @@ def _parse_advertise_options(options: Iterable[str], tags: Collection[int]) -> d
     for text in options:
         _, tag = parse_portal_option(text, "--advertise")
         if tag not in tags:
-            raise UserError(f"--advertise {text}: there is no portal group {tag} (--portal HOST:PORT,{tag} makes it)")
+            raise UserError(f"--advertise {text}: there is no portal group {tag} (--portal HOST:PORT,{tag} creates it)")
         advertised[tag] = (*advertised.get(tag, ()), _parse_reachable_address(text.partition(",")[0], "--advertise"))
     return advertised

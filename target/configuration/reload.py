@@ -50,14 +50,14 @@ def volume_changes(old: ArrayConfig, new: ArrayConfig) -> VolumeChanges:
         if volume.name in before:
             _check_volume_unchanged(before[volume.name], volume, new.source)
             if volume.rbd is not None and old.is_paired(volume) != new.is_paired(volume):
-                raise _not_reloadable_error(new.source, f"whether {volume.remote_url} has a pair")
+                raise _not_reloadable_error(new.source, f"pair membership of {volume.remote_url}")
     freed = {volume.file: volume.name for volume in removed if volume.file is not None}
     added = tuple(volume for volume in new.volumes if volume.name not in before)
     for volume in added:
         if volume.file in freed:
             raise UserError(
                 f"{new.source}: volume {volume.name} has the file of {freed[volume.file]}, which is still served:"
-                " remove one and add the other in two steps"
+                " remove the old volume in one reload and add the new one in a second"
             )
     return VolumeChanges(tuple(volume for volume in new.volumes if volume.name in before), added, removed)
 
@@ -108,13 +108,13 @@ def _check_volume_unchanged(before: VolumeConfig, after: VolumeConfig, source: s
     for field in fields(VolumeConfig):
         if field.name not in _RELOADABLE_VOLUME_FIELDS and getattr(before, field.name) != getattr(after, field.name):
             # The default LUN and LDEV number depend on the volume's position, so removing an earlier one shifts them.
-            numbers_hint = f" (lun = {before.lun} and ldev = {before.ldev} keep its numbers)"
+            numbers_hint = f", or set lun = {before.lun} and ldev = {before.ldev} to keep the current numbers"
             hint = numbers_hint if field.name in ("lun", "ldev") else ""
             raise _not_reloadable_error(source, f"{field.name} of volume {after.name}", hint)
 
 
 def _not_reloadable_error(source: str, setting: str, hint: str = "") -> UserError:
-    return UserError(f"{source}: {setting} cannot change while the array runs{hint}")
+    return UserError(f"{source}: {setting} cannot change while the array runs; restart the array{hint}")
 
 
 def _portal_groups(config: ArrayConfig) -> tuple[PortalGroupConfig, ...]:
@@ -145,9 +145,9 @@ def check_new_size(config: VolumeConfig, size_bytes: int, file_bytes: int, sourc
     if wanted == size_bytes and file_bytes == size_bytes:
         return size_bytes
     if wanted < size_bytes:
-        raise UserError(f"{where} has {size_bytes} bytes, not {wanted}: a volume cannot shrink")
+        raise UserError(f"{where} cannot shrink from {size_bytes} to {wanted} bytes; restore the previous size")
     if wanted < file_bytes:
-        raise UserError(f"{where} shall have {wanted} bytes, but its file has {file_bytes}")
+        raise UserError(f"{where} is configured with {wanted} bytes, but its file has {file_bytes}; increase size")
     if wanted % config.block_length:
         raise UserError(f"{where}: {wanted} bytes are not a whole number of {config.block_length}-byte blocks")
     return wanted

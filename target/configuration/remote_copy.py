@@ -49,7 +49,8 @@ def parse_remote_copy(source: str, values: dict[str, Any], serial: str) -> Remot
     table.reject_unknown_keys()
     if not SERIAL_PATTERN.fullmatch(peer_serial) or peer_serial == serial:
         raise UserError(
-            f"{table.key_location('peer_serial')} = {peer_serial!r} must be the other array's serial number"
+            f"{table.key_location('peer_serial')} = {peer_serial!r} must be the peer's serial number"
+            " (5 to 12 digits, and different from array.serial)"
         )
     return RemoteCopyConfig(listen, peer, peer_serial, key, tls)
 

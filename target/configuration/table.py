@@ -53,7 +53,7 @@ class ConfigTable:
         """Consume the mutually exclusive keys ``NAME_file`` and ``NAME_env``; return the secret's location or None."""
         file, variable = self.take(f"{name}_file", str), self.take(f"{name}_env", str)
         if file is not None and variable is not None:
-            raise UserError(f"{self.key_location(f'{name}_file')} or {name}_env must say where the {name} is, not both")
+            raise UserError(f"{self.key_location(f'{name}_file')} or {name}_env may be set, but not both")
         if file is not None:
             return SecretSource(file=self.resolve_path(file), key_label=self.key_location(f"{name}_file"))
         if variable is None:
@@ -73,4 +73,6 @@ def parse_address(text: str, where: str) -> Address:
     try:
         return split_address(text)
     except ValueError:
-        raise UserError(f"{where}: {text!r} is not an address (host:port, as 127.0.0.1:3260 or [::1]:3260)") from None
+        raise UserError(
+            f"{where}: {text!r} is not an address (host:port, such as 127.0.0.1:3260 or [::1]:3260)"
+        ) from None

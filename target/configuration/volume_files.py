@@ -38,8 +38,9 @@ def check_no_misplaced_files(config: ArrayConfig) -> None:
         for candidate in _candidate_paths(config, volume.file, used):
             if candidate.is_file():
                 raise UserError(
-                    f"volume {volume.name}: {base / volume.file} is missing, but {candidate} is there."
-                    f" To serve that one: file={os.path.abspath(candidate)}; to have a new one: touch {base / volume.file}"
+                    f"volume {volume.name}: {base / volume.file} is missing, but {candidate} exists."
+                    f" To serve the existing file, set file={os.path.abspath(candidate)}; to create an empty volume,"
+                    f" run touch {base / volume.file}"
                 )
 
 

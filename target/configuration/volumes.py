@@ -79,14 +79,14 @@ def parse_volume_option(text: str, lun: int) -> VolumeConfig:
             guess = did_you_mean(key, _VALUE_KEYS + _FLAG_KEYS) if key not in _VALUE_KEYS + _FLAG_KEYS else ""
             raise UserError(f"{where}: {item!r} is not one of {known}{guess}")
         if key in options:
-            raise UserError(f"{where}: {key} is there twice")
+            raise UserError(f"{where}: {key} is given twice")
         options[key] = value
     if "thin" in options and "full" in options:
         raise UserError(f"{where}: a volume is thin or full, not both")
     if "memory" in options and "file" in options:
         raise UserError(f"{where}: a volume is in memory or in a file, not both")
     if size is None and options.keys().isdisjoint(("file", "rbd", "nbd")):
-        raise UserError(f"{where}: a volume without a file= that is there needs a size")
+        raise UserError(f"{where}: the size is missing; give it first (such as 1GiB), or name an existing file=PATH")
     block_length = _parse_block_length(options.get("block", "512"), where)
     size_bytes = None if size is None else parse_size(size, where)
     if size_bytes is not None:
@@ -164,9 +164,9 @@ def _parse_volume(table: ConfigTable, number: int) -> VolumeConfig:
     physical = _check_physical_length(table.take("physical", int), block_length, table.key_location("physical"))
     table.reject_unknown_keys()
     if memory and file is not None:
-        raise UserError(f"{table.key_location('memory')} = true, but file = {file!r}: a volume has one place")
+        raise UserError(f"{table.key_location('memory')} = true, but file = {file!r}; set only one of them")
     if size is None and file is None and remote["rbd"] is None and remote["nbd"] is None:
-        raise UserError(f"{table.key_location('size')} is missing (only a volume whose file is there needs none)")
+        raise UserError(f"{table.key_location('size')} is missing; it is required unless file, rbd or nbd is set")
     size_bytes = None if size is None else parse_size(size, table.key_location("size"))
     if size_bytes is not None:
         _check_whole_blocks(size_bytes, block_length, table.key_location("size"))
@@ -193,26 +193,26 @@ def _parse_volume(table: ConfigTable, number: int) -> VolumeConfig:
 def _check_remote(volume: VolumeConfig, where: str) -> VolumeConfig:
     """Return ``volume`` if its RBD or NBD settings are valid and compatible with its others; else raise UserError."""
     if volume.rbd is None and (volume.ceph_conf or volume.ceph_user):
-        raise UserError(f"{where}: Ceph's configuration and user belong to a volume with rbd=POOL/IMAGE")
+        raise UserError(f"{where}: the Ceph configuration file and user require rbd=POOL/IMAGE")
     if volume.remote_url is None:
         return volume
     for is_invalid, message in (
         (
             volume.file or volume.memory or (volume.rbd and volume.nbd),
-            "a volume has one place: file, memory, rbd or nbd",
+            "set only one of file, memory, rbd and nbd",
         ),
         (
             volume.rbd is not None and not _IMAGE.fullmatch(volume.rbd),
-            "an image is POOL/IMAGE, or POOL/NAMESPACE/IMAGE",
+            "rbd must be POOL/IMAGE or POOL/NAMESPACE/IMAGE",
         ),
         (
             volume.nbd is not None and not _NBD.fullmatch(volume.nbd),
-            "an export is nbd://HOST/NAME, or nbd+unix://?socket=PATH",
+            "nbd must be a URI such as nbd://HOST/NAME or nbd+unix://?socket=PATH",
         ),
-        (volume.size_bytes is not None, "its server says how large it is: give it no size"),
-        (volume.encrypted, "it cannot be encrypted, as there is no place for the key: have its server do that"),
-        (not volume.thin, "it cannot be fully provisioned, as its server promises no space"),
-        (volume.removable and volume.rbd, "an image is not removable: other gateways may serve it"),
+        (volume.size_bytes is not None, "the server determines the size of an RBD or NBD volume; omit the size"),
+        (volume.encrypted, "an RBD or NBD volume cannot be encrypted (it has no key file); encrypt it on the server"),
+        (not volume.thin, "an RBD or NBD volume cannot be fully provisioned, because the server reserves no space"),
+        (volume.removable and volume.rbd, "an RBD image is not removable, because other gateways may serve it"),
     ):
         if is_invalid:
             raise UserError(f"{where}: {message}")

@@ -36,13 +36,15 @@ def parse_witness(source: str, values: dict[str, Any]) -> WitnessConfig:
     files = {key: table.take(key, str) for key in ("ca_file", "certificate_file", "private_key_file")}
     ca, certificate, private_key = (None if file is None else table.resolve_path(file) for file in files.values())
     if (certificate is None) != (private_key is None):
-        raise UserError(f"{table.key_location('certificate_file')} and private_key_file belong together")
+        raise UserError(f"{table.key_location('certificate_file')} and private_key_file must be set together")
     if any(files.values()) and not all(endpoint.tls for endpoint in endpoints):
-        raise UserError(f"{table.key_location('endpoints')} must be https:// where files for TLS are named")
+        raise UserError(f"{table.key_location('endpoints')} must be https:// URLs if TLS files are set")
     user = table.take("user", str, "")
     password = table.take_secret("password")
     if bool(user) != (password is not None):
-        raise UserError(f"{table.key_location('user')} needs password_file or password_env, and they need it")
+        raise UserError(
+            f"{table.key_location('user')} and a password (password_file or password_env) must be set together"
+        )
     table.reject_unknown_keys()
     return WitnessConfig(endpoints, ca, certificate, private_key, user, password, table.key_location(""))
 

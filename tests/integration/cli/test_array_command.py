@@ -443,7 +443,7 @@ async def test_faults_out_of_a_file(tmp_path: Path) -> None:
     """They hold from the start on, and whenever the file changes; what is wrong changes nothing."""
     faults = tmp_path / "faults"
     words = *ANY, "--volume", f"64MiB,faults={faults}"
-    assert_user_error(words, f"faults {faults}: No such file")
+    assert_user_error(words, f"fault file {faults}: No such file")
     faults.write_text("fail,on=raed")
     assert_user_error(words, f"{faults}:1: ", "raed")
     faults.write_text("fail,on=read,lba=7  # a bad block\n")

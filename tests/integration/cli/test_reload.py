@@ -163,7 +163,7 @@ async def test_what_takes_nothing_from_a_host_ends_nothing(served: Served, rules
     [
         (["[[volumes"], "not TOML"),
         ([VOLUME.format(0, 1), '[array2]\n'], "array2 is not a known key"),
-        ([VOLUME.format(0, 1).replace('"1MiB"', '"512KiB"')], "volume v0 has 1048576 bytes, not 524288"),
+        ([VOLUME.format(0, 1).replace('"1MiB"', '"512KiB"')], "volume v0 cannot shrink from 1048576 to 524288 bytes"),
         ([VOLUME.format(0, 1), "block = 4096\n"], "block_length of volume v0 cannot change while the array runs"),
         ([VOLUME.format(0, 1), VOLUME.format(2, 1).replace("v2.img", "missing/v2.img")], "no such directory"),
         ([VOLUME.format(0, 1), '[[portal_groups]]\ntag = 2\nportals = ["127.0.0.1:0"]\n'],
@@ -175,7 +175,9 @@ async def test_what_takes_nothing_from_a_host_ends_nothing(served: Served, rules
 async def test_an_error_is_one_line_and_changes_nothing(served: Served, sections: list[str], reason: str) -> None:
     """All of it or nothing: LUN 1, which these files have no more, is still there."""
     line = await served.reload(*sections)
-    assert " ERROR " in line and "configuration not reloaded, the old one holds: " in line and reason in line
+    assert (
+        " ERROR " in line and "configuration not reloaded (the old one remains in effect): " in line and reason in line
+    )
     assert [await served.sense(lun) for lun in (0, 1)] == ["", ""]
     assert "configuration reloaded" in await served.reload(VOLUME.format(0, 1), VOLUME.format(1, 1))
     assert "Traceback" not in served.array.log

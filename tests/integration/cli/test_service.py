@@ -69,7 +69,7 @@ def test_the_units_are_valid_and_leave_little_open(require_tool: Callable[[str],
 def test_a_configuration_is_checked_without_being_served(tmp_path: Path) -> None:
     good = tmp_path / "array.toml"
     good.write_text(run("--example", "site-a").stdout)
-    assert run("--config", str(good), "--check").stdout == f"{good}: nothing wrong\n"
+    assert run("--config", str(good), "--check").stdout == f"{good}: configuration is valid\n"
     assert not (tmp_path / "state-a").exists()
     shutil.copy(good, bad := tmp_path / "bad.toml")
     bad.write_text(good.read_text().replace('# key_file = "link.key"', 'key_file = "link.key"'))

@@ -70,7 +70,7 @@ def test_of_one_volume(array: IscsiArray) -> None:
 
 
 def test_what_cannot_be(array: IscsiArray) -> None:
-    with pytest.raises(UserError, match="no LUN 2: the array has 2"):
+    with pytest.raises(UserError, match="no LUN 2: the array has LUNs 0 to 1"):
         array.fail(lun=2)
     with pytest.raises(UserError, match="read, write or flush"):
         array.fail(on="verify")

@@ -36,7 +36,7 @@ HTTP = "--http", "127.0.0.1:0"
 async def shown(directory: Path, *words: str) -> AsyncIterator[tuple[ArrayProcess, str]]:
     """An array, and the URL of its page."""
     async with running_array(directory, *ANY, "--volume", "64M,name=disk", *HTTP, *words) as array:
-        found = re.search(r"shown at (http://\S+)", array.log)
+        found = re.search(r"web UI: listening at (http://\S+)", array.log)
         assert found is not None, array.log
         yield array, found[1]
 

@@ -31,7 +31,7 @@ def prefix(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_it_prints_an_example_that_it_accepts(prefix: Path, tmp_path: Path) -> None:
     array, config = prefix / "bin/pairvol-array", tmp_path / "site-a.toml"
     config.write_text(output(array, "--example", "site-a"))
-    assert "nothing wrong" in output(array, "--config", config, "--check")
+    assert "configuration is valid" in output(array, "--config", config, "--check")
 
 
 @pytest.mark.parametrize(

@@ -107,7 +107,7 @@ async def test_a_volume_gets_its_pair_when_older_writes_have_ended(
     writing = asyncio.create_task(array._server.execute(ScsiTask(NEXUS, 0, 2, WRITE, bytes(512), 0)))
     await wait_until(lambda: bool(unit.tasks.all()), what="the write under way")
     try:
-        with pytest.raises(UserError, match="commands for LUN 0 are under way that do not end"):
+        with pytest.raises(UserError, match="LUN 0: timed out waiting for commands in flight"):
             await reload_array(array, config(tmp_path, 2, PAIR))
         assert unit.pair is None and not unit.tasks.is_full
     finally:

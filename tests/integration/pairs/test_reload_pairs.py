@@ -69,10 +69,13 @@ async def test_a_pair_goes_once_it_is_deleted(arrays: PairOfArrays) -> None:
     await b.until(7, PairState.PAIR)
     disk = (await a.execute(7, SERIAL_NUMBER, b"", 255)).data_in
     for sections, why in (
-        ((), "[[pairs]] has no later, but this array has half of it, in PAIR"),
-        ((VOLUME.format(2),), "[[pairs]] has no later, but this array has half of it, in PAIR"),
-        ((VOLUME.format(1), PAIR), "size = 1048576, but pair later, in PAIR, was made with 2097152"),
-        ((VOLUME.format(2), PAIR, 'fence = "data"\n'), "pair later, its group or a quorum volume's size cannot change"),
+        ((), "[[pairs]] has no later, but this array holds a replica of that pair in state PAIR"),
+        ((VOLUME.format(2),), "[[pairs]] has no later, but this array holds a replica of that pair in state PAIR"),
+        ((VOLUME.format(1), PAIR), "size = 1048576, but pair later (PAIR) was created with 2097152"),
+        (
+            (VOLUME.format(2), PAIR, 'fence = "data"\n'),
+            "pair later is in state PAIR, so its settings, its group and the size",
+        ),
     ):
         assert why in await reload(a, *sections)
     assert (await a.write(7, 6, b"m" * BLOCK)).status == 0 and (await a.status(7)).state is PairState.PAIR

@@ -97,7 +97,7 @@ async def test_edited_configuration_is_refused_at_the_start(tmp_path: Path) -> N
         for edited, words in (
             (text.replace("quorum = true", "quorum = false"), "volumes[0].quorum = false, but pair q"),
             (text[: text.index("[[pairs]]")] + text[text.rindex("[[volumes]]") :], "[[pairs]] has no q"),
-            (exchanged, 'volumes[0].file = "data.vol" is the half of pair data, not of q'),
+            (exchanged, 'volumes[0].file = "data.vol" is the replica of pair data, not of q'),
         ):
             array.config.write_text(edited)
             assert words in await asyncio.to_thread(refused_start, array)

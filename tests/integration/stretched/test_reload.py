@@ -91,7 +91,9 @@ async def test_a_pair_begins_to_be_stretched_and_ends(arrays: PairOfArrays) -> N
     async with hosts_write(a):
         await a.control(7, PairOut.CREATE)
         await a.until(7, PairState.PAIR)
-        assert "pairctl delete later, reload, and create it anew" in await reload(a, VOLUME.format(2), PAIR, STRETCHED)
+        assert "pairctl delete later, reload, and create the pair again" in await reload(
+            a, VOLUME.format(2), PAIR, STRETCHED
+        )
         for sections, arbiter in (((STRETCHED,), Arbiter.WITNESS), ((), Arbiter.NONE)):
             await a.control(7, PairOut.DELETE)
             await both(arrays, VOLUME.format(2), PAIR, *sections)

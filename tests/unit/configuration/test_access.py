@@ -117,19 +117,19 @@ def test_networks(text: str, network: str) -> None:
         ("luns = [-1]", "access[0].luns: -1 is not a LUN"),
         ("luns = [true]", "access[0].luns: True is not a LUN"),
         ("luns = [16384]", "access[0].luns: 16384 is not a LUN"),
-        ("luns = [3]", "access[0]: LUN 3 is none of the volumes'"),
+        ("luns = [3]", "access[0]: no volume has LUN 3; add the volume or correct the rule"),
         ("read_only = 'yes'", "access[0].read_only = 'yes' must be true or false"),
         ("chap_secret = 'hush'", "access[0].chap_secret is not a known key"),
-        ("chap_user = 'a'", "access[0].chap_secret_file or access[0].chap_secret_env must say where the secret is"),
+        ("chap_user = 'a'", "access[0].chap_secret_file or access[0].chap_secret_env must be set"),
         ("chap_user = ''\nchap_secret_env = 'A'", "access[0].chap_user must be 1 to 255 bytes of printable text"),
         ("chap_user = 'a\\u0000'\nchap_secret_env = 'A'".replace("'", '"'), "access[0].chap_user must be 1 to 255"),
         ("chap_secret_file = 'a'", "access[0].chap_user is missing"),
         (
             "chap_user = 'a'\nchap_secret_file = 'a'\nchap_secret_env = 'A'",
-            "access[0].chap_secret_file or access[0].chap_secret_env must say where the secret is, not both",
+            "access[0].chap_secret_file or access[0].chap_secret_env must be set, not both",
         ),
         ("chap_user = 'a'\nchap_secret_env = 'A B'", "access[0].chap_secret_env must be the name of an environment"),
-        ("mutual_user = 'a'\nmutual_secret_env = 'A'", "to an initiator that does, too: chap_user is missing"),
+        ("mutual_user = 'a'\nmutual_secret_env = 'A'", "mutual_user requires chap_user"),
     ],
 )
 def test_what_is_wrong_in_a_table(line: str, message: str) -> None:
@@ -148,12 +148,12 @@ def test_what_is_wrong_in_a_table(line: str, message: str) -> None:
         ("initiator", "initiator needs a value (initiator=…)"),
         ("chap-user=,chap-secret-file=hush", "chap-user needs a value (chap-user=…)"),
         ("read-only=hush", "read-only takes no value"),
-        ("initiator=a,initiator=b", "initiator is there twice"),
+        ("initiator=a,initiator=b", "initiator is given twice"),
         ("address=x", "address: 'x' is not a network"),
         ("lun=x", "lun: 'x' is not a LUN"),
-        ("chap-user=a", "chap-secret-file or chap-secret-env must say where the secret is"),
-        ("chap-user=a,chap-secret-file=hush,chap-secret-env=B", "must say where the secret is, not both"),
-        ("mutual-user=a,mutual-secret-env=B", "initiator that does, too: chap-user is missing"),
+        ("chap-user=a", "chap-secret-file or chap-secret-env must be set"),
+        ("chap-user=a,chap-secret-file=hush,chap-secret-env=B", "must be set, not both"),
+        ("mutual-user=a,mutual-secret-env=B", "mutual-user requires chap-user"),
         ("chap-secret-env=hush", "chap-user is missing"),
     ],
 )
@@ -166,7 +166,9 @@ def test_what_is_wrong_in_words(words: str, message: str) -> None:
 
 
 def test_a_lun_that_no_volume_has() -> None:
-    with pytest.raises(UserError, match=r"^--access \(number 1\): LUN 4 is none of the volumes'$"):
+    with pytest.raises(
+        UserError, match=r"^--access \(number 1\): no volume has LUN 4; add the volume or correct the rule$"
+    ):
         check_luns([parse_access_option("lun=0,lun=4")], {0, 1})
 
 
@@ -253,7 +255,7 @@ def test_discovery() -> None:
 @pytest.mark.parametrize(
     ("old", "new", "message"),
     [
-        ('chap_user = "host"', "", "f.toml: discovery.chap_user is missing: a secret is somebody's"),
+        ('chap_user = "host"', "", "f.toml: discovery.chap_user is missing; it is required when a secret is set"),
         ('chap_user = "host"', 'initiator = "x"\nchap_user = "host"', "f.toml: discovery.initiator is not a known key"),
         ('chap_secret_file = "secrets/host"', "", "f.toml: discovery.chap_secret_file or discovery.chap_secret_env"),
         ("[discovery]", "[[discovery]]", "f.toml: discovery = "),
@@ -269,8 +271,8 @@ def test_wrong_discovery(old: str, new: str, message: str) -> None:
     [
         ("initiator=x", "--discovery: 'initiator' is not one of chap-user=…"),
         ("", "--discovery: '' is not one of chap-user=…"),
-        ("chap-user=host", "--discovery: chap-secret-file or chap-secret-env must say where the secret is"),
-        ("mutual-user=a,mutual-secret-file=b", "--discovery: mutual-user: a target proves itself only to an initiator"),
+        ("chap-user=host", "--discovery: chap-secret-file or chap-secret-env must be set"),
+        ("mutual-user=a,mutual-secret-file=b", "--discovery: mutual-user requires chap-user"),
     ],
 )
 def test_wrong_discovery_words(words: str, message: str) -> None:

@@ -51,7 +51,7 @@ def test_a_rate_at_which_nothing_ends(rate: str) -> None:
     """Whoever waits for a step waits for 1 MiB of it."""
     with pytest.raises(UserError) as caught:
         load_configuration(["--volume", "64MiB", "--background-rate", rate])
-    assert str(caught.value) == f"--background-rate: {rate} a second is too slow (at least 1MiB)"
+    assert str(caught.value) == f"--background-rate: {rate} per second is too slow (at least 1MiB)"
     with pytest.raises(UserError, match=r"a\.toml: array\.background_rate: .* is too slow \(at least 1MiB\)"):
         parse_config(FILE.replace("32MiB", rate), "a.toml")
 
@@ -62,5 +62,5 @@ def test_encryption_has_no_value() -> None:
 
 
 def test_a_paired_volume_is_not_encrypted() -> None:
-    with pytest.raises(UserError, match="'data' is encrypted: a paired volume is not"):
+    with pytest.raises(UserError, match="'data' is encrypted, which a paired volume cannot be"):
         parse_config(FILE + PAIR, "a.toml")

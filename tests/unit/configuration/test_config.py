@@ -121,16 +121,16 @@ def test_sample_files_are_good_and_fit_each_other(site: str) -> None:
 WRONG = [
     # what is replaced, by what, the whole line that the user reads
     ('iqn = "iqn.2026-11.org.pairvol:site-a"', 'iqn = "Disk"',
-     "f.toml: array.iqn: 'Disk' is not an iSCSI name (iqn.2026-11.org.example:array, lower case)"),
+     "f.toml: array.iqn: 'Disk' is not an iSCSI name (such as iqn.2026-11.org.example:a, in lower case)"),
     ('serial = "30095"', 'serial = "3009"', "f.toml: array.serial = '3009' must be five to twelve digits"),
     ('serial = "30095"', "serial = 30095", "f.toml: array.serial = 30095 must be text"),
     ('state_dir = "state-a"', "state_dir = false", "f.toml: array.state_dir = False must be text"),
     ('state_dir = "state-a"', 'statedir = "state-a"',
      "f.toml: array.statedir is not a known key: did you mean state_dir?"),
     ('"[::1]:3260"', '"127.0.0.1"',
-     "f.toml: array.portals: '127.0.0.1' is not an address (host:port, as 127.0.0.1:3260 or [::1]:3260)"),
+     "f.toml: array.portals: '127.0.0.1' is not an address (host:port, such as 127.0.0.1:3260 or [::1]:3260)"),
     ('"[::1]:3260"', '"h:65536"',
-     "f.toml: array.portals: 'h:65536' is not an address (host:port, as 127.0.0.1:3260 or [::1]:3260)"),
+     "f.toml: array.portals: 'h:65536' is not an address (host:port, such as 127.0.0.1:3260 or [::1]:3260)"),
     ('portals = ["127.0.0.1:3260", "[::1]:3260"]', "portals = []",
      "f.toml: array.portals = [] must name at least one address"),
     ('portals = ["127.0.0.1:3260", "[::1]:3260"]', 'portals = "h:1"', "f.toml: array.portals = 'h:1' must be a list"),
@@ -138,9 +138,10 @@ WRONG = [
     ("[remote_copy]", "[remotecopy]", "f.toml: remotecopy is not a known key: did you mean remote_copy?"),
     ('listen = "127.0.0.1:3262"\n', "", "f.toml: remote_copy.listen is missing"),
     ('peer = "site-b.example:3272"', 'peer = ""',
-     "f.toml: remote_copy.peer: '' is not an address (host:port, as 127.0.0.1:3260 or [::1]:3260)"),
+     "f.toml: remote_copy.peer: '' is not an address (host:port, such as 127.0.0.1:3260 or [::1]:3260)"),
     ('peer_serial = "30096"', 'peer_serial = "30095"',
-     "f.toml: remote_copy.peer_serial = '30095' must be the other array's serial number"),
+     "f.toml: remote_copy.peer_serial = '30095' must be the peer's serial number"
+     " (5 to 12 digits, and different from array.serial)"),
     ('name = "quorum"\n', "", "f.toml: volumes[0].name is missing"),
     ('name = "quorum"\n', 'name = "a/b"\n',
      "f.toml: volumes[0].name: 'a/b' is not a name (1 to 31 letters, digits, '_', '-', '.')"),
@@ -156,11 +157,11 @@ WRONG = [
      "f.toml: volumes[0].size: '16 MB' is not a size (a number and one of B, KiB, MiB, GiB, TiB, PiB)"),
     ('size = "16MiB"', 'size = "0"', "f.toml: volumes[0].size: 0 is out of range (more than 0, at most 1024 PiB)"),
     ('size = "16MiB"', 'size = "513"', "f.toml: volumes[0].size: 513 bytes are not a whole number of 512-byte blocks"),
-    ('size = "1GiB"', "", "f.toml: volumes[2].size is missing (only a volume whose file is there needs none)"),
+    ('size = "1GiB"', "", "f.toml: volumes[2].size is missing; it is required unless file, rbd or nbd is set"),
     ("memory = true", 'memory = true\nfile = "scratch.img"',
-     "f.toml: volumes[2].memory = true, but file = 'scratch.img': a volume has one place"),
+     "f.toml: volumes[2].memory = true, but file = 'scratch.img'; set only one of them"),
     ('iqn = "iqn.2026-11.org.pairvol:site-a"\nserial = "30095"', "",
-     "f.toml: array.serial is missing: the other array names it as its peer_serial"),
+     "f.toml: array.serial is missing; set it to the value of peer_serial on the peer"),
     ("block = 4096", "block = 1024",
      "f.toml: volumes[1].block: a block of 1024 bytes is not supported (512 or 4096)"),
     ("quorum = true", 'quorum = "yes"', "f.toml: volumes[0].quorum = 'yes' must be true or false"),
@@ -209,7 +210,7 @@ def test_wrong_file(good: str, wrong: str, line: str) -> None:
         ("volumes = [1]\n[array]", "f.toml: [volumes[0]] must be a table"),
         ("[volumes]\n[array]", "f.toml: [volumes] must be written with two brackets, [[volumes]]"),
         ('[array]\n[[volumes]]\nname="v"\nsize="1MiB"\nfile="f"\n[[pairs]]\nname="p"\nvolume="v"',
-         "f.toml: pairs need a [remote_copy] section that says where the other array is"),
+         "f.toml: pairs need a [remote_copy] section with the address of the peer"),
     ],
 )  # fmt: skip
 def test_file_of_another_kind(text: str, line: str) -> None:
@@ -222,7 +223,7 @@ def test_file_of_another_kind(text: str, line: str) -> None:
 def test_target_ports_of_an_array_with_pairs_leave_room_for_those_of_the_other() -> None:
     group = '[[portal_groups]]\ntag = {}\nportals = ["h:1"]\n'
     assert parse_config(GOOD + group.format(0x7FFF), "f.toml").portal_groups
-    with pytest.raises(UserError, match=r"portal_groups\.tag = 32768 must be below 32768 where pairs are"):
+    with pytest.raises(UserError, match=r"portal_groups\.tag = 32768 must be below 32768 on an array with pairs"):
         parse_config(GOOD + group.format(0x8000), "f.toml")
 
 
@@ -299,9 +300,9 @@ def test_wrong_volume_words(words: str) -> None:
     [
         ("1MiB,fast", "'fast' is not one of file=PATH, block=512|4096, physical=SIZE, name=NAME, faults=PATH,"
          " rbd=POOL/IMAGE, nbd=URI, memory, thin, full, write-protected, removable, encrypted, quorum"),
-        ("1MiB,full,full", "full is there twice"),
+        ("1MiB,full,full", "full is given twice"),
         ("1MiB,thin,full", "a volume is thin or full, not both"),
-        ("block=512", "a volume without a file= that is there needs a size"),
+        ("block=512", "the size is missing; give it first (such as 1GiB), or name an existing file=PATH"),
         ("1MiB,memory,file=a.img", "a volume is in memory or in a file, not both"),
         ("1MiB,physical=x", "'x' is not a size (a number and one of B, KiB, MiB, GiB, TiB, PiB)"),
         ("1MiB,physical=1536", "a physical block of 1536 bytes is not possible (a power of two from 512 to 1048576)"),
@@ -387,6 +388,9 @@ def test_reads_of_a_stretched_pair() -> None:
     witness = '[witness]\nendpoints = ["http://127.0.0.1:2379"]\n'
     (_, pair) = parse_config(stretched.format('stretched = true\nreads = "lease"') + witness, "f").pairs
     assert pair.is_stretched and pair.uses_read_lease
-    for words, error in (('reads = "lease"', "for stretched pairs"), ('stretched = true\nreads = "x"', "or lease")):
+    for words, error in (
+        ('reads = "lease"', "requires stretched = true"),
+        ('stretched = true\nreads = "x"', "or lease"),
+    ):
         with pytest.raises(UserError, match=error):
             parse_config(stretched.format(words) + witness, "f")

@@ -33,7 +33,7 @@ def test_without_either() -> None:
 @pytest.mark.parametrize(
     ("more", "line"),
     [
-        ({"key_file": "f", "key_env": "V"}, "remote_copy.key_file or key_env must say where the key is, not both"),
+        ({"key_file": "f", "key_env": "V"}, "remote_copy.key_file or key_env may be set, but not both"),
         ({"key_env": "my secret!"}, "remote_copy.key_env must be the name of an environment variable"),
         ({"key_file": 7}, "remote_copy.key_file = 7 must be text"),
         ({"key": "secret"}, "remote_copy.key is not a known key"),

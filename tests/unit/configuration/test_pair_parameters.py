@@ -47,12 +47,13 @@ def test_configuration_as_it_was_is_accepted() -> None:
 @pytest.mark.parametrize(
     ("before", "after", "words"),
     [
-        ("quorum = true", "quorum = false", "volumes[0].quorum = false, but pair p0, in PSUS, was made with true"),
-        ('size = "2MiB"', 'size = "1MiB"', "volumes[1].size = 1048576, but pair p1, in PAIR, was made with 2097152"),
-        ('group = "g"', 'group = "h"', 'b.toml: pairs[0].group = "h", but pair p0, in PSUS, was made with "g"'),
+        ("quorum = true", "quorum = false", "volumes[0].quorum = false, but pair p0 (PSUS) was created with true"),
+        ('size = "2MiB"', 'size = "1MiB"', "volumes[1].size = 1048576, but pair p1 (PAIR) was created with 2097152"),
+        ('group = "g"', 'group = "h"', 'b.toml: pairs[0].group = "h", but pair p0 (PSUS) was created with "g"'),
         ('peer_serial = "30095"', 'peer_serial = "30094"', 'b.toml: remote_copy.peer_serial = "30094"'),
         ('file = "d.img"', 'file = "d.img"\nblock = 4096', "b.toml: volumes[1].block = 4096, but pair p1"),
-        ('name = "p1"', 'name = "p2"', 'b.toml: [[pairs]] has no p1, but this array has half of it, in PAIR'),
+        ('name = "p1"', 'name = "p2"',
+         'b.toml: [[pairs]] has no p1, but this array holds a replica of that pair in state PAIR'),
         ('[[pairs]]\nname = "p0"\nvolume = "q"\ngroup = "g"\n', "", '(name = "p0", volume = "q")'),
     ],
 )  # fmt: skip
@@ -69,13 +70,13 @@ def test_files_that_were_exchanged_are_refused_and_a_copy_is_doubted() -> None:
     assert not is_volume_replaced(config, p0, P0, KNOWN)
     assert not is_volume_replaced(config, p0, replace(P0, volume="c" * 32), {})
     assert is_volume_replaced(config, p0, replace(P0, volume="c" * 32), KNOWN)
-    with pytest.raises(UserError, match=r'volumes\[0\]\.file = "q\.img" is the half of pair p1, not of p0'):
+    with pytest.raises(UserError, match=r'volumes\[0\]\.file = "q\.img" is the replica of pair p1, not of p0'):
         is_volume_replaced(config, p0, replace(P0, volume=P1.volume), KNOWN)
-    with pytest.raises(UserError, match="has 4096 bytes, but pair p0 was made with 1048576"):
+    with pytest.raises(UserError, match="has 4096 bytes, but pair p0 was created with 1048576"):
         is_volume_replaced(config, p0, replace(P0, size_bytes=4096), KNOWN)
 
 
 @pytest.mark.parametrize("text", ["", "{}", "[]", "x", '{"volume": 1}'])
 def test_terms_that_cannot_be_read(text: str) -> None:
-    with pytest.raises(ValueError, match="not what a pair was made with"):
+    with pytest.raises(ValueError, match="invalid stored pair parameters"):
         PairParameters.decode(text)

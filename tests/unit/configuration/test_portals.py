@@ -63,28 +63,30 @@ def test_port_0_is_never_the_same_port() -> None:
         ("tag = 7\n", "", "f.toml: portal_groups[0].tag is missing"),
         ("tag = 1\n", "tag = 7\nportals = ['h:1']\n", "f.toml: portal_groups[1].tag = 7 is used twice"),
         ("tag = 1\n", "tag = 1\nportals = ['h:1']\n",
-         "f.toml: portal_groups[1].portals: the portals of group 1 are array.portals"),
+         "f.toml: portal_groups[1].portals: set the portals of group 1 in array.portals instead"),
         ("tag = 1\n", "tag = 2\n", "f.toml: portal_groups[1].portals must name 1 to 64 addresses"),
         ('"127.0.0.1:3270"', '"127.0.0.1:3260"',
          "f.toml: portal_groups[0].portals: '127.0.0.1:3260' belongs to portal group 1 already"),
         ('"127.0.0.1:3270"', '"127.0.0.1"', "f.toml: portal_groups[0].portals: '127.0.0.1' is not an address"
-         " (host:port, as 127.0.0.1:3260 or [::1]:3260)"),
+         " (host:port, such as 127.0.0.1:3260 or [::1]:3260)"),
         ('"standby"', '"offline"', "f.toml: portal_groups[0].alua = 'offline' must be one of active/optimized,"
          " active/non-optimized, standby, unavailable"),
         ('"standby"', "2", "f.toml: portal_groups[0].alua = 2 must be text"),
-        ('"[2001:db8::1]:3260"', '"h:0"', "f.toml: portal_groups[0].redirect = 'h:0': nobody can log in to port 0"),
+        ('"[2001:db8::1]:3260"', '"h:0"',
+         "f.toml: portal_groups[0].redirect = 'h:0': initiators cannot connect to port 0; give the actual port"),
         ('"[2001:db8::1]:3260"', '"[::1]:3270"',
          "f.toml: portal_groups[0].redirect = '[::1]:3270' is a portal of the group itself"),
         ('alua = "active/non-optimized"', 'redirect = "127.0.0.1:3260"',
          "f.toml: portal_groups[1].redirect = '127.0.0.1:3260' is a portal of the group itself"),
         ('"203.0.113.5:3260"', '"0.0.0.0:3260"', "f.toml: portal_groups[1].advertise = '0.0.0.0:3260':"
-         " that is any address, name the one that initiators reach"),
+         " wildcard address; give the address that initiators connect to"),
         ('"203.0.113.5:3260"', '["203.0.113.5:0"]',
-         "f.toml: portal_groups[1].advertise = '203.0.113.5:0': nobody can log in to port 0"),
+         "f.toml: portal_groups[1].advertise = '203.0.113.5:0': initiators cannot connect to port 0;"
+         " give the actual port"),
         ('"203.0.113.5:3260"', "3260", "f.toml: portal_groups[1].advertise: '3260' is not an address"
-         " (host:port, as 127.0.0.1:3260 or [::1]:3260)"),
+         " (host:port, such as 127.0.0.1:3260 or [::1]:3260)"),
         ('"203.0.113.5:3260"', '"a.example,b.example:3260"', "f.toml: portal_groups[1].advertise:"
-         " 'a.example,b.example:3260' is not an address (host:port, as 127.0.0.1:3260 or [::1]:3260)"),
+         " 'a.example,b.example:3260' is not an address (host:port, such as 127.0.0.1:3260 or [::1]:3260)"),
         ('alua = "standby"', 'aula = "standby"',
          "f.toml: portal_groups[0].aula is not a known key: did you mean alua?"),
     ],
@@ -150,9 +152,9 @@ def test_advertised_addresses_on_the_command_line() -> None:
     ("word", "message"),
     [
         ("203.0.113.5", "--advertise: '203.0.113.5' is not an address"),
-        ("[::]:3260", r"--advertise = '\[::\]:3260': that is any address"),
-        ("203.0.113.5:0", "nobody can log in to port 0"),
-        ("203.0.113.5:3260,2", r"there is no portal group 2 \(--portal HOST:PORT,2 makes it\)"),
+        ("[::]:3260", r"--advertise = '\[::\]:3260': wildcard address"),
+        ("203.0.113.5:0", "initiators cannot connect to port 0; give the actual port"),
+        ("203.0.113.5:3260,2", r"there is no portal group 2 \(--portal HOST:PORT,2 creates it\)"),
         ("203.0.113.5:3260,x", "--advertise 203.0.113.5:3260,x: 'x' is not a portal group tag"),
     ],
 )

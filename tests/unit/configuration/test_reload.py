@@ -95,7 +95,7 @@ def test_a_lun_may_go_to_another_volume() -> None:
         ({"portal_groups": ()}, "the portals of group 2 cannot change"),
         ({"portal_groups": (*OLD.portal_groups, PortalGroupConfig(3, (Address("h", 1),)))}, "of group 3 cannot change"),
         ({"volumes": (replace(A, block_length=4096), B)}, "block_length of volume a cannot change"),
-        ({"volumes": (replace(A, lun=9), B)}, "(lun = 0 and ldev = 1 keep its numbers)"),
+        ({"volumes": (replace(A, lun=9), B)}, "or set lun = 0 and ldev = 1 to keep the current numbers"),
         ({"volumes": (replace(A, file="z.img"), B)}, "file of volume a cannot change"),
         ({"volumes": (replace(A, write_protected=True), B)}, "write_protected of volume a cannot change"),
         ({"volumes": (B, replace(C, file=A.file))}, "volume c has the file of a, which is still served"),
@@ -137,9 +137,13 @@ def test_growth(config: VolumeConfig, file_bytes: int, size: int) -> None:
 @pytest.mark.parametrize(
     ("config", "file_bytes", "what"),
     [
-        (replace(A, size_bytes=MIB // 2), MIB, "volume a has 1048576 bytes, not 524288: a volume cannot shrink"),
-        (SIZELESS, MIB // 2, "volume a has 1048576 bytes, not 524288: a volume cannot shrink"),
-        (A, 2 * MIB, "volume a shall have 1048576 bytes, but its file has 2097152"),
+        (
+            replace(A, size_bytes=MIB // 2),
+            MIB,
+            "volume a cannot shrink from 1048576 to 524288 bytes; restore the previous size",
+        ),
+        (SIZELESS, MIB // 2, "volume a cannot shrink from 1048576 to 524288 bytes; restore the previous size"),
+        (A, 2 * MIB, "volume a is configured with 1048576 bytes, but its file has 2097152; increase size"),
         (SIZELESS, MIB + 100, "volume a: 1048676 bytes are not a whole number of 512-byte blocks"),
     ],
 )

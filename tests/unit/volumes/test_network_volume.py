@@ -26,14 +26,14 @@ def test_a_block_is_a_hole_only_if_no_byte_of_it_has_data(mapped: list[tuple[int
 @pytest.mark.parametrize(
     ("words", "line"),
     [
-        ("rbd=disk", "an image is POOL/IMAGE"),
-        ("rbd=rbd/disk@monday", "an image is POOL/IMAGE"),
-        ("nbd=/run/socket", "an export is nbd://"),
-        ("1G,rbd=rbd/disk", "give it no size"),
+        ("rbd=disk", "rbd must be POOL/IMAGE"),
+        ("rbd=rbd/disk@monday", "rbd must be POOL/IMAGE"),
+        ("nbd=/run/socket", "nbd must be a URI such as nbd://"),
+        ("1G,rbd=rbd/disk", "omit the size"),
         ("rbd=rbd/disk,encrypted", "cannot be encrypted"),
         ("nbd=nbd://host,full", "cannot be fully provisioned"),
-        ("rbd=rbd/disk,file=disk.img", "one place"),
-        ("1G,ceph-user=iscsi", "belong to a volume with rbd="),
+        ("rbd=rbd/disk,file=disk.img", "set only one of file, memory, rbd and nbd"),
+        ("1G,ceph-user=iscsi", "require rbd="),
     ],
 )
 def test_what_such_a_volume_cannot_be(words: str, line: str) -> None:
