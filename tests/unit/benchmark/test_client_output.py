@@ -1,4 +1,4 @@
-"""The figures of the C clients, out of what they really print."""
+"""Parsers for the output of qemu-img bench and iscsi-perf, tested on captured output."""
 
 import pytest
 
@@ -27,28 +27,28 @@ finished.
 """
 
 
-def test_qemu_img() -> None:
+def test_qemu_img_output_yields_the_run_time() -> None:
     assert parse_qemu_img(QEMU_IMG) == 0.123
 
 
 @pytest.mark.parametrize(
-    ("output", "told"),
+    ("output", "message"),
     [
         ("qemu-img: Could not open 'x': iSCSI: Failed to connect\n", "Failed to connect"),
         ("", "no output"),
         (QEMU_IMG.splitlines()[0] + "\nrun completed in 1 seconds.", "run completed"),
     ],
 )
-def test_qemu_img_that_failed(output: str, told: str) -> None:
-    with pytest.raises(BenchmarkError, match=f"qemu-img bench: .*{told}"):
+def test_failed_qemu_img_run_raises_with_its_output(output: str, message: str) -> None:
+    with pytest.raises(BenchmarkError, match=f"qemu-img bench: .*{message}"):
         parse_qemu_img(output)
 
 
-def test_iscsi_perf() -> None:
+def test_iscsi_perf_output_yields_the_final_average_iops() -> None:
     assert parse_iscsi_perf(ISCSI_PERF) == 4333
 
 
 @pytest.mark.parametrize("output", ["", "iops average 0 (0 MB/s)\n", "failed to log in\r\n"])
-def test_iscsi_perf_that_failed(output: str) -> None:
+def test_failed_iscsi_perf_run_raises(output: str) -> None:
     with pytest.raises(BenchmarkError, match="iscsi-perf: "):
         parse_iscsi_perf(output)

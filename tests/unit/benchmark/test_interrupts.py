@@ -1,4 +1,4 @@
-"""A signal that comes where the interpreter cannot raise is not lost, and says nothing."""
+"""Signal handling in the benchmark: a signal is not lost, even if the interpreter cannot raise an exception."""
 
 import os
 import signal
@@ -14,14 +14,14 @@ class Interrupted:
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_one_that_can_be_raised(number: signal.Signals) -> None:
+def test_signal_raises_keyboard_interrupt_and_the_old_handler_is_restored(number: signal.Signals) -> None:
     before = signal.getsignal(number)
     with interrupts.as_keyboard_interrupts(), pytest.raises(KeyboardInterrupt):
         os.kill(os.getpid(), number)
     assert signal.getsignal(number) is before
 
 
-def test_one_in_the_end_of_an_object(capsys: pytest.CaptureFixture[str]) -> None:
+def test_signal_in_a_finalizer_is_raised_by_the_next_check(capsys: pytest.CaptureFixture[str]) -> None:
     with interrupts.as_keyboard_interrupts():
         interrupts.check()
         del_me = Interrupted()

@@ -1,4 +1,4 @@
-"""What a list of pairs comes to, and how a bar judges it."""
+"""Benchmark statistics: ratios of paired samples, and their verdicts against the bars (performance targets)."""
 
 from dataclasses import astuple
 
@@ -16,19 +16,19 @@ ALONE = (*SINGLE_MEASURES, *HUNG_DISK_MEASURES, *PAIR_MEASURES)
 
 
 def sample(rate: float, cost: float = 1e-5, relay_cost: float = 0.0) -> Sample:
-    """One second of 4 KiB operations."""
+    """Return a sample of about one second of 4 KiB operations."""
     operations = round(rate)
     return Sample(operations, operations / rate, 4096, cost * operations, 1e-6, relay_cost * operations)
 
 
-def test_figures_of_a_sample() -> None:
+def test_sample_derives_rate_throughput_and_cpu_costs() -> None:
     one = Sample(1000, 0.5, 4096, server_seconds=0.02, client_seconds=0.03, relay_seconds=0.04)
     assert one.rate == 2000 and one.throughput == 2000 * 4096
     assert (one.server_cost, one.client_cost, one.relay_cost) == pytest.approx((2e-5, 3e-5, 4e-5))
 
 
-def test_the_median_of_ratios_not_the_ratio_of_medians() -> None:
-    """One pair falls into a slow minute, which both sides of it feel: it moves nothing."""
+def test_result_is_the_median_of_ratios_not_the_ratio_of_medians() -> None:
+    """A slow period of the machine affects both samples of a pair, so it must not change the result."""
     pairs = [
         Pair(sample(3000), sample(1000)),
         Pair(sample(3000 / SLOW_MINUTE), sample(1000 / SLOW_MINUTE)),
@@ -37,7 +37,7 @@ def test_the_median_of_ratios_not_the_ratio_of_medians() -> None:
     assert astuple(ratios(pairs, Quantity.RATE)) == pytest.approx((3, 3, 6))
 
 
-def test_which_side_is_divided_by_which() -> None:
+def test_ratio_divides_the_first_sample_by_the_second() -> None:
     pair = Pair(sample(3000, cost=1e-5, relay_cost=2e-5), sample(1000, cost=4e-5))
     assert pair.ratio(Quantity.RATE) == pytest.approx(3)
     assert pair.ratio(Quantity.LATENCY) == pytest.approx(1 / 3)
@@ -45,7 +45,7 @@ def test_which_side_is_divided_by_which() -> None:
     assert pair.ratio(Quantity.SHIM_CPU) == pytest.approx(2)
 
 
-def test_no_figures() -> None:
+def test_spread_of_an_empty_list_raises() -> None:
     with pytest.raises(ValueError, match="no figures"):
         Spread.of([])
 
@@ -54,12 +54,12 @@ def test_no_figures() -> None:
     ("relation", "figure", "verdict"),
     [("≥", 3.0, "pass"), ("≥", 2.99, "short"), ("≤", 3.0, "pass"), ("≤", 3.01, "short")],
 )
-def test_a_bar(relation: str, figure: float, verdict: str) -> None:
+def test_bar_passes_at_its_limit_and_falls_short_beyond_it(relation: str, figure: float, verdict: str) -> None:
     bar = Bar("it", "measure", Quantity.VALUE, relation, 3.0)
     assert [judged.verdict for judged in judge([bar], {}, {"measure": Value((figure,), "×")})] == [verdict]
 
 
-def test_what_was_not_measured_is_neither_pass_nor_short() -> None:
+def test_bar_without_samples_is_reported_as_not_measured() -> None:
     bars = [Bar("it", "measure", quantity, "≥", 3.0) for quantity in Quantity]
     assert {judged.verdict for judged in judge(bars, {"measure": []}, {})} == {"not measured"}
 
@@ -72,19 +72,19 @@ def test_a_comparison_is_judged_by_its_own_quantity() -> None:
 
 
 def test_every_bar_has_a_measure_of_its_own_kind() -> None:
-    """A name that nothing is measured under would be a bar that is never missed."""
+    """A bar with a misspelled measure name could never fail."""
     compared, alone = {each.name for each in comparisons()}, {each.name for each in ALONE}
     for bar in (*BARS, *FLOORS):
         of_value = bar.quantity in (Quantity.VALUE, Quantity.P99, Quantity.GREATEST)
         assert bar.measure in (alone if of_value else compared), bar
 
 
-def test_floors_are_of_comparisons() -> None:
-    """--check has no time for the others."""
+def test_every_floor_refers_to_a_comparison() -> None:
+    """--check has no time for the other measures."""
     assert {floor.measure for floor in FLOORS} <= {each.name for each in comparisons()}
 
 
-def test_a_quick_run_has_every_bar_but_the_writes_of_growth_and_what_takes_pairs_of_its_own() -> None:
+def test_quick_run_omits_only_the_listed_slow_measures() -> None:
     quick = {each.name for each in comparisons() if each.quick} | {each.name for each in ALONE if each.quick}
     assert {bar.measure for bar in BARS if bar.measure not in quick} == {
         "growth-64-luns-write", "growth-1tib-write", "growth-64-sessions-write",
@@ -94,7 +94,7 @@ def test_a_quick_run_has_every_bar_but_the_writes_of_growth_and_what_takes_pairs
     }  # fmt: skip
 
 
-def test_names_are_used_once() -> None:
+def test_measure_names_are_unique() -> None:
     names = [each.name for each in comparisons()] + [each.name for each in ALONE]
     assert len(names) == len(set(names))
 
@@ -108,19 +108,19 @@ def test_names_are_used_once() -> None:
         ("write", set()),
     ],
 )
-def test_patterns(pattern: str, fitting: set[str]) -> None:
+def test_pattern_selects_measures_by_substring_or_glob(pattern: str, fitting: set[str]) -> None:
     names = ["read-4k-vs-tgt", "random-read-4k-vs-tgt", "read-4k-vs-istgt"]
     assert names_that_fit(names, [pattern]) == fitting
 
 
-def test_a_value_is_the_median() -> None:
+def test_middle_of_a_value_is_its_median() -> None:
     assert Value((1.0, 9.0, 2.0), "s").middle == 2.0
 
 
 @pytest.mark.parametrize(
     ("quantity", "figure"), [(Quantity.VALUE, 50.0), (Quantity.P99, 99.0), (Quantity.GREATEST, 100.0)]
 )
-def test_a_bar_may_be_about_another_figure_of_a_value(quantity: Quantity, figure: float) -> None:
+def test_bar_can_apply_to_the_median_p99_or_maximum(quantity: Quantity, figure: float) -> None:
     value = Value(tuple(map(float, reversed(range(101)))), "ms")
     bars = [Bar("it", "measure", quantity, "≤", figure + change, "ms") for change in (0, -0.5)]
     judged = judge(bars, {}, {"measure": value})
@@ -129,5 +129,5 @@ def test_a_bar_may_be_about_another_figure_of_a_value(quantity: Quantity, figure
 
 
 @pytest.mark.parametrize("quantity", [Quantity.VALUE, Quantity.P99, Quantity.GREATEST])
-def test_the_only_figure_of_a_value(quantity: Quantity) -> None:
+def test_single_figure_is_the_median_p99_and_maximum(quantity: Quantity) -> None:
     assert Value((3.0,), "s").figure(quantity) == 3.0

@@ -1,4 +1,4 @@
-"""What a block may contain, by what its writer was told."""
+"""The chaos tests' block checker: the contents that a block may have, given the status of each write."""
 
 import pytest
 
@@ -31,14 +31,14 @@ def write(blocks: VolumeBlocks, number: int, outcome: str) -> None:
         blocks.refuse(LBAS, number)
 
 
-def test_a_block_says_what_it_is() -> None:
+def test_block_encodes_its_lun_writer_lba_and_sequence_number() -> None:
     block = encode(LUN, WRITER, 4, 77)
     assert len(block) == BLOCK and decode(block) == (LUN, WRITER, 4, 77)
     assert decode(block[:-1] + b"\0") is None
     assert decode(bytes(BLOCK)) == (0, 0, 0, 0)
 
 
-def test_the_last_acknowledged_write_or_one_after_it(blocks: VolumeBlocks) -> None:
+def test_block_may_hold_the_last_acknowledged_write_or_a_later_unanswered_one(blocks: VolumeBlocks) -> None:
     write(blocks, 1, "unknown")
     assert possible(blocks) == [0, 1]
     write(blocks, 2, "GOOD")
@@ -48,7 +48,7 @@ def test_the_last_acknowledged_write_or_one_after_it(blocks: VolumeBlocks) -> No
     assert possible(blocks) == [2, 4]
 
 
-def test_what_is_in_the_wrong_place(blocks: VolumeBlocks) -> None:
+def test_misplaced_or_damaged_block_is_reported(blocks: VolumeBlocks) -> None:
     write(blocks, 1, "GOOD")
     assert "writer 3" in blocks.wrong(4, encode(LUN, OTHER, 4, 1))
     assert "to block 5" in blocks.wrong(4, encode(LUN, WRITER, 5, 1))
@@ -56,7 +56,7 @@ def test_what_is_in_the_wrong_place(blocks: VolumeBlocks) -> None:
     assert "damaged" in blocks.wrong(4, b"\1" * BLOCK)
 
 
-def test_what_an_operator_gives_up_falls_back_to_the_split(blocks: VolumeBlocks) -> None:
+def test_discarding_a_writer_allows_any_write_since_the_split(blocks: VolumeBlocks) -> None:
     write(blocks, 1, "GOOD")
     blocks.split_for_writes()
     write(blocks, 2, "GOOD")  # may be before the split or after it

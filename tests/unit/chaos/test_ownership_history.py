@@ -1,4 +1,4 @@
-"""The checker of ownership: what one owner at a time explains, and what it does not."""
+"""The ownership checker: it accepts a history only if at most one host owns the quorum disk at any time."""
 
 import pytest
 
@@ -9,21 +9,21 @@ SPLIT, RESYNC = Request.SPLIT, Request.RESYNC
 DONE, REFUSED, UNKNOWN = Answer.DONE, Answer.REFUSED, Answer.UNKNOWN
 
 
-class Told(OwnershipHistory):
-    """Requests one after the other; :meth:`begin` and :meth:`end` for those that overlap."""
+class SequentialHistory(OwnershipHistory):
+    """A history that records a sequential request per call. Use ``begin`` and ``end`` for overlapping requests."""
 
-    def __call__(self, who: str, request: Request, answer: Answer = DONE) -> str:
-        return self.end(self.begin(request, who), request, who, answer)
+    def __call__(self, client: str, request: Request, answer: Answer = DONE) -> str:
+        return self.end(self.begin(request, client), request, client, answer)
 
 
 @pytest.fixture
-def armed() -> Told:
-    told = Told()
-    assert told("operator", SPLIT) == ""
-    return told
+def armed() -> SequentialHistory:
+    history = SequentialHistory()
+    assert history("operator", SPLIT) == ""
+    return history
 
 
-def test_one_winner_of_a_race(armed: Told) -> None:
+def test_race_with_one_winner_is_accepted(armed: SequentialHistory) -> None:
     a, b = armed.begin(RESERVE, "a"), armed.begin(RESERVE, "b")
     assert armed.end(b, RESERVE, "b", REFUSED) == ""
     assert armed.end(a, RESERVE, "a", DONE) == ""
@@ -31,85 +31,85 @@ def test_one_winner_of_a_race(armed: Told) -> None:
     assert armed.settle("a", armed=False) == ""
 
 
-def test_two_winners_of_a_race(armed: Told) -> None:
+def test_race_with_two_winners_is_rejected(armed: SequentialHistory) -> None:
     a, b = armed.begin(RESERVE, "a"), armed.begin(RESERVE, "b")
     assert armed.end(b, RESERVE, "b", DONE) == ""
     assert "a: RESERVE answered DONE, but: owner b" in armed.end(a, RESERVE, "a", DONE)
 
 
-def test_nobody_wins_what_is_not_armed() -> None:
-    assert "owner None, not armed" in Told()("a", RESERVE)
+def test_reserve_that_wins_an_unarmed_pair_is_rejected() -> None:
+    assert "owner None, not armed" in SequentialHistory()("a", RESERVE)
 
 
-def test_an_operators_resync_disarms(armed: Told) -> None:
+def test_an_operators_resync_disarms(armed: SequentialHistory) -> None:
     assert armed("operator", RESYNC) == ""
     assert armed("a", RESERVE) != ""
 
 
-def test_a_release_or_a_split_lets_another_host_win(armed: Told) -> None:
+def test_a_release_or_a_split_lets_another_host_win(armed: SequentialHistory) -> None:
     assert armed("a", RESERVE) == armed("a", RELEASE) == armed("b", RESERVE) == ""
     assert armed("operator", SPLIT) == armed("a", RESERVE) == ""
     assert armed("b", RELEASE) == "", "GOOD, and no effect"
     assert armed("b", RESERVE) != ""
 
 
-def test_a_split_under_way_counts_once(armed: Told) -> None:
+def test_split_in_flight_takes_effect_only_once(armed: SequentialHistory) -> None:
     split = armed.begin(SPLIT, "operator")
     assert armed("a", RESERVE) == armed("b", RESERVE) == ""
     assert armed("a", RESERVE) != ""
     assert armed.end(split, SPLIT, "operator", DONE) == ""
 
 
-def test_a_request_without_an_answer_may_take_effect_later(armed: Told) -> None:
+def test_a_request_without_an_answer_may_take_effect_later(armed: SequentialHistory) -> None:
     assert armed("a", RESERVE, UNKNOWN) == ""
     assert armed("b", RESERVE, REFUSED) == ""
     assert armed("b", WRITE) == "", "there is no owner yet"
     assert armed.settle("a", armed=False) == ""
-    assert armed("a", RESERVE) == "", "and gives nothing back any more"
+    assert armed("a", RESERVE) == "", "no withdrawal is pending any more"
     assert "owner a" in armed("b", WRITE)
 
 
-def test_a_refused_reserve_may_still_be_given_back() -> None:
-    """The host is told RESERVATION CONFLICT; its shim withdraws what it could not before, until it reserves again."""
-    told = Told()
-    assert told("operator", SPLIT) == told("a", RESERVE) == told("a", RESERVE, REFUSED) == ""
-    assert told.settle("a", armed=False) == ""
-    assert told("b", RESERVE) == "", "the withdrawal came between"
-    assert told("operator", SPLIT) == told("a", RESERVE) == ""
-    assert told("b", RESERVE) != "", "and does not come again"
+def test_refused_reserve_may_be_withdrawn_later() -> None:
+    """After RESERVATION CONFLICT, the shim retries a failed withdrawal until the host sends its next RESERVE."""
+    history = SequentialHistory()
+    assert history("operator", SPLIT) == history("a", RESERVE) == history("a", RESERVE, REFUSED) == ""
+    assert history.settle("a", armed=False) == ""
+    assert history("b", RESERVE) == "", "the withdrawal took effect before this RESERVE"
+    assert history("operator", SPLIT) == history("a", RESERVE) == ""
+    assert history("b", RESERVE) != "", "the withdrawal takes effect only once"
 
 
-def test_a_write_by_another_host_than_the_owner(armed: Told) -> None:
+def test_successful_write_by_a_non_owner_is_rejected(armed: SequentialHistory) -> None:
     assert armed("a", RESERVE) == ""
     assert armed("b", WRITE, REFUSED) == ""
     assert "b: WRITE answered DONE, but: owner a" in armed("b", WRITE)
 
 
-def test_a_pair_that_may_be_arming_itself(armed: Told) -> None:
-    """Released in mid-copy it is in PAIR for a moment, and then in PSUS."""
+def test_pair_that_may_be_arming_allows_one_winner(armed: SequentialHistory) -> None:
+    """A pair that is released during a copy is briefly in PAIR before it goes to PSUS."""
     assert armed("a", RESERVE) == armed("a", RELEASE) == armed.settle(None, armed=None) == ""
     assert armed("b", RESERVE) == ""
     assert armed("a", RESERVE) != ""
 
 
 @pytest.mark.parametrize("owner", [None, "b"])
-def test_what_the_arrays_say_in_the_end(armed: Told, owner: str | None) -> None:
+def test_final_owner_that_contradicts_the_history_is_rejected(armed: SequentialHistory, owner: str | None) -> None:
     assert armed("a", RESERVE) == ""
     assert f"the arrays say that {owner or 'nobody'} is the owner" in armed.settle(owner, armed=False)
 
 
-def test_nothing_is_judged_after_what_nobody_can_explain(armed: Told) -> None:
-    """What the arrays did there would stay under way, and each further answer would double what is possible."""
+def test_checking_stops_after_the_first_violation(armed: SequentialHistory) -> None:
+    """The unexplained request would stay in flight, and each further response would double the state space."""
     assert armed("a", RESERVE) == ""
     assert armed("b", RESERVE) != ""
     for _ in range(100):
-        for who in ("a", "b", "c"):
-            assert armed(who, RESERVE) == armed(who, RESERVE, UNKNOWN) == armed("operator", SPLIT, UNKNOWN) == ""
+        for client in ("a", "b", "c"):
+            assert armed(client, RESERVE) == armed(client, RESERVE, UNKNOWN) == armed("operator", SPLIT, UNKNOWN) == ""
     assert armed.settle("nobody we know", armed=None) == ""
 
 
 @pytest.mark.slow
-def test_too_many_orders_are_told(armed: Told) -> None:
+def test_too_many_possible_states_raise_too_uncertain(armed: SequentialHistory) -> None:
     for number in range(20):
         armed(f"host-{number}", RESERVE, UNKNOWN)
     with pytest.raises(TooUncertain, match="more than 50000 states"):

@@ -1,4 +1,4 @@
-"""What the acknowledged records of two hosts say about their cluster."""
+"""Analysis of the acknowledged records that two cluster nodes write to a shared disk."""
 
 import pytest
 
@@ -9,7 +9,7 @@ def written(*records: tuple[int, float, int]) -> list[Acknowledged]:
     return [Acknowledged(*record) for record in records]
 
 
-def test_log_of_a_killed_host_ends_in_the_middle_of_a_line() -> None:
+def test_truncated_last_line_of_a_killed_host_is_ignored() -> None:
     log = "0 10.000\n1 10.100\n# 10.200 Input/output error\n2 10.3"
     assert parse(log, 1) == written((0, 10.0, 1), (1, 10.1, 1))
 
@@ -22,16 +22,16 @@ def test_a_host_is_active_while_it_writes() -> None:
 
 
 @pytest.mark.parametrize(("begin", "end", "longest"), [(10.0, 18.0, 6.0), (0.0, 18.0, 11.0), (10.0, 40.0, 23.0)])
-def test_silence_counts_from_begin_to_end(begin: float, end: float, longest: float) -> None:
+def test_longest_silence_includes_the_start_and_end_of_the_interval(begin: float, end: float, longest: float) -> None:
     assert silence(written((0, 11.0, 0), (1, 17.0, 1)), begin, end) == longest
 
 
-def test_a_number_that_two_hosts_were_told_shows_two_writers() -> None:
+def test_record_acknowledged_to_two_hosts_is_detected() -> None:
     assert twice(written((0, 1.0, 0), (1, 2.0, 0), (2, 3.0, 1))) == set()
     assert twice(written((0, 1.0, 0), (1, 2.0, 0), (1, 2.5, 1))) == {1}
 
 
-def test_a_record_is_missing_where_another_host_has_overwritten_it() -> None:
+def test_overwritten_or_absent_record_is_reported_missing() -> None:
     records = written((0, 1.0, 0), (1, 2.0, 0), (2, 3.0, 1))
     assert missing(records, "0 guest1  \n1 guest1  \n2 guest2  \n") == set()
     assert missing(records, "0 guest1  \n1 guest2  \n") == {1, 2}

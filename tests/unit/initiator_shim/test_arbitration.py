@@ -1,4 +1,4 @@
-"""Figure 5, from the local GOOD (112) to GOOD (117) or RESERVATION CONFLICT (116)."""
+"""RESERVE arbitration (patent Figure 5), from the local GOOD (112) to GOOD (117) or RESERVATION CONFLICT (116)."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
@@ -22,7 +22,7 @@ LUN = 3
 UNIT_ATTENTION = SenseData(0x6, 0x2903)
 
 Answer = ScsiOutcome | SessionError | None
-"""What the array answers; None is GOOD."""
+"""A scripted response of the array. None means GOOD."""
 
 
 def status(
@@ -51,7 +51,7 @@ def check_condition(sense: SenseData) -> ScsiOutcome:
 
 @dataclass
 class ScriptedArray:
-    """Answers status reports, verbs and withdrawals from lists, the last entry again and again."""
+    """A fake array that responds to status reports, verbs and withdrawals from lists, repeating the last entry."""
 
     reports: list[PairStatus | Answer]
     verbs: list[Answer] = field(default_factory=lambda: [None])
@@ -87,7 +87,7 @@ class ScriptedArray:
 
 @dataclass
 class Countdown:
-    """A deadline whose time passes by being asked."""
+    """A fake deadline that loses ``step`` seconds on each query."""
 
     seconds: float = 3.0
     step: float = 0.0
@@ -106,7 +106,7 @@ async def decide(
 @pytest.mark.parametrize(
     ("role", "verb"), [(PairRole.P_VOL, "RESYNC"), (PairRole.S_VOL, "SWAP_RESYNC")], ids=["114", "115"]
 )
-async def test_the_role_chooses_the_verb_and_normal_end_is_good(role: PairRole, verb: str) -> None:
+async def test_role_selects_the_verb_and_its_success_wins(role: PairRole, verb: str) -> None:
     array = ScriptedArray([status(role)])
     decision = await decide(array)
     assert decision.has_won and decision.is_arbitrated and decision.epoch == 7
@@ -115,9 +115,7 @@ async def test_the_role_chooses_the_verb_and_normal_end_is_good(role: PairRole, 
 
 @pytest.mark.parametrize("role", [PairRole.P_VOL, PairRole.S_VOL])
 @pytest.mark.parametrize("refusal", [refusal for refusal in Refusal if refusal is not Refusal.EPOCH_MOVED])
-async def test_abnormal_end_is_a_conflict_after_the_reservation_was_given_back(
-    role: PairRole, refusal: Refusal
-) -> None:
+async def test_refused_verb_is_a_conflict_and_the_reservation_is_withdrawn(role: PairRole, refusal: Refusal) -> None:
     array = ScriptedArray([status(role)], verbs=[refused(refusal)])
     decision = await decide(array)
     assert not decision.has_won and decision.is_withdrawn
@@ -131,7 +129,7 @@ async def test_any_other_status_is_a_conflict(code: ScsiStatus) -> None:
     assert not decision.has_won
 
 
-async def test_other_volumes_are_not_arbitrated() -> None:
+async def test_non_quorum_volume_is_not_arbitrated() -> None:
     array = ScriptedArray([status(flags=StatusFlag.CONFIGURED)])
     decision = await decide(array)
     assert decision.has_won and not decision.is_arbitrated
@@ -159,21 +157,21 @@ async def test_the_owner_gets_good_again() -> None:
 
 
 @pytest.mark.parametrize("linked", [StatusFlag.LINK_UP, StatusFlag.NONE])
-async def test_the_owner_of_an_armed_pair_is_told_no_more_than_is_known(linked: StatusFlag) -> None:
-    """In PSUS without the other array its GOOD rests on a vote alone: that epoch is not won yet."""
+async def test_owner_of_an_armed_pair_wins_with_the_current_epoch(linked: StatusFlag) -> None:
+    """In PSUS without the peer, GOOD may rest on a prepared epoch, which must not be reported as won."""
     flags = StatusFlag.QUORUM | StatusFlag.CONFIGURED | linked
     decision = await decide(ScriptedArray([status(owner=HOST, flags=flags)]))
     assert decision.has_won and decision.epoch == 6
     assert "already the owner; the next epoch is also committed or prepared for it" in decision.reason
 
 
-async def test_the_same_nexus_at_the_other_array_wins_here_anew() -> None:
+async def test_owner_at_the_peer_wins_a_new_epoch_on_this_array() -> None:
     decision = await decide(ScriptedArray([status(PairRole.S_VOL, owner=HOST, owner_serial="30096")]))
     assert (decision.epoch, decision.reason) == (7, "the swap resync of the S-VOL was committed")
 
 
 @pytest.mark.parametrize("owner", [HOST, replace(HOST, isid=bytes(6))], ids=["this login", "an earlier login"])
-async def test_a_moved_epoch_is_tried_again_by_its_owner(owner: ITNexus) -> None:
+async def test_owner_retries_after_the_epoch_has_moved(owner: ITNexus) -> None:
     moved = status(PairRole.P_VOL, PairState.COPY, epoch=7, owner=owner, owner_serial="30095")
     array = ScriptedArray([status(PairRole.S_VOL), moved], verbs=[refused(Refusal.EPOCH_MOVED), None])
     decision = await decide(array)
@@ -182,7 +180,7 @@ async def test_a_moved_epoch_is_tried_again_by_its_owner(owner: ITNexus) -> None
 
 
 @pytest.mark.parametrize("owner", [OTHER, None])
-async def test_a_moved_epoch_of_anybody_else_is_a_conflict(owner: ITNexus | None) -> None:
+async def test_moved_epoch_with_another_or_no_owner_is_a_conflict(owner: ITNexus | None) -> None:
     moved = status(PairRole.P_VOL, PairState.COPY, epoch=7, owner=owner)
     array = ScriptedArray([status(), moved], verbs=[refused(Refusal.EPOCH_MOVED)])
     decision = await decide(array)
@@ -197,8 +195,8 @@ async def test_an_epoch_that_moves_again_is_a_conflict() -> None:
     assert len(array.log) == 5
 
 
-async def test_unit_attentions_of_the_control_session_are_not_an_answer() -> None:
-    """The reset that a cluster sends before its RESERVE raises one for every nexus (¶58)."""
+async def test_unit_attentions_on_the_control_session_are_retried() -> None:
+    """The reset that a cluster sends before its RESERVE raises a unit attention for every nexus (patent ¶58)."""
     attention = check_condition(UNIT_ATTENTION)
     array = ScriptedArray([attention, status()], verbs=[attention, attention, None])
     assert (await decide(array)).has_won
@@ -211,39 +209,39 @@ async def test_endless_unit_attentions_are_a_conflict() -> None:
 
 @pytest.mark.parametrize("error", [SessionLost("gone"), CommandTimeout("late")])
 @pytest.mark.parametrize("where", ["reports", "verbs"])
-async def test_no_answer_is_a_conflict(error: SessionError, where: str) -> None:
+async def test_lost_session_or_timeout_is_a_conflict(error: SessionError, where: str) -> None:
     array = ScriptedArray([error] if where == "reports" else [status()], verbs=[error])
     decision = await decide(array)
     assert not decision.has_won and decision.is_withdrawn
     assert array.log[-1] == ("WITHDRAW", 0)
 
 
-async def test_garbage_for_a_status_is_a_conflict() -> None:
+async def test_malformed_status_data_is_a_conflict() -> None:
     assert not (await decide(ScriptedArray([ScsiOutcome(ScsiStatus.GOOD, data_in=b"\0\0\0\1x")]))).has_won
 
 
-async def test_no_command_is_sent_after_the_deadline_but_the_withdrawal() -> None:
+async def test_only_the_withdrawal_is_sent_after_the_deadline() -> None:
     array = ScriptedArray([status()])
     decision = await decide(array, Countdown(seconds=1.5, step=1.0))
     assert not decision.has_won and "deadline" in decision.reason
     assert array.log == [("REPORT", 0), ("WITHDRAW", 0)]
 
 
-async def test_each_command_has_only_the_time_that_is_left() -> None:
+async def test_command_timeout_is_the_time_left_until_the_deadline() -> None:
     array = ScriptedArray([status()])
     await decide(array, Countdown(seconds=3.0, step=1.0))
     assert array.timeouts == [2.0, 1.0]
 
 
 @pytest.mark.parametrize("answer", [SessionLost("gone"), refused(Refusal.BUSY)])
-async def test_a_withdrawal_that_fails_is_told(answer: Answer) -> None:
+async def test_failed_withdrawal_is_recorded_in_the_decision(answer: Answer) -> None:
     array = ScriptedArray([status()], verbs=[refused(Refusal.MIRRORING)], withdrawals=[answer])
     decision = await decide(array)
     assert not decision.has_won and not decision.is_withdrawn
 
 
 @pytest.mark.parametrize("gone_before", ["REPORT", "RESYNC"])
-async def test_a_reserve_that_nobody_waits_for_is_withdrawn(gone_before: str) -> None:
+async def test_aborted_reserve_is_withdrawn(gone_before: str) -> None:
     wanted = [True]
 
     def before(name: str) -> None:
@@ -256,7 +254,7 @@ async def test_a_reserve_that_nobody_waits_for_is_withdrawn(gone_before: str) ->
     assert names == (["REPORT", "WITHDRAW"] if gone_before == "REPORT" else ["REPORT", "RESYNC", "WITHDRAW"])
 
 
-async def test_decisions_in_words() -> None:
+async def test_decision_is_described_with_epoch_and_reason() -> None:
     won = await decide(ScriptedArray([status()]))
     assert describe_decision(won, HOST, LUN) == (
         f"RESERVE of LUN 3 by {HOST.initiator_port_name}: won epoch 7, the resync of the P-VOL was committed"

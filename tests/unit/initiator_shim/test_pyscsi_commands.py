@@ -1,4 +1,4 @@
-"""The SCSICommand classes that pyscsi lacks: their CDBs, parameter lists and results, byte by byte."""
+"""The SCSICommand classes that pairvol adds to pyscsi: their CDBs, parameter lists and results, byte by byte."""
 
 import pytest
 
@@ -29,7 +29,7 @@ from storage_model.protocol.pair_status import PairStatus, StatusFlag
         (Release10, "57000000000000000000"),
     ],
 )
-def test_reserve_and_release(command, cdb: str) -> None:
+def test_reserve_and_release_have_the_standard_cdbs(command, cdb: str) -> None:
     made = command()
     assert made.cdb.hex() == cdb
     assert len(made.datain) == len(made.dataout) == 0
@@ -51,7 +51,7 @@ def test_persistent_reserve_in_reads_the_reservation() -> None:
     assert command.result == {"pr_generation": 1, "reservation_key": 0xAA, "scope": 0, "pr_type": 5}
 
 
-def test_persistent_reserve_out() -> None:
+def test_persistent_reserve_out_encodes_cdb_and_parameter_list() -> None:
     command = PersistentReserveOut(
         service_action=PERSISTENT_RESERVE_OUT.serviceaction.PREEMPT,
         pr_type=3,
@@ -63,7 +63,7 @@ def test_persistent_reserve_out() -> None:
     assert command.dataout.hex() == "00000000000000110000000000000022" + "00000000" + "01000000"
 
 
-def test_pair_control_in() -> None:
+def test_pair_control_in_encodes_its_cdb_and_decodes_the_status() -> None:
     command = PairControlInCommand(alloclen=512)
     assert command.cdb.hex() == "c0000000000000000000000002000000"
     status = PairStatus(
@@ -77,7 +77,7 @@ def test_pair_control_in() -> None:
     assert command.result["role"] is PairRole.P_VOL and command.result["epoch"] == 3
 
 
-def test_pair_control_out() -> None:
+def test_pair_control_out_encodes_cdb_and_claim() -> None:
     claim = ITNexus("iqn.2026-11.org.example:host", bytes.fromhex("800000000001"))
     command = PairControlOutCommand(
         service_action=PairOut.SWAP_RESYNC, options=PairOption.GOOD_S_VOL, expected_epoch=5, claim=claim

@@ -1,4 +1,4 @@
-"""``iscsi://HOST[:PORT][/TARGET[/LUN]]`` as users write it for pairctl and PyscsiDevice."""
+"""Parsing of ``iscsi://HOST[:PORT][/TARGET[/LUN]]`` URLs for pairctl and PyscsiDevice."""
 
 import pytest
 
@@ -18,14 +18,14 @@ from storage_model.options.address import Address
         ("iscsi://host:1/name/7", UnitUrl(Address("host", 1), "name", 7)),
     ],
 )
-def test_it_is_understood(text: str, expected: UnitUrl) -> None:
+def test_valid_url_is_parsed(text: str, expected: UnitUrl) -> None:
     assert parse_unit_url(text, "-a") == expected
 
 
 @pytest.mark.parametrize(
     "text", ["http://host/", "iscsi://", "iscsi://host/name/x", "iscsi://host:99999", "iscsi://[::1"]
 )
-def test_it_is_refused(text: str) -> None:
+def test_invalid_url_is_rejected(text: str) -> None:
     with pytest.raises(UserError, match=r"^-a "):
         parse_unit_url(text, "-a")
 
@@ -38,7 +38,7 @@ def test_it_is_refused(text: str) -> None:
         *("user%correct-horse?", "user%#correct-horse", "user%correct-horse@", "user%[correct-horse"),
     ],
 )
-def test_credentials_are_refused_and_not_repeated(scheme: str, credentials: str) -> None:
+def test_url_with_credentials_is_rejected_without_echoing_them(scheme: str, credentials: str) -> None:
     with pytest.raises(UserError, match="--chap-secret-file") as refused:
         parse_unit_url(f"{scheme}://{credentials}@192.0.2.1:3260/name", "-a")
     assert "correct-horse" not in str(refused.value) and "192.0.2.1:3260" in str(refused.value)

@@ -1,4 +1,4 @@
-"""The kinds of volumes are what their names say, and the tool is told to run what it can."""
+"""The volume kinds that the libiscsi suite runs on, and the runs that are planned for each."""
 
 import pytest
 
@@ -6,15 +6,15 @@ from scripts.libiscsi_suite.kinds import KEEP_FREED_MEMORY, KINDS, LUN_RESET, Ki
 from target.configuration.volumes import parse_volume_option
 
 
-def test_names_and_files_are_used_once() -> None:
+def test_kind_names_and_files_are_unique() -> None:
     files = [kind.file for kind in KINDS if kind.file]
     assert len({kind.name for kind in KINDS}) == len(KINDS) and len(set(files)) == len(files)
 
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.name)
-def test_kinds_are_what_they_are_called(kind: Kind) -> None:
-    words = kind.words if kind.file is None else f"{kind.words},file=f"
-    config = parse_volume_option(f"64MiB,{words}" if kind.prefilled_bytes else words, 0)
+def test_volume_options_match_the_name_of_the_kind(kind: Kind) -> None:
+    options = kind.words if kind.file is None else f"{kind.words},file=f"
+    config = parse_volume_option(f"64MiB,{options}" if kind.prefilled_bytes else options, 0)
     assert config.thin == (not kind.name.startswith("full"))
     assert config.block_length == (4096 if kind.name.endswith("4096") else 512)
     assert config.write_protected == (kind.name == "read-only") == bool(kind.prefilled_bytes)
@@ -23,7 +23,7 @@ def test_kinds_are_what_they_are_called(kind: Kind) -> None:
     assert (config.physical_block_length is not None) == (kind.name == "physical")
 
 
-def test_runs_are_suite_by_suite() -> None:
+def test_tests_are_grouped_into_runs_by_suite() -> None:
     tests = ["Read6.Simple", "Read6.BeyondEol", "Sanitize.Reset", "iSCSITMF.AbortTaskSimpleAsync", LUN_RESET]
     assert runs_of(Kind("k", "1MiB"), tests) == [
         Run("ALL.Read6"),

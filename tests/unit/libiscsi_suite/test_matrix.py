@@ -1,4 +1,4 @@
-"""The matrix test × kind, what failed, and what ran nowhere."""
+"""The result matrix of the libiscsi suite (test × volume kind) and its summaries."""
 
 from scripts.libiscsi_suite.matrix import failures, never_run, table
 from scripts.libiscsi_suite.suite_output import Outcome, Result
@@ -11,7 +11,7 @@ RESULTS = {
 }
 
 
-def test_table() -> None:
+def test_table_has_a_row_per_test_and_a_column_per_kind() -> None:
     assert [line.split() for line in table(TESTS, RESULTS)] == [
         ["thin", "full"],
         ["A.One", "pass", "skip"],
@@ -22,9 +22,9 @@ def test_table() -> None:
     ]
 
 
-def test_what_failed_anywhere() -> None:
+def test_failures_are_listed_with_kind_and_reason() -> None:
     assert failures(TESTS, RESULTS) == ["thin: A.Two: x.c:1"]
 
 
-def test_what_ran_nowhere() -> None:
+def test_tests_that_ran_on_no_kind_are_listed() -> None:
     assert never_run(TESTS, RESULTS) == ["B.Three: why not", "B.Four: not run"]

@@ -1,4 +1,4 @@
-"""What counts as passed, skipped and failed in the output of ``iscsi-test-cu -V``."""
+"""Classification of tests as passed, skipped or failed from the output of ``iscsi-test-cu -V``."""
 
 import pytest
 
@@ -38,7 +38,7 @@ def parse(output: str) -> tuple[dict[str, Result], str]:
     return dict(results), complaint
 
 
-def test_outcomes() -> None:
+def test_each_test_is_classified_with_its_reason() -> None:
     results, complaint = parse(OUTPUT)
     assert complaint == ""
     assert {test: result.outcome for test, result in results.items()} == {
@@ -52,12 +52,12 @@ def test_outcomes() -> None:
     assert results["iSCSITMF.LUNResetSimpleAsync"].reason == "it did nothing"
 
 
-def test_a_part_that_is_skipped_counts() -> None:
+def test_partly_skipped_test_counts_as_skipped() -> None:
     results, _ = parse(OUTPUT.replace("    [OK] READ10", "    [SKIPPING] No MAXIMUM\n    [OK] READ10"))
     assert results["Read10.Simple"].outcome is Outcome.SKIPPED
 
 
-def test_the_end_of_the_tool_in_the_middle_of_a_test() -> None:
+def test_output_that_ends_during_a_test_fails_that_test() -> None:
     results, complaint = parse(OUTPUT.partition("passed")[0])
     assert results == {"Read10.Simple": Result(Outcome.FAILED, "the tool did not come to its end")}
     assert "Read10.Simple" in complaint
@@ -72,24 +72,24 @@ def test_the_end_of_the_tool_in_the_middle_of_a_test() -> None:
         OUTPUT.partition("Run Summary")[0],
         "no tests\n",
     ],
-    ids=["failed without a word", "not all ran", "one more", "no summary", "nothing"],
+    ids=["failure not in the summary", "not all ran", "one more", "no summary", "nothing"],
 )
-def test_a_summary_that_does_not_fit(output: str) -> None:
+def test_inconsistent_or_missing_summary_is_reported(output: str) -> None:
     assert parse(output)[1]
 
 
-def test_the_second_time_counts() -> None:
+def test_last_result_of_a_repeated_test_counts() -> None:
     again = OUTPUT.replace("Suite: NoMedia", "Suite: Read10\n  Test: BeyondEol ...\n    Send\npassed\nSuite: NoMedia")
     results, complaint = parse(again.replace("4      4      3      1", "5      5      4      1"))
     assert (results["Read10.BeyondEol"].outcome, complaint) == (Outcome.PASSED, "")
 
 
-def test_which_of_two_runs_is_known_better() -> None:
+def test_merged_result_prefers_failed_then_passed_then_skipped() -> None:
     failed, passed, skipped, none = (Result(outcome) for outcome in Outcome)
     assert better_known(failed, passed) == better_known(passed, failed) == failed
     assert better_known(passed, skipped) == better_known(skipped, passed) == passed
     assert better_known(skipped, none) == better_known(none, skipped) == skipped
 
 
-def test_list() -> None:
+def test_list_parser_keeps_only_the_tests_of_the_all_family() -> None:
     assert parse_list(["ALL", "ALL.Read6", "ALL.Read6.Simple\n", "SCSI.Read6.Simple", ""]) == ["Read6.Simple"]

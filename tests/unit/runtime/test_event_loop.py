@@ -1,4 +1,4 @@
-"""The selector that looks a moment before it sleeps: when it does, and when it had better not."""
+"""The busy-polling selector: when it polls before it blocks, and for how long."""
 
 import os
 import selectors
@@ -9,29 +9,29 @@ import pytest
 
 from target.runtime.event_loop import BUSY_POLL_SECONDS, LONG_BUSY_POLL_SECONDS, BusyPollSelector, new_event_loop
 
-PROBES = 32
-"""Waits of which one looks although it does not seem to pay."""
+PROBE_INTERVAL = 32
+"""Number of waits per probe, a busy poll that is tried even though polling has not been paying off."""
 
 
 class Machine:
-    """Time that passes with each look and each sleep; what happens at a look is the test's."""
+    """A selector on a fake clock that advances with each poll and sleep. Tests inject events through the hooks."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now = 0.0
-        self.looks = 0
+        self.polls = 0
         self.step = BUSY_POLL_SECONDS / 5
-        self.asleep = 0.1
-        self.at_look: Callable[[], None] = lambda: None
-        self.at_sleep: Callable[[], None] = lambda: None
-        monkeypatch.setattr(os, "sched_yield", self._look)
+        self.sleep_seconds = 0.1
+        self.on_poll: Callable[[], None] = lambda: None
+        self.on_sleep: Callable[[], None] = lambda: None
+        monkeypatch.setattr(os, "sched_yield", self._poll)
         select = selectors.EpollSelector.select
 
         def sleep(
             selector: selectors.EpollSelector, timeout: float | None = None
         ) -> list[tuple[selectors.SelectorKey, int]]:
             if timeout:
-                self.now += self.asleep
-                self.at_sleep()
+                self.now += self.sleep_seconds
+                self.on_sleep()
             return select(selector, timeout)
 
         monkeypatch.setattr(selectors.EpollSelector, "select", sleep)
@@ -39,28 +39,28 @@ class Machine:
         self.selector = BusyPollSelector(clock=lambda: self.now)
         self.selector.register(self.ours, selectors.EVENT_READ)
 
-    def _look(self) -> None:
-        self.looks += 1
+    def _poll(self) -> None:
+        self.polls += 1
         self.now += self.step
-        self.at_look()
+        self.on_poll()
 
     def wait(self, timeout: float = 0.0001) -> tuple[bool, int]:
-        """Whether something came, and how often it was looked for."""
-        before = self.looks
+        """Call select() once. Return whether an event arrived, and the number of polls."""
+        before = self.polls
         ready = self.selector.select(timeout)
         if ready:
             self.ours.recv(16)
-        return bool(ready), self.looks - before
+        return bool(ready), self.polls - before
 
     def send(self) -> None:
         self.theirs.send(b"x")
 
-    def earn(self) -> None:
-        """Wait until it looks, and let that look find something at once."""
-        self.at_look = self.send
+    def make_poll_succeed(self) -> None:
+        """Wait until the selector polls, and make that poll succeed at once."""
+        self.on_poll = self.send
         while self.wait() == (False, 0):
             pass
-        self.at_look = lambda: None
+        self.on_poll = lambda: None
 
 
 @pytest.fixture
@@ -72,92 +72,92 @@ def machine(monkeypatch: pytest.MonkeyPatch) -> Iterator[Machine]:
     made.theirs.close()
 
 
-def test_what_is_there_is_answered_without_a_look(machine: Machine) -> None:
-    machine.earn()
+def test_ready_event_is_returned_without_polling(machine: Machine) -> None:
+    machine.make_poll_succeed()
     machine.send()
     assert machine.wait() == (True, 0)
-    assert machine.wait(0) == (False, 0)  # nor does it wait for anything when it must not
+    assert machine.wait(0) == (False, 0)  # a zero timeout never polls
 
 
-def test_an_array_with_little_to_do_sleeps(machine: Machine) -> None:
-    looked = [number for number in range(1, 2 * PROBES + 1) if machine.wait()[1]]
-    assert looked == [PROBES, 2 * PROBES]
+def test_idle_selector_polls_only_on_periodic_probes(machine: Machine) -> None:
+    polled = [number for number in range(1, 2 * PROBE_INTERVAL + 1) if machine.wait()[1]]
+    assert polled == [PROBE_INTERVAL, 2 * PROBE_INTERVAL]
 
 
-def test_after_a_look_that_paid_it_looks_again(machine: Machine) -> None:
-    machine.earn()
-    machine.at_look = machine.send
+def test_selector_keeps_polling_while_polls_succeed(machine: Machine) -> None:
+    machine.make_poll_succeed()
+    machine.on_poll = machine.send
     assert [machine.wait() for _ in range(100)] == [(True, 1)] * 100
 
 
-def test_looks_in_vain_end(machine: Machine) -> None:
+def test_selector_stops_polling_after_repeated_failures(machine: Machine) -> None:
     for _ in range(20):
-        machine.earn()
-    looks = [machine.wait()[1] for _ in range(PROBES)]
-    first_sleep = looks.index(0)
+        machine.make_poll_succeed()
+    polls = [machine.wait()[1] for _ in range(PROBE_INTERVAL)]
+    first_sleep = polls.index(0)
     assert 0 < first_sleep <= 16
-    assert sum(1 for count in looks[first_sleep:] if count) <= 1
+    assert sum(1 for count in polls[first_sleep:] if count) <= 1
 
 
-def test_a_look_ends_with_its_patience(machine: Machine) -> None:
-    machine.earn()
-    _, looks = machine.wait()
-    assert looks * machine.step <= BUSY_POLL_SECONDS + 2 * machine.step
+def test_poll_ends_after_the_busy_poll_time(machine: Machine) -> None:
+    machine.make_poll_succeed()
+    _, polls = machine.wait()
+    assert polls * machine.step <= BUSY_POLL_SECONDS + 2 * machine.step
 
 
-def sleeps_end_soon(machine: Machine) -> None:
-    machine.asleep, machine.at_sleep = LONG_BUSY_POLL_SECONDS / 2, machine.send
+def simulate_short_sleeps(machine: Machine) -> None:
+    machine.sleep_seconds, machine.on_sleep = LONG_BUSY_POLL_SECONDS / 2, machine.send
     while not machine.wait(0.01)[1]:
         pass
 
 
-def test_sleeps_that_end_soon_make_it_look_for_longer(machine: Machine) -> None:
-    sleeps_end_soon(machine)
+def test_short_sleeps_extend_the_busy_poll_time(machine: Machine) -> None:
+    simulate_short_sleeps(machine)
     begun = machine.now
-    machine.at_look = lambda: machine.send() if machine.now - begun > 2 * BUSY_POLL_SECONDS else None
-    found, looks = True, 0
-    while not looks:
+    machine.on_poll = lambda: machine.send() if machine.now - begun > 2 * BUSY_POLL_SECONDS else None
+    found, polls = True, 0
+    while not polls:
         begun = machine.now
-        found, looks = machine.wait(0.01)
-    assert found and BUSY_POLL_SECONDS < looks * machine.step <= LONG_BUSY_POLL_SECONDS
+        found, polls = machine.wait(0.01)
+    assert found and BUSY_POLL_SECONDS < polls * machine.step <= LONG_BUSY_POLL_SECONDS
 
 
-def test_long_looks_that_are_always_in_vain_are_few(machine: Machine) -> None:
-    """What it waits for comes soon, but never so soon."""
-    machine.asleep, machine.at_sleep = LONG_BUSY_POLL_SECONDS / 2, machine.send
-    looked = [machine.wait(0.01)[1] for _ in range(10 * PROBES)]
-    assert 0 < sum(map(bool, looked)) <= 10 * PROBES // 3
+def test_long_polls_that_always_fail_become_rare(machine: Machine) -> None:
+    """Each event arrives shortly after the selector blocks, but never while it polls."""
+    machine.sleep_seconds, machine.on_sleep = LONG_BUSY_POLL_SECONDS / 2, machine.send
+    polled = [machine.wait(0.01)[1] for _ in range(10 * PROBE_INTERVAL)]
+    assert 0 < sum(map(bool, polled)) <= 10 * PROBE_INTERVAL // 3
 
 
-def test_after_a_long_sleep_it_looks_for_no_longer_than_before(machine: Machine) -> None:
-    sleeps_end_soon(machine)
-    machine.asleep, machine.at_sleep = 0.1, lambda: None
+def test_long_sleep_resets_the_busy_poll_time(machine: Machine) -> None:
+    simulate_short_sleeps(machine)
+    machine.sleep_seconds, machine.on_sleep = 0.1, lambda: None
     machine.wait()
-    machine.earn()
+    machine.make_poll_succeed()
     assert machine.wait()[1] * machine.step <= BUSY_POLL_SECONDS + 2 * machine.step
 
 
-def test_on_a_busy_machine_sleeps_that_end_soon_do_not_make_it_look(machine: Machine) -> None:
-    """Whoever has the processor keeps it for its slice: most of the waits sleep all the same."""
-    sleeps_end_soon(machine)
+def test_short_sleeps_do_not_cause_polling_on_a_busy_machine(machine: Machine) -> None:
+    """Each yield loses the CPU for a whole time slice, so most waits must block without polling."""
+    simulate_short_sleeps(machine)
     machine.step = 3e-3
-    looked = [machine.wait()[1] for _ in range(10 * PROBES)]
-    assert sum(map(bool, looked)) <= 10 * PROBES // 12
+    polled = [machine.wait()[1] for _ in range(10 * PROBE_INTERVAL)]
+    assert sum(map(bool, polled)) <= 10 * PROBE_INTERVAL // 12
 
 
-def test_who_loses_the_processor_to_others_sleeps(machine: Machine) -> None:
+def test_selector_stops_polling_after_losing_the_cpu(machine: Machine) -> None:
     for _ in range(20):
-        machine.earn()
-    machine.step = 3e-3  # another process had it for its whole slice
-    machine.at_look = machine.send
+        machine.make_poll_succeed()
+    machine.step = 3e-3  # another process ran for a whole time slice
+    machine.on_poll = machine.send
     assert machine.wait() == (True, 1)
-    machine.step, machine.at_look = BUSY_POLL_SECONDS / 5, lambda: None
+    machine.step, machine.on_poll = BUSY_POLL_SECONDS / 5, lambda: None
     assert machine.wait() == (False, 0)
 
 
-def test_it_still_blocks(machine: Machine) -> None:
-    """A thread's event, long after the patience is over, and with no timeout at all."""
-    machine.earn()
+def test_select_without_timeout_blocks_until_an_event(machine: Machine) -> None:
+    """The event comes from another thread."""
+    machine.make_poll_succeed()
     loop = new_event_loop()
     try:
         woken = loop.run_in_executor(None, machine.send)

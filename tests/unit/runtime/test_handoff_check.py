@@ -32,7 +32,7 @@ def _raise(*_arguments: object) -> None:
 
 
 def _deadlock(patch: Patch) -> None:
-    patch.setattr(loop_handoff.Handoff, "hand_off", lambda relief, visit: None)
+    patch.setattr(loop_handoff.Handoff, "hand_off", lambda handoff, call: None)
     patch.setattr(handoff_check, "_SELF_CHECK_TIMEOUT_SECONDS", 0.05)
 
 
@@ -69,14 +69,14 @@ def test_self_check_passes_on_this_interpreter_and_leaves_no_thread(caplog: pyte
     assert not caplog.records
 
 
-def test_array_is_imported_without_the_private_names() -> None:
+def test_array_can_be_imported_without_private_asyncio_names() -> None:
     removal = "del asyncio.tasks._enter_task, asyncio.tasks._leave_task, asyncio.events._set_running_loop"
     subprocess.run([sys.executable, "-c", f"import asyncio; {removal}; import target.__main__"], check=True, timeout=60)
 
 
 @pytest.fixture
 def disk(cached_disk: None, monkeypatch: Patch) -> Iterator[Disk]:
-    """A disk that can hang, under an interpreter that is unknown."""
+    """A disk that can hang, with the interpreter marked as untested so that the handoff is disabled."""
     monkeypatch.setattr(handoff_check, "TESTED_VERSIONS", ())
     disk = Disk(monkeypatch)
     yield disk
@@ -101,7 +101,7 @@ def test_hung_disk_does_not_stall_another_volume_without_handoff(disk: Disk, tmp
 
 
 async def test_no_write_blocks_a_plain_loop(cached_disk: None, tmp_path: Path, monkeypatch: Patch) -> None:
-    """The pytest fixtures host their arrays on such a loop."""
+    """The pytest fixtures run their arrays on a plain loop."""
     threads, pwrite = [], os.pwrite
 
     def recording_pwrite(*arguments):
@@ -128,18 +128,18 @@ def test_disk_watchdog_fails_a_hung_write_without_handoff(disk: Disk, tmp_path: 
         async with session(tmp_path / "v") as host:
             volume = host.units[0].volume
             assert isinstance(volume, FileVolume)
-            medium = DiskWatchdog("data", volume, lambda: True, fail, watched=True)
-            medium.on_recovered = recovered.set
+            watchdog = DiskWatchdog("data", volume, lambda: True, fail, watched=True)
+            watchdog.on_recovered = recovered.set
             disk.freeze(host.units[0])
-            write = medium.write(0, bytes(PAGE))
+            write = watchdog.write(0, bytes(PAGE))
             await wait_until(lambda: volume.is_stalled, what="the report that a reload and a shutdown rely on")
             for _ in range(DISK_IO_TIMEOUT_TICKS + 1):
-                medium.tick()
+                watchdog.tick()
             with pytest.raises(DiskStalled):
                 await write
             await failed.wait()
             disk.thaw()
             await recovered.wait()
-            assert not medium.is_stalled and not volume.is_stalled
+            assert not watchdog.is_stalled and not volume.is_stalled
 
     in_the_arrays_loop(test)

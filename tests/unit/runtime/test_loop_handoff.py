@@ -1,4 +1,7 @@
-"""The loop goes on while a callback is held up at a disk, which goes on later: one callback at a time, each once."""
+"""Event-loop handoff: another thread runs the loop while a callback blocks on a disk.
+
+Callbacks must still run one at a time, and exactly once.
+"""
 
 import asyncio
 import contextvars
@@ -17,50 +20,50 @@ from target.runtime.loop_handoff import HANDOFF_AFTER_SECONDS, HandoffLoop
 from tests.support.handoff_loop import Disk, run, visit
 
 
-def test_the_loop_goes_on_while_a_disk_hangs() -> None:
+def test_loop_keeps_running_while_a_disk_hangs() -> None:
     async def main(loop: HandoffLoop) -> list[str]:
         disk, done = Disk(), asyncio.Event()
-        told: list[str] = []
+        events: list[str] = []
 
         def write() -> None:
-            told.append(visit(loop, disk.write, "written"))
+            events.append(visit(loop, disk.write, "written"))
             done.set()
 
         loop.call_soon(write)
         await asyncio.sleep(0)
         for number in range(3):
             await asyncio.to_thread(str)
-            told.append(f"tick {number}")
+            events.append(f"tick {number}")
         disk.answers.set()
         await done.wait()
-        return told
+        return events
 
     assert run(main) == ["tick 0", "tick 1", "tick 2", "written"]
 
 
-def test_the_rest_of_the_callback_is_done_without_it_before_all_that_came_later() -> None:
+def test_on_handoff_runs_before_callbacks_that_are_already_queued() -> None:
     async def main(loop: HandoffLoop) -> list[str]:
         disk, done = Disk(), asyncio.Event()
-        told: list[str] = []
+        events: list[str] = []
 
         def write() -> None:
-            loop.call_soon(told.append, "later")
-            loop.on_handoff = lambda: told.append("rest")
-            told.append(visit(loop, disk.write, "written"))
+            loop.call_soon(events.append, "later")
+            loop.on_handoff = lambda: events.append("rest")
+            events.append(visit(loop, disk.write, "written"))
             done.set()
 
         loop.call_soon(write)
-        await wait_until(lambda: len(told) == 2, what="the rest and the later callback")
+        await wait_until(lambda: len(events) == 2, what="the rest and the later callback")
         disk.answers.set()
         await done.wait()
-        return told
+        return events
 
     assert run(main) == ["rest", "later", "written"]
 
 
-def test_an_error_of_the_disk_is_the_callbacks() -> None:
+def test_disk_error_is_raised_in_the_blocked_callback() -> None:
     async def main(loop: HandoffLoop) -> str:
-        disk, heard = Disk(), loop.create_future()
+        disk, error_text = Disk(), loop.create_future()
 
         def fail() -> None:
             disk.write("")
@@ -70,34 +73,34 @@ def test_an_error_of_the_disk_is_the_callbacks() -> None:
             try:
                 visit(loop, fail)
             except OSError as error:
-                heard.set_result(str(error))
+                error_text.set_result(str(error))
 
         loop.call_soon(write)
         await asyncio.sleep(2 * HANDOFF_AFTER_SECONDS)
         disk.answers.set()
-        return await heard
+        return await error_text
 
     assert run(main) == "worn out"
 
 
-def test_a_task_at_a_disk_holds_up_no_other() -> None:
+def test_task_blocked_on_a_disk_does_not_stall_other_tasks() -> None:
     async def main(loop: HandoffLoop) -> list[str]:
-        disk, told = Disk(), []
+        disk, events = Disk(), []
 
         async def write() -> None:
-            told.append(visit(loop, disk.write, "written"))
+            events.append(visit(loop, disk.write, "written"))
             assert asyncio.current_task() is writing
-            async with asyncio.timeout(10):  # which asks for the task
+            async with asyncio.timeout(10):  # requires a current task
                 await asyncio.sleep(0)
-            told.append("ended")
+            events.append("ended")
 
         writing = asyncio.create_task(write())
         for number in range(3):
             await asyncio.create_task(asyncio.to_thread(str))
-            told.append(f"tick {number}")
+            events.append(f"tick {number}")
         disk.answers.set()
         await writing
-        return told
+        return events
 
     assert run(main) == ["tick 0", "tick 1", "tick 2", "written", "ended"]
 
@@ -169,28 +172,28 @@ def test_transport_whose_callback_is_blocked_still_sends_and_closes() -> None:
 
 
 @pytest.mark.parametrize("first", [0, 1, 2])
-def test_several_disks_hang_and_answer_in_any_order(first: int) -> None:
+def test_several_hung_disks_can_recover_in_any_order(first: int) -> None:
     async def main(loop: HandoffLoop) -> list[int]:
-        disks, told = [Disk() for _ in range(3)], []
+        disks, events = [Disk() for _ in range(3)], []
 
         def write(number: int) -> None:
             visit(loop, disks[number].write, "")
-            told.append(number)
+            events.append(number)
 
         for number in range(3):
             loop.call_soon(write, number)
-        await asyncio.sleep(0)  # all three are held up by now
+        await asyncio.sleep(0)  # all three callbacks are blocked now
         order = [first, (first + 2) % 3, (first + 1) % 3]
         for count, number in enumerate(order):
             disks[number].answers.set()
-            await wait_until(lambda count=count: len(told) > count, what="the disk's callback")  # type: ignore[misc]
-        assert told == order
-        return told
+            await wait_until(lambda count=count: len(events) > count, what="the disk's callback")  # type: ignore[misc]
+        assert events == order
+        return events
 
     run(main)
 
 
-def test_it_ends_where_it_began_when_the_disk_answers() -> None:
+def test_run_returns_on_the_original_thread_after_the_disk_recovers() -> None:
     disk, ended = Disk(), threading.Event()
 
     def answer() -> None:
@@ -208,8 +211,8 @@ def test_it_ends_where_it_began_when_the_disk_answers() -> None:
 
 
 @contextmanager
-def alone(inside: list[None]) -> Iterator[None]:
-    """Fails if two callbacks run at the same time."""
+def exclusive(inside: list[None]) -> Iterator[None]:
+    """Fail if two callbacks run at the same time."""
     inside.append(None)
     assert len(inside) == 1
     yield
@@ -217,35 +220,35 @@ def alone(inside: list[None]) -> Iterator[None]:
     inside.pop()
 
 
-def test_each_callback_runs_once_and_alone_whatever_hangs() -> None:
-    """Tasks, timers, threads and callbacks at disks, in a random mixture."""
-    chance = random.Random(1)
+def test_each_callback_runs_once_and_exclusively_under_random_stalls() -> None:
+    """Run a random mix of tasks, timers, threads and callbacks that block."""
+    rng = random.Random(1)
     inside: list[None] = []
     ran: list[int] = []
 
     def at_disk(loop: HandoffLoop, number: int) -> None:
-        with alone(inside):
-            seconds = chance.choice([0, 0, 0.001, 0.006, 0.012, 0.03])
+        with exclusive(inside):
+            seconds = rng.choice([0, 0, 0.001, 0.006, 0.012, 0.03])
         visit(loop, sleep, seconds)
-        with alone(inside):
+        with exclusive(inside):
             ran.append(number)
 
     async def task(number: int, loop: HandoffLoop) -> None:
         for _ in range(3):
-            with alone(inside):
-                seconds = chance.random() / 100
+            with exclusive(inside):
+                seconds = rng.random() / 100
             visit(loop, sleep, seconds)
-            with alone(inside):
+            with exclusive(inside):
                 assert asyncio.current_task() is not None
             await (asyncio.to_thread(sleep, seconds) if number % 2 else asyncio.sleep(seconds))
-        with alone(inside):
+        with exclusive(inside):
             ran.append(number)
 
     async def main(loop: HandoffLoop) -> None:
         tasks = []
         for number in range(600):
             if number % 3 == 0:
-                loop.call_later(chance.random() / 10, at_disk, loop, number)
+                loop.call_later(rng.random() / 10, at_disk, loop, number)
             elif number % 3 == 1:
                 loop.call_soon(at_disk, loop, number)
             else:

@@ -1,4 +1,4 @@
-"""Freed memory is kept while it is of use, and given back once for all sessions that end within a second."""
+"""Tuning of malloc and the garbage collector. Sessions that end within a second share one malloc_trim() call."""
 
 import asyncio
 import gc
@@ -25,15 +25,15 @@ async def test_sessions_that_end_together_cost_one_trim(monkeypatch: pytest.Monk
     library = Library()
     monkeypatch.setattr(memory_tuning, "_libc", lambda: library)
     monkeypatch.setattr(memory_tuning, "_TRIM_DELAY_SECONDS", 0.01)
-    trimming = MallocTrimmer()
+    trimmer = MallocTrimmer()
     for _ in range(3):
-        trimming.schedule_trim()
+        trimmer.schedule_trim()
     await wait_until(lambda: library.trims)
-    trimming.schedule_trim()
+    trimmer.schedule_trim()
     await wait_until(lambda: library.trims > 1)
     assert library.trims == 2
-    trimming.schedule_trim()
-    trimming.stop()
+    trimmer.schedule_trim()
+    trimmer.stop()
     await asyncio.sleep(0)
     assert library.trims == 2
 
@@ -45,16 +45,16 @@ async def test_c_library_without_mallopt_and_malloc_trim_is_left_alone(monkeypat
 
 
 @pytest.mark.system  # needs glibc
-async def test_what_was_freed_leaves_the_process(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Sizes are those of transfers; every second block stays, so that no end of the heap could fall off by itself."""
+async def test_trim_returns_freed_memory_to_the_kernel(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The blocks are transfer-sized. Every second one stays allocated, so that the heap cannot shrink by itself."""
     monkeypatch.setattr(memory_tuning, "_TRIM_DELAY_SECONDS", 0.01)
     memory_tuning.tune_malloc()
     blocks = [bytearray(b"x" * (256 << 10)) for _ in range(256)]
     kept = blocks[::2]
     del blocks
     before = _resident_bytes()
-    trimming = MallocTrimmer()
-    trimming.schedule_trim()
+    trimmer = MallocTrimmer()
+    trimmer.schedule_trim()
     await wait_until(lambda: before - _resident_bytes() > 16 << 20, what="a smaller process")
     assert len(kept) == 128
 
@@ -69,13 +69,13 @@ class Cycle:
         self.itself = self
 
 
-def test_cycles_are_found_though_rarely() -> None:
+def test_tuned_gc_collects_cycles_but_less_often() -> None:
     thresholds = gc.get_threshold()
     try:
         memory_tuning.tune_gc()
         lost = weakref.ref(Cycle())
         young: list[list[int]] = [[] for _ in range(thresholds[0] * 2)]
-        assert lost() is not None, "a few commands under way set nothing off"
+        assert lost() is not None, "a few commands in flight must not trigger a collection"
         young += [[] for _ in range(10_000)]
         assert lost() is None
     finally:

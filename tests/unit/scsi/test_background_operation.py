@@ -1,4 +1,4 @@
-"""A SANITIZE that is stopped goes on from its last checkpoint, and a pair's halves are left alone."""
+"""SANITIZE in the background: checkpoints, resumption after a restart, and rejection on paired volumes."""
 
 from pathlib import Path
 
@@ -17,43 +17,43 @@ from target.state.sanitize_store import SanitizeStore
 from tests.conformance.scsi.sanitize_bench import READ_ONE, SIZE, STEPS, SanitizeBench
 
 STEP = 1 << 20
-MEDIUM, OTHER_MEDIUM = "0123456789abcdef" * 2, "fedcba9876543210" * 2
-"""Identities of two volumes' media."""
+VOLUME_ID, OTHER_VOLUME_ID = "0123456789abcdef" * 2, "fedcba9876543210" * 2
+"""The volume IDs of two backing stores."""
 
 
 @pytest.fixture
 async def unit(monkeypatch: pytest.MonkeyPatch) -> SanitizeBench:
-    """A checkpoint every two steps."""
+    """A filled logical unit that saves a checkpoint every two steps."""
     monkeypatch.setattr(background_operation, "CHECKPOINT_BYTES", 2 * STEP)
     return await SanitizeBench().fill()
 
 
 async def three_steps(unit: SanitizeBench) -> None:
-    """Three steps are written, two of them noted; the fourth has not begun."""
+    """Run an overwrite until three steps are written and two are checkpointed. The fourth has not begun."""
     await unit.overwrite()
     unit.steps.allow(2)
     await wait_until(lambda: len(unit.store.saved) == 2, within=5, what="the checkpoint")
     await unit.at_step()
 
 
-async def test_checkpoints_are_flushed_first(unit: SanitizeBench) -> None:
+async def test_volume_is_flushed_before_each_checkpoint(unit: SanitizeBench) -> None:
     order = []
     save = unit.store.save
 
     async def flush() -> None:
         order.append("flush")
 
-    async def noted(operation: MediumOperation | None) -> None:
+    async def recording_save(operation: MediumOperation | None) -> None:
         order.append("end" if operation is None else str(operation.done_bytes // STEP))
         await save(operation)
 
-    unit.bench.volume.flush, unit.store.save = flush, noted  # type: ignore[method-assign]
+    unit.bench.volume.flush, unit.store.save = flush, recording_save  # type: ignore[method-assign]
     unit.steps.allow(STEPS)
     await unit.overwrite(immed=False)
     assert order == ["0", "flush", "2", "flush", "4", "end"]
 
 
-async def test_it_goes_on_from_the_last_checkpoint(unit: SanitizeBench) -> None:
+async def test_stopped_operation_resumes_from_the_last_checkpoint(unit: SanitizeBench) -> None:
     await three_steps(unit)
     assert unit.lu.operation is not None
     await unit.lu.operation.stop()
@@ -70,7 +70,7 @@ async def test_it_goes_on_from_the_last_checkpoint(unit: SanitizeBench) -> None:
     assert unit.store.current is None
 
 
-async def test_stopping_leaves_no_task(unit: SanitizeBench) -> None:
+async def test_stop_ends_the_task_and_the_unit_stays_inaccessible(unit: SanitizeBench) -> None:
     await unit.overwrite()
     await unit.at_step()
     operation = unit.lu.operation
@@ -78,10 +78,10 @@ async def test_stopping_leaves_no_task(unit: SanitizeBench) -> None:
     await operation.stop()
     assert not operation.is_running
     await operation.stop()
-    assert not unit.lu.is_accessible, "what is not done does not count as done"
+    assert not unit.lu.is_accessible, "an unfinished operation must keep the unit inaccessible"
 
 
-async def test_a_failure_stays_one(unit: SanitizeBench) -> None:
+async def test_failed_operation_stays_failed_after_resume(unit: SanitizeBench) -> None:
     failed = MediumOperation(EraseMethod.OVERWRITE, SIZE, b"x", has_failed=True)
     BackgroundOperation(unit.lu, failed).resume()
     assert str(decode_sense((await unit.bench.run(READ_ONE)).sense)) == "3h 31h/03h"
@@ -105,33 +105,33 @@ class Pair:
 
 @pytest.mark.parametrize("role", [PairRole.P_VOL, PairRole.S_VOL])
 @pytest.mark.parametrize("cdb", ["48 02", "04"])
-async def test_a_half_of_a_pair_is_refused(unit: SanitizeBench, role: PairRole, cdb: str) -> None:
-    """Whether the other half is erased with it depends on the link."""
+async def test_sanitize_and_format_are_rejected_on_a_replica(unit: SanitizeBench, role: PairRole, cdb: str) -> None:
+    """Whether the peer's replica would also be erased would depend on the state of the link."""
     unit.lu.pair = Pair(role)  # type: ignore[assignment]
     assert str(await unit.bench.refused(cdb)) == "5h 20h/00h"
     assert unit.lu.operation is None and await unit.content() == b"k" * SIZE
 
 
 @pytest.mark.parametrize("cdb", ["48 02", "04"])
-async def test_a_volume_whose_pair_is_being_made_is_refused(unit: SanitizeBench, cdb: str) -> None:
-    """Like another change of the pair: what the vote was given for must not change behind it."""
+async def test_sanitize_and_format_are_rejected_while_a_pair_is_being_created(unit: SanitizeBench, cdb: str) -> None:
+    """The volume must not change after the array has prepared the new epoch."""
     unit.lu.pair = Pair(PairRole.SMPL, is_change_pending=True)  # type: ignore[assignment]
     assert str(await unit.bench.refused(cdb)) == "2h 80h/13h"
     assert unit.lu.operation is None and await unit.content() == b"k" * SIZE
 
 
-async def test_without_a_pair_it_is_not(unit: SanitizeBench) -> None:
+async def test_sanitize_is_accepted_in_smpl(unit: SanitizeBench) -> None:
     unit.lu.pair = Pair(PairRole.SMPL)  # type: ignore[assignment]
     await unit.bench.good("48 02")
 
 
-# ----------------------------------------------------------------------------------------------------- the array's part
+# ---- persistence in the metadata store
 
 
-async def test_notes_survive_in_the_metadata(unit: SanitizeBench, tmp_path: Path) -> None:
+async def test_operation_resumes_after_a_restart(unit: SanitizeBench, tmp_path: Path) -> None:
     with MetadataStore(tmp_path / "metadata.sqlite", "30095") as store:
         operations = SanitizeStore(store, 1 << 30)
-        operations.attach(unit.lu, "data", MEDIUM, "data.img")
+        operations.attach(unit.lu, "data", VOLUME_ID, "data.img")
         unit.lu.throttle = unit.steps
         await unit.overwrite(Overwrite(b"\x55", 2, invert=True), ause=True)
         await unit.at_step()
@@ -140,9 +140,9 @@ async def test_notes_survive_in_the_metadata(unit: SanitizeBench, tmp_path: Path
     with MetadataStore(tmp_path / "metadata.sqlite", "30095") as store:
         operations = SanitizeStore(store, 1 << 30)
         other = SanitizeBench()
-        operations.attach(other.lu, "data", OTHER_MEDIUM, "data.img")
+        operations.attach(other.lu, "data", OTHER_VOLUME_ID, "data.img")
         assert other.lu.is_accessible
-        operations.attach(again.lu, "renamed", MEDIUM, "data.img")
+        operations.attach(again.lu, "renamed", VOLUME_ID, "data.img")
         assert again.lu.operation is not None and not again.lu.is_accessible
         assert again.lu.operation.operation == MediumOperation(EraseMethod.OVERWRITE, SIZE, b"\x55", 2, True, True)
         operations.resume(again.lu)
@@ -151,58 +151,58 @@ async def test_notes_survive_in_the_metadata(unit: SanitizeBench, tmp_path: Path
         assert store.load_operations() == {}
 
 
-async def test_a_volume_that_is_removed_and_added_again_goes_on(unit: SanitizeBench) -> None:
+async def test_operation_resumes_after_the_volume_is_removed_and_added_again(unit: SanitizeBench) -> None:
     with MetadataStore(None, "30095") as store:
         operations = SanitizeStore(store, 1 << 30)
-        operations.attach(unit.lu, "data", MEDIUM, "data.img")
+        operations.attach(unit.lu, "data", VOLUME_ID, "data.img")
         unit.lu.throttle = unit.steps
         await unit.overwrite()
         await unit.at_step()
         await operations.detach(unit.lu)
         again = await SanitizeBench().fill()
-        operations.attach(again.lu, "renamed", MEDIUM, "data.img")
+        operations.attach(again.lu, "renamed", VOLUME_ID, "data.img")
         operations.resume(again.lu)
         await again.done()
         assert await again.content() == b"\xaa" * SIZE
 
 
-async def test_a_volume_that_has_become_smaller_is_not_written() -> None:
-    """It is locked away, not erased: its operator decides."""
+async def test_operation_fails_without_writing_if_the_volume_has_shrunk() -> None:
+    """The volume stays inaccessible, but intact, until the operator decides."""
     with MetadataStore(None, "30095") as store:
-        left = MediumOperation(EraseMethod.OVERWRITE, 2 * SIZE, b"x", allows_unrestricted_exit=True)
-        await store.save_operation(MEDIUM, left)
+        unfinished = MediumOperation(EraseMethod.OVERWRITE, 2 * SIZE, b"x", allows_unrestricted_exit=True)
+        await store.save_operation(VOLUME_ID, unfinished)
         operations = SanitizeStore(store, 1 << 30)
         unit = await SanitizeBench().fill()
-        operations.attach(unit.lu, "data", MEDIUM, "data.img")
+        operations.attach(unit.lu, "data", VOLUME_ID, "data.img")
         operations.resume(unit.lu)
         assert str(decode_sense((await unit.bench.run(READ_ONE)).sense)) == "3h 31h/03h"
         await unit.bench.good("48 1f")
         assert await unit.content() == b"k" * SIZE
 
 
-async def test_the_half_of_a_pair_is_not_written_after_a_restart() -> None:
-    """It would destroy what has been copied since; only hosts and their operator know what it is worth now."""
+async def test_operation_is_not_resumed_on_a_volume_that_is_now_a_replica() -> None:
+    """Resuming would destroy the data that has been copied to the volume since."""
     with MetadataStore(None, "30095") as store:
-        left = MediumOperation(EraseMethod.OVERWRITE, SIZE, b"x")
-        await store.save_operation(MEDIUM, left)
+        unfinished = MediumOperation(EraseMethod.OVERWRITE, SIZE, b"x")
+        await store.save_operation(VOLUME_ID, unfinished)
         unit = await SanitizeBench().fill()
         unit.lu.pair = Pair(PairRole.S_VOL)  # type: ignore[assignment]
         operations = SanitizeStore(store, 1 << 30)
-        operations.attach(unit.lu, "data", MEDIUM, "data.img")
+        operations.attach(unit.lu, "data", VOLUME_ID, "data.img")
         operations.resume(unit.lu)
         assert unit.lu.operation is not None and not unit.lu.operation.is_running
         assert str(decode_sense((await unit.bench.run(READ_ONE)).sense)) == "3h 31h/03h"
         assert await unit.content() == b"k" * SIZE
 
 
-async def test_another_medium_by_that_name_is_let_alone() -> None:
-    """Names may be those that the command line counts: with a volume fewer, the next one has the name."""
+async def test_operation_is_not_resumed_on_another_volume_with_the_same_name() -> None:
+    """Default names are positional: if a volume is dropped from the command line, the next one gets its name."""
     with MetadataStore(None, "30095") as store:
-        left = MediumOperation(EraseMethod.OVERWRITE, SIZE, b"x", allows_unrestricted_exit=True)
-        await store.save_operation(MEDIUM, left)
+        unfinished = MediumOperation(EraseMethod.OVERWRITE, SIZE, b"x", allows_unrestricted_exit=True)
+        await store.save_operation(VOLUME_ID, unfinished)
         unit = await SanitizeBench().fill()
         operations = SanitizeStore(store, 1 << 30)
-        operations.attach(unit.lu, "volume0", OTHER_MEDIUM, "other.img")
+        operations.attach(unit.lu, "volume0", OTHER_VOLUME_ID, "other.img")
         operations.resume(unit.lu)
         assert unit.lu.is_accessible and await unit.content() == b"k" * SIZE
-        assert store.load_operations() == {MEDIUM: left}, "with the right one it goes on"
+        assert store.load_operations() == {VOLUME_ID: unfinished}, "the record is kept for the original volume"

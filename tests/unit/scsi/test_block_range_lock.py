@@ -1,4 +1,4 @@
-"""Shared and exclusive ranges."""
+"""The reader-writer lock on block ranges."""
 
 import asyncio
 
@@ -10,7 +10,7 @@ async def settle():
         await asyncio.sleep(0)
 
 
-async def test_shared_ranges_overlap():
+async def test_shared_ranges_may_overlap():
     lock = BlockRangeLock()
     held = [await lock.acquire_shared(0, 10), await lock.acquire_shared(5, 15)]
     for one in held:
@@ -58,7 +58,7 @@ async def test_exclusives_queue_in_order():
     assert order == list("abcd")
 
 
-async def test_a_cancelled_waiter_leaves_nothing():
+async def test_cancelled_waiter_is_removed():
     lock = BlockRangeLock()
     shared = await lock.acquire_shared(0, 1)
     waiter = asyncio.create_task(lock.acquire_exclusive(0, 1))

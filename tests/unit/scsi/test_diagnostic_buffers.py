@@ -1,4 +1,4 @@
-"""The buffers of READ BUFFER and WRITE BUFFER are bounded, whoever writes how much (SPC-4 6.49)."""
+"""Limits on the echo buffers of READ BUFFER and WRITE BUFFER (SPC-4 6.49)."""
 
 from storage_model.nexus import ITNexus
 from target.scsi.unit.diagnostic_buffers import MAX_ECHO_BUFFERS, DiagnosticBuffers
@@ -8,7 +8,7 @@ def nexus(number):
     return ITNexus(f"iqn.2026-11.org.example:{number}", bytes(6))
 
 
-def test_as_many_echo_buffers_as_there_may_be():
+def test_oldest_echo_buffers_are_evicted_at_the_limit():
     buffers = DiagnosticBuffers()
     for number in range(3 * MAX_ECHO_BUFFERS):
         buffers.write_echo(nexus(number), b"e")
@@ -18,7 +18,7 @@ def test_as_many_echo_buffers_as_there_may_be():
     assert remembered == list(range(MAX_ECHO_BUFFERS, 2 * MAX_ECHO_BUFFERS))
 
 
-def test_writing_again_takes_no_place():
+def test_rewriting_an_echo_buffer_evicts_nothing():
     buffers = DiagnosticBuffers()
     for number in range(MAX_ECHO_BUFFERS):
         buffers.write_echo(nexus(number), b"e")
@@ -26,7 +26,7 @@ def test_writing_again_takes_no_place():
     assert buffers.read_echo(nexus(0)) == b"e" and buffers.read_echo(nexus(5)) == b"again"
 
 
-def test_a_nexus_that_is_gone_is_forgotten():
+def test_echo_buffer_is_dropped_with_its_nexus():
     buffers = DiagnosticBuffers()
     buffers.write_echo(nexus(1), b"e")
     buffers.remove_nexus(nexus(1))

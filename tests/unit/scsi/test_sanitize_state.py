@@ -1,4 +1,4 @@
-"""What is noted of a SANITIZE or FORMAT UNIT: there and back, and what follows from it."""
+"""The persisted record of a SANITIZE or FORMAT UNIT: encoding, progress and overwrite patterns."""
 
 import json
 from itertools import pairwise
@@ -23,7 +23,7 @@ operations = st.builds(
 
 
 @given(operations)
-def test_there_and_back(operation: MediumOperation) -> None:
+def test_operation_round_trips(operation: MediumOperation) -> None:
     assert MediumOperation.decode(operation.encode()) == operation
 
 
@@ -31,7 +31,7 @@ def test_there_and_back(operation: MediumOperation) -> None:
     "text",
     ["", "null", "[]", "{}", "7", json.dumps({"method": "WISH"}), '{"method": "FORMAT", "size_bytes": null}', "{" * 9],
 )
-def test_what_is_none(text: str) -> None:
+def test_malformed_record_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=r"not a medium operation|Expecting|delimiter|is not a valid|'WISH'|column"):
         MediumOperation.decode(text)
 

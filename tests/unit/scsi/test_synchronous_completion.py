@@ -1,4 +1,4 @@
-"""Reads and writes that a volume can do at once are done without a coroutine; all others, and only they, wait."""
+"""Reads and writes complete without a coroutine if the volume can do them at once and no ordering rule applies."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -39,18 +39,18 @@ async def server(volume: FileVolume) -> DeviceServer:
     server = DeviceServer({0: LogicalUnit(0, volume, UnitIdentity("0"))})
     server.nexus_established(NEXUS)
     while (await server.execute(ScsiTask(NEXUS, 0, 1, TEST_UNIT_READY))).status is not ScsiStatus.GOOD:
-        pass  # power on
+        pass  # clear the power-on unit attention
     return server
 
 
 async def in_callback(call: Callable[[ScsiTask], TaskResult], task: ScsiTask) -> TaskResult:
-    """As transports do it: in a Task a write waits for a thread."""
+    """Call from a plain callback, as transports do. Inside a Task, a write would use a worker thread."""
     begun: asyncio.Future[TaskResult] = asyncio.get_running_loop().create_future()
     asyncio.get_running_loop().call_soon(lambda: begun.set_result(call(task)))
     return await begun
 
 
-async def test_a_cached_read_and_a_write_into_the_cache(server: DeviceServer) -> None:
+async def test_cached_read_and_buffered_write_complete_synchronously(server: DeviceServer) -> None:
     outcome = server.begin(ScsiTask(NEXUS, 0, 1, read(), data_in_length=4096))
     assert isinstance(outcome, TaskOutcome) and bytes(outcome.data_in) == bytes(range(256)) * 16
     outcome = await in_callback(server.begin, ScsiTask(NEXUS, 0, 2, write(), data_out=b"new!" * 1024))
@@ -70,7 +70,7 @@ async def test_a_cached_read_and_a_write_into_the_cache(server: DeviceServer) ->
     ],
     ids=["FUA write", "FUA read", "ORDERED", "HEAD OF QUEUE"],
 )
-async def test_these_are_in_the_task_set_until_they_have_ended(
+async def test_fua_and_non_simple_commands_stay_in_the_task_set_until_done(
     server: DeviceServer, cdb: bytes, attribute: TaskAttribute
 ) -> None:
     task = ScsiTask(NEXUS, 0, 1, cdb, data_out=bytes(4096) if cdb[0] == 0x2A else b"", attribute=attribute)
@@ -80,7 +80,7 @@ async def test_these_are_in_the_task_set_until_they_have_ended(
     assert outcome.status is ScsiStatus.GOOD and not len(tasks)
 
 
-async def test_nothing_passes_an_ordered_task(server: DeviceServer) -> None:
+async def test_read_does_not_overtake_an_ordered_task(server: DeviceServer) -> None:
     ordered = server.begin(ScsiTask(NEXUS, 0, 1, write(0x08), data_out=b"o" * 4096, attribute=TaskAttribute.ORDERED))
     later = server.begin(ScsiTask(NEXUS, 0, 2, read(), data_in_length=4096))
     assert not isinstance(ordered, TaskOutcome) and not isinstance(later, TaskOutcome)
@@ -88,7 +88,7 @@ async def test_nothing_passes_an_ordered_task(server: DeviceServer) -> None:
     assert bytes((await later).data_in) == b"o" * 4096
 
 
-async def test_nothing_is_written_into_the_range_of_a_compare_and_write(server: DeviceServer) -> None:
+async def test_write_waits_for_an_exclusively_locked_range(server: DeviceServer) -> None:
     ranges = server.logical_units[0].range_lock
     held = await ranges.acquire_exclusive(0, 1)
     begun = server.begin(ScsiTask(NEXUS, 0, 1, write(), data_out=bytes(4096)))
@@ -97,12 +97,12 @@ async def test_nothing_is_written_into_the_range_of_a_compare_and_write(server: 
     assert (await begun).status is ScsiStatus.GOOD
 
 
-async def test_a_full_task_set_takes_no_command_however_short(server: DeviceServer) -> None:
+async def test_full_task_set_rejects_even_a_cached_read(server: DeviceServer) -> None:
     server.logical_units[0].tasks.close()
     assert server.begin(ScsiTask(NEXUS, 0, 1, read(), data_in_length=4096)) == TaskOutcome(ScsiStatus.TASK_SET_FULL)
 
 
-async def test_a_volume_that_takes_another_one_s_place_is_asked_itself(server: DeviceServer) -> None:
+async def test_read_goes_to_the_new_volume_after_a_replacement(server: DeviceServer) -> None:
     lu = server.logical_units[0]
     lu.volume = MemoryVolume(1 << 20)
     begun = server.begin(ScsiTask(NEXUS, 0, 1, read(), data_in_length=4096))

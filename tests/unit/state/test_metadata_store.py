@@ -1,4 +1,4 @@
-"""Pair records survive the process, belong to one array, and are never half read."""
+"""The metadata store: durability, atomic updates, ownership by one array, and handling of damaged files."""
 
 import json
 import sqlite3
@@ -35,16 +35,16 @@ RECORDS = [
     PairRecord(EPOCH, PairState.PSUS, swap_in_doubt=True),
     PairRecord(EPOCH, PairState.PSUE, disk_failed=("30095", "30096"), rolled_back=("30096",)),
 ]
-MEDIUM = "0123456789abcdef" * 2
-TERMS = PairParameters(MEDIUM, "data0", 1 << 20, 512, quorum=False, group="", peer_serial="30096")
+VOLUME_ID = "0123456789abcdef" * 2
+PARAMETERS = PairParameters(VOLUME_ID, "data0", 1 << 20, 512, quorum=False, group="", peer_serial="30096")
 PAIRS = ("quorum0", "data0", "data", "log", "log0")
 
 
-def opened(path: Path | None) -> MetadataStore:
-    """With what the pairs here were made with, as an array tells it before it saves any."""
+def open_store(path: Path | None) -> MetadataStore:
+    """Open a store and save the parameters of all test pairs, as an array does before it saves any pair record."""
     store = MetadataStore(path, "30095")
     for name in PAIRS:
-        store.save_pair_parameters(name, TERMS, store.load_pair(name).rolled_back)
+        store.save_pair_parameters(name, PARAMETERS, store.load_pair(name).rolled_back)
     return store
 
 
@@ -54,31 +54,31 @@ def path(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("record", RECORDS)
-async def test_record_is_there_when_the_array_comes_back(path: Path, record: PairRecord) -> None:
-    with opened(path) as store:
+async def test_pair_record_survives_a_restart(path: Path, record: PairRecord) -> None:
+    with open_store(path) as store:
         await store.save_pairs({"quorum0": PairRecord(EPOCH, PairState.COPY)})
         await store.save_pairs({"quorum0": record})
         await store.save_pairs({"data0": PairRecord(EPOCH, PairState.PSUS)})
         assert store.load_pair("quorum0") == record
-    with opened(path) as store:
+    with open_store(path) as store:
         assert store.load_pair("quorum0") == record
         assert store.load_pair("data0") == PairRecord(EPOCH, PairState.PSUS)
         assert store.load_pair("new") == PairRecord()
 
 
-async def test_saved_is_durable_without_a_close(path: Path) -> None:
-    with opened(path) as store:
+async def test_saved_record_is_durable_without_a_close(path: Path) -> None:
+    with open_store(path) as store:
         await store.save_pairs({"quorum0": RECORDS[1]})
-        with opened(path) as other:  # as after kill -9: nobody closed it
+        with open_store(path) as other:  # as after kill -9: the first store was not closed
             assert other.load_pair("quorum0") == RECORDS[1]
         mode, synchronous = (
             store._database.execute(f"PRAGMA {p}").fetchone()[0] for p in ("journal_mode", "synchronous")
         )
-        assert (mode, synchronous) == ("wal", 2)  # FULL: a commit returns when the medium has it
+        assert (mode, synchronous) == ("wal", 2)  # FULL: a commit returns only when it is on stable storage
 
 
-async def test_in_memory_without_a_path() -> None:
-    with opened(None) as store:
+async def test_store_without_a_path_works_in_memory() -> None:
+    with open_store(None) as store:
         await store.save_pairs({"quorum0": RECORDS[1]})
         assert store.load_pair("quorum0") == RECORDS[1]
 
@@ -100,14 +100,14 @@ def test_another_arrays_metadata_is_refused(path: Path) -> None:
     ],
     ids=["before the first release", "no number", "no table", "another program"],
 )
-def test_a_file_of_others_is_refused_and_stays_as_it_is(path: Path, statements: str) -> None:
+def test_foreign_database_is_rejected_and_left_unchanged(path: Path, statements: str) -> None:
     database = sqlite3.connect(path)
     database.executescript(statements)
     database.close()
     content = path.read_bytes()
-    said = r"written by another program, .* Start with an empty state directory"
+    message = r"written by another program, .* Start with an empty state directory"
     for _ in range(2):
-        with pytest.raises(UserError, match=said) as error:
+        with pytest.raises(UserError, match=message) as error:
             MetadataStore(path, "30095")
         assert str(path) in str(error.value) and "\n" not in str(error.value)
         assert path.read_bytes() == content and list(path.parent.iterdir()) == [path]
@@ -116,37 +116,37 @@ def test_a_file_of_others_is_refused_and_stays_as_it_is(path: Path, statements: 
 @pytest.mark.parametrize(
     "content", [b"this is no database, but long enough to look at" * 50, b"SQLite format 3\0" + b"\xff" * 5000]
 )
-def test_file_that_is_no_database(path: Path, content: bytes) -> None:
+def test_file_that_is_not_a_database_is_rejected_and_left_unchanged(path: Path, content: bytes) -> None:
     path.write_bytes(content)
     with pytest.raises(UserError, match=r"metadata\.sqlite: cannot be used as the array's metadata"):
         MetadataStore(path, "30095")
     assert path.read_bytes() == content
 
 
-async def test_every_damaged_page_is_told_in_one_line_and_nothing_is_overwritten(path: Path) -> None:
+async def test_damaged_page_gives_a_one_line_error_and_is_not_overwritten(path: Path) -> None:
     with MetadataStore(path, "30095") as store:
         for number in range(40):
-            store.save_pair_parameters(f"data{number}", TERMS, ())
+            store.save_pair_parameters(f"data{number}", PARAMETERS, ())
             await store.save_pairs({f"data{number}": RECORDS[4]})
     whole, refused = path.read_bytes(), 0
     for start in range(0, len(whole), 4096):
         damaged = whole[:start] + bytes(4096) + whole[start + 4096 :]
         path.write_bytes(damaged)
-        said = ""
+        message = ""
         try:
             with MetadataStore(path, "30095") as store:
-                assert len(store.load_known_pairs()) == 40, "a page that nothing was on"
+                assert len(store.load_known_pairs()) == 40, "only an unused page may be damaged unnoticed"
         except UserError as error:
-            said = str(error)
-        refused += bool(said)
-        assert not said or (
-            str(path) in said and "Restore the state directory from a backup" in said and "\n" not in said
+            message = str(error)
+        refused += bool(message)
+        assert not message or (
+            str(path) in message and "Restore the state directory from a backup" in message and "\n" not in message
         )
-        assert not said or path.read_bytes() == damaged
+        assert not message or path.read_bytes() == damaged
     assert refused > len(whole) // 4096 // 2
 
 
-def test_path_that_cannot_be_opened(tmp_path: Path) -> None:
+def test_path_that_cannot_be_opened_is_a_user_error(tmp_path: Path) -> None:
     for path in (tmp_path, tmp_path / "missing" / "metadata.sqlite"):
         with pytest.raises(UserError, match="cannot be used as the array's metadata"):
             MetadataStore(path, "30095")
@@ -164,8 +164,8 @@ def test_path_that_cannot_be_opened(tmp_path: Path) -> None:
         "[" * 99999,
     ],
 )
-async def test_record_that_cannot_be_read(path: Path, text: str) -> None:
-    with opened(path) as store:
+async def test_malformed_pair_record_is_a_user_error(path: Path, text: str) -> None:
+    with open_store(path) as store:
         await store.save_pairs({"quorum0": RECORDS[2]})
         store._database.execute("UPDATE pair SET record = ?", (text,))
         for load in (lambda: store.load_pair("quorum0"), store.load_known_pairs):
@@ -179,14 +179,14 @@ def test_a_record_is_written_with_all_of_its_fields() -> None:
     assert PairRecord.decode(known.encode()) == known
 
 
-def test_what_a_record_does_not_say_has_its_default_value() -> None:
-    """So the next version can add to it."""
+def test_missing_record_fields_get_their_defaults() -> None:
+    """This allows a later version to add fields."""
     assert PairRecord.decode("{}") == PairRecord()
     assert PairRecord.decode('{"state": "PSUS"}') == PairRecord(state=PairState.PSUS)
 
 
-async def test_failed_save_is_told_and_changes_nothing(path: Path) -> None:
-    with opened(path) as store:
+async def test_failed_save_raises_and_changes_nothing(path: Path) -> None:
+    with open_store(path) as store:
         await store.save_pairs({"quorum0": RECORDS[1]})
         store._database.execute("PRAGMA query_only = ON")
         with pytest.raises(MediumFailure, match="quorum0"):
@@ -205,56 +205,55 @@ RESERVED = PersistentReservation(
     generation=7,
     aptpl=True,
 )
-KEPT = replace(RESERVED, generation=0)
+PERSISTED = replace(RESERVED, generation=0)
 
 
-async def test_reservation_is_there_when_the_array_comes_back(path: Path) -> None:
-    with opened(path) as store:
+async def test_reservation_survives_a_restart(path: Path) -> None:
+    with open_store(path) as store:
         await store.save_reservation("data0", RESERVED)
-        assert store.load_reservation("data0") == KEPT
+        assert store.load_reservation("data0") == PERSISTED
         assert store.load_reservation("data1") == PersistentReservation()
-        with opened(path) as other:  # as after kill -9: nobody closed it
-            assert other.load_reservation("data0") == KEPT
+        with open_store(path) as other:  # as after kill -9: the first store was not closed
+            assert other.load_reservation("data0") == PERSISTED
         await store.save_reservation("data0", None)
         await store.save_reservation("data1", None)
-    with opened(path) as store:
+    with open_store(path) as store:
         assert store.load_reservation("data0") == PersistentReservation()
 
 
 async def test_failed_save_of_a_reservation_changes_nothing(path: Path) -> None:
-    with opened(path) as store:
+    with open_store(path) as store:
         await store.save_reservation("data0", RESERVED)
         store._database.execute("PRAGMA query_only = ON")
         for reservation in (None, replace(RESERVED, holder=OWNER.nexus)):
             with pytest.raises(MediumFailure, match="volume data0"):
                 await store.save_reservation("data0", reservation)
-        assert store.load_reservation("data0") == KEPT
+        assert store.load_reservation("data0") == PERSISTED
 
 
-async def test_reservation_that_cannot_be_read(path: Path) -> None:
-    with opened(path) as store:
+async def test_malformed_reservation_is_a_user_error(path: Path) -> None:
+    with open_store(path) as store:
         await store.save_reservation("data0", RESERVED)
         store._database.execute("UPDATE persistent_reservation SET state = '{}'")
         with pytest.raises(UserError, match="the persistent reservation of volume data0 cannot be read"):
             store.load_reservation("data0")
 
 
-async def test_the_next_version_opens_what_this_one_has_written(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An upgrade that is broken off leaves the file as it was, and this version reads it; no way leads back from one
-    that was finished."""
-    with opened(path) as store:
+async def test_schema_upgrade_is_atomic_and_one_way(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """This version can still read the file after a failed upgrade, but not after a completed one."""
+    with open_store(path) as store:
         await store.save_pairs({"quorum0": RECORDS[1]})
     with monkeypatch.context() as broken:
         breaks = "ALTER TABLE pair ADD COLUMN hue TEXT; ALTER TABLE missing ADD COLUMN hue TEXT;"
         broken.setattr(metadata_store, "_MIGRATIONS", (breaks,))
         with pytest.raises(UserError, match="cannot be used as the array's metadata"):
             MetadataStore(path, "30095")
-    with opened(path) as store:
+    with open_store(path) as store:
         assert store.load_pair("quorum0") == RECORDS[1]
     with monkeypatch.context() as later:
         later.setattr(metadata_store, "_MIGRATIONS", ("ALTER TABLE peer ADD COLUMN hue TEXT NOT NULL DEFAULT 'red';",))
         for _ in range(2):
-            with opened(path) as store:
+            with open_store(path) as store:
                 assert store.load_pair("quorum0") == RECORDS[1]
                 await store.save_peer_identity("30096", "beef")
                 assert store._fetch_one("SELECT hue FROM peer") == ("red",)
@@ -262,43 +261,43 @@ async def test_the_next_version_opens_what_this_one_has_written(path: Path, monk
         MetadataStore(path, "30095")
 
 
-def test_an_array_without_a_name_keeps_the_serial_number_that_it_had(path: Path) -> None:
-    for drawn in ("100000000001", "100000000002"):
-        with MetadataStore(path, drawn, given=False) as store:
+def test_generated_serial_number_is_kept_across_restarts(path: Path) -> None:
+    for generated in ("100000000001", "100000000002"):
+        with MetadataStore(path, generated, given=False) as store:
             assert store.serial == "100000000001"
 
 
-async def test_records_of_a_group_are_saved_as_one(path: Path) -> None:
+async def test_records_of_a_group_are_saved_atomically(path: Path) -> None:
     before = {"data": RECORDS[1], "log": RECORDS[1]}
     after = {"data": RECORDS[2], "log": RECORDS[2]}
-    with opened(path) as store:
+    with open_store(path) as store:
         await store.save_pairs(before)
         store._database.execute(
             "CREATE TRIGGER full BEFORE INSERT ON pair WHEN NEW.name = 'log' BEGIN SELECT RAISE(FAIL, 'full'); END"
         )
         with pytest.raises(MediumFailure, match="data, log"):
             await store.save_pairs(after)
-        assert {name: store.load_pair(name) for name in before} == before, "nor is the one that could be written"
+        assert {name: store.load_pair(name) for name in before} == before, "neither record is saved"
         store._database.execute("DROP TRIGGER full")
         await store.save_pairs(after)
-    with opened(path) as store:
+    with open_store(path) as store:
         assert {name: store.load_pair(name) for name in after} == after
 
 
 @pytest.mark.parametrize("grouped", [False, True])
-async def test_the_table_of_a_pair_goes_with_the_pair(path: Path, grouped: bool) -> None:
-    """In one transaction: the next pair of that name must not find it."""
+async def test_deleting_a_pair_deletes_its_reservation_record(path: Path, grouped: bool) -> None:
+    """Both happen in one transaction, so that a new pair with the same name cannot inherit the reservation."""
     effects = ReservationEffects(
         OWNER.nexus, 7, ((OWNER.nexus, AscAscq.REGISTRATIONS_PREEMPTED),), frozenset({OWNER.nexus})
     )
     entry = ReservationUpdate(7, 3, replace(RESERVED, generation=5, aptpl=False))
     record = ReservationRecord(entry, ReservationProposal(ReservationUpdate(8, 4), entry.version, effects))
-    with opened(path) as store:
+    with open_store(path) as store:
         assert store.load_pair_reservation("quorum0") == ReservationRecord()
         for name in ("quorum0", "data0"):
             await store.save_pairs({name: PairRecord(EPOCH, PairState.PAIR)})
             await store.save_pair_reservation(name, record)
-    with opened(path) as store:
+    with open_store(path) as store:
         assert store.load_pair_reservation("quorum0") == record
         await store.save_pairs({"quorum0": PairRecord(EPOCH, PairState.PSUE)})
         assert store.load_pair_reservation("quorum0") == record
@@ -311,8 +310,8 @@ async def test_the_table_of_a_pair_goes_with_the_pair(path: Path, grouped: bool)
 @pytest.mark.parametrize(
     "damage", ["UPDATE pair_reservation SET decided = 'nonsense'", "UPDATE pair_reservation SET accepted = '{}'"]
 )
-async def test_the_table_of_a_pair_that_cannot_be_read(path: Path, damage: str) -> None:
-    with opened(path) as store:
+async def test_malformed_pair_reservation_is_a_user_error(path: Path, damage: str) -> None:
+    with open_store(path) as store:
         await store.save_pair_reservation("quorum0", ReservationRecord())
         with store._database as database:
             database.execute(damage)
@@ -320,21 +319,21 @@ async def test_the_table_of_a_pair_that_cannot_be_read(path: Path, damage: str) 
             store.load_pair_reservation("quorum0")
 
 
-async def test_a_deleted_pairs_volume_is_known_as_the_disk_that_it_was(path: Path) -> None:
-    """Array 30096 had the P-VOL last. A commit that fails changes nothing."""
-    deleted = PairRecord(PairEpoch(9, wwid=MEDIUM, wwid_holder="30096"))
-    with opened(path) as store:
-        await store.save_pairs({"data0": PairRecord(replace(EPOCH, wwid=MEDIUM), PairState.PAIR)})
-        assert store.wwid_for(MEDIUM) == MEDIUM
+async def test_volume_gets_a_new_wwid_if_the_peer_keeps_that_of_a_deleted_pair(path: Path) -> None:
+    """Array 30096 had the P-VOL last. A failed commit must not change the WWID."""
+    deleted = PairRecord(PairEpoch(9, wwid=VOLUME_ID, wwid_holder="30096"))
+    with open_store(path) as store:
+        await store.save_pairs({"data0": PairRecord(replace(EPOCH, wwid=VOLUME_ID), PairState.PAIR)})
+        assert store.wwid_for(VOLUME_ID) == VOLUME_ID
         store._database.execute("PRAGMA query_only = ON")
         with pytest.raises(MediumFailure):
             await store.save_pairs({"data0": deleted})
-        assert store.wwid_for(MEDIUM) == MEDIUM
+        assert store.wwid_for(VOLUME_ID) == VOLUME_ID
         store._database.execute("PRAGMA query_only = OFF")
         for _ in range(2):
             await store.save_pairs({"data0": deleted})
-            left = store.wwid_for(MEDIUM)
-            assert left == deleted.committed.wwid_at("30095", MEDIUM) != MEDIUM
-    with opened(path) as store:
-        assert store.wwid_for(MEDIUM) == left
+            left = store.wwid_for(VOLUME_ID)
+            assert left == deleted.committed.wwid_at("30095", VOLUME_ID) != VOLUME_ID
+    with open_store(path) as store:
+        assert store.wwid_for(VOLUME_ID) == left
         assert store.wwid_for("another") == "another"

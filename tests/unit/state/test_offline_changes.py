@@ -1,4 +1,4 @@
-"""A file that has changed while its array was not running is found out; one that has moved, or may have, is not."""
+"""Detection of backing files that changed while the array was stopped."""
 
 import os
 from collections.abc import Iterator
@@ -31,38 +31,40 @@ def file(tmp_path: Path) -> Path:
     ("written", "changed"),
     [
         (WRITTEN, False),
-        (WRITTEN - WRITTEN % SECOND, False),  # from an archive that keeps whole seconds
+        (WRITTEN - WRITTEN % SECOND, False),  # restored from an archive that stores whole seconds
         (WRITTEN - 1, True),
         (WRITTEN + 1, True),
         (WRITTEN - WRITTEN % SECOND - SECOND, True),
     ],
 )
-async def test_the_time_of_the_last_write_tells(store: MetadataStore, file: Path, written: int, changed: bool) -> None:
+async def test_change_is_detected_by_the_modification_time(
+    store: MetadataStore, file: Path, written: int, changed: bool
+) -> None:
     await OfflineChangeDetector(store).record({"data": file})
     os.utime(file, ns=(0, written))
     assert await OfflineChangeDetector(store).find_changed({"data": file}) == ({"data"} if changed else set())
 
 
 async def test_a_change_is_found_at_each_start_until_it_is_recorded(store: MetadataStore, file: Path) -> None:
-    """A start may fail, or a crash end it, before the pair's record has it."""
+    """A start may fail or crash before the change is saved in the pair record."""
     await OfflineChangeDetector(store).record({"data": file})
     os.truncate(file, 8192)
     os.utime(file, ns=(0, WRITTEN))
     for _ in range(2):
-        media = OfflineChangeDetector(store)
-        assert await media.find_changed({"data": file}) == {"data"}
-    await media.clear()
+        detector = OfflineChangeDetector(store)
+        assert await detector.find_changed({"data": file}) == {"data"}
+    await detector.clear()
     assert await OfflineChangeDetector(store).find_changed({"data": file}) == set()
 
 
-async def test_nothing_is_concluded_after_a_crash(store: MetadataStore, file: Path) -> None:
+async def test_no_change_is_reported_after_a_crash(store: MetadataStore, file: Path) -> None:
     await OfflineChangeDetector(store).record({"data": file})
     assert await OfflineChangeDetector(store).find_changed({"data": file}) == set()
-    file.write_bytes(b"x" * 4096)  # by the array, which then is killed
+    file.write_bytes(b"x" * 4096)  # written by the array, which is then killed
     assert await OfflineChangeDetector(store).find_changed({"data": file}) == set()
 
 
-async def test_a_file_that_is_missing_at_one_start_is_judged_at_the_next(store: MetadataStore, file: Path) -> None:
+async def test_file_missing_at_one_start_is_checked_at_the_next(store: MetadataStore, file: Path) -> None:
     await OfflineChangeDetector(store).record({"data": file})
     away = file.rename(file.with_name("away"))
     assert await OfflineChangeDetector(store).find_changed({"data": file}) == set()
@@ -70,7 +72,7 @@ async def test_a_file_that_is_missing_at_one_start_is_judged_at_the_next(store: 
     assert await OfflineChangeDetector(store).find_changed({"data": file}) == {"data"}
 
 
-async def test_what_a_refused_start_has_not_opened_stays_noted(store: MetadataStore, file: Path) -> None:
+async def test_record_survives_a_failed_start_that_did_not_open_the_file(store: MetadataStore, file: Path) -> None:
     await OfflineChangeDetector(store).record({"data": file})
     refused = OfflineChangeDetector(store)
     assert await refused.find_changed({"data": file}) == set()

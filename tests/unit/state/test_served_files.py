@@ -1,4 +1,4 @@
-"""A file that an array has served is known again, and missed."""
+"""Detection of backing files that the array served before and that are now missing or mixed up."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -23,9 +23,7 @@ def volume(file: str, size_bytes: int | None = MIB) -> VolumeConfig:
     return VolumeConfig(name="v", lun=0, size_bytes=size_bytes, file=file)
 
 
-async def test_one_below_the_state_directory_is_missed_wherever_that_is_now(
-    store: MetadataStore, tmp_path: Path
-) -> None:
+async def test_missing_file_is_an_error_even_if_the_state_directory_moved(store: MetadataStore, tmp_path: Path) -> None:
     await ServedFiles(store, tmp_path / "before").record([volume("disk/v.img")])
     moved = ServedFiles(store, tmp_path / "after")
     for spelled in ("disk/v.img", "./disk/v.img", f"{tmp_path}/after/disk/v.img"):
@@ -37,24 +35,24 @@ async def test_one_below_the_state_directory_is_missed_wherever_that_is_now(
     moved.check(volume("disk/v.img"), [])
 
 
-async def test_one_that_lay_beside_the_metadata_was_removed(
+async def test_missing_file_next_to_the_metadata_is_only_logged(
     store: MetadataStore, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Their file system is there: it is not that it was not mounted."""
+    """The metadata is in the same directory, so an unmounted file system cannot be the cause."""
     files = ServedFiles(store, tmp_path)
     await files.record([volume("v.img")])
     files.check(volume("./v.img"), [])
     assert "v.img was removed; creating a new, empty file" in caplog.text
 
 
-async def test_nobody_is_told_to_make_a_device(store: MetadataStore, tmp_path: Path) -> None:
-    """A file by its name would lie in memory: who opens it says that the device is missing."""
+async def test_missing_device_is_left_for_open_to_report(store: MetadataStore, tmp_path: Path) -> None:
+    """The error would suggest creating a file, which in /dev would be in memory."""
     files = ServedFiles(store, tmp_path)
     await files.record([volume("/dev/no-such-device")])
     files.check(volume("/dev/no-such-device"), [])
 
 
-async def test_a_file_grows_unless_another_one_may_be_meant(store: MetadataStore, tmp_path: Path) -> None:
+async def test_file_may_grow_unless_volumes_appear_to_be_reordered(store: MetadataStore, tmp_path: Path) -> None:
     for name, size in (("a.img", MIB), ("b.img", 2 * MIB)):
         (tmp_path / name).write_bytes(bytes(size))
     files, larger = ServedFiles(store, tmp_path), volume("a.img", 2 * MIB)

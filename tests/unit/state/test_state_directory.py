@@ -1,4 +1,4 @@
-"""A state directory is one array's, and holds nothing that somebody else has put there."""
+"""The state directory: exclusive use by one array, and checks of ownership and permissions."""
 
 import os
 import stat
@@ -13,7 +13,7 @@ NOBODY = 65534
 
 
 def give_away(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """From now on ``path`` belongs to somebody else than us."""
+    """Make ``path`` appear to belong to another user."""
     if os.geteuid() == 0:
         os.chown(path, NOBODY, -1, follow_symlinks=False)
     else:
@@ -28,14 +28,14 @@ def refusal(path: Path) -> str:
     return text
 
 
-def test_it_is_made_for_its_owner_only(tmp_path: Path) -> None:
+def test_directory_is_created_with_mode_0700(tmp_path: Path) -> None:
     path = tmp_path / "a" / "state"
     StateDirectory(path).close()
     assert stat.S_IMODE(path.stat().st_mode) == 0o700
     StateDirectory(path).close()
 
 
-def test_one_array_at_a_time_however_it_is_called(tmp_path: Path) -> None:
+def test_second_array_is_rejected_even_through_a_symlink(tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to("state")
     held = StateDirectory(tmp_path / "state")
     assert "in use by another array" in refusal(tmp_path / "state")
@@ -45,7 +45,7 @@ def test_one_array_at_a_time_however_it_is_called(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("mode", [0o777, 0o770, 0o1777])
-def test_others_must_not_write_it(tmp_path: Path, mode: int) -> None:
+def test_directory_writable_by_others_is_rejected(tmp_path: Path, mode: int) -> None:
     path = tmp_path / "state"
     path.mkdir()
     path.chmod(mode)
@@ -53,22 +53,23 @@ def test_others_must_not_write_it(tmp_path: Path, mode: int) -> None:
     assert not list(path.iterdir())
 
 
-def test_nobody_else_has_made_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_directory_of_another_user_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "state"
     path.mkdir()
     give_away(path, monkeypatch)
     assert "it belongs to " in refusal(path)
 
 
-def test_nobody_else_has_made_the_link_to_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_symlink_of_another_user_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "state").mkdir()
     (tmp_path / "link").symlink_to("state")
     give_away(tmp_path / "link", monkeypatch)
     assert "it belongs to " in refusal(tmp_path / "link")
 
 
-def test_nobody_else_has_put_a_file_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Not even a lock, or a link to one."""
+def test_symlinked_world_writable_or_foreign_lock_file_is_rejected(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     file = tmp_path / "lock"
     file.symlink_to("elsewhere")
     reasons = [refusal(tmp_path)]
@@ -83,7 +84,7 @@ def test_nobody_else_has_put_a_file_there(tmp_path: Path, monkeypatch: pytest.Mo
     assert "symbolic link" in reasons[0] and f"chmod o-w {file}" in reasons[1] and " belongs to " in reasons[2]
 
 
-def test_it_is_a_directory(tmp_path: Path) -> None:
+def test_path_that_is_not_a_directory_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     assert refusal(tmp_path / "file").endswith(": not a directory")
     assert refusal(tmp_path / "file" / "below").endswith(": not a directory")

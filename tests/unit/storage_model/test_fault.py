@@ -1,4 +1,4 @@
-"""Faults in words, and which commands meet them."""
+"""Parsing of fault injection specifications, and the blocks that a fault applies to."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from storage_model.fault import MAX_FAULTS, Access, Fault, FaultKind, parse_faul
 
 
 @pytest.mark.parametrize(
-    ("words", "fault"),
+    ("spec", "fault"),
     [
         ("fail", Fault(FaultKind.FAIL)),
         ("fail,on=read,lba=100", Fault(FaultKind.FAIL, Access.READ, 100)),
@@ -17,13 +17,13 @@ from storage_model.fault import MAX_FAULTS, Access, Fault, FaultKind, parse_faul
         ("full", Fault(FaultKind.FULL)),
     ],
 )
-def test_words(words: str, fault: Fault) -> None:
-    assert parse_fault(words, "here") == fault
+def test_specification_is_parsed_and_round_trips(spec: str, fault: Fault) -> None:
+    assert parse_fault(spec, "here") == fault
     assert parse_fault(str(fault), "here") == fault
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("spec", "message"),
     [
         ("", "use fail, full, busy or delay=SECONDS"),
         ("delay", "invalid fault kind"),
@@ -42,13 +42,13 @@ def test_words(words: str, fault: Fault) -> None:
         ("full,on=read", "applies only to writes"),
     ],
 )
-def test_words_that_are_wrong(words: str, said: str) -> None:
+def test_invalid_specification_is_rejected(spec: str, message: str) -> None:
     with pytest.raises(UserError, match=r"^here: ") as error:
-        parse_fault(words, "here")
-    assert said in str(error.value)
+        parse_fault(spec, "here")
+    assert message in str(error.value)
 
 
-def test_a_file() -> None:
+def test_fault_file_skips_comments_and_rejects_bad_or_excess_lines() -> None:
     assert parse_faults("# none yet\n\nbusy # for now\nfull\n", "faults") == (
         Fault(FaultKind.BUSY),
         Fault(FaultKind.FULL),
@@ -62,5 +62,5 @@ def test_a_file() -> None:
 @pytest.mark.parametrize(
     ("lba", "blocks", "first"), [(0, 10, None), (0, 11, 10), (9, 4, 10), (11, 1, 11), (11, 9, 11), (12, 1, None)]
 )
-def test_which_block(lba: int, blocks: int, first: int | None) -> None:
+def test_first_block_is_the_start_of_the_overlap_with_the_fault(lba: int, blocks: int, first: int | None) -> None:
     assert Fault(FaultKind.FAIL, lba=10, blocks=2).first_block(lba, blocks) == first

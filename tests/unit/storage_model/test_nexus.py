@@ -1,4 +1,4 @@
-"""The I_T nexus: what makes two of them the same (SAM-5 4.7.2, RFC 7143 §4.2.7.3)."""
+"""Equality of I_T nexuses (SAM-5 4.7.2, RFC 7143 §4.2.7.3)."""
 
 import pytest
 
@@ -24,7 +24,7 @@ def test_a_name_in_another_case_is_the_same_initiator():
         ("iqn.a:host-a\u0308", "iqn.a:host-\u00c4"),
     ],
 )
-def test_spellings_of_one_name(one: str, other: str):
+def test_equivalent_unicode_spellings_are_the_same_name(one: str, other: str):
     """RFC 3722: NFKC and case folding."""
     assert normalise_name(one) == normalise_name(other)
     assert ITNexus(one, ISID) == ITNexus(other, ISID) == ITNexus(ITNexus(one, ISID).initiator_name, ISID)
@@ -37,17 +37,17 @@ def test_spellings_of_one_name(one: str, other: str):
         ("x" * 224, False),
         ("\u00e4" * 111, True),
         ("\u00e4" * 112, False),
-        ("\u0130" * 111, False),  # lower case adds a dot of two bytes to each
+        ("\u0130" * 111, False),  # lowercasing adds a combining dot to each character
         ("\ufdfa" * 7, False),  # 21 bytes, and 231 normalised
         ("\uff58" * 75, False),  # 225 bytes, and 75 normalised
     ],
 )
-def test_length_of_a_name_as_spelled_and_as_compared(name: str, fits: bool):
+def test_name_must_fit_223_bytes_before_and_after_normalisation(name: str, fits: bool):
     assert is_valid_name_length(name) is fits
 
 
 @pytest.mark.parametrize("other", [ITNexus(NAME + "2", ISID), ITNexus(NAME, bytes(6)), ITNexus(NAME, ISID, 2)])
-def test_name_isid_and_port_tell_nexuses_apart(other: ITNexus):
+def test_nexuses_differ_by_name_isid_or_port(other: ITNexus):
     assert other != ITNexus(NAME, ISID)
 
 
@@ -57,7 +57,7 @@ def test_a_reservation_is_held_under_the_name_in_any_case():
     assert not reservation.conflicts(ITNexus("iqn.2026-11.ORG.example:Host", ISID))
 
 
-def test_a_claim_that_spells_the_name_otherwise_is_for_the_same_nexus():
+def test_claim_with_the_name_in_another_case_is_the_same_nexus():
     nexus = ITNexus(NAME, ISID)
     claim = bytearray(encode_claim(nexus))
     claim[12 : 12 + len(NAME)] = NAME.upper().encode()

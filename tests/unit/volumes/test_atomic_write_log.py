@@ -1,4 +1,4 @@
-"""A crash at any byte of a WRITE ATOMIC leaves all of it or none (SBC-4 4.29); a full or broken disk leaves none."""
+"""WRITE ATOMIC is all or nothing (SBC-4 4.29) after a crash at any byte, and changes nothing if the disk fails."""
 
 import errno
 import os
@@ -20,11 +20,11 @@ OLD, NEW, OFFSET = b"o" * 4608, b"n" * 4608, 1024
 
 
 class PowerFailure(BaseException):
-    """Nothing after it runs: what the process would still do is not done."""
+    """A simulated power failure. It is a BaseException, so that error handlers do not catch it."""
 
 
 class Disk:
-    """Counts the bytes that are written and stops at one of them, in the middle of a write if need be."""
+    """A pwritev() wrapper that counts bytes and raises ``fault`` after ``after`` of them, even in mid-write."""
 
     def __init__(self, monkeypatch, after=None, fault=None):
         self.written = 0
@@ -36,17 +36,17 @@ class Disk:
         if self._down:
             raise self._fault
         (data,) = (memoryview(buffer) for buffer in buffers)
-        room = len(data) if self._after is None else self._after - self.written
-        if room < len(data):
+        remaining = len(data) if self._after is None else self._after - self.written
+        if remaining < len(data):
             self._down = isinstance(self._fault, PowerFailure)
             self._after = None
-            self._pwritev(descriptor, [data[:room]], offset)
+            self._pwritev(descriptor, [data[:remaining]], offset)
             raise self._fault
         self.written += len(data)
         return self._pwritev(descriptor, [data], offset)
 
 
-def opened(path, **options):
+def open_volume(path, **options):
     volume = FileVolume.open(path, **options)
     assert isinstance(volume, AtomicVolume)
     return volume
@@ -55,48 +55,48 @@ def opened(path, **options):
 @pytest.fixture
 async def path(tmp_path):
     path = tmp_path / "v.img"
-    volume = opened(path, size_bytes=SIZE, create=True)
+    volume = open_volume(path, size_bytes=SIZE, create=True)
     await volume.write(OFFSET, OLD)
     await volume.close()
     return path
 
 
 async def contents(path):
-    volume = opened(path)
+    volume = open_volume(path)
     data = bytes(await volume.read(0, SIZE))
     await volume.close()
     assert not log_path(path).exists()
     return data
 
 
-def whole(middle):
+def image_with(middle):
     return bytes(OFFSET) + middle + bytes(SIZE - OFFSET - len(middle))
 
 
-async def test_it_is_written_and_the_log_goes_with_the_volume(path):
-    volume = opened(path)
+async def test_atomic_write_is_applied_and_close_removes_the_log(path):
+    volume = open_volume(path)
     await volume.write_atomic(OFFSET, NEW)
     assert log_path(path).exists()
     assert await volume.read(OFFSET, len(NEW)) == NEW
     await volume.close()
     assert not log_path(path).exists()
-    assert await contents(path) == whole(NEW)
+    assert await contents(path) == image_with(NEW)
 
 
 async def bytes_of_one_write(path, monkeypatch):
     with monkeypatch.context() as patch:
         disk = Disk(patch)
-        volume = opened(path)
+        volume = open_volume(path)
         await volume.write_atomic(OFFSET, OLD)
         await volume.close()
     return disk.written
 
 
 async def crash(path, monkeypatch, after):
-    """The power fails when so many bytes have reached the disk; the descriptors of the dead process are closed."""
+    """Cut the power after ``after`` bytes of an atomic write, then close the descriptors as process exit would."""
     with monkeypatch.context() as patch:
         Disk(patch, after)
-        volume = opened(path)
+        volume = open_volume(path)
         with pytest.raises(PowerFailure):
             await volume.write_atomic(OFFSET, NEW)
     descriptor, volume._descriptor = volume._descriptor, -1
@@ -106,82 +106,82 @@ async def crash(path, monkeypatch, after):
     os.close(descriptor)
 
 
-async def test_a_power_failure_at_any_point(path, monkeypatch):
-    """Every byte near the borders of the steps, and every 97th between them."""
+async def test_power_failure_at_any_point_leaves_old_or_new_data(path, monkeypatch):
+    """Crash at every byte near the boundaries between steps, and at every 97th byte elsewhere."""
     length = await bytes_of_one_write(path, monkeypatch)
     record = length - 24 - len(NEW)
-    borders = {at + near for at in (0, 24, record, record + len(NEW), length - 24) for near in range(-3, 4)}
-    points = sorted(point for point in borders | set(range(0, length, 97)) if 0 <= point < length)
+    boundaries = {at + near for at in (0, 24, record, record + len(NEW), length - 24) for near in range(-3, 4)}
+    points = sorted(point for point in boundaries | set(range(0, length, 97)) if 0 <= point < length)
     seen = set()
     for point in points:
         await crash(path, monkeypatch, point)
         found = await contents(path)
-        assert found in (whole(OLD), whole(NEW)), point
-        assert found == (whole(OLD) if point < record else whole(NEW)), point
+        assert found in (image_with(OLD), image_with(NEW)), point
+        assert found == (image_with(OLD) if point < record else image_with(NEW)), point
         seen.add(found)
-        volume = opened(path)
+        volume = open_volume(path)
         await volume.write(OFFSET, OLD)
         await volume.close()
     assert len(seen) == 2
 
 
-async def test_a_torn_write_is_finished_before_anybody_reads(path, monkeypatch):
+async def test_torn_write_is_replayed_on_open(path, monkeypatch):
     length = await bytes_of_one_write(path, monkeypatch)
     await crash(path, monkeypatch, length - 24 - 1000)
-    assert path.read_bytes() not in (whole(OLD), whole(NEW))
-    assert await contents(path) == whole(NEW)
+    assert path.read_bytes() not in (image_with(OLD), image_with(NEW))
+    assert await contents(path) == image_with(NEW)
 
 
-async def test_a_write_that_came_later_is_not_undone(path):
-    """The log is cleared, durably, before the status."""
-    volume = opened(path)
+async def test_replay_does_not_undo_a_later_write(path):
+    """The log is cleared durably before the command completes."""
+    volume = open_volume(path)
     await volume.write_atomic(OFFSET, NEW)
     await volume.write(OFFSET, OLD)
     left_behind = log_path(path).read_bytes()
     await volume.close()
     log_path(path).write_bytes(left_behind)
-    assert await contents(path) == whole(OLD)
+    assert await contents(path) == image_with(OLD)
 
 
 @pytest.mark.parametrize(("code", "error"), [(errno.ENOSPC, SpaceExhausted), (errno.EIO, MediumFailure)])
-async def test_a_disk_that_fails_on_the_way_leaves_what_was_there(path, monkeypatch, code, error):
+async def test_disk_error_during_the_write_leaves_the_old_data(path, monkeypatch, code, error):
     length = await bytes_of_one_write(path, monkeypatch)
     for point in (0, 20, 4000, length - 24 - len(NEW) + 700):
-        volume = opened(path)
+        volume = open_volume(path)
         with monkeypatch.context() as patch:
             Disk(patch, point, OSError(code, os.strerror(code)))
             with pytest.raises(error):
                 await volume.write_atomic(OFFSET, NEW)
-        assert await volume.read(0, SIZE) == whole(OLD), point
+        assert await volume.read(0, SIZE) == image_with(OLD), point
         await volume.write_atomic(OFFSET, OLD)
         await volume.close()
-    assert await contents(path) == whole(OLD)
+    assert await contents(path) == image_with(OLD)
 
 
 async def test_a_full_disk_is_noticed_before_anything_changes(path, monkeypatch):
     def full(*_arguments):
         raise OSError(errno.ENOSPC, "full")
 
-    volume = opened(path)
+    volume = open_volume(path)
     with monkeypatch.context() as patch:
         patch.setattr(os, "posix_fallocate", full)
         with pytest.raises(SpaceExhausted):
             await volume.write_atomic(OFFSET, NEW)
     assert not log_path(path).exists()
     await volume.close()
-    assert await contents(path) == whole(OLD)
+    assert await contents(path) == image_with(OLD)
 
 
 async def test_a_log_that_cannot_be_cleared_is_removed(path, monkeypatch):
     length = await bytes_of_one_write(path, monkeypatch)
-    volume = opened(path)
+    volume = open_volume(path)
     with monkeypatch.context() as patch:
         Disk(patch, length - 24, OSError(errno.EIO, "bad"))
         await volume.write_atomic(OFFSET, NEW)
     assert not log_path(path).exists()
     await volume.write_atomic(OFFSET, OLD)
     await volume.close()
-    assert await contents(path) == whole(OLD)
+    assert await contents(path) == image_with(OLD)
 
 
 async def test_a_read_only_volume_is_not_served_half_written(path, monkeypatch):
@@ -189,31 +189,31 @@ async def test_a_read_only_volume_is_not_served_half_written(path, monkeypatch):
     await crash(path, monkeypatch, length - 24 - 1000)
     with pytest.raises(UserError, match="serve it writable once"):
         FileVolume.open(path, read_only=True)
-    assert await contents(path) == whole(NEW)
+    assert await contents(path) == image_with(NEW)
 
 
-async def test_a_file_of_that_name_that_is_not_ours(path):
+async def test_foreign_file_with_the_logs_name_is_not_overwritten(path):
     log_path(path).write_bytes(b"my own notes")
-    volume = opened(path)
+    volume = open_volume(path)
     with pytest.raises(MediumFailure):
         await volume.write_atomic(OFFSET, NEW)
     await volume.close()
     assert log_path(path).read_bytes() == b"my own notes"
     log_path(path).unlink()
-    assert await contents(path) == whole(OLD)
+    assert await contents(path) == image_with(OLD)
 
 
 @pytest.mark.parametrize(
     "left", [b"", b"PV", b"PVATOMIC", b"PVATOMIC" + b"\xff" * 100, bytes(24), b"\0\0\0TOMIC" + bytes(99)]
 )
-async def test_a_log_that_was_never_whole(path, left):
+async def test_incomplete_log_is_discarded(path, left):
     log_path(path).write_bytes(left)
-    assert await contents(path) == whole(OLD)
+    assert await contents(path) == image_with(OLD)
 
 
-async def test_what_was_written_is_forgotten(path):
-    """SBC-3 4.11: SANITIZE leaves nothing of the data anywhere."""
-    volume = opened(path)
+async def test_erasing_the_log_removes_the_written_data(path):
+    """SBC-3 4.11: SANITIZE must leave no copy of the data."""
+    volume = open_volume(path)
     await volume.erase_atomic_journal()
     await volume.write_atomic(OFFSET, NEW)
     assert b"nnnn" in log_path(path).read_bytes()
@@ -221,17 +221,17 @@ async def test_what_was_written_is_forgotten(path):
     assert not any(log_path(path).read_bytes())
     await volume.write_atomic(OFFSET, OLD)
     await volume.close()
-    assert await contents(path) == whole(OLD)
+    assert await contents(path) == image_with(OLD)
 
 
-async def test_a_closed_volume(path):
-    volume = opened(path)
+async def test_atomic_write_to_a_closed_volume_fails(path):
+    volume = open_volume(path)
     await volume.close()
     with pytest.raises(MediumFailure):
         await volume.write_atomic(OFFSET, NEW)
 
 
-async def test_memory():
+async def test_memory_volume_supports_atomic_writes():
     volume = MemoryVolume(SIZE)
     assert isinstance(volume, AtomicVolume)
     await volume.write_atomic(512, b"m" * 1024)
@@ -252,10 +252,10 @@ asyncio.run(main())
 """
 
 
-async def test_kill_9_in_the_middle(tmp_path):
-    """The kernel ends a write between two pages when its process is killed: here it is all of one letter."""
+async def test_sigkill_during_atomic_writes_leaves_no_torn_data(tmp_path):
+    """SIGKILL can end a plain write between two pages. Each write here repeats one letter, so tearing would show."""
     path = tmp_path / "v.img"
-    await opened(path, size_bytes=2 << 20, create=True).close()
+    await open_volume(path, size_bytes=2 << 20, create=True).close()
     for round_ in range(5):
         root = ROOT
         process = subprocess.Popen([sys.executable, "-c", KILLED, str(path)], cwd=root, stdout=subprocess.PIPE)
@@ -264,28 +264,28 @@ async def test_kill_9_in_the_middle(tmp_path):
             process.wait(0.05 + 0.013 * round_)
         process.send_signal(signal.SIGKILL)
         process.communicate()
-        volume = opened(path)
+        volume = open_volume(path)
         data = bytes(await volume.read(512, 1 << 20))
         await volume.close()
         assert len(set(data)) == 1, f"round {round_}: {sorted(set(data))}"
 
 
-async def test_a_new_file_is_not_given_what_an_older_one_had(path, monkeypatch):
-    """The file was lost, or deleted, after the crash; its log was not."""
+async def test_old_log_is_not_replayed_into_a_new_file(path, monkeypatch):
+    """The backing file was deleted after the crash, but its log was not."""
     length = await bytes_of_one_write(path, monkeypatch)
     await crash(path, monkeypatch, length - 24 - 1000)
     path.unlink()
-    volume = opened(path, size_bytes=SIZE, create=True)
+    volume = open_volume(path, size_bytes=SIZE, create=True)
     assert await volume.read(0, SIZE) == bytes(SIZE)
     await volume.close()
     assert await contents(path) == bytes(SIZE)
 
 
-async def test_the_log_is_found_by_way_of_a_link(path, monkeypatch):
-    """Else it would be found later, by the other name, and undo what was written meanwhile."""
+async def test_log_is_found_through_a_symlink(path, monkeypatch):
+    """Otherwise a later open by the real name would replay the log and undo newer writes."""
     length = await bytes_of_one_write(path, monkeypatch)
     await crash(path, monkeypatch, length - 24 - 1000)
     link = path.with_name("link.img")
     link.symlink_to(path)
-    assert await contents(link) == whole(NEW)
+    assert await contents(link) == image_with(NEW)
     assert not log_path(path).exists()

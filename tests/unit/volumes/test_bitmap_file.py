@@ -1,4 +1,4 @@
-"""A differential bitmap in its file: what was saved is what the next start loads."""
+"""The file that persists a dirty bitmap across restarts."""
 
 import os
 from pathlib import Path
@@ -28,7 +28,7 @@ def loaded(path: Path, size_bytes: int = SIZE, *, paired: bool = False) -> Dirty
     return bitmap
 
 
-async def test_marks_survive_pages_apart(path: Path) -> None:
+async def test_dirty_bits_on_different_pages_survive_a_restart(path: Path) -> None:
     bitmap, file = DirtyBitmap(SIZE), BitmapFile(path)
     file.load(bitmap, paired=False)
     for region in (0, 9_999):
@@ -39,7 +39,7 @@ async def test_marks_survive_pages_apart(path: Path) -> None:
     assert path.stat().st_size == 3 * PAGE_BYTES
 
 
-async def test_saved_is_in_the_file_without_a_close(path: Path) -> None:
+async def test_saved_bits_are_in_the_file_without_a_close(path: Path) -> None:
     bitmap, file = DirtyBitmap(SIZE), BitmapFile(path)
     file.load(bitmap, paired=False)
     bitmap.set_dirty(5)
@@ -51,64 +51,62 @@ async def test_saved_is_in_the_file_without_a_close(path: Path) -> None:
     file.close()
 
 
-async def test_save_reaches_the_medium_before_it_returns(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_load_and_save_sync_the_file_before_they_return(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[str] = []
     pwrite, fdatasync = os.pwrite, os.fdatasync
 
-    def noted_pwrite(descriptor: int, data: bytes, offset: int) -> int:
+    def recording_pwrite(descriptor: int, data: bytes, offset: int) -> int:
         calls.append("pwrite")
         return pwrite(descriptor, data, offset)
 
-    def noted_fdatasync(descriptor: int) -> None:
+    def recording_fdatasync(descriptor: int) -> None:
         calls.append("fdatasync")
         fdatasync(descriptor)
 
-    monkeypatch.setattr(os, "pwrite", noted_pwrite)
-    monkeypatch.setattr(os, "fdatasync", noted_fdatasync)
+    monkeypatch.setattr(os, "pwrite", recording_pwrite)
+    monkeypatch.setattr(os, "fdatasync", recording_fdatasync)
     bitmap, file = DirtyBitmap(SIZE), BitmapFile(path)
     file.load(bitmap, paired=False)
-    # An array that was killed may have left what it was saving in the page cache, and the kernel may not write it back.
+    # A killed array may have left an unsynced save in the page cache, which the kernel may not write back.
     assert calls == ["pwrite", "fdatasync"]
     calls.clear()
     await file.save(bitmap.take_unsaved())
-    assert calls == []  # nothing to save costs nothing
+    assert calls == []  # no I/O if nothing changed
     bitmap.set_all_dirty()
     await file.save(bitmap.take_unsaved())
     assert calls == ["pwrite"] * 3 + ["fdatasync"]
     file.close()
 
 
-def test_new_file_marks_nothing_and_has_its_size(path: Path) -> None:
+def test_new_file_is_clean_full_sized_and_private(path: Path) -> None:
     assert len(loaded(path)) == 0
     assert path.stat().st_size == 3 * PAGE_BYTES
     assert path.stat().st_mode & 0o777 == 0o600
 
 
 @pytest.mark.parametrize("saved", [None, b""])
-def test_missing_file_of_a_pair_marks_everything_at_every_start_until_it_is_copied(
-    path: Path, saved: bytes | None
-) -> None:
+def test_missing_file_of_a_pair_makes_all_regions_dirty_at_every_start(path: Path, saved: bytes | None) -> None:
     if saved is not None:
         path.write_bytes(saved)
-    for _ in range(3):  # the array ends each time before a mark is saved
+    for _ in range(3):  # each time, the array stops before it saves anything
         assert len(loaded(path, paired=True)) == 10_000
 
 
-def test_file_has_its_name_when_all_of_it_is_on_the_medium(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_file_is_synced_before_it_gets_its_name(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     fsync = os.fsync
 
-    def noted_fsync(descriptor: int) -> None:
+    def recording_fsync(descriptor: int) -> None:
         synced.append(path.exists())
         fsync(descriptor)
 
     synced: list[bool] = []
-    monkeypatch.setattr(os, "fsync", noted_fsync)
+    monkeypatch.setattr(os, "fsync", recording_fsync)
     loaded(path, paired=True)
     assert synced == [False, True]  # the file, then its directory
     assert list(path.parent.iterdir()) == [path]
 
 
-def test_start_that_ended_before_the_file_was_whole_leaves_none(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_creation_leaves_no_file(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(*_: object) -> None:
         raise OSError(28, "No space left on device")
 
@@ -121,29 +119,29 @@ def test_start_that_ended_before_the_file_was_whole_leaves_none(path: Path, monk
 
 
 @pytest.mark.parametrize("size_bytes", [SIZE // 4, SIZE * 2])
-def test_file_of_a_volume_of_another_size(path: Path, size_bytes: int) -> None:
+def test_file_of_the_wrong_size_is_rejected_only_if_paired(path: Path, size_bytes: int) -> None:
     loaded(path)
     saved = path.read_bytes()
     with pytest.raises(UserError, match=r"quorum0\.bitmap: damaged, .* If you delete this file, all regions become"):
         loaded(path, size_bytes, paired=True)
     assert path.read_bytes() == saved
-    assert len(loaded(path, size_bytes)) == 0, "the pair of that file is over"
+    assert len(loaded(path, size_bytes)) == 0, "the file belonged to a deleted pair"
 
 
-def test_file_cut_short(path: Path) -> None:
+def test_truncated_file_is_rejected(path: Path) -> None:
     path.write_bytes(bytes(PAGE_BYTES + 1))
     with pytest.raises(UserError, match="a bitmap of 513 bytes"):
         loaded(path, paired=True)
 
 
-def test_path_that_cannot_be_opened(tmp_path: Path) -> None:
+def test_path_that_cannot_be_opened_is_a_user_error(tmp_path: Path) -> None:
     with pytest.raises(UserError, match="Is a directory"):
         loaded(tmp_path)
     with pytest.raises(UserError, match=r"missing/x\.bitmap: No such file"):
         loaded(tmp_path / "missing" / "x.bitmap")
 
 
-async def test_failed_save_is_told(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failed_save_raises_medium_failure(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     bitmap, file = DirtyBitmap(SIZE), BitmapFile(path)
     file.load(bitmap, paired=False)
     bitmap.set_dirty(1)

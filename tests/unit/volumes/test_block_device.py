@@ -1,4 +1,4 @@
-"""Block devices as volumes, on loop devices: what the kernel does for a file is done otherwise for them."""
+"""Volumes backed by block devices, tested on loop devices."""
 
 import os
 from pathlib import Path
@@ -15,7 +15,7 @@ SIZE = LOOP_BYTES
 
 
 @pytest.mark.parametrize("thin", [True, False])
-async def test_what_is_unmapped_reads_as_zeros(attach_loop: AttachLoop, tmp_path: Path, thin: bool) -> None:
+async def test_unmapped_blocks_read_as_zeros(attach_loop: AttachLoop, tmp_path: Path, thin: bool) -> None:
     volume = FileVolume.open(attach_loop(), thin=thin)
     assert volume.size_bytes == SIZE
     await volume.write(0, b"x" * 65536)
@@ -32,7 +32,7 @@ async def test_what_is_unmapped_reads_as_zeros(attach_loop: AttachLoop, tmp_path
     await volume.close()
 
 
-async def test_unmap_of_a_device_that_cannot_writes_zeros(
+async def test_unmap_writes_zeros_if_the_device_cannot_discard(
     attach_loop: AttachLoop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     volume = FileVolume.open(attach_loop())
@@ -44,7 +44,7 @@ async def test_unmap_of_a_device_that_cannot_writes_zeros(
 
 
 async def test_a_device_in_use_is_refused(attach_loop: AttachLoop) -> None:
-    """A mount holds the device exclusively, and so does this descriptor."""
+    """O_EXCL claims the device in the same way as a mount."""
     device = attach_loop()
     descriptor = os.open(device, os.O_RDONLY | os.O_EXCL)
     for read_only in (False, True):
@@ -57,7 +57,7 @@ async def test_a_device_in_use_is_refused(attach_loop: AttachLoop) -> None:
     await volume.close()
 
 
-async def test_its_size_is_the_devices_or_less(attach_loop: AttachLoop) -> None:
+async def test_volume_cannot_be_larger_than_the_device(attach_loop: AttachLoop) -> None:
     device = attach_loop()
     with pytest.raises(UserError, match=f"{device}: it has {SIZE} bytes, not the {2 * SIZE} of the volume"):
         FileVolume.open(device, 2 * SIZE, create=True)
@@ -70,7 +70,7 @@ async def test_its_size_is_the_devices_or_less(attach_loop: AttachLoop) -> None:
     await volume.close()
 
 
-async def test_its_blocks_are_not_smaller_than_the_devices(attach_loop: AttachLoop) -> None:
+async def test_block_length_cannot_be_smaller_than_the_sector_size(attach_loop: AttachLoop) -> None:
     device = attach_loop("--sector-size", "4096")
     with pytest.raises(UserError, match=f"{device}: its block size is 4096, not 512; set block=4096"):
         FileVolume.open(device)
@@ -79,8 +79,7 @@ async def test_its_blocks_are_not_smaller_than_the_devices(attach_loop: AttachLo
     await volume.close()
 
 
-async def test_its_identity_lasts(attach_loop: AttachLoop) -> None:
-    """Whatever number the device has today."""
+async def test_volume_id_does_not_depend_on_the_device_number(attach_loop: AttachLoop) -> None:
     device, second = attach_loop(), attach_loop("--offset", "1048576")
     identities = []
     for path in (device, second, device):
@@ -93,8 +92,8 @@ async def test_its_identity_lasts(attach_loop: AttachLoop) -> None:
     await again.close()
 
 
-async def test_it_offers_no_atomic_writes(attach_loop: AttachLoop) -> None:
-    """Their log would lie beside it, in /dev, which is gone with the power."""
+async def test_device_does_not_support_atomic_writes(attach_loop: AttachLoop) -> None:
+    """The log would be next to the device in /dev, which does not survive a power failure."""
     stored = FileVolume.open(attach_loop())
     volume = DeviceVolume(stored)
     assert isinstance(volume, DirectVolume) and not isinstance(volume, AtomicVolume)
@@ -103,8 +102,8 @@ async def test_it_offers_no_atomic_writes(attach_loop: AttachLoop) -> None:
     await volume.close()
 
 
-def test_a_device_that_is_missing_is_not_made() -> None:
-    """A file in /dev would lie in memory."""
+def test_missing_device_is_not_created_as_a_file() -> None:
+    """A file in /dev would be in memory."""
     with pytest.raises(UserError, match="block device /dev/mapper/missing-pairvol: no such device"):
         FileVolume.open("/dev/mapper/missing-pairvol", SIZE, create=True)
     assert not Path("/dev/mapper/missing-pairvol").exists()

@@ -1,4 +1,4 @@
-"""A volume that is encrypted on its medium: what hosts see, what the medium has, and a key that can be lost."""
+"""Encryption at rest: the cipher, the contents of the backing store, and key files."""
 
 import os
 import stat
@@ -28,7 +28,7 @@ def volume(stored: MemoryVolume) -> EncryptedVolume:
     return EncryptedVolume(stored, MemoryKey())
 
 
-def test_the_vectors_of_ieee_1619() -> None:
+def test_cipher_matches_the_ieee_1619_test_vector() -> None:
     """XTS-AES-256, vector 10: data unit FFh, a plaintext of 00h to FFh twice."""
     key = bytes.fromhex(
         "2718281828459045235360287471352662497757247093699959574966967627"
@@ -41,7 +41,7 @@ def test_the_vectors_of_ieee_1619() -> None:
 
 
 @given(st.binary(min_size=1, max_size=2048), st.integers(0, 1 << 40))
-def test_there_and_back(data: bytes, first_block: int) -> None:
+def test_decrypt_is_the_inverse_of_encrypt(data: bytes, first_block: int) -> None:
     cipher = BlockCipher(os.urandom(64), 512)
     blocks = data.ljust(-(-len(data) // 512) * 512, b"\1")
     encrypted = cipher.encrypt(first_block, blocks)
@@ -50,20 +50,22 @@ def test_there_and_back(data: bytes, first_block: int) -> None:
 
 
 @pytest.mark.parametrize("length", [512, 4096, 256 << 10])
-async def test_hosts_read_what_they_wrote(volume: EncryptedVolume, stored: MemoryVolume, length: int) -> None:
+async def test_data_reads_back_and_is_stored_encrypted(
+    volume: EncryptedVolume, stored: MemoryVolume, length: int
+) -> None:
     data = b"secret!!" * (length // 8)
     await volume.write(1024, data)
     assert await volume.read(1024, length) == data
     assert b"secret" not in bytes(await stored.read(0, SIZE))
-    assert bytes(await volume.read(1024 + length - 512, 512)) == data[:512], "any block alone"
+    assert bytes(await volume.read(1024 + length - 512, 512)) == data[:512], "a single block can be decrypted"
 
 
-async def test_equal_blocks_differ_on_the_medium(volume: EncryptedVolume, stored: MemoryVolume) -> None:
+async def test_equal_blocks_have_different_ciphertexts(volume: EncryptedVolume, stored: MemoryVolume) -> None:
     await volume.write(0, b"k" * 1024)
     assert await stored.read(0, 512) != await stored.read(512, 512)
 
 
-async def test_what_was_never_written_or_is_unmapped_reads_as_zeros(volume: EncryptedVolume) -> None:
+async def test_unwritten_and_unmapped_blocks_read_as_zeros(volume: EncryptedVolume) -> None:
     await volume.write(512, b"k" * 2048)
     await volume.unmap(1024, 512)
     assert await volume.read(0, 4096) == bytes(512) + b"k" * 512 + bytes(512) + b"k" * 1024 + bytes(1536)
@@ -81,7 +83,7 @@ async def test_atomic_writes_are_encrypted(volume: EncryptedVolume, stored: Memo
     assert await volume.read(0, 512) == b"k" * 512 and await stored.read(0, 512) != b"k" * 512
 
 
-async def test_another_key_makes_noise_of_it(volume: EncryptedVolume) -> None:
+async def test_replacing_the_key_makes_old_data_unreadable(volume: EncryptedVolume) -> None:
     await volume.write(0, b"k" * 512)
     await volume.replace_key()
     noise = bytes(await volume.read(0, 1024))
@@ -90,10 +92,10 @@ async def test_another_key_makes_noise_of_it(volume: EncryptedVolume) -> None:
     assert await volume.read(0, 512) == b"n" * 512
 
 
-# ---------------------------------------------------------------------------------------------------- key files
+# ---- key files
 
 
-async def test_a_key_file_serves_again(tmp_path: Path) -> None:
+async def test_key_file_decrypts_the_volume_after_reopening(tmp_path: Path) -> None:
     path = tmp_path / "data.img"
     for turn in range(2):
         key = KeyFile.open(path)
@@ -115,7 +117,7 @@ async def test_a_replaced_key_is_overwritten(tmp_path: Path) -> None:
     assert file.stat().st_ino == inode, "in place: a new file would leave the old key on the disk"
 
 
-async def test_a_key_that_cannot_be_replaced(tmp_path: Path) -> None:
+async def test_failed_key_replacement_raises_medium_failure(tmp_path: Path) -> None:
     key = KeyFile.open(tmp_path / "data.img")
     volume = EncryptedVolume(MemoryVolume(SIZE, 512), key)
     (tmp_path / "data.img.key").unlink()
@@ -123,21 +125,21 @@ async def test_a_key_that_cannot_be_replaced(tmp_path: Path) -> None:
         await volume.replace_key()
 
 
-def test_a_volume_without_its_key_is_left_alone(tmp_path: Path) -> None:
+def test_existing_volume_without_its_key_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "data.img").write_bytes(bytes(512))
     with pytest.raises(UserError, match=r"data\.img: its key .*data\.img\.key is missing"):
         KeyFile.open(tmp_path / "data.img")
     assert not (tmp_path / "data.img.key").exists()
 
 
-def test_a_key_that_others_can_read(tmp_path: Path) -> None:
+def test_key_readable_by_other_users_is_rejected(tmp_path: Path) -> None:
     KeyFile.open(tmp_path / "data.img")
     (tmp_path / "data.img.key").chmod(0o640)
     with pytest.raises(UserError, match="is accessible to other users: chmod 600"):
         KeyFile.open(tmp_path / "data.img")
 
 
-def test_a_key_of_another_length(tmp_path: Path) -> None:
+def test_key_of_the_wrong_length_is_rejected(tmp_path: Path) -> None:
     KeyFile.open(tmp_path / "data.img")
     (tmp_path / "data.img.key").write_bytes(bytes(63))
     with pytest.raises(UserError, match="it has 63 bytes, not 64"):
@@ -145,8 +147,10 @@ def test_a_key_of_another_length(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("call", ["pwrite", "fsync"])
-def test_a_crash_while_the_key_is_made(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
-    """There are no data yet: the next start makes another key."""
+def test_crash_during_key_creation_does_not_block_the_next_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str
+) -> None:
+    """The volume has no data yet, so the next start can create a new key."""
 
     class Crash(BaseException):
         pass
@@ -156,13 +160,13 @@ def test_a_crash_while_the_key_is_made(tmp_path: Path, monkeypatch: pytest.Monke
 
     with monkeypatch.context() as patch:
         patch.setattr(os, call, crash)
-        patch.setattr(os, "unlink", lambda path: None)  # nor does anybody clean up
+        patch.setattr(os, "unlink", lambda path: None)  # a crash skips the cleanup
         with pytest.raises(Crash):
             KeyFile.open(tmp_path / "data.img")
     assert len(KeyFile.open(tmp_path / "data.img").key) == 64
 
 
-def test_a_key_that_another_process_makes_meanwhile_stays(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_key_created_concurrently_by_another_process_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     link, theirs = os.link, b"t" * 64
 
     def late(source: str, path: Path) -> None:

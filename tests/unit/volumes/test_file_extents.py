@@ -1,4 +1,4 @@
-"""Data and holes of a file, asked for part by part while holes are made."""
+"""Cached lookups of a file's data and holes, and their invalidation by hole punching."""
 
 import os
 from pathlib import Path
@@ -15,7 +15,7 @@ SIZE = 8 * PIECE
 
 @pytest.fixture(name="seeks")
 def counted_seeks(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """How each search of the kernel was asked for."""
+    """The ``whence`` argument of each lseek() call."""
     seeks: list[int] = []
     seek = os.lseek
 
@@ -27,8 +27,8 @@ def counted_seeks(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return seeks
 
 
-async def test_a_full_file_is_searched_once(tmp_path: Path, seeks: list[int]) -> None:
-    """The kernel would look at all that follows, for each part anew."""
+async def test_file_without_holes_is_searched_once(tmp_path: Path, seeks: list[int]) -> None:
+    """Otherwise the kernel would scan the rest of the file again for each query."""
     volume = FileVolume.open(tmp_path / "volume.img", SIZE, create=True)
     for offset in range(0, SIZE, PIECE):
         await volume.write(offset, bytes([1]) * PIECE)
@@ -38,7 +38,7 @@ async def test_a_full_file_is_searched_once(tmp_path: Path, seeks: list[int]) ->
     await volume.close()
 
 
-async def test_a_hole_that_is_made_is_found_in_what_was_data(tmp_path: Path) -> None:
+async def test_unmap_invalidates_the_cached_extent(tmp_path: Path) -> None:
     volume = FileVolume.open(tmp_path / "volume.img", SIZE, create=True)
     await volume.write(0, bytes([1]) * SIZE)
     await volume.block_status(0, PIECE)
@@ -52,7 +52,7 @@ async def test_a_hole_that_is_made_is_found_in_what_was_data(tmp_path: Path) -> 
     await volume.close()
 
 
-def test_what_is_found_while_a_hole_is_made_is_not_kept(tmp_path: Path, seeks: list[int]) -> None:
+def test_extent_found_during_hole_punching_is_not_cached(tmp_path: Path, seeks: list[int]) -> None:
     file = tmp_path / "volume.img"
     file.write_bytes(bytes([1]) * SIZE)
     descriptor = os.open(file, os.O_RDONLY)
@@ -64,7 +64,7 @@ def test_what_is_found_while_a_hole_is_made_is_not_kept(tmp_path: Path, seeks: l
     os.close(descriptor)
 
 
-def test_the_end_of_a_file_that_was_cut_short_is_a_hole(tmp_path: Path) -> None:
+def test_range_beyond_the_end_of_a_truncated_file_is_a_hole(tmp_path: Path) -> None:
     file = tmp_path / "volume.img"
     file.write_bytes(bytes([1]) * PIECE)
     descriptor = os.open(file, os.O_RDONLY)

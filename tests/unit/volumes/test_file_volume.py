@@ -1,4 +1,4 @@
-"""FileVolume: data, holes, locks, and what a user is told."""
+"""FileVolume: data, holes, locking and error messages."""
 
 import errno
 import os
@@ -22,7 +22,7 @@ async def volume(tmp_path):
 
 @pytest.mark.parametrize(("offset", "length"), [(0, 512), (4096, 4096), (512, 1024), (8192, 262144), (SIZE - 512, 512)])
 @pytest.mark.parametrize("fua", [False, True])
-async def test_data_comes_back(volume, offset, length, fua):
+async def test_written_data_reads_back(volume, offset, length, fua):
     data = os.urandom(length)
     await volume.write(offset, data, fua=fua)
     assert await volume.read(offset, length) == data
@@ -46,7 +46,7 @@ async def test_a_new_file_is_sparse_and_unmap_gives_space_back(volume):
     ]
 
 
-async def test_a_full_file_is_allocated_and_stays_so(tmp_path):
+async def test_fully_provisioned_file_stays_allocated_after_unmap(tmp_path):
     volume = FileVolume.open(tmp_path / "v.img", SIZE, create=True, thin=False)
     assert os.stat(volume.path).st_blocks * 512 >= SIZE
     await volume.write(0, b"x" * 65536)
@@ -57,7 +57,7 @@ async def test_a_full_file_is_allocated_and_stays_so(tmp_path):
     await volume.close()
 
 
-async def test_what_is_sparse_becomes_full_and_keeps_its_data(tmp_path):
+async def test_sparse_file_opened_as_full_is_allocated_and_keeps_its_data(tmp_path):
     volume = FileVolume.open(tmp_path / "v.img", SIZE, create=True)
     await volume.write(4096, b"k" * 4096)
     await volume.close()
@@ -94,7 +94,7 @@ async def test_contents_survive_close_and_open(tmp_path):
 @pytest.mark.parametrize(
     ("code", "error"), [(errno.ENOSPC, SpaceExhausted), (errno.EDQUOT, SpaceExhausted), (errno.EIO, MediumFailure)]
 )
-async def test_errors_of_the_host_are_volume_errors(cached_disk, volume, monkeypatch, code, error):
+async def test_os_errors_are_raised_as_volume_errors(cached_disk, volume, monkeypatch, code, error):
     def fail(*_arguments):
         raise OSError(code, os.strerror(code))
 
@@ -121,7 +121,7 @@ async def test_a_read_error_is_never_out_of_space(volume, monkeypatch):
             await volume.read(0, 512)
 
 
-async def test_a_file_cut_short_is_a_medium_failure(volume):
+async def test_read_from_a_truncated_file_is_a_medium_failure(volume):
     os.truncate(volume.path, 4096)
     with pytest.raises(MediumFailure):
         await volume.read(8192, 512)
@@ -133,7 +133,7 @@ def refused(message, *arguments, **options):
     assert str(arguments[0]) in str(error.value) and "\n" not in str(error.value)
 
 
-def test_what_a_user_is_told(tmp_path):
+def test_unusable_path_or_size_gives_a_one_line_error(tmp_path):
     path = tmp_path / "v.img"
     refused("no such file", path, SIZE)
     refused("no such directory", tmp_path / "none" / "v.img", SIZE, create=True)
@@ -150,8 +150,8 @@ def test_what_a_user_is_told(tmp_path):
     refused("not a whole number of 512-byte blocks", path)
 
 
-def test_no_space_for_a_full_file(tmp_path, monkeypatch):
-    """What was taken is given back, and the file is not left behind as one that could be served."""
+def test_failed_allocation_is_a_user_error(tmp_path, monkeypatch):
+    """A new file is truncated, so that it uses no space and cannot be served. An existing file keeps its size."""
     path = tmp_path / "v.img"
 
     def fail(descriptor, offset_bytes, length_bytes):
@@ -167,7 +167,7 @@ def test_no_space_for_a_full_file(tmp_path, monkeypatch):
         assert os.stat(path).st_size == SIZE
 
 
-async def test_a_read_only_file(tmp_path):
+async def test_read_only_file_opens_only_as_a_read_only_volume(tmp_path):
     path = tmp_path / "v.img"
     path.write_bytes(bytes(4096))
     path.chmod(0o400)
@@ -178,7 +178,7 @@ async def test_a_read_only_file(tmp_path):
     await FileVolume.open(path, read_only=True).close()
 
 
-async def test_one_array_at_a_time(tmp_path):
+async def test_file_is_locked_for_one_writer_or_many_readers(tmp_path):
     path = tmp_path / "v.img"
     first = FileVolume.open(path, SIZE, create=True)
     refused("in use by another array", path, SIZE)

@@ -1,4 +1,4 @@
-"""FileVolume: what is done on the event loop, and what in a thread because it may wait."""
+"""FileVolume: which I/O runs on the event loop, and which in a worker thread because it may block."""
 
 import asyncio
 import errno
@@ -23,7 +23,7 @@ PREADV = os.preadv
 
 
 class Calls:
-    """System calls on volumes, by name and thread: True on the event loop."""
+    """A recorder of read and write system calls, as (name, whether the call ran on the event loop)."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.made: list[tuple[str, bool]] = []
@@ -32,11 +32,11 @@ class Calls:
             self.replace(name, getattr(os, name))
 
     def replace(self, name, function):
-        def noted(*arguments):
+        def recording(*arguments):
             self.made.append((name, threading.current_thread() is threading.main_thread()))
             return function(*arguments)
 
-        self._patch.setattr(os, name, noted)
+        self._patch.setattr(os, name, recording)
 
     def take(self) -> list[tuple[str, bool]]:
         made, self.made = self.made, []
@@ -50,7 +50,7 @@ def calls(monkeypatch):
 
 @pytest.fixture
 async def disk(tmp_path, monkeypatch):
-    """A volume that lies on a disk, wherever the temporary directory is."""
+    """A volume that behaves as on a disk, even if the temporary directory is on tmpfs."""
     monkeypatch.setattr(file_volume, "is_on_memory_fs", lambda descriptor: False)
     volume = FileVolume.open(tmp_path / "v.img", SIZE, create=True)
     yield volume
@@ -66,7 +66,7 @@ async def memory(tmp_path, monkeypatch):
 
 
 async def write_in_callback(volume, offset, data):
-    """As the data path does it: outside of any Task, so that others may go on when the disk hangs."""
+    """Write outside any Task, as the data path does, so that the loop can be handed off if the disk hangs."""
     written = asyncio.get_running_loop().create_future()
     asyncio.get_running_loop().call_soon(lambda: eager.start(volume.write(offset, data), written.set_result))
     await written
@@ -81,7 +81,7 @@ def refuse(code):
     return preadv
 
 
-async def test_a_file_system_that_cannot_tell_is_asked_once(disk, calls):
+async def test_unsupported_rwf_nowait_is_tried_only_once(disk, calls):
     await disk.write(0, b"d" * 8192)
     calls.replace("preadv", refuse(errno.EOPNOTSUPP))
     calls.take()
@@ -91,14 +91,14 @@ async def test_a_file_system_that_cannot_tell_is_asked_once(disk, calls):
     assert calls.take() == [("pread", False)]
 
 
-async def test_what_is_not_cached_is_read_in_a_thread_and_asked_for_again(disk, calls):
+async def test_uncached_read_uses_a_thread_and_rwf_nowait_is_tried_again(disk, calls):
     calls.replace("preadv", refuse(errno.EAGAIN))
     for _ in range(2):
         assert await disk.read(0, 4096) == bytes(4096)
         assert calls.take() == [("preadv", True), ("preadv", False)]
 
 
-async def test_what_is_cached_in_part_is_continued(disk, calls):
+async def test_partly_cached_read_fetches_only_the_remainder(disk, calls):
     await disk.write(0, b"a" * 4096 + b"b" * 4096)
     read: list[tuple[int, int]] = []
 
@@ -115,7 +115,7 @@ async def test_what_is_cached_in_part_is_continued(disk, calls):
 
 
 @pytest.mark.parametrize("code", [errno.EAGAIN, errno.EOPNOTSUPP, None])
-async def test_a_file_cut_short_is_told_at_the_first_missing_block(disk, calls, code):
+async def test_read_from_a_truncated_file_reports_the_first_missing_block(disk, calls, code):
     await disk.write(0, b"d" * 8192)
     if code is not None:
         calls.replace("preadv", refuse(code))
@@ -159,20 +159,20 @@ async def test_a_write_that_may_have_to_read_first_takes_a_thread(disk, calls):
     assert calls.take() == [("pwrite", False), ("pwrite", True)]
 
 
-async def test_while_the_disk_makes_writers_wait_they_take_threads(disk, calls, monkeypatch):
+async def test_writes_move_to_threads_while_the_disk_throttles_writers(disk, calls, monkeypatch):
     monkeypatch.setattr(file_volume, "_STALL_SECONDS", -1.0)  # every write is a slow one
     sleeps = iter(range(100))
     monkeypatch.setattr(file_volume, "_voluntary_switches", lambda: next(sleeps))
     for _ in range(3):
         await write_in_callback(disk, 0, b"a" * 4096)
-    # The first raises suspicion, the second confirms it.
+    # It takes two slow writes to switch to threads.
     assert calls.take() == [("pwrite", True), ("pwrite", True), ("pwrite", False)]
     monkeypatch.setattr(file_volume, "monotonic", lambda: float("inf"))
     await write_in_callback(disk, 0, b"a" * 4096)
     assert calls.take() == [("pwrite", True)]
 
 
-async def test_a_write_that_lost_the_processor_is_no_reason_for_threads(disk, calls, monkeypatch):
+async def test_preempted_write_does_not_move_writes_to_threads(disk, calls, monkeypatch):
     monkeypatch.setattr(file_volume, "_STALL_SECONDS", -1.0)
     monkeypatch.setattr(file_volume, "_voluntary_switches", lambda: 7)
     for _ in range(4):
@@ -180,7 +180,7 @@ async def test_a_write_that_lost_the_processor_is_no_reason_for_threads(disk, ca
     assert calls.take() == [("pwrite", True)] * 4
 
 
-async def test_a_write_that_stops_half_way_is_continued(disk, calls):
+async def test_short_write_is_continued(disk, calls):
     pwrite = os.pwrite
     calls.replace("pwrite", lambda descriptor, data, offset: pwrite(descriptor, memoryview(data)[:1000], offset))
     data = os.urandom(8192)
@@ -188,14 +188,14 @@ async def test_a_write_that_stops_half_way_is_continued(disk, calls):
     assert await disk.read(0, 8192) == data
 
 
-def test_which_file_systems_lie_in_memory():
+def test_tmpfs_is_detected_as_a_memory_file_system():
     for line in Path("/proc/self/mounts").read_text().splitlines():
         _, directory, kind, *_ = line.split()
         if kind not in ("tmpfs", "ext4", "proc", "overlay", "xfs", "btrfs") or not os.access(directory, os.R_OK):
             continue
         descriptor = os.open(directory, os.O_RDONLY)
         try:
-            # What has been mounted over it since is what is found there.
+            # Only the topmost mount on a directory is visible.
             if _topmost(directory) == kind:
                 assert is_on_memory_fs(descriptor) is (kind == "tmpfs"), directory
         finally:
@@ -208,8 +208,8 @@ def _topmost(directory: str) -> str:
     return [fields[2] for fields in map(str.split, lines) if fields[1] == directory][-1]
 
 
-async def test_commands_at_once_on_a_file_in_memory():
-    """On a real one, where there is one: data of many commands, in any order."""
+async def test_concurrent_io_on_a_memory_file_system_is_correct():
+    """Use a real tmpfs if /dev/shm exists."""
     directory = Path("/dev/shm")
     if not directory.is_dir():
         directory = Path(tempfile.gettempdir())

@@ -1,4 +1,4 @@
-"""An error of fdatasync belongs to everybody whose writes are not flushed, and not to whoever asks first."""
+"""Write-back errors: every flush fails until the lost writes are rewritten, not only the first flush."""
 
 import errno
 import os
@@ -16,7 +16,7 @@ PAGE = b"x" * 4096
 
 
 class FailingDisk:
-    """Stands between the volume and the kernel: an error is told once, and then all is well."""
+    """Wrappers for fdatasync() and durable writes that report each error in ``errors`` once, as the kernel does."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.errors: list[int] = []
@@ -24,18 +24,18 @@ class FailingDisk:
         fdatasync, pwritev = os.fdatasync, os.pwritev
 
         def flush(descriptor: int) -> None:
-            self._tell()
+            self._raise_pending_error()
             fdatasync(descriptor)
 
         def write(descriptor, buffers, offset, flags=0):
             if flags:
-                self._tell()
+                self._raise_pending_error()
             return pwritev(descriptor, buffers, offset, flags)
 
         monkeypatch.setattr(os, "fdatasync", flush)
         monkeypatch.setattr(os, "pwritev", write)
 
-    def _tell(self) -> None:
+    def _raise_pending_error(self) -> None:
         if self.errors:
             code = self.errors.pop()
             raise OSError(code, os.strerror(code))
@@ -61,7 +61,7 @@ async def fails(work, offset_bytes=None):
     assert caught.value.offset_bytes == offset_bytes
 
 
-async def test_a_second_host_s_flush_hears_of_it_as_well(volume, disk):
+async def test_later_flushes_also_fail_after_a_write_back_error(volume, disk):
     await volume.write(8192, PAGE)
     disk.errors = [errno.EIO]
     await fails(volume.flush())
@@ -70,8 +70,8 @@ async def test_a_second_host_s_flush_hears_of_it_as_well(volume, disk):
 
 
 @pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC])
-async def test_a_flush_hears_what_ended_a_write_with_fua(volume, disk, code):
-    """ENOSPC may have been met before anything was written: then nothing is lost."""
+async def test_flush_fails_after_a_fua_write_with_eio_but_not_enospc(volume, disk, code):
+    """ENOSPC can occur before anything is written, in which case no data is lost."""
     await volume.write(8192, PAGE)
     disk.errors = [code]
     with pytest.raises(MediumFailure if code == errno.EIO else SpaceExhausted):
@@ -83,18 +83,18 @@ async def test_a_flush_hears_what_ended_a_write_with_fua(volume, disk, code):
         await volume.flush()
 
 
-async def test_no_write_is_called_durable_while_others_are_lost(volume, disk):
+async def test_durable_writes_fail_while_other_writes_are_lost(volume, disk):
     await volume.write(8192, PAGE)
     disk.errors = [errno.EIO]
     await fails(volume.flush())
     await fails(volume.write(0, PAGE, fua=True), 8192)
     await fails(volume.write_atomic(0, PAGE), 8192)
-    await volume.write(8192, PAGE, fua=True)  # which is the lost one, anew
+    await volume.write(8192, PAGE, fua=True)  # rewrites the lost range
     await volume.flush()
 
 
 @pytest.mark.parametrize("length", [4096, 512, 1 << 20])
-async def test_the_same_blocks_written_anew_end_it(volume, disk, length):
+async def test_rewriting_the_lost_blocks_clears_the_error(volume, disk, length):
     await volume.write(4096, b"a" * length)
     disk.errors = [errno.EIO]
     await fails(volume.flush())
@@ -103,7 +103,7 @@ async def test_the_same_blocks_written_anew_end_it(volume, disk, length):
     await volume.flush()
 
 
-async def test_what_was_flushed_before_is_not_lost(volume, disk):
+async def test_blocks_flushed_before_the_error_are_not_lost(volume, disk):
     await volume.write(0, PAGE)
     await volume.flush()
     await volume.write(8192, PAGE)
@@ -112,7 +112,7 @@ async def test_what_was_flushed_before_is_not_lost(volume, disk):
     assert volume.unflushed.lost_ranges == [(8192, 4096)]
 
 
-async def test_a_hole_in_its_place_ends_it_too(volume, disk):
+async def test_unmapping_the_lost_blocks_clears_the_error(volume, disk):
     await volume.write(8192, PAGE)
     disk.errors = [errno.EIO]
     await fails(volume.flush())
@@ -120,7 +120,7 @@ async def test_a_hole_in_its_place_ends_it_too(volume, disk):
     await volume.flush()
 
 
-async def test_the_end_of_the_volume_hears_of_it(tmp_path, monkeypatch, disk):
+async def test_close_fails_while_writes_are_lost(tmp_path, monkeypatch, disk):
     monkeypatch.setattr("target.volumes.file_volume.is_on_memory_fs", lambda descriptor: False)
     volume = FileVolume.open(tmp_path / "v.img", SIZE, create=True)
     await volume.write(8192, PAGE)
@@ -130,22 +130,22 @@ async def test_the_end_of_the_volume_hears_of_it(tmp_path, monkeypatch, disk):
     FileVolume.open(tmp_path / "v.img", SIZE)._errors.close()
 
 
-async def test_an_error_that_somebody_else_was_told_at_the_same_time(volume, monkeypatch):
-    """The second description of the file hears it, whoever flushed the first one."""
+async def test_flush_detects_an_error_that_a_concurrent_call_consumed(volume, monkeypatch):
+    """A second open file description receives the error, whichever call consumed it on the first."""
 
-    def ask(errors: WriteBackErrors) -> None:
+    def report_error(errors: WriteBackErrors) -> None:
         errors.count += 1
 
     await volume.write(8192, PAGE)
     with monkeypatch.context() as patch:
-        patch.setattr(WriteBackErrors, "_poll", ask)
+        patch.setattr(WriteBackErrors, "_poll", report_error)
         await fails(volume.flush(), 8192)
     await fails(volume.flush(), 8192)
 
 
 @pytest.fixture
 async def inherited(volume, tmp_path, monkeypatch) -> AsyncIterator[FileVolume]:
-    """A volume that an array finds after a crash: some of it is still to be written back."""
+    """A volume that is opened after a crash, with dirty pages still in the page cache."""
     await volume.close()
     monkeypatch.setattr(PageCache, "is_clean", lambda cache, size_bytes: False)
     inherited = FileVolume.open(tmp_path / "v.img", SIZE)
@@ -154,8 +154,8 @@ async def inherited(volume, tmp_path, monkeypatch) -> AsyncIterator[FileVolume]:
     await inherited.close()
 
 
-async def test_what_a_process_before_had_written_is_lost_with_the_first_flush(inherited, disk):
-    """Only that one knew where it was: so it ends when all of the volume is written anew."""
+async def test_failed_first_flush_after_a_crash_marks_the_whole_volume_lost(inherited, disk):
+    """Only the crashed process knew the dirty ranges, so the whole volume must be rewritten."""
     assert inherited.needs_first_flush
     disk.errors = [errno.EIO]
     await fails(inherited.flush())
@@ -166,7 +166,7 @@ async def test_what_a_process_before_had_written_is_lost_with_the_first_flush(in
     await inherited.flush()
 
 
-async def test_what_the_first_flush_has_kept_is_not_lost_later(inherited, disk):
+async def test_successful_first_flush_limits_later_losses_to_new_writes(inherited, disk):
     await inherited.flush()
     assert not inherited.needs_first_flush
     await inherited.write(8192, PAGE)
@@ -175,16 +175,14 @@ async def test_what_the_first_flush_has_kept_is_not_lost_later(inherited, disk):
     assert inherited.unflushed.lost_ranges == [(8192, 4096)]
 
 
-async def test_an_error_from_before_the_start_is_heard_though_nothing_waits_to_be_written(
-    volume, tmp_path, monkeypatch
-):
-    def ask(errors: WriteBackErrors) -> None:
+async def test_error_from_before_the_open_fails_flushes_even_with_a_clean_cache(volume, tmp_path, monkeypatch):
+    def report_error(errors: WriteBackErrors) -> None:
         errors.count += 1
 
     await volume.close()
     monkeypatch.setattr(PageCache, "is_clean", lambda cache, size_bytes: True)
     with monkeypatch.context() as patch:
-        patch.setattr(WriteBackErrors, "_poll", ask)
+        patch.setattr(WriteBackErrors, "_poll", report_error)
         later = FileVolume.open(tmp_path / "v.img", SIZE)
     for _ in range(2):
         await fails(later.flush(), 0)
@@ -192,7 +190,7 @@ async def test_an_error_from_before_the_start_is_heard_though_nothing_waits_to_b
     await later.close()
 
 
-async def test_a_volume_that_is_on_the_disk_has_no_flush_due(volume, tmp_path, monkeypatch):
+async def test_volume_with_a_clean_cache_needs_no_first_flush(volume, tmp_path, monkeypatch):
     await volume.write(0, PAGE)
     await volume.close()
     monkeypatch.setattr(PageCache, "is_clean", lambda cache, size_bytes: True)

@@ -1,4 +1,4 @@
-"""MemoryVolume against a plain array of bytes."""
+"""MemoryVolume, tested against a bytearray as the model."""
 
 import itertools
 
@@ -13,7 +13,7 @@ STEP = st.tuples(st.sampled_from(["write", "unmap"]), RANGE, st.integers(1, 255)
 
 
 @given(st.lists(STEP, max_size=20))
-async def test_it_behaves_like_an_array(steps):
+async def test_random_writes_and_unmaps_match_the_model(steps):
     volume = MemoryVolume(BLOCKS * 512)
     model, mapped = bytearray(BLOCKS * 512), [False] * BLOCKS
     for kind, (block, count), fill in steps:

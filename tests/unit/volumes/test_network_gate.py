@@ -1,4 +1,4 @@
-"""Requests to a server that answers when the test says so: with a coroutine and without, they fare alike."""
+"""The request gate of network volumes. The coroutine path and the callback path must behave alike."""
 
 import asyncio
 from typing import Any
@@ -10,11 +10,11 @@ from target.volumes.network_volume import DoneCallback, NetworkVolume, ServerLos
 
 
 class Gate(NetworkVolume):
-    """``asked`` has what answers each request that has reached the server."""
+    """A network volume whose ``requests`` queue holds the completion callback of each request sent to the server."""
 
     def __init__(self, *, at_once: bool) -> None:
         super().__init__("disk", "", 4096, 512)
-        self.asked: asyncio.Queue[DoneCallback] = asyncio.Queue()
+        self.requests: asyncio.Queue[DoneCallback] = asyncio.Queue()
         self.refuses = False
         self._at_once = at_once
         self.open_gate()
@@ -33,7 +33,7 @@ class Gate(NetworkVolume):
     def _begin(self, done: DoneCallback) -> None:
         if self.refuses:
             raise MediumFailure("EINVAL")
-        self.asked.put_nowait(done)
+        self.requests.put_nowait(done)
 
 
 @pytest.fixture(params=["coroutine", "callback"])
@@ -41,46 +41,46 @@ async def gate(request: pytest.FixtureRequest) -> Gate:
     return Gate(at_once=request.param == "callback")
 
 
-async def test_nothing_begins_before_what_was_given_up_has_ended(gate: Gate) -> None:
+async def test_no_request_starts_until_a_timed_out_one_has_completed(gate: Gate) -> None:
     gate.timeout_seconds = 0.01
     for _ in range(2):
         with pytest.raises(InTransition):
             await gate.request()
-    late = gate.asked.get_nowait()
-    assert gate.asked.empty() and not gate.idle.is_set()
+    late = gate.requests.get_nowait()
+    assert gate.requests.empty() and not gate.idle.is_set()
     gate.timeout_seconds = None
     waiting = gate.request()
     late("old")
-    (await gate.asked.get())("new")
+    (await gate.requests.get())("new")
     assert await waiting == "new" and gate.idle.is_set()
 
 
-async def test_each_request_is_given_up_at_its_own_time(gate: Gate) -> None:
+async def test_each_request_has_its_own_timeout(gate: Gate) -> None:
     requests = []
     for gate.timeout_seconds in (60.0, 0.2, 0.25):
         requests.append(gate.request())
-        await gate.asked.get()
-    patient, *others = requests
+        await gate.requests.get()
+    longest, *others = requests
     for request in others:
         with pytest.raises(InTransition):
             await request
-    assert not patient.done()
-    patient.cancel()
+    assert not longest.done()
+    longest.cancel()
 
 
-async def test_what_the_server_was_lost_over_is_made_again_unless_another_gateway_serves(gate: Gate) -> None:
+async def test_request_is_retried_after_a_disconnect_unless_in_standby(gate: Gate) -> None:
     request = gate.request()
-    (await gate.asked.get())(ServerLost("gone"))
+    (await gate.requests.get())(ServerLost("gone"))
     assert gate.disconnected.is_set() and gate.is_stalled
     gate.open_gate()
-    (await gate.asked.get())(ServerLost("gone again"))
+    (await gate.requests.get())(ServerLost("gone again"))
     gate.close_gate(InStandby)
     with pytest.raises(InStandby):
         await request
-    assert gate.asked.empty()
+    assert gate.requests.empty()
 
 
-async def test_a_request_that_cannot_be_sent_fails_alone(gate: Gate) -> None:
+async def test_send_error_fails_only_that_request(gate: Gate) -> None:
     gate.refuses = True
     with pytest.raises(MediumFailure):
         await gate.request()

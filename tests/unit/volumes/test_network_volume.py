@@ -1,4 +1,4 @@
-"""What volumes on other machines have in common, and what their configuration refuses."""
+"""Extents and configuration of network volumes (NBD and Ceph RBD)."""
 
 import pytest
 from hypothesis import given
@@ -13,18 +13,18 @@ from target.volumes.system_modules import import_system_module
 
 @given(st.lists(st.tuples(st.integers(0, 70), st.integers(1, 20))))
 def test_a_block_is_a_hole_only_if_no_byte_of_it_has_data(mapped: list[tuple[int, int]]) -> None:
-    told = [
+    blocks = [
         (at, each.is_mapped)
         for each in build_extents(8, 56, mapped, 4)
         for at in range(each.offset_bytes, each.offset_bytes + each.length_bytes, 4)
     ]
-    assert told == [
+    assert blocks == [
         (at, any(first < at + 4 and at < first + length for first, length in mapped)) for at in range(8, 56, 4)
     ]
 
 
 @pytest.mark.parametrize(
-    ("words", "line"),
+    ("options", "line"),
     [
         ("rbd=disk", "rbd must be POOL/IMAGE"),
         ("rbd=rbd/disk@monday", "rbd must be POOL/IMAGE"),
@@ -36,12 +36,12 @@ def test_a_block_is_a_hole_only_if_no_byte_of_it_has_data(mapped: list[tuple[int
         ("1G,ceph-user=iscsi", "require rbd="),
     ],
 )
-def test_what_such_a_volume_cannot_be(words: str, line: str) -> None:
+def test_invalid_network_volume_options_are_rejected(options: str, line: str) -> None:
     with pytest.raises(UserError, match=line):
-        parse_volume_option(words, 0)
+        parse_volume_option(options, 0)
 
 
-def test_a_state_directory_gives_it_no_file() -> None:
+def test_network_volume_gets_no_file_in_the_state_directory() -> None:
     text = (
         '[array]\niqn = "iqn.2026-11.org.example:a"\nstate_dir = "state"\n[[volumes]]\nname = "disk"\nrbd = "rbd/disk"'
     )

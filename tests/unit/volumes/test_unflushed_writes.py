@@ -1,4 +1,4 @@
-"""What a failing write-back may have lost is known: exactly while it is little, and never too little."""
+"""Tracking of the ranges that a write-back error may lose: exact for few writes, a superset for many."""
 
 from random import Random
 
@@ -20,7 +20,7 @@ def flush(writes: UnflushedWrites) -> None:
     writes.end_flush(writes.begin_flush())
 
 
-def test_what_was_written_since_the_last_flush_is_lost_until_it_is_written_anew_and_flushed():
+def test_unflushed_range_stays_lost_until_it_is_rewritten_and_flushed():
     writes = UnflushedWrites()
     writes.record_write(0, 4096)
     flush(writes)
@@ -29,7 +29,7 @@ def test_what_was_written_since_the_last_flush_is_lost_until_it_is_written_anew_
     writes.mark_all_lost(SIZE)
     assert writes.lost_ranges == [(8192, 4608)]
     flush(writes)
-    assert writes.lost_ranges == [(8192, 4608)]  # a flush alone brings nothing back
+    assert writes.lost_ranges == [(8192, 4608)]  # a flush alone does not recover the range
     writes.record_write(8192, 4096)
     assert writes.lost_ranges == [(8192, 4608)]
     flush(writes)
@@ -38,7 +38,7 @@ def test_what_was_written_since_the_last_flush_is_lost_until_it_is_written_anew_
     assert not writes.lost_ranges
 
 
-def test_flushes_that_overlap():
+def test_flush_covers_only_writes_from_before_it_began():
     writes = UnflushedWrites()
     writes.record_write(0, 512)
     first = writes.begin_flush()
@@ -46,15 +46,15 @@ def test_flushes_that_overlap():
     second = writes.begin_flush()
     writes.record_write(1024, 512)
     writes.end_flush(first)
-    writes.mark_all_lost(SIZE)  # told to the second
+    writes.mark_all_lost(SIZE)  # the second flush reports an error
     assert writes.lost_ranges == [(512, 1024)]
     writes.record_write(512, 1024)
-    writes.end_flush(second)  # which began before that was written
+    writes.end_flush(second)  # this flush began before the rewrite
     assert writes.lost_ranges == [(512, 1024)]
 
 
 @pytest.mark.parametrize("length", [4096, 3 * MIB, SIZE // 2])
-def test_many_writes_are_known_by_granules_that_cover_them(length):
+def test_many_writes_are_tracked_as_granules_that_cover_them(length):
     writes, random = UnflushedWrites(), Random(1)
     ranges = [(random.randrange((SIZE - length) // 512) * 512, length) for _ in range(3 * MAX_EXACT_RANGES)]
     for each in ranges:
@@ -65,8 +65,8 @@ def test_many_writes_are_known_by_granules_that_cover_them(length):
     assert sum(writes.lost_ranges[-1]) <= SIZE
 
 
-def test_a_volume_that_is_written_anew_from_end_to_end_has_lost_nothing():
-    """In so many pieces that nobody knows each of them."""
+def test_rewriting_the_whole_volume_clears_all_lost_ranges():
+    """There are too many writes to track each range exactly."""
     size, piece = 5 * MAX_EXACT_RANGES * 4096, 4096
     writes = UnflushedWrites()
     for _ in range(2):
@@ -79,7 +79,7 @@ def test_a_volume_that_is_written_anew_from_end_to_end_has_lost_nothing():
     assert not writes.lost_ranges
 
 
-def test_ranges_without_others():
+def test_subtract_ranges_matches_set_difference():
     random = Random(2)
     for _ in range(300):
         one, other = (

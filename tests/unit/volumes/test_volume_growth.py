@@ -1,4 +1,4 @@
-"""Volumes that become larger while they are served."""
+"""Online growth of volumes."""
 
 import errno
 import os
@@ -24,7 +24,7 @@ async def test_a_thin_file_grows_with_a_hole(tmp_path: Path) -> None:
     await volume.close()
 
 
-async def test_a_file_that_somebody_has_made_larger_is_not_touched(tmp_path: Path) -> None:
+async def test_file_enlarged_externally_is_adopted_by_grow(tmp_path: Path) -> None:
     volume = FileVolume.open(tmp_path / "v", MIB, create=True)
     os.truncate(tmp_path / "v", 3 * MIB)
     assert (volume.size_bytes, volume.file_bytes()) == (MIB, 3 * MIB)
@@ -33,14 +33,14 @@ async def test_a_file_that_somebody_has_made_larger_is_not_touched(tmp_path: Pat
     await volume.close()
 
 
-async def test_a_full_volume_has_the_space_when_it_has_grown(tmp_path: Path) -> None:
+async def test_fully_provisioned_volume_allocates_the_added_space(tmp_path: Path) -> None:
     volume = FileVolume.open(tmp_path / "v", MIB, create=True, thin=False)
     await volume.grow(2 * MIB)
     assert os.stat(tmp_path / "v").st_blocks * 512 >= 2 * MIB
     await volume.close()
 
 
-async def test_a_read_only_file_grows_only_by_itself(tmp_path: Path) -> None:
+async def test_read_only_volume_grows_only_if_its_file_already_has(tmp_path: Path) -> None:
     (tmp_path / "v").write_bytes(bytes(MIB))
     volume = FileVolume.open(tmp_path / "v", read_only=True)
     with pytest.raises(UserError, match="read-only"):
@@ -67,7 +67,9 @@ async def test_a_growth_that_fails_changes_nothing(tmp_path: Path, thin: bool, m
     await volume.close()
 
 
-async def test_a_growth_that_the_disk_has_no_space_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_growth_without_disk_space_fails_and_changes_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def no_space(descriptor: int, offset: int, length: int) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
@@ -79,7 +81,7 @@ async def test_a_growth_that_the_disk_has_no_space_for(tmp_path: Path, monkeypat
     await volume.close()
 
 
-async def test_memory_grows() -> None:
+async def test_memory_volume_grows_and_keeps_its_data() -> None:
     volume = MemoryVolume(MIB)
     await volume.write(MIB - 512, b"y" * 512)
     await volume.grow(2 * MIB)

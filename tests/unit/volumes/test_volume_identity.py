@@ -1,4 +1,4 @@
-"""The identity of a medium: drawn once, kept with its file, and no copy's."""
+"""Volume IDs: generated once, stored with the backing file, and unique among the served volumes."""
 
 import errno
 import os
@@ -22,8 +22,8 @@ async def identity_of(path, **options):
 
 
 @pytest.fixture(params=["attribute", "file beside it"])
-def place(request, monkeypatch):
-    """Where the identity is kept; the second as on a file system without extended attributes."""
+def id_location(request, monkeypatch):
+    """The location of the ID: an extended attribute or, on a file system without them, a sidecar file."""
 
     def unsupported(*_):
         raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
@@ -34,29 +34,29 @@ def place(request, monkeypatch):
     return request.param
 
 
-async def test_the_identity_lasts_however_the_path_is_spelled(tmp_path, monkeypatch, place):
-    drawn = await identity_of(tmp_path / "v.img")
+async def test_id_does_not_depend_on_the_spelling_of_the_path(tmp_path, monkeypatch, id_location):
+    generated = await identity_of(tmp_path / "v.img")
     (tmp_path / "link.img").symlink_to("v.img")
     monkeypatch.chdir(tmp_path)
     for path in (tmp_path / "v.img", "v.img", "./v.img", "link.img", tmp_path / ".." / tmp_path.name / "v.img"):
-        assert await identity_of(path) == drawn
-        assert await identity_of(path, read_only=True) == drawn
+        assert await identity_of(path) == generated
+        assert await identity_of(path, read_only=True) == generated
 
 
-async def test_two_files_have_two_identities_and_so_has_a_copy(tmp_path, place):
-    drawn = {await identity_of(tmp_path / "a.img"), await identity_of(tmp_path / "b.img")}
+async def test_other_files_and_plain_copies_get_new_ids(tmp_path, id_location):
+    generated = {await identity_of(tmp_path / "a.img"), await identity_of(tmp_path / "b.img")}
     shutil.copyfile(tmp_path / "a.img", tmp_path / "copy.img")
-    assert len(drawn | {await identity_of(tmp_path / "copy.img")}) == 3
+    assert len(generated | {await identity_of(tmp_path / "copy.img")}) == 3
 
 
-async def test_a_new_file_in_the_place_of_one_that_is_gone_is_another_medium(tmp_path, place):
-    drawn = await identity_of(tmp_path / "v.img")
+async def test_recreated_file_gets_a_new_id(tmp_path, id_location):
+    generated = await identity_of(tmp_path / "v.img")
     (tmp_path / "v.img").unlink()
-    assert await identity_of(tmp_path / "v.img") != drawn
+    assert await identity_of(tmp_path / "v.img") != generated
 
 
-async def test_the_identity_moves_with_the_file(tmp_path):
-    """So that two files whose names were exchanged are noticed."""
+async def test_id_follows_a_renamed_file(tmp_path):
+    """This detects two files whose names were swapped."""
     a, b = await identity_of(tmp_path / "a.img"), await identity_of(tmp_path / "b.img")
     (tmp_path / "a.img").rename(tmp_path / "x")
     (tmp_path / "b.img").rename(tmp_path / "a.img")
@@ -64,15 +64,15 @@ async def test_the_identity_moves_with_the_file(tmp_path):
     assert (await identity_of(tmp_path / "a.img"), await identity_of(tmp_path / "b.img")) == (b, a)
 
 
-async def test_a_file_that_had_none_gets_one(tmp_path, place):
-    """What a user has made."""
+async def test_existing_file_without_an_id_gets_one(tmp_path, id_location):
+    """Users can create backing files themselves."""
     (tmp_path / "old.img").write_bytes(bytes(SIZE))
-    drawn = await identity_of(tmp_path / "old.img", read_only=True)
-    assert await identity_of(tmp_path / "old.img") == drawn
+    generated = await identity_of(tmp_path / "old.img", read_only=True)
+    assert await identity_of(tmp_path / "old.img") == generated
 
 
-async def test_what_can_keep_none_is_known_by_its_place(tmp_path, monkeypatch):
-    """An image on a medium that nobody can write."""
+async def test_id_is_derived_from_the_path_if_it_cannot_be_stored(tmp_path, monkeypatch):
+    """This applies to an image on a read-only file system."""
 
     def read_only(*_, **__):
         raise OSError(errno.EROFS, os.strerror(errno.EROFS))
@@ -86,30 +86,30 @@ async def test_what_can_keep_none_is_known_by_its_place(tmp_path, monkeypatch):
     assert await identity_of("./a.iso", read_only=True) == a != await identity_of("b.iso", read_only=True)
 
 
-async def test_a_damaged_identity_is_told_with_its_mend(tmp_path, place):
+async def test_damaged_id_is_reported_with_the_command_that_removes_it(tmp_path, id_location):
     await identity_of(tmp_path / "v.img")
-    if place == "attribute":
+    if id_location == "attribute":
         os.setxattr(tmp_path / "v.img", kept.VOLUME_ID_XATTR, b"?")
-        mend = f"setfattr -x {kept.VOLUME_ID_XATTR} {tmp_path}/v.img"
+        fix = f"setfattr -x {kept.VOLUME_ID_XATTR} {tmp_path}/v.img"
     else:
         (tmp_path / "v.img.identity").write_text("?")
-        mend = f"rm {tmp_path}/v.img.identity"
-    with pytest.raises(UserError, match=mend):
+        fix = f"rm {tmp_path}/v.img.identity"
+    with pytest.raises(UserError, match=fix):
         await identity_of(tmp_path / "v.img")
 
 
 async def test_one_file_is_not_served_twice(tmp_path):
-    """A write-protected one could be."""
+    """The file lock does not prevent this for write-protected volumes."""
     identity = await identity_of(tmp_path / "a.img")
     (tmp_path / "link.img").symlink_to("a.img")
     with pytest.raises(UserError, match="are the same disk"):
         kept.check_unique_volume_ids((tmp_path / name, identity) for name in ("a.img", "link.img"))
 
 
-async def test_a_copy_with_its_identity_is_not_served_beside_its_original(tmp_path, place):
+async def test_copy_with_the_same_id_is_rejected_beside_its_original(tmp_path, id_location):
     original = await identity_of(tmp_path / "a.img")
     shutil.copyfile(tmp_path / "a.img", tmp_path / "copy.img")
-    if place == "attribute":  # as cp -a does
+    if id_location == "attribute":  # as cp -a does
         os.setxattr(tmp_path / "copy.img", kept.VOLUME_ID_XATTR, original.encode())
     else:
         shutil.copyfile(tmp_path / "a.img.identity", tmp_path / "copy.img.identity")

@@ -1,4 +1,4 @@
-"""WorkerThreads: results, failures, how many there are, and what is left after the end."""
+"""WorkerThreads: results, exceptions, the thread limit and shutdown."""
 
 import asyncio
 import threading
@@ -20,17 +20,17 @@ async def test_work_is_done_in_a_thread_and_its_result_comes_back(workers):
     assert await workers.run(threading.get_ident) != threading.get_ident()
 
 
-async def test_what_the_work_raises_is_raised_where_it_is_awaited(workers):
+async def test_exception_is_raised_in_the_awaiting_task(workers):
     with pytest.raises(ZeroDivisionError):
         await workers.run(lambda: 1 // 0)
     assert await workers.run(lambda: "next") == "next"
 
 
-async def test_threads_come_with_the_work_and_stay_under_the_limit(workers):
+async def test_threads_start_on_demand_up_to_the_limit(workers):
     assert len(workers) == 0
     for _ in range(5):
         await workers.run(int)
-    assert len(workers) == 1  # one after the other needs no second thread
+    assert len(workers) == 1  # sequential calls need only one thread
     gate = threading.Event()
     waiting = [workers.run(gate.wait) for _ in range(5)]
     begun = len(workers)
@@ -40,18 +40,18 @@ async def test_threads_come_with_the_work_and_stay_under_the_limit(workers):
 
 
 async def test_a_cancelled_wait_does_not_disturb_the_others(workers):
-    complaints: list[dict[str, object]] = []
-    asyncio.get_running_loop().set_exception_handler(lambda loop, context: complaints.append(context))
+    errors: list[dict[str, object]] = []
+    asyncio.get_running_loop().set_exception_handler(lambda loop, context: errors.append(context))
     gate = threading.Event()
-    given_up, waited_for = workers.run(gate.wait), workers.run(gate.wait)
-    given_up.cancel()
+    cancelled, waited_for = workers.run(gate.wait), workers.run(gate.wait)
+    cancelled.cancel()
     gate.set()
     assert await waited_for
     assert await workers.run(lambda: 5) == 5
-    assert not complaints
+    assert not errors
 
 
-async def test_shutting_down_waits_for_what_was_handed_over_and_refuses_more():
+async def test_shutdown_waits_for_queued_work_and_rejects_more():
     workers = WorkerThreads(1, "test")
     done: list[int] = []
     futures = [workers.run(partial(done.append, number)) for number in range(20)]
@@ -62,7 +62,7 @@ async def test_shutting_down_waits_for_what_was_handed_over_and_refuses_more():
         _ = workers.run(int)
 
 
-def test_a_loop_that_is_gone_stops_no_thread():
+def test_closed_event_loop_does_not_kill_a_worker():
     workers = WorkerThreads(1, "test")
     gate = threading.Event()
 

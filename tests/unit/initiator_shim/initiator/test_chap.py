@@ -1,4 +1,4 @@
-"""Our initiator's CHAP: against responses written by hand, and against the target's own login."""
+"""CHAP in the shim's initiator, tested against handwritten responses and against the target's login code."""
 
 from collections.abc import Callable
 
@@ -28,56 +28,56 @@ def login(chap: ChapCredentials | None) -> InitiatorLogin:
 
 
 class Exchange:
-    """The initiator's login and a target that says what the test wants."""
+    """An initiator login whose target responses are supplied by the test."""
 
     def __init__(self, chap: ChapCredentials | None = CREDENTIALS) -> None:
         self.login = login(chap)
         self.request: LoginRequestPdu | None = self.login.first_request()
 
     @property
-    def said(self) -> dict[str, str]:
+    def sent_keys(self) -> dict[str, str]:
         assert self.request is not None
         return parse_text(self.request.data)
 
-    def hear(self, pairs: dict[str, str], *, transit: bool = False) -> dict[str, str]:
+    def respond(self, pairs: dict[str, str], *, transit: bool = False) -> dict[str, str]:
         pdu = LoginResponsePdu(transit=transit, nsg=OPERATIONAL if transit else 0, data=format_text(pairs))
         self.request = self.login.receive(pdu)
-        return self.said
+        return self.sent_keys
 
 
 @pytest.mark.parametrize(
     ("chap", "method"), [(None, "None"), (CREDENTIALS, "CHAP,None"), (BOTH, "CHAP")], ids=["none", "one way", "mutual"]
 )
-def test_methods_that_are_offered(chap: ChapCredentials | None, method: str) -> None:
-    """Who wants the target's proof cannot do without authentication."""
-    assert Exchange(chap).said["AuthMethod"] == method
+def test_offered_auth_methods_follow_the_credentials(chap: ChapCredentials | None, method: str) -> None:
+    """With mutual CHAP, the initiator must not offer AuthMethod=None."""
+    assert Exchange(chap).sent_keys["AuthMethod"] == method
 
 
-def test_one_way() -> None:
+def test_one_way_chap_login_succeeds() -> None:
     exchange = Exchange()
-    assert exchange.hear({"AuthMethod": "CHAP"}) == {"CHAP_A": "8,7,6,5"}
+    assert exchange.respond({"AuthMethod": "CHAP"}) == {"CHAP_A": "8,7,6,5"}
     assert exchange.request is not None and not exchange.request.transit
     expected = response("7", 200, SECRET, bytes(range(32)))
-    assert exchange.hear(CHALLENGE) == {"CHAP_N": USER, "CHAP_R": expected}
+    assert exchange.respond(CHALLENGE) == {"CHAP_N": USER, "CHAP_R": expected}
     assert exchange.request.transit and exchange.request.csg == Stage.SECURITY_NEGOTIATION
-    assert "HeaderDigest" in exchange.hear({}, transit=True)
+    assert "HeaderDigest" in exchange.respond({}, transit=True)
 
 
-def test_mutual() -> None:
+def test_mutual_chap_login_succeeds() -> None:
     exchange = Exchange(BOTH)
-    exchange.hear({"AuthMethod": "CHAP"})
-    said = exchange.hear(CHALLENGE)
-    assert (said["CHAP_I"], said["CHAP_C"]) == ("17", "0x" + "11" * 32)
-    proof = {"CHAP_N": TARGET_USER, "CHAP_R": response("7", 17, TARGET_SECRET, b"\x11" * 32)}
-    assert "HeaderDigest" in exchange.hear(proof, transit=True)
+    exchange.respond({"AuthMethod": "CHAP"})
+    sent_keys = exchange.respond(CHALLENGE)
+    assert (sent_keys["CHAP_I"], sent_keys["CHAP_C"]) == ("17", "0x" + "11" * 32)
+    target_keys = {"CHAP_N": TARGET_USER, "CHAP_R": response("7", 17, TARGET_SECRET, b"\x11" * 32)}
+    assert "HeaderDigest" in exchange.respond(target_keys, transit=True)
 
 
-def test_a_target_that_wants_no_proof_gets_none() -> None:
-    assert "CHAP_A" not in Exchange().hear({"AuthMethod": "None"}, transit=True)
+def test_chap_is_skipped_if_the_target_chooses_none() -> None:
+    assert "CHAP_A" not in Exchange().respond({"AuthMethod": "None"}, transit=True)
 
 
 @pytest.mark.parametrize(
-    "proof",
+    "target_keys",
     [
         {"CHAP_N": TARGET_USER, "CHAP_R": "0x" + "00" * 32},
         {"CHAP_N": "another", "CHAP_R": response("7", 17, TARGET_SECRET, b"\x11" * 32)},
@@ -86,23 +86,23 @@ def test_a_target_that_wants_no_proof_gets_none() -> None:
         {},
     ],
 )
-def test_a_target_that_does_not_prove_itself(proof: dict[str, str]) -> None:
+def test_wrong_or_missing_mutual_response_is_rejected(target_keys: dict[str, str]) -> None:
     exchange = Exchange(BOTH)
-    exchange.hear({"AuthMethod": "CHAP"})
-    exchange.hear(CHALLENGE)
+    exchange.respond({"AuthMethod": "CHAP"})
+    exchange.respond(CHALLENGE)
     with pytest.raises(TargetNotTrusted):
-        exchange.hear(proof, transit=True)
+        exchange.respond(target_keys, transit=True)
 
 
-def test_a_target_that_leaves_out_chap_after_choosing_it() -> None:
+def test_target_that_skips_chap_after_choosing_it_is_rejected() -> None:
     exchange = Exchange()
     with pytest.raises(TargetNotTrusted):
-        exchange.hear({"AuthMethod": "CHAP"}, transit=True)
+        exchange.respond({"AuthMethod": "CHAP"}, transit=True)
 
 
-def test_a_target_that_ends_the_stage_without_a_method() -> None:
+def test_mutual_chap_fails_if_the_target_chooses_no_method() -> None:
     with pytest.raises(TargetNotTrusted):
-        Exchange(BOTH).hear({}, transit=True)
+        Exchange(BOTH).respond({}, transit=True)
 
 
 @pytest.mark.parametrize(
@@ -119,36 +119,36 @@ def test_a_target_that_ends_the_stage_without_a_method() -> None:
         {"CHAP_N": "too early"},
     ],
 )
-def test_malformed_challenges(change: dict[str, str]) -> None:
+def test_malformed_challenge_is_a_protocol_error(change: dict[str, str]) -> None:
     exchange = Exchange()
-    exchange.hear({"AuthMethod": "CHAP"})
+    exchange.respond({"AuthMethod": "CHAP"})
     with pytest.raises(RemoteProtocolError, match="CHAP"):
-        exchange.hear({**CHALLENGE, **change})
+        exchange.respond({**CHALLENGE, **change})
 
 
-def test_keys_that_are_not_due() -> None:
+def test_unexpected_chap_keys_are_a_protocol_error() -> None:
     with pytest.raises(RemoteProtocolError, match="CHAP was not negotiated"):
-        Exchange(None).hear(CHALLENGE)
+        Exchange(None).respond(CHALLENGE)
     exchange = Exchange()
-    exchange.hear({"AuthMethod": "CHAP"})
-    exchange.hear(CHALLENGE)
+    exchange.respond({"AuthMethod": "CHAP"})
+    exchange.respond(CHALLENGE)
     with pytest.raises(RemoteProtocolError, match="out of sequence"):
-        exchange.hear(CHALLENGE)
+        exchange.respond(CHALLENGE)
 
 
-def test_a_target_cannot_choose_what_was_not_offered() -> None:
+def test_auth_method_that_was_not_offered_is_a_protocol_error() -> None:
     with pytest.raises(RemoteProtocolError, match="chose AuthMethod"):
-        Exchange(BOTH).hear({"AuthMethod": "None"}, transit=True)
+        Exchange(BOTH).respond({"AuthMethod": "None"}, transit=True)
 
 
-def test_credentials_with_one_secret_for_both_or_half_a_target() -> None:
+def test_shared_secret_or_missing_target_secret_is_rejected() -> None:
     with pytest.raises(UserError, match="must differ from the initiator's"):
         ChapCredentials(USER, Secret(SECRET), TARGET_USER, Secret(SECRET))
     with pytest.raises(UserError, match="name and its secret"):
         ChapCredentials(USER, Secret(SECRET), TARGET_USER)
 
 
-# --------------------------------------------------------------------------------------------- against our own target
+# ---- against pairvol's target
 
 
 def log_in(chap: ChapCredentials | None, access: AccessControl) -> NegotiatedParameters:
@@ -168,11 +168,11 @@ def log_in(chap: ChapCredentials | None, access: AccessControl) -> NegotiatedPar
 @pytest.mark.parametrize(
     ("chap", "rule"), [(CREDENTIALS, ONE_WAY), (CREDENTIALS, MUTUAL), (BOTH, MUTUAL)], ids=["1:1", "1:mutual", "mutual"]
 )
-def test_our_two_ends_agree(chap: ChapCredentials, rule: object) -> None:
+def test_login_to_our_target_succeeds_with_matching_credentials(chap: ChapCredentials, rule: object) -> None:
     assert log_in(chap, control(rule)).tsih == 3  # type: ignore[arg-type]
 
 
-def test_credentials_do_no_harm_where_nobody_asks() -> None:
+def test_login_with_credentials_succeeds_if_the_target_requires_none() -> None:
     assert log_in(CREDENTIALS, AccessControl()).tsih == 3
 
 
@@ -183,9 +183,11 @@ def test_credentials_do_no_harm_where_nobody_asks() -> None:
         (ChapCredentials(USER, Secret(b"some other secret")), control),
         (ChapCredentials("jim", Secret(SECRET)), control),
         (BOTH, control),  # the rule has no mutual secret
-        (BOTH, AccessControl),  # mutual CHAP was wanted, and the target does without
+        (BOTH, AccessControl),  # the initiator requires mutual CHAP, but the target has no CHAP
     ],
 )
-def test_our_two_ends_refuse(chap: ChapCredentials | None, access: Callable[[], AccessControl]) -> None:
+def test_login_to_our_target_fails_with_mismatched_credentials(
+    chap: ChapCredentials | None, access: Callable[[], AccessControl]
+) -> None:
     with pytest.raises(LoginRefused, match="authentication failure"):
         log_in(chap, access())

@@ -1,4 +1,4 @@
-"""The initiator session against PDUs written by hand."""
+"""The initiator's session state machine, tested against handwritten PDUs."""
 
 from dataclasses import dataclass, field, replace
 from typing import TypeVar
@@ -134,7 +134,7 @@ def failure(events: list[Event]) -> Exception:
 # ---- login
 
 
-def test_two_stages_of_login() -> None:
+def test_login_passes_through_the_security_and_operational_stages() -> None:
     bench = Bench()
     first = bench.sent_one(LoginRequestPdu)
     assert (first.csg, first.nsg, first.transit, first.isid) == (0, 1, True, PARAMETERS.isid)
@@ -153,7 +153,7 @@ def test_two_stages_of_login() -> None:
     assert held.target_max_recv_data_segment_length == 512
 
 
-def test_a_continued_answer_is_asked_for() -> None:
+def test_continued_login_response_is_fetched_with_an_empty_request() -> None:
     bench = Bench()
     bench.sent()
     bench.receive(login_response({"AuthMethod": "None"}, Stage.SECURITY_NEGOTIATION, stat_sn=0))
@@ -176,25 +176,25 @@ def test_a_key_that_the_target_offers_is_answered() -> None:
 
 
 @pytest.mark.parametrize("status", [LoginStatus.AUTHENTICATION_FAILURE, LoginStatus.NOT_FOUND, 0x0399])
-def test_a_refused_login_says_why(status: int) -> None:
+def test_refused_login_reports_its_status(status: int) -> None:
     error = failure(Bench().receive(login_response({}, stat_sn=0, status=status)))
     assert isinstance(error, LoginRefused) and error.status == status
 
 
-def test_a_redirection_says_where() -> None:
+def test_login_redirection_reports_the_new_address() -> None:
     moved = login_response({"TargetAddress": "10.0.0.2:3260,1"}, stat_sn=0, status=LoginStatus.TARGET_MOVED_PERMANENTLY)
     error = failure(Bench().receive(moved))
     assert isinstance(error, LoginRedirected) and error.address == "10.0.0.2:3260"
 
 
-def test_a_choice_that_was_not_offered_is_a_broken_target() -> None:
+def test_digest_that_was_not_offered_ends_the_session() -> None:
     bench = Bench()
     bench.receive(login_response({"AuthMethod": "None"}, Stage.SECURITY_NEGOTIATION, stat_sn=0))
     error = failure(bench.receive(login_response({"HeaderDigest": "CRC32C"}, stat_sn=1)))
     assert isinstance(error, SessionLost) and "HeaderDigest" in str(error)
 
 
-def test_silence_at_login_ends_the_session() -> None:
+def test_login_timeout_ends_the_session() -> None:
     bench = Bench()
     assert bench.session.next_deadline() == 5.0
     assert bench.at(4.9) == []
@@ -202,7 +202,7 @@ def test_silence_at_login_ends_the_session() -> None:
     assert bench.session.next_deadline() is None
 
 
-def test_digests_hold_for_a_pdu_right_behind_the_last_response() -> None:
+def test_digests_apply_to_the_first_pdu_after_login() -> None:
     parameters = replace(PARAMETERS, header_digest="CRC32C", data_digest="CRC32C")
     bench = Bench(InitiatorSession(parameters, 5.0))
     bench.receive(login_response({"AuthMethod": "None"}, Stage.SECURITY_NEGOTIATION, stat_sn=0))
@@ -218,7 +218,7 @@ def test_digests_hold_for_a_pdu_right_behind_the_last_response() -> None:
 # ---- commands and data
 
 
-def test_a_read_in_several_segments(bench: Bench) -> None:
+def test_read_is_reassembled_from_several_data_in_pdus(bench: Bench) -> None:
     itt = bench.command(b"\x28" + bytes(9), data_in_length=1000)
     sent = bench.sent_one(ScsiCommandPdu)
     assert (sent.read, sent.write, sent.expected_data_transfer_length, sent.cmd_sn) == (True, False, 1000, 1)
@@ -263,7 +263,9 @@ def test_a_write_sends_immediate_then_unsolicited_then_solicited_data(bench: Ben
     ("initial_r2t", "immediate", "sizes"),
     [("Yes", "Yes", [512]), ("Yes", "No", [0]), ("No", "No", [0, 512, 512]), ("No", "Yes", [512, 512])],
 )
-def test_what_is_sent_unasked(initial_r2t: str, immediate: str, sizes: list[int]) -> None:
+def test_unsolicited_data_follows_initial_r2t_and_immediate_data(
+    initial_r2t: str, immediate: str, sizes: list[int]
+) -> None:
     parameters = replace(PARAMETERS, initial_r2t=initial_r2t == "Yes", immediate_data=immediate == "Yes")
     bench = Bench(InitiatorSession(parameters, 5.0)).log_in({"InitialR2T": initial_r2t, "ImmediateData": immediate})
     bench.command(b"\x2a" + bytes(9), data_out=bytes(2048))
@@ -278,7 +280,7 @@ def test_commands_wait_for_the_window() -> None:
     assert [p.cmd_sn for p in bench.sent() if isinstance(p, ScsiCommandPdu)] == [1, 2]
     bench.receive(good(itts[0], 2, max_cmd_sn=3))
     assert bench.sent_one(ScsiCommandPdu).itt == itts[2]
-    bench.receive(good(itts[1], 3, max_cmd_sn=1))  # a smaller MaxCmdSN is ignored (§4.2.2.1)
+    bench.receive(good(itts[1], 3, max_cmd_sn=1))  # a smaller MaxCmdSN is ignored (RFC 7143 §4.2.2.1)
     assert bench.sent() == []
     bench.receive(NopInPdu(stat_sn=4, exp_cmd_sn=4, max_cmd_sn=9))
     assert bench.sent_one(ScsiCommandPdu).itt == itts[3]
@@ -292,7 +294,7 @@ def test_bidirectional_commands_are_refused(bench: Bench) -> None:
 # ---- timeouts and task management
 
 
-def test_a_late_command_is_aborted_and_its_late_words_ignored(bench: Bench) -> None:
+def test_timed_out_command_is_aborted_and_its_late_pdus_are_ignored(bench: Bench) -> None:
     itt = bench.command(data_in_length=512)
     bench.sent()
     assert bench.session.next_deadline() == 10
@@ -321,7 +323,7 @@ def test_an_unanswered_abort_ends_the_session(bench: Bench) -> None:
     assert isinstance(failure(bench.at(deadline)), SessionLost)
 
 
-def test_task_management(bench: Bench) -> None:
+def test_lu_reset_is_sent_as_an_immediate_request_and_completes(bench: Bench) -> None:
     itt = bench.session.task_management(TaskFunction.LOGICAL_UNIT_RESET, 5, RESERVED_TAG, 10)
     sent = bench.sent_one(TaskManagementRequestPdu)
     assert (sent.function, sent.lun[1], sent.immediate, sent.cmd_sn) == (5, 5, True, 1)
@@ -330,7 +332,7 @@ def test_task_management(bench: Bench) -> None:
     ]
 
 
-# ---- the rest of full feature
+# ---- other PDUs of the full feature phase
 
 
 def test_a_ping_of_the_target_is_answered(bench: Bench) -> None:
@@ -339,7 +341,7 @@ def test_a_ping_of_the_target_is_answered(bench: Bench) -> None:
     assert (pong.itt, pong.ttt, pong.immediate) == (RESERVED_TAG, 0x55, True)
 
 
-def test_silence_is_pinged_and_then_given_up() -> None:
+def test_idle_session_sends_a_keepalive_and_ends_if_it_is_unanswered() -> None:
     bench = Bench(InitiatorSession(PARAMETERS, 5.0, keepalive=2.0)).log_in()
     assert bench.session.next_deadline() == 2.0
     assert bench.at(2.0) == []
@@ -353,7 +355,7 @@ def test_silence_is_pinged_and_then_given_up() -> None:
     assert isinstance(events[-1], Ended) and "keepalive ping timed out" in str(events[-1].error)
 
 
-def test_a_text_answer_in_parts(bench: Bench) -> None:
+def test_continued_text_response_is_reassembled(bench: Bench) -> None:
     itt = bench.session.send_text({"SendTargets": "All"}, 10)
     assert bytes(bench.sent_one(TextRequestPdu).data) == b"SendTargets=All\0"
     part = TextResponsePdu(final=False, cont=True, itt=itt, ttt=9, stat_sn=2, max_cmd_sn=32, data=b"TargetName=a\0Targ")
@@ -363,7 +365,7 @@ def test_a_text_answer_in_parts(bench: Bench) -> None:
     assert bench.receive(last) == [Completed(itt, [("TargetName", "a"), ("TargetAddress", "h:1,1")])]
 
 
-def test_logout(bench: Bench) -> None:
+def test_logout_response_completes_the_logout(bench: Bench) -> None:
     itt = bench.session.logout(10)
     assert bench.receive(LogoutResponsePdu(itt=itt, stat_sn=2, max_cmd_sn=32)) == [Completed(itt, 0)]
 
@@ -382,7 +384,7 @@ def test_target_failure_is_not_a_scsi_status(bench: Bench) -> None:
     assert isinstance(failure(events), CommandRejected)
 
 
-def test_the_end_of_the_connection_fails_everything_once(bench: Bench) -> None:
+def test_connection_loss_fails_each_request_once(bench: Bench) -> None:
     itts = {bench.command(), bench.command(), bench.session.ping(10)}
     events = bench.session.connection_lost("cable cut")
     assert {event.itt for event in events if isinstance(event, Failed)} == itts
@@ -392,8 +394,8 @@ def test_the_end_of_the_connection_fails_everything_once(bench: Bench) -> None:
         bench.command()
 
 
-def test_a_target_that_asks_us_to_log_out(bench: Bench) -> None:
-    """What is under way ends first, nothing new is begun, then comes the Logout (RFC 7143 §11.9.1, event 1)."""
+def test_logout_request_from_the_target_drains_commands_then_logs_out(bench: Bench) -> None:
+    """RFC 7143 §11.9.1, event 1. No new command may start in the meantime."""
     itt = bench.command()
     bench.sent()
     assert bench.receive(AsyncMessagePdu(async_event=1, parameter3=5, stat_sn=2, max_cmd_sn=32)) == []
@@ -409,14 +411,14 @@ def test_a_target_that_asks_us_to_log_out(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("event", [2, 3])
-def test_a_target_that_wants_us_gone(bench: Bench, event: int) -> None:
+def test_async_message_that_drops_the_connection_ends_the_session(bench: Bench, event: int) -> None:
     assert isinstance(failure(bench.receive(AsyncMessagePdu(async_event=event, stat_sn=2, max_cmd_sn=32))), SessionLost)
 
 
 BROKEN = {
     "status lost": lambda itt: [good(itt, 9)],
     "unknown task": lambda itt: [good(itt + 1, 2)],
-    "data for nobody": lambda itt: [DataInPdu(itt=itt + 1, data=b"x", max_cmd_sn=32)],
+    "data for an unknown task": lambda itt: [DataInPdu(itt=itt + 1, data=b"x", max_cmd_sn=32)],
     "data out of order": lambda itt: [DataInPdu(itt=itt, buffer_offset=4, data=b"x", max_cmd_sn=32)],
     "too much data": lambda itt: [DataInPdu(itt=itt, data=bytes(513), max_cmd_sn=32)],
     "R2T for a read": lambda itt: [R2TPdu(itt=itt, desired_data_transfer_length=1, max_cmd_sn=32)],
@@ -433,7 +435,7 @@ def test_a_target_that_breaks_the_protocol_ends_the_session(bench: Bench, pdus) 
     assert bench.session.has_ended
 
 
-def test_bytes_of_any_kind_never_raise(bench: Bench) -> None:
+def test_garbage_input_never_raises(bench: Bench) -> None:
     for value in range(256):
         fresh = Bench().log_in()
         fresh.session.receive_data(bytes((value,)) * 48 + bytes(1000), 0.0)

@@ -1,4 +1,4 @@
-"""What ``pairctl array`` shows of a report."""
+"""The output of ``pairctl array``."""
 
 from dataclasses import replace
 
@@ -14,7 +14,7 @@ REPORT = ArrayReport(
 )  # fmt: skip
 
 
-def test_totals() -> None:
+def test_first_report_shows_totals() -> None:
     assert format_array_report(REPORT) == [
         "iqn.example:array  serial 30095, version 0.1.0, up 1:01:01",
         "",
@@ -31,7 +31,7 @@ def test_a_second_report_shows_rates() -> None:
     assert "100/s, 1.0 MiB/s  0/s, 0 B/s" in format_array_report(later, REPORT)[3]
 
 
-def test_over_the_wire() -> None:
+def test_report_round_trips_and_malformed_input_is_rejected() -> None:
     assert ArrayReport.decode(REPORT.encode()) == REPORT
     with pytest.raises(ValueError, match="malformed array report"):
         ArrayReport.decode(b'{"name": "x"}')

@@ -1,4 +1,4 @@
-"""Command lines of CCI as operators type them, and its columns as their scripts cut them."""
+"""Compatibility with Hitachi CCI: the command lines that operators type and the columns that their scripts parse."""
 
 from dataclasses import replace
 
@@ -31,12 +31,12 @@ OWN = PairStatus(
         "horctakeover -g dgrp0 -IH1",
     ],
 )
-def test_lines_that_are_typed_today(line: str) -> None:
-    program, *words = line.split()
-    assert parse_arguments(words, program).group == "dgrp0"
+def test_common_cci_command_line_is_accepted(line: str) -> None:
+    program, *arguments = line.split()
+    assert parse_arguments(arguments, program).group == "dgrp0"
 
 
-def test_an_instance_stands_for_an_array(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cci_instance_number_selects_the_array(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PAIRCTL_ARRAY_0", "iscsi://192.0.2.1")
     monkeypatch.setenv("PAIRCTL_ARRAY", "iscsi://192.0.2.9")
     assert parse_arguments(["-IH0"], "pairdisplay").array == "iscsi://192.0.2.1"
@@ -46,7 +46,7 @@ def test_an_instance_stands_for_an_array(monkeypatch: pytest.MonkeyPatch) -> Non
     assert parse_arguments(["-a", "iscsi://192.0.2.7"], "pairdisplay").array == "iscsi://192.0.2.7"
 
 
-def test_columns_between_spaces() -> None:
+def test_cli_table_has_space_separated_cci_columns() -> None:
     head, own, other = format_cli_table([PairUnit(1, OWN)], "cx", local=False).splitlines()
     assert head.split() == "Group PairVol L/R Port# TID LU Seq# LDEV# P/S Status Fence % P-LDEV# M".split()
     assert own.split() == "dgrp0 data0 L CL1-A-1 0 1 30095 46 P-VOL PSUS NEVER 97 47 -".split()
@@ -68,7 +68,7 @@ def test_columns_between_spaces() -> None:
         (PairRole.S_VOL, PairState.PSUE, FenceLevel.NEVER, StatusFlag.NONE, 225),
     ],
 )
-def test_whether_an_s_vol_is_current(
+def test_currency_check_passes_only_for_a_current_s_vol(
     role: PairRole, state: PairState, fence: FenceLevel, flags: StatusFlag, number: int
 ) -> None:
     assert check_currency(replace(OWN, role=role, state=state, fence=fence, flags=flags))[0] == number

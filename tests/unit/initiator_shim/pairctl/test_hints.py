@@ -1,4 +1,4 @@
-"""The order that ``pairctl status`` gives for a suspended pair, whatever is wrong with its halves."""
+"""The resync command that ``pairctl status`` suggests for a suspended pair, for each combination of replica faults."""
 
 import re
 from itertools import product
@@ -22,21 +22,23 @@ def accepted(record: PairRecord, side: Side, *, force: bool) -> bool:
     return True
 
 
-async def test_the_array_accepts_it_and_it_forces_only_where_nothing_else_is() -> None:
+async def test_suggested_resync_is_accepted_and_uses_force_only_if_required() -> None:
     pair = Pair()
     await pair.start()
     await pair.mirror()
-    mirroring = pair.a.replica.record
-    for lost, turned_back, equal, source in product(SOME, SOME, (True, False), (Side.P_VOL, Side.S_VOL)):
-        epoch = PairEpoch(mirroring.committed.epoch, P, PairState.PAIR if equal else PairState.COPY, source)
-        record = PairRecord(epoch, PairState.PSUE, was_in_sync=equal, rolled_back=turned_back, disk_failed=lost)
-        free = {side for side in (Side.P_VOL, Side.S_VOL) if accepted(record, side, force=False)}
+    original = pair.a.replica.record
+    for disk_failed, rolled_back, in_sync, source in product(SOME, SOME, (True, False), (Side.P_VOL, Side.S_VOL)):
+        epoch = PairEpoch(original.committed.epoch, P, PairState.PAIR if in_sync else PairState.COPY, source)
+        record = PairRecord(
+            epoch, PairState.PSUE, was_in_sync=in_sync, rolled_back=rolled_back, disk_failed=disk_failed
+        )
+        unforced = {side for side in (Side.P_VOL, Side.S_VOL) if accepted(record, side, force=False)}
         for site in (pair.a, pair.b):
             site.replica.set_record(record)
-            order = resync_hint(site.control.status())
-            named = {{"p": Side.P_VOL, "s": Side.S_VOL}[side] for side in re.findall("--good ([ps])", order)}
-            assert ("--force" in order) is not bool(free), (record, order)
-            assert named == free or (not free and all(accepted(record, side, force=True) for side in named))
+            hint = resync_hint(site.control.status())
+            named = {{"p": Side.P_VOL, "s": Side.S_VOL}[side] for side in re.findall("--good ([ps])", hint)}
+            assert ("--force" in hint) is not bool(unforced), (record, hint)
+            assert named == unforced or (not unforced and all(accepted(record, side, force=True) for side in named))
     for site in (pair.a, pair.b):
-        site.replica.set_record(mirroring)
+        site.replica.set_record(original)
     await pair.stop()

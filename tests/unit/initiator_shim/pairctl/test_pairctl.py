@@ -1,4 +1,4 @@
-"""What pairctl shows and takes, without an array."""
+"""pairctl's argument parsing, output and exit codes, tested without an array."""
 
 import io
 import json
@@ -52,7 +52,7 @@ S_VOL = replace(
     P_VOL, role=PairRole.S_VOL, ldev=11, peer_ldev=10, serial="30096", peer_serial="30095",
     flags=LINKED | StatusFlag.S_VOL_WRITABLE,
 )  # fmt: skip
-CUT_OFF = replace(P_VOL, state=PairState.PSUE, flags=StatusFlag.CONFIGURED, peer_ldev=0)
+DISCONNECTED = replace(P_VOL, state=PairState.PSUE, flags=StatusFlag.CONFIGURED, peer_ldev=0)
 UNPAIRED = replace(P_VOL, role=PairRole.SMPL, state=PairState.SMPL)
 
 
@@ -60,7 +60,7 @@ def rows(*units: PairUnit) -> list[list[str]]:
     return [line.split() for line in format_pair_table(units).splitlines()]
 
 
-def test_the_table_has_pairdisplays_form() -> None:
+def test_table_has_the_format_of_pairdisplay() -> None:
     assert format_pair_table([PairUnit(1, P_VOL)]) == (
         "Group PairVol(L/R) (Port#,TID, LU),Seq#,LDEV#.P/S,Status,Fence, %,P-LDEV# M\n"
         "qgrp  quorum0(L)   (CL1-A-1,0, 1)30095    10.P-VOL PSUS DATA  , 100    11 -\n"
@@ -68,24 +68,24 @@ def test_the_table_has_pairdisplays_form() -> None:
     )
 
 
-def test_a_longer_name_moves_the_columns_together() -> None:
+def test_long_pair_name_keeps_the_columns_aligned() -> None:
     lines = format_pair_table([PairUnit(0, P_VOL), PairUnit(1, replace(P_VOL, pair_name="a" * 20))]).splitlines()
     assert len({line.index("(CL1-A") for line in lines[1:]} | {lines[0].index("(Port#")}) == 1
 
 
-def test_an_s_vol_shows_its_p_vol_on_the_right() -> None:
+def test_s_vol_lists_its_p_vol_as_the_remote_volume() -> None:
     _, left, right = rows(PairUnit(1, S_VOL))
     assert "11.S-VOL" in left and "SSUS" in left and left[-1] == "W"
     assert "10.P-VOL" in right and "PSUS" in right and right[-1] == "-"
 
 
-def test_without_a_link_the_other_half_is_not_guessed() -> None:
-    _, left, right = rows(PairUnit(1, CUT_OFF))
+def test_peer_state_is_not_inferred_while_the_link_is_down() -> None:
+    _, left, right = rows(PairUnit(1, DISCONNECTED))
     assert left[4:] == ["10.P-VOL", "PSUE", "DATA", ",", "100", "-", "-"]
     assert right[4:] == ["-.S-VOL", "----", "DATA", ",", "-", "10", "-"]
-    _, left, right = rows(PairUnit(1, replace(CUT_OFF, role=PairRole.SMPL, state=PairState.SMPL)))
+    _, left, right = rows(PairUnit(1, replace(DISCONNECTED, role=PairRole.SMPL, state=PairState.SMPL)))
     assert "10.SMPL" in left and "-.----" in right, "it may be paired there"
-    assert as_json(PairUnit(1, CUT_OFF))["peer_ldev"] is None
+    assert as_json(PairUnit(1, DISCONNECTED))["peer_ldev"] is None
     assert as_json(PairUnit(1, P_VOL))["peer_ldev"] == 11
 
 
@@ -100,21 +100,23 @@ DOWN = "quorum0: the link to array 30096 is down"
         (PairUnit(1, P_VOL, S_VOL), [], True, []),
         (PairUnit(1, P_VOL), [], True, ["quorum0: the --peer array has no such pair", IMPLIED]),
         (
-            PairUnit(1, CUT_OFF), [], False,
+            PairUnit(1, DISCONNECTED), [], False,
             [f"{DOWN}, or the pair is not configured there", f"{IMPLIED}; use --peer to query the peer"],
         ),
-        (PairUnit(1, CUT_OFF, S_VOL), [], True, [DOWN]),
+        (PairUnit(1, DISCONNECTED, S_VOL), [], True, [DOWN]),
         (
-            PairUnit(1, CUT_OFF), [PairUnit(2, P_VOL)], False,
+            PairUnit(1, DISCONNECTED), [PairUnit(2, P_VOL)], False,
             ["quorum0: the pair is not configured at array 30096", f"{IMPLIED}; use --peer to query the peer"],
         ),
         (
-            PairUnit(1, CUT_OFF, S_VOL), [PairUnit(2, P_VOL)], True,
+            PairUnit(1, DISCONNECTED, S_VOL), [PairUnit(2, P_VOL)], True,
             ["quorum0: the pair is not yet connected at array 30096"],
         ),
     ],
 )  # fmt: skip
-def test_remarks(unit: PairUnit, others: list[PairUnit], peer_asked: bool, lines: list[str]) -> None:
+def test_remarks_explain_inferred_or_missing_peer_status(
+    unit: PairUnit, others: list[PairUnit], peer_asked: bool, lines: list[str]
+) -> None:
     assert format_remarks([unit], [unit, *others], peer_asked=peer_asked).splitlines() == lines
 
 
@@ -122,12 +124,12 @@ def test_no_remarks_on_no_pairs() -> None:
     assert format_remarks([], [], peer_asked=False) == ""
 
 
-def test_what_is_implied_is_said_once() -> None:
+def test_remark_on_inferred_lines_is_printed_once() -> None:
     units = [PairUnit(1, P_VOL), PairUnit(2, P_VOL)]
     assert format_remarks(units, units, peer_asked=False).count("\n") == 1
 
 
-SAY_ALL = (
+REFUSALS_WITHOUT_HINT = (
     Refusal.NOT_QUORUM,
     Refusal.ALREADY_PAIRED,
     Refusal.GROUP_DIVIDED,
@@ -136,10 +138,10 @@ SAY_ALL = (
     Refusal.IS_P_VOL,
     Refusal.IS_S_VOL,
 )
-"""Their words are enough, or there is nothing to do."""
+"""Refusals without a hint: their text is sufficient, or the operator has nothing to do."""
 
 
-def test_a_refusal_that_asks_for_the_good_side_names_the_option() -> None:
+def test_hint_names_the_good_option_if_a_resync_source_is_required() -> None:
     for refusal in (Refusal.SUSPENDED_BY_ERROR, Refusal.BOTH_WRITTEN):
         assert refusal_hint("resync", refusal) == " (--good p or --good s)"
         assert refusal_hint("split", refusal) == " (resync --good p or --good s)"
@@ -148,25 +150,27 @@ def test_a_refusal_that_asks_for_the_good_side_names_the_option() -> None:
 
 
 @pytest.mark.parametrize("verb", ["resync", "split", "verify"])
-def test_a_good_side_is_not_asked_for_in_vain(verb: str) -> None:
-    """While the link is down, naming it would only be refused in turn."""
-    mend = ", once array 30096 is reachable: the link to it is down"
-    said = refusal_hint(verb, Refusal.SUSPENDED_BY_ERROR, CUT_OFF)
-    assert "--good p or --good s)" in said and said.endswith(mend)
-    known = replace(CUT_OFF, flags=CUT_OFF.flags | StatusFlag.S_VOL_INCONSISTENT)
-    assert refusal_hint(verb, Refusal.SUSPENDED_BY_ERROR, known).endswith(mend)
-    assert mend not in refusal_hint(verb, Refusal.SUSPENDED_BY_ERROR, replace(CUT_OFF, flags=LINKED))
+def test_resync_hint_mentions_that_the_link_is_down(verb: str) -> None:
+    """While the link is down, a resync with --good would also be rejected."""
+    advice = ", once array 30096 is reachable: the link to it is down"
+    hint = refusal_hint(verb, Refusal.SUSPENDED_BY_ERROR, DISCONNECTED)
+    assert "--good p or --good s)" in hint and hint.endswith(advice)
+    known = replace(DISCONNECTED, flags=DISCONNECTED.flags | StatusFlag.S_VOL_INCONSISTENT)
+    assert refusal_hint(verb, Refusal.SUSPENDED_BY_ERROR, known).endswith(advice)
+    assert advice not in refusal_hint(verb, Refusal.SUSPENDED_BY_ERROR, replace(DISCONNECTED, flags=LINKED))
 
 
-BROKE_OFF = replace(P_VOL, state=PairState.PSUE, flags=P_VOL.flags | StatusFlag.P_VOL_INCONSISTENT)
+INTERRUPTED_COPY = replace(P_VOL, state=PairState.PSUE, flags=P_VOL.flags | StatusFlag.P_VOL_INCONSISTENT)
 
 
-def test_a_side_named_in_vain_is_answered_with_the_other_one() -> None:
+def test_hint_names_the_complete_replica_after_an_interrupted_copy() -> None:
     for refusal in (Refusal.INCOMPLETE, Refusal.SUSPENDED_BY_ERROR):
-        said = refusal_hint("resync", refusal, BROKE_OFF)
-        assert said.startswith(" (--good s;") and "--good p --force" in said
+        hint = refusal_hint("resync", refusal, INTERRUPTED_COPY)
+        assert hint.startswith(" (--good s;") and "--good p --force" in hint
     assert "specify the resync source" not in Refusal.INCOMPLETE.text
-    assert format_remarks([PairUnit(1, BROKE_OFF)], [PairUnit(1, BROKE_OFF)], peer_asked=False).splitlines()[0] == (
+    assert format_remarks(
+        [PairUnit(1, INTERRUPTED_COPY)], [PairUnit(1, INTERRUPTED_COPY)], peer_asked=False
+    ).splitlines()[0] == (
         "quorum0: inconsistent: a copy was interrupted, and only the S-VOL has complete data; resync --good s"
     )
 
@@ -180,7 +184,7 @@ def test_a_side_named_in_vain_is_answered_with_the_other_one() -> None:
         (S_VOL, StatusFlag.PEER_ROLLED_BACK, "s", "30095"),
     ],
 )
-def test_a_half_that_was_turned_back_is_remarked_with_the_mend(
+def test_rolled_back_replica_is_reported_with_the_resync_command(
     status: PairStatus, flag: StatusFlag, side: str, serial: str
 ) -> None:
     unit = PairUnit(1, replace(status, flags=status.flags | flag))
@@ -190,33 +194,33 @@ def test_a_half_that_was_turned_back_is_remarked_with_the_mend(
 
 
 @pytest.mark.parametrize("verb", ["create", "split", "resync", "delete", "takeover", "verify"])
-@pytest.mark.parametrize("refusal", [each for each in Refusal if each not in SAY_ALL])
-def test_every_refusal_says_what_to_do_next(refusal: Refusal, verb: str) -> None:
-    said = refusal_hint(verb, refusal, P_VOL)
-    assert said and "{" not in said and not said.endswith(".")
+@pytest.mark.parametrize("refusal", [each for each in Refusal if each not in REFUSALS_WITHOUT_HINT])
+def test_every_other_refusal_has_a_well_formed_hint(refusal: Refusal, verb: str) -> None:
+    hint = refusal_hint(verb, refusal, P_VOL)
+    assert hint and "{" not in hint and not hint.endswith(".")
 
 
-def test_takeover_says_how_to_name_the_good_side() -> None:
+def test_takeover_in_psue_explains_how_to_specify_the_resync_source() -> None:
     with pytest.raises(TakeoverImpossible) as error:
         plan_takeover(replace(P_VOL, state=PairState.PSUE), force=False)
     assert str(error.value).endswith("specify the resync source (resync --good p or --good s)")
 
 
-def test_the_other_arrays_own_word_comes_first() -> None:
+def test_status_reported_by_the_peer_overrides_the_inferred_status() -> None:
     _, _, right = rows(PairUnit(1, P_VOL, replace(S_VOL, state=PairState.PSUE)))
     assert "PSUE" in right
 
 
-def test_an_unpaired_volume() -> None:
+def test_unpaired_volume_is_shown_as_smpl_on_both_arrays() -> None:
     _, left, right = rows(PairUnit(1, UNPAIRED))
     assert "10.SMPL" in left and "11.SMPL" in right
 
 
-def test_no_pairs() -> None:
+def test_empty_table_prints_that_no_pairs_are_configured() -> None:
     assert format_pair_table([]) == "no pairs are configured at this array\n"
 
 
-def test_owners() -> None:
+def test_owner_line_shows_the_quorum_owner_or_the_arbiter() -> None:
     owned = replace(P_VOL, owner=OWNER, owner_serial="30096")
     assert format_owners([PairUnit(1, P_VOL)]) == "quorum0: epoch 4, no owner\n"
     assert (
@@ -230,7 +234,7 @@ def test_owners() -> None:
     )
 
 
-def test_json_can_be_read_back() -> None:
+def test_json_output_contains_pair_owner_and_peer() -> None:
     unit = PairUnit(1, replace(P_VOL, owner=OWNER, owner_serial="30095"), S_VOL)
     data = json.loads(json.dumps(as_json(unit)))
     assert (data["pair"], data["role"], data["state"], data["epoch"], data["fence"]) == (
@@ -242,7 +246,7 @@ def test_json_can_be_read_back() -> None:
     assert data["peer"]["role"] == "S-VOL"
 
 
-def test_a_name_is_a_pair_or_a_group() -> None:
+def test_name_selects_a_pair_or_a_group() -> None:
     units = [PairUnit(lun, replace(P_VOL, pair_name=f"p{lun}", group_name="g")) for lun in (0, 1)]
     assert select_by_name(units, "p1") == [units[1]]
     assert select_by_name(units, "g") == units
@@ -250,7 +254,7 @@ def test_a_name_is_a_pair_or_a_group() -> None:
         select_by_name(units, "other")
 
 
-def test_states() -> None:
+def test_state_names_are_parsed_and_unknown_ones_rejected() -> None:
     assert parse_state("pair") is PairState.PAIR
     assert parse_state("SSUS") is PairState.PSUS
     with pytest.raises(UserError, match="SMPL, COPY, PAIR"):
@@ -268,7 +272,7 @@ def test_states() -> None:
         (None, 221),
     ],
 )
-def test_ccis_error_numbers(refusal: Refusal | None, number: int) -> None:
+def test_refusal_maps_to_its_cci_exit_code(refusal: Refusal | None, number: int) -> None:
     assert refusal_exit_code(refusal) == number
 
 
@@ -301,7 +305,7 @@ def test_ccis_error_numbers(refusal: Refusal | None, number: int) -> None:
         ("pairresync -g g -swapp --peer iscsi://b", PairControlOut(PairOut.SWAP_RESYNC)),
     ],
 )
-def test_verbs(arguments: str, command: PairControlOut) -> None:
+def test_command_line_builds_the_pair_control_command(arguments: str, command: PairControlOut) -> None:
     assert build_pair_command(argument_parser().parse_args(arguments.split())) == command
 
 
@@ -316,7 +320,7 @@ def test_verbs(arguments: str, command: PairControlOut) -> None:
         ("-a iscsi://a status -a iscsi://b", "iscsi://b", 10.0),
     ],
 )
-def test_the_array_may_be_named_before_or_behind_the_verb(arguments: str, array: str, timeout: float) -> None:
+def test_global_options_are_accepted_before_or_after_the_verb(arguments: str, array: str, timeout: float) -> None:
     given = argument_parser().parse_args(arguments.split())
     assert (given.array, given.timeout_seconds) == (array, timeout)
 
@@ -330,18 +334,18 @@ def test_the_array_may_be_named_before_or_behind_the_verb(arguments: str, array:
         (PairOut.DELETE, {PairState.SMPL}),
     ],
 )
-def test_goals(verb: PairOut, reached: set[PairState]) -> None:
+def test_target_states_depend_on_the_verb(verb: PairOut, reached: set[PairState]) -> None:
     assert {s for s in PairState if is_in_target_state(PairControlOut(verb), replace(P_VOL, state=s))} == reached
 
 
-def test_a_program_may_be_called_by_a_verbs_name() -> None:
+def test_program_name_can_select_the_verb() -> None:
     assert parse_arguments(["-g", "g", "-S"], "/usr/bin/pairsplit").verb == "split"
     assert parse_arguments(["pairvolchk", "p", "-ss"], "pairctl").with_state
     assert parse_arguments(["p"], "horctakeover").verb == "takeover"
     assert parse_arguments(["status"], "/opt/pairctl.py").verb == "display"
 
 
-def test_a_group_a_pair_of_it_or_a_pair() -> None:
+def test_g_and_d_options_select_a_group_or_a_pair() -> None:
     units = [PairUnit(lun, replace(P_VOL, pair_name=f"p{lun}", group_name="g" if lun else "")) for lun in (0, 1, 2)]
     assert select_group(units, "g", None) == units[1:]
     assert select_group(units, "g", "p1") == [units[1]]
@@ -367,82 +371,86 @@ def test_a_group_a_pair_of_it_or_a_pair() -> None:
         ([(PairRole.S_VOL, PairState.PAIR), (PairRole.P_VOL, PairState.PAIR)], 236, 236),
     ],
 )
-def test_volchk(roles_and_states: list[tuple[PairRole, PairState]], plain: int, with_state: int) -> None:
+def test_volchk_exit_code_encodes_role_and_state(
+    roles_and_states: list[tuple[PairRole, PairState]], plain: int, with_state: int
+) -> None:
     statuses = [replace(P_VOL, role=role, state=state) for role, state in roles_and_states]
     assert volchk_exit_code(statuses, with_state=False) == plain
     assert volchk_exit_code(statuses, with_state=True) == with_state
 
 
 @pytest.mark.parametrize(
-    ("status", "force", "way", "result"),
+    ("status", "force", "method", "result"),
     [
         (P_VOL, False, TakeoverMethod.NONE, 0),
-        (replace(CUT_OFF, fence=FenceLevel.NEVER), False, TakeoverMethod.NONE, 0),
+        (replace(DISCONNECTED, fence=FenceLevel.NEVER), False, TakeoverMethod.NONE, 0),
         (S_VOL, False, TakeoverMethod.SWAP, 1),
         (replace(S_VOL, state=PairState.PAIR), False, TakeoverMethod.SPLIT_AND_SWAP, 1),
-        (replace(CUT_OFF, role=PairRole.S_VOL), True, TakeoverMethod.FORCE, 2),
-        (CUT_OFF, True, TakeoverMethod.FORCE, 4),
+        (replace(DISCONNECTED, role=PairRole.S_VOL), True, TakeoverMethod.FORCE, 2),
+        (DISCONNECTED, True, TakeoverMethod.FORCE, 4),
     ],
 )
-def test_takeover_plans(status: PairStatus, force: bool, way: TakeoverMethod, result: int) -> None:
-    assert plan_takeover(status, force=force) == TakeoverPlan(way, TakeoverResult(result))
+def test_takeover_method_follows_role_state_and_link(
+    status: PairStatus, force: bool, method: TakeoverMethod, result: int
+) -> None:
+    assert plan_takeover(status, force=force) == TakeoverPlan(method, TakeoverResult(result))
 
 
 @pytest.mark.parametrize(
     ("status", "force", "number"),
     [
         (UNPAIRED, True, 228),
-        (CUT_OFF, False, 228),
+        (DISCONNECTED, False, 228),
         (replace(P_VOL, state=PairState.PSUE), True, 228),
-        (replace(CUT_OFF, role=PairRole.S_VOL), False, 225),
+        (replace(DISCONNECTED, role=PairRole.S_VOL), False, 225),
         (replace(S_VOL, state=PairState.COPY), True, 225),
         (replace(S_VOL, state=PairState.PSUE), True, 225),
         (replace(S_VOL, state=PairState.PAIR, owner=OWNER, owner_serial="30095"), True, 228),
     ],
 )
-def test_takeovers_that_cannot_be(status: PairStatus, force: bool, number: int) -> None:
+def test_impossible_takeover_raises_with_its_exit_code(status: PairStatus, force: bool, number: int) -> None:
     with pytest.raises(TakeoverImpossible) as error:
         plan_takeover(status, force=force)
     assert error.value.exit_code == number
 
 
-def test_takeover_numbers() -> None:
+def test_takeover_refusal_maps_to_its_cci_exit_code() -> None:
     assert takeover_exit_code(Refusal.BOTH_WRITTEN) == 223
     assert takeover_exit_code(Refusal.OUTDATED) == 225
     assert takeover_exit_code(Refusal.PEER_REACHABLE) == 228
     assert takeover_exit_code(Refusal.NO_VOTE) == takeover_exit_code(None) == 221
 
 
-def test_what_a_forced_takeover_left_is_remarked() -> None:
-    outdated = replace(S_VOL, flags=S_VOL.flags | StatusFlag.SUPERSEDED | StatusFlag.SPLIT_BRAIN)
-    text = format_remarks([PairUnit(1, outdated, P_VOL)], [], peer_asked=True)
+def test_superseded_replica_and_split_brain_are_reported() -> None:
+    superseded = replace(S_VOL, flags=S_VOL.flags | StatusFlag.SUPERSEDED | StatusFlag.SPLIT_BRAIN)
+    text = format_remarks([PairUnit(1, superseded, P_VOL)], [], peer_asked=True)
     assert text == (
         "quorum0: superseded: array 30095 took over without this replica\n"
         "quorum0: SPLIT BRAIN: each replica has data that the other lacks: resync --good p or --good s\n"
     )
-    assert as_json(PairUnit(1, outdated))["split_brain"] is True
+    assert as_json(PairUnit(1, superseded))["split_brain"] is True
 
 
-def test_hosts_that_know_another_disk_are_counted_at_their_array() -> None:
+def test_stale_lun_sessions_are_reported_for_their_array() -> None:
     text = format_remarks([PairUnit(1, P_VOL, replace(S_VOL, stale_lun_sessions=2))], [], peer_asked=True)
     assert text.startswith(f"quorum0: at array {S_VOL.serial} 2 host sessions have a stale LUN mapping")
     text = format_remarks([PairUnit(1, replace(P_VOL, stale_lun_sessions=1), S_VOL)], [], peer_asked=True)
     assert text.startswith(f"quorum0: at array {P_VOL.serial} 1 host session has a stale LUN mapping")
 
 
-def test_the_half_that_lost_writes_is_named() -> None:
+def test_failed_disk_is_reported_with_the_resync_command() -> None:
     lost = replace(S_VOL, flags=S_VOL.flags | StatusFlag.DISK_FAILED)
     text = format_remarks([PairUnit(1, lost, P_VOL)], [], peer_asked=True)
-    mend = "has lost writes; fix the disk, then resync --good"
-    assert text == f"quorum0: disk failed: the S-VOL at array {S_VOL.serial} {mend} p\n"
+    advice = "has lost writes; fix the disk, then resync --good"
+    assert text == f"quorum0: disk failed: the S-VOL at array {S_VOL.serial} {advice} p\n"
     assert as_json(PairUnit(1, lost))["disk_failed"] is True
     lost = replace(S_VOL, flags=S_VOL.flags | StatusFlag.PEER_DISK_FAILED)
     text = format_remarks([PairUnit(1, lost, P_VOL)], [], peer_asked=True)
-    assert text == f"quorum0: disk failed: the P-VOL at array {P_VOL.serial} {mend} s\n"
+    assert text == f"quorum0: disk failed: the P-VOL at array {P_VOL.serial} {advice} s\n"
 
 
 @pytest.mark.parametrize(
-    ("flags", "order"),
+    ("flags", "command"),
     [
         (StatusFlag.DISK_FAILED | StatusFlag.P_VOL_INCONSISTENT, "resync --good s"),
         (
@@ -454,13 +462,13 @@ def test_the_half_that_lost_writes_is_named() -> None:
         (StatusFlag.DISK_FAILED | StatusFlag.ROLLED_BACK, "resync --good s"),
     ],
 )
-def test_whatever_is_wrong_with_the_halves_there_is_one_order(flags: StatusFlag, order: str) -> None:
+def test_hints_for_combined_faults_agree_on_one_resync_command(flags: StatusFlag, command: str) -> None:
     status = replace(P_VOL, state=PairState.PSUE, flags=P_VOL.flags | flags)
-    orders = {line[line.index("resync") :] for line in recovery_hints(status)}
-    assert len(orders) == 1 and orders.pop().startswith(order)
+    commands = {line[line.index("resync") :] for line in recovery_hints(status)}
+    assert len(commands) == 1 and commands.pop().startswith(command)
 
 
-def test_the_bad_side_named_good_is_answered_with_the_other_one() -> None:
+def test_hint_names_a_valid_source_after_a_disk_failure() -> None:
     lost = replace(P_VOL, state=PairState.PSUE, flags=P_VOL.flags | StatusFlag.DISK_FAILED)
     assert refusal_hint("resync", Refusal.OUTDATED, lost).startswith(" (--good s; --good p --force")
     incomplete = replace(lost, flags=lost.flags | StatusFlag.S_VOL_INCONSISTENT)
@@ -468,22 +476,24 @@ def test_the_bad_side_named_good_is_answered_with_the_other_one() -> None:
         assert refusal_hint("resync", refusal, incomplete).startswith(" (resync --good p --force")
 
 
-def test_two_forced_takeovers_are_not_sent_to_a_resync_that_is_refused() -> None:
-    apart = replace(CUT_OFF, flags=StatusFlag.CONFIGURED | StatusFlag.PEER_SUPERSEDED | StatusFlag.SPLIT_BRAIN)
-    for peer in (None, apart):
-        text = format_remarks([PairUnit(1, apart, peer)], [], peer_asked=True)
+def test_hint_after_two_forced_takeovers_is_to_recreate_the_pair() -> None:
+    partitioned = replace(
+        DISCONNECTED, flags=StatusFlag.CONFIGURED | StatusFlag.PEER_SUPERSEDED | StatusFlag.SPLIT_BRAIN
+    )
+    for peer in (None, partitioned):
+        text = format_remarks([PairUnit(1, partitioned, peer)], [], peer_asked=True)
         assert "(this deletes the pair on both and keeps the data), then create" in text
         assert (
             "if array 30096 shows its replica as superseded, resync --good p or --good s once the arrays reconnect"
             in text
         )
-    outdated = replace(S_VOL, flags=StatusFlag.CONFIGURED | StatusFlag.SUPERSEDED | StatusFlag.SPLIT_BRAIN)
-    text = format_remarks([PairUnit(1, apart, outdated)], [], peer_asked=True)
+    superseded = replace(S_VOL, flags=StatusFlag.CONFIGURED | StatusFlag.SUPERSEDED | StatusFlag.SPLIT_BRAIN)
+    text = format_remarks([PairUnit(1, partitioned, superseded)], [], peer_asked=True)
     assert text.endswith("lacks: resync --good p or --good s\n")
 
 
 @pytest.mark.parametrize("verb", ["delete", "split"])
-def test_by_force_does_not_mean_at_this_array_alone(verb: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_explains_both_effects_of_a_forced_delete(verb: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         main([verb, "--help"])
     help_text = " ".join(capsys.readouterr().out.split())
@@ -491,7 +501,7 @@ def test_by_force_does_not_mean_at_this_array_alone(verb: str, capsys: pytest.Ca
     assert "if the peer is unreachable, delete the pair on this array only" in help_text
 
 
-def test_progress_of_a_copy() -> None:
+def test_copy_progress_shows_bar_rate_and_remaining_time() -> None:
     copy = replace(P_VOL, state=PairState.COPY, copy_percent=50, differing_bytes=8 << 20)
     progress = CopyProgress()
     assert progress.format_lines([PairUnit(1, copy)], 10.0) == [
@@ -518,7 +528,7 @@ VERIFIED = replace(
 )
 
 
-def test_copies_and_comparisons_are_shown() -> None:
+def test_copy_and_verify_progress_is_shown() -> None:
     units = [PairUnit(1, status) for status in (RUNNING, VERIFIED, P_VOL)]
     assert format_copy_details(units).splitlines() == [
         "quorum0: copy_rate 20.0 MiB/s; verify running: 25 % compared, 64.0 KiB in regions that differ, 1.0 MiB/s,"
@@ -537,7 +547,7 @@ def test_copies_and_comparisons_are_shown() -> None:
     assert [is_copying_or_verifying([unit]) for unit in units] == [True, False, False]
 
 
-def test_copies_and_comparisons_in_json() -> None:
+def test_copy_and_verify_progress_is_in_the_json_output() -> None:
     pair = as_json(PairUnit(1, RUNNING))
     assert (pair["copy_rate"], pair["bytes_per_second"], pair["seconds_left"]) == (20 << 20, 1 << 20, 12)
     assert pair["verify"] == {
@@ -547,12 +557,12 @@ def test_copies_and_comparisons_in_json() -> None:
     assert plain["copy_rate"] is plain["seconds_left"] is plain["verify"] is None
 
 
-def test_outcomes_of_a_comparison() -> None:
+def test_verify_result_maps_to_exit_code_and_message() -> None:
     equal = replace(VERIFIED, verified_bytes=16 << 20, verify_differing_bytes=0, verify_busy_bytes=0)
     assert verify_outcome(equal) == (0, "quorum0: 16.0 MiB compared, equal")
     number, text = verify_outcome(VERIFIED)
     assert number == 225 and "64.0 KiB in regions that differ, 1.0 MiB skipped (being written)" in text
-    for state in (VerifyState.ABORTED, VerifyState.NONE):  # or the array was restarted meanwhile
+    for state in (VerifyState.ABORTED, VerifyState.NONE):  # NONE: the array restarted during the verify
         assert verify_outcome(replace(VERIFIED, verify=state))[0] == 228
 
 
@@ -602,8 +612,8 @@ def test_every_flag_has_help(capsys: pytest.CaptureFixture[str]) -> None:
     ],
 )
 def test_user_errors_are_one_line(arguments: list[str], message: str, capsys: pytest.CaptureFixture[str]) -> None:
-    answering = {"volchk", "evtwait", "takeover"} & set(arguments)
-    assert main(arguments) == (242 if answering else 2)
+    exit_code_is_result = {"volchk", "evtwait", "takeover"} & set(arguments)
+    assert main(arguments) == (242 if exit_code_is_result else 2)
     error = capsys.readouterr().err
     assert error.startswith("pairctl: ") and message in error and error.count("\n") == 1
 
@@ -611,7 +621,7 @@ def test_user_errors_are_one_line(arguments: list[str], message: str, capsys: py
 @pytest.mark.parametrize(
     "arguments", ["volchk p --bogus", "--bogus volchk p", "evtwait p", "takeover p --timeout-seconds x"]
 )
-def test_wrong_arguments_are_no_answer(arguments: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_usage_error_exits_242_if_the_exit_code_is_a_result(arguments: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as exited:
         main(arguments.split())
     assert exited.value.code == 242
@@ -630,7 +640,9 @@ def test_wrong_arguments_are_no_answer(arguments: str, capsys: pytest.CaptureFix
         ("--timeout-seconds nan takeover p", 242),
     ],
 )
-def test_what_is_no_span_of_time(arguments: str, status: int, capsys: pytest.CaptureFixture[str]) -> None:
+def test_negative_or_non_finite_duration_is_rejected(
+    arguments: str, status: int, capsys: pytest.CaptureFixture[str]
+) -> None:
     with pytest.raises(SystemExit) as exited:
         main(arguments.split())
     assert exited.value.code == status
@@ -638,25 +650,25 @@ def test_what_is_no_span_of_time(arguments: str, status: int, capsys: pytest.Cap
 
 
 @pytest.mark.parametrize(("tag", "port"), [("", 1), (",t,0x2", 2), (",t,0x00fF", 255)])
-def test_the_owner_is_named_with_its_portal_group(tag: str, port: int) -> None:
+def test_owner_option_accepts_a_portal_group_tag(tag: str, port: int) -> None:
     assert _parse_owner("iqn.x,i,0x800000000001" + tag) == ITNexus("iqn.x", bytes.fromhex("800000000001"), port)
 
 
-def test_the_owner_is_named_by_its_initiator_name_alone() -> None:
+def test_owner_option_accepts_a_bare_initiator_name() -> None:
     assert _parse_owner("iqn.x") == ITNexus("iqn.x", bytes(6))
 
 
-def test_a_takeover_by_force_asks_for_the_name(
+def test_forced_takeover_prompts_for_confirmation(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    words = ["-a", "iscsi://127.0.0.1:1", "takeover", "-g", "g", "--force"]
+    arguments = ["-a", "iscsi://127.0.0.1:1", "takeover", "-g", "g", "--force"]
     for typed, outcome in (("no\n", "is not confirmed"), ("", "is not confirmed"), ("g\n", "cannot connect")):
         monkeypatch.setattr("sys.stdin", io.StringIO(typed))
-        assert main(words) == 242
+        assert main(arguments) == 242
         assert outcome in capsys.readouterr().err
 
 
-def test_an_array_that_hangs_up_is_named(capsys: pytest.CaptureFixture[str]) -> None:
+def test_closed_connection_error_names_the_array(capsys: pytest.CaptureFixture[str]) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = "{}:{}".format(*server.getsockname())
         hang_up = threading.Thread(target=lambda: server.accept()[0].close())

@@ -1,4 +1,4 @@
-"""CHAP passes the relay to the byte, however its text is cut into PDUs (RFC 7143 §6.2)."""
+"""The relay forwards CHAP text unchanged, however it is split across PDUs (RFC 7143 §6.2)."""
 
 from collections.abc import Sequence
 from itertools import pairwise
@@ -20,7 +20,7 @@ PROOF = {"CHAP_N": "joe = user", "CHAP_R": "0bQUJDREVG", "CHAP_I": "0", "CHAP_C"
 
 
 class RelayedLogin:
-    """A relay whose two sides are connected; each method answers what came out at the other side."""
+    """A relay during login. Each method sends text from one side and returns the text that reaches the other side."""
 
     def __init__(self) -> None:
         self.relay = Relay("127.0.0.1:3261")
@@ -45,7 +45,7 @@ def _text(stream: PduStream, buffers: Sequence[Buffer]) -> bytes:
     return bytes(pdu.data)
 
 
-def test_a_mutual_exchange() -> None:
+def test_mutual_chap_exchange_passes_unchanged() -> None:
     login = RelayedLogin()
     for text in (format_text({"CHAP_A": "8,7,6,5"}), format_text(PROOF)):
         assert login.from_host(text) == text
@@ -55,7 +55,7 @@ def test_a_mutual_exchange() -> None:
 
 
 @given(cuts=st.lists(st.integers(1, 2200), max_size=4), host=st.booleans())
-def test_cut_anywhere(cuts: list[int], host: bool) -> None:
+def test_text_split_at_any_offset_passes_unchanged(cuts: list[int], host: bool) -> None:
     login = RelayedLogin()
     text = format_text(PROOF if host else CHALLENGE)
     send = login.from_host if host else login.from_array
@@ -66,5 +66,5 @@ def test_cut_anywhere(cuts: list[int], host: bool) -> None:
 
 
 @pytest.mark.parametrize("text", [b"CHAP_R=0x\0", b"CHAP_C=\0", b"CHAP_N=\xff\xfe\0", b"CHAP_R=0x00", b"CHAP_A\0"])
-def test_what_is_malformed_is_for_the_array_to_judge(text: bytes) -> None:
+def test_malformed_chap_text_is_forwarded_to_the_array(text: bytes) -> None:
     assert RelayedLogin().from_host(text) == text

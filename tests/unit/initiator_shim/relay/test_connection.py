@@ -1,6 +1,4 @@
-"""The sockets around a relay: nothing lost or without bound when one side reads slowly, and both sides in memory shared
-with all others.
-"""
+"""The relay's socket layer: backpressure, splicing, and the receive buffer that all connections share."""
 
 import asyncio
 import logging
@@ -31,13 +29,13 @@ from storage_model.standards.iscsi_stream import EncodablePdu
 from storage_model.volume import Buffer
 from tests.support.relay_bench import HOST_NAME, RESERVE_6, TARGET, login_request, login_response, wire
 
-WELCOME = login_response({"TargetPortalGroupTag": "1"})
+LOGIN_SUCCESS = login_response({"TargetPortalGroupTag": "1"})
 SEGMENT = 1 << 18
 STREAM_BYTES = 64 << 20
-MEMORY_MAX = 1 << 20  # in user space; a kernel's socket buffers are its own
+MEMORY_MAX = 1 << 20  # bytes in user space, excluding the kernel's socket buffers
 
 
-class CountingPassage(SplicePipe):
+class CountingSplicePipe(SplicePipe):
     moved = 0
 
     def splice(self, source: int, target: int, count: int, left_over: Callable[[bytes], None]) -> int:
@@ -48,11 +46,11 @@ class CountingPassage(SplicePipe):
 
 @dataclass
 class Portal:
-    """What a connection asks of its owner; it dials the array and leaves decisions to the test."""
+    """A fake portal that connects to the array and leaves arbitration decisions to the test."""
 
     array: Address = field(default_factory=lambda: Address("127.0.0.1", 0))
     receive_buffer: memoryview = field(default_factory=lambda: memoryview(bytearray(1 << 16)))
-    splice_pipe: "CountingPassage" = field(default_factory=lambda: CountingPassage())
+    splice_pipe: "CountingSplicePipe" = field(default_factory=lambda: CountingSplicePipe())
     connections: list[RelayedConnection] = field(default_factory=list)
     events: list[Event] = field(default_factory=list)
     dialling: set[asyncio.Task[None]] = field(default_factory=set)
@@ -64,7 +62,7 @@ class Portal:
         return self.connections[-1].host_side
 
     def admit(self, connection: RelayedConnection) -> None:
-        """There is room."""
+        """Admit every connection."""
 
     def admit_session(self, connection: RelayedConnection) -> str:
         return self.refusal
@@ -83,7 +81,7 @@ class Portal:
 
 @dataclass
 class End:
-    """One peer's socket."""
+    """The host's or the array's end of a connection."""
 
     reader: asyncio.StreamReader
     writer: asyncio.StreamWriter
@@ -109,9 +107,12 @@ class Relayed:
         self.arriving.put_nowait(self.ends[-1])
 
     async def log_in(
-        self, answer: LoginResponsePdu = WELCOME, heard: LoginResponsePdu = WELCOME
+        self, answer: LoginResponsePdu = LOGIN_SUCCESS, expected: LoginResponsePdu = LOGIN_SUCCESS
     ) -> tuple[End, End, RelayedConnection]:
-        """The host's and the array's end. The array says ``answer``, and the host hears ``heard``."""
+        """Log in and return the host's end, the array's end and the relayed connection.
+
+        The array sends ``answer``, and the host must receive ``expected``.
+        """
         host = End(*await asyncio.open_connection("127.0.0.1", self.port, limit=1 << 16))
         self.ends.append(host)
         login = wire(login_request({"InitiatorName": HOST_NAME, "TargetName": TARGET}))
@@ -119,7 +120,7 @@ class Relayed:
         array = await self.arriving.get()
         assert await array.receive(len(login)) == login
         await array.send(wire(answer))
-        assert await host.receive(len(wire(heard))) == wire(heard)
+        assert await host.receive(len(wire(expected))) == wire(expected)
         return host, array, self.portal.connections[-1]
 
 
@@ -149,7 +150,7 @@ def written_but_not_sent(connection: RelayedConnection) -> int:
     return sum(side.transport.get_write_buffer_size() for side in sides if side.transport is not None)
 
 
-async def test_a_host_without_a_place_is_told_the_status_instead_of_the_arrays_welcome(
+async def test_login_over_the_session_limit_fails_with_out_of_resources(
     relayed: Relayed, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -163,7 +164,7 @@ async def test_a_host_without_a_place_is_told_the_status_instead_of_the_arrays_w
 
 
 @pytest.mark.parametrize("from_array", [True, False], ids=["array to host", "host to array"])
-async def test_a_side_that_does_not_read_stops_the_other(relayed: Relayed, from_array: bool) -> None:
+async def test_slow_reader_applies_backpressure_to_the_sender(relayed: Relayed, from_array: bool) -> None:
     host, array, connection = await relayed.log_in()
     source, sink = (array, host) if from_array else (host, array)
     pdu = DataInPdu(itt=1, data=bytes(range(256)) * (SEGMENT // 256))
@@ -179,9 +180,7 @@ async def test_a_side_that_does_not_read_stops_the_other(relayed: Relayed, from_
 
 
 @pytest.mark.parametrize("from_array", [True, False], ids=["array to host", "host to array"])
-async def test_long_segments_pass_inside_the_kernel_and_short_ones_between_them_as_they_came(
-    relayed: Relayed, from_array: bool
-) -> None:
+async def test_long_segments_are_spliced_and_the_stream_is_unchanged(relayed: Relayed, from_array: bool) -> None:
     host, array, _ = await relayed.log_in()
     source, sink = (array, host) if from_array else (host, array)
     rng = random.Random(5)
@@ -196,27 +195,27 @@ async def test_long_segments_pass_inside_the_kernel_and_short_ones_between_them_
     assert relayed.portal.splice_pipe.moved > len(whole) // 2
 
 
-async def test_a_response_to_a_reserve_is_seen_behind_long_segments(relayed: Relayed) -> None:
+async def test_reserve_response_is_intercepted_after_spliced_segments(relayed: Relayed) -> None:
     host, array, connection = await relayed.log_in()
     reserve = wire(ScsiCommandPdu(itt=7, cdb=RESERVE_6))
     await host.send(reserve)
     await array.receive(len(reserve))
     before = wire(*(DataInPdu(itt=1, data=bytes((number,)) * SEGMENT) for number in range(16)))
-    behind = wire(DataInPdu(itt=1, data=bytes(SEGMENT)))
-    sending = asyncio.create_task(array.send(before + wire(ScsiResponsePdu(itt=7)) + behind))
+    trailing = wire(DataInPdu(itt=1, data=bytes(SEGMENT)))
+    sending = asyncio.create_task(array.send(before + wire(ScsiResponsePdu(itt=7)) + trailing))
     assert await host.receive(len(before)) == before
     assert relayed.portal.splice_pipe.moved
     await wait_until(lambda: connection.relay.is_holding, what="the response is held")
     moved = relayed.portal.splice_pipe.moved
     await sending
-    await wait_until(lambda: len(connection.relay._backlog) == len(behind), what="what is behind it")
+    await wait_until(lambda: len(connection.relay._backlog) == len(trailing), what="the PDUs after the held response")
     assert relayed.portal.splice_pipe.moved == moved
     connection.on_decision(7, Decision(has_won=False, epoch=1, reason="a test"))
-    assert await host.receive(48 + len(behind)) == wire(ScsiResponsePdu(itt=7, status=0x18)) + behind
+    assert await host.receive(48 + len(trailing)) == wire(ScsiResponsePdu(itt=7, status=0x18)) + trailing
 
 
 class Backlog(asyncio.Transport):
-    """A transport that still has something to write."""
+    """A transport whose write buffer is never empty."""
 
     def __init__(self, peer: socket.socket) -> None:
         super().__init__({"socket": peer})
@@ -232,7 +231,7 @@ class Backlog(asyncio.Transport):
         self.written.append(bytes(data))
 
 
-async def test_nothing_overtakes_what_waits_to_be_sent() -> None:
+async def test_write_does_not_overtake_buffered_data() -> None:
     ours, theirs = socket.socketpair()
     portal = Portal()
     with ours, theirs:
@@ -247,7 +246,7 @@ async def test_nothing_overtakes_what_waits_to_be_sent() -> None:
     portal.splice_pipe.close()
 
 
-async def test_connections_that_share_memory_keep_their_bytes_apart(relayed: Relayed) -> None:
+async def test_shared_receive_buffer_does_not_mix_up_connections(relayed: Relayed) -> None:
     ends = [await relayed.log_in() for _ in range(4)]
     streams = [wire(DataInPdu(itt=number, data=bytes((number,)) * SEGMENT)) * 32 for number in range(4)]
     senders = [asyncio.create_task(array.send(stream)) for (_, array, _), stream in zip(ends, streams, strict=True)]
@@ -257,32 +256,32 @@ async def test_connections_that_share_memory_keep_their_bytes_apart(relayed: Rel
     await asyncio.gather(*senders)
 
 
-async def test_both_sockets_send_without_delay(relayed: Relayed) -> None:
-    """Nagle's algorithm would hold a command back until the one before it was acknowledged."""
+async def test_both_sockets_have_tcp_nodelay(relayed: Relayed) -> None:
+    """Nagle's algorithm would delay a command until the previous one is acknowledged."""
     _, _, connection = await relayed.log_in()
     for side in (connection.host_side, connection._array_side):
         assert side.transport is not None
         assert side.transport.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
 
 
-async def test_the_array_waits_while_too_much_is_held_back_and_goes_on_behind_the_decision(relayed: Relayed) -> None:
+async def test_full_backlog_pauses_the_array_until_the_decision(relayed: Relayed) -> None:
     host, array, connection = await relayed.log_in()
     reserve = wire(ScsiCommandPdu(itt=7, cdb=RESERVE_6))
     await host.send(reserve)
     await array.receive(len(reserve))
-    behind = wire(DataInPdu(itt=1, data=bytes(SEGMENT))) * (STREAM_BYTES // SEGMENT)
-    sending = asyncio.create_task(array.send(wire(ScsiResponsePdu(itt=7)) + behind))
+    trailing = wire(DataInPdu(itt=1, data=bytes(SEGMENT))) * (STREAM_BYTES // SEGMENT)
+    sending = asyncio.create_task(array.send(wire(ScsiResponsePdu(itt=7)) + trailing))
     transport = connection._array_side.transport
     assert transport is not None
     await wait_until(lambda: not transport.is_reading(), what="the limit")
     assert len(connection.relay._backlog) < 2 * MEMORY_MAX
     assert not sending.done()
     connection.on_decision(7, Decision(has_won=False, epoch=1, reason="a test"))
-    assert await host.receive(48 + len(behind)) == wire(ScsiResponsePdu(itt=7, status=0x18)) + behind
+    assert await host.receive(48 + len(trailing)) == wire(ScsiResponsePdu(itt=7, status=0x18)) + trailing
     await sending
 
 
-async def test_an_array_that_breaks_the_protocol_behind_a_held_response_is_closed(relayed: Relayed) -> None:
+async def test_protocol_error_after_a_held_response_closes_the_connection(relayed: Relayed) -> None:
     host, array, connection = await relayed.log_in()
     await host.send(wire(ScsiCommandPdu(itt=7, cdb=RESERVE_6), ScsiCommandPdu(itt=8, cdb=RESERVE_6)))
     await array.receive(96)
@@ -290,7 +289,7 @@ async def test_an_array_that_breaks_the_protocol_behind_a_held_response_is_close
     await array.send(wire(ScsiResponsePdu(itt=7)) + last + wire(DataInPdu(itt=8, status_present=True)))
     await wait_until(lambda: relayed.portal.events[1:], what="the RESERVE's GOOD")
     assert isinstance(relayed.portal.events[1], ArbitrationNeeded)
-    await wait_until(lambda: len(connection.relay._backlog) == 96, what="what is behind it")
+    await wait_until(lambda: len(connection.relay._backlog) == 96, what="the PDUs after the held response")
     connection.on_decision(7, Decision(has_won=True, epoch=1, reason="a test"))
     assert await host.receive(96) == wire(ScsiResponsePdu(itt=7)) + last
     assert await host.reader.read() == b""

@@ -1,4 +1,4 @@
-"""The scan of one direction: what goes on unseen, in which memory, and what is taken out."""
+"""The PDU scanner for one direction: which PDUs it intercepts, and zero-copy forwarding of the others."""
 
 from itertools import pairwise
 
@@ -23,7 +23,7 @@ INTERESTS: dict[int, InterceptRule] = {
 
 
 class Scanned:
-    """A scan in the full feature phase, and what became of what it was given."""
+    """A scanner in the full feature phase, with the bytes that it forwarded and the PDUs that it intercepted."""
 
     def __init__(self, *tags: int, digests: bool = False) -> None:
         self.scan = PduScanner(8192)
@@ -44,7 +44,7 @@ class Scanned:
             self.taken += [pdu] if pdu is not None else []
 
 
-def test_what_is_of_no_interest_goes_on_in_one_run_of_the_same_memory() -> None:
+def test_other_pdus_are_forwarded_as_one_view_without_copying() -> None:
     scanned = Scanned()
     received = memoryview(scanned.wire(DataInPdu(itt=1, data=b"abc"), R2TPdu(itt=2), ScsiResponsePdu(itt=3)))
     scanned.receive(received)
@@ -53,7 +53,7 @@ def test_what_is_of_no_interest_goes_on_in_one_run_of_the_same_memory() -> None:
     assert scanned.taken == []
 
 
-def test_what_is_of_interest_is_cut_out_of_its_place() -> None:
+def test_intercepted_pdu_is_removed_from_the_stream() -> None:
     scanned = Scanned(3)
     first, last = DataInPdu(itt=1, data=b"abc"), ScsiResponsePdu(itt=4)
     scanned.receive(scanned.wire(first, ScsiResponsePdu(itt=3, data=b"\0\1s"), last))
@@ -65,25 +65,25 @@ def test_what_is_of_interest_is_cut_out_of_its_place() -> None:
     ("pdu", "taken"),
     [
         (ScsiCommandPdu(itt=1, cdb=READ), False),
-        (ScsiCommandPdu(itt=9, cdb=READ), True),  # its tag
-        (ScsiCommandPdu(itt=1, cdb=RESERVE), True),  # its operation code
+        (ScsiCommandPdu(itt=9, cdb=READ), True),  # matches by tag
+        (ScsiCommandPdu(itt=1, cdb=RESERVE), True),  # matches by operation code
         (ScsiCommandPdu(itt=1, cdb=RESERVE, immediate=True), True),
         (ScsiCommandPdu(itt=1, cdb=RESERVE, ahs=bytes(8), data=b"d"), True),
-        (ScsiResponsePdu(itt=1, exp_data_sn=0x16 << 24), False),  # no operation code, although it stands there
+        (ScsiResponsePdu(itt=1, exp_data_sn=0x16 << 24), False),  # 16h at the CDB's offset, but not in a command
         (ScsiResponsePdu(itt=9), True),
         (RejectPdu(reason=4), True),
         (NopInPdu(itt=9), False),
     ],
 )
 @pytest.mark.parametrize("digests", [False, True])
-def test_interest(pdu: EncodablePdu, taken: bool, digests: bool) -> None:
+def test_pdu_is_intercepted_by_tag_operation_code_or_type(pdu: EncodablePdu, taken: bool, digests: bool) -> None:
     scanned = Scanned(9, digests=digests)
     scanned.receive(scanned.wire(pdu, NopInPdu()))
     assert [raw.encode_bhs() for raw in scanned.taken] == ([pdu.encode_bhs()] if taken else [])
     assert b"".join(scanned.passed) == (scanned.wire(NopInPdu()) if taken else scanned.wire(pdu, NopInPdu()))
 
 
-def test_a_long_pdu_goes_on_before_it_is_whole() -> None:
+def test_long_pdu_is_forwarded_before_it_is_complete() -> None:
     scanned = Scanned(9)
     wire = scanned.wire(DataInPdu(itt=1, data=bytes(LONGEST)), ScsiResponsePdu(itt=9))
     scanned.receive(wire[:1000])
@@ -93,27 +93,27 @@ def test_a_long_pdu_goes_on_before_it_is_whole() -> None:
     assert len(scanned.taken) == 1
 
 
-def test_nothing_refers_to_the_memory_of_an_earlier_receive() -> None:
+def test_receive_buffer_can_be_reused_after_each_call() -> None:
     scanned = Scanned(9)
     memory = bytearray(1)
     for byte in scanned.wire(ScsiResponsePdu(itt=9, data=b"\0\2ab"), DataInPdu(itt=1, data=b"abcdefg")):
         memory[0] = byte
         scanned.receive(memory)
-        scanned.passed[:] = [b"".join(scanned.passed)]  # as written, before the memory is used again
+        scanned.passed[:] = [b"".join(scanned.passed)]  # copy, as a send does, before the buffer is reused
     assert bytes(scanned.taken[0].data) == b"\0\2ab"
     assert scanned.passed == [scanned.wire(DataInPdu(itt=1, data=b"abcdefg"))]
 
 
-def test_digests_pass_unchecked_where_nothing_is_taken() -> None:
+def test_digests_of_forwarded_pdus_are_not_checked() -> None:
     scanned = Scanned(digests=True)
     damaged = bytearray(scanned.wire(DataInPdu(itt=1, data=b"abc")))
-    damaged[20] ^= 1  # the header's
-    damaged[-1] ^= 1  # the data's
+    damaged[20] ^= 1  # in the header
+    damaged[-1] ^= 1  # in the data digest
     scanned.receive(damaged)
     assert b"".join(scanned.passed) == damaged
 
 
-def test_a_damaged_header_is_not_acted_upon() -> None:
+def test_intercepted_pdu_with_a_bad_header_digest_raises() -> None:
     scanned = Scanned(digests=True)
     damaged = bytearray(scanned.wire(ScsiCommandPdu(cdb=RESERVE)))
     damaged[9] ^= 1
@@ -123,14 +123,14 @@ def test_a_damaged_header_is_not_acted_upon() -> None:
 
 
 @pytest.mark.parametrize("pdu", [DataInPdu(data=bytes(LONGEST + 1)), RejectPdu(data=bytes(LONGEST + 1))])
-def test_a_segment_that_is_too_long_ends_it_behind_what_was_sound(pdu: EncodablePdu) -> None:
+def test_oversized_segment_raises_after_earlier_pdus_are_forwarded(pdu: EncodablePdu) -> None:
     scanned = Scanned()
     with pytest.raises(RemoteProtocolError, match="65537 bytes"):
         scanned.receive(scanned.wire(NopInPdu(), pdu))
     assert b"".join(scanned.passed) == scanned.wire(NopInPdu())
 
 
-def test_in_login_every_pdu_is_taken_and_its_end_may_fall_anywhere() -> None:
+def test_pdu_begun_during_login_is_intercepted_without_digests() -> None:
     scan, passed = PduScanner(8192), list[Buffer]()
     early = b"".join(encode_pdu(NopInPdu(data=b"early")))
     position, pdu = scan.advance(memoryview(early[:50]), 0, passed)
@@ -157,11 +157,13 @@ PDUS = st.one_of(
 
 
 @given(pdus=st.lists(PDUS, max_size=8), cuts=st.lists(st.integers(0, 600), max_size=12), digests=st.booleans())
-def test_cut_anywhere(pdus: list[EncodablePdu], cuts: list[int], digests: bool) -> None:
+def test_result_does_not_depend_on_how_the_stream_is_split(
+    pdus: list[EncodablePdu], cuts: list[int], digests: bool
+) -> None:
     whole, cut = Scanned(2, 3, digests=digests), Scanned(2, 3, digests=digests)
     wire = whole.wire(*pdus)
     whole.receive(wire)
-    for start, end in pairwise(sorted({0, *(min(place, len(wire)) for place in cuts), len(wire)})):
+    for start, end in pairwise(sorted({0, *(min(offset, len(wire)) for offset in cuts), len(wire)})):
         cut.receive(wire[start:end])
     assert b"".join(cut.passed) == b"".join(whole.passed)
     assert cut.taken == whole.taken

@@ -1,4 +1,4 @@
-"""The relay between a scripted host and a scripted array: what passes, what is changed, what is held."""
+"""The relay between a scripted host and a scripted array: which PDUs it forwards, rewrites or holds."""
 
 import pytest
 
@@ -60,7 +60,7 @@ def bench() -> Bench:
 
 
 def held(bench: Bench, itt: int = 7, cdb: bytes = RESERVE_6, lun: int = 0) -> ArbitrationNeeded:
-    """A RESERVE that the array has answered with GOOD."""
+    """Send a RESERVE that the array completes with GOOD, and return the relay's arbitration event."""
     bench.host_sends(command(itt, cdb, lun))
     assert bench.array_sends(response(itt)) == []
     event = bench.events.pop()
@@ -71,7 +71,7 @@ def held(bench: Bench, itt: int = 7, cdb: bytes = RESERVE_6, lun: int = 0) -> Ar
 # ---- login and text
 
 
-def test_the_login_names_the_nexus() -> None:
+def test_login_determines_the_nexus() -> None:
     bench = Bench()
     bench.host_sends(login_request({"InitiatorName": HOST_NAME, "TargetName": TARGET}))
     assert bench.events == [LoginStarted(HOST_NAME, ISID, TARGET)]
@@ -95,7 +95,7 @@ def test_a_discovery_login_names_no_target() -> None:
         ("MaxBurstLength", "16776192", "16776192"),
     ],
 )
-def test_what_a_relay_cannot_honour_is_negotiated_down(key: str, offered: str, relayed: str) -> None:
+def test_values_that_the_relay_cannot_support_are_negotiated_down(key: str, offered: str, relayed: str) -> None:
     bench = Bench()
     pairs = texts(bench.host_sends(login_request({"InitiatorName": HOST_NAME, key: offered})))
     assert pairs == [("InitiatorName", HOST_NAME), (key, relayed)]
@@ -111,7 +111,7 @@ def test_authentication_passes_byte_for_byte() -> None:
     assert bytes(relayed.data) == data
 
 
-def test_a_pair_cut_by_the_c_bit_is_still_capped() -> None:
+def test_key_split_across_continued_pdus_is_still_capped() -> None:
     bench = Bench()
     first = login_request({}, data=b"InitiatorName=" + HOST_NAME.encode() + b"\0MaxConn", cont=True, transit=False)
     second = login_request({}, data=b"ections=4\0TargetName=" + TARGET.encode() + b"\0")
@@ -133,7 +133,7 @@ def test_send_targets_shows_the_shim_once_for_each_target() -> None:
     ]
     assert texts(bench.array_sends(TextResponsePdu(itt=2, data=format_text(found)))) == [
         ("TargetName", TARGET),
-        ("TargetAddress", f"{SHIM},1"),  # the portal group of the portal that the shim has dialled
+        ("TargetAddress", f"{SHIM},1"),  # the tag of the portal that the shim is connected to
         ("TargetName", TARGET + "2"),
         ("TargetAddress", f"{SHIM},3"),
     ]
@@ -151,15 +151,15 @@ def test_a_redirection_leads_back_to_the_shim() -> None:
     assert bench.relay.in_login
 
 
-def test_an_answer_that_outgrows_its_pdu_ends_the_connection() -> None:
+def test_rewritten_text_that_exceeds_the_segment_limit_is_an_error() -> None:
     bench = Bench(Relay("a-very-long-name-of-a-shim." * 30 + ":3261"))
     bench.log_in({"SessionType": "Discovery", "MaxRecvDataSegmentLength": "512"})
     with pytest.raises(RemoteProtocolError, match="too long for its PDU"):
         bench.array_sends(TextResponsePdu(itt=2, data=format_text([("TargetName", "t"), ("TargetAddress", ARRAY)])))
 
 
-def test_a_segment_limit_holds_when_the_negotiation_has_ended() -> None:
-    """RFC 7143 §6.4: until then the array answers by the old one, which must not end the connection."""
+def test_new_segment_limit_applies_only_after_the_negotiation() -> None:
+    """RFC 7143 §6.4: until then, the array uses the old limit, which must not end the connection."""
     bench = Bench()
     bench.log_in({"MaxRecvDataSegmentLength": "4096"})
     limit, long = b"MaxRecvDataSegmentLength=512\0", format_text([("X-" + "a" * 40, "b" * 1000)])
@@ -172,8 +172,8 @@ def test_a_segment_limit_holds_when_the_negotiation_has_ended() -> None:
         bench.array_sends(TextResponsePdu(itt=3, data=long))
 
 
-def test_a_negotiation_that_is_given_up_leaves_no_half_pair_behind() -> None:
-    """§6.4: the first request of the next one has no Target Transfer Tag."""
+def test_abandoned_negotiation_leaves_no_partial_key() -> None:
+    """RFC 7143 §6.4: a request without a Target Transfer Tag starts a new negotiation."""
     bench = Bench()
     bench.log_in()
     bench.host_sends(TextRequestPdu(final=False, cont=True, itt=2, data=b"X-whole=1\0X-ha"))
@@ -181,21 +181,21 @@ def test_a_negotiation_that_is_given_up_leaves_no_half_pair_behind() -> None:
     assert request.data == b"SendTargets=\0"
 
 
-def test_a_text_after_the_login_does_not_make_the_host_another(bench: Bench) -> None:
-    """Its RESERVE would be arbitrated in that one's name."""
+def test_text_request_after_login_cannot_change_the_nexus(bench: Bench) -> None:
+    """Otherwise a host could have its RESERVE arbitrated under another initiator's name."""
     pairs = {"InitiatorName": "iqn.2026-11.org.example:victim", "TargetName": "t", "HeaderDigest": "CRC32C"}
     (request,) = bench.host_sends(TextRequestPdu(itt=2, data=format_text(pairs)))
-    assert request.data == format_text(pairs), "the array judges it"
+    assert request.data == format_text(pairs), "the request is left to the array"
     assert held(bench).nexus == ITNexus(HOST_NAME, ISID, 1)
     assert bench.relay.target_name == TARGET
     bench.relay.release_arbitrated(7, won=False)
     assert len(b"".join(bench.relay.data_to_host())) == 48, "no digest was agreed upon"
 
 
-# ---- passing through
+# ---- forwarding
 
 
-def test_every_other_pdu_passes_unchanged_however_it_is_cut(bench: Bench) -> None:
+def test_other_pdus_pass_unchanged_byte_by_byte(bench: Bench) -> None:
     down: list[EncodablePdu] = [
         command(3, READ_10),
         NopOutPdu(itt=4, data=b"ping!"),
@@ -214,7 +214,7 @@ def test_every_other_pdu_passes_unchanged_however_it_is_cut(bench: Bench) -> Non
     assert b"".join(bench.relay.data_to_host()) == b"".join(map(bench.wire, up))
 
 
-def test_digests_hold_from_the_pdu_behind_the_last_login_response() -> None:
+def test_digests_apply_to_the_first_pdu_after_login() -> None:
     bench = Bench()
     bench.host_sends(login_request({"InitiatorName": HOST_NAME, "HeaderDigest": "CRC32C,None", "DataDigest": "CRC32C"}))
     last = login_response({"HeaderDigest": "CRC32C", "DataDigest": "CRC32C"})
@@ -230,7 +230,7 @@ def test_a_digest_that_the_array_declines_is_not_used() -> None:
     assert relayed.bhs == command(3, READ_10).encode_bhs()
 
 
-def test_a_damaged_segment_goes_on_under_its_own_digest_for_the_receiver_to_see() -> None:
+def test_damaged_segment_is_forwarded_with_its_original_digest() -> None:
     bench = Bench()
     bench.log_in({"DataDigest": "CRC32C"}, {"DataDigest": "CRC32C"})
     wire = bytearray(b"".join(encode_pdu(NopOutPdu(itt=4, data=b"ping"), False, True)))
@@ -239,7 +239,7 @@ def test_a_damaged_segment_goes_on_under_its_own_digest_for_the_receiver_to_see(
     assert b"".join(bench.relay.data_to_array()) == wire
 
 
-def test_a_damaged_segment_never_goes_on_under_a_digest_that_the_relay_computes() -> None:
+def test_damaged_text_segment_is_not_forwarded_with_a_new_digest() -> None:
     bench = Bench()
     bench.log_in({"DataDigest": "CRC32C"}, {"DataDigest": "CRC32C"})
     wire = bytearray(b"".join(encode_pdu(TextRequestPdu(itt=4, data=b"X-a=b"), False, True)))
@@ -249,7 +249,7 @@ def test_a_damaged_segment_never_goes_on_under_a_digest_that_the_relay_computes(
     assert bench.relay.data_to_array() == []
 
 
-def test_a_damaged_good_of_a_reserve_ends_the_connection_unseen() -> None:
+def test_reserve_response_with_a_bad_header_digest_is_not_forwarded() -> None:
     bench = Bench()
     bench.log_in({"HeaderDigest": "CRC32C"}, {"HeaderDigest": "CRC32C"})
     bench.relay.receive_from_host(b"".join(encode_pdu(command(7, RESERVE_6), True)))
@@ -261,7 +261,7 @@ def test_a_damaged_good_of_a_reserve_ends_the_connection_unseen() -> None:
     assert bench.relay.data_to_host() == []
 
 
-def test_long_data_goes_on_as_it_arrives(bench: Bench) -> None:
+def test_long_data_segment_is_forwarded_as_it_arrives(bench: Bench) -> None:
     up = bench.wire(DataInPdu(itt=3, data=bytes(1 << 18)))
     bench.relay.receive_from_array(up[:5000])
     assert b"".join(bench.relay.data_to_host()) == up[:5000]
@@ -273,7 +273,7 @@ def test_long_data_goes_on_as_it_arrives(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("cdb", [RESERVE_6, RESERVE_10])
-def test_a_good_reserve_is_held_and_released_as_it_came(bench: Bench, cdb: bytes) -> None:
+def test_good_reserve_response_is_held_and_released_unchanged(bench: Bench, cdb: bytes) -> None:
     event = held(bench, itt=7, cdb=cdb, lun=3)
     assert event == ArbitrationNeeded(ITNexus(HOST_NAME, ISID, 1), 3, 7)
     assert bench.relay.is_reserve_pending(7)
@@ -281,7 +281,7 @@ def test_a_good_reserve_is_held_and_released_as_it_came(bench: Bench, cdb: bytes
     assert released.bhs == response(7).encode_bhs()
 
 
-def test_a_lost_reserve_differs_in_its_status_alone(bench: Bench) -> None:
+def test_lost_reserve_changes_only_the_status(bench: Bench) -> None:
     held(bench)
     (released,) = bench.decide(7, won=False)
     assert released.bhs == response(7, CONFLICT).encode_bhs()
@@ -296,7 +296,7 @@ def test_a_lost_reserve_has_a_new_header_digest() -> None:
     assert released.bhs == response(7, CONFLICT).encode_bhs()
 
 
-def test_nothing_overtakes_a_held_response_and_the_host_may_go_on_sending(bench: Bench) -> None:
+def test_held_response_blocks_later_responses_but_not_commands(bench: Bench) -> None:
     held(bench)
     assert bench.array_sends(NopInPdu(ttt=1, stat_sn=6), response(8, stat_sn=6)) == []
     assert [pdu.opcode for pdu in bench.host_sends(command(9, READ_10))] == [Opcode.SCSI_COMMAND]
@@ -305,7 +305,7 @@ def test_nothing_overtakes_a_held_response_and_the_host_may_go_on_sending(bench:
     assert released[1].opcode == Opcode.NOP_IN
 
 
-def test_the_array_is_not_read_when_too_much_is_held_back(bench: Bench) -> None:
+def test_array_is_not_read_while_the_backlog_is_full(bench: Bench) -> None:
     held(bench)
     bench.host_sends(command(8, READ_10))
     data = DataInPdu(itt=8, data=bytes(1 << 18))
@@ -316,7 +316,7 @@ def test_the_array_is_not_read_when_too_much_is_held_back(bench: Bench) -> None:
     assert bench.relay.wants_array_data
 
 
-def test_a_second_good_behind_a_held_one_is_held_in_its_turn(bench: Bench) -> None:
+def test_second_reserve_response_is_held_after_the_first_is_released(bench: Bench) -> None:
     bench.host_sends(command(7, RESERVE_6, lun=0), command(8, RESERVE_6, lun=1))
     assert bench.array_sends(response(7), response(8, stat_sn=6), NopInPdu(ttt=1)) == []
     assert bench.events == [ArbitrationNeeded(ITNexus(HOST_NAME, ISID, 1), 0, 7)]
@@ -326,14 +326,14 @@ def test_a_second_good_behind_a_held_one_is_held_in_its_turn(bench: Bench) -> No
 
 
 @pytest.mark.parametrize("status", [CHECK_CONDITION, 0x08, CONFLICT, 0x28])
-def test_any_other_end_of_a_reserve_is_the_hosts_at_once(bench: Bench, status: int) -> None:
+def test_failed_reserve_is_forwarded_without_arbitration(bench: Bench, status: int) -> None:
     bench.host_sends(command(7, RESERVE_6))
     (relayed,) = bench.array_sends(response(7, status))
     assert relayed.bhs == response(7, status).encode_bhs()
     assert bench.events == []
 
 
-def test_where_nothing_is_arbitrated_even_an_aborted_reserve_keeps_its_good(bench: Bench) -> None:
+def test_aborted_reserve_stays_good_on_an_unarbitrated_volume(bench: Bench) -> None:
     held(bench)
     bench.host_sends(TaskManagementRequestPdu(function=1, referenced_task_tag=7, itt=9))
     bench.relay.release_unchanged(7)
@@ -363,7 +363,7 @@ def test_a_held_reserve_that_the_host_aborts_is_never_good(bench: Bench, abort: 
 
 
 @pytest.mark.parametrize("abort", ABORTS.values(), ids=ABORTS)
-def test_a_good_that_crosses_the_abort_on_its_way_is_never_good(bench: Bench, abort: EncodablePdu) -> None:
+def test_good_response_that_crosses_an_abort_becomes_a_conflict(bench: Bench, abort: EncodablePdu) -> None:
     bench.host_sends(command(7, RESERVE_6, lun=2), abort)
     assert bench.array_sends(response(7)) == []
     assert not bench.relay.is_reserve_pending(7)
@@ -378,14 +378,14 @@ def test_a_good_that_crosses_the_abort_on_its_way_is_never_good(bench: Bench, ab
         TaskManagementRequestPdu(function=5, lun=lun_to_bytes(1), itt=9),
     ],
 )
-def test_an_abort_of_something_else_changes_nothing(bench: Bench, other: EncodablePdu) -> None:
+def test_abort_of_another_task_or_lun_does_not_affect_the_reserve(bench: Bench, other: EncodablePdu) -> None:
     held(bench, lun=2)
     bench.host_sends(other)
     (released,) = bench.decide(7, won=True)
     assert released.bhs[3] == GOOD
 
 
-def test_the_tag_of_a_reserve_that_ended_without_response_is_free(bench: Bench) -> None:
+def test_tag_of_an_aborted_reserve_can_be_reused(bench: Bench) -> None:
     bench.host_sends(command(7, RESERVE_6), ABORTS["ABORT TASK"])
     bench.array_sends(TaskManagementResponsePdu(itt=9, stat_sn=5))
     bench.host_sends(command(7, READ_10))
@@ -394,19 +394,19 @@ def test_the_tag_of_a_reserve_that_ended_without_response_is_free(bench: Bench) 
     assert bench.events == []
 
 
-def test_a_rejected_reserve_is_forgotten(bench: Bench) -> None:
+def test_rejected_reserve_is_no_longer_tracked(bench: Bench) -> None:
     bench.host_sends(command(7, RESERVE_6))
     bench.array_sends(RejectPdu(reason=4, data=command(7, RESERVE_6).encode_bhs()))
     assert bench.array_sends(response(7)) != []
 
 
-def test_a_status_in_data_in_cannot_slip_past(bench: Bench) -> None:
+def test_reserve_status_in_a_data_in_pdu_is_a_protocol_error(bench: Bench) -> None:
     bench.host_sends(command(7, RESERVE_6))
     with pytest.raises(RemoteProtocolError, match="RESERVE"):
         bench.array_sends(DataInPdu(itt=7, status_present=True))
 
 
-def test_what_breaks_the_protocol_behind_a_held_response_does_not_hold_it_up(bench: Bench) -> None:
+def test_held_response_is_delivered_before_a_later_protocol_error(bench: Bench) -> None:
     held(bench)
     bench.host_sends(command(8, RESERVE_6))
     bench.array_sends(NopInPdu(ttt=1), DataInPdu(itt=8, status_present=True))
@@ -415,7 +415,7 @@ def test_what_breaks_the_protocol_behind_a_held_response_does_not_hold_it_up(ben
     assert [pdu.opcode for pdu in bench.host_receives()] == [Opcode.SCSI_RESPONSE, Opcode.NOP_IN]
 
 
-def test_a_lost_connection_lets_nothing_out(bench: Bench) -> None:
+def test_held_pdus_are_discarded_when_the_connection_is_lost(bench: Bench) -> None:
     held(bench)
     bench.array_sends(NopInPdu(ttt=1))
     bench.relay.connection_lost()
@@ -423,12 +423,12 @@ def test_a_lost_connection_lets_nothing_out(bench: Bench) -> None:
     assert bench.decide(7, won=True) == []
 
 
-def test_reserves_under_way_are_limited(bench: Bench) -> None:
+def test_too_many_reserves_in_flight_are_a_protocol_error(bench: Bench) -> None:
     with pytest.raises(RemoteProtocolError, match="too many"):
         bench.host_sends(*(command(itt, RESERVE_6) for itt in range(1, 300)))
 
 
-# ---- the end of a session
+# ---- logout
 
 
 def test_a_logout_is_clean_once_the_array_has_confirmed_it(bench: Bench) -> None:
@@ -439,13 +439,13 @@ def test_a_logout_is_clean_once_the_array_has_confirmed_it(bench: Bench) -> None
 
 
 @pytest.mark.parametrize("answer", [LogoutResponsePdu(itt=9, response=3), LogoutResponsePdu(itt=8)])
-def test_a_logout_that_failed_is_no_logout(bench: Bench, answer: LogoutResponsePdu) -> None:
+def test_failed_or_unrelated_logout_response_is_not_a_logout(bench: Bench, answer: LogoutResponsePdu) -> None:
     bench.host_sends(LogoutRequestPdu(itt=9))
     bench.array_sends(answer)
     assert not bench.relay.is_logged_out
 
 
-def test_a_logout_behind_a_held_reserve_is_not_told_before_the_host_is(bench: Bench) -> None:
+def test_logout_is_not_complete_until_the_held_reserve_is_released(bench: Bench) -> None:
     held(bench)
     bench.host_sends(LogoutRequestPdu(itt=9))
     bench.array_sends(LogoutResponsePdu(itt=9))

@@ -1,4 +1,4 @@
-"""What moves through a pipe inside the kernel: all of it or what there is, in order, and nothing left behind."""
+"""Socket-to-socket transfer with splice(2): bytes stay in order, and none remain in the pipe."""
 
 import socket
 from collections.abc import Iterator
@@ -12,7 +12,7 @@ from initiator_shim.relay.splice import SplicePipe
 
 @dataclass
 class Ends:
-    passage: SplicePipe = field(default_factory=SplicePipe)
+    pipe: SplicePipe = field(default_factory=SplicePipe)
     left_over: list[bytes] = field(default_factory=list)
 
     def __post_init__(self) -> None:
@@ -20,7 +20,7 @@ class Ends:
         self.to_target, self.target = tcp_pair()
 
     def move(self, count: int) -> int:
-        return self.passage.splice(self.from_source.fileno(), self.to_target.fileno(), count, self.left_over.append)
+        return self.pipe.splice(self.from_source.fileno(), self.to_target.fileno(), count, self.left_over.append)
 
 
 def tcp_pair() -> tuple[socket.socket, socket.socket]:
@@ -40,14 +40,14 @@ def ends() -> Iterator[Ends]:
         for each in (made.source, made.from_source, made.to_target, made.target):
             stack.enter_context(each)
         yield made
-    made.passage.close()
+    made.pipe.close()
 
 
 def received(sock: socket.socket, count: int) -> bytes:
     return sock.recv(count, socket.MSG_WAITALL)
 
 
-def test_no_more_goes_on_than_was_asked_for(ends: Ends) -> None:
+def test_splice_moves_at_most_the_requested_count(ends: Ends) -> None:
     ends.source.sendall(b"segment|header")
     assert ends.move(7) == 7
     assert received(ends.target, 7) == b"segment"
@@ -55,19 +55,19 @@ def test_no_more_goes_on_than_was_asked_for(ends: Ends) -> None:
     assert not ends.left_over
 
 
-def test_what_there_is_goes_on(ends: Ends) -> None:
+def test_splice_moves_fewer_bytes_if_fewer_are_available(ends: Ends) -> None:
     ends.source.sendall(b"half")
     assert ends.move(100) == 4
     assert received(ends.target, 4) == b"half"
 
 
-def test_it_does_not_wait(ends: Ends) -> None:
+def test_splice_does_not_block_on_an_empty_or_closed_source(ends: Ends) -> None:
     assert ends.move(100) == 0
     ends.source.close()
-    assert ends.move(100) == 0  # the end of the stream is for whoever receives
+    assert ends.move(100) == 0  # the next recv() reports the end of the stream
 
 
-def test_what_the_target_does_not_take_is_left_over(ends: Ends) -> None:
+def test_bytes_that_a_full_target_rejects_go_to_the_callback(ends: Ends) -> None:
     sent = b""
     moved = 0
     while not ends.left_over:  # until the target's socket is full
@@ -80,21 +80,21 @@ def test_what_the_target_does_not_take_is_left_over(ends: Ends) -> None:
     left = b"".join(ends.left_over)
     assert received(ends.target, moved - len(left)) + left == sent[:moved]
     ends.left_over.clear()
-    ends.source.sendall(b"fresh")  # nothing of before is in the pipe any more
+    ends.source.sendall(b"fresh")  # the pipe must hold no earlier bytes
     rest = len(sent) - moved + 5
     assert ends.move(rest) == rest
     assert received(ends.target, rest) == sent[moved:] + b"fresh"
 
 
-def test_a_target_that_is_gone_leaves_nothing_in_the_pipe(ends: Ends) -> None:
+def test_closed_target_leaves_nothing_in_the_pipe(ends: Ends) -> None:
     ends.source.sendall(b"lost")
     broken = ends.to_target.fileno()
     ends.to_target.shutdown(socket.SHUT_WR)
-    assert ends.passage.splice(ends.from_source.fileno(), broken, 4, ends.left_over.append) == 4
+    assert ends.pipe.splice(ends.from_source.fileno(), broken, 4, ends.left_over.append) == 4
     assert b"".join(ends.left_over) == b"lost"
     other, target = tcp_pair()
     with other, target:
         ends.source.sendall(b"next")
-        assert ends.passage.splice(ends.from_source.fileno(), other.fileno(), 4, ends.left_over.append) == 4
+        assert ends.pipe.splice(ends.from_source.fileno(), other.fileno(), 4, ends.left_over.append) == 4
         target.setblocking(True)
         assert received(target, 4) == b"next"

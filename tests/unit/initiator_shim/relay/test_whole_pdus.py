@@ -1,6 +1,6 @@
-"""The relay, which lets most bytes pass unread, against a model that handles every PDU whole and by itself.
+"""Differential test of the relay, which forwards most bytes unparsed, against a model that handles whole PDUs.
 
-Whatever both sides send, in whatever pieces it arrives: the same bytes come out at the same time, and the same events.
+For any PDUs, split at any offsets, both must produce the same bytes and events at the same step.
 """
 
 from collections.abc import Sequence
@@ -49,7 +49,7 @@ class Reserve:
 
 @dataclass
 class WholePdus:
-    """Figures 5 and 6 on PDUs: what goes to either side, and the RESERVE commands that were announced."""
+    """The reference model (patent Figures 5 and 6): the PDUs for each side, and the RESERVEs that need arbitration."""
 
     to_array: list[EncodablePdu] = field(default_factory=list)
     to_host: list[EncodablePdu] = field(default_factory=list)
@@ -150,7 +150,7 @@ class Compared:
         return b"".join(b"".join(encode_pdu(pdu, self.digests, self.digests)) for pdu in pdus)
 
     def step(self, side: str, pdus: list[Pdu], cuts: list[int]) -> bytes | None:
-        """Both do it; None when the model says that the array has broken the protocol."""
+        """Run a step on model and relay. Return the relay's output, or None if both raise a protocol error."""
         try:
             for pdu in pdus:
                 (self.model.from_host if side == "host" else self.model.from_array)(pdu)
@@ -163,7 +163,7 @@ class Compared:
         return self.relayed(side, self.wire(pdus), cuts)
 
     def relayed(self, side: str, wire: bytes, cuts: list[int]) -> bytes:
-        """What comes out at the other side. All receives are into the same memory, as those of a connection are."""
+        """Feed the relay and return its output. Reuse one receive buffer, as a real connection does."""
         out, memory = b"", bytearray(len(wire))
         for start, end in pairwise(sorted({0, *(min(cut, len(wire)) for cut in cuts), len(wire)})):
             memory[: end - start] = wire[start:end]
@@ -183,7 +183,7 @@ class Compared:
 
 
 @given(steps=st.lists(STEPS, max_size=12), digests=st.booleans())
-def test_the_same_comes_out_as_of_whole_pdus(steps: list[tuple[str, list[Pdu], list[int]]], digests: bool) -> None:
+def test_relay_output_matches_the_whole_pdu_model(steps: list[tuple[str, list[Pdu], list[int]]], digests: bool) -> None:
     bench = Bench(Relay(SHIM))
     answer = {"HeaderDigest": "CRC32C", "DataDigest": "CRC32C"} if digests else {}
     bench.log_in(answer, answer)

@@ -1,4 +1,4 @@
-"""Brokers as users write them. A password is in no address, and in no error message."""
+"""Parsing of MQTT broker options. Passwords are not accepted in URLs and never appear in error messages."""
 
 import pytest
 
@@ -18,7 +18,7 @@ SECRET = "hunter2"
         ("mqtt://site%40home@[::1]:1", Broker("::1", 1, user="site@home")),
     ],
 )
-def test_addresses(url: str, broker: Broker) -> None:
+def test_valid_url_is_parsed(url: str, broker: Broker) -> None:
     assert parse_broker(url, {}) == broker
 
 
@@ -29,7 +29,7 @@ def test_addresses(url: str, broker: Broker) -> None:
         *("mqtt://h?x", "mqtt://h#x", "mqtt://[::1", "mqtt://@", "", "mqtt://a b", "mqtt://" + "x" * 64),
     ],
 )
-def test_what_is_no_broker(url: str) -> None:
+def test_invalid_url_is_rejected(url: str) -> None:
     with pytest.raises(UserError, match=r"^--broker: .* is not a broker URL \(mqtt://host:port"):
         parse_broker(url, {})
 
@@ -52,7 +52,7 @@ def test_a_password_in_an_address_is_refused_and_not_shown(url: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("url", "values", "words"),
+    ("url", "values", "message"),
     [
         ("mqtt://h", {"password_file": "f"}, "--broker-password-file requires a user name"),
         ("mqtt://u@h", {"password_file": "f", "password_env": "E"}, "not both"),
@@ -62,18 +62,18 @@ def test_a_password_in_an_address_is_refused_and_not_shown(url: str) -> None:
         ("mqtts://h", {"certificate_file": "f"}, "must be set together"),
     ],
 )
-def test_keys_that_do_not_fit(url: str, values: dict[str, str], words: str) -> None:
-    with pytest.raises(UserError, match=words) as refused:
+def test_inconsistent_options_are_rejected(url: str, values: dict[str, str], message: str) -> None:
+    with pytest.raises(UserError, match=message) as refused:
         parse_broker(url, values)
     assert SECRET not in str(refused.value)
 
 
-def test_arguments_without_an_address() -> None:
-    nothing: dict[str, str | None] = dict.fromkeys(
+def test_broker_options_require_a_broker_url() -> None:
+    unset: dict[str, str | None] = dict.fromkeys(
         """broker broker_password_file broker_password_env broker_ca_file broker_certificate_file
         broker_private_key_file broker_password""".split()
     )
-    assert broker_from_arguments(nothing) is None
+    assert broker_from_arguments(unset) is None
     with pytest.raises(UserError, match=r"^--broker-ca-file requires --broker$"):
-        broker_from_arguments({**nothing, "broker_ca_file": "f"})
+        broker_from_arguments({**unset, "broker_ca_file": "f"})
     assert broker_flag("private_key_file") == "--broker-private-key-file"

@@ -1,4 +1,4 @@
-"""A secret shows itself nowhere, and comes only from where others cannot have read it."""
+"""Secrets: redaction, length limits, and permissions of secret files."""
 
 import copy
 import pickle
@@ -27,13 +27,13 @@ SECRET = Secret(VALUE.encode())
         SessionParameters("iqn.2026-11.org.example:host", bytes(6), chap=ChapCredentials("joe", SECRET)),
     ],
 )
-def test_no_text_shows_it(holder: object) -> None:
+def test_secret_is_redacted_in_repr_and_str(holder: object) -> None:
     for text in (repr(holder), str(holder), f"{holder}", f"{holder!a}"):
         assert "horse" not in text and VALUE[::-1] not in text
         assert VALUE.encode().hex() not in text
 
 
-def test_it_is_not_written_anywhere() -> None:
+def test_secret_cannot_be_pickled_or_copied() -> None:
     for write in (pickle.dumps, copy.copy, copy.deepcopy):
         with pytest.raises(TypeError, match="cannot be pickled"):
             write(SECRET)
@@ -45,34 +45,34 @@ def test_equal_secrets_are_equal() -> None:
 
 
 @pytest.mark.parametrize("end", [b"", b"\n", b"\r\n"])
-def test_the_last_line_end_is_not_part_of_it(end: bytes) -> None:
+def test_trailing_newline_is_stripped(end: bytes) -> None:
     assert make_secret(b" twelve byte" + end, "here").value == b" twelve byte"
 
 
-def test_only_one_line_end_goes() -> None:
+def test_only_one_trailing_newline_is_stripped() -> None:
     assert make_secret(b"twelve bytes\n\n", "here").value == b"twelve bytes\n"
 
 
 @pytest.mark.parametrize("length", [0, 1, 11, 256, 257])
-def test_a_secret_has_96_bits_or_more(length: int) -> None:
-    """RFC 7143 §9.2.1."""
+def test_secret_outside_12_to_255_bytes_is_rejected(length: int) -> None:
+    """RFC 7143 §9.2.1 requires at least 96 bits."""
     with pytest.raises(UserError, match=rf"^a\.toml: key: .*12 to 255 bytes.*has {length}$") as raised:
         make_secret(b"s" * length, "a.toml: key")
     assert "ssss" not in str(raised.value)
 
 
 @pytest.mark.parametrize("length", [12, 16, 255])
-def test_lengths_that_are_taken(length: int) -> None:
+def test_secret_of_12_to_255_bytes_is_accepted(length: int) -> None:
     assert len(make_secret(b"s" * length, "here").value) == length
 
 
 @pytest.mark.parametrize("permissions", [0o604, 0o640, 0o620, 0o602, 0o610, 0o601, 0o777])
-def test_a_file_that_is_open_to_others(permissions: int) -> None:
+def test_file_accessible_to_other_users_is_rejected(permissions: int) -> None:
     with pytest.raises(UserError, match=r"^key: a file is accessible to other users: chmod 600 'a file'$"):
         check_secret_file(regular=True, permissions=permissions, path="a file", where="key")
 
 
-def test_a_file_of_its_owner() -> None:
+def test_private_file_is_accepted_only_if_it_is_regular() -> None:
     for permissions in (0o600, 0o400, 0o700):
         check_secret_file(regular=True, permissions=permissions, path="file", where="key")
     with pytest.raises(UserError, match="not a regular file"):

@@ -1,4 +1,4 @@
-"""The bitmap behaves as a set of regions, and what is saved of it loads as the same set."""
+"""The dirty bitmap, tested against a set of regions, including saving and reloading."""
 
 import pytest
 from hypothesis import given
@@ -17,10 +17,10 @@ class BitmapAgainstSet(RuleBasedStateMachine):
         super().__init__()
         self.bitmap = DirtyBitmap(REGIONS * REGION_BYTES - 512)
         self.model: set[int] = set()
-        self.medium = bytearray(3 * PAGE_BYTES)
+        self.saved = bytearray(3 * PAGE_BYTES)
 
     @rule(region=regions)
-    def mark(self, region: int) -> None:
+    def set_dirty(self, region: int) -> None:
         assert self.bitmap.set_dirty(region) is (region not in self.model)
         self.model.add(region)
 
@@ -30,7 +30,7 @@ class BitmapAgainstSet(RuleBasedStateMachine):
         self.model.discard(region)
 
     @rule()
-    def mark_all(self) -> None:
+    def set_all_dirty(self) -> None:
         self.bitmap.set_all_dirty()
         self.model = set(range(REGIONS))
 
@@ -47,28 +47,28 @@ class BitmapAgainstSet(RuleBasedStateMachine):
         self.bitmap.union(other.to_bytes())
         self.model |= others
 
-    @rule(kept=st.booleans())
-    def save(self, kept: bool) -> None:
+    @rule(succeeds=st.booleans())
+    def save(self, succeeds: bool) -> None:
         pages = self.bitmap.take_unsaved()
         assert self.bitmap.take_unsaved() == {}
-        if kept:
+        if succeeds:
             for page, data in pages.items():
-                self.medium[page * PAGE_BYTES : (page + 1) * PAGE_BYTES] = data
+                self.saved[page * PAGE_BYTES : (page + 1) * PAGE_BYTES] = data
         else:
             self.bitmap.requeue_unsaved(pages)
 
     @rule()
     def restart(self) -> None:
-        """Everything that was taken for saving, and only that, is on the medium."""
+        """Save the remaining pages, check that the saved copy equals the bitmap, and reload it."""
         for page, data in self.bitmap.take_unsaved().items():
-            self.medium[page * PAGE_BYTES : (page + 1) * PAGE_BYTES] = data
-        assert bytes(self.medium) == self.bitmap.to_bytes()
+            self.saved[page * PAGE_BYTES : (page + 1) * PAGE_BYTES] = data
+        assert bytes(self.saved) == self.bitmap.to_bytes()
         self.bitmap = DirtyBitmap(REGIONS * REGION_BYTES)
-        self.bitmap.load(bytes(self.medium))
+        self.bitmap.load(bytes(self.saved))
         assert self.bitmap.take_unsaved() == {}
 
     @rule(start=regions)
-    def next_marked(self, start: int) -> None:
+    def next_dirty(self, start: int) -> None:
         assert self.bitmap.next_dirty(start) == min((r for r in self.model if r >= start), default=None)
 
     @rule(region=regions)
@@ -105,7 +105,7 @@ def test_regions_of_a_range_are_those_it_touches(offset: int, length: int) -> No
         (1 << 42, 1 << 26, 16384),
     ],
 )
-def test_size(size_bytes: int, regions: int, pages: int) -> None:
+def test_region_and_page_counts_follow_the_volume_size(size_bytes: int, regions: int, pages: int) -> None:
     bitmap = DirtyBitmap(size_bytes)
     assert bitmap.region_count == regions
     assert len(bitmap.to_bytes()) == pages * PAGE_BYTES
@@ -115,7 +115,7 @@ def test_size(size_bytes: int, regions: int, pages: int) -> None:
     assert bitmap.next_dirty(regions) is None
 
 
-def test_bit_order_is_documented() -> None:
+def test_first_region_is_the_least_significant_bit() -> None:
     bitmap = DirtyBitmap(100 * REGION_BYTES)
     bitmap.set_dirty(0)
     bitmap.set_dirty(11)
@@ -123,7 +123,7 @@ def test_bit_order_is_documented() -> None:
 
 
 @pytest.mark.parametrize("length", [0, PAGE_BYTES - 1, 2 * PAGE_BYTES])
-def test_bits_of_another_size_are_refused_and_change_nothing(length: int) -> None:
+def test_bitmap_of_another_size_is_rejected_and_changes_nothing(length: int) -> None:
     bitmap = DirtyBitmap(REGION_BYTES)
     bitmap.set_dirty(0)
     with pytest.raises(ValueError, match=f"{length} bytes"):

@@ -1,4 +1,4 @@
-"""Which value a request asks to be decided: the rules of ownership, of the good side, and of Figure 4."""
+"""The epoch that a pair request proposes: rules for ownership, the resync source and patent Figure 4."""
 
 import json
 from dataclasses import replace
@@ -19,11 +19,11 @@ OWNER_A = Owner(A, HOST_A)
 COPY, PAIR, PSUS, PSUE = PairState.COPY, PairState.PAIR, PairState.PSUS, PairState.PSUE
 
 
-def record(state: PairState = PSUS, *, equal: bool = False, **fields: object) -> PairRecord:
-    """A holds the P-VOL, in epoch 7; the epoch began in COPY where it may have, else in ``state``."""
+def record(state: PairState = PSUS, *, in_sync: bool = False, **fields: object) -> PairRecord:
+    """Return a record in epoch 7 with the P-VOL on A. The epoch began in COPY, unless ``state`` is PSUS or SMPL."""
     begins = COPY if state in (COPY, PAIR, PSUE) else state
-    decided = replace(PairEpoch(7, A, begins, fence=FenceLevel.DATA), **fields)  # type: ignore[arg-type]
-    return PairRecord(decided, state, was_in_sync=equal or state is PAIR)
+    committed = replace(PairEpoch(7, A, begins, fence=FenceLevel.DATA), **fields)  # type: ignore[arg-type]
+    return PairRecord(committed, state, was_in_sync=in_sync or state is PAIR)
 
 
 def next_of(
@@ -40,29 +40,29 @@ def refusal_of(before: PairRecord, verb: PairVerb, serial: str = A, **fields) ->
     return refused.value.refusal
 
 
-# ---------------------------------------------------------------------------------------------- conditions
+# ---- preconditions
 
 
 @pytest.mark.parametrize("verb", [PairVerb.RESYNC, PairVerb.SPLIT, PairVerb.DELETE])
-def test_a_verb_that_read_another_epoch_is_refused_whatever_the_state(verb: PairVerb) -> None:
+def test_wrong_expected_epoch_is_refused_in_every_state(verb: PairVerb) -> None:
     for state in (COPY, PAIR, PSUS, PSUE):
         for epoch in (6, 8):
             assert refusal_of(record(state), verb, expected_epoch=epoch) is Refusal.EPOCH_MOVED
 
 
-def test_the_epoch_that_was_read_or_none_at_all() -> None:
+def test_current_or_zero_expected_epoch_is_accepted() -> None:
     assert next_of(record(), PairVerb.RESYNC, expected_epoch=7).epoch == 8
     assert next_of(record(), PairVerb.RESYNC, expected_epoch=0).epoch == 8
 
 
-def test_ownership_is_claimed_of_quorum_volumes_only() -> None:
+def test_only_quorum_volumes_can_be_claimed() -> None:
     assert refusal_of(record(), PairVerb.RESYNC, quorum=False, claim=HOST_A) is Refusal.NOT_QUORUM
     assert next_of(record(), PairVerb.RESYNC, quorum=False).owner is None
 
 
 @pytest.mark.parametrize("verb", PairVerb)
 @pytest.mark.parametrize("replica", ROLE_STATES)
-def test_what_the_table_refuses_is_refused_with_its_reason(replica: tuple[PairRole, PairState], verb: PairVerb) -> None:
+def test_refusals_of_the_transition_table_are_raised(replica: tuple[PairRole, PairState], verb: PairVerb) -> None:
     role, state = replica
     outcome = TRANSITIONS[replica, verb]
     before = PairRecord() if role is PairRole.SMPL else record(state)
@@ -71,12 +71,12 @@ def test_what_the_table_refuses_is_refused_with_its_reason(replica: tuple[PairRo
         assert refusal_of(before, verb, serial) is outcome
 
 
-# ------------------------------------------------------------------------------------------------ creation
+# ---- creation and deletion
 
 
 @pytest.mark.parametrize(("remote", "p_serial"), [(False, A), (True, B)])
 @pytest.mark.parametrize(("no_copy", "state"), [(False, COPY), (True, PAIR)])
-def test_creation(remote: bool, p_serial: str, no_copy: bool, state: PairState) -> None:
+def test_create_sets_roles_state_and_fence_level(remote: bool, p_serial: str, no_copy: bool, state: PairState) -> None:
     before = PairRecord(PairEpoch(4))
     value = next_of(before, PairVerb.CREATE, remote_p_vol=remote, no_copy=no_copy, fence=FenceLevel.STATUS)
     assert value == PairEpoch(5, p_serial, state, Side.P_VOL, FenceLevel.STATUS)
@@ -84,78 +84,80 @@ def test_creation(remote: bool, p_serial: str, no_copy: bool, state: PairState) 
     assert {value.role_at(A), value.role_at(B)} == {PairRole.P_VOL, PairRole.S_VOL}
 
 
-def test_creation_without_a_fence_level_is_never() -> None:
+def test_default_fence_level_is_never() -> None:
     assert next_of(PairRecord(), PairVerb.CREATE).fence is FenceLevel.NEVER
 
 
-def test_deletion_leaves_nothing_but_the_number() -> None:
+def test_delete_keeps_only_the_epoch_number() -> None:
     before = record(PAIR, s_vol_writable=True, source=Side.S_VOL)
     assert next_of(before, PairVerb.DELETE) == PairEpoch(8)
 
 
 def test_deletion_of_an_owned_pair_must_be_forced() -> None:
     before = record(PAIR, owner=OWNER_A)
-    assert refusal_of(before, PairVerb.DELETE) is Refusal.OWNED  # without a pair anybody may write the volume
+    assert refusal_of(before, PairVerb.DELETE) is Refusal.OWNED  # without a pair, any host could write the volume
     assert next_of(before, PairVerb.DELETE, force=True) == PairEpoch(8)
 
 
 def test_deletion_while_the_p_vol_still_lacks_data_must_be_forced() -> None:
-    """Hosts at the P-VOL would read what was there before the swap (simulated seed 5185)."""
+    """Hosts of the P-VOL would read data from before the swap (simulation seed 5185)."""
     assert refusal_of(record(COPY, source=Side.S_VOL), PairVerb.DELETE) is Refusal.COPYING
     assert refusal_of(record(PSUE, source=Side.S_VOL), PairVerb.DELETE) is Refusal.SUSPENDED_BY_ERROR
     assert next_of(record(COPY, source=Side.S_VOL), PairVerb.DELETE, force=True) == PairEpoch(8)
-    for whole in (record(COPY), record(PSUE), record(PSUE, source=Side.S_VOL, equal=True)):
+    for whole in (record(COPY), record(PSUE), record(PSUE, source=Side.S_VOL, in_sync=True)):
         assert next_of(whole, PairVerb.DELETE) == PairEpoch(8)
 
 
-# -------------------------------------------------------------------------------------------------- claims
+# ---- claims
 
 
-def test_claim_at_the_p_vol_makes_the_owner() -> None:
+def test_claim_at_the_p_vol_sets_the_owner() -> None:
     value = next_of(record(), PairVerb.RESYNC, claim=HOST_A)
     assert (value.owner, value.p_serial, value.state, value.epoch) == (OWNER_A, A, COPY, 8)
 
 
-def test_claim_at_the_s_vol_makes_the_owner_and_exchanges_the_roles() -> None:
+def test_claim_at_the_s_vol_sets_the_owner_and_swaps_the_roles() -> None:
     value = next_of(record(owner=OWNER_A), PairVerb.SWAP_RESYNC, B, claim=HOST_B)
     assert (value.owner, value.p_serial, value.state) == (Owner(B, HOST_B), B, COPY)
 
 
-def test_another_host_of_the_same_site_is_another_owner() -> None:
+def test_claim_by_another_host_of_the_same_site_changes_the_owner() -> None:
     assert next_of(record(owner=OWNER_A), PairVerb.RESYNC, claim=HOST_B).owner == Owner(A, HOST_B)
 
 
-def test_an_owner_is_at_the_p_vols_array() -> None:
+def test_claim_at_the_s_vol_without_a_swap_is_refused() -> None:
     assert refusal_of(record(), PairVerb.RECOVER, B, claim=HOST_B, good_side=Side.P_VOL) is Refusal.IS_S_VOL
 
 
-def test_an_operators_resync_leaves_the_owner() -> None:
+def test_resync_without_a_claim_keeps_the_owner() -> None:
     assert next_of(record(owner=OWNER_A), PairVerb.RESYNC).owner == OWNER_A
-    assert next_of(record(PSUE, owner=OWNER_A, equal=True), PairVerb.RECOVER, good_side=Side.P_VOL).owner == OWNER_A
+    assert next_of(record(PSUE, owner=OWNER_A, in_sync=True), PairVerb.RECOVER, good_side=Side.P_VOL).owner == OWNER_A
 
 
 @pytest.mark.parametrize("verb", [PairVerb.SWAP_RESYNC, PairVerb.SWAP_RECOVER])
-def test_an_operator_may_not_swap_what_has_an_owner(verb: PairVerb) -> None:
+def test_swap_of_an_owned_pair_without_a_claim_is_refused(verb: PairVerb) -> None:
     assert refusal_of(record(owner=OWNER_A), verb, B) is Refusal.OWNED
     assert next_of(record(), verb, B).p_serial == B
 
 
-# ------------------------------------------------------------------------------------- which side is good
+# ---- resync source
 
 
 @pytest.mark.parametrize(
     ("p_written", "s_written", "source"),
-    # The P-VOL's data wins unless only the S-VOL was written; by the new roles the old P-VOL is the S-VOL.
+    # The P-VOL's data wins unless only the S-VOL was written. ``source`` refers to the roles after the swap.
     [(False, False, Side.S_VOL), (True, False, Side.S_VOL), (False, True, Side.P_VOL)],
 )
-def test_source_of_a_swap(p_written: bool, s_written: bool, source: Side) -> None:
+def test_swap_copies_from_the_old_p_vol_unless_only_the_s_vol_was_written(
+    p_written: bool, s_written: bool, source: Side
+) -> None:
     value = next_of(record(), PairVerb.SWAP_RESYNC, B, s_vol_written=s_written, p_vol_written=p_written)
     assert (value.p_serial, value.source, value.s_vol_writable) == (B, source, False)
 
 
-def test_swap_of_what_both_sides_wrote_needs_a_side_named() -> None:
+def test_swap_after_writes_to_both_replicas_requires_a_source() -> None:
     written = {"s_vol_written": True, "p_vol_written": True}
-    before = record(equal=True)
+    before = record(in_sync=True)
     assert refusal_of(before, PairVerb.SWAP_RESYNC, B, **written) is Refusal.BOTH_WRITTEN
     assert next_of(before, PairVerb.SWAP_RECOVER, B, good_side=Side.P_VOL, **written).source is Side.S_VOL
     assert next_of(before, PairVerb.SWAP_RECOVER, B, good_side=Side.S_VOL, **written).source is Side.P_VOL
@@ -168,8 +170,8 @@ def test_resync_takes_the_p_vols_data_unless_the_s_vol_is_named() -> None:
 
 @pytest.mark.parametrize("source", [Side.P_VOL, Side.S_VOL])
 @pytest.mark.parametrize("good", [Side.P_VOL, Side.S_VOL])
-def test_copy_that_broke_off_needs_force_to_promote_the_incomplete_side(source: Side, good: Side) -> None:
-    """I10: an incomplete half is never promoted unless an operator names it, and insists."""
+def test_interrupted_copy_needs_force_to_promote_the_inconsistent_replica(source: Side, good: Side) -> None:
+    """I10: an inconsistent replica becomes the source only if the operator names it and uses force."""
     before = record(PSUE, source=source)
     for verb, serial in ((PairVerb.RECOVER, A), (PairVerb.SWAP_RECOVER, B)):
         if good is source:
@@ -179,22 +181,22 @@ def test_copy_that_broke_off_needs_force_to_promote_the_incomplete_side(source: 
             assert next_of(before, verb, serial, good_side=good, force=True).state is COPY
 
 
-def test_mirror_that_broke_has_two_complete_sides() -> None:
+def test_either_replica_can_be_the_source_if_the_pair_was_in_sync() -> None:
     for good in (Side.P_VOL, Side.S_VOL):
-        assert next_of(record(PSUE, equal=True), PairVerb.RECOVER, good_side=good).source is good
+        assert next_of(record(PSUE, in_sync=True), PairVerb.RECOVER, good_side=good).source is good
 
 
 def test_pair_split_in_mid_copy_needs_force_to_promote_the_incomplete_s_vol() -> None:
-    """Its writable S-VOL lacks what was not copied, whatever was written there since (simulated seed 5230)."""
-    left = {"p_vol_written": True}  # a mark is a mark: not copied, or written since
+    """The S-VOL lacks the regions that were not copied, whatever was written to it since (simulation seed 5230)."""
+    left = {"p_vol_written": True}  # a dirty bit can mean either not yet copied or written since
     for verb, serial in ((PairVerb.RECOVER, A), (PairVerb.SWAP_RECOVER, B)):
         assert refusal_of(record(), verb, serial, good_side=Side.S_VOL, **left) is Refusal.INCOMPLETE
         assert next_of(record(), verb, serial, good_side=Side.S_VOL, force=True, **left).state is COPY
         assert next_of(record(), verb, serial, good_side=Side.P_VOL, **left).state is COPY
-        assert next_of(record(equal=True), verb, serial, good_side=Side.S_VOL, **left).state is COPY
+        assert next_of(record(in_sync=True), verb, serial, good_side=Side.S_VOL, **left).state is COPY
 
 
-def test_epoch_that_began_suspended_by_error_remembers_the_incomplete_side() -> None:
+def test_release_in_psue_remembers_the_inconsistent_replica() -> None:
     before = record(PSUE, source=Side.S_VOL, owner=OWNER_A)
     released = next_of(before, PairVerb.RELEASE, claim=HOST_A)
     assert (released.state, released.source) == (PSUE, Side.S_VOL)
@@ -202,12 +204,12 @@ def test_epoch_that_began_suspended_by_error_remembers_the_incomplete_side() -> 
     assert refusal_of(after, PairVerb.RECOVER, good_side=Side.P_VOL) is Refusal.INCOMPLETE
 
 
-# ----------------------------------------------------------------------------------------- split and release
+# ---- split and release
 
 
 @pytest.mark.parametrize("serial", [A, B])
 @pytest.mark.parametrize("writable", [False, True])
-def test_split_from_either_array(serial: str, writable: bool) -> None:
+def test_split_is_accepted_on_either_array(serial: str, writable: bool) -> None:
     value = next_of(record(PAIR, owner=OWNER_A), PairVerb.SPLIT, serial, s_vol_writable=writable)
     assert (value.state, value.p_serial, value.s_vol_writable, value.owner) == (PSUS, A, writable, OWNER_A)
 
@@ -229,30 +231,30 @@ def test_release_while_the_p_vol_still_lacks_data_is_armed_later() -> None:
     assert not next_of(PairRecord(value, PAIR), PairVerb.SPLIT).should_arm
 
 
-def test_release_by_another_is_refused() -> None:
+def test_release_by_a_non_owner_is_refused() -> None:
     assert refusal_of(record(PAIR, owner=OWNER_A), PairVerb.RELEASE, claim=HOST_B) is Refusal.EPOCH_MOVED
     assert refusal_of(record(PAIR), PairVerb.RELEASE, claim=HOST_A) is Refusal.EPOCH_MOVED
 
 
 @pytest.mark.parametrize("state", [COPY, PAIR, PSUS, PSUE])
-def test_owner_keeps_it_without_a_transition_unless_the_pair_is_armed(state: PairState) -> None:
+def test_owner_keeps_ownership_without_a_new_epoch_unless_the_pair_is_armed(state: PairState) -> None:
     request = PairRequest(PairVerb.RESYNC, A, claim=HOST_A)
     assert keeps_ownership(record(state, owner=OWNER_A), request, None) is (state is not PSUS)
-    for stranger in (
+    for other_request in (
         replace(request, claim=HOST_B),
         replace(request, claim=None),
         replace(request, serial=B),
         replace(request, verb=PairVerb.RELEASE),
     ):
-        assert not keeps_ownership(record(state, owner=OWNER_A), stranger, None)
+        assert not keeps_ownership(record(state, owner=OWNER_A), other_request, None)
     assert not keeps_ownership(record(state), replace(request, claim=None), None)
     assert not keeps_ownership(record(state, owner=OWNER_A), replace(request, expected_epoch=99), None)
-    for coming in (OWNER_A, Owner(B, HOST_B)):  # it is the owner either way, or may have lost it already
-        vote = record(COPY, owner=coming).committed
-        assert keeps_ownership(record(state, owner=OWNER_A), request, vote) is (coming is OWNER_A)
+    for next_owner in (OWNER_A, Owner(B, HOST_B)):  # the in-doubt epoch keeps the owner, or may have replaced it
+        prepared = record(COPY, owner=next_owner).committed
+        assert keeps_ownership(record(state, owner=OWNER_A), request, prepared) is (next_owner is OWNER_A)
 
 
-# ------------------------------------------------------------------------------------------- on the wire
+# ---- wire format
 
 _names = st.text(st.characters(exclude_categories=["Cs"]), max_size=40)
 _nexuses = st.builds(ITNexus, _names, st.binary(min_size=6, max_size=6), st.integers(0, 0xFFFF))
@@ -280,14 +282,14 @@ _requests = st.builds(
 
 
 @given(_epochs)
-def test_epoch_survives_the_wire(value: PairEpoch) -> None:
+def test_epoch_round_trips(value: PairEpoch) -> None:
     text = value.encode()
     assert "\n" not in text
     assert PairEpoch.decode(text) == value
 
 
 @given(_requests)
-def test_request_survives_the_wire(value: PairRequest) -> None:
+def test_request_round_trips(value: PairRequest) -> None:
     text = value.encode()
     assert "\n" not in text
     assert PairRequest.decode(text) == value
@@ -303,7 +305,7 @@ _REQUEST = PairRequest(PairVerb.RESYNC, A, 7, HOST_A)
 
 
 @given(st.sampled_from(sorted(json.loads(_EPOCH.encode()))), _json)
-def test_epoch_with_a_wrong_field_is_a_value_error_or_nothing_worse(key: str, value: object) -> None:
+def test_epoch_with_a_random_field_decodes_or_raises_value_error(key: str, value: object) -> None:
     text = json.dumps(json.loads(_EPOCH.encode()) | {key: value})
     try:
         decoded = PairEpoch.decode(text)
@@ -313,7 +315,7 @@ def test_epoch_with_a_wrong_field_is_a_value_error_or_nothing_worse(key: str, va
 
 
 @given(st.sampled_from(sorted(json.loads(_REQUEST.encode()))), _json)
-def test_request_with_a_wrong_field_is_a_value_error_or_nothing_worse(key: str, value: object) -> None:
+def test_request_with_a_random_field_decodes_or_raises_value_error(key: str, value: object) -> None:
     text = json.dumps(json.loads(_REQUEST.encode()) | {key: value})
     try:
         decoded = PairRequest.decode(text)
@@ -325,7 +327,7 @@ def test_request_with_a_wrong_field_is_a_value_error_or_nothing_worse(key: str, 
 
 @pytest.mark.parametrize("decode", [PairEpoch.decode, PairRequest.decode])
 @pytest.mark.parametrize("text", ["", "{", "null", "7", '"x"', "[]", "{}", '{"owner": null}', "[" * 100_000])
-def test_anything_else_is_a_value_error(decode, text: str) -> None:
+def test_malformed_text_raises_value_error(decode, text: str) -> None:
     with pytest.raises(ValueError, match="not a pair"):
         decode(text)
 
@@ -348,7 +350,7 @@ def test_anything_else_is_a_value_error(decode, text: str) -> None:
         ("owner", [A, "iqn", "00023d000001", 1, 2]),
     ],
 )
-def test_wrong_fields_of_an_epoch(key: str, value: object) -> None:
+def test_invalid_epoch_field_is_rejected(key: str, value: object) -> None:
     with pytest.raises(ValueError, match="not a pair epoch"):
         PairEpoch.decode(json.dumps(json.loads(_EPOCH.encode()) | {key: value}))
 
@@ -357,6 +359,6 @@ def test_wrong_fields_of_an_epoch(key: str, value: object) -> None:
     ("key", "value"),
     [("expected_epoch", "x"), ("expected_epoch", -1), ("verb", "resync"), ("verb", []), ("claim", 5), ("more", 1)],
 )
-def test_wrong_fields_of_a_request(key: str, value: object) -> None:
+def test_invalid_request_field_is_rejected(key: str, value: object) -> None:
     with pytest.raises(ValueError, match="not a pair request"):
         PairRequest.decode(json.dumps(json.loads(_REQUEST.encode()) | {key: value}))

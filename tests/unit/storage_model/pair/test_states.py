@@ -1,4 +1,4 @@
-"""The transition table is complete, and says what Figures 3 and 4 say: their cells are written out here once more."""
+"""The pair state transition table, checked against an independent transcription of patent Figures 3 and 4."""
 
 import pytest
 
@@ -28,17 +28,17 @@ NORMAL = {
 }
 
 
-def test_nine_rows_of_figure_4() -> None:
+def test_table_has_the_nine_rows_of_figure_4() -> None:
     assert len(ROLE_STATES) == len(set(ROLE_STATES)) == 9
     assert set(ROLE_STATES) == {SMPL} | {(role, state) for role in (P, S) for state in (COPY, PAIR, PSUS, PSUE)}
 
 
-def test_every_verb_is_answered_in_every_row() -> None:
+def test_table_covers_every_verb_in_every_row() -> None:
     assert set(TRANSITIONS) == {(replica, verb) for replica in ROLE_STATES for verb in PairVerb}
 
 
 @pytest.mark.parametrize("verb", PairVerb)
-def test_a_verb_ends_normally_in_exactly_these_rows(verb: PairVerb) -> None:
+def test_verb_succeeds_in_exactly_the_expected_rows(verb: PairVerb) -> None:
     normal = {}
     for replica in ROLE_STATES:
         outcome = TRANSITIONS[replica, verb]
@@ -53,13 +53,13 @@ def test_a_verb_ends_normally_in_exactly_these_rows(verb: PairVerb) -> None:
 )
 @pytest.mark.parametrize("verb", [PairVerb.RESYNC, PairVerb.SWAP_RESYNC])
 @pytest.mark.parametrize("role", [P, S])
-def test_abnormal_ends_of_figure_4_name_the_state(
+def test_resync_in_the_wrong_state_is_refused_with_that_state(
     role: PairRole, verb: PairVerb, state: PairState, refusal: Refusal
 ) -> None:
     assert TRANSITIONS[(role, state), verb] is refusal
 
 
-def test_abnormal_ends_of_figure_4_name_the_role() -> None:
+def test_verb_in_the_wrong_role_is_refused_with_that_role() -> None:
     assert TRANSITIONS[(S, PSUS), PairVerb.RESYNC] is Refusal.IS_S_VOL
     assert TRANSITIONS[(P, PSUS), PairVerb.SWAP_RESYNC] is Refusal.IS_P_VOL
     for verb in PairVerb:
@@ -73,13 +73,13 @@ def test_every_refusal_has_a_sense_code_of_its_own() -> None:
 
 
 @pytest.mark.parametrize("refusal", Refusal)
-def test_refusals_are_vendor_specific_and_say_whether_to_try_again(refusal: Refusal) -> None:
+def test_refusals_are_vendor_specific_and_not_ready_if_transient(refusal: Refusal) -> None:
     assert 0x80 <= refusal.asc_ascq >> 8 <= 0xFF  # SPC-4 4.5.2.1
-    passing = {Refusal.PEER_UNREACHABLE, Refusal.IN_DOUBT, Refusal.NO_VOTE, Refusal.BUSY}
-    assert refusal.sense_key == (0x2 if refusal in passing else 0x5)
+    transient = {Refusal.PEER_UNREACHABLE, Refusal.IN_DOUBT, Refusal.NO_VOTE, Refusal.BUSY}
+    assert refusal.sense_key == (0x2 if refusal in transient else 0x5)
 
 
-def test_numbers_that_are_on_the_wire_stay_what_they_are() -> None:
+def test_wire_values_of_roles_states_and_verbs_are_stable() -> None:
     assert [(role.name, role.value) for role in PairRole] == [("SMPL", 0), ("P_VOL", 1), ("S_VOL", 2)]
     assert [state.name for state in sorted(PairState)] == ["SMPL", "COPY", "PAIR", "PSUS", "PSUE"]
     assert [role.label for role in PairRole] == ["SMPL", "P-VOL", "S-VOL"]

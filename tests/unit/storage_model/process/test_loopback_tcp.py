@@ -1,4 +1,4 @@
-"""Connections inside one machine: how they are told from others, and that what they send is not paced."""
+"""Loopback connections: how they are recognized, and that they use Reno to avoid TCP pacing."""
 
 import asyncio
 import os
@@ -22,8 +22,8 @@ def congestion_control(transport: asyncio.BaseTransport | None) -> bytes:
     return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16).rstrip(b"\0")
 
 
-def of_a_new_socket() -> bytes:
-    """The system's choice."""
+def default_congestion_control() -> bytes:
+    """Return the system's default congestion control algorithm."""
     with socket.socket() as sock:
         return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16).rstrip(b"\0")
 
@@ -33,7 +33,7 @@ def of_a_new_socket() -> bytes:
     [("127.0.0.1", True), ("127.1.2.3", True), ("::1", True), ("10.0.0.1", False), ("::", False), ("0.0.0.0", False),
      ("localhost", False), ("array.example", False), ("", False)],
 )  # fmt: skip
-def test_what_is_inside_this_machine(host: str, expected: bool) -> None:
+def test_only_literal_loopback_addresses_count_as_loopback(host: str, expected: bool) -> None:
     assert is_loopback(host) is expected
 
 
@@ -51,7 +51,7 @@ async def shim_of(array: Address, listen: str) -> AsyncIterator[tuple[ShimPortal
 
 
 async def logged_in(portal: ShimPortal, address: Address) -> tuple[asyncio.StreamWriter, bytes, bytes]:
-    """The host's end, and the congestion control of the shim's two sockets: host side, array side."""
+    """Start a login. Return the host's writer and the congestion control of the shim's host and array sockets."""
     _, writer = await asyncio.open_connection("127.0.0.1", address.port)
     writer.write(wire(login_request({"InitiatorName": HOST_NAME, "TargetName": TARGET})))
     await wait_until(lambda: portal._connections, what="the host")
@@ -63,22 +63,22 @@ async def logged_in(portal: ShimPortal, address: Address) -> tuple[asyncio.Strea
 
 @pytest.mark.parametrize("name", ["127.0.0.1", "localhost"])
 @pytest.mark.parametrize("listen", ["127.0.0.1", "0.0.0.0"])
-async def test_only_what_stays_inside_this_machine_is_sent_without_the_systems_choice(name: str, listen: str) -> None:
-    async def hang_up_behind_the_shim(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def test_only_loopback_sockets_override_the_default_congestion_control(name: str, listen: str) -> None:
+    async def close_at_eof(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(-1)
         writer.close()
 
-    array = await asyncio.start_server(hang_up_behind_the_shim, "127.0.0.1", 0)
+    array = await asyncio.start_server(close_at_eof, "127.0.0.1", 0)
     async with array, shim_of(Address(name, array.sockets[0].getsockname()[1]), listen) as (portal, address):
         writer, host_side, array_side = await logged_in(portal, address)
         writer.close()
         await wait_until(lambda: not portal._connections, what="the end")
-    assert host_side == (b"reno" if listen == "127.0.0.1" else of_a_new_socket())
-    assert array_side == (b"reno" if name == "127.0.0.1" else of_a_new_socket())
+    assert host_side == (b"reno" if listen == "127.0.0.1" else default_congestion_control())
+    assert array_side == (b"reno" if name == "127.0.0.1" else default_congestion_control())
 
 
-async def test_it_is_chosen_before_the_connection_is_made(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Later is too late: BBR would have begun to pace."""
+async def test_congestion_control_is_set_before_connecting(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Afterwards would be too late, because BBR would already have enabled pacing."""
     loop, chosen = asyncio.get_running_loop(), list[bytes]()
     connect = loop.sock_connect
 
@@ -103,7 +103,7 @@ async def test_a_refused_connection_leaves_no_socket_behind() -> None:
 
 
 @pytest.mark.system  # needs an IPv6 loopback address
-async def test_the_other_kind_of_address() -> None:
+async def test_ipv6_loopback_connects() -> None:
     listening = socket.create_server(("::1", 0), family=socket.AF_INET6)
     with listening, await connect_loopback("::1", listening.getsockname()[1]) as sock:
         assert sock.getpeername()[:2] == listening.getsockname()[:2]

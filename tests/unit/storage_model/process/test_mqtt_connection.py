@@ -1,4 +1,4 @@
-"""A broker's password and certificates are read before anything else happens, and each fault is one line."""
+"""Loading of the MQTT password and certificates at startup, with a one-line error for each problem."""
 
 import logging
 from pathlib import Path
@@ -32,7 +32,9 @@ def refusal(url: str, **values: str) -> str:
     return str(refused.value)
 
 
-def test_passwords(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+def test_bad_password_source_is_rejected_and_remote_plaintext_warns(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     readable = write(tmp_path / "readable", SECRET.encode(), 0o644)
     assert f"--broker-password-file: {readable} is accessible to other users" in refusal(
         "mqtt://u@h", password_file=readable
@@ -49,7 +51,7 @@ def test_passwords(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pyte
     ]
 
 
-def test_certificates(tmp_path: Path) -> None:
+def test_bad_certificate_or_key_file_is_rejected(tmp_path: Path) -> None:
     no_pem = write(tmp_path / "no.pem", b"x")
     assert refusal("mqtts://h", ca_file="nowhere") == "--broker-ca-file: nowhere: No such file or directory"
     assert refusal("mqtts://h", ca_file=no_pem).startswith(f"--broker-ca-file: {no_pem}: NO_CERT")
@@ -57,7 +59,7 @@ def test_certificates(tmp_path: Path) -> None:
     own, locked = str(files.certificate), files.private_key
     key = load_pem_private_key(locked.read_bytes(), None)
     locked.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"abcd")))
-    words = refusal("mqtts://h", certificate_file=own, private_key_file=str(locked))
-    assert words == f"--broker-private-key-file: {locked} has a passphrase; remove it with openssl pkey"
-    words = refusal("mqtts://h", certificate_file=own, private_key_file=no_pem)
-    assert words.startswith(f"--broker-certificate-file: {own}: ")
+    message = refusal("mqtts://h", certificate_file=own, private_key_file=str(locked))
+    assert message == f"--broker-private-key-file: {locked} has a passphrase; remove it with openssl pkey"
+    message = refusal("mqtts://h", certificate_file=own, private_key_file=no_pem)
+    assert message.startswith(f"--broker-certificate-file: {own}: ")

@@ -1,4 +1,4 @@
-"""Frames of the remote-copy link: any cut gives the same frames, and no damaged byte gets through."""
+"""Frames of the replication link: reassembly from any split, detection of corruption, and payload codecs."""
 
 import json
 from typing import Any
@@ -48,7 +48,7 @@ def wire(*frames: Frame) -> bytes:
 
 
 @given(st.lists(_frames, max_size=5), st.lists(st.integers(1, 200), max_size=20))
-def test_any_cut_gives_the_same_frames(frames: list[Frame], cuts: list[int]) -> None:
+def test_any_split_gives_the_same_frames(frames: list[Frame], cuts: list[int]) -> None:
     stream, rest, received = FrameStream(), wire(*frames), []
     for cut in [*cuts, len(rest)]:
         received += stream.receive_data(rest[:cut])
@@ -56,7 +56,7 @@ def test_any_cut_gives_the_same_frames(frames: list[Frame], cuts: list[int]) -> 
     assert received + stream.receive_data(rest) == frames
 
 
-def test_byte_by_byte_and_never_early() -> None:
+def test_frame_is_returned_only_with_its_last_byte() -> None:
     frame = Frame(FrameType.WRITE, 1, 2, 3, 4, 5, WriteFlag.FUA, b"data")
     stream, data = FrameStream(), wire(frame)
     for index in range(len(data) - 1):
@@ -64,7 +64,7 @@ def test_byte_by_byte_and_never_early() -> None:
     assert stream.receive_data(data[-1:]) == [frame]
 
 
-def test_header_on_the_wire() -> None:
+def test_header_has_the_documented_layout() -> None:
     frame = Frame(FrameType.WRITE, 0x0102, 0x03040506, 0x0708090A, 0x1112131415161718, 0x191A1B1C, 1, b"123456789")
     expected = (
         "10 01 0102"  # WRITE, FUA, the receiver's LDEV
@@ -81,7 +81,7 @@ DAMAGED = wire(Frame(FrameType.WRITE, 1, 2, 3, 4, 9, 0, b"some data"), Frame(Fra
 
 
 @pytest.mark.parametrize("index", range(len(DAMAGED)))
-def test_a_damaged_byte_is_never_taken_for_data(index: int) -> None:
+def test_damage_to_any_byte_fails_the_crc(index: int) -> None:
     for bit in (0x01, 0x80):
         data = bytearray(DAMAGED)
         data[index] ^= bit
@@ -89,14 +89,14 @@ def test_a_damaged_byte_is_never_taken_for_data(index: int) -> None:
             FrameStream().receive_data(data)
 
 
-def test_mutable_payload_is_fixed_when_it_is_encoded() -> None:
+def test_mutable_payload_is_copied_when_encoded() -> None:
     payload = bytearray(b"before")
     encoded = Frame(FrameType.WRITE, payload=memoryview(payload)).encode()
     payload[:] = b"after!"
     assert FrameStream().receive_data(b"".join(bytes(part) for part in encoded))[0].payload == b"before"
 
 
-def test_type_that_is_not_known() -> None:
+def test_unknown_frame_type_is_rejected() -> None:
     class Unknown(int):
         name = "UNKNOWN"
 
@@ -104,29 +104,29 @@ def test_type_that_is_not_known() -> None:
         FrameStream().receive_data(wire(Frame(Unknown(99))))  # type: ignore[arg-type]
 
 
-def test_limit_of_a_frame() -> None:
+def test_oversized_frame_is_rejected_by_its_header() -> None:
     longest = Frame(FrameType.WRITE, payload=bytes(MAX_PAYLOAD_LENGTH))
     assert FrameStream().receive_data(wire(longest)) == [longest]
     header = wire(Frame(FrameType.WRITE, payload=bytes(MAX_PAYLOAD_LENGTH + 1)))[:HEADER_LENGTH]
     with pytest.raises(RemoteProtocolError, match="at most"):
-        FrameStream().receive_data(header)  # before a byte of it has come
+        FrameStream().receive_data(header)  # before any of the payload arrives
 
 
 def test_a_frame_holds_the_largest_write_of_a_host() -> None:
-    """Else one long WRITE breaks the link, and with it the mirror."""
+    """Otherwise one large WRITE would break the link and suspend the pair."""
     assert MAX_PAYLOAD_LENGTH >= MAXIMUM_TRANSFER_BYTES
 
 
-# --------------------------------------------------------------------------------- payloads with a buffer of their own
+# ---- large payloads, received into their own buffer
 
 
-@pytest.fixture(params=["as it is", "with a tag"])
+@pytest.fixture(params=["without a tag", "with a tag"])
 def tagged(request: pytest.FixtureRequest) -> bool:
     return bool(request.param == "with a tag")
 
 
 @pytest.fixture
-def short_is_long(monkeypatch: pytest.MonkeyPatch) -> None:
+def low_large_payload_threshold(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in (("_LARGE_PAYLOAD_BYTES", 8), ("_MIN_DIRECT_RECEIVE_BYTES", 3)):
         monkeypatch.setattr(link_frames, name, value)
 
@@ -145,7 +145,7 @@ def stream_of(tagged: bool) -> FrameStream:
 
 
 class Receiver:
-    """Receives as a socket does: into the space if there is one, else into one buffer that is used again and again."""
+    """Feeds a stream as a transport does: into its payload buffer if it has one, else into one reused buffer."""
 
     def __init__(self, stream: FrameStream) -> None:
         self.stream = stream
@@ -161,11 +161,11 @@ class Receiver:
         while data:
             space = self.stream.payload_buffer()
             self.spaces += space is not None
-            place = memoryview(self._buffer) if space is None else space
-            count = min(len(data), len(place))
-            place[:count] = data[:count]
+            destination = memoryview(self._buffer) if space is None else space
+            count = min(len(data), len(destination))
+            destination[:count] = data[:count]
             if space is None:
-                self.frames += self.stream.receive_data(place[:count])
+                self.frames += self.stream.receive_data(destination[:count])
                 self._buffer[:] = b"\xff" * len(self._buffer)
             else:
                 self.frames += self.stream.payload_received(count)
@@ -179,8 +179,8 @@ THREE = [
 ]
 
 
-@pytest.mark.usefixtures("short_is_long")
-def test_long_payload_cut_anywhere(tagged: bool) -> None:
+@pytest.mark.usefixtures("low_large_payload_threshold")
+def test_large_payload_is_reassembled_from_any_split(tagged: bool) -> None:
     data = tagged_wire(THREE, tagged)
     spaces = 0
     for first in range(len(data)):
@@ -192,8 +192,8 @@ def test_long_payload_cut_anywhere(tagged: bool) -> None:
     assert spaces > len(data)
 
 
-@pytest.mark.usefixtures("short_is_long")
-def test_long_payload_byte_by_byte_and_never_early(tagged: bool) -> None:
+@pytest.mark.usefixtures("low_large_payload_threshold")
+def test_large_payload_is_returned_only_with_its_last_byte(tagged: bool) -> None:
     data = tagged_wire(THREE[:1], tagged)
     receiver = Receiver(stream_of(tagged))
     for index in range(len(data)):
@@ -202,7 +202,7 @@ def test_long_payload_byte_by_byte_and_never_early(tagged: bool) -> None:
     assert receiver.frames == THREE[:1] and receiver.spaces == 30 - 3 + 1
 
 
-def test_long_payload_is_received_where_it_stays() -> None:
+def test_large_payload_is_received_without_a_copy() -> None:
     payload = bytes(range(256)) * 256
     data = wire(Frame(FrameType.WRITE, payload=payload), Frame(FrameType.PING))
     stream = FrameStream()
@@ -223,16 +223,16 @@ def test_payload_does_not_change_when_the_buffer_is_used_again() -> None:
     assert frame.payload == b"before"
 
 
-def test_memory_only_for_what_has_come() -> None:
-    """A peer that has not said who it is gets no memory in advance."""
+def test_no_buffer_is_preallocated_before_authentication() -> None:
+    """An unauthenticated peer must not be able to reserve memory by sending only a header."""
     stream = FrameStream(ahead=False)
     data = wire(Frame(FrameType.HELLO, payload=bytes(300_000)))
     assert stream.receive_data(data[:-1]) == [] and stream.payload_buffer() is None
     assert stream.receive_data(data[-1:]) == [Frame(FrameType.HELLO, payload=bytes(300_000))]
 
 
-@pytest.mark.usefixtures("short_is_long")
-def test_damage_in_a_long_payload(tagged: bool) -> None:
+@pytest.mark.usefixtures("low_large_payload_threshold")
+def test_damage_to_a_large_payload_is_detected(tagged: bool) -> None:
     data = tagged_wire(THREE[:1], tagged)
     for index in range(HEADER_LENGTH, len(data)):
         damaged = bytearray(data)
@@ -244,18 +244,17 @@ def test_damage_in_a_long_payload(tagged: bool) -> None:
         assert not receiver.frames
 
 
-@pytest.mark.usefixtures("short_is_long")
-def test_long_payload_changed_together_with_its_crc() -> None:
-    """The tag covers the payload as well."""
+@pytest.mark.usefixtures("low_large_payload_threshold")
+def test_payload_forged_with_a_valid_crc_fails_the_mac() -> None:
     forged = wire(Frame(FrameType.WRITE, 1, 2, 3, 4, 30, 0, bytes(30))) + tagged_wire(THREE[:1], True)[-TAG_LENGTH:]
     receiver = Receiver(stream_of(True))
     with pytest.raises(RemoteProtocolError, match="its tag is wrong"):
         receiver.receive(forged[:40], forged[40:])
 
 
-# ----------------------------------------------------------------------------------------------------- payloads
+# ---- payload codecs
 
-_offers = st.builds(
+_advertised_pairs = st.builds(
     AdvertisedPair,
     st.text(max_size=10),
     st.integers(0, 65535),
@@ -268,15 +267,15 @@ _offers = st.builds(
 )
 
 
-@given(st.lists(_offers, max_size=4), st.lists(st.integers(0, 9), max_size=3))
-def test_hello_survives_the_wire(offers: list[AdvertisedPair], versions: list[int]) -> None:
-    hello = Hello("30095", "30096", tuple(offers), tuple(versions))
+@given(st.lists(_advertised_pairs, max_size=4), st.lists(st.integers(0, 9), max_size=3))
+def test_hello_round_trips(pairs: list[AdvertisedPair], versions: list[int]) -> None:
+    hello = Hello("30095", "30096", tuple(pairs), tuple(versions))
     (frame,) = FrameStream().receive_data(wire(hello.to_frame()))
     assert frame.type is FrameType.HELLO
     assert Hello.decode(frame.payload) == hello
 
 
-def test_hello_of_an_array_with_all_its_volumes_in_pairs_is_not_too_long() -> None:
+def test_hello_with_the_maximum_number_of_pairs_fits_the_limit() -> None:
     one = AdvertisedPair("n" * 31, MAX_VOLUMES, MAX_PAIRED_BYTES, 4096, False, "g" * 31, FenceLevel.STATUS, "m" * 32)
     assert len(Hello("30095", "30096", (one,) * MAX_VOLUMES).to_frame().payload) < MAX_HELLO_LENGTH
 
@@ -290,11 +289,11 @@ _HELLO = """
 _GOOD: dict[str, Any] = json.loads(_HELLO) | {"pairs": [json.loads(_PAIR)]}
 
 
-def test_hello_with_more_than_is_known_here_can_be_read() -> None:
-    """From a later version: what must be known it names in ``required``."""
+def test_hello_with_unknown_fields_is_accepted() -> None:
+    """A later version may add fields. It lists the features that its peer must support in ``required``."""
     later = _GOOD | {"hue": "red", "pairs": [_GOOD["pairs"][0] | {"hue": "red"}]}
-    offer = AdvertisedPair("n", 1, 2, 3, True, "", FenceLevel.DATA, "m")
-    expected = Hello("1", "2", (offer,), (1,), "3", generation=Generation(4, 5))
+    pair = AdvertisedPair("n", 1, 2, 3, True, "", FenceLevel.DATA, "m")
+    expected = Hello("1", "2", (pair,), (1,), "3", generation=Generation(4, 5))
     assert Hello.decode(json.dumps(later).encode()) == expected
 
 
@@ -316,19 +315,19 @@ _WRONG: tuple[dict[str, Any], ...] = (
     "payload",
     [b"", b"\xff", b"[]", b"7", b"[" * 100_000, b"{}", *(json.dumps(_GOOD | wrong).encode() for wrong in _WRONG)],
 )
-def test_hello_that_cannot_be_read(payload: bytes) -> None:
+def test_malformed_hello_is_a_protocol_error(payload: bytes) -> None:
     with pytest.raises(RemoteProtocolError):
         Hello.decode(payload)
 
 
 @given(st.lists(st.binary(max_size=20), max_size=4))
-def test_parts_survive_the_wire(parts: list[bytes]) -> None:
+def test_parts_round_trip(parts: list[bytes]) -> None:
     assert decode_parts(encode_parts(*parts), len(parts)) == parts
 
 
 @given(st.lists(st.binary(max_size=20), min_size=1, max_size=4), st.data())
 @settings(max_examples=200)
-def test_parts_that_do_not_add_up(parts: list[bytes], data: st.DataObject) -> None:
+def test_truncated_or_padded_parts_are_a_protocol_error(parts: list[bytes], data: st.DataObject) -> None:
     payload = encode_parts(*parts)
     cut = data.draw(st.integers(0, len(payload) - 1))
     for wrong in (payload[:cut], payload + b"x"):
@@ -337,6 +336,6 @@ def test_parts_that_do_not_add_up(parts: list[bytes], data: st.DataObject) -> No
 
 
 @pytest.mark.parametrize("payload", [b"", b"[1]", b"1", b"{", b"\xff\xfe"])
-def test_json_that_is_no_object(payload: bytes) -> None:
+def test_payload_that_is_not_a_json_object_is_a_protocol_error(payload: bytes) -> None:
     with pytest.raises(RemoteProtocolError):
         decode_json(payload)

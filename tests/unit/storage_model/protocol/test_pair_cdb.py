@@ -1,4 +1,4 @@
-"""PAIR CONTROL IN and OUT byte by byte, claims of every length, and the status data that comes back."""
+"""Wire formats of PAIR CONTROL IN and OUT: CDBs, claims and status data."""
 
 from dataclasses import replace
 
@@ -28,7 +28,7 @@ HOST = ITNexus("iqn.2026-11.org.pairvol:host-a", bytes.fromhex("00023d0000aa"), 
 
 
 def golden(text: str) -> bytes:
-    """Annotated hex: what follows a ``;`` is for the reader."""
+    """Return the bytes of annotated hex, in which ``;`` starts a comment."""
     return bytes.fromhex("".join(line.partition(";")[0] for line in text.splitlines()))
 
 
@@ -122,7 +122,7 @@ GOLDEN_OUT = [
 
 
 @pytest.mark.parametrize(("text", "command"), GOLDEN_OUT, ids=lambda value: getattr(value, "service_action", None))
-def test_pair_control_out(text: str, command: PairControlOut) -> None:
+def test_pair_control_out_matches_its_golden_cdb(text: str, command: PairControlOut) -> None:
     assert command.encode() == golden(text)
     assert PairControlOut.decode(golden(text)) == command
 
@@ -131,19 +131,19 @@ def test_every_service_action_has_a_golden_cdb() -> None:
     assert {command.service_action for _, command in GOLDEN_OUT} == set(PairOut)
 
 
-def test_report_pair_status() -> None:
+def test_report_pair_status_matches_its_golden_cdb() -> None:
     cdb = golden("C0 00 ; REPORT PAIR STATUS \n 00000000 00000000 00000102 ; ALLOCATION LENGTH \n 00 00")
     assert encode_report_status(0x102) == cdb
     assert decode_pair_control_in(cdb) == (PairIn.REPORT_STATUS, 0x102)
 
 
-def test_report_array() -> None:
+def test_report_array_matches_its_golden_cdb() -> None:
     cdb = golden("C0 01 0000000000000000 00800000 00 00")
     assert encode_pair_control_in(PairIn.REPORT_ARRAY, 8 << 20) == cdb
     assert decode_pair_control_in(cdb) == (PairIn.REPORT_ARRAY, 8 << 20)
 
 
-def test_claim() -> None:
+def test_claim_matches_its_golden_bytes() -> None:
     name = b"iqn.2026-11.org.pairvol:host-a"
     header = golden(
         """
@@ -169,7 +169,7 @@ def test_claim() -> None:
         st.integers(0, 0xFFFFFFFF),
     )
 )
-def test_pair_control_out_survives_the_wire(command: PairControlOut) -> None:
+def test_pair_control_out_round_trips(command: PairControlOut) -> None:
     cdb = command.encode()
     assert len(cdb) == 16
     assert PairControlOut.decode(cdb) == command
@@ -184,7 +184,7 @@ def test_pair_control_out_survives_the_wire(command: PairControlOut) -> None:
         (PairOption.GOOD_S_VOL | PairOption.FORCE, Side.S_VOL),
     ],
 )
-def test_good_side(options: PairOption, side: Side) -> None:
+def test_options_determine_the_resync_source(options: PairOption, side: Side) -> None:
     assert PairControlOut(PairOut.RESYNC, options).good_side is side
 
 
@@ -192,7 +192,7 @@ def test_good_side(options: PairOption, side: Side) -> None:
     ("index", "value", "pointer"),
     [(1, 0x0B, 1), (1, 0x1F, 1), (2, 0x80, 2), (2, 0x0C, 2), (3, 4, 3), (3, 0xFF, 3)],
 )
-def test_bad_field_of_a_cdb_is_pointed_at(index: int, value: int, pointer: int) -> None:
+def test_invalid_cdb_field_sets_the_field_pointer(index: int, value: int, pointer: int) -> None:
     cdb = bytearray(PairControlOut(PairOut.RESYNC).encode())
     cdb[index] = value
     with pytest.raises(CheckCondition) as error:
@@ -202,14 +202,14 @@ def test_bad_field_of_a_cdb_is_pointed_at(index: int, value: int, pointer: int) 
 
 
 @pytest.mark.parametrize("service_action", range(2, 32))
-def test_unknown_service_action_of_pair_control_in(service_action: int) -> None:
+def test_unknown_service_action_of_pair_control_in_is_rejected(service_action: int) -> None:
     with pytest.raises(CheckCondition) as error:
         decode_pair_control_in(bytes([0xC0, service_action]) + bytes(14))
     assert (error.value.asc_ascq, error.value.field_pointer) == (0x2400, 1)
 
 
 @pytest.mark.parametrize("length", range(len(encode_claim(HOST))))
-def test_claim_cut_short_at_any_length(length: int) -> None:
+def test_truncated_claim_is_rejected(length: int) -> None:
     with pytest.raises(CheckCondition) as error:
         decode_claim(encode_claim(HOST)[:length])
     if length < 12:
@@ -230,7 +230,7 @@ def test_claim_cut_short_at_any_length(length: int) -> None:
         ({12: b"\xff\xfe"}, 12),  # not UTF-8
     ],
 )
-def test_bad_field_of_a_claim_is_pointed_at(change: dict[int, bytes], pointer: int) -> None:
+def test_invalid_claim_field_sets_the_field_pointer(change: dict[int, bytes], pointer: int) -> None:
     data = bytearray(encode_claim(HOST) + bytes(300))
     for index, value in change.items():
         data[index : index + len(value)] = value
@@ -240,9 +240,9 @@ def test_bad_field_of_a_claim_is_pointed_at(change: dict[int, bytes], pointer: i
     assert error.value.in_parameter_list
 
 
-def test_claim_for_a_name_that_is_too_long_when_normalised() -> None:
-    """An owner of that name would not fit the status data."""
-    name = ("\u0130" * 111).encode()  # 222 bytes; lower case adds a dot of two bytes to each
+def test_claim_whose_name_is_too_long_when_normalised_is_rejected() -> None:
+    """An owner with such a name would not fit in the status data."""
+    name = ("\u0130" * 111).encode()  # 222 bytes; lowercasing adds a combining dot to each character
     header = encode_claim(HOST)[:10]
     with pytest.raises(CheckCondition) as caught:
         decode_claim(header + len(name).to_bytes(2, "big") + name)
@@ -258,7 +258,7 @@ def test_claim_of_random_bytes_is_a_nexus_or_a_check_condition(data: bytes) -> N
     assert decode_claim(encode_claim(nexus)) == nexus
 
 
-# ----------------------------------------------------------------------------------------------- status data
+# ---- status data
 
 STATUS = PairStatus(
     role=PairRole.P_VOL,
@@ -287,7 +287,7 @@ STATUS = PairStatus(
 )
 
 
-def test_status_on_the_wire() -> None:
+def test_status_matches_its_golden_bytes() -> None:
     data = STATUS.encode()
     assert data[:44] == golden(
         """
@@ -297,20 +297,20 @@ def test_status_on_the_wire() -> None:
         0013              ; CONFIGURED, LINK_UP, QUORUM
         64 00             ; 100 %
         00000007          ; epoch
-        000A 000B         ; LDEVs, ours and the other array's
+        000A 000B         ; LDEVs, local and peer
         0000000000010000  ; bytes that differ
         0000000001000000  ; size
         00023D0000AA 0001 ; owner: ISID, relative target port
         """
     )
-    words = [b"30095", b"30096", b"30095", HOST.initiator_name.encode(), b"quorum0", b"qgrp", b"quorum"]
-    names = b"".join(bytes([len(word)]) + word for word in words)
+    strings = [b"30095", b"30096", b"30095", HOST.initiator_name.encode(), b"quorum0", b"qgrp", b"quorum"]
+    names = b"".join(bytes([len(string)]) + string for string in strings)
     assert data[44 : 44 + len(names)] == names
     assert data[44 + len(names) :] == golden(
         """
         0000000001400000  ; copy_rate: 20 MiB a second
         0000000000300000  ; 3 MiB a second
-        01 00000000000000 ; a comparison runs
+        01 00000000000000 ; verify is running
         0000000000800000  ; 8 MiB compared
         0000000000010000  ; one region differs
         0000000000040000  ; four regions were busy
@@ -319,7 +319,7 @@ def test_status_on_the_wire() -> None:
     )
 
 
-def test_copy_rate() -> None:
+def test_copy_rate_round_trips_and_invalid_data_is_rejected() -> None:
     assert encode_copy_rate(20 << 20) == bytes.fromhex("0000000001400000")
     assert [decode_copy_rate(encode_copy_rate(rate)) for rate in (0, 64 << 10, 1 << 60)] == [0, 64 << 10, 1 << 60]
     for data, asc_ascq in ((b"", 0x1A00), (bytes(7), 0x1A00), (bytes(9), 0x1A00), (b"\0" * 7 + b"\1", 0x2600)):
@@ -362,7 +362,7 @@ _nexus = st.builds(ITNexus, _names, st.binary(min_size=6, max_size=6), st.intege
         st.integers(0, (1 << 64) - 1),
     )
 )
-def test_status_survives_the_wire(status: PairStatus) -> None:
+def test_status_round_trips(status: PairStatus) -> None:
     data = status.encode()
     assert int.from_bytes(data[:4], "big") == len(data) - 4
     assert PairStatus.decode(data) == status
@@ -373,12 +373,12 @@ def test_longest_names_of_a_configuration_fit() -> None:
     owner = replace(HOST, initiator_name="iqn." + "x" * 219)
     status = replace(STATUS, owner=owner, pair_name="p" * 31, group_name="g" * 31, volume_name="v" * 31)
     data = status.encode()
-    assert len(data) < 4096  # what a shim asks for
+    assert len(data) < 4096  # the shim's allocation length
     assert PairStatus.decode(data) == status
 
 
 @pytest.mark.parametrize("length", range(len(STATUS.encode())))
-def test_status_cut_short_at_any_length(length: int) -> None:
+def test_truncated_status_is_rejected(length: int) -> None:
     with pytest.raises(ValueError, match="pair status"):
         PairStatus.decode(STATUS.encode()[:length])
 
@@ -388,8 +388,8 @@ def test_status_cut_short_at_any_length(length: int) -> None:
     [(4, 2), (5, 3), (6, 9), (7, 0), (7, 4), (46, 0xFF)],
     ids=["version", "role", "state", "no fence", "fence", "serial number"],
 )
-def test_status_that_cannot_be_read(index: int, value: int) -> None:
+def test_status_with_an_invalid_field_is_rejected(index: int, value: int) -> None:
     data = bytearray(STATUS.encode())
     data[index] = value
-    with pytest.raises(ValueError):  # noqa: PT011 - an enum's, or ours
+    with pytest.raises(ValueError):  # noqa: PT011 - the message comes from an enum or from the decoder
         PairStatus.decode(data)

@@ -1,4 +1,4 @@
-"""Frames about ballots: what is sent is what arrives, and anything else is the sender's error."""
+"""Payloads of the commit protocol: proposals, dirty bitmaps and requests."""
 
 from contextlib import suppress
 
@@ -21,13 +21,13 @@ from storage_model.protocol.proposal_frames import (
 
 BEFORE = {"log": PairEpoch(3, "30095", PairState.PAIR), "data": PairEpoch(9, "30095", PairState.PAIR)}
 AFTER = {name: PairEpoch(value.epoch + 1, "30095", PairState.PSUS, group="db") for name, value in BEFORE.items()}
-MARKS = {"data": b"d" * 70, "log": b""}
+BITMAPS = {"data": b"d" * 70, "log": b""}
 
 
-def test_they_survive_the_wire() -> None:
-    proposal = Proposal(AFTER, BEFORE, MARKS)
+def test_proposal_bitmaps_and_request_round_trip() -> None:
+    proposal = Proposal(AFTER, BEFORE, BITMAPS)
     assert Proposal.decode(proposal.encode()) == proposal
-    assert decode_dirty_bitmaps(encode_dirty_bitmaps(MARKS), AFTER) == MARKS
+    assert decode_dirty_bitmaps(encode_dirty_bitmaps(BITMAPS), AFTER) == BITMAPS
     request = PairRequest(PairVerb.SWAP_RESYNC, "30096", group=True)
     assert decode_request(encode_request(request, ["log"])) == (request, frozenset({"log"}))
 
@@ -41,17 +41,17 @@ def test_they_survive_the_wire() -> None:
         encode_parts(b'{"data": 1}', b""),
         encode_parts(b'{"data": ["{}"]}', b""),
         encode_parts(b'{"data": ["{}", "{}"]}', b""),
-        Proposal(AFTER, BEFORE, MARKS).encode()[:-1],
-        Proposal(AFTER, BEFORE, MARKS).encode() + encode_parts(b"one too many"),
+        Proposal(AFTER, BEFORE, BITMAPS).encode()[:-1],
+        Proposal(AFTER, BEFORE, BITMAPS).encode() + encode_parts(b"one too many"),
     ],
 )
-def test_a_proposal_that_cannot_be_read(payload: bytes) -> None:
+def test_malformed_proposal_is_a_protocol_error(payload: bytes) -> None:
     with pytest.raises(RemoteProtocolError):
         Proposal.decode(payload)
 
 
 @given(st.binary(max_size=80) | st.lists(st.binary(max_size=20), max_size=3).map(lambda parts: encode_parts(*parts)))
-def test_nonsense_is_the_senders_error(payload: bytes) -> None:
+def test_random_payload_decodes_or_is_a_protocol_error(payload: bytes) -> None:
     for decode in (Proposal.decode, decode_request, lambda data: decode_dirty_bitmaps(data, AFTER)):
         with suppress(RemoteProtocolError):
             decode(payload)

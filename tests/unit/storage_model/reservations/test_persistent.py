@@ -1,4 +1,4 @@
-"""The state machine of persistent reservations, by random requests: what must hold after each (SPC-4 5.13)."""
+"""The persistent reservation state machine (SPC-4 5.13): invariants under random requests, and edge cases."""
 
 from dataclasses import replace
 
@@ -34,7 +34,7 @@ usually = st.sampled_from((True, True, True, False))
 
 
 class PersistentReservations(RuleBasedStateMachine):
-    """Every rule makes a request that may be wrong in any of its parts; ``_request`` knows what any of them may do."""
+    """Random requests in which any field may be wrong. ``_request`` checks the rules that apply to all of them."""
 
     @initialize()
     def start(self) -> None:
@@ -47,18 +47,20 @@ class PersistentReservations(RuleBasedStateMachine):
             return
         new = change.state
         if not ignore_key:
-            assert (registered.key if registered else 0) == key, "without its own key nothing but a conflict"
-        assert nexus not in {told for told, _ in change.attentions}, "nobody hears of what he did himself"
-        assert {told for told, _ in change.attentions} <= set(old.registrations), "a stranger hears nothing"
+            assert (registered.key if registered else 0) == key, "a wrong key must cause a conflict"
+        assert nexus not in {notified for notified, _ in change.attentions}, "the requester gets no unit attention"
+        assert {notified for notified, _ in change.attentions} <= set(old.registrations), (
+            "only registrants are notified"
+        )
         assert change.preempted <= set(old.registrations)
         lost = set(old.registrations) - set(new.registrations) - {nexus}
-        told = {told for told, _ in change.attentions}
-        assert lost <= told | {n for n in lost if self._same_port(n, nexus)}, "who loses a registration hears of it"
+        notified = {notified for notified, _ in change.attentions}
+        assert lost <= notified | {n for n in lost if self._same_port(n, nexus)}, "removed registrants are notified"
         self.state = new
 
     @staticmethod
     def _same_port(one: ITNexus, other: ITNexus) -> bool:
-        """Unregistering for all target ports takes one's own other registrations."""
+        """Return whether both have the same initiator port, so that ALL_TG_PT unregisters them together."""
         return (one.initiator_name, one.isid) == (other.initiator_name, other.isid)
 
     def _key(self, nexus: ITNexus, key: int, right: bool) -> int:
@@ -173,7 +175,7 @@ class PersistentReservations(RuleBasedStateMachine):
             assert self.state.reservation_type is old.reservation_type
 
     @invariant()
-    def the_state_is_sound(self) -> None:
+    def state_is_valid(self) -> None:
         state = self.state
         state.validate()
         holders = [nexus for nexus in {*NEXUSES, *state.registrations} if state.is_holder(nexus)]
@@ -185,7 +187,7 @@ class PersistentReservations(RuleBasedStateMachine):
             assert holders == [state.holder] and state.holder in state.registrations
 
     @invariant()
-    def it_survives_being_written_down(self) -> None:
+    def state_round_trips(self) -> None:
         again = PersistentReservation.decode(self.state.encode())
         assert again.registrations == self.state.registrations
         assert (again.reservation_type, again.holder) == (self.state.reservation_type, self.state.holder)
@@ -208,7 +210,7 @@ def reserved(kind: int, holder: ITNexus, *made: tuple[ITNexus, int]) -> Persiste
 
 
 @pytest.mark.parametrize("kind", list(ReservationType))
-def test_the_same_key_does_not_make_a_holder(kind):
+def test_sharing_the_holders_key_does_not_make_a_nexus_the_holder(kind):
     """SPC-4 5.13.10: the holder is an I_T nexus; multiple nexuses may have one key (5.13.1)."""
     state = reserved(kind, A, (A, 7), (A_OTHER_PORT, 7), (A_OTHER_ISID, 7))
     for other in (A_OTHER_PORT, A_OTHER_ISID):
@@ -217,8 +219,8 @@ def test_the_same_key_does_not_make_a_holder(kind):
         assert (state.reserve(other, 7, 0, kind) is not None) is (kind in AR)
 
 
-def test_too_many_registrations_change_nothing():
-    """SPC-4 5.13.7; with a list of initiator ports it is all of them or none (6.16.3)."""
+def test_registration_over_the_limit_is_rejected():
+    """SPC-4 5.13.7. A list of initiator ports is registered completely or not at all (6.16.3)."""
     many = [(ITNexus("iqn.2026-11.org.example:many", n.to_bytes(6, "big")), 1) for n in range(MAXIMUM_REGISTRATIONS)]
     state = registered(*many[:-1])
     assert state.register(A, 0, 5) is not None
@@ -231,15 +233,15 @@ def test_too_many_registrations_change_nothing():
             request()
         assert (refused.value.sense_key, refused.value.asc_ascq) == (5, 0x5504)
     full = reserved(1, many[0][0], *many)
-    assert full.register(many[3][0], 1, 9) is not None  # one that is there may change its key
+    assert full.register(many[3][0], 1, 9) is not None  # a registered nexus may still change its key
     with pytest.raises(CheckCondition):
         full.move(many[0][0], 1, 5, aptpl=False, unregister=False, named=lambda: [A])
     moved = full.move(many[0][0], 1, 5, aptpl=False, unregister=True, named=lambda: [A])
     assert moved is not None and len(moved.state.registrations) == MAXIMUM_REGISTRATIONS
 
 
-def test_the_list_of_initiator_ports_is_not_looked_at_when_the_request_conflicts():
-    """RESERVATION CONFLICT goes before a fault in the parameter list (SAM-5 5.3.3)."""
+def test_initiator_port_list_is_not_parsed_if_the_request_conflicts():
+    """RESERVATION CONFLICT takes precedence over an error in the parameter list (SAM-5 5.3.3)."""
 
     def fault() -> list[ITNexus]:
         raise AssertionError("the list was looked at")
@@ -249,8 +251,8 @@ def test_the_list_of_initiator_ports_is_not_looked_at_when_the_request_conflicts
     assert reserved(1, B, (A, 1), (B, 2)).move(A, 1, 5, aptpl=False, unregister=False, named=fault) is None
 
 
-def test_all_target_ports_is_for_all_or_for_none():
-    """SPC-4 6.16.3: as if the request had come through each port; here another key is registered at one of them."""
+def test_all_target_ports_registers_on_every_port_or_none():
+    """SPC-4 6.16.3: as if the request had arrived through each port. Here, one port already has another key."""
     state = registered((A_OTHER_PORT, 2))
     assert state.register(A, 0, 5, ports=PORTS) is None
     change = state.register(A, 0, 5, ports=PORTS, ignore_key=True)
@@ -284,6 +286,6 @@ def test_the_generation_wraps():
         '{"type":null,"holder":null,"registrations":[["iqn.a",1]]}',
     ],
 )
-def test_what_was_kept_and_cannot_be(text):
-    with pytest.raises(ValueError):  # noqa: PT011 - whatever is wrong with it
+def test_invalid_persisted_state_is_rejected(text):
+    with pytest.raises(ValueError):  # noqa: PT011 - the message differs from case to case
         PersistentReservation.decode(text)

@@ -1,4 +1,4 @@
-"""Entries, proposals and orders of a pair's persistent reservation: their wire form, and both arrays' views."""
+"""Replicated persistent reservations: wire formats, target port translation and inferred unit attentions."""
 
 from dataclasses import replace
 
@@ -25,11 +25,11 @@ B = ITNexus("iqn.2026-11.org.example:b", bytes(6), SECOND_ARRAY_PORT_OFFSET + 3)
 STATE = PersistentReservation(
     {A: Registration(1), B: Registration(2, all_target_ports=True)}, ReservationType.EXCLUSIVE_ACCESS, B, 9, aptpl=True
 )
-ENTRY = ReservationUpdate(4, 7, STATE)
+UPDATE = ReservationUpdate(4, 7, STATE)
 PROPOSAL = ReservationProposal(
-    ENTRY, (4, 6), ReservationEffects(A, 0x7FFFFFFF, ((B, AscAscq.REGISTRATIONS_PREEMPTED),), frozenset({B}))
+    UPDATE, (4, 6), ReservationEffects(A, 0x7FFFFFFF, ((B, AscAscq.REGISTRATIONS_PREEMPTED),), frozenset({B}))
 )
-ORDER = PrOutRequest(
+REQUEST = PrOutRequest(
     replace(B, target_port=3), 5, PersistentReserveOut.PREEMPT, 0x03, bytes(24), (1, 3), SECOND_ARRAY_PORT_OFFSET
 )
 BAD = [
@@ -38,28 +38,28 @@ BAD = [
 ]  # fmt: skip
 
 
-def test_the_wire_form_leads_back() -> None:
-    assert ReservationUpdate.decode(ENTRY.encode()) == ENTRY
+def test_update_proposal_and_request_round_trip() -> None:
+    assert ReservationUpdate.decode(UPDATE.encode()) == UPDATE
     assert ReservationUpdate.decode(ReservationUpdate().encode()) == ReservationUpdate()
     assert ReservationProposal.decode(PROPOSAL.encode()) == PROPOSAL
-    assert PrOutRequest.decode(ORDER.encode()) == ORDER
+    assert PrOutRequest.decode(REQUEST.encode()) == REQUEST
 
 
 @pytest.mark.parametrize("text", BAD)
 @pytest.mark.parametrize("kind", [ReservationUpdate, ReservationProposal, PrOutRequest])
-def test_anything_else_is_refused(kind: type[ReservationUpdate], text: str) -> None:
+def test_malformed_text_is_rejected(kind: type[ReservationUpdate], text: str) -> None:
     with pytest.raises(ValueError, match="not a reservation"):
         kind.decode(text)
 
 
 @pytest.mark.parametrize(("port", "first"), [(0x8000, SECOND_ARRAY_PORT_OFFSET), (1, 0x10000), (1, -2)])
-def test_a_relative_target_port_has_sixteen_bits(port: int, first: int) -> None:
-    order = replace(ORDER, target_ports=(port,), port_offset=first)
+def test_relative_target_port_beyond_sixteen_bits_is_rejected(port: int, first: int) -> None:
+    request = replace(REQUEST, target_ports=(port,), port_offset=first)
     with pytest.raises(ValueError, match="sixteen bits"):
-        PrOutRequest.decode(order.encode())
+        PrOutRequest.decode(request.encode())
 
 
-def test_each_array_sees_its_own_ports_as_they_are() -> None:
+def test_each_array_sees_its_own_ports_without_an_offset() -> None:
     bases = target_port_offset("30095", "30096"), target_port_offset("30096", "30095")
     assert bases == (0, SECOND_ARRAY_PORT_OFFSET)
     assert translate_ports(STATE, bases[0]) is STATE
@@ -67,10 +67,10 @@ def test_each_array_sees_its_own_ports_as_they_are() -> None:
     assert seen.holder == replace(B, target_port=3) and seen.holder_key == 2
     assert list(seen.registrations) == [replace(A, target_port=SECOND_ARRAY_PORT_OFFSET + 3), seen.holder]
     assert translate_ports(seen, bases[1]) == STATE
-    assert translate_nexus(ORDER.nexus, bases[1]) == ORDER.requester == B
+    assert translate_nexus(REQUEST.nexus, bases[1]) == REQUEST.requester == B
 
 
-def test_what_is_only_known_by_its_outcome_is_told_all_the_same() -> None:
+def test_unit_attentions_are_inferred_from_a_state_change() -> None:
     assert infer_unit_attentions(STATE, STATE) == ((), frozenset())
     preempted = replace(STATE, registrations={A: Registration(1)}, holder=A)
     assert infer_unit_attentions(STATE, preempted) == (((B, AscAscq.REGISTRATIONS_PREEMPTED),), frozenset({B}))

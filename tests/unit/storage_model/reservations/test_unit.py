@@ -1,4 +1,4 @@
-"""SCSI-2 reservations, without SCSI (SPC-2 5.5.1)."""
+"""The state of a SCSI-2 reservation (SPC-2 5.5.1), without the command layer."""
 
 from storage_model.nexus import ITNexus
 from storage_model.reservations.unit import Reservation
@@ -19,7 +19,7 @@ def test_the_holder_is_a_nexus_and_not_a_name():
     assert not reservation.conflicts(A_OTHER_PORT)
 
 
-def test_clear():
+def test_clear_lets_another_nexus_reserve():
     reservation = Reservation()
     reservation.reserve(A)
     reservation.clear()

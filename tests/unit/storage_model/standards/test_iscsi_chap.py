@@ -1,4 +1,4 @@
-"""CHAP's responses and its binary values as text. The expected responses are openssl's."""
+"""CHAP responses and the text encoding of binary values. The expected responses were computed with openssl."""
 
 import pytest
 from hypothesis import given
@@ -29,7 +29,7 @@ SECRET, IDENTIFIER, CHALLENGE = Secret(b"correct horse battery"), 0x9A, bytes(ra
         (8, "3c8ec23d22c1de5d567d6d3efcead553f245b2a63a007432bb0459f3590d8a75"),
     ],
 )
-def test_response(algorithm: int, expected: str) -> None:
+def test_response_matches_openssl(algorithm: int, expected: str) -> None:
     response = chap_response(ChapAlgorithm(algorithm), IDENTIFIER, SECRET, CHALLENGE)
     assert response.hex() == expected
     assert challenge_length(ChapAlgorithm(algorithm)) == len(response)
@@ -44,7 +44,7 @@ def test_response_with_identifier_0_and_a_challenge_of_one_byte() -> None:
     ("offered", "chosen"),
     [("5", 5), ("7,5", 7), ("5,7", 5), ("99,8,6", 8), ("6", 6), ("99", None), ("", None), ("05", None), ("5 ", None)],
 )
-def test_the_order_of_the_offer_decides(offered: str, chosen: int | None) -> None:
+def test_first_supported_algorithm_of_the_offer_is_chosen(offered: str, chosen: int | None) -> None:
     assert choose_algorithm(offered) == chosen
 
 
@@ -60,7 +60,7 @@ def test_the_order_of_the_offer_decides(offered: str, chosen: int | None) -> Non
         ("0x" + "5a" * MAX_BINARY_BYTES, b"Z" * MAX_BINARY_BYTES),
     ],
 )
-def test_binary_values(text: str, value: bytes) -> None:
+def test_hex_and_base64_values_are_decoded(text: str, value: bytes) -> None:
     assert decode_binary(text) == value
 
 
@@ -95,19 +95,19 @@ MALFORMED = {
 
 
 @pytest.mark.parametrize("text", MALFORMED.values(), ids=MALFORMED.keys())
-def test_malformed_binary_values(text: str) -> None:
+def test_malformed_binary_value_is_rejected_with_a_short_message(text: str) -> None:
     with pytest.raises(ValueError, match=r".") as raised:
         decode_binary(text)
-    assert len(str(raised.value)) < 80  # and not the value itself
+    assert len(str(raised.value)) < 80  # the message does not quote a long value
 
 
 @pytest.mark.parametrize(("text", "number"), [("0", 0), ("255", 255), ("0xff", 255), ("0X0", 0), ("007", 7)])
-def test_identifier(text: str, number: int) -> None:
+def test_decimal_and_hex_identifiers_are_decoded(text: str, number: int) -> None:
     assert decode_identifier(text) == number
 
 
 @pytest.mark.parametrize("text", ["", "256", "0x100", "-1", " 1", "1_0", "x", "0x", "\u0661", "9" * 5000])
-def test_identifier_that_is_none(text: str) -> None:
+def test_invalid_identifier_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=r"^not a number from 0 to 255$"):
         decode_identifier(text)
 
@@ -122,5 +122,5 @@ def test_any_text_is_a_value_or_a_value_error(text: str) -> None:
 
 
 @given(st.binary(min_size=1, max_size=64))
-def test_what_is_encoded_is_decoded(value: bytes) -> None:
+def test_binary_value_round_trips(value: bytes) -> None:
     assert decode_binary(encode_binary(value)) == value

@@ -1,4 +1,4 @@
-"""PDUs as they stand on the wire, annotated byte by byte in tests/golden/iscsi_pdus.txt."""
+"""PDU codecs against the annotated wire bytes in tests/golden/iscsi_pdus.txt."""
 
 import pytest
 
@@ -87,12 +87,12 @@ def blocks() -> dict[str, bytes]:
     return found
 
 
-def test_every_block_has_its_meaning() -> None:
+def test_every_golden_block_has_an_expected_pdu() -> None:
     assert blocks().keys() == EXPECTED.keys()
 
 
 @pytest.mark.parametrize("name", EXPECTED)
-def test_golden(name: str) -> None:
+def test_pdu_matches_its_golden_bytes(name: str) -> None:
     wire = blocks()[name]
     (raw,) = PduStream(8192).receive_data(wire)
     assert decode_pdu(raw) == EXPECTED[name]

@@ -56,7 +56,7 @@ def test_every_opcode_has_a_class_and_a_layout() -> None:
 
 
 @given(pdus())
-def test_round_trip(pdu: Any) -> None:
+def test_pdu_round_trips(pdu: Any) -> None:
     bhs = pdu.encode_bhs()
     assert len(bhs) == 48
     assert decode_pdu(RawPdu(bhs, getattr(pdu, "ahs", b""), getattr(pdu, "data", b""))) == pdu
@@ -86,24 +86,24 @@ def test_any_48_bytes_decode_and_reserved_bits_are_ignored(cls: Any, noise: byte
     ("lun", "field"),
     [(0, "0000"), (1, "0001"), (255, "00ff"), (256, "4100"), (0x3FFF, "7fff")],
 )
-def test_lun_field(lun: int, field: str) -> None:
+def test_lun_field_round_trips(lun: int, field: str) -> None:
     assert lun_to_bytes(lun) == bytes.fromhex(field + "000000000000")
     assert lun_from_bytes(lun_to_bytes(lun)) == lun
 
 
 @pytest.mark.parametrize(("field", "lun"), [("4005", 5), ("012c", 300), ("3fff", 0x3FFF)])
 def test_either_addressing_method_reaches_every_unit(field: str, lun: int) -> None:
-    """SAM-5 4.7.7: flat space addressing below 256. libiscsi 1.19 sends 01 2C for the unit 300 of an URL."""
+    """SAM-5 4.7.7 allows flat space addressing below 256. libiscsi 1.19 sends 01 2C for LUN 300 in a URL."""
     assert lun_from_bytes(bytes.fromhex(field + "000000000000")) == lun
 
 
-def test_foreign_fields_name_no_unit() -> None:
+def test_unsupported_lun_format_maps_to_no_valid_lun() -> None:
     for field in ("c101000000000000", "0001000100000000", "8000000000000000"):
         assert lun_from_bytes(bytes.fromhex(field)) >= 1 << 64
         assert lun_to_bytes(lun_from_bytes(bytes.fromhex(field))) == bytes.fromhex(field)
 
 
-def test_sense_segment() -> None:
+def test_sense_segment_round_trips_with_a_length_prefix() -> None:
     assert sense_segment(b"") == b"" and sense_segment(b"\x70\0") == b"\0\2\x70\0"
     assert sense_from_segment(sense_segment(b"\x70\0\5")) == b"\x70\0\5"
     assert sense_from_segment(b"") == sense_from_segment(b"\0") == b""

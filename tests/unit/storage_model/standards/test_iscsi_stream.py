@@ -1,4 +1,4 @@
-"""The stream reader: any cut of the bytes gives the same PDUs, digests are checked, limits hold."""
+"""The PDU stream reader: reassembly from any split, digest checks and size limits."""
 
 import pytest
 from hypothesis import given
@@ -27,14 +27,14 @@ def stream(header_digest: bool = False, data_digest: bool = False, limit: int = 
     return reader
 
 
-def test_crc32c_is_the_standards_example() -> None:
+def test_crc32c_matches_the_rfc_3720_examples() -> None:
     # RFC 3720 B.4: 32 bytes of zeros give aa 36 91 8a on the wire; 32 bytes of ones 43 ab a8 62.
     assert crc32c(bytes(32)).hex() == "aa36918a"
     assert crc32c(b"\xff" * 16, bytearray(b"\xff" * 16)).hex() == "43aba862"
 
 
 @given(st.booleans(), st.booleans(), st.lists(st.integers(1, 400), max_size=12), st.booleans())
-def test_any_cut_gives_the_same_pdus(header_digest: bool, data_digest: bool, cuts: list[int], mutable: bool) -> None:
+def test_any_split_gives_the_same_pdus(header_digest: bool, data_digest: bool, cuts: list[int], mutable: bool) -> None:
     reader, remaining, pdus = stream(header_digest, data_digest), wire(header_digest, data_digest), []
     for cut in [*cuts, len(remaining)]:
         piece = bytearray(remaining[:cut]) if mutable else remaining[:cut]
@@ -45,7 +45,7 @@ def test_any_cut_gives_the_same_pdus(header_digest: bool, data_digest: bool, cut
     assert [decode_pdu(pdu) for pdu in pdus] == list(PDUS)
 
 
-def test_byte_by_byte() -> None:
+def test_pdus_are_reassembled_byte_by_byte() -> None:
     reader = stream(True, True)
     pdus = [pdu for byte in wire(True, True) for pdu in reader.receive_data(bytes((byte,)))]
     assert [decode_pdu(pdu) for pdu in pdus] == list(PDUS)
@@ -72,7 +72,7 @@ def test_damaged_header_ends_the_stream(whole: bool) -> None:
 
 
 @pytest.mark.parametrize("cut", [1, 60, 10_000])
-def test_damaged_data_is_told_with_its_header(cut: int) -> None:
+def test_bad_data_digest_is_flagged_on_its_pdu_only(cut: int) -> None:
     damaged = bytearray(wire(False, True))
     damaged[48 + 8 + 2] ^= 1
     reader = stream(False, True)
@@ -89,14 +89,14 @@ def test_data_segment_over_the_limit_is_refused_before_it_is_stored() -> None:
         reader.receive_data(wire(False, False))
 
 
-def test_unknown_opcode() -> None:
+def test_unknown_opcode_is_rejected_as_not_supported() -> None:
     with pytest.raises(RemoteProtocolError) as error:
         decode_pdu(RawPdu(bytes((0x3E,)) + bytes(47)))
     assert error.value.reason == RejectReason.COMMAND_NOT_SUPPORTED
 
 
 @given(st.booleans(), st.integers(0, 3), st.lists(st.integers(1, 9000), max_size=12), st.booleans())
-def test_a_long_segment_is_received_where_it_belongs(
+def test_long_segment_is_received_directly_into_its_buffer(
     data_digest: bool, odd: int, cuts: list[int], placed: bool
 ) -> None:
     segment = bytes(range(256)) * 80 + bytes(odd)
@@ -113,7 +113,7 @@ def test_a_long_segment_is_received_where_it_belongs(
         )
     for cut in [*cuts, len(remaining)]:
         piece, remaining = remaining[:cut], remaining[cut:]
-        while piece:  # as a transport does it: into the space where there is one, as much as has come
+        while piece:  # like a transport: receive into the segment buffer if there is one
             space = reader.segment_buffer()
             if space is None:
                 pdus += reader.receive_data(piece)
@@ -130,7 +130,7 @@ def test_a_long_segment_is_received_where_it_belongs(
         assert command[100 : 100 + len(segment)] == segment and not any(command[100 + len(segment) :])
 
 
-def test_the_end_of_a_segment_and_a_short_one_have_no_space_of_their_own() -> None:
+def test_segment_buffer_is_offered_only_while_much_data_is_missing() -> None:
     reader = stream(limit=1 << 20)
     assert reader.segment_buffer() is None
     whole = b"".join(bytes(part) for part in encode_pdu(DataOutPdu(itt=1, data=bytes(10000))))
@@ -138,10 +138,10 @@ def test_the_end_of_a_segment_and_a_short_one_have_no_space_of_their_own() -> No
     space = reader.segment_buffer()
     assert space is not None and len(space) == 10000 - (1000 - 48)
     reader.receive_data(whole[1000:8000])
-    assert reader.segment_buffer() is None  # what follows comes with the rest in one receive
+    assert reader.segment_buffer() is None  # one receive fetches the remainder and the next PDU
 
 
-def test_damage_in_a_placed_segment_is_told() -> None:
+def test_bad_data_digest_is_flagged_after_an_in_place_receive() -> None:
     reader = stream(False, True, 1 << 20)
     command = bytearray(20000)
     reader.find_buffer = lambda bhs, length: memoryview(command)[:length]
@@ -156,7 +156,7 @@ def test_damage_in_a_placed_segment_is_told() -> None:
 
 
 @given(st.booleans(), st.booleans(), st.integers(16 << 10, 70000), st.integers(0, 3))
-def test_the_beginning_of_a_long_pdu_in_memory_of_the_caller(
+def test_partial_long_pdu_survives_reuse_of_the_callers_buffer(
     header_digest: bool, data_digest: bool, cut: int, odd: int
 ) -> None:
     segment = bytes(range(256)) * 256 + bytes(odd)

@@ -22,7 +22,7 @@ VALUE = st.text(st.characters(exclude_characters="\0", codec="utf-8"), max_size=
 
 
 @given(st.dictionaries(KEY, VALUE, max_size=10))
-def test_round_trip(pairs: dict[str, str]) -> None:
+def test_text_round_trips(pairs: dict[str, str]) -> None:
     assert parse_text(format_text(pairs)) == pairs
 
 
@@ -48,7 +48,7 @@ def test_repeated_keys_keep_their_order_in_pairs() -> None:
         b"".join(b"K%d=\0" % index for index in range(129)),
     ],
 )
-def test_bad_text(data: bytes) -> None:
+def test_malformed_text_is_an_initiator_error(data: bytes) -> None:
     with pytest.raises(RemoteProtocolError) as error:
         parse_text(data)
     assert error.value.reason == LoginStatus.INITIATOR_ERROR
@@ -58,12 +58,12 @@ def test_values_are_utf_8() -> None:
     assert parse_text("A=ä=ß\0B=\u4e2d\0".encode()) == {"A": "ä=ß", "B": "\u4e2d"}
 
 
-def test_empty_text_and_stray_nuls() -> None:
+def test_empty_text_and_stray_nuls_are_accepted() -> None:
     assert parse_text(b"") == parse_text(b"\0\0") == {}
     assert parse_text(b"\0A=1\0\0B=\0") == {"A": "1", "B": ""}
 
 
-def test_an_alias_in_an_older_encoding_is_left_out() -> None:
+def test_alias_that_is_not_utf_8_is_dropped() -> None:
     assert parse_text(b"A=1\0InitiatorAlias=B\xfcro\0B=2\0") == {"A": "1", "B": "2"}
     assert parse_text(b"InitiatorAlias=B\xfcro\0") == {}
     assert parse_text("InitiatorAlias=Büro\0".encode()) == {"InitiatorAlias": "Büro"}
@@ -77,12 +77,12 @@ def test_the_last_nul_may_be_missing() -> None:
 
 
 @pytest.mark.parametrize(("text", "number"), [("0", 0), ("65536", 65536), ("0x1F", 31), ("0Xff", 255)])
-def test_numbers(text: str, number: int) -> None:
+def test_decimal_and_hex_numbers_are_parsed(text: str, number: int) -> None:
     assert parse_number(text) == number
 
 
 @pytest.mark.parametrize("text", ["", "0x", "-1", "+1", " 1", "1_0", "1.5", "abc", "9" * 21, "٣"])
-def test_bad_numbers(text: str) -> None:
+def test_malformed_number_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="number"):
         parse_number(text)
 
@@ -110,11 +110,11 @@ def test_bad_numbers(text: str) -> None:
         ("IFMarkInt", "2048~8192", "", "Reject"),
     ],
 )
-def test_negotiation(key: str, offered: str, own: str, answer: str) -> None:
+def test_negotiation_applies_the_result_function_of_the_key(key: str, offered: str, own: str, answer: str) -> None:
     assert negotiate(key, offered, own) == answer
 
 
-def test_the_defaults_are_values_that_the_key_may_have() -> None:
+def test_every_default_is_a_valid_value_of_its_key() -> None:
     for key, rule in KEYS.items():
         if rule.numeric and rule.default is not None:
             assert parse_in_range(key, rule.default) is not None, key

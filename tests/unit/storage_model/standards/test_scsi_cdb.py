@@ -1,4 +1,4 @@
-"""The struct decoders against the declared layouts."""
+"""The struct-based CDB codecs, checked against the declared layouts."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -34,10 +34,10 @@ def test_decode_is_the_inverse_of_encode(flags, lba, short, long_lba, long):
 
 
 @given(st.integers(0, (1 << 21) - 1), st.integers(1, 256))
-def test_six_bytes(lba, count):
+def test_six_byte_cdb_round_trips(lba, count):
     assert cdb.decode_block_cdb(cdb.encode_block_cdb(OperationCode.READ_6, lba, count)) == (0, lba, count)
 
 
-def test_lengths_by_group():
+def test_cdb_length_follows_the_group_code():
     """SPC-4 table 19."""
     assert [cdb.cdb_length(code) for code in (0x12, 0x28, 0x5E, 0x88, 0xA0, 0xC0)] == [6, 10, 10, 16, 12, 16]

@@ -1,4 +1,4 @@
-"""The parameter list of EXTENDED COPY: what is built can be read; what cannot be read is refused by the standard."""
+"""The parameter list of EXTENDED COPY: round trips, and the sense codes for malformed lists."""
 
 import pytest
 from hypothesis import example, given
@@ -48,7 +48,7 @@ REFUSALS = {
 }
 
 
-def refused_or_read(data: bytes) -> None:
+def assert_parsed_or_rejected(data: bytes) -> None:
     try:
         parse_copy_request(data)
     except CheckCondition as refused:
@@ -61,12 +61,12 @@ def refused_or_read(data: bytes) -> None:
 
 
 @given(requests)
-def test_what_is_built_can_be_read(request: CopyRequest) -> None:
+def test_request_round_trips(request: CopyRequest) -> None:
     assert parse_copy_request(encode_copy_request(request)) == request
 
 
 @given(requests, st.data())
-def test_every_shorter_one_is_refused(request: CopyRequest, data: st.DataObject) -> None:
+def test_truncated_request_is_a_parameter_list_length_error(request: CopyRequest, data: st.DataObject) -> None:
     whole = encode_copy_request(request)
     with pytest.raises(CheckCondition) as caught:
         parse_copy_request(whole[: data.draw(st.integers(0, len(whole) - 1))])
@@ -75,22 +75,22 @@ def test_every_shorter_one_is_refused(request: CopyRequest, data: st.DataObject)
 
 @given(st.binary(max_size=4096))
 @example(b"")
-def test_any_bytes(data: bytes) -> None:
-    refused_or_read(data)
+def test_random_bytes_are_parsed_or_rejected(data: bytes) -> None:
+    assert_parsed_or_rejected(data)
 
 
 @given(requests, st.data())
-def test_any_byte_changed(request: CopyRequest, data: st.DataObject) -> None:
+def test_corrupted_request_is_parsed_or_rejected(request: CopyRequest, data: st.DataObject) -> None:
     whole = bytearray(encode_copy_request(request))
     for _ in range(data.draw(st.integers(1, 4))):
         whole[data.draw(st.integers(0, len(whole) - 1))] = data.draw(st.integers(0, 255))
-    refused_or_read(bytes(whole))
+    assert_parsed_or_rejected(bytes(whole))
 
 
 @pytest.mark.parametrize(
     ("transferred", "units", "count"),
     [(0, 0, 0), (0xFFFFFFFF, 0, 0xFFFFFFFF), (1 << 32, 1, 1 << 22), (1 << 42, 2, 1 << 22), (1 << 52, 3, 1 << 22)],
 )
-def test_the_transfer_count_fits(transferred: int, units: int, count: int) -> None:
+def test_transfer_count_is_scaled_to_fit_32_bits(transferred: int, units: int, count: int) -> None:
     data = copy_status(1, 1, transferred)  # type: ignore[arg-type]
     assert (data[7], int.from_bytes(data[8:], "big")) == (units, count)

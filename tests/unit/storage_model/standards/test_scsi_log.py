@@ -1,4 +1,4 @@
-"""Log pages as bytes (SPC-4 7.3.2)."""
+"""The encoding of log pages (SPC-4 7.3.2)."""
 
 import construct
 import pytest
@@ -7,7 +7,7 @@ from storage_model.standards import scsi_log as log
 from storage_model.standards.scsi_log import LogPage
 
 
-def test_parameter_and_page_bytes():
+def test_parameter_and_page_have_the_standard_layout():
     parameter = log.log_parameter(log.TOTAL_UNCORRECTED_ERRORS, log.BOUNDED_COUNTER, (7).to_bytes(8, "big"))
     assert parameter.hex() == "000602080000000000000007"
     page = log.log_page(LogPage.READ_ERROR_COUNTERS, parameter)
@@ -16,11 +16,11 @@ def test_parameter_and_page_bytes():
     assert log.decode_log_parameters(parameter * 2) == [(6, (7).to_bytes(8, "big"))] * 2
 
 
-def test_lists_of_pages():
+def test_supported_page_lists_have_the_standard_layout():
     assert log.supported_pages([0, 2, 0x2F]).hex() == "0000000300022f"
     assert log.supported_subpages([(0, 0), (0, 0xFF)]).hex() == "40ff0004000000ff"
 
 
-def test_a_page_that_is_cut_short():
+def test_truncated_page_is_rejected():
     with pytest.raises(construct.ConstructError):
         log.decode_log_page(bytes.fromhex("8300000c0006"))

@@ -57,7 +57,7 @@ def test_any_bytes_decode_or_are_refused(data):
         assert len(data) < 8 or data[0] & 0x7F not in range(0x70, 0x74)
 
 
-def test_text():
+def test_sense_is_formatted_in_hex_and_empty_data_is_rejected():
     assert str(SenseData(0x5, 0x2400)) == "5h 24h/00h"
     with pytest.raises(ValueError, match="not sense data"):
         decode_sense(b"")

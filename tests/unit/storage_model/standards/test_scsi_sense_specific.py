@@ -1,4 +1,4 @@
-"""Sense data that say how far something is, and where a copy went wrong: as the standard lays it out, and back."""
+"""Sense data with a progress indication or an EXTENDED COPY segment error: layout and round trips."""
 
 import pytest
 
@@ -50,11 +50,11 @@ def test_progress_in_descriptor_format() -> None:
         ),
     ],
 )
-def test_there_and_back(sense: SenseData, descriptor_format: bool) -> None:
+def test_progress_and_segment_errors_round_trip(sense: SenseData, descriptor_format: bool) -> None:
     assert decode_sense(encode_sense(sense, descriptor_format=descriptor_format)) == sense
 
 
-def test_where_the_forwarded_answer_is_in_fixed_format() -> None:
+def test_fixed_format_points_to_the_forwarded_sense_data() -> None:
     """SPC-4 6.4.3.3: byte 8 points to the source's status and sense data, byte 9 to the destination's."""
     at_source = CopyAborted(AscAscq.THIRD_PARTY_DEVICE_FAILURE, SegmentError(2, False, 0x02, FORWARDED))
     data = encode_sense(to_sense_data(at_source))

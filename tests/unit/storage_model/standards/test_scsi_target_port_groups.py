@@ -20,26 +20,26 @@ GROUPS = [
 
 
 @pytest.mark.parametrize("extended", [False, True])
-def test_groups_survive(extended: bool) -> None:
+def test_groups_round_trip(extended: bool) -> None:
     data = encode_target_port_groups(GROUPS, extended_header=extended)
     assert int.from_bytes(data[:4]) == len(data) - 4
     assert decode_target_port_groups(data, extended_header=extended) == GROUPS
 
 
 @pytest.mark.parametrize("length", [0, 3, 4, 5, 11, 19, 20, 27])
-def test_what_is_cut_short_is_no_list(length: int) -> None:
+def test_truncated_data_is_rejected(length: int) -> None:
     with pytest.raises(ValueError, match="target port groups") as caught:
         decode_target_port_groups(encode_target_port_groups(GROUPS)[:length])
-    assert "\n" not in str(caught.value), "one line in the log of the link"
+    assert "\n" not in str(caught.value), "the error must fit one log line"
 
 
-def test_set_descriptors_survive() -> None:
+def test_set_descriptors_round_trip() -> None:
     states = {1: AccessState.STANDBY, 0x1234: AccessState.ACTIVE_NON_OPTIMIZED}
     assert set_target_port_groups(states) == bytes.fromhex("00000000 02 00 0001 01 00 1234")
     assert dict(decode_set_descriptors(set_target_port_groups(states))) == states
     assert decode_set_descriptors(b"") == decode_set_descriptors(bytes(7)) == []
 
 
-def test_names() -> None:
+def test_only_settable_access_states_are_parsed() -> None:
     assert parse_access_state("active/non-optimized") is AccessState.ACTIVE_NON_OPTIMIZED
     assert parse_access_state("transitioning") is None and parse_access_state("offline") is None

@@ -1,4 +1,4 @@
-"""Serial number arithmetic, over the wrap."""
+"""32-bit serial number arithmetic (RFC 1982), including wraparound."""
 
 import pytest
 from hypothesis import given
@@ -10,7 +10,7 @@ NUMBERS = st.integers(0, 2**32 - 1)
 
 
 @given(NUMBERS, st.integers(1, 2**31 - 1))
-def test_a_later_number_is_greater_wherever_the_circle_starts(start: int, count: int) -> None:
+def test_later_number_is_greater_across_the_wraparound(start: int, count: int) -> None:
     later = serial_add(start, count)
     assert serial_lt(start, later) and serial_le(start, later)
     assert not serial_lt(later, start) and not serial_le(later, start)
@@ -18,7 +18,7 @@ def test_a_later_number_is_greater_wherever_the_circle_starts(start: int, count:
 
 
 @given(NUMBERS)
-def test_equal_and_opposite_numbers(number: int) -> None:
+def test_equal_and_opposite_numbers_are_not_less_than_each_other(number: int) -> None:
     assert serial_le(number, number) and not serial_lt(number, number)
     opposite = serial_add(number, 2**31)
     assert not serial_lt(number, opposite) and not serial_lt(opposite, number)
@@ -37,5 +37,5 @@ def test_equal_and_opposite_numbers(number: int) -> None:
         (0xFFFFFFFD, 0xFFFFFFFE, 2, False),
     ],
 )
-def test_window(number: int, first: int, last: int, inside: bool) -> None:
+def test_window_includes_both_ends_and_wraps_around(number: int, first: int, last: int, inside: bool) -> None:
     assert in_window(number, first, last) is inside
