@@ -28,7 +28,7 @@ def test_groups_round_trip(extended: bool) -> None:
 
 @pytest.mark.parametrize("length", [0, 3, 4, 5, 11, 19, 20, 27])
 def test_truncated_data_is_rejected(length: int) -> None:
-    with pytest.raises(ValueError, match="target port groups") as caught:
+    with pytest.raises(ValueError, match="TARGET PORT GROUPS data is truncated") as caught:
         decode_target_port_groups(encode_target_port_groups(GROUPS)[:length])
     assert "\n" not in str(caught.value), "the error must fit one log line"
 
