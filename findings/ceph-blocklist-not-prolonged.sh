@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Ceph 16.2.15: `osd blocklist add` for an address that is on the list answers with the new time, and keeps the old one.
-# Guessed: the entry lasts as long as the answer says. Who prolongs the fence of a lost client is left with one hour.
+# Ceph 16.2.15: `osd blocklist add` for an address that is already listed reports the new expiry but keeps the old one.
+# Expected: the entry expires at the reported time. Effect: an attempt to extend a client's fencing leaves it at 1 hour.
 set -euo pipefail
 . "$(dirname "$0")/lib/ceph.sh"
 

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# etcd 3.4.23: `etcdctl role grant-permission ROLE read PREFIX` takes the right to write away from a role that had it.
+# etcd 3.4.23: `etcdctl role grant-permission ROLE read PREFIX` removes the role's existing write permission.
 #
-# Expected: a grant adds, so that a role with readwrite on a prefix keeps that when somebody grants it read there. Seen:
-# "Role … updated", status 0, and from then on each put of its users is refused with "permission denied". The grant
-# before is replaced where prefix and key are the same; a grant for another range is added.
+# Expected: grants are additive, so a role with readwrite on a prefix keeps it after a grant of read. Observed: "Role …
+# updated" and exit status 0, after which every put by the role's users fails with "permission denied". A grant replaces
+# an earlier one for the same key range; a grant for a different range is added.
 #
-# Needs Debian 12 on amd64 and its package mirror; installs nothing, listens on 127.0.0.1 for some seconds.
+# Needs Debian 12 on amd64 and its package mirror. Installs no package, and listens on 127.0.0.1 for a few seconds.
 set -euo pipefail
 
 here=$(mktemp -d)

@@ -1,11 +1,13 @@
 #!/usr/bin/env bash
-# open-iscsi 2.1.8: `iscsiadm -m node … -o new` for a node that is known resets all its settings, and ends with status 0.
+# open-iscsi 2.1.8: `iscsiadm -m node … -o new` for an existing node resets all its settings and exits with status 0.
 #
-# Expected: "it exists", or no change, so that a script can be run again. Seen: "New iSCSI node … added"; the timeout that
-# lets multipath go on after 5 s is 120 s again, the node no longer logs in at boot, and its CHAP name is gone. The next
-# login has that. Ask `iscsiadm -m node -T … -p …` first, or set everything again behind each -o new.
+# Expected: an "already exists" error or no change, so that scripts are idempotent. Observed: "New iSCSI node … added".
+# replacement_timeout, set to 5 s for multipath failover, is 120 s again, the node no longer logs in at boot, and its
+# CHAP user name is gone. The next login uses these settings. Workaround: test with `iscsiadm -m node -T … -p …` first,
+# or apply all settings again after each -o new.
 #
-# Needs root, Debian 12 on amd64 and its package mirror; installs nothing: /etc, /run and /var/lib are its own.
+# Needs root, Debian 12 on amd64 and its package mirror. Installs no package, and uses a private /etc, /run and
+# /var/lib.
 set -euo pipefail
 
 if [ "${1:-}" != inside ]; then

@@ -1,18 +1,18 @@
 #!/usr/bin/env bash
-# libiscsi 1.19.0, and QEMU with it: the number behind an iscsi:// URL is not the LUN that every other tool shows.
+# libiscsi 1.19.0 (and therefore QEMU): above 255, the number in an iscsi:// URL is not the LUN that other tools show.
 #
-# Expected: iscsi://…/300 opens LUN 300. Seen, against tgt 1.0.85 with units 1 and 300: iscsi-ls lists the second as
-# "Lun:16684", iscsi-inq opens it by that number only, and says LOGICAL_UNIT_NOT_SUPPORTED for 300. libiscsi takes the
-# two bytes of the LUN field as they are: 300 in flat space addressing (SAM-5 4.7.7.3) is 4000h + 300.
+# Expected: iscsi://…/300 opens LUN 300. Observed against tgt 1.0.85 with LUNs 1 and 300: iscsi-ls lists the second as
+# "Lun:16684". iscsi-inq opens it only by that number, and reports LOGICAL_UNIT_NOT_SUPPORTED for 300. libiscsi uses the
+# raw first two bytes of the LUN field, and 300 in flat space addressing (SAM-5 4.7.7.3) is 4000h + 300.
 #
-# Needs Debian 12 on amd64 and its package mirror; installs nothing, listens on 127.0.0.1 for some seconds.
+# Needs Debian 12 on amd64 and its package mirror. Installs no package, and listens on 127.0.0.1 for a few seconds.
 set -euo pipefail
 
 here=$(mktemp -d)
 port=$((20000 + $$ % 10000))
 server=
 finish() {
-    [ -z "$server" ] || kill -9 "$server" 2>/dev/null || true # tgtd does not end on SIGTERM
+    [ -z "$server" ] || kill -9 "$server" 2>/dev/null || true # tgtd does not exit on SIGTERM
     wait 2>/dev/null || true
     rm -rf "$here"
 }

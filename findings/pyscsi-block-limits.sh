@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# PYSCSI 2.1.0: two fields of the Block Limits VPD page (B0h) come out wrong, and one of them reads "no limit".
+# PYSCSI 2.1.0: two fields of the Block Limits VPD page (B0h) are decoded incorrectly, one of them as "no limit".
 #
-# Expected, of a page with MAXIMUM WRITE SAME LENGTH 65536 and UNMAP GRANULARITY ALIGNMENT 4 (SBC-3 6.6.4): 65536 and 4.
-# Seen: max_ws_len is 0, which stands for no limit, for every length below 2^32; unmap_gran_alignment is 80000004h, with
-# the UGAVALID bit in it. A script that goes by them sends WRITE SAME commands that the disk refuses.
+# Expected for a page with MAXIMUM WRITE SAME LENGTH 65536 and UNMAP GRANULARITY ALIGNMENT 4 (SBC-3 6.6.4): 65536 and 4.
+# Observed: max_ws_len is 0, which means no limit, for every length below 2^32. unmap_gran_alignment is 80000004h, which
+# includes the UGAVALID bit. A script that relies on these values sends WRITE SAME commands that the disk rejects.
 #
-# Needs Python 3 with venv, and its package index.
+# Needs Python 3 with venv, and access to a package index.
 set -euo pipefail
 
 here=$(mktemp -d)

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# librbd 16.2.15: with its documented option rbd_blocklist_expire_seconds set, breaking a lock fails with EINVAL.
-# Guessed: the old holder is shut out for that long. A standby that is set up so never takes over.
+# librbd 16.2.15: if the documented option rbd_blocklist_expire_seconds is set, breaking a lock fails with EINVAL.
+# Expected: the old holder is blocklisted for that long. Effect: a standby with this option never takes over.
 set -euo pipefail
 . "$(dirname "$0")/lib/ceph.sh"
 

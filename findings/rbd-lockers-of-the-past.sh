@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# librbd 16.2.15: list_lockers of an open image still names a client that has released the exclusive lock.
-# Guessed: it asks the cluster, as lock_get_owners does. Who waits by it for the lock to be free is never told.
+# librbd 16.2.15: list_lockers on an open image still lists a client that has released the exclusive lock.
+# Expected: it queries the cluster, as lock_get_owners does. Effect: a client that polls it never sees the lock as free.
 set -euo pipefail
 . "$(dirname "$0")/lib/ceph.sh"
 

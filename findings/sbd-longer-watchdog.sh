@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# sbd 1.5.2: `sbd -1 15 create` gives the nodes a longer watchdog, and does not make the others wait for it.
+# sbd 1.5.2: `sbd -1 15 create` raises the watchdog timeout above msgwait, the time that other nodes wait for fencing.
 #
-# Expected: -1 (the watchdog, 5 s) raises msgwait, too, which has to be longer, or is refused. Seen: msgwait stays 10 s,
-# status 0, no warning. So a node that cannot reach the disk any more counts as dead 5 s before its watchdog fires, and
-# its service may run at two nodes. Give both: `sbd -1 15 -4 30 create`.
+# Expected: -1 (watchdog timeout, default 5 s) also raises msgwait, which must be longer, or is rejected. Observed:
+# msgwait stays 10 s, with exit status 0 and no warning. A node that has lost the disk then counts as fenced 5 s before
+# its watchdog fires, so its service may run on two nodes. Workaround: set both, as in `sbd -1 15 -4 30 create`.
 #
-# Needs Debian 12 on amd64 and its package mirror; installs nothing. The disk is a file: sbd is told a sector size for it.
+# Needs Debian 12 on amd64 and its package mirror. Installs no package. The disk is a file with a faked sector size.
 set -euo pipefail
 
 here=$(mktemp -d)

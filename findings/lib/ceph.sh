@@ -1,5 +1,6 @@
-# Sourced by the findings about Ceph: Debian 12's packages unpacked in a temporary folder, a monitor and one OSD in
-# memory on loopback, and the image rbd/disk. `expect TEXT` runs Python from its standard input, and compares.
+# Sourced by the Ceph findings. Unpacks Debian 12's packages in a temporary directory, starts a monitor and one
+# in-memory OSD on loopback, and creates the image rbd/disk. `expect TEXT` runs the Python code on its standard input
+# and compares the output with TEXT.
 VERSION=16.2.15+ds-0+deb12u2
 work=$(mktemp -d)
 trap 'kill -9 $(jobs -p) 2>/dev/null || true; wait 2>/dev/null; rm -rf "$work"' EXIT

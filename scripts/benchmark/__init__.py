@@ -1,1 +1,1 @@
-"""The benchmark: this array beside Debian's iSCSI targets and an NBD server, in the same run, with the same clients."""
+"""The benchmark: pairvol against Debian's iSCSI targets and an NBD server, in one run and with the same clients."""

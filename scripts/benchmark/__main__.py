@@ -1,4 +1,4 @@
-"""``scripts/bench``: this array beside tgt, istgt and nbdkit; tables, JSON and a plot."""
+"""The command line of ``scripts/bench``: compare pairvol with tgt, istgt and nbdkit; write tables, JSON and a plot."""
 
 import argparse
 import json
@@ -32,7 +32,7 @@ exit status: 0 measured, whatever the bars say; 1 a floor of --check was not hel
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What is done, and how long."""
+    """The measures to run, with the rounds per measure, the seconds per client run and the volume size in bytes."""
 
     comparisons: Sequence[Comparison]
     singles: Sequence[SingleMeasure]
@@ -68,7 +68,7 @@ def _arguments() -> argparse.ArgumentParser:
 
 
 def _plan(options: argparse.Namespace) -> Plan:
-    """Raises UserError."""
+    """Build the plan from the command line. Raises UserError."""
     short = options.quick or options.check
     pairs = options.pairs if options.pairs is not None else (3 if short else 5)
     seconds = options.seconds if options.seconds is not None else (0.8 if short else 2.0)
@@ -106,7 +106,7 @@ def _check_tools(plan: Plan) -> None:
 
 
 def _run(plan: Plan, stage: Stage, results: Results) -> None:
-    """Everything that is planned; what goes wrong is one failure, and the next measure goes on."""
+    """Run every planned measure. A measure that fails is recorded in ``results``, and the next one still runs."""
     total = len(plan.comparisons) + len(plan.singles)
     for number, comparison in enumerate(plan.comparisons, start=1):
         try:
@@ -148,7 +148,7 @@ def _fail(results: Results, name: str, error: Exception) -> None:
 
 
 def main(words: Sequence[str] | None = None) -> int:
-    """Entry point; the exit status."""
+    """Run the benchmark and return its exit status, which --help explains."""
     options = _arguments().parse_args(words)
     try:
         plan = _plan(options)

@@ -1,4 +1,4 @@
-"""Our own servers as processes: an array with files, from this checkout or another one, and a shim in front of it."""
+"""pairvol arrays and shims as servers to measure, from this checkout or another one, and their backing files."""
 
 import contextlib
 import os
@@ -16,12 +16,12 @@ _MEBIBYTE = 1 << 20
 
 
 def volume_word(file: Path, block: int) -> str:
-    """The --volume word for a file that exists."""
+    """Return the ``--volume`` argument for an existing file with logical blocks of ``block`` bytes."""
     return f"{file.stat().st_size // _MEBIBYTE}MiB,file={file},block={block}"
 
 
 def write_volume(file: Path, size: int) -> None:
-    """A file of ``size`` bytes of random data, a multiple of one MiB."""
+    """Write a file of ``size`` bytes (a multiple of 1 MiB) that repeats one MiB of random data."""
     with file.open("wb") as volume:
         data = os.urandom(_MEBIBYTE)
         for _ in range(size // _MEBIBYTE):
@@ -29,7 +29,10 @@ def write_volume(file: Path, size: int) -> None:
 
 
 def read_through(directory: Path) -> None:
-    """What is written of volumes in there is in the page cache: some machines take back what nobody has read lately."""
+    """Read every non-sparse backing file under ``directory`` into the page cache.
+
+    Some machines evict pages that have not been read recently, which would slow down a read measurement.
+    """
     for file in (*directory.rglob("*.img"), *directory.rglob("*.vol")):
         status = file.stat()
         if status.st_blocks * 512 >= status.st_size:
@@ -40,7 +43,7 @@ def read_through(directory: Path) -> None:
 
 @contextlib.contextmanager
 def array(directory: Path, root: Path, words: Sequence[str], name: str = "array") -> Iterator[Server]:
-    """``pairvol-array`` of the checkout ``root`` with these command-line words, on a free port."""
+    """Run ``pairvol-array`` from checkout ``root`` on a free port for the duration of a ``with`` block."""
     options = "--portal", "127.0.0.1:0", "--log-level", "warning"
     with blocking(Array(directory, *options, *words, name=name, root=root)) as started:
         yield server_of(started)
@@ -48,7 +51,7 @@ def array(directory: Path, root: Path, words: Sequence[str], name: str = "array"
 
 @contextlib.contextmanager
 def shim(directory: Path, root: Path, behind: Server) -> Iterator[Server]:
-    """``pairvol-shim`` in front of a running array: the same units at other URLs, with both process ids."""
+    """Run ``pairvol-shim`` in front of the array ``behind``. The result has the shim's URLs and both process IDs."""
     options = "--listen", "127.0.0.1:0", "--array", urlsplit(behind.urls[0]).netloc, "--quiet"
     with blocking(Shim(directory, *options, name=f"shim-of-{behind.name}", root=root)) as started:
         yield replace(server_of(started), name="shim + array", pid=behind.pid, relay=started.process.pid)
@@ -61,7 +64,7 @@ def server_of(program: Program) -> Server:
 
 
 def offers_option(root: Path, option: str) -> bool:
-    """Whether the array of that checkout knows a command-line option."""
+    """Return True if the ``--help`` of the array in checkout ``root`` mentions ``option``."""
     command, environment = python_command(Array.module, "--help"), {**os.environ, "PYTHONPATH": str(root)}
     result = subprocess.run(
         command, cwd=root, env=environment, capture_output=True, text=True, timeout=READY_SECONDS, check=False

@@ -1,4 +1,4 @@
-"""What the project wants to reach, and the floors of --check: data, and how a figure is judged by them. Pure."""
+"""Performance thresholds ("bars"): the project's goals (``BARS``) and the regression limits of --check (``FLOORS``)."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -11,9 +11,10 @@ _RELATIONS: dict[str, Callable[[float, float], bool]] = {"≥": ge, "≤": le}
 
 @dataclass(frozen=True, slots=True)
 class Bar:
-    """``measure`` names a comparison or a value; its median must be ``relation`` ``number`` (of ``unit``).
+    """A threshold for one result, such as "the IOPS ratio of this comparison is ≥ 3".
 
-    Of a value, ``quantity`` may say another figure than the median.
+    ``what`` is the label in reports, and ``measure`` is the name of a comparison or a single measure. For a comparison,
+    the median ratio of ``quantity`` is tested. For a single measure, ``quantity`` selects the statistic.
     """
 
     what: str
@@ -29,7 +30,7 @@ class Bar:
 
 @dataclass(frozen=True, slots=True)
 class Judged:
-    """A bar and the figure of what was measured for it; None when it was not measured."""
+    """A threshold and the measured figure, which is None if the measure did not run."""
 
     bar: Bar
     figure: float | None
@@ -42,7 +43,7 @@ class Judged:
 
 
 def _pair_of(what: str, measure: str, quantity: Quantity, relation: str, read: float, write: float) -> tuple[Bar, Bar]:
-    """A bar for reads and one for writes; ``{}`` in ``measure`` stands for the direction."""
+    """Return a threshold for reads and one for writes. ``{}`` in ``what`` and ``measure`` becomes the direction."""
     return (
         Bar(what.format("read"), measure.format("read"), quantity, relation, read),
         Bar(what.format("write"), measure.format("write"), quantity, relation, write),
@@ -67,7 +68,7 @@ BARS: tuple[Bar, ...] = (
     *_pair_of("the shim's CPU vs the array's, 256 KiB {}", "shim-{}-256k-qd16", _SHIM, "≤", 1.0, 1.0),
     Bar("memory of an idle session", "idle-sessions", Quantity.VALUE, "≤", 64, "KiB"),
     Bar("login storm of 1,000", "login-storm", Quantity.VALUE, "≥", 500, "logins/s"),
-    # Flat to ±15 %: what gets cheaper with size costs nobody anything.
+    # The cost may grow by at most 15 %. There is no lower limit, because a lower cost does no harm.
     *_pair_of("CPU per 4 KiB {}, 64 LUNs vs 1", "growth-64-luns-{}", _CPU, "≤", 1.15, 1.15),
     *_pair_of("CPU per 4 KiB {}, 1 TiB volume vs 64 MiB", "growth-1tib-{}", _CPU, "≤", 1.15, 1.15),
     *_pair_of("CPU per 4 KiB {}, 64 sessions vs 1", "growth-64-sessions-{}", _CPU, "≤", 1.15, 1.15),
@@ -75,7 +76,7 @@ BARS: tuple[Bar, ...] = (
     Bar("slowest answer of other volumes while a disk hangs", "hung-disk", Quantity.VALUE, "≤", 20, "ms"),
     Bar("4 KiB write IOPS, QD 32, PAIR vs SMPL", "pair-write-4k-qd32", _RATE, "≥", 0.45),
     Bar("4 KiB write latency, QD 1, PAIR vs SMPL", "pair-write-4k-qd1", _LATENCY, "≤", 2.2),
-    # On a disk, which iperf3 does not have, the copy is compared with what that disk allows.
+    # Stretched pairs and copies. A copy to disk is compared with dd, because iperf3 does not write to a disk.
     Bar("stretched: 4 KiB write IOPS, QD 32, at the S-VOL vs at the P-VOL", "stretched-write-4k-qd32", _RATE, "≥", 0.6),
     Bar("stretched: 4 KiB write latency, QD 1, the same", "stretched-write-4k-qd1", _LATENCY, "≤", 1.6),
     Bar("4 KiB read IOPS by leases, S-VOL vs SMPL", "leased-read-4k-qd32-s-vol", _RATE, "≥", 0.9),
@@ -89,10 +90,10 @@ BARS: tuple[Bar, ...] = (
     Bar("bytes sent per byte changed, resync", "pair-delta-resync", Quantity.GREATEST, "≤", 1.2),
 )
 
-# For continuous integration: of what this array reached when a line was last touched, on 2 cores of a virtual machine,
-# six tenths of a rate, and CPU time by six tenths, so that a regression by such a factor fails and a noisy neighbour
-# does not. They are ratios within one run, so they hold on a faster or slower machine as well. CPU time hardly moves
-# when a neighbour takes the processors away; rates halve and double.
+# Regression limits for CI. Each is 0.6 times the rate (or 1/0.6 times the CPU time) measured on a two-core virtual
+# machine when the line was last changed, so a regression by that factor fails and a noisy neighbour does not. They are
+# ratios within one run, so they also hold on a faster or slower machine. Competition for the processors hardly changes
+# CPU time, but it can halve or double a rate.
 FLOORS: tuple[Bar, ...] = (
     Bar("4 KiB read IOPS vs tgt", "read-4k-qd32-vs-tgt", _RATE, "≥", 0.5),
     Bar("4 KiB write IOPS vs tgt", "write-4k-qd32-vs-tgt", _RATE, "≥", 0.5),
@@ -100,7 +101,7 @@ FLOORS: tuple[Bar, ...] = (
     Bar("CPU per 4 KiB write vs tgt", "write-4k-qd32-vs-tgt", _CPU, "≤", 1.2),
     Bar("256 KiB read throughput vs tgt", "read-256k-qd16-vs-tgt", _RATE, "≥", 0.8),
     Bar("256 KiB write throughput vs tgt", "write-256k-qd16-vs-tgt", _RATE, "≥", 0.6),
-    # Beside plain commands, which go in runs and take a third of the time: as strict as 0.4 and 8 were without runs.
+    # The baseline is the batched fast path, which takes a third of the time. Without batching these were 0.4 and 8.
     Bar("digests on vs off, 4 KiB read", "digests-read-4k-qd32", _RATE, "≥", 0.15),
     Bar("through the shim vs direct, 4 KiB read", "shim-read-4k-qd32", _RATE, "≥", 0.2),
     Bar("CPU per 4 KiB write, PAIR vs SMPL", "pair-write-4k-qd32", _CPU, "≤", 16.0),
@@ -108,7 +109,7 @@ FLOORS: tuple[Bar, ...] = (
 
 
 def judge(bars: Sequence[Bar], pairs: Mapping[str, Sequence[Pair]], values: Mapping[str, Value]) -> list[Judged]:
-    """Each bar with its figure: the median of the ratios of a comparison, or that of a value."""
+    """Match each threshold with its figure: a comparison's median ratio, or a single measure's statistic."""
     judged = []
     for bar in bars:
         figure: float | None = None

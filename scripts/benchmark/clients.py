@@ -1,4 +1,4 @@
-"""The clients: qemu-img bench, iscsi-perf, and our own; each run gives one Sample."""
+"""The load generators: qemu-img bench, iscsi-perf and ``own_client``. Each run produces one Sample."""
 
 import contextlib
 import json
@@ -18,9 +18,9 @@ from scripts.benchmark.servers import BenchmarkError, Server, python_command
 from scripts.harness.processes import ROOT, die_with_parent
 
 LIMIT_SECONDS = 60.0
-"""One run may take so long: clients wait for ever for a dead server, libiscsi's for a busy one, too."""
+"""Time limit for one run. Clients wait indefinitely for a dead server, and libiscsi's also for a busy one."""
 _STRIDE = 5
-"""qemu-img goes through a volume in steps of so many operations where places are to be random."""
+"""The step, in I/O sizes, with which qemu-img approximates random access."""
 _PERF_BLOCK = 4096
 _BENCH_SECONDS = re.compile(r"^Run completed in ([0-9.]+) seconds\.$", re.MULTILINE)
 _PERF_RATE = re.compile(r"iops average (\d+) \(")
@@ -28,14 +28,17 @@ _PERF_RATE = re.compile(r"iops average (\d+) \(")
 
 @dataclass(frozen=True, slots=True)
 class Finished:
-    """Clients that have ended well: what each one said, and their CPU time together."""
+    """The output of each client that exited successfully, and the total CPU time of these clients."""
 
     outputs: tuple[str, ...]
     client_seconds: float
 
 
 def parse_qemu_img(output: str) -> float:
-    """Seconds of a ``qemu-img bench``, login and logout excluded; raises BenchmarkError."""
+    """Return the run time in seconds that ``qemu-img bench`` printed, excluding login and logout.
+
+    Raises BenchmarkError if the output has none.
+    """
     found = _BENCH_SECONDS.search(output)
     if found is None:
         raise BenchmarkError(f"qemu-img bench: {_last_line(output)}")
@@ -43,7 +46,7 @@ def parse_qemu_img(output: str) -> float:
 
 
 def parse_iscsi_perf(output: str) -> float:
-    """Operations per second of an ``iscsi-perf`` over its whole time; raises BenchmarkError."""
+    """Return the average IOPS of a whole ``iscsi-perf`` run. Raises BenchmarkError if it is missing or zero."""
     found = _PERF_RATE.findall(output)
     if not found or float(found[-1]) == 0:
         raise BenchmarkError(f"iscsi-perf: {_last_line(output)}")
@@ -55,15 +58,15 @@ def _last_line(output: str) -> str:
 
 
 def operations_for(server: Server, load: Load, seconds: float) -> int:
-    """How many make a run of about ``seconds``, by a short one that also warms the server up."""
-    if load.blocks:  # the same places are written everywhere, so that no server reads holes where another reads data
+    """Estimate the number of operations that take ``seconds``, with a trial run that also warms up the server."""
+    if load.blocks:  # write the blocks first, so that no server reads holes while another reads data
         run(server, replace(load, write=True, random=False, sessions=1), load.blocks * load.units, seconds)
     trial = run(server, load, _trial(load), min(seconds, 1.0))
     return max(_trial(load), round(trial.rate * seconds))
 
 
 def _trial(load: Load) -> int:
-    """Operations of the short run, of all sessions: a tenth of a second for a server of middling speed."""
+    """Return the operation count of a trial run, over all sessions: about 0.1 s on an average server."""
     count = 1000 if load.length <= 16384 else 100
     return max(count, 4 * load.depth * load.sessions)
 
@@ -71,7 +74,7 @@ def _trial(load: Load) -> int:
 def pairs(
     servers: Sequence[Server], loads: Sequence[Load], counts: Sequence[int], repetitions: int, seconds: float = 1.0
 ) -> list[Pair]:
-    """Runs of ours and of the other's in turn; each sequence has first what is ours."""
+    """Alternate between two servers for ``repetitions`` rounds. Index 0 of each sequence is "ours", 1 is "other"."""
     found = []
     for _ in range(repetitions):
         ours, other = (run(*side, seconds) for side in zip(servers, loads, counts, strict=True))
@@ -80,7 +83,7 @@ def pairs(
 
 
 def run(server: Server, load: Load, count: int, seconds: float = 1.0, *, limit: float = LIMIT_SECONDS) -> Sample:
-    """One run of ``count`` operations, all sessions together; of iscsi-perf, one of ``seconds``, at least 1."""
+    """Run ``count`` operations, summed over all sessions. iscsi-perf instead runs for ``seconds``, at least 1."""
     count -= count % load.sessions
     seconds = max(1, round(seconds))
     commands = list(_commands(server, load, count, seconds))
@@ -92,7 +95,7 @@ def run(server: Server, load: Load, count: int, seconds: float = 1.0, *, limit: 
     relay_seconds = server.relay_cpu_seconds() - relay_before
     match load.client:
         case Client.QEMU:
-            # Several of them begin and end almost together; the slowest has the last word.
+            # The processes start and finish almost together, so the slowest one gives the elapsed time.
             elapsed = max(parse_qemu_img(output) for output in finished.outputs)
         case Client.PERF:
             elapsed = float(seconds)
@@ -100,7 +103,7 @@ def run(server: Server, load: Load, count: int, seconds: float = 1.0, *, limit: 
         case Client.OWN:
             said = json.loads(finished.outputs[0])
             elapsed, count = float(said["seconds"]), int(said["operations"])
-            # Without the start of Python and the encoding of the commands.
+            # The client reports its own CPU time, which excludes Python's startup and the encoding of commands.
             return Sample(count, elapsed, load.length, server_seconds, float(said["cpu"]), relay_seconds)
     return Sample(count, elapsed, load.length, server_seconds, finished.client_seconds, relay_seconds)
 
@@ -110,7 +113,7 @@ def _commands(server: Server, load: Load, count: int, seconds: int) -> Iterator[
         case Client.OWN:
             yield _own_command(server, load, count)
         case Client.PERF:
-            # Its blocks are the volume's, and random offsets are multiples of one block.
+            # iscsi-perf counts in logical blocks and aligns random offsets to one block, so it uses the 4 KiB LUN.
             words = ["-m", str(load.depth), "-b", str(load.length // _PERF_BLOCK), "-t", str(seconds), "-x", "0"]
             words += ["-r"] if load.random else []
             for _ in range(load.sessions):
@@ -118,7 +121,7 @@ def _commands(server: Server, load: Load, count: int, seconds: int) -> Iterator[
         case Client.QEMU:
             words = ["-c", str(count // load.sessions), "-d", str(load.depth), "-s", str(load.length)]
             words += ["-w", "--pattern=90"] if load.write else []
-            words += ["-S", str(_STRIDE * load.length)] if load.random else []  # no neighbours: what random places mean
+            words += ["-S", str(_STRIDE * load.length)] if load.random else []  # no two accesses are adjacent
             for _ in range(load.sessions):
                 yield ["qemu-img", "bench", "-f", "raw", "-t", "none", *words, server.urls[0]]
 
@@ -133,7 +136,10 @@ def _own_command(server: Server, load: Load, count: int) -> list[str]:
 
 
 def finish(commands: Sequence[Sequence[str]], limit: float = LIMIT_SECONDS) -> Finished:
-    """Run them at the same time until all have ended; raises BenchmarkError when one fails or takes too long."""
+    """Run the commands concurrently until all have exited.
+
+    Raises BenchmarkError if one fails or if they take longer than ``limit`` seconds.
+    """
     before, started = _children_seconds(), time.monotonic()
     with contextlib.ExitStack() as cleanup:
         outputs = [Path(cleanup.enter_context(tempfile.NamedTemporaryFile()).name) for _ in commands]
@@ -166,6 +172,6 @@ def _client(command: Sequence[str], output: Path) -> Iterator["subprocess.Popen[
 
 
 def _children_seconds() -> float:
-    """CPU time of the children that have ended: of the clients, as long as no server ends in between."""
+    """Return the CPU time of all exited children. The difference counts only clients, unless a server also exits."""
     usage = resource.getrusage(resource.RUSAGE_CHILDREN)
     return usage.ru_utime + usage.ru_stime

@@ -1,4 +1,4 @@
-"""Measures what others notice of a disk that hangs: a file system that is frozen under one volume. Root only."""
+"""The effect of a stalled disk on other volumes, measured by freezing one volume's file system. Needs root."""
 
 import asyncio
 import contextlib
@@ -23,7 +23,10 @@ _TOOLS = "mkfs.ext4", "mount", "umount", "fsfreeze"
 
 
 def slowest_beside_hung_disk(directory: Path, root: Path, repetitions: int) -> Value:
-    """Milliseconds of the slowest read or write of another volume, in the session that has eight writes at the disk."""
+    """Measure the slowest write plus read of a healthy volume, in milliseconds.
+
+    The same session has eight writes in flight to a volume on the frozen file system.
+    """
     if os.geteuid() != 0 or not all(map(shutil.which, _TOOLS)):
         raise BenchmarkError(f"a disk that hangs needs root and {', '.join(_TOOLS)}")
     with _file_system(directory) as place:
@@ -61,7 +64,7 @@ async def _slowest(session: IscsiSession) -> float:
 
 @contextlib.contextmanager
 def _file_system(directory: Path) -> Iterator[Path]:
-    """One of its own."""
+    """Mount a new ext4 file system on a loop device, and yield its mount point."""
     image, place = directory / "file-system.img", directory / "file-system"
     place.mkdir(exist_ok=True)
     with image.open("wb") as file:

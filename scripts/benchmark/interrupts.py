@@ -1,4 +1,4 @@
-"""Ctrl-C and SIGTERM of a command that measures: KeyboardInterrupt, wherever the signal meets the interpreter."""
+"""Conversion of SIGINT and SIGTERM to KeyboardInterrupt, even if the signal arrives where exceptions are ignored."""
 
 import signal
 import sys
@@ -8,12 +8,12 @@ from types import FrameType
 
 _SIGNALS = signal.SIGINT, signal.SIGTERM
 _came: list[int] = []
-"""Those that came: one may come where it can raise nothing, as in the end of an object or at a fork."""
+"""The signals received so far. Python discards an exception that is raised in a finalizer or in a fork hook."""
 
 
 @contextmanager
 def as_keyboard_interrupts() -> Iterator[None]:
-    """The first of them is ignored in a shell's background else."""
+    """Raise KeyboardInterrupt at either signal, even in a background job, which a shell starts with SIGINT ignored."""
     _came.clear()
     before = [(number, signal.signal(number, _interrupt)) for number in _SIGNALS]
     tell, sys.unraisablehook = sys.unraisablehook, _tell_of_unraisable
@@ -26,7 +26,7 @@ def as_keyboard_interrupts() -> Iterator[None]:
 
 
 def check() -> None:
-    """Raises KeyboardInterrupt when one came that could not."""
+    """Raise KeyboardInterrupt if a signal has arrived, in case the handler's own exception was discarded."""
     if _came:
         raise KeyboardInterrupt
 

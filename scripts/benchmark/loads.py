@@ -1,11 +1,11 @@
-"""What a client does to a server: which client, how large, how deep, in which order. Pure."""
+"""The description of an I/O load: client, I/O size, queue depth and access pattern."""
 
 from dataclasses import dataclass
 from enum import Enum
 
 
 class Client(Enum):
-    """Its value is its name in reports."""
+    """A load generator. The value is its name in reports."""
 
     QEMU = "qemu-img bench"
     PERF = "iscsi-perf"
@@ -14,10 +14,10 @@ class Client(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """What a client does. ``length`` bytes per operation, ``depth`` operations in flight per session.
+    """An I/O load: ``length`` bytes per operation, with ``depth`` operations in flight per session.
 
-    ``units``: how many LUNs it goes round. ``span``: of how many bytes from the start of a volume it uses
-    ``blocks`` places (0: all); both only with our own client. LUN 1 has blocks of 4096 bytes, LUN 0 of 512.
+    ``units`` is the number of LUNs that are used in turn. ``blocks`` limits the load to that many locations, spread
+    evenly over each volume (0: no limit). Only ``Client.OWN`` supports these two.
     """
 
     length: int

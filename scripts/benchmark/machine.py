@@ -1,4 +1,4 @@
-"""What the figures hold for: the machine, the file system, the versions, the commit."""
+"""The environment of a benchmark run: machine, file system, tool versions and commit."""
 
 import datetime
 import os
@@ -11,7 +11,7 @@ from scripts.benchmark import peers
 
 
 def describe(root: Path, directory: Path) -> dict[str, str]:
-    """One line per fact, for people and for the JSON."""
+    """Return the facts about the environment by name, for the report and the JSON file."""
     return {
         "date": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
         "processor": _processor(),
@@ -34,7 +34,7 @@ def _processor() -> str:
 
 
 def _file_system(directory: Path) -> str:
-    """The type of the mount that the directory is in."""
+    """Return the type of the file system that contains ``directory``."""
     best, found = "", "unknown"
     for line in Path("/proc/mounts").read_text().splitlines():
         _, mount, kind, *_ = line.split()
@@ -44,7 +44,7 @@ def _file_system(directory: Path) -> str:
 
 
 def _congestion_control() -> str:
-    """The system's choice; one that paces, such as bbr, costs those on loopback who leave it at that."""
+    """Return the system's default algorithm. One that paces, such as bbr, slows down loopback connections."""
     try:
         return Path("/proc/sys/net/ipv4/tcp_congestion_control").read_text().strip()
     except OSError:
@@ -52,7 +52,7 @@ def _congestion_control() -> str:
 
 
 def _commit(root: Path) -> str:
-    """Short, with ``+`` when files have changed since; empty outside of a repository."""
+    """Return the short commit ID, with ``+`` if tracked files are modified. Return "" outside a repository."""
     commit = _git(root, "rev-parse", "--short", "HEAD")
     return commit + ("+" if commit and _git(root, "status", "--porcelain", "--untracked-files=no") else "")
 

@@ -1,4 +1,4 @@
-"""What is measured: each comparison as two sides, a server and the load on it, and which of them make a short run."""
+"""The list of comparisons. Each has two sides, and each side is a server with a load."""
 
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, replace
@@ -8,12 +8,12 @@ from scripts.benchmark.loads import Client, Load
 
 KIBIBYTE = 1024
 _SPREAD = 4096
-"""Places of a load that shall touch as much of a small volume as of a large one: 16 MiB of blocks of 4 KiB."""
+"""The number of 4 KiB blocks (16 MiB) that a scaling load accesses, regardless of the volume's size."""
 
 
 @dataclass(frozen=True, slots=True)
 class Side:
-    """A server, by its name on the stage, and a load."""
+    """A load and the name under which ``Stage`` starts its server."""
 
     server: str
     load: Load
@@ -21,7 +21,11 @@ class Side:
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """``name`` is for --only, JSON and bars. ``quick``: part of a short run. ``note`` says how to read it."""
+    """Two sides whose results are divided, ``ours`` by ``other``.
+
+    ``name`` identifies it in --only, JSON and thresholds. ``quick`` includes it in --quick. ``note`` is printed below
+    the table.
+    """
 
     name: str
     ours: Side
@@ -39,7 +43,7 @@ def _direction(load: Load) -> str:
 
 
 def name_of(load: Load) -> str:
-    """Name a load like ``read-4k-qd32``. Random places, sessions and digests are told when they are not the usual."""
+    """Return a name such as ``read-4k-qd32``. Random access, several sessions and digests each add a part."""
     words = ["random"] if load.random else []
     words += [_direction(load), _size(load.length), f"qd{load.depth}"]
     words += [f"{load.sessions}-sessions"] if load.sessions > 1 else []
@@ -57,7 +61,7 @@ def _both(length: int, depth: int) -> Iterator[Load]:
 
 
 def basic_loads() -> Iterator[tuple[Load, bool]]:
-    """Yield the loads that one session of qemu-img bench makes, and whether a short run has each."""
+    """Yield each single-session load of qemu-img bench, and whether --quick includes it."""
     for length, depth, quick in ((4, 1, True), (4, 32, True), (4, 128, False), (64, 32, False), (256, 16, True)):
         for load in _both(length, depth):
             yield load, quick
@@ -103,7 +107,7 @@ def _within_ourselves() -> Iterator[Comparison]:
 
 
 def _growth() -> Iterator[Comparison]:
-    """The larger is ours, the smaller the other: a ratio of CPU per operation above 1 is what growth costs."""
+    """Yield comparisons of a large configuration (ours) with a small one. A CPU ratio above 1 is the cost of scale."""
     load = Load(4096, 32, random=True, blocks=_SPREAD, client=Client.OWN)
     for one in (load, replace(load, write=True)):
         kind = _direction(one)
@@ -123,7 +127,7 @@ def _growth() -> Iterator[Comparison]:
 
 
 def _mirrored(other: str, suffix: str = "") -> Iterator[Comparison]:
-    """Writes to the P-VOL of a pair in PAIR, beside those to another volume."""
+    """Yield comparisons of writes to a P-VOL in PAIR with writes to the server ``other``."""
     for length, depth in ((4, 32), (4, 1), (256, 32), (256, 1)):
         load = Load(length * KIBIBYTE, depth, write=True, client=Client.OWN)
         sides = Side("volume in PAIR", load), Side(other, load)
@@ -131,7 +135,11 @@ def _mirrored(other: str, suffix: str = "") -> Iterator[Comparison]:
 
 
 def _stretched() -> Iterator[Comparison]:
-    """Hosts at the S-VOL's array beside those at the P-VOL's; and reads by leases beside those of one array alone."""
+    """Yield the comparisons of a stretched pair.
+
+    Writes at the S-VOL are compared with writes at the P-VOL. Leased and confirmed reads at either replica are compared
+    with reads of an unpaired volume.
+    """
     for depth in (32, 1):
         load = Load(4096, depth, write=True, random=True, client=Client.OWN)
         sides = Side("stretched at the S-VOL", load), Side("stretched at the P-VOL", load)
@@ -145,7 +153,7 @@ def _stretched() -> Iterator[Comparison]:
 
 
 def comparisons() -> list[Comparison]:
-    """All of them, in the order of the report."""
+    """Return the standard comparisons in report order."""
     return [
         *_versus_tgt(),
         *_versus_others(),
@@ -157,7 +165,7 @@ def comparisons() -> list[Comparison]:
 
 
 def against_checkout() -> list[Comparison]:
-    """The array of this checkout and that of another one, and two of each with a pair between them."""
+    """Return the comparisons of --against: this checkout against another one, for unpaired and paired volumes."""
     loads = [load for load, _ in basic_loads()]
     loads.append(Load(4096, 32, random=True, client=Client.PERF))
     loads += [
@@ -172,7 +180,7 @@ def against_checkout() -> list[Comparison]:
 
 
 def names_that_fit(names: Collection[str], patterns: Collection[str]) -> set[str]:
-    """A pattern is a whole name, or else a shell pattern for one, or a part of one."""
+    """Return the names that match a pattern. An exact name matches only itself, others as a glob or a substring."""
     fitting: set[str] = set()
     for pattern in patterns:
         if pattern in names:

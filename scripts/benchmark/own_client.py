@@ -1,12 +1,12 @@
-"""An initiator that costs little beside a server: its commands are encoded before the clock starts.
+"""A low-overhead iSCSI load generator that encodes its commands before the timing starts.
 
-It is for what the C clients cannot do (data digests, many sessions and LUNs in one process, random writes, a storm of
-logins). It trusts the server: only statuses are looked at, and the digests of what it receives are not checked, so that
-digests on and off differ by what they cost the server. What it sends carries right ones.
+It covers the cases that the C clients cannot: data digests, many sessions and LUNs in one process, random writes and
+login storms. It checks only the status of each command. It sends correct digests but does not verify received ones, so
+that the difference between digests on and off is the server's cost.
 
     python -m scripts.benchmark.own_client --count 10000 --length 4096 --depth 32 iscsi://HOST:PORT/IQN/LUN [URL...]
 
-prints {"operations", "seconds", "cpu"} as JSON.
+The output is a JSON object with the keys "operations", "seconds" and "cpu".
 """
 
 import argparse
@@ -46,7 +46,7 @@ _WORD = Struct(">I")
 
 
 class Place(NamedTuple):
-    """Where one command reads or writes."""
+    """The LUN and block range of one command."""
 
     lun: int
     lba: int
@@ -55,7 +55,7 @@ class Place(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """What one session does: ``count`` operations of ``length`` bytes, ``depth`` in flight, round the units."""
+    """The load of one session: ``count`` operations of ``length`` bytes, with ``depth`` of them in flight."""
 
     count: int
     length: int
@@ -65,7 +65,7 @@ class Work:
 
 
 class Session:
-    """One connection and its encoded commands. ``send`` keeps ``depth`` in flight; ``receive`` takes what has come."""
+    """One logged-in connection and its pre-encoded commands."""
 
     def __init__(self, connection: socket.socket, answers: dict[str, str], work: Work, payload: bytes) -> None:
         self.completed = 0
@@ -92,7 +92,7 @@ class Session:
         return self.completed == self._work.count
 
     def encode(self, places: Sequence[Place]) -> None:
-        """One READ(16) or WRITE(16) per place."""
+        """Encode one READ(16) or WRITE(16) header for each block range."""
         opcode, work = (0x8A, self._work) if self._work.write else (0x88, self._work)
         for number, (lun, lba, blocks) in enumerate(places):
             cdb = bytes((opcode, 0)) + lba.to_bytes(8) + blocks.to_bytes(4) + b"\0\0"
@@ -108,7 +108,7 @@ class Session:
         return bhs + crc32c(bhs) if self._work.digests else bhs
 
     def send(self, count: int) -> None:
-        """The next ``count`` commands, as far as there are any, in one system call."""
+        """Send up to ``count`` of the remaining commands, batched into as few system calls as possible."""
         headers = self._headers[self._sent : self._sent + count]
         self._sent += len(headers)
         if not self._immediate:
@@ -118,7 +118,7 @@ class Session:
         self._write([part for header in headers for part in (header, *data)])
 
     def _data(self, offset: int, length: int) -> tuple[Buffer, ...]:
-        """A data segment with its padding and digest, made once."""
+        """Return a data segment of the payload, followed by its digest if digests are on. The result is cached."""
         parts = self._data_parts.get((offset, length))
         if parts is None:
             segment = self._payload[offset : offset + length]
@@ -128,14 +128,17 @@ class Session:
 
     def _write(self, parts: Sequence[Buffer]) -> None:
         while parts:
-            some, parts = parts[:512], parts[512:]  # the system takes 1,024 at once
+            some, parts = parts[:512], parts[512:]  # sendmsg accepts at most 1,024 buffers (IOV_MAX)
             total = sum(map(len, some))
             sent = self.connection.sendmsg(some)
             if sent < total:
                 self.connection.sendall(b"".join(some)[sent:])
 
     def receive(self) -> int:
-        """One receive; how many commands it completed. Raises BenchmarkError for anything but a GOOD status."""
+        """Receive once and return the number of commands completed.
+
+        Raises BenchmarkError unless each status is GOOD.
+        """
         received = self.connection.recv_into(self._view[self._have :])
         if not received:
             raise BenchmarkError("the server hung up")
@@ -147,7 +150,7 @@ class Session:
         while end - position >= header_bytes:
             length = _WORD.unpack_from(inbox, position + 4)[0] & 0xFFFFFF
             opcode = inbox[position]
-            if opcode == 0x25:  # Data-In, with the status when bit 0 is set
+            if opcode == 0x25:  # Data-In; it carries the status if the S bit is set
                 if inbox[position + 1] & 1:
                     self._complete(position)
             elif opcode == 0x21:
@@ -182,7 +185,7 @@ class Session:
             raise BenchmarkError(f"the server sent PDU {opcode:02X}h")
 
     def _answer_r2t(self, r2t: bytes) -> None:
-        """The Data-Outs of one R2T, cut as the target declared (§11.8, §11.7)."""
+        """Send the Data-Out PDUs for one R2T, split at MaxRecvDataSegmentLength (RFC 7143 §11.7, §11.8)."""
         itt, ttt = int.from_bytes(r2t[16:20]), int.from_bytes(r2t[20:24])
         offset, wanted = int.from_bytes(r2t[40:44]), int.from_bytes(r2t[44:48])
         parts: list[Buffer] = []
@@ -197,7 +200,7 @@ class Session:
 
 
 def run(sessions: Sequence[Session], depth: int) -> tuple[float, float]:
-    """Everything, to the end; seconds of wall time and of our CPU time."""
+    """Run all sessions to completion. Return the elapsed time and this process's CPU time, in seconds."""
     poll = select.epoll()
     by_descriptor = {session.connection.fileno(): session for session in sessions}
     for descriptor in by_descriptor:
@@ -223,7 +226,7 @@ def run(sessions: Sequence[Session], depth: int) -> tuple[float, float]:
 
 
 def places(units: Sequence[Capacity], options: argparse.Namespace, seed: int) -> list[Place]:
-    """Draw the places that one session's commands go to, from one unit to the next."""
+    """Generate the block ranges of one session's commands, using the logical units in turn."""
     draw = random.Random(seed)
     walks = [_walk(unit, options, draw) for unit in units]
     count = options.count // options.sessions
@@ -231,10 +234,10 @@ def places(units: Sequence[Capacity], options: argparse.Namespace, seed: int) ->
 
 
 def _walk(unit: Capacity, options: argparse.Namespace, draw: random.Random) -> Iterator[Place]:
-    """Through one unit without end, in order from anywhere or at random."""
+    """Yield an endless series of block ranges in one logical unit: random, or sequential from a random start."""
     blocks = options.length // unit.block_length
     slots, step = unit.blocks // blocks, 1
-    if options.blocks:  # always the same places, spread over the whole volume
+    if options.blocks:  # a fixed set of locations, spread evenly over the volume
         slots, step = options.blocks, slots // options.blocks
     number = draw.randrange(slots)
     while True:
@@ -243,12 +246,12 @@ def _walk(unit: Capacity, options: argparse.Namespace, draw: random.Random) -> I
 
 
 def payload(length: int) -> bytes:
-    """What every write writes."""
+    """Return the data of every write: pseudo-random bytes that depend only on ``length``."""
     return random.Random(length).randbytes(length)
 
 
 def open_sessions(units: Sequence[Unit], options: argparse.Namespace) -> list[Session]:
-    """Logged in, each with its commands encoded."""
+    """Log in all sessions and encode their commands."""
     texts = LoginTexts(units[0].target, options.digests)
     work = Work(options.count // options.sessions, options.length, options.depth, options.write, options.digests)
     data = payload(options.length)
@@ -279,7 +282,7 @@ def _arguments() -> argparse.ArgumentParser:
 
 
 def main(words: Sequence[str] | None = None) -> int:
-    """Entry point; the exit status."""
+    """Run the load, print the result as JSON, and return the exit status."""
     options = _arguments().parse_args(words)
     units = [Unit.of(url) for url in options.urls]
     try:

@@ -1,4 +1,4 @@
-"""Logging in with little effort: what our own client does before it works, and a storm of logins."""
+"""A minimal blocking iSCSI login for ``own_client``, and the login storm measure."""
 
 import socket
 import time
@@ -24,7 +24,7 @@ _PARALLEL_LOGINS = 16
 
 
 class Capacity(NamedTuple):
-    """Says how many blocks a logical unit has, and how long they are."""
+    """The size of a logical unit in blocks, and its block length in bytes."""
 
     lun: int
     blocks: int
@@ -33,7 +33,7 @@ class Capacity(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Unit:
-    """A logical unit behind a portal."""
+    """The address of a logical unit, as in an iscsi:// URL."""
 
     host: str
     port: int
@@ -49,7 +49,7 @@ class Unit:
 
 
 class LoginTexts:
-    """The two requests of a login as open-iscsi and libiscsi send them, but for the ISID and the host's number."""
+    """The two pre-encoded Login Requests of a login, like those that open-iscsi and libiscsi send."""
 
     def __init__(self, target: str, digests: bool = False) -> None:
         digest = "CRC32C" if digests else "None"
@@ -66,7 +66,10 @@ class LoginTexts:
         self._operational = _request(Stage.LOGIN_OPERATIONAL_NEGOTIATION, Stage.FULL_FEATURE_PHASE, operational)
 
     def requests(self, number: int) -> Iterator[bytes]:
-        """For the host with this number: an array need not take many sessions of one initiator name."""
+        """Yield the requests with ``number`` in the ISID and the initiator name.
+
+        Each session gets its own name, because an array may limit the sessions per initiator.
+        """
         isid = b"\x80" + number.to_bytes(5)
         for request in (self._security, self._operational):
             yield request[:8] + isid + request[14:].replace(_NUMBER.encode(), b"%07d" % number)
@@ -78,7 +81,10 @@ def _request(stage: Stage, following: Stage, pairs: dict[str, str]) -> bytes:
 
 
 def log_in(unit: Unit, texts: LoginTexts, number: int) -> tuple[socket.socket, dict[str, str]]:
-    """A connection in full feature phase, and what the target said in its last answer. Raises BenchmarkError."""
+    """Log in. Return the socket, in full feature phase, and the keys of the last Login Response.
+
+    Raises BenchmarkError or OSError.
+    """
     connection = socket.create_connection((unit.host, unit.port), timeout=ANSWER_SECONDS)
     try:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -118,7 +124,7 @@ def _receive_exactly(connection: socket.socket, length: int) -> bytes:
 
 
 def capacity(connection: socket.socket, lun: int, digests: bool, cmd_sn: int) -> Capacity:
-    """READ CAPACITY(16), after the unit attention of a new nexus."""
+    """Send READ CAPACITY(16), retrying past the unit attention of a new I_T nexus. Raises BenchmarkError."""
     cdb = bytes((0x9E, 0x10)) + bytes(8) + (32).to_bytes(4) + b"\0\0"
     for attempt in range(3):
         bhs = ScsiCommandPdu(
@@ -133,7 +139,7 @@ def capacity(connection: socket.socket, lun: int, digests: bool, cmd_sn: int) ->
 
 
 def _one_answer(connection: socket.socket, digests: bool) -> tuple[bytes, int]:
-    """The data and the status of the only command in flight."""
+    """Receive the data and the status of the only command in flight."""
     digest, found = (DIGEST_LENGTH if digests else 0), b""
     while True:
         bhs = _receive_exactly(connection, BHS_LENGTH + digest)
@@ -146,7 +152,10 @@ def _one_answer(connection: socket.socket, digests: bool) -> tuple[bytes, int]:
 
 
 def storm(unit: Unit, count: int, hold: int, first: int = 0) -> tuple[float, list[socket.socket]]:
-    """``count`` logins, 16 at a time, at most ``hold`` sessions open at once; seconds, and the sessions still open."""
+    """Log in ``count`` times, up to 16 at a time, closing the oldest session whenever more than ``hold`` are open.
+
+    Return the elapsed seconds and the sockets that are still open. Initiators are numbered from ``first``.
+    """
     texts = LoginTexts(unit.target)
     held: list[socket.socket] = []
 

@@ -1,4 +1,4 @@
-"""Measures of two arrays with a pair between them: its copies, and RESERVE of a quorum volume."""
+"""Measures of a pair: initial copy, resync, and RESERVE latency of a quorum volume."""
 
 from collections.abc import Sequence
 from functools import partial
@@ -23,18 +23,18 @@ from scripts.pair_cost.reserve import reserve_times
 
 _COPY_BYTES, _LOAD_BYTES, _DELTA_BYTES = 512 * MEBIBYTE, 1024 * MEBIBYTE, 4096 * MEBIBYTE
 _WRITES = 2000
-"""Few enough for a resync of ``_LOAD_BYTES`` to last longer."""
+"""Host writes per run: few enough to finish before a resync of ``_LOAD_BYTES`` does."""
 _RESERVES = 60
-"""For each repetition."""
+"""RESERVE commands per repetition."""
 
 
 def _initial_copy(other: Copier, directory: Path, root: Path, repetitions: int) -> Value:
-    """The ratio of bytes per second, to new files on the disk, until they are durable."""
+    """Measure the throughput of an initial copy relative to ``other``, to new files on disk and including the flush."""
     return _rates(initial_copies(directory, root, _COPY_BYTES, repetitions, other))
 
 
 def _initial_copy_in_memory(other: Copier, directory: Path, root: Path, repetitions: int) -> Value:
-    """The ratio of bytes per second where no disk limits anybody: over data, on a file system in memory."""
+    """Measure the throughput of an initial copy relative to ``other``, over existing data on tmpfs."""
     with in_memory(_COPY_BYTES) as memory:
         return _rates(initial_copies(memory, root, _COPY_BYTES, repetitions, other, onto_data=True))
 
@@ -45,7 +45,7 @@ def _rates(found: Sequence[Rates]) -> Value:
 
 
 def _writes_during_resync(directory: Path, root: Path, repetitions: int) -> Value:
-    """The ratio of writes per second."""
+    """Measure host write IOPS during a resync, relative to the IOPS without a resync."""
     found, longer = writes_beside_resync(directory, root, _LOAD_BYTES, repetitions, _WRITES)
     during, without = (median(getattr(pair, side).rate for pair in found) for side in ("ours", "other"))
     note = f"{during:,.0f} / {without:,.0f} IOPS"
@@ -55,7 +55,7 @@ def _writes_during_resync(directory: Path, root: Path, repetitions: int) -> Valu
 
 
 def _reserve(directory: Path, root: Path, repetitions: int) -> Value:
-    """Milliseconds from RESERVE to GOOD, both votes durable."""
+    """Measure the milliseconds from RESERVE to GOOD, which includes a durable commit at both arrays."""
     times = reserve_times(directory, root, _RESERVES * repetitions)
     value = Value(tuple(figure for figures in times.values() for figure in figures), "ms")
     by_way = ", ".join(f"by {way} {median(figures):.3g} ms" for way, figures in times.items())
@@ -63,7 +63,7 @@ def _reserve(directory: Path, root: Path, repetitions: int) -> Value:
 
 
 def _delta_resync(directory: Path, root: Path, repetitions: int) -> Value:
-    """Bytes sent per byte changed, of each share once: they are counted, so that no repetition says more."""
+    """Measure the bytes that a resync sends per byte changed. The count is exact, so ``repetitions`` is ignored."""
     found = list(delta_resyncs(directory, root, _DELTA_BYTES))
     seconds = ", ".join(f"{each.share:.1%} in {each.copied.seconds:.2f} s" for each in found)
     return Value(tuple(each.ratio for each in found), "×", f"of {_DELTA_BYTES >> 30} GiB {seconds}")

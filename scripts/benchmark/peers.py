@@ -1,4 +1,4 @@
-"""The servers that we compare with: Debian's tgt, istgt and nbdkit, on loopback, on files, without any privilege."""
+"""The servers that pairvol is compared with: Debian's tgt, istgt and nbdkit, unprivileged, on loopback and files."""
 
 import contextlib
 import os
@@ -21,16 +21,19 @@ _TOOLS = {
     "iperf3": {"iperf3": "iperf3"},
     "nbdcopy": {"nbdcopy": "libnbd-bin", "nbdkit": "nbdkit"},
 }
-"""For each server and client, its tools, and the Debian package of each."""
+"""By server or client: the programs that it needs, each with its Debian package."""
 _QEMU_MODULE = "qemu/block-iscsi.so"
 _BLOCKS = (512, 4096)
-"""Block lengths of LUN 0 and 1, as in ``arrays``: iscsi-perf's random reads are aligned to the block length."""
+"""Block lengths of the first and second volume, as for the array.
+
+iscsi-perf aligns random reads to the block length.
+"""
 _CONTROL_PORTS = 32768
 _ADMIN_SECONDS = 10.0
 
 
 def missing_packages(used: Collection[str]) -> list[str]:
-    """The Debian packages that these servers and clients need and that are not installed."""
+    """Return the Debian packages that the servers and clients in ``used`` need and that are not installed."""
     tools = [tool for name in used for tool in _TOOLS.get(name, {}).items()]
     missing = {package for tool, package in tools if shutil.which(tool) is None}
     if "qemu-img bench" in used and not _has_qemu_module():
@@ -39,12 +42,12 @@ def missing_packages(used: Collection[str]) -> list[str]:
 
 
 def _has_qemu_module() -> bool:
-    """QEMU's iSCSI initiator: a module of a package of its own, without any command."""
+    """Return True if QEMU's iSCSI module is installed. Its package has no program that could be looked up in PATH."""
     return any(any(Path("/usr/lib").glob(pattern)) for pattern in (f"*/{_QEMU_MODULE}", _QEMU_MODULE))
 
 
 def versions() -> dict[str, str]:
-    """What each tool says of its version."""
+    """Return the version of each installed tool."""
     asked = {
         "tgt": ["tgtd", "--version"],
         "istgt": ["istgt", "-V"],
@@ -59,23 +62,20 @@ def _version(command: Sequence[str]) -> str:
     return " ".join(re.findall(r"\d+[\d.]*\d", said.stdout + said.stderr)[:2]) or "unknown"
 
 
-# ---- tgt -------------------------------------------------------------------------------------------------------------
-
-
 @contextlib.contextmanager
 def tgtd(directory: Path, files: Sequence[Path], store: str = "rdwr") -> Iterator[Server]:
-    """LUN 0 of a tgt target is its controller, so the volumes are LUN 1, 2, …; block lengths as in ``_BLOCKS``."""
+    """Run tgtd with one volume per file. LUN 0 is tgt's controller, so the volumes start at LUN 1."""
     port, log = free_port(), directory / "tgtd.log"
-    # The control number only makes socket names; a socket path of our own keeps us apart from a system's tgtd.
+    # The control port number only names a socket. A private socket path avoids conflicts with a system tgtd.
     control = str(os.getpid() % _CONTROL_PORTS)
     environment = {"TGT_IPC_SOCKET": str(directory / "tgtd")}
     command = ["tgtd", "-f", "-C", control, "--iscsi", f"portal=127.0.0.1:{port}"]
-    # It catches SIGTERM and goes on.
+    # tgtd does not exit on SIGTERM.
     with running(command, log, environment=environment, end=signal.SIGKILL) as process:
         wait_for_server(
             lambda: _tgtadm(control, environment, "--mode", "system", "--op", "show")[0], process, "tgtd", log
         )
-        if "failed to create/bind to portal" in log.read_text(errors="replace"):  # it lives on without a portal
+        if "failed to create/bind to portal" in log.read_text(errors="replace"):  # tgtd keeps running in this case
             raise BenchmarkError(f"tgtd has no portal: {tail(log)}")
         name = "iqn.2026-11.org.example:tgt"
         for words in _tgt_target(name, files, store):
@@ -106,10 +106,8 @@ def _tgtadm(control: str, environment: Mapping[str, str], *words: str) -> tuple[
     return done.returncode == 0, done.stderr.strip()
 
 
-# ---- istgt -----------------------------------------------------------------------------------------------------------
-
-# Without a Portal in [UnitControl] it opens no control port. MaxBurstLength and FirstBurstLength are larger than ours:
-# its own figures gain by that.
+# Without a Portal in [UnitControl], istgt opens no control port. MaxBurstLength and FirstBurstLength are larger than
+# pairvol's, which favours istgt.
 _ISTGT = """\
 [Global]
   NodeBase "iqn.2026-11.org.example"
@@ -158,25 +156,22 @@ _ISTGT = """\
 
 @contextlib.contextmanager
 def istgt(directory: Path, file: Path) -> Iterator[Server]:
-    """One volume, LUN 0."""
+    """Run istgt with ``file`` as LUN 0."""
     port, log = free_port(), directory / "istgt.log"
     (directory / "auth.conf").touch(0o600)
     configuration, pid_file = directory / "istgt.conf", directory / "istgt.pid"
     configuration.write_text(_ISTGT.format(directory=directory, port=port, file=file))
     with running(["istgt", "-D", "-c", str(configuration), "-p", str(pid_file)], log) as process:
-        wait_for_server(pid_file.exists, process, "istgt", log)  # written when it listens
+        wait_for_server(pid_file.exists, process, "istgt", log)  # written once istgt listens
         url = f"iscsi://127.0.0.1:{port}/iqn.2026-11.org.example:disk1/0"
         yield Server("istgt", process.pid, (url,), directory=directory)
 
 
-# ---- nbdkit ----------------------------------------------------------------------------------------------------------
-
-
 @contextlib.contextmanager
 def nbdkit(directory: Path, file: Path) -> Iterator[Server]:
-    """One export, of its file plugin."""
+    """Run nbdkit with its file plugin exporting ``file``."""
     port, log, pid_file = free_port(), directory / "nbdkit.log", directory / "nbdkit.pid"
     command = ["nbdkit", "-f", "--exit-with-parent", "-p", str(port), "-i", "127.0.0.1", "-P", str(pid_file)]
     with running([*command, "file", str(file)], log) as process:
-        wait_for_server(pid_file.exists, process, "nbdkit", log)  # written when it accepts
+        wait_for_server(pid_file.exists, process, "nbdkit", log)  # written once nbdkit listens
         yield Server("nbdkit", process.pid, (f"nbd://127.0.0.1:{port}/",), directory=directory)

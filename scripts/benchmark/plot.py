@@ -1,6 +1,6 @@
-"""The comparisons as one SVG: a bar per ratio on a logarithmic scale, the range of the pairs, what is wanted. Pure.
+"""The comparisons as an SVG bar chart on a logarithmic scale, with the range of the rounds and the thresholds.
 
-Colours are in the style sheet, once for light and once for dark pages.
+The style sheet has colours for both light and dark backgrounds.
 """
 
 from collections.abc import Iterator, Sequence
@@ -42,7 +42,7 @@ _PANELS = (
 
 
 def svg(results: Results, bars: Sequence[Bar]) -> str:
-    """The whole file."""
+    """Return the text of the SVG file."""
     width = _LABEL + 2 * _PANEL + 2 * _GAP
     height = _TOP + _ROW * len(results.comparisons) + 34
     head = f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" width="{width}" height="{height}">'
@@ -69,7 +69,7 @@ def _body(results: Results, bars: Sequence[Bar], width: int, height: int) -> Ite
 
 
 def _as_rate(bar: Bar) -> Bar:
-    """At queue depth 1 the rate is the inverse of the latency."""
+    """Convert a latency threshold to a rate threshold. At queue depth 1, each is the inverse of the other."""
     if bar.quantity is not Quantity.LATENCY:
         return bar
     return replace(bar, quantity=Quantity.RATE, relation="≥", number=1 / bar.number)
@@ -85,7 +85,7 @@ def _axis(panel: _Panel, height: int) -> Iterator[str]:
 
 
 def _bar(panel: _Panel, y: int, spread: Spread, bar: Bar | None) -> Iterator[str]:
-    """From 1 to the median, so that equal to the other is no bar at all."""
+    """Yield the SVG elements of one result. The bar extends from 1 to the median, so parity has no bar."""
     kind = "plain" if bar is None else "good" if bar.reached(spread.middle) else "short"
     ends = sorted((panel.left + _along(1), panel.left + _along(spread.middle)))
     yield (
@@ -101,7 +101,7 @@ def _bar(panel: _Panel, y: int, spread: Spread, bar: Bar | None) -> Iterator[str
 
 
 def _along(ratio: float) -> float:
-    """Distance from a panel's left edge; what is off the scale ends at its edge."""
+    """Return the distance of ``ratio`` from a panel's left edge, clamped to the panel."""
     within = min(max(ratio, _LEAST), _GREATEST)
     return _PANEL * (log10(within) - log10(_LEAST)) / (log10(_GREATEST) - log10(_LEAST))
 

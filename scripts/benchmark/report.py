@@ -1,4 +1,4 @@
-"""The tables of a run, as lines of text in Markdown. Pure."""
+"""The results of a benchmark run as Markdown tables."""
 
 from collections.abc import Callable, Iterator, Sequence
 
@@ -9,11 +9,11 @@ from scripts.benchmark.results import Results
 from scripts.benchmark.samples import Pair, Quantity, Sample, Spread, middle, ratios
 
 _BUSY = 0.9
-"""A client in one thread that is busy this much of the time limits what it measures."""
+"""The CPU utilization above which a single-threaded client counts as the bottleneck."""
 
 
 def lines(results: Results, bars: Sequence[Bar]) -> Iterator[str]:
-    """Machine, bars, comparisons, values, failures."""
+    """Yield the report: environment, thresholds, comparisons, single measures and failures."""
     yield from (f"{name}: {value}" for name, value in results.machine.items())
     yield ""
     yield from _table(["bar", "wanted", "reached", ""], _bar_rows(results, bars))
@@ -54,7 +54,7 @@ def _bar_rows(results: Results, bars: Sequence[Bar]) -> list[list[str]]:
 
 
 def progress(comparison: Comparison, pairs: Sequence[Pair]) -> str:
-    """One line about a comparison that is done."""
+    """Return a one-line summary of a finished comparison."""
     rate, cost = ratios(pairs, Quantity.RATE), ratios(pairs, Quantity.SERVER_CPU)
     ours, other = ([getattr(pair, side) for pair in pairs] for side in ("ours", "other"))
     return (
@@ -87,7 +87,7 @@ def _client_bound(client: Client, samples: Sequence[Sample]) -> bool:
 
 
 def _speed(length: int, samples: Sequence[Sample]) -> str:
-    """Operations per second of small ones, bytes per second of large ones."""
+    """Format the median speed: IOPS for operations below 64 KiB, otherwise MB/s."""
     if length < 65536:
         return f"{middle(samples, lambda sample: sample.rate):,.0f} IOPS"
     return f"{middle(samples, lambda sample: sample.throughput) / 1e6:,.0f} MB/s"

@@ -1,4 +1,4 @@
-"""Everything that one run has found, as Python and as JSON. Pure."""
+"""The results of one benchmark run, and their JSON form."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
@@ -11,7 +11,7 @@ from scripts.benchmark.samples import Pair, Quantity, Value, ratios
 
 @dataclass(frozen=True, slots=True)
 class Results:
-    """Filled while the run goes on, by name of the measure. ``failures`` are one line each."""
+    """The results by measure name, filled in during the run. ``failures`` has the error of each failed measure."""
 
     machine: Mapping[str, str]
     comparisons: dict[str, tuple[Comparison, list[Pair]]] = field(default_factory=dict)
@@ -23,7 +23,7 @@ class Results:
         return judge(bars, pairs, self.values)
 
     def as_json(self, bars: Sequence[Bar]) -> dict[str, Any]:
-        """Every sample; times in seconds, lengths in bytes."""
+        """Return all samples and verdicts for ``json.dumps``. Times are in seconds, lengths in bytes."""
         return {
             "machine": dict(self.machine),
             "comparisons": {name: _comparison(*found) for name, found in self.comparisons.items()},

@@ -1,4 +1,4 @@
-"""Figures of one run of a client, pairs of them, and what is said about a list of pairs. Pure."""
+"""Measured samples, and the ratios and statistics computed from them."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -8,7 +8,10 @@ from statistics import median, quantiles
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """One run of a client against one server. Seconds of wall and CPU time; ``length`` is bytes per operation."""
+    """One run of a client against one server.
+
+    ``seconds`` is elapsed time, the other times are CPU time, and ``length`` is the bytes per operation.
+    """
 
     operations: int
     seconds: float
@@ -16,7 +19,7 @@ class Sample:
     server_seconds: float
     client_seconds: float
     relay_seconds: float = 0.0
-    """CPU time of a shim between the client and the array, or of the array that has the S-VOL."""
+    """CPU time of the shim between client and array, or of the peer array."""
 
     @property
     def rate(self) -> float:
@@ -43,7 +46,7 @@ class Sample:
 
 
 class Quantity(Enum):
-    """What a bar is about; the value names it in reports."""
+    """The ratio or statistic that a threshold applies to. The value is its name in the JSON file."""
 
     RATE = "rate"
     LATENCY = "latency"
@@ -56,17 +59,17 @@ class Quantity(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Pair:
-    """One run of each side, one right after the other."""
+    """One round of a comparison: a run of each side, back to back. Not a replication pair."""
 
     ours: Sample
     other: Sample
 
     def ratio(self, quantity: Quantity) -> float:
-        """Ours divided by the other's; of SHIM_CPU: the shim's divided by the array's, both behind ``ours``."""
+        """Return ``ours`` divided by ``other``. For SHIM_CPU, return the shim's CPU time divided by the array's."""
         match quantity:
             case Quantity.RATE:
                 return self.ours.rate / self.other.rate
-            case Quantity.LATENCY:  # at queue depth 1 the one is the inverse of the other
+            case Quantity.LATENCY:  # at queue depth 1, latency is the inverse of the rate
                 return self.other.rate / self.ours.rate
             case Quantity.SERVER_CPU:
                 return self.ours.server_cost / self.other.server_cost
@@ -78,7 +81,7 @@ class Pair:
 
 @dataclass(frozen=True, slots=True)
 class Spread:
-    """Median, least and greatest of some figures."""
+    """The median, minimum and maximum of a series."""
 
     middle: float
     least: float
@@ -86,25 +89,25 @@ class Spread:
 
     @classmethod
     def of(cls, figures: Sequence[float]) -> "Spread":
-        """Raises ValueError when there are none."""
+        """Summarize ``figures``. Raises ValueError if it is empty."""
         if not figures:
             raise ValueError("no figures")
         return cls(median(figures), min(figures), max(figures))
 
 
 def ratios(pairs: Sequence[Pair], quantity: Quantity) -> Spread:
-    """The median of the ratios of pairs: not the ratio of medians, so that a slow minute of the machine drops out."""
+    """Summarize the per-round ratios. Unlike a ratio of medians, this cancels out periods of a slow machine."""
     return Spread.of([pair.ratio(quantity) for pair in pairs])
 
 
 def middle(samples: Sequence[Sample], figure: Callable[[Sample], float]) -> float:
-    """The median of one figure of the samples."""
+    """Return the median of ``figure`` over the samples."""
     return median(figure(sample) for sample in samples)
 
 
 @dataclass(frozen=True, slots=True)
 class Value:
-    """What one measure of our arrays alone gave; ``note`` says under which conditions."""
+    """The result of a single measure: its figures, their unit, and a note on the conditions."""
 
     figures: tuple[float, ...]
     unit: str
@@ -115,7 +118,7 @@ class Value:
         return median(self.figures)
 
     def figure(self, quantity: Quantity) -> float:
-        """What a bar is about: the median, unless the quantity is another one of a value."""
+        """Return the 99th percentile for P99, the maximum for GREATEST, and otherwise the median."""
         match quantity:
             case Quantity.P99:
                 return quantiles(self.figures, n=100, method="inclusive")[98] if self.figures[1:] else self.figures[0]

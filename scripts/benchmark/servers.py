@@ -1,4 +1,4 @@
-"""Server processes under measurement: started, waited for, ended, and how much CPU time each has used."""
+"""Server processes under measurement: their CPU time and memory, and a launcher for third-party servers."""
 
 import asyncio
 import contextlib
@@ -19,14 +19,14 @@ END_SECONDS = 5.0
 
 
 class BenchmarkError(PairvolError):
-    """A server or a client did not do what the measure needs."""
+    """A measure failed because of a server, a client or a missing requirement."""
 
 
 @dataclass(frozen=True, slots=True)
 class Server:
-    """A running server. ``urls`` has one per LUN.
+    """A running server, with one URL per LUN.
 
-    ``relay`` is the process id of a shim in front of it, or of the other array that has its S-VOLs.
+    ``relay`` is the process ID of a second process whose CPU time is measured: a shim, or the peer array.
     """
 
     name: str
@@ -43,10 +43,10 @@ class Server:
 
 
 def cpu_seconds(pid: int) -> float:
-    """User and system time of all threads of another process, those that have ended included, in nanosecond steps.
+    """Return the user plus system time of process ``pid``, including exited threads, with nanosecond resolution.
 
-    /proc/PID/stat counts in steps of 10 ms. Every process has a CPU clock, whose number Linux makes of the process
-    id (clock_getcpuclockid(3)); Python has only the one of its own process and of threads.
+    /proc/PID/stat has a resolution of only 10 ms. Python lacks clock_getcpuclockid(3), so this computes the clock ID
+    from the process ID as Linux does. Raises BenchmarkError if the process does not exist.
     """
     clock = (~pid << 3) | 2  # CPUCLOCK_SCHED
     try:
@@ -56,7 +56,7 @@ def cpu_seconds(pid: int) -> float:
 
 
 def resident_bytes(pid: int) -> int:
-    """VmRSS of another process."""
+    """Return the resident set size (VmRSS) of process ``pid``."""
     for line in Path(f"/proc/{pid}/status").read_text().splitlines():
         if line.startswith("VmRSS:"):
             return int(line.split()[1]) * 1024
@@ -71,7 +71,7 @@ def running(
     environment: Mapping[str, str] | None = None,
     end: signal.Signals = signal.SIGTERM,
 ) -> Iterator["subprocess.Popen[bytes]"]:
-    """The command as a process in a session of its own, until the block ends; then ``end``, and SIGKILL after 5 s."""
+    """Run ``command`` in its own session during a ``with`` block. Then send ``end``, and SIGKILL after 5 s."""
     with log.open("wb") as log_file:
         process = subprocess.Popen(
             command,
@@ -104,7 +104,7 @@ def wait_for_server(is_ready: Callable[[], bool], process: "subprocess.Popen[byt
 
 
 def tail(log: Path, lines: int = 5) -> str:
-    """The last lines of a log as one line."""
+    """Return the last lines of a log file, joined into one line."""
     return " / ".join(log.read_text(errors="replace").splitlines()[-lines:]) or "it said nothing"
 
 

@@ -1,4 +1,4 @@
-"""Measures of one array alone, without a peer: a storm of logins, idle sessions, the start with many volumes."""
+"""Measures of a single array: login storm, memory per idle session, and startup time with many volumes."""
 
 import contextlib
 import resource
@@ -19,13 +19,16 @@ _WARM_SESSIONS = 50
 _SESSIONS_OPTION = "--max-sessions"
 _WANTED_SESSIONS = STORM + 2 * _WARM_SESSIONS
 _LEAVING = 20
-"""Room for sessions that we have left and the array has not done away with yet."""
+"""Headroom below the session limit for closed sessions that the array has not cleaned up yet."""
 _VOLUMES = 1000
 
 
 @dataclass(frozen=True, slots=True)
 class SingleMeasure:
-    """``take(directory, root, repetitions)`` starts what it needs and ends it. ``quick``: part of a short run."""
+    """A measure that produces a Value instead of comparing two servers.
+
+    ``take(directory, root, repetitions)`` starts and stops its own servers. ``quick`` includes it in --quick.
+    """
 
     name: str
     take: Callable[[Path, Path, int], Value]
@@ -33,7 +36,7 @@ class SingleMeasure:
 
 
 def login_storm(directory: Path, root: Path, repetitions: int) -> Value:
-    """Logins per second of 1,000 hosts that come at once, 16 at a time, and stay when the array takes so many."""
+    """Measure logins per second of 1,000 hosts, 16 at a time. They stay logged in if the session limit allows it."""
     figures = []
     with _array_for_sessions(directory, root) as (server, limit):
         for number in range(repetitions):
@@ -46,9 +49,9 @@ def login_storm(directory: Path, root: Path, repetitions: int) -> Value:
 
 
 def idle_sessions(directory: Path, root: Path, repetitions: int) -> Value:
-    """KiB of resident memory that each further idle session takes, after 50 of them."""
+    """Measure the resident memory in KiB of each additional idle session, after a warm-up of 50 sessions."""
     figures = []
-    for _ in range(repetitions):  # a fresh array each: memory that was given back may be taken again unseen
+    for _ in range(repetitions):  # a new array each time, because reuse of freed memory would hide the cost
         with _array_for_sessions(directory, root) as (server, limit), contextlib.ExitStack() as cleanup:
             unit, count = Unit.of(server.urls[0]), min(STORM, limit - _WARM_SESSIONS)
             _, warm = storm(unit, _WARM_SESSIONS, limit)
@@ -61,7 +64,7 @@ def idle_sessions(directory: Path, root: Path, repetitions: int) -> Value:
 
 
 def start_of_many_volumes(directory: Path, root: Path, repetitions: int) -> Value:
-    """Seconds from the command to ``ready``, of an array with 1,000 volumes that exist, in its state directory."""
+    """Measure the seconds from process start to ``ready`` for an array with 1,000 existing volumes."""
     state = directory / "many"
     state.mkdir(exist_ok=True)
     configuration = directory / "many.toml"
@@ -86,7 +89,7 @@ SINGLE_MEASURES = (
 
 @contextlib.contextmanager
 def _array_for_sessions(directory: Path, root: Path) -> Iterator[tuple[Server, int]]:
-    """An array of one small volume in memory, and how many sessions it takes."""
+    """Run an array with one small in-memory volume. Yield the array and its session limit."""
     _raise_descriptor_limit()
     words = _words(root)
     limit = _session_limit(directory, root)
@@ -102,7 +105,7 @@ def _words(root: Path) -> tuple[str, ...]:
 
 @cache
 def _session_limit(directory: Path, root: Path) -> int:
-    """By trying, with an array of its own: how many sessions are let in, as far as we need them."""
+    """Find the session limit, up to ``_WANTED_SESSIONS``, by logging in to a temporary array until a login fails."""
     with arrays.array(directory, root, _words(root), "limit") as server, contextlib.ExitStack() as cleanup:
         unit = Unit.of(server.urls[0])
         texts = LoginTexts(unit.target)
@@ -115,7 +118,7 @@ def _session_limit(directory: Path, root: Path) -> int:
 
 
 def _raise_descriptor_limit() -> None:
-    """One descriptor per session, in the array as well, which inherits the limit; 1,024 are usual."""
+    """Raise RLIMIT_NOFILE (usually 1,024) to allow one descriptor per session. The array inherits the limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = STORM + 512
     if soft < wanted:
@@ -130,7 +133,7 @@ def _close(connections: list[socket.socket]) -> None:
 
 
 def _wait_for_quiet(server: Server) -> None:
-    """Until the array has done away with the sessions that were left: it uses no CPU time any more."""
+    """Wait up to 10 s until the array is idle, which means that it has cleaned up the closed sessions."""
     end = time.monotonic() + 10
     before = server.cpu_seconds()
     while time.monotonic() < end:

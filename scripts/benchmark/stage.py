@@ -1,4 +1,4 @@
-"""The servers of a run, each started when a measure first asks for it, on files that are written and cached."""
+"""The servers of a benchmark run, each started on first use."""
 
 import contextlib
 import os
@@ -20,7 +20,7 @@ _BLOCKS = (512, 4096)
 
 
 class Processors:
-    """Servers on the first processor we may use, clients on the others; needs two."""
+    """CPU pinning for --pin: servers on the first available CPU, clients on the others. Needs at least two."""
 
     def __init__(self) -> None:
         self.all = os.sched_getaffinity(0)
@@ -31,7 +31,7 @@ class Processors:
 
     @contextlib.contextmanager
     def starting_a_server(self) -> Iterator[None]:
-        """A process inherits where it may run; so the clients come from a process of theirs: this one."""
+        """Pin this process to the servers' CPU inside the block and to the clients' CPUs after it; children inherit."""
         os.sched_setaffinity(0, self.of_servers)
         try:
             yield
@@ -40,7 +40,7 @@ class Processors:
 
 
 class Stage:
-    """``server(name)`` starts it the first time; all of them end with the block. ``size`` is bytes per volume."""
+    """A context manager that starts servers by name and stops them all on exit. ``size`` is the bytes per volume."""
 
     def __init__(
         self, directory: Path, root: Path, other_root: Path | None, size: int, processors: Processors | None = None
@@ -81,7 +81,7 @@ class Stage:
                 cleanup.callback(stack.close)
 
     def server(self, name: str) -> Server:
-        """Raises BenchmarkError when it does not come up."""
+        """Return the server called ``name``, starting it if necessary. Raises PairvolError if it does not start."""
         if name not in self._running:
             place = self.directory / name.replace(" ", "-")
             place.mkdir(exist_ok=True)
@@ -95,12 +95,12 @@ class Stage:
         return self._running[name][0]
 
     def unpin(self) -> None:
-        """What is started from now on runs where it likes."""
+        """Let processes that start from now on use all CPUs."""
         if self._processors:
             os.sched_setaffinity(0, self._processors.all)
 
     def end(self, name: str) -> None:
-        """One that has failed, or that is not needed any more; the next ``server(name)`` starts it anew."""
+        """Stop the server if it is running. The next ``server(name)`` starts it again."""
         if name in self._running:
             self._running.pop(name)[1].close()
 
@@ -110,18 +110,18 @@ class Stage:
         return self._other_root
 
     def _simple(self) -> contextlib.AbstractContextManager[Server]:
-        """The volume in SMPL is served by the array that has the volume in PAIR."""
+        """Return the unpaired volume of the array that also serves "volume in PAIR"."""
         array = self.server("volume in PAIR")
         return contextlib.nullcontext(replace(array, urls=(array.urls[SIMPLE],)))
 
     def _s_vol_of(self, name: str) -> contextlib.AbstractContextManager[Server]:
-        """The other array of a stretched pair."""
+        """Return the S-VOL's array of the stretched pair whose P-VOL is the server ``name``."""
         array = self.server(name)
         assert array.relay is not None
         return contextlib.nullcontext(replace(array, pid=array.relay, relay=array.pid, urls=array.urls[1:]))
 
     def _files(self, place: Path) -> list[Path]:
-        """LUN 0 and 1, written from end to end, so that no server gains by holes, and in the page cache."""
+        """Return the backing files of both LUNs. They are fully written, so that no server benefits from holes."""
         files = [place / f"volume{number}.img" for number in range(len(_BLOCKS))]
         for file in files:
             if not file.exists():

@@ -1,4 +1,4 @@
-"""``scripts/demo``: the command line of the failover drill."""
+"""The command line of ``scripts/demo``."""
 
 import argparse
 import asyncio
@@ -20,7 +20,7 @@ from scripts.harness.witness import ETCD_MISSING, WitnessKind, installed_etcd
 from storage_model.errors import PairvolError
 
 _FAILED, _USAGE, _INTERRUPTED = 1, 2, 130
-_OUTPUT_CLOSED = 141  # as the shell tells of a command that SIGPIPE ended
+_OUTPUT_CLOSED = 141  # the shell's status for a command that SIGPIPE killed
 _SEEDS = 1 << 32
 _RACES_MAX = 100_000
 _PAUSE_SECONDS = 5.0
@@ -83,7 +83,7 @@ def _seconds(text: str) -> float:
 
 
 def _count(text: str) -> int:
-    # A longer number cannot be right, and int() refuses one of thousands of digits.
+    # Check the length first, because int() raises an error for thousands of digits.
     count = int(text) if text.isdecimal() and len(text) <= len(str(_RACES_MAX)) else 0
     if not 1 <= count <= _RACES_MAX:
         raise argparse.ArgumentTypeError(f"expected a whole number from 1 to {_RACES_MAX}")
@@ -101,7 +101,7 @@ async def _run(drill: Drill) -> bool:
 
 
 def _discard(stream: TextIO) -> None:
-    """Whoever read it has seen enough; without this the flush at exit complains."""
+    """Redirect a stream with a broken pipe to /dev/null, so that the flush at exit does not print an error."""
     null = os.open(os.devnull, os.O_WRONLY)
     os.dup2(null, stream.fileno())
     os.close(null)
@@ -134,7 +134,7 @@ def _conduct(arguments: argparse.Namespace, options: Options, directory: Path) -
 
 
 def _write_transcript(path: Path, timeline: Timeline, drill: Drill) -> int:
-    """The exit status: 0 when it is written."""
+    """Write the JSON transcript to a file or to standard output. Return an exit status, 0 on success."""
     try:
         if path == _STDOUT:
             print(timeline.json_text(drill.events()), end="", flush=True)
@@ -151,17 +151,20 @@ def _write_transcript(path: Path, timeline: Timeline, drill: Drill) -> int:
 
 
 def _check_writable(path: Path) -> None:
-    """Raises OSError now rather than after the drill. Leaves nothing behind, and a pipe alone: opening one is heard."""
+    """Raise OSError before the demo starts if ``path`` is not writable.
+
+    Leaves no file behind. A FIFO is not opened, because its reader would see end of file.
+    """
     if path.is_dir() or path.is_file():
         path.open("ab").close()
     elif not path.exists():
-        path = path.resolve()  # a link that points nowhere yet stays
+        path = path.resolve()  # so that a dangling symlink is not deleted below
         path.open("xb").close()
         path.unlink()
 
 
 def _make_directory(kept: Path | None) -> Path:
-    """Raises OSError."""
+    """Create the directory ``kept``, or a temporary one if it is None. Raises OSError."""
     if kept is None:
         return Path(tempfile.mkdtemp(prefix="pairvol-drill-"))
     kept.mkdir(parents=True)
@@ -201,7 +204,7 @@ def main() -> int:
         return _USAGE
     try:
         if arguments.json not in (None, _STDOUT):
-            _check_writable(arguments.json)  # it may lie in the directory
+            _check_writable(arguments.json)  # the file may be inside the new directory
     except OSError as error:
         directory.rmdir()
         print(f"scripts/demo: --json {arguments.json}: {error.strerror}", file=sys.stderr)

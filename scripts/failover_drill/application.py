@@ -1,4 +1,4 @@
-"""An application: it writes numbered records to one data volume, one after another, and says so only after GOOD."""
+"""A simulated application that writes numbered records to a data volume and logs each one after GOOD status."""
 
 import asyncio
 from collections.abc import Callable
@@ -12,7 +12,7 @@ _SCAN_BLOCKS = 512
 
 
 class Application:
-    """``failed`` is called with a sentence when the volume no longer takes writes; the application has then ended."""
+    """A sequential record writer. If a write fails, it calls ``failed(volume, reason)`` and stops."""
 
     def __init__(
         self,
@@ -35,9 +35,9 @@ class Application:
         self._stopping = False
 
     async def mount(self) -> int:
-        """Find the last record on the volume, and label it if it is new; the number of the last record.
+        """Return the number of the last record on the volume, writing the label first if the volume is new.
 
-        A record that was written but never acknowledged counts: its number is taken. Raises CommandFailed.
+        A record that was written but never acknowledged counts, so its number is not reused. Raises CommandFailed.
         """
         size = await self._disk.size_blocks()
         end = LABEL
@@ -55,7 +55,7 @@ class Application:
         return self._next - 1
 
     def start(self) -> int:
-        """Begin to write; the number of the first record to come."""
+        """Start writing in the background, and return the number of the first new record."""
         assert self._task is None, "an application starts once"
         self._task = asyncio.create_task(self._run())
         return self._next
@@ -65,7 +65,7 @@ class Application:
         return self._task is not None and not self._task.done()
 
     async def stop(self) -> None:
-        """A write in flight is waited for, so that its acknowledgement is not lost to the count."""
+        """Stop writing. Waits for a write in flight, so that its acknowledgement is logged."""
         if self._task is not None:
             self._stopping = True
             await asyncio.gather(self._task, return_exceptions=True)

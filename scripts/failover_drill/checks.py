@@ -1,4 +1,4 @@
-"""The proof, as pure functions: from what was seen to checks that hold or do not."""
+"""The demo's checks, as pure functions of the observed pair states and command results."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -9,18 +9,18 @@ from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_status import PairStatus
 
 Statuses = Mapping[Site, PairStatus | None]
-"""What each array says of one pair; None from an array that cannot be asked."""
+"""The status of one pair at each array; None for an array that is down or unreachable."""
 
 REFUSED = "RESERVATION CONFLICT"
 PATIENCE_SECONDS = 2.0
-"""The arrays wait that long for each other's vote, the shims a little longer."""
+"""The arrays' timeout for the peer's vote. The shims wait slightly longer."""
 BOTH_SITES_FROM = 20
-"""A series this long must have been won by each site at least once."""
+"""The number of races from which each site is expected to win at least once."""
 
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """One sentence that must be true; ``detail`` says what was seen."""
+    """One check: the claim (``name``), whether it held, and the observation (``detail``)."""
 
     name: str
     held: bool
@@ -28,13 +28,13 @@ class Check:
 
 
 def owner_site(statuses: Statuses) -> Site | None:
-    """The site that owns the pair, by the word of the arrays that live; None when nobody does or they disagree."""
+    """Return the site that owns the pair according to the running arrays; None if there is none or they disagree."""
     owners = {status.owner.initiator_name if status.owner else "" for status in statuses.values() if status}
     return site_of_initiator(owners.pop()) if len(owners) == 1 else None
 
 
 def owner_words(owner: Site | None) -> str:
-    """The owner, for a person."""
+    """Format the owner for display."""
     return f"{owner.host} (site {owner})" if owner else "none"
 
 
@@ -44,39 +44,39 @@ def _replica(site: Site, status: PairStatus | None) -> str:
 
 
 def replicas(statuses: Statuses) -> str:
-    """Both halves in words."""
+    """Format the role and state of both replicas for display."""
     return ", ".join(_replica(site, statuses[site]) for site in Site)
 
 
 def states_are(name: str, allowed: frozenset[PairState], statuses: Statuses) -> Check:
-    """The pair is in one of these states on every running array."""
+    """Check that the pair is in one of the ``allowed`` states on every running array."""
     states = {status.state for status in statuses.values() if status}
     words = " or ".join(state.name for state in sorted(allowed))
     return Check(f"{name}: {words} on every running array", bool(states) and states <= allowed, replicas(statuses))
 
 
 def figure_holds(figure: Figure, statuses: Statuses) -> Check:
-    """The quorum pair is as the figure shows it."""
+    """Check that the quorum pair is in a state that the figure allows."""
     assert figure.quorum is not None, "this figure depends on the failure"
     return states_are(f"{figure.name}, quorum pair", figure.quorum, statuses)
 
 
 def all_held(name: str, checks: Iterable[Check]) -> Check:
-    """Many checks told as one; its detail is about those that failed, if any did."""
+    """Combine several checks into one, whose detail lists those that failed."""
     every = list(checks)
     failed = [f"{check.name}: {check.detail}" for check in every if not check.held]
     return Check(name, not failed, "; ".join(failed) or f"{len(every)} steps, on both arrays")
 
 
 def one_winner(race: str, good: Iterable[Site]) -> Check:
-    """Exactly one RESERVE was answered GOOD."""
+    """Check that exactly one RESERVE completed with GOOD."""
     winners = sorted(good)
     seen = " and ".join(site.host for site in winners) or "no host"
     return Check(f"{race}: exactly one host won", len(winners) == 1, f"{seen} got GOOD")
 
 
 def failure_outcome(expectation: Expectation, owner_before: Site, good: Iterable[Site]) -> Check:
-    """Who got GOOD after the failure is among those who may have it, and as many as may have it."""
+    """Check that the sites whose RESERVE got GOOD after the failure match the expectation."""
     winners = set(good)
     match expectation.outcome:
         case Outcome.ONE_WINS:
@@ -90,7 +90,7 @@ def failure_outcome(expectation: Expectation, owner_before: Site, good: Iterable
 
 
 def arrays_agree(statuses: Statuses) -> Check:
-    """Both arrays name the same owner and epoch, and one half is the P-VOL, the other the S-VOL."""
+    """Check that both arrays report the same owner and epoch, and that one has the P-VOL and the other the S-VOL."""
     known = [status for status in statuses.values() if status]
     owners = {str(status.owner) for status in known}
     epochs = {status.epoch for status in known}
@@ -101,7 +101,7 @@ def arrays_agree(statuses: Statuses) -> Check:
 
 
 def ownership_after(expectation: Expectation, before: Statuses, after: Statuses, winner: Site | None) -> Check:
-    """A new epoch with the winner as its owner, or the old epoch with the old owner."""
+    """Check that the winner owns a later epoch or, if no new winner is expected, that owner and epoch are unchanged."""
     old = max(status.epoch for status in before.values() if status)
     new = {status.epoch for status in after.values() if status}
     owner = owner_site(after)
@@ -113,12 +113,12 @@ def ownership_after(expectation: Expectation, before: Statuses, after: Statuses,
 
 
 def refused(who: str, status: str) -> Check:
-    """A write to the quorum volume by somebody who does not own it."""
+    """Check that a write to the quorum volume by a non-owner failed with RESERVATION CONFLICT."""
     return Check(f"a write to the quorum volume by {who} is rejected", status == REFUSED, status)
 
 
 def records_readable(pair: str, acknowledged: set[int], found: set[int], where: str) -> Check:
-    """Every acknowledged record was read back, whole and in its place."""
+    """Check that at least one record was acknowledged and that every acknowledged record is in ``found``."""
     missing = sorted(acknowledged - found)
     detail = f"{len(acknowledged)} acknowledged, {len(acknowledged) - len(missing)} read back from {where}"
     if missing:
@@ -129,25 +129,25 @@ def records_readable(pair: str, acknowledged: set[int], found: set[int], where: 
 
 @dataclass(frozen=True, slots=True)
 class Race:
-    """One race: who got GOOD, how long each RESERVE took in seconds (None: no answer in time)."""
+    """One race: the sites that got GOOD, and the seconds that each RESERVE took (None if the node failed)."""
 
     good: frozenset[Site]
     seconds: Mapping[Site, float | None]
 
     @property
     def timed_out(self) -> bool:
-        """A host had no answer, or one that only the end of somebody's patience brought about."""
+        """True if a RESERVE got no response, or took as long as the arrays' vote timeout."""
         return any(value is None or value >= PATIENCE_SECONDS for value in self.seconds.values())
 
     @property
     def longest(self) -> float:
-        """Until the last host had its answer, of those that got one."""
+        """The duration of the slowest RESERVE that completed, in seconds."""
         return max((value for value in self.seconds.values() if value is not None), default=0.0)
 
 
 @dataclass(frozen=True, slots=True)
 class RaceSeries:
-    """What a series of races came to; latencies in seconds."""
+    """The statistics of a series of races. Latencies are in seconds."""
 
     races: int
     won: Mapping[Site, int]
@@ -173,7 +173,7 @@ class RaceSeries:
         )
 
     def checks(self) -> list[Check]:
-        """What must hold of every series, and of every long one."""
+        """Check for one winner per race, no timeouts and, in a long series, wins at both sites."""
         decided = sum(self.won.values())
         wins = ", ".join(f"site {site} won {count}" for site, count in self.won.items())
         checks = [

@@ -1,8 +1,8 @@
-"""A cluster node, MSCS-like, as a program of its own: ``python -m scripts.failover_drill.cluster_node SETTINGS``.
+"""A simulated MSCS cluster node: ``python -m scripts.failover_drill.cluster_node SETTINGS``.
 
-It knows its quorum disk and its data volumes through its own shim, its peer through heartbeats, and nothing else. What
-decides is the answer to RESERVE: the loser of a *start* joins, the loser of a *failure* stops its applications
-(¶28, ¶39), the winner of a failure takes over (¶61). Orders and events are JSON lines, see ``node_protocol``.
+The node accesses the quorum disk and the data volumes through its shim, and monitors its peer by heartbeats. The status
+of RESERVE decides each race. At startup the loser joins as a member. After a failure the loser stops its applications
+(patent ¶28, ¶39) and the winner takes over (¶61). ``node_protocol`` defines the requests and events.
 """
 
 import asyncio
@@ -40,7 +40,7 @@ _MANAGEMENT_BLOCK = 1
 
 
 class Part(Enum):
-    """The part that the node plays in its cluster."""
+    """The node's state in the cluster."""
 
     STOPPED = "stopped"
     ARBITRATING = "arbitrating"
@@ -50,13 +50,13 @@ class Part(Enum):
 
 
 def emit(event: Event, **fields: object) -> None:
-    """One event for the conductor. The pipe is read all the time, so this does not block."""
+    """Print one event for the controller. This does not block, because the controller always reads the pipe."""
     sys.stdout.buffer.write(encode_line({"event": event, "at": time.monotonic(), **fields}))
     sys.stdout.buffer.flush()
 
 
 class ClusterNode:
-    """One node. ``quorum`` and ``data`` are sessions of their own, so that applications do not delay arbitration."""
+    """A cluster node. ``quorum`` and ``data`` are separate sessions, so that applications do not delay a race."""
 
     def __init__(self, settings: NodeSettings, quorum: IscsiSession, data: IscsiSession) -> None:
         self.site = Site(settings.site)
@@ -68,7 +68,7 @@ class ClusterNode:
         self._armed = False
         self._renewals = 0
         self._management_sequence = 0
-        # A renewal and a race never overlap: each would judge the other's reservation.
+        # Serializes renewals and races, because each would misinterpret the other's reservation.
         self._quorum_lock = asyncio.Lock()
         self._log = AcknowledgementLog(Path(settings.acknowledgements))
         self._applications: dict[int, Application] = {}
@@ -89,7 +89,7 @@ class ClusterNode:
         task.add_done_callback(self._tasks.discard)
 
     async def _guarded(self, work: Awaitable[None]) -> None:
-        """Whatever a task of the node fails with, the conductor hears of it."""
+        """Await ``work``. Leave the cluster if a session fails, and report any other PairvolError as an event."""
         try:
             await work
         except SessionError as error:
@@ -97,10 +97,8 @@ class ClusterNode:
         except PairvolError as error:
             emit(Event.BROKEN, reason=str(error))
 
-    # ------------------------------------------------------------------------------------------------------ arbitration
-
     async def _reserve(self, race: str) -> Fields:
-        """RESERVE the quorum volume through the shim; its answer is the decision (Figure 5)."""
+        """Send RESERVE to the quorum volume, and report and return the result, which decides the race (Figure 5)."""
         began = time.monotonic()
         outcome = await self._quorum.reserve()
         result = {
@@ -113,7 +111,7 @@ class ClusterNode:
         return result
 
     async def start(self, order: Fields) -> Fields:
-        """Join the cluster: the winner owns the quorum pair, the loser of a start joins."""
+        """Run the startup race. The winner owns the quorum pair, and the loser joins as a member."""
         await _until(order["at"])
         async with self._quorum_lock:
             result = await self._reserve("start")
@@ -126,7 +124,7 @@ class ClusterNode:
         return result
 
     async def _peer_lost(self, reason: str) -> None:
-        """Bus device reset, then RESERVE (¶58). The winner takes over, the loser stops."""
+        """Send a reset and then RESERVE to the quorum volume (¶58). The winner takes over, and the loser stops."""
         if self._part not in (Part.OWNER, Part.MEMBER):
             return
         emit(Event.PEER_LOST, reason=reason, part=self._part.value)
@@ -146,7 +144,7 @@ class ClusterNode:
             await self._retire("lost the race")
 
     async def _watch_quorum(self) -> None:
-        """The owner renews, a member looks whether its path to the quorum volume still works."""
+        """Periodically renew the reservation as the owner, or test the path to the quorum volume as a member."""
         while self._part in (Part.OWNER, Part.MEMBER, Part.ARBITRATING):
             await asyncio.sleep(self._settings.renewal_interval)
             async with self._quorum_lock:
@@ -157,8 +155,11 @@ class ClusterNode:
                     await self._quorum.ready()
 
     async def _renew(self) -> bool:
-        """RESERVE again, as MSCS does. Of a split pair a RESERVE would claim the next epoch, and undo the split: there
-        the owner renews by a write, which the array refuses to anybody but the owner."""
+        """Renew the reservation by repeating RESERVE, as MSCS does. Return False if ownership is lost.
+
+        While the pair is armed, RESERVE would claim the next epoch and undo the split. The owner then sends a write
+        instead, which the array accepts only from the owner.
+        """
         if self._armed:
             outcome = await self._quorum.try_write(_MANAGEMENT_BLOCK, self._management_data())
         else:
@@ -170,7 +171,7 @@ class ClusterNode:
         return False
 
     async def _quorum_lost(self, reason: str) -> None:
-        """No path to the quorum volume: this node cannot take part any more, and tells its peer so."""
+        """Leave the cluster because the quorum volume is unreachable."""
         if self._part is not Part.STOPPED:
             emit(Event.QUORUM_LOST, reason=reason)
         self._part = Part.RETIRED
@@ -185,8 +186,6 @@ class ClusterNode:
     def _management_data(self) -> bytes:
         self._management_sequence += 1
         return Record(QUORUM.p_volume, self.host, self._management_sequence).encode()
-
-    # ------------------------------------------------------------------------------------ applications and data volumes
 
     async def _start_application(self, pair: PairedVolume) -> None:
         application = Application(
@@ -203,7 +202,7 @@ class ClusterNode:
         emit(Event.APPLICATION_STARTED, volume=pair.p_volume, first=application.start())
 
     async def _stop_applications(self) -> Fields:
-        """All of them; the last acknowledged record of each volume."""
+        """Stop all applications, and return the last acknowledged record number of each volume."""
         running = [application for application in self._applications.values() if application.running]
         for application in running:
             await application.stop()
@@ -211,7 +210,7 @@ class ClusterNode:
         return {str(app.volume): app.last_acknowledged for app in self._applications.values()}
 
     async def _take_over(self) -> None:
-        """Continue the applications of the other site on this site's halves of their pairs (¶61, Figure 13)."""
+        """Restart the other site's applications on the local replicas of their volumes (¶61, Figure 13)."""
         for pair in DATA_PAIRS:
             if pair.home is self.site:
                 continue
@@ -224,7 +223,7 @@ class ClusterNode:
         emit(Event.TAKEOVER_DONE, running=sorted(v for v, app in self._applications.items() if app.running))
 
     async def _promote(self, pair: PairedVolume) -> None:
-        """Make the local half the P-VOL: split, then swap resync, which copies what the old P-VOL wrote since."""
+        """Make the local replica the P-VOL: split the pair if it is in COPY or PAIR, then send a swap resync."""
         disk = self._data[pair.lun]
         status = await disk.pair_status()
         if status.role is PairRole.P_VOL:
@@ -235,17 +234,15 @@ class ClusterNode:
         await disk.pair_control(PairOut.SWAP_RESYNC)
         emit(Event.TAKEOVER, volume=pair.p_volume, step="swap resync")
 
-    # ----------------------------------------------------------------------------------------------------------- orders
-
     async def manage(self, _: Fields) -> Fields:
-        """Initialise the cluster management data (¶55)."""
+        """Initialize the cluster management data on the quorum volume (¶55)."""
         async with self._quorum_lock:
             await self._quorum.write(_MANAGEMENT_BLOCK, self._management_data())
         emit(Event.MANAGED)
         return {}
 
     async def mount(self, _: Fields) -> Fields:
-        """Both nodes, also the loser of the start (¶56)."""
+        """Mount this site's data volume and start its application. The startup race's loser also does this (¶56)."""
         await self._start_application(next(pair for pair in DATA_PAIRS if pair.home is self.site))
         return {}
 
@@ -275,7 +272,7 @@ class ClusterNode:
         return {"status": describe(await self._quorum.release())}
 
     async def obey(self, order: Fields) -> Fields:
-        """Carry out one order; the fields of its answer, ``error`` among them when it failed."""
+        """Execute one request and return the fields of its response, or only ``error`` if it failed."""
         handlers: dict[str, Callable[[Fields], Awaitable[Fields]]] = {
             Order.START: self.start,
             Order.MANAGE: self.manage,
@@ -309,7 +306,7 @@ async def _orders() -> asyncio.StreamReader:
 
 
 async def serve(settings: NodeSettings) -> None:
-    """Until standard input ends, or SIGTERM."""
+    """Log in and execute requests until standard input is closed or SIGTERM arrives."""
     serving = asyncio.current_task()
     assert serving is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, serving.cancel)

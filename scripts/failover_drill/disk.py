@@ -1,7 +1,6 @@
-"""A disk as a host sees it: one logical unit through one iSCSI session, with a host driver's patience.
+"""A minimal host disk driver: one logical unit through one iSCSI session.
 
-UNIT ATTENTION is what a driver expects after a login or a reset, and BUSY what it waits out: both are tried again. All
-else is the caller's to judge.
+Like a real driver, it retries a command after UNIT ATTENTION, BUSY or TASK SET FULL. Other statuses go to the caller.
 """
 
 import asyncio
@@ -27,7 +26,10 @@ _REFUSALS = {(refusal.sense_key, refusal.asc_ascq): refusal for refusal in Refus
 
 
 class CommandFailed(PairvolError):
-    """A command ended, but not with GOOD; ``outcome`` has its status and sense, ``refusal`` the array's reason."""
+    """A command completed with a status other than GOOD.
+
+    ``outcome`` has the status and sense data. ``refusal`` is the reason if the array rejected a pair command.
+    """
 
     def __init__(self, what: str, outcome: ScsiOutcome) -> None:
         self.outcome = outcome
@@ -36,7 +38,7 @@ class CommandFailed(PairvolError):
 
 
 def refusal_of(outcome: ScsiOutcome) -> Refusal | None:
-    """Why the array ended a pair-control command abnormally; None when the sense data says something else."""
+    """Decode the reason for a rejected pair control command from the sense data. Return None for any other outcome."""
     if outcome.status != ScsiStatus.CHECK_CONDITION:
         return None
     try:
@@ -47,7 +49,7 @@ def refusal_of(outcome: ScsiOutcome) -> Refusal | None:
 
 
 def describe(outcome: ScsiOutcome) -> str:
-    """The status, and what the sense data says, for a person."""
+    """Format the status and the sense data for display."""
     name = (
         ScsiStatus(outcome.status).name.replace("_", " ") if outcome.status in _STATUSES else f"{outcome.status:02X}h"
     )
@@ -75,7 +77,10 @@ def _try_again(outcome: ScsiOutcome) -> bool:
 
 
 class Disk:
-    """``deadline`` bounds each command in seconds. Every method raises SessionError when the session fails."""
+    """One logical unit.
+
+    ``deadline`` is the command timeout in seconds. Methods raise SessionError on session failure.
+    """
 
     def __init__(self, session: IscsiSession, lun: int, deadline: float = 10.0) -> None:
         self._session = session
@@ -83,7 +88,7 @@ class Disk:
         self._deadline = deadline
 
     async def execute(self, cdb: bytes, data_out: Buffer = b"", data_in_length: int = 0) -> ScsiOutcome:
-        """One command, tried again after UNIT ATTENTION and BUSY."""
+        """Execute a command, with up to eight attempts after UNIT ATTENTION, BUSY or TASK SET FULL."""
         for attempt in range(_ATTEMPTS):
             outcome = await self._session.execute(self._lun, cdb, data_out, data_in_length, timeout=self._deadline)
             if not _try_again(outcome):
@@ -99,49 +104,49 @@ class Disk:
         return bytes(outcome.data_in)
 
     async def ready(self) -> bool:
-        """TEST UNIT READY; False on any status but GOOD."""
+        """Send TEST UNIT READY. Return True if the status is GOOD."""
         return (await self.execute(bytes(6))).status == ScsiStatus.GOOD
 
     async def reserve(self) -> ScsiOutcome:
-        """RESERVE(6) of the whole unit (SPC-2 7.21); the caller looks at the status."""
+        """Send RESERVE(6) for the whole logical unit (SPC-2 7.21) and return its outcome."""
         return await self.execute(bytes((OperationCode.RESERVE_6, 0, 0, 0, 0, 0)))
 
     async def release(self) -> ScsiOutcome:
-        """RELEASE(6) (SPC-2 7.16)."""
+        """Send RELEASE(6) (SPC-2 7.16) and return its outcome."""
         return await self.execute(bytes((OperationCode.RELEASE_6, 0, 0, 0, 0, 0)))
 
     async def reset(self) -> int:
-        """LOGICAL UNIT RESET, iSCSI's form of the bus device reset; the response code of RFC 7143 §11.6.1."""
+        """Send LOGICAL UNIT RESET in place of a bus device reset. Return the response code (RFC 7143 §11.6.1)."""
         return await self._session.task_management(TaskFunction.LOGICAL_UNIT_RESET, self._lun, timeout=self._deadline)
 
     async def read(self, block: int, count: int) -> bytes:
-        """``count`` blocks. Raises CommandFailed."""
+        """Read ``count`` blocks starting at LBA ``block``. Raises CommandFailed."""
         cdb = encode_block_cdb(OperationCode.READ_10, block, count)
         return await self._expect_good(f"READ of block {block}", cdb, data_in_length=count * BLOCK_BYTES)
 
     async def try_write(self, block: int, data: Buffer) -> ScsiOutcome:
-        """A write whose refusal is as interesting as its success."""
+        """Write ``data`` at LBA ``block`` and return the outcome, whatever its status."""
         return await self.execute(encode_block_cdb(OperationCode.WRITE_10, block, len(data) // BLOCK_BYTES), data)
 
     async def write(self, block: int, data: Buffer) -> None:
-        """Raises CommandFailed."""
+        """Write ``data`` at LBA ``block``. Raises CommandFailed."""
         outcome = await self.try_write(block, data)
         if outcome.status != ScsiStatus.GOOD:
             raise CommandFailed(f"WRITE of block {block}", outcome)
 
     async def size_blocks(self) -> int:
-        """READ CAPACITY(10)."""
+        """Return the number of blocks, from READ CAPACITY(10)."""
         data = await self._expect_good("READ CAPACITY", bytes((OperationCode.READ_CAPACITY_10, *bytes(9))), b"", 8)
         return int.from_bytes(data[:4], "big") + 1
 
     async def pair_status(self) -> PairStatus:
-        """REPORT PAIR STATUS. Raises CommandFailed."""
+        """Send REPORT PAIR STATUS and decode the result. Raises CommandFailed."""
         data = await self._expect_good(
             "REPORT PAIR STATUS", encode_report_status(_STATUS_BYTES), data_in_length=_STATUS_BYTES
         )
         return PairStatus.decode(data)
 
     async def pair_control(self, verb: PairOut, options: PairOption = PairOption.NONE, expected_epoch: int = 0) -> None:
-        """A pair-control command, in-band. Raises CommandFailed with the array's reason."""
+        """Send an in-band pair control command. Raises CommandFailed with the array's reason."""
         cdb = PairControlOut(verb, options, expected_epoch=expected_epoch).encode()
         await self._expect_good(verb.name.replace("_", " "), cdb)

@@ -1,4 +1,4 @@
-"""The conductor: it takes the stage through Figures 7-13, breaks something in Figure 11, and proves what came of it."""
+"""The demo's controller: it steps through Figures 7-13, injects a failure after Figure 11, and checks the outcome."""
 
 import asyncio
 import random
@@ -35,9 +35,10 @@ _SETTLED = {Event.TAKEOVER_DONE, Event.RETIRED, Event.BROKEN}
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """What the command line chose. ``races`` 0 walks the figures; ``first`` gives a host a head start in every race.
+    """The options of a demo run.
 
-    Without ``shims`` the hosts talk to their arrays directly, and the drill has to fail. ``site_loss`` enables part 2.
+    If ``races`` is not 0, only that many startup races run. ``first`` gives one host a head start in every race.
+    Without ``shims`` the hosts connect directly to the arrays, and the demo must fail. ``site_loss`` enables part 2.
     """
 
     failure: Failure = Failure.HEARTBEAT
@@ -65,7 +66,7 @@ async def _wait_for_ctrl_c(timeline: Timeline, prompt: str) -> None:
 
 
 class Drill:
-    """One run. What :meth:`events` returns outlives the last stage, for the transcript."""
+    """One run of the demo."""
 
     def __init__(self, options: Options, directory: Path, timeline: Timeline) -> None:
         self._options = options
@@ -85,7 +86,7 @@ class Drill:
         return self._stage
 
     def events(self) -> list[tuple[Site, Fields]]:
-        """Everything that the nodes told, also after the end."""
+        """Return all events that the nodes have reported. They remain available after the processes have exited."""
         return self._stage.events() if self._stage else []
 
     async def run(self) -> bool:
@@ -152,8 +153,6 @@ class Drill:
         first = self._options.first
         return self._options.timing.head_start if first is not None and site is not first else 0.0
 
-    # ----------------------------------------------------------------------------------------------- waiting and asking
-
     async def _until(self, what: str, condition: Callable[[Statuses], bool], pair: PairedVolume = QUORUM) -> Statuses:
         return await until(what, lambda: self.stage.statuses(pair), condition, self.stage.timing.step_deadline)
 
@@ -167,7 +166,7 @@ class Drill:
         return await self.stage.nodes[site].order(order, self.stage.timing.step_deadline, **fields)
 
     def _news(self, names: frozenset[Event] = frozenset(Event)) -> list[Told]:
-        """What the nodes told since the last figure; with ``names`` only such events, the others wait for the next."""
+        """Return timeline entries for the unreported node events of the types in ``names``. Others remain pending."""
         for site, node in self.stage.nodes.items():
             self._untold += [(site, event) for event in node.events[self._marks[site] :]]
             self._marks[site] = len(node.events)
@@ -176,12 +175,10 @@ class Drill:
         return told_by_nodes(now)
 
     async def _show(self, figure: scenario.Figure, quorum: Statuses, told: Iterable[Told] = ()) -> None:
-        """A figure whose quorum states do not depend on the failure: shown, and checked."""
+        """Print and check a figure whose quorum pair states do not depend on the failure."""
         self._timeline.figure(figure, quorum, [*told, *self._news()])
         self._as_in_the_figures.append(checks.figure_holds(figure, quorum))
         await self._timeline.pause()
-
-    # ------------------------------------------------------------------------------------------------------ the figures
 
     async def _figures(self) -> None:
         await self._figure_7(DATA_PAIRS)
@@ -205,7 +202,7 @@ class Drill:
             await self._repair(proof, proof.expectation.repaired)
 
     async def _figure_7(self, data_pairs: tuple[PairedVolume, ...]) -> None:
-        """The operator creates the pairs and splits the quorum pair; the cluster is stopped."""
+        """Create the pairs and split the quorum pair as the operator, while the cluster is stopped."""
         self._timeline.progress("creating the pairs and running the initial copy")
         pairs = (QUORUM, *data_pairs)
         for pair in pairs:
@@ -219,7 +216,7 @@ class Drill:
         await self._show(scenario.FIGURE_7, await self._until_state(PairState.PSUS), told)
 
     async def _start(self) -> Site:
-        """Both hosts RESERVE at the same moment, give or take the jitter; returns the winner's site."""
+        """Make both hosts send RESERVE at the same time, apart from random jitter. Return the winner's site."""
         at = time.monotonic() + _START_LEAD
         jitter = self.stage.timing.start_jitter
         orders = {site: at + self._hesitation(site) + self._random.uniform(0.0, jitter) for site in Site}
@@ -248,7 +245,7 @@ class Drill:
         await self._show(scenario.FIGURE_10, await self._until_state(PairState.PSUS))
 
     async def _figure_11(self) -> Statuses:
-        """Normal running; returns the quorum pair as it is before anything breaks."""
+        """Let the cluster run normally, and return the quorum pair's status before the failure."""
         deadline = self.stage.timing.step_deadline
         await asyncio.gather(*(node.wait_for({Event.PEER_SEEN}, deadline) for node in self.stage.nodes.values()))
         await asyncio.sleep(self.stage.timing.normal_running)
@@ -261,10 +258,8 @@ class Drill:
         await self._show(scenario.FIGURE_11, statuses, told)
         return statuses
 
-    # ------------------------------------------------------------------------------------------------------ the failure
-
     async def _fail(self) -> dict[Site, int]:
-        """Break it; returns how many events each node had told before."""
+        """Inject the failure. Return the number of events that each node had reported before it."""
         stage, failure = self.stage, self._options.failure
         marks = {site: len(node.events) for site, node in stage.nodes.items()}
         if failure in (Failure.HEARTBEAT, Failure.LINK):
@@ -281,7 +276,7 @@ class Drill:
         return marks
 
     async def _until_decided(self, proof: Proof) -> Statuses:
-        """Every host that lives has its answer, and the quorum pair has come to rest."""
+        """Wait until every running host has a race result and the quorum pair is in the expected state."""
         deadline = self.stage.timing.step_deadline
         living = [site for site in Site if self.stage.host_lives(site)]
         await asyncio.gather(
@@ -290,7 +285,7 @@ class Drill:
         return await self._until_state(proof.expectation.quorum)
 
     async def _figure_13(self, proof: Proof) -> None:
-        """The winner takes over, the loser stops (¶61); then everybody runs on for a moment."""
+        """Wait until the winner has taken over and the loser has stopped (¶61), run briefly, and stop the writes."""
         stage, deadline = self.stage, self.stage.timing.step_deadline
         living = [site for site in Site if stage.host_lives(site)]
         await asyncio.gather(*(stage.nodes[site].wait_for(_SETTLED, deadline, proof.marks[site]) for site in living))
@@ -301,7 +296,7 @@ class Drill:
         self._timeline.figure(scenario.FIGURE_13, await stage.statuses(QUORUM), self._news(), data, title)
 
     async def _repair(self, proof: Proof, quorum_state: PairState) -> None:
-        """Mend what broke; the pairs mirror again by themselves, and then both arrays have every record."""
+        """Restart the array or restore the link, wait for the automatic resync, and check the data at both arrays."""
         stage, dead = self.stage, self._options.failure.dead_array
         told = []
         if dead is not None:
@@ -318,8 +313,6 @@ class Drill:
         self._timeline.figure(scenario.REPAIR, quorum, [*told, *self._news()], data)
         await self._timeline.pause()
         self._checks += await proof.checks_after_repair(quorum)
-
-    # -------------------------------------------------------------------------------------------------------- the races
 
     async def _race_series(self) -> None:
         await self._figure_7(())

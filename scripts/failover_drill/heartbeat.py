@@ -1,7 +1,7 @@
-"""The heartbeat network as a node sees it: it beats with the project's event bus, and watches its peer's beats.
+"""A cluster node's heartbeat over MQTT: it publishes its own presence messages and monitors the peer's.
 
-Silence, or the peer's last will, tells that the peer is lost. Both only *trigger* arbitration: the epoch at the arrays
-decides it.
+A heartbeat timeout or the peer's MQTT last will marks the peer as lost. That only triggers a race for the quorum disk;
+the arrays decide the winner.
 """
 
 import asyncio
@@ -23,9 +23,9 @@ _FAREWELL_ATTEMPTS = 3
 
 
 class PresenceWatch:
-    """Judges a peer by what it publishes; pure but for ``now``, the monotonic time of each call.
+    """A failure detector for the peer, without I/O. Each call gets the monotonic time as ``now``.
 
-    ``receive`` and ``check`` return None, or why the peer counts as lost, which they say once.
+    ``receive`` and ``check`` return the reason when the peer is first considered lost, and None otherwise.
     """
 
     def __init__(self, timeout: float) -> None:
@@ -36,20 +36,20 @@ class PresenceWatch:
         self._over = False
 
     def receive(self, payload: bytes, retained: bool, now: float) -> str | None:
-        """A presence message of the peer."""
+        """Process a presence message from the peer. A malformed message is ignored."""
         try:
             presence = json.loads(payload)
             boot_id, sequence, online = str(presence["boot_id"]), presence["seq"], presence["online"]
         except (ValueError, KeyError, TypeError):
             return None
-        if online and not retained:  # what the broker kept tells nothing of the peer's life now
+        if online and not retained:  # a retained message does not show that the peer is still alive
             self.seen, self._boot_id, self._heard_at = True, boot_id, now
-        elif not online and boot_id == self._boot_id:  # a will left over from an earlier life says nothing of this one
+        elif not online and boot_id == self._boot_id:  # ignore a last will from an earlier boot of the peer
             return self._lost("its MQTT last will arrived" if sequence is None else "it left the cluster")
         return None
 
     def check(self, now: float) -> str | None:
-        """Has the peer been silent for too long?"""
+        """Check for a heartbeat timeout. A peer that has never been seen does not time out."""
         silence = now - self._heard_at
         return self._lost(f"no heartbeat for {silence:.1f} s") if self.seen and silence > self._timeout else None
 
@@ -61,7 +61,7 @@ class PresenceWatch:
 
 
 class Heartbeat:
-    """``seen`` is called once, at the peer's first sign of life; ``lost`` once, with the reason, when it ends."""
+    """The heartbeat tasks. ``seen()`` is called at the peer's first heartbeat, ``lost(reason)`` once if it fails."""
 
     def __init__(
         self,
@@ -82,18 +82,18 @@ class Heartbeat:
         self._tasks: list[asyncio.Task[None]] = []
 
     def start(self) -> None:
-        """Beat and listen from now on; whoever has not been heard yet is not missed."""
+        """Start sending heartbeats and monitoring the peer."""
         work = (self._bus.run(), self._listen(), self._watch_silence())
         self._tasks = [asyncio.create_task(coroutine) for coroutine in work]
 
     def decided(self, epoch: int) -> None:
-        """The epoch that the next beats tell."""
+        """Set the epoch that later heartbeats carry, unless it is already higher."""
         self._bus.epoch = max(self._bus.epoch, epoch)
 
     async def stop(self) -> None:
-        """Leave: the peer hears so, unless the network is cut."""
-        # More than once: until Python 3.12 asyncio.wait_for, which aiomqtt awaits acknowledgements with, loses a
-        # cancellation that comes in the same moment as what it waits for.
+        """Stop the heartbeat. The peer is notified unless the network is cut."""
+        # Cancel repeatedly. Before Python 3.12, asyncio.wait_for, which aiomqtt uses for acknowledgements, loses a
+        # cancellation that coincides with the awaited result.
         for _ in range(_FAREWELL_ATTEMPTS):
             living = [task for task in self._tasks if not task.done()]
             for task in living:
@@ -102,7 +102,7 @@ class Heartbeat:
                 await asyncio.wait(living, timeout=_FAREWELL_SECONDS)
 
     async def _listen(self) -> None:
-        """Connect for as long as it takes; the loss of the broker is no more than silence."""
+        """Receive the peer's messages, reconnecting indefinitely. A lost broker looks like a heartbeat timeout."""
         while True:
             with suppress(aiomqtt.MqttError):
                 await self._listen_once()

@@ -1,8 +1,8 @@
-"""What the conductor and a cluster node say to each other: JSON lines on the node's standard input and output.
+"""The protocol between the demo's controller and a cluster node: JSON lines on the node's standard input and output.
 
-The conductor sends orders, ``{"order": NAME, "id": N, ...}``; a node answers each with ``{"answer": N, ...}`` and tells
-of whatever happens to it with ``{"event": NAME, "at": SECONDS, ...}``. Times are the monotonic clock, which all the
-processes of one machine share.
+The controller sends requests, ``{"order": NAME, "id": N, ...}``, and the node responds with ``{"answer": N, ...}``. The
+node also sends unsolicited events, ``{"event": NAME, "at": SECONDS, ...}``. Times come from the monotonic clock, which
+all processes on a machine share.
 """
 
 import json
@@ -15,20 +15,20 @@ LINE_LIMIT = 65536
 
 
 class Order(StrEnum):
-    """What the conductor may ask of a node."""
+    """A request from the controller to a node."""
 
     START = "start"
     """Join the cluster: RESERVE the quorum volume at the monotonic time ``at``."""
     MANAGE = "manage"
-    """The winner: write the cluster management data."""
+    """Write the cluster management data. Sent to the winner."""
     MOUNT = "mount"
-    """Mount the own data volume and start the application on it."""
+    """Mount the site's data volume and start the application on it."""
     ARM = "arm"
-    """The owner: split the quorum pair, ready for the next failure."""
+    """Split the quorum pair to arm it for the next race. Sent to the owner."""
     QUIESCE = "quiesce"
-    """Stop writing, so that records can be counted; everything else goes on."""
+    """Stop the applications, so that their records can be counted. The node stays in the cluster."""
     WRITE_QUORUM = "write quorum"
-    """Try one write to the quorum volume, whoever owns it."""
+    """Attempt one write to the quorum volume, regardless of ownership."""
     RACE = "race"
     """RESERVE the quorum volume at the monotonic time ``at``, and do nothing else."""
     RELEASE = "release"
@@ -36,7 +36,7 @@ class Order(StrEnum):
 
 
 class Event(StrEnum):
-    """What a node tells of itself."""
+    """An event that a node reports to the controller."""
 
     READY = "ready"
     PEER_SEEN = "peer seen"
@@ -61,7 +61,7 @@ class Event(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class NodeSettings:
-    """A node's command line, as one JSON object. Addresses are ``(host, port)``, times seconds."""
+    """A node's settings, passed as one JSON argument. Addresses are ``(host, port)``, and times are in seconds."""
 
     site: str
     shim: tuple[str, int]
@@ -88,7 +88,7 @@ def encode_line(fields: Fields) -> bytes:
 
 
 def decode_line(line: bytes) -> Fields:
-    """Raises ValueError when the line is not one JSON object."""
+    """Parse one message. Raises ValueError if the line is not a JSON object."""
     fields = json.loads(line)
     if not isinstance(fields, dict):
         raise ValueError(f"not a JSON object: {line[:100]!r}")

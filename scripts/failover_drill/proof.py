@@ -1,4 +1,4 @@
-"""What is asked of the arrays and nodes after the failure, and made into checks."""
+"""The checks after the failure, which query the arrays and the nodes."""
 
 import asyncio
 from dataclasses import replace
@@ -21,11 +21,15 @@ from scripts.failover_drill.stage import Stage
 
 _READ_BLOCKS = 512
 _INTRUDER_BLOCK = 2
-"""Nobody else writes this block of the quorum volume."""
+"""A block of the quorum volume that the nodes do not write."""
 
 
 class Proof:
-    """``before`` is the quorum pair in Figure 11, ``marks`` the number of events of each node when the failure came."""
+    """The checks for one failure.
+
+    ``before`` is the quorum pair's status in Figure 11. ``event_counts`` is each node's number of events at the
+    failure.
+    """
 
     def __init__(self, stage: Stage, failure: Failure, owner: Site, before: Statuses, marks: dict[Site, int]) -> None:
         self.expectation = EXPECTATIONS[failure, owner]
@@ -37,7 +41,7 @@ class Proof:
         self._quiesced: dict[Site, Fields] = {}
 
     def _good(self) -> list[Site]:
-        """The sites whose RESERVE after the failure was answered GOOD."""
+        """Return the sites whose RESERVE after the failure completed with GOOD."""
         return [
             site
             for site, node in self._stage.nodes.items()
@@ -45,14 +49,14 @@ class Proof:
         ]
 
     async def quiesce(self) -> None:
-        """Applications stop, so that what is on the volumes can be counted."""
+        """Stop the applications, so that the records on the volumes can be counted."""
         deadline = self._stage.timing.step_deadline
         living = [site for site in Site if self._stage.host_lives(site)]
         answers = await asyncio.gather(*(self._stage.nodes[site].order(Order.QUIESCE, deadline) for site in living))
         self._quiesced = dict(zip(living, answers, strict=True))
 
     async def checks(self) -> list[Check]:
-        """Everything that must hold, in the order in which a reader wants it."""
+        """Run all checks of the state after the failure, in report order."""
         good = self._good()
         after = await self._stage.statuses(QUORUM)
         winner = good[0] if len(good) == 1 else None
@@ -71,7 +75,7 @@ class Proof:
         return found
 
     def _parts_played(self, winner: Site | None) -> list[Check]:
-        """The winner runs what it should and renews its ownership; everybody else has stopped its applications."""
+        """Check that the winner runs its applications and renews its reservation, and that other nodes have left."""
         found = []
         for site, answer in self._quiesced.items():
             host = site.host
@@ -93,7 +97,7 @@ class Proof:
         return found
 
     def _applications_go_on(self, winner: Site) -> Check:
-        """Records were acknowledged after the failure, on both volumes or on the winner's own."""
+        """Check for new acknowledged records: on both volumes after a takeover, otherwise on the winner's own."""
         counts = {volume: len(numbers) for volume, numbers in self._stage.acknowledged().items()}
         pairs = [pair for pair in DATA_PAIRS if self.expectation.takeover or pair.home is winner]
         new = {pair.name: counts.get(pair.p_volume, 0) - self._before_counts.get(pair.p_volume, 0) for pair in pairs}
@@ -102,7 +106,7 @@ class Proof:
         return Check(f"{winner.host} runs {what}", all(count > 0 for count in new.values()), detail)
 
     async def _writes_refused(self, owner: Site | None) -> list[Check]:
-        """Nobody but the owner writes to the quorum volume: not the loser, nor anybody who goes around the shims."""
+        """Check that the quorum volume rejects writes from the loser and from an initiator that bypasses the shims."""
         found = []
         deadline = self._stage.timing.step_deadline
         for site in self._quiesced:
@@ -116,7 +120,7 @@ class Proof:
         return found
 
     async def _records(self, winner: Site | None) -> list[Check]:
-        """Read every acknowledged record back: at the winner's array, which took over, else where each was written."""
+        """Read back every acknowledged record: at the winner's array after a takeover, otherwise at the pair's home."""
         acknowledged = self._stage.acknowledged()
         found = []
         for pair in DATA_PAIRS:
@@ -129,7 +133,7 @@ class Proof:
         return found
 
     async def checks_after_repair(self, quorum: Statuses) -> list[Check]:
-        """Nothing moved while the arrays were apart, and nothing was lost: each array has every record."""
+        """Check that the arrays agree, that the owner is unchanged, and that each array has every record."""
         found = [checks.arrays_agree(quorum)]
         owner = owner_site(quorum)
         found.append(Check("the owner is unchanged", owner is self._owner, checks.owner_words(owner)))
@@ -147,10 +151,10 @@ class Proof:
         return checks.records_readable(pair.name, numbers, records, site.array)
 
     def _surviving_copy(self, pair: PairedVolume, acknowledged: set[int]) -> Check:
-        """The S-VOL of a dead array's P-VOL has every record that was acknowledged.
+        """Check that the S-VOL has every acknowledged record after the P-VOL's array has died.
 
-        It may not be read while the pair is suspended by an error, since nobody said that it is the good side; so this
-        looks into the file behind it, as an operator who considers to say so would want to.
+        Hosts cannot read an S-VOL in PSUE until an operator makes it the resync source. This reads the backing file
+        instead, as an operator might before that decision.
         """
         survivor = pair.home.other
         data = self._stage.volume_file(survivor, pair).read_bytes()[: (max(acknowledged, default=0) + 1) * RECORD_BYTES]
@@ -160,12 +164,12 @@ class Proof:
 
 
 async def read_records(disk: Disk, volume: int, last: int) -> set[int]:
-    """The numbers of the records found on the volume, up to ``mark_out_of_sync``."""
+    """Return the numbers of the valid records in blocks 0 to ``last`` of the volume."""
     found: set[int] = set()
     for first in range(0, last + 1, _READ_BLOCKS):
         try:
             data = await disk.read(first, min(_READ_BLOCKS, last + 1 - first))
         except (CommandFailed, SessionError):
-            continue  # what cannot be read counts as missing, and the check says which
+            continue  # unreadable records count as missing, and the check lists them
         found |= {record.sequence for record in records_in(data, volume, first) if record is not None}
     return found

@@ -1,4 +1,4 @@
-"""The start race, again and again: sessions stay open, only RESERVE and its answer are timed."""
+"""A series of startup races (``--races``). The sessions stay open, and only the RESERVE commands are timed."""
 
 import asyncio
 import contextlib
@@ -16,13 +16,13 @@ from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 
 _LEAD = 0.004
-"""Seconds between the orders and the moment they name: enough for both pipes."""
+"""Seconds between sending the requests and the start of the race: enough for both nodes to receive them."""
 _PROGRESS_SECONDS = 2.0
 _POLL_INTERVAL = 0.005
 
 
 async def run_races(stage: Stage, count: int, jitter: random.Random, timeline: Timeline) -> list[Race]:
-    """``count`` races; the pair is PSUS and without an owner before each of them."""
+    """Run ``count`` races. Before each one, the quorum pair is in PSUS and has no owner."""
     races: list[Race] = []
     said_at = time.monotonic()
     for number in range(1, count + 1):
@@ -57,7 +57,7 @@ async def _race(stage: Stage, jitter: random.Random) -> Race:
 
 
 async def _stop_cluster(stage: Stage, race: Race) -> None:
-    """RELEASE by whoever got GOOD, and by the owner if that is somebody else; then the pair is armed again."""
+    """Make the winners and the owner send RELEASE, and wait until the pair is armed again (PSUS, no owner)."""
     owner = owner_site(await stage.statuses(QUORUM))
     for site in sorted(race.good | ({owner} if owner else set())):
         await stage.nodes[site].order(Order.RELEASE, stage.timing.step_deadline)
@@ -70,8 +70,8 @@ async def _stop_cluster(stage: Stage, race: Race) -> None:
         if time.monotonic() > give_up_at:
             words = "; ".join(f"array {s.serial}: {s.state.name}, owner {s.owner}" for s in known)
             raise PairvolError(f"the cluster did not stop after a RELEASE: {words}")
-        # A RELEASE while the pair was copying arms it; a pair still mirroring is split by the operator.
+        # A RELEASE during COPY arms the pair. If the pair is in PAIR instead, split it as the operator.
         if len(known) == len(Site) and all(s.state is PairState.PAIR and s.owner is None for s in known):
-            with contextlib.suppress(PairvolError):  # the state has moved since: look again
+            with contextlib.suppress(PairvolError):  # the state has changed; poll again
                 await stage.views[Site.A].pair_control(QUORUM.lun, PairOut.SPLIT)
         await asyncio.sleep(_POLL_INTERVAL)

@@ -1,7 +1,7 @@
-"""The numbered records that the applications write, one block each, so that a lost or torn write shows.
+"""Numbered one-block records that make a lost or torn write detectable.
 
-Block ``n`` of a data volume holds record ``n``; record 0 is the volume's label. A record names its volume, the host
-that wrote it and its number, is filled with a pattern made of these, and ends with a CRC-32 over all before it.
+Block ``n`` of a data volume holds record ``n``; record 0 is the volume's label. A record repeats a header with the
+volume, the writing host and the record number, and ends with a CRC-32 of the preceding bytes.
 """
 
 import struct
@@ -19,14 +19,14 @@ LABEL = 0
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """``volume`` is the volume number of the patent (70 or 73), ``host`` the number of the writer's site."""
+    """One record. ``volume`` is the patent's volume number (such as 70), and ``host`` is the writer's site number."""
 
     volume: int
     host: int
     sequence: int
 
     def encode(self) -> bytes:
-        """The 512 bytes of the block."""
+        """Return the record as a 512-byte block."""
         header = _HEADER.pack(_MAGIC, self.volume, self.host, self.sequence)
         room = RECORD_BYTES - _CHECKSUM.size
         body = (header * (room // len(header) + 1))[:room]
@@ -34,7 +34,7 @@ class Record:
 
     @classmethod
     def decode(cls, block: bytes | memoryview) -> "Record | None":
-        """From one block; None when it holds no record, or a torn one."""
+        """Decode one block. Return None if it holds no record or a torn one."""
         data = bytes(block)
         if len(data) != RECORD_BYTES or data[:8] != _MAGIC:
             return None
@@ -43,7 +43,7 @@ class Record:
 
 
 def records_in(data: bytes | memoryview, volume: int, first_block: int) -> Iterator[Record | None]:
-    """The record of each block of ``data``, which starts at block ``first_block``; None where there is no right one."""
+    """Yield the record of each block of ``data``, which starts at LBA ``first_block``; None if invalid or misplaced."""
     for start in range(0, len(data), RECORD_BYTES):
         record = Record.decode(data[start : start + RECORD_BYTES])
         expected = (volume, first_block + start // RECORD_BYTES)
@@ -51,9 +51,9 @@ def records_in(data: bytes | memoryview, volume: int, first_block: int) -> Itera
 
 
 class AcknowledgementLog:
-    """What an application may rely on: one line per record, written after its GOOD, unbuffered.
+    """A log of acknowledged writes: one unbuffered line per record, appended after the write's GOOD status.
 
-    It is a file of the host, not of the volume, and outlives a kill -9 of the process that writes it.
+    The log is a local file of the host, so it survives a SIGKILL of the application.
     """
 
     def __init__(self, path: Path) -> None:
@@ -67,7 +67,7 @@ class AcknowledgementLog:
 
 
 def read_acknowledgements(paths: Iterable[Path]) -> dict[int, set[int]]:
-    """Acknowledged sequence numbers by volume, of all the hosts' logs; a line cut short by a kill does not count."""
+    """Return the acknowledged record numbers by volume from the hosts' logs, ignoring lines truncated by a kill."""
     acknowledged: dict[int, set[int]] = {}
     for path in paths:
         for line in path.read_text().splitlines(keepends=True):

@@ -1,4 +1,4 @@
-"""What the reader sees: a timeline, figure by figure, then the proof; and the same as JSON."""
+"""The demo's output: a timeline of the figures followed by the checks, as text and as a JSON transcript."""
 
 import asyncio
 import json
@@ -46,15 +46,15 @@ DESCRIPTIONS: dict[str, Callable[[Fields], str]] = {
     Event.RETIRED: lambda e: f"left the cluster: {e['reason']}",
     Event.BROKEN: lambda e: f"ERROR: {e['reason']}",
 }
-"""How each event of a node reads in the timeline; those that are not here are not shown."""
+"""The timeline text of each node event. Events that are not listed are not shown."""
 
 
 class OutputClosed(Exception):
-    """Nobody reads the timeline any more. Not a PairvolError: it is no check that failed, the drill just ends."""
+    """The output pipe was closed. This is not a PairvolError, because it ends the demo instead of failing a check."""
 
 
 class Palette:
-    """ANSI colours, or nothing where they would be litter."""
+    """ANSI colours. If ``on`` is false, text is returned unchanged."""
 
     def __init__(self, on: bool) -> None:
         self._on = on
@@ -83,14 +83,14 @@ class Palette:
 
 @dataclass(frozen=True, slots=True)
 class Told:
-    """One line about somebody: ``who`` is a host, or whatever else acts."""
+    """One line of the timeline: the component that acted (``who``), such as a host, and its action."""
 
     who: str
     text: str
 
 
 def told_by_nodes(events: Iterable[tuple[Site, Fields]]) -> list[Told]:
-    """Node events, each with its site, in the order in which they happened."""
+    """Convert (site, event) tuples to timeline entries in chronological order."""
     ordered = sorted(events, key=lambda pair: float(pair[1]["at"]))
     return [
         Told(site.host, DESCRIPTIONS[event["event"]](event))
@@ -100,7 +100,7 @@ def told_by_nodes(events: Iterable[tuple[Site, Fields]]) -> list[Told]:
 
 
 class Timeline:
-    """Prints as it goes, and remembers all for the transcript. Whatever prints may raise OutputClosed."""
+    """The printer of the timeline, which also records it for the transcript. Printing may raise OutputClosed."""
 
     def __init__(self, stream: TextIO, colour: bool, pause_seconds: float = 0.0) -> None:
         self._stream = stream
@@ -124,10 +124,8 @@ class Timeline:
     def _line(self, label: str, text: str) -> None:
         self._print(f"    {self._palette.faint(label.ljust(_LABEL))}{text}")
 
-    # ------------------------------------------------------------------------------------------------------ the opening
-
     def opening(self, **facts: object) -> None:
-        """What is about to happen; ``facts`` also open the transcript."""
+        """Print the introduction. ``facts`` are printed and also added to the transcript."""
         self._facts.update(facts)
         paint = self._palette
         self._print(
@@ -158,10 +156,8 @@ class Timeline:
         await asyncio.sleep(self._pause_seconds)
 
     def progress(self, text: str) -> None:
-        """Something takes a moment."""
+        """Print a progress message before a slow step."""
         self._print(self._palette.faint(f"  … {text}"))
-
-    # ------------------------------------------------------------------------------------------------------ the figures
 
     def figure(
         self,
@@ -171,9 +167,9 @@ class Timeline:
         data: Iterable[tuple[PairedVolume, Statuses]] = (),
         title: str = "",
     ) -> None:
-        """One figure: the quorum pair at both arrays, its owner, what everybody did, data pairs where they matter.
+        """Print and record one figure: the quorum pair and its owner, the pairs in ``data``, and the entries.
 
-        Without ``quorum`` there is no quorum pair.
+        ``quorum`` is None in part 2, which has no quorum pair.
         """
         lines, pairs, at = list(told), list(data), self.seconds
         title = title or figure.title
@@ -219,10 +215,8 @@ class Timeline:
             return self._palette.break_(text)
         return self._palette.bad(text) if text.startswith("ERROR") else text
 
-    # -------------------------------------------------------------------------------------------------------- the proof
-
     def races(self, series: RaceSeries) -> None:
-        """The summary of a series of races."""
+        """Print and record the summary of a series of races."""
         self._facts["races"] = {
             "races": series.races,
             "won": {f"site {site}": count for site, count in series.won.items()},
@@ -242,7 +236,7 @@ class Timeline:
         self._print()
 
     def proof(self, checks: Iterable[Check]) -> bool:
-        """Print them; True if all held."""
+        """Print and record the checks. Return True if all have passed."""
         self._checks += checks
         self._print(self._palette.heading("Checks"))
         for check in self._checks:
@@ -258,11 +252,11 @@ class Timeline:
         return held
 
     def write_json(self, path: Path, events: Iterable[tuple[Site, Fields]]) -> None:
-        """The transcript. Raises OSError."""
+        """Write the transcript to ``path``. Raises OSError."""
         path.write_text(self.json_text(events))
 
     def json_text(self, events: Iterable[tuple[Site, Fields]]) -> str:
-        """The transcript, with its last newline."""
+        """Return the transcript as JSON text with a trailing newline."""
         ordered = sorted(events, key=lambda pair: float(pair[1]["at"]))
         transcript = {
             "version": 2,

@@ -1,4 +1,4 @@
-"""The scenario as data: who is where, the figures, and what must come out of each failure.
+"""The demo's scenario as data: sites, volumes, figures, and the expected outcome of each failure.
 
 Arrays, hosts, pairs and volumes have the names that the web UI shows. In the patent's figures, the hosts are 10 and 11,
 the arrays 20 and 21, and the shims 84 and 85; the volumes' LDEV numbers are the patent's. Replication runs in both
@@ -13,7 +13,7 @@ from storage_model.protocol.pair_status import PairStatus, StatusFlag
 
 
 class Site(StrEnum):
-    """A site by the letter it has in the configuration files."""
+    """A site, identified by its letter in the configuration files."""
 
     A = "A"
     B = "B"
@@ -24,7 +24,7 @@ class Site(StrEnum):
 
     @property
     def number(self) -> int:
-        """Identifies the site's host in the records that it writes."""
+        """The number that identifies the site's host in the records that it writes."""
         return 1 if self is Site.A else 2
 
     @property
@@ -46,18 +46,18 @@ class Site(StrEnum):
 
 
 def initiator_name(site: Site) -> str:
-    """The iSCSI name of the site's host."""
+    """Return the iSCSI name of the site's host."""
     return f"iqn.2026-11.org.pairvol:{site.host}"
 
 
 def site_of_initiator(name: str) -> Site | None:
-    """The site whose host has this iSCSI name; None for anybody else's."""
+    """Return the site whose host has this iSCSI name, or None for any other initiator."""
     return next((site for site in Site if initiator_name(site) == name), None)
 
 
 @dataclass(frozen=True, slots=True)
 class PairedVolume:
-    """One pair: its LUN, the same at both arrays, its volume number at each, and where the P-VOL starts."""
+    """A pair: its LUN at both arrays, its volume numbers at sites A and B, and the initial P-VOL's site (``home``)."""
 
     name: str
     lun: int
@@ -69,7 +69,7 @@ class PairedVolume:
 
     @property
     def p_volume(self) -> int:
-        """The number of the volume that starts as P-VOL; the application's records carry it."""
+        """The volume number of the initial P-VOL, which the application's records carry."""
         return self.number_at(self.home)
 
 
@@ -80,12 +80,12 @@ DATA_PAIRS = (
 )
 
 STRETCHED_PAIR = PairedVolume("data0", lun=0, volumes=(74, 75), home=Site.A)
-"""Used in part 2, which starts the arrays with another configuration."""
+"""The pair of part 2, which starts the arrays with another configuration."""
 
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """Seconds. MSCS repeats RESERVE every 3 s and gives a silent peer several seconds; here all is scaled down."""
+    """The demo's timing in seconds, scaled down from MSCS (RESERVE every 3 s, peer timeout of several seconds)."""
 
     heartbeat_interval: float = 0.1
     heartbeat_timeout: float = 1.0
@@ -95,13 +95,13 @@ class Timing:
     after_takeover: float = 1.2
     start_jitter: float = 0.005
     head_start: float = 1.0
-    """With ``--first``: how long the other host hesitates in every race."""
+    """With ``--first``: the delay of the other host in every race."""
     start_up_deadline: float = 60.0
     step_deadline: float = 30.0
 
 
 class Failure(StrEnum):
-    """What breaks in normal running (Figure 11)."""
+    """The failure that is injected during normal operation (Figure 11)."""
 
     HEARTBEAT = "heartbeat"
     HOST_A = "host-a"
@@ -134,7 +134,7 @@ _FAILURE_WORDS = {
 
 
 class Outcome(Enum):
-    """How the race after a failure may end."""
+    """The kind of result that is expected from the race after a failure."""
 
     ONE_WINS = "exactly one host wins the next epoch"
     OWNER_KEEPS = "ownership cannot change; the current owner keeps running"
@@ -143,11 +143,11 @@ class Outcome(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Expectation:
-    """What must hold after a failure.
+    """The expected state after a failure.
 
-    ``repaired`` is the quorum pair's state once a cut link or a dead array is back; None when nothing can be mended.
-    ``good`` are the sites whose RESERVE may be answered GOOD; with NOBODY it is empty. ``takeover`` says whether the
-    winner continues both applications. ``quorum`` and ``data`` are the pair states at every array that lives.
+    ``good`` has the sites whose RESERVE may complete with GOOD. ``takeover`` is true if the winner runs both
+    applications. ``quorum`` and ``data`` are the pair states at every running array. ``repaired`` is the quorum pair's
+    state after the link or the array is restored, or None if the scenario has no repair step.
     """
 
     outcome: Outcome
@@ -229,12 +229,12 @@ EXPECTATIONS: dict[tuple[Failure, Site], Expectation] = {
     (Failure.ARRAY_B, Site.A): _OWNER_A,
     (Failure.ARRAY_B, Site.B): _NOBODY,
 }
-"""By what broke and which site owned the quorum pair when it did; who owns is itself the result of a real race."""
+"""Expectations by failure and by the site that owned the quorum pair, which the startup race decides."""
 
 
 @dataclass(frozen=True, slots=True)
 class Figure:
-    """``quorum`` are the states of the quorum pair that the figure allows; None: as the failure's expectation says."""
+    """A step of the timeline. ``quorum`` has the allowed states of the quorum pair; None if the figure fixes none."""
 
     name: str
     title: str
@@ -263,10 +263,10 @@ SITE_BACK = Figure("Site back", f"{Site.A.array} restarts and resyncs automatica
 
 
 def link_up(status: PairStatus) -> bool:
-    """The array has its peer on the line."""
+    """Return True if the status reports that the replication link is up."""
     return bool(status.flags & StatusFlag.LINK_UP)
 
 
 def shown_state(role: PairRole, state: PairState) -> str:
-    """Write the state as the operators of real arrays do: a suspended S-VOL shows SSUS."""
+    """Return the state's name as Hitachi CCI shows it: an S-VOL in PSUS is SSUS."""
     return "SSUS" if (role, state) == (PairRole.S_VOL, PairState.PSUS) else state.name

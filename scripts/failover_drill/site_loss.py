@@ -25,19 +25,19 @@ from storage_model.pair.states import Arbiter, PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOut
 
 LOST, LEFT = Site.A, Site.B
-"""The lost site has the P-VOL, so that more has to happen than that the other one goes on."""
+"""The lost site has the P-VOL, so the surviving S-VOL must take over, which is the harder case."""
 _WITNESS_IN_EXAMPLES = "http://127.0.0.1:2379"
 _PATIENCE = 25.0
-"""An array holds a command for 20 s at most while it finds out who goes on."""
+"""The hosts' command timeout. An array holds a command for at most 20 s during a tiebreak."""
 
 
 class _Writer:
-    """A host that writes every second record of the volume; the host at the other site writes those between."""
+    """A host that writes every second record of the volume. The host at the other site writes the others."""
 
     def __init__(self, site: Site, session: IscsiSession, interval: float, first: int) -> None:
         self.acknowledged: list[int] = []
         self.longest = 0.0
-        """How long one write has taken, in seconds."""
+        """The duration of the slowest write so far, in seconds."""
         self._site = site
         self._session = session
         self._interval = interval
@@ -54,7 +54,7 @@ class _Writer:
             await asyncio.sleep(self._interval)
 
     def written(self) -> int:
-        """How many records are acknowledged. Raises what ended it: CommandFailed or SessionError."""
+        """Return the number of acknowledged records. Raises CommandFailed or SessionError if a write has failed."""
         if self._task.done():
             self._task.result()
         return len(self.acknowledged)
@@ -131,7 +131,7 @@ class SiteLoss:
         return {site: await self._views[site].status(lun) if self._arrays[site].running else None for site in Site}
 
     async def _mirroring(self) -> Statuses:
-        """Until both halves are equal, and the witness knows it."""
+        """Wait until the pair is failover-ready: both arrays report the witness as the arbiter."""
 
         def mirroring(statuses: Statuses) -> bool:
             return all(status is not None and status.arbiter is Arbiter.WITNESS for status in statuses.values())
@@ -139,8 +139,6 @@ class SiteLoss:
         return await until(
             "the stretched pair is failover-ready", self._statuses, mirroring, self._timing.step_deadline
         )
-
-    # ----------------------------------------------------------------------------------------------------- what happens
 
     async def _write_at_both(self) -> None:
         def linked(statuses: Statuses) -> bool:
@@ -159,7 +157,7 @@ class SiteLoss:
         self._timeline.figure(scenario.STRETCHED, None, told, [(STRETCHED_PAIR, await self._statuses())])
 
     async def _lose_site(self) -> float:
-        """How long the host at the other site waited for one write, in seconds."""
+        """Kill site A and wait for the takeover. Return the duration of site B's slowest write, in seconds."""
         other = self._hosts[LEFT]
         other.longest = 0.0
         await self._arrays[LOST].kill()
@@ -168,7 +166,7 @@ class SiteLoss:
 
         def goes_on(statuses: Statuses) -> bool:
             left = statuses[LEFT]
-            # One more may have been mirrored before the site was lost.
+            # One more write may have been mirrored before the site was lost, so wait for two.
             return left is not None and left.role is PairRole.P_VOL and other.written() > before + 1
 
         statuses = await until(f"site {LEFT} takes over", self._statuses, goes_on, self._timing.step_deadline)

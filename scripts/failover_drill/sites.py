@@ -1,4 +1,4 @@
-"""The processes of one site, and the conductor's own view of its array and its node."""
+"""The processes of one site, and the controller's connections to its array and its cluster node."""
 
 import asyncio
 import sys
@@ -24,13 +24,13 @@ from target.link.proxy import Address
 EXAMPLES = ROOT / "scripts" / "examples"
 _EVENTS_MAX = 20000
 _PORTAL_GROUPS = {Site.A: 1, Site.B: 2}
-"""Their tags in the example configurations, where each site has its own."""
+"""The portal group tag of each site in the example configurations."""
 _LUNS = (QUORUM.lun, *(pair.lun for pair in DATA_PAIRS))
 
 
 @dataclass(frozen=True, slots=True)
 class CopyPorts:
-    """The remote-copy addresses of one array: where it listens, and what it dials to reach the other."""
+    """The replication link addresses of one array: its own listening address, and the address of its peer."""
 
     listen: Address
     peer: Address
@@ -41,7 +41,7 @@ def _text(address: Address) -> str:
 
 
 def state_directory(directory: Path, site: Site) -> Path:
-    """Where the array of the site keeps its metadata and its volume files."""
+    """Return the directory of the site's metadata and backing files."""
     return directory / f"state-{site.lower()}"
 
 
@@ -92,7 +92,7 @@ async def until(
 
 
 class ArrayView:
-    """The conductor's session with an array: it asks for pair status and acts as the operator."""
+    """The controller's session with an array, for pair status queries and operator commands."""
 
     def __init__(self, name: str, session: IscsiSession) -> None:
         self._name = name
@@ -104,14 +104,14 @@ class ArrayView:
         return cls(array.name, await array.connect(OPERATOR))
 
     async def status(self, lun: int) -> PairStatus | None:
-        """The array's word on one pair; None when the array cannot be asked."""
+        """Return the status of the pair at ``lun``, or None if the session has failed."""
         try:
             return await self.disks[lun].pair_status()
         except SessionError:
             return None
 
     async def pair_control(self, lun: int, verb: PairOut, options: PairOption = PairOption.NONE) -> None:
-        """What an operator asks for. Raises PairvolError that names the array."""
+        """Send a pair control command as the operator. Raises PairvolError with the array's name."""
         try:
             await self.disks[lun].pair_control(verb, options)
         except (SessionError, CommandFailed) as error:
@@ -122,11 +122,11 @@ class ArrayView:
 
 
 class NodeFailed(ProcessFailed):
-    """A cluster node did not answer, or answered with an error."""
+    """A cluster node exited, timed out or returned an error."""
 
 
 class NodeHandle:
-    """The conductor's end of a cluster node: its orders go out, its answers and events come in."""
+    """The controller's connection to a cluster node process. ``events`` collects the events that the node reports."""
 
     def __init__(self, site: Site, child: ChildProcess) -> None:
         self.site = site
@@ -168,7 +168,7 @@ class NodeHandle:
             self._news.notify_all()
 
     async def order(self, order: Order, deadline: float, **fields: object) -> Fields:
-        """Its answer. Raises NodeFailed when the answer is an error, or does not come in time."""
+        """Send a request and return the response. Raises NodeFailed on an error or after ``deadline`` seconds."""
         self._last_id += 1
         answer: asyncio.Future[Fields] = asyncio.get_running_loop().create_future()
         self._answers[self._last_id] = answer
@@ -183,11 +183,11 @@ class NodeHandle:
         return result
 
     def seen(self, names: set[Event], since: int = 0) -> Fields | None:
-        """The first such event from number ``since`` on."""
+        """Return the first event in ``events[since:]`` whose type is in ``names``, or None."""
         return next((event for event in self.events[since:] if event["event"] in names), None)
 
     async def wait_for(self, names: set[Event], deadline: float, since: int = 0) -> Fields:
-        """The first such event, waiting for it if need be. Raises NodeFailed."""
+        """Wait until :meth:`seen` finds an event, and return it. Raises NodeFailed on exit or timeout."""
         try:
             async with asyncio.timeout(deadline), self._news:
                 while (event := self.seen(names, since)) is None:

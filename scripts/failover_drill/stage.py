@@ -1,4 +1,4 @@
-"""The stage: everything that the drill runs on, set up in order and always taken down again."""
+"""The processes and network proxies of part 1 of the demo, with their startup and shutdown order."""
 
 import asyncio
 from contextlib import AsyncExitStack, suppress
@@ -29,14 +29,14 @@ from target.link.proxy import CutMode, LinkProxy
 
 @dataclass(frozen=True, slots=True)
 class Cables:
-    """What can be cut: the remote-copy link (one proxy per direction of dialling) and each host's way to the broker."""
+    """The proxies that a failure can cut: each array's link to its peer, and each host's path to the broker."""
 
     link: dict[Site, LinkProxy]
     heartbeat: dict[Site, LinkProxy]
 
 
 class Stage:
-    """Use :meth:`open`. Sites' parts are dictionaries by site; a killed part stays in them, no longer running."""
+    """The components of both sites, by site. Create it with :meth:`open`. Killed processes keep their entries."""
 
     def __init__(self, directory: Path, timing: Timing, stack: AsyncExitStack) -> None:
         self.directory = directory
@@ -63,7 +63,7 @@ class Stage:
         shims: bool,
         web_ui: WebUi | None,
     ) -> "Stage":
-        """All processes up, the sessions logged in, nothing paired yet. ``stack`` takes them down."""
+        """Start all processes and log in, without creating pairs. Closing ``stack`` stops them."""
         stage = cls(directory, timing, stack)
         stack.push_async_callback(stage._close)
         stage._web_ui = web_ui
@@ -121,16 +121,16 @@ class Stage:
         return self.directory / f"acknowledged-by-{site.host}.log"
 
     def volume_file(self, site: Site, pair: PairedVolume) -> Path:
-        """The file behind the pair's volume at this site, as the example configuration names it."""
+        """Return the backing file of the pair's volume at ``site``, as named in the example configuration."""
         kind = "quorum" if pair is QUORUM else "data"
         return state_directory(self.directory, site) / f"{kind}-{pair.number_at(site)}.img"
 
     def acknowledged(self) -> dict[int, set[int]]:
-        """Every acknowledged record so far, by volume, of both hosts."""
+        """Return the numbers of the records acknowledged to either host so far, by volume."""
         return read_acknowledgements(path for site in Site if (path := self._acknowledgements(site)).exists())
 
     def events(self) -> list[tuple[Site, Fields]]:
-        """Everything that the nodes told, each with its site."""
+        """Return all events that the nodes have reported, each with its site."""
         return [(site, event) for site, node in self.nodes.items() for event in node.events]
 
     def array_lives(self, site: Site) -> bool:
@@ -140,22 +140,22 @@ class Stage:
         return self.nodes[site].child.running
 
     async def statuses(self, pair: PairedVolume) -> Statuses:
-        """The pair at both arrays, asked of each."""
+        """Query the pair's status at both arrays."""
         return {site: await self._status(site, pair) for site in Site}
 
     async def _status(self, site: Site, pair: PairedVolume) -> PairStatus | None:
         return await self.views[site].status(pair.lun) if self.array_lives(site) else None
 
     async def kill_host(self, site: Site) -> None:
-        """The host dies: its cluster node and its pair-control software with it."""
+        """Kill the host's cluster node and its shim."""
         await asyncio.gather(self.nodes[site].child.kill(), self.shims[site].kill())
 
     async def _close(self) -> None:
-        """Hosts before arrays before the broker, so that nobody complains in a log about the others' going."""
+        """Stop the nodes, then the shims and arrays, then the broker, so that the logs show few connection errors."""
         for view in self.views.values():
             with suppress(SessionError):
                 await view.close()
-        # Whoever waits for an answer through a cut cable learns now that none will come.
+        # Reset the connections, so that no client keeps waiting for a response through a cut proxy.
         for cable in self.cables.heartbeat.values():
             cable.cut(CutMode.RESET)
         await asyncio.gather(*(node.end() for node in self.nodes.values()), return_exceptions=True)

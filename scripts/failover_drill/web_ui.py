@@ -11,7 +11,7 @@ from scripts.failover_drill.scenario import Site
 from scripts.harness.processes import free_port
 
 _REQUEST_TIMEOUT_SECONDS = 4.5
-"""How long a request waits for a running array. The page itself times out after 5 s."""
+"""The time that a request waits for a running array. The web UI's own requests time out after 5 s."""
 _RETRY_INTERVAL = 0.1
 
 

@@ -1,4 +1,4 @@
-"""The MQTT broker of the heartbeat network: the embedded one, or mosquitto on request."""
+"""An MQTT broker as a child process: the embedded one (amqtt), or mosquitto."""
 
 import os
 import shutil
@@ -12,14 +12,14 @@ _MOSQUITTO_PATH = os.pathsep.join((os.environ.get("PATH", os.defpath), "/usr/loc
 
 
 class BrokerKind(StrEnum):
-    """Which program plays the broker."""
+    """The program that acts as the broker."""
 
     MOSQUITTO = "mosquitto"
     EMBEDDED = "embedded"
 
 
 def installed_mosquitto() -> str | None:
-    """The full path of mosquitto, which Debian keeps in sbin; None when it is not installed."""
+    """Return the full path of mosquitto, which Debian installs in sbin, or None if it is not installed."""
     return shutil.which("mosquitto", path=_MOSQUITTO_PATH)
 
 
@@ -33,7 +33,7 @@ async def start_broker(
     port = free_port()
     if kind is BrokerKind.MOSQUITTO:
         configuration = directory / "mosquitto.conf"
-        # Started as root it would become the user mosquitto, who cannot enter our private directory.
+        # As root, mosquitto would switch to the user mosquitto, which cannot access the private directory.
         user = "user root\n" if os.geteuid() == 0 else ""
         configuration.write_text(f"listener {port} 127.0.0.1\nallow_anonymous true\npersistence false\n{user}")
         command = [installed_mosquitto() or "mosquitto", "-c", str(configuration)]

@@ -9,7 +9,7 @@ from amqtt.broker import Broker
 
 
 async def serve(port: int) -> None:
-    """Until SIGINT or SIGTERM."""
+    """Run the broker on loopback ``port`` until SIGINT or SIGTERM."""
     settings = {
         "listeners": {"default": {"type": "tcp", "bind": f"127.0.0.1:{port}"}},
         "plugins": {"amqtt.plugins.authentication.AnonymousAuthPlugin": {"allow_anonymous": True}},

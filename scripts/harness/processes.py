@@ -26,7 +26,7 @@ _allocated_ports: set[int] = set()
 
 
 class ProcessFailed(PairvolError):
-    """A child did not come up, or ended when it should not have."""
+    """A child process did not start, or exited unexpectedly."""
 
 
 def free_port() -> int:
@@ -45,13 +45,13 @@ def free_port() -> int:
 
 
 def die_with_parent() -> None:
-    """In the child, before exec: Linux ends it when the conductor is killed in a way that lets it clean up nothing."""
+    """Make Linux kill this process when its parent dies, even by SIGKILL. Use as ``preexec_fn``."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
 class ChildProcess:
-    """One child. Its standard error goes to ``<log_directory>/<name>.log``, its standard output to whoever reads it."""
+    """A child process. Its standard error is appended to ``<log_directory>/<name>.log``; standard output is a pipe."""
 
     def __init__(self, name: str, process: asyncio.subprocess.Process, log: Path) -> None:
         self.name = name
@@ -61,9 +61,9 @@ class ChildProcess:
 
     @classmethod
     async def start(cls, name: str, command: Sequence[str], log_directory: Path, root: Path = ROOT) -> "ChildProcess":
-        """Run ``command`` from the project's root, or from ``root`` where another copy of it is.
+        """Start ``command`` in the checkout ``root``, whose packages take precedence over installed ones.
 
-        It has a session of its own: a Ctrl-C is the conductor's to handle.
+        The child gets its own session, so that Ctrl-C reaches only the parent.
         """
         log = log_directory / f"{name}.log"
         search_path = {} if root == ROOT else {"PYTHONPATH": str(root)}
@@ -94,12 +94,12 @@ class ChildProcess:
         return self._process.returncode
 
     async def read_line(self) -> bytes:
-        """The next line of standard output, b"" at its end."""
+        """Return the next line of standard output, or b"" at end of file."""
         assert self._process.stdout is not None
         return await self._process.stdout.readline()
 
     async def write_line(self, line: bytes) -> None:
-        """Raises ProcessFailed when nobody reads any more."""
+        """Write to standard input. Raises ProcessFailed if the child has closed it."""
         assert self._process.stdin is not None
         try:
             self._process.stdin.write(line)
@@ -108,7 +108,10 @@ class ChildProcess:
             raise ProcessFailed(f"{self.name} no longer listens: {error}") from None
 
     async def until_ready(self, deadline: float) -> list[str]:
-        """The lines before ``ready``; from then on the output goes to the log. Raises ProcessFailed."""
+        """Wait for the output line ``ready`` and return the lines before it. Later output goes to the log.
+
+        Raises ProcessFailed if the process exits or ``deadline`` seconds pass first.
+        """
         lines: list[str] = []
         try:
             async with asyncio.timeout(deadline):
@@ -143,7 +146,7 @@ class ChildProcess:
             raise
 
     async def _still_running(self) -> bool:
-        """At an empty line: end of output means that the process is ending."""
+        """Return True unless standard output has ended; in that case, wait for the process to exit."""
         assert self._process.stdout is not None
         if self._process.stdout.at_eof():
             await self._process.wait()
@@ -156,25 +159,25 @@ class ChildProcess:
                 log_file.write(line)
 
     def log_tail(self, lines: int = 12) -> str:
-        """The end of what it wrote to standard error, indented."""
+        """Return the last lines of the log, indented."""
         with contextlib.suppress(OSError):
             tail = self.log.read_text(errors="replace").splitlines()[-lines:]
             return "\n".join(f"    {line}" for line in tail)
         return ""
 
     def send_signal(self, number: signal.Signals) -> None:
-        """One that has ended is left alone."""
+        """Send a signal, unless the process has exited."""
         with contextlib.suppress(ProcessLookupError):
             self._process.send_signal(number)
 
     async def kill(self) -> None:
-        """kill -9, and wait until it is gone: the failure that a host or an array may suffer."""
+        """Send SIGKILL and wait until the process has exited."""
         with contextlib.suppress(ProcessLookupError):
             self._process.kill()
         await self._finish()
 
     async def end(self, grace: float = 3.0) -> None:
-        """SIGTERM, and SIGKILL for one that does not obey within ``grace`` seconds."""
+        """Send SIGTERM, then SIGKILL after ``grace`` seconds if necessary, and wait until the process has exited."""
         if self.running:
             with contextlib.suppress(ProcessLookupError):
                 self._process.terminate()
@@ -194,7 +197,7 @@ class ChildProcess:
 
 
 async def end_all(children: Iterable[ChildProcess]) -> None:
-    """End them together, whatever happens to one of them."""
+    """Terminate all children concurrently, ignoring errors."""
     await asyncio.gather(*(child.end() for child in children), return_exceptions=True)
 
 

@@ -1,10 +1,10 @@
-"""libiscsi's own test suite (``iscsi-test-cu``) against an array of every kind of volume.
+"""A runner for libiscsi's conformance suite (``iscsi-test-cu``) against every kind of volume.
 
-``scripts/test-suites`` starts it. Where to look:
+``scripts/test-suites`` starts it. The modules are:
 
-    kinds.py          the kinds of volumes, and what of the suite is run on each: data, nothing else
-    suite_output.py   what the tool printed, to one outcome per test
-    matrix.py         the outcomes of all kinds, as a table and as a verdict
-    suite_run.py      arrays and tools as processes
+    kinds.py          the kinds of volume, and the suites that run on each
+    suite_output.py   the parser of the tool's output
+    matrix.py         the result table, and the lists of failed tests and of tests that never ran
+    suite_run.py      the array and tool processes
     __main__.py       the command line
 """

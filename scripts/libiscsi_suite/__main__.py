@@ -1,4 +1,4 @@
-"""``scripts/test-suites``: libiscsi's test suite against every kind of volume, and the matrix of what came of it."""
+"""The command line of ``scripts/test-suites``: run libiscsi's suite on every kind of volume and print the results."""
 
 import argparse
 import asyncio
@@ -67,7 +67,7 @@ async def _run_kinds(
 
 
 async def _report(tool: str, options: argparse.Namespace, directory: Path) -> bool:
-    """Print everything; whether all is well."""
+    """Run the selected tests and print the report. Return True if it lists no problem."""
     kinds = [kind for kind in KINDS if options.kind is None or kind.name in options.kind]
     kinds += [Kind("given", options.volume, single=True)] if options.volume else []
     if options.lun is not None:
@@ -94,7 +94,7 @@ async def _report(tool: str, options: argparse.Namespace, directory: Path) -> bo
 
 
 def main(words: Sequence[str] | None = None) -> int:
-    """Entry point; the exit status."""
+    """Run the suite and return the exit status, which --help explains."""
     options = _arguments().parse_args(words)
     try:
         tool = shutil.which(TOOL)

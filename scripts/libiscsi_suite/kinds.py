@@ -1,35 +1,37 @@
-"""The kinds of volumes that the suite is run on, and what of it is run on each.
+"""The kinds of volume that the suite runs on, and the suites that run on each.
 
-Sizes are chosen so that the tool passes over nothing: with more than 1 GiB of 512-byte blocks it leaves out, without a
-word, what is meant for READ(6); WriteSame10.ZeroBlocks wants more than MAXIMUM WRITE SAME LENGTH on a unit that takes
-0 as "to the end", which are those that are fully provisioned.
+The sizes are chosen so that the tool skips no test. Above 1 GiB of 512-byte blocks, it silently omits the READ(6)
+cases. WriteSame10.ZeroBlocks needs a volume larger than MAXIMUM WRITE SAME LENGTH if a length of 0 means "to the end",
+as it does on fully provisioned volumes.
 
-A kind with physical blocks of several logical ones is there because some tests ask for it. They are of 256 logical
-blocks each because GetLBAStatus.UnmapSingle takes it for granted that LBA n + 1 is reported with the physical block
-after it, where SBC-3 5.4.2 wants the LBA that was asked for: it does so for every physical block inside of the first
-256 logical ones.
+Some tests need several logical blocks per physical block. That kind has 256, to work around GetLBAStatus.UnmapSingle.
+For each physical block within the first 256 logical blocks, that test expects a query for LBA n + 1 to report the next
+physical block, although SBC-3 5.4.2 requires the requested LBA.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 DESTRUCTIVE = ("-d", "--allow-sanitize")
-"""Without the first the tool writes nothing, and SANITIZE needs both."""
+"""Options that allow destructive tests. The tool writes only with the first, and SANITIZE needs both."""
 
 SANITIZE = "ALL.Sanitize"
 
 LUN_RESET = "iSCSITMF.LUNResetSimpleAsync"
-"""In its suite this test does nothing, since the one before it closes the connection: it needs a tool of its own.
+"""A test that needs its own process: within its suite it does nothing, because the test before it closes the
+connection.
 
-There it asserts before anything else what only the answer to a LUN RESET makes true, its own of the time before. Thus
-it is run twice, as a test of the families ALL and iSCSI: the first time fails whatever the target does, the second one
-counts. The first also frees its write and then logs out, and the library puts the answer to the write into the freed
-memory (valgrind says so), which kills the tool before the second when the answer comes late, as on a busy machine, and
-has a residual count. ``KEEP_FREED_MEMORY`` keeps it alive.
+The test starts by asserting a flag that only the response to its own earlier LUN RESET sets. It therefore runs twice,
+in the families ALL and iSCSI: the first run fails with any target, and the second counts. The first run also frees its
+write task before it logs out, and valgrind shows libiscsi storing the write's response in the freed memory. If that
+response is late, as on a busy machine, and has a residual count, the tool crashes before the second run.
+``KEEP_FREED_MEMORY`` prevents the crash.
 """
 KEEP_FREED_MEMORY = {"GLIBC_TUNABLES": "glibc.malloc.tcache_count=65535"}
-"""Environment in which what a thread has freed stays apart, so that writing into it does no harm: glibc keeps that many
-pieces of each size in a cache that ``calloc`` does not take from, where it otherwise keeps 7."""
+"""An environment that makes writes to freed memory harmless.
+
+glibc then keeps 65,535 freed chunks of each size instead of 7 in the thread cache, which ``calloc`` does not use.
+"""
 
 _WITHOUT_WRITING = (
     "Inquiry",
@@ -67,10 +69,11 @@ _WITHOUT_WRITING = (
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """``words`` are those of ``--volume``; ``file`` a name for its file, of ``prefilled_bytes`` when not 0.
+    """A kind of volume.
 
-    ``suites``: only these. ``rate`` is the array's pace of SANITIZE OVERWRITE: Sanitize.Reset wants it to be still at
-    work when five seconds are over.
+    ``volume`` is the ``--volume`` argument. ``file`` names the backing file, if any, which is first filled with
+    ``prefilled_bytes`` of data. ``suites`` limits the suites that run. ``rate`` throttles SANITIZE OVERWRITE, because
+    Sanitize.Reset expects it to be still in progress after five seconds.
     """
 
     name: str
@@ -80,7 +83,7 @@ class Kind:
     suites: tuple[str, ...] | None = None
     rate: str = "6MiB"
     single: bool = False
-    """There is only one such volume: no two arrays can have it at a time."""
+    """Whether only one such volume exists, so that two arrays cannot test it concurrently."""
     lun: int = 0
     """The kinds use LUN 0 to 7, because these values can be mistaken for protection bits in a CDB."""
 
@@ -93,14 +96,14 @@ KINDS = (
     Kind("physical", "64MiB,physical=128KiB", lun=4),
     Kind("removable", "64MiB,removable", lun=5),
     Kind("encrypted", "64MiB,encrypted", "encrypted.img", lun=6),
-    # The tool does not know of a medium that nobody can write: its other suites fail where they write.
+    # The tool does not expect a permanently write-protected volume, so its suites that write would fail.
     Kind("read-only", "write-protected", "read-only.img", 64 << 20, _WITHOUT_WRITING, lun=7),
 )
 
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """One run of the tool: what it is told to run, through how many portals, with what besides in its environment."""
+    """One invocation of the tool: its test selector, the number of portals that it uses, and extra environment."""
 
     selector: str
     paths: int = 2
@@ -110,7 +113,7 @@ class Run:
 
 
 def runs_of(kind: Kind, tests: Iterable[str]) -> Sequence[Run]:
-    """Suite by suite, what has these ``Suite.Test`` names."""
+    """Group the ``Suite.Test`` names that apply to ``kind`` into one run per suite. ``LUN_RESET`` runs separately."""
     runs: dict[str, Run] = {}
     for test in tests:
         suite = test.partition(".")[0]

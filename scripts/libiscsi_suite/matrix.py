@@ -1,11 +1,11 @@
-"""The outcomes of all kinds of volumes, as a table and as a verdict."""
+"""The results of all kinds of volume as a table, and the lists of problems."""
 
 from collections.abc import Mapping, Sequence
 
 from scripts.libiscsi_suite.suite_output import Outcome, Result
 
 Results = Mapping[str, Mapping[str, Result]]
-"""By kind, then by test."""
+"""Results by kind of volume, then by test name."""
 
 _NOT_RUN = Result(Outcome.NOT_RUN)
 
@@ -15,7 +15,7 @@ def _of(results: Results, kind: str, test: str) -> Result:
 
 
 def table(tests: Sequence[str], results: Results) -> list[str]:
-    """One line per test, one column per kind, and a line with the number of each outcome."""
+    """Return a table with a row per test, a column per kind, and a last row of totals."""
     width = max(map(len, tests), default=0)
     columns = {kind: max(len(kind), len("000/000/000")) for kind in results}
     header = " " * width + "".join(f"  {kind:{columns[kind]}}" for kind in results)
@@ -33,7 +33,7 @@ def table(tests: Sequence[str], results: Results) -> list[str]:
 
 
 def failures(tests: Sequence[str], results: Results) -> list[str]:
-    """A line for each test that failed on a kind."""
+    """Return one line for each failure of a test on a kind of volume."""
     return [
         f"{kind}: {test}: {result.reason}"
         for kind in results
@@ -43,7 +43,7 @@ def failures(tests: Sequence[str], results: Results) -> list[str]:
 
 
 def never_run(tests: Sequence[str], results: Results) -> list[str]:
-    """A line for each test that ran on no kind without being skipped, with the reasons that the tool gave."""
+    """Return one line for each test that passed on no kind of volume, with the tool's reasons."""
     lines = []
     for test in tests:
         found = [_of(results, kind, test) for kind in results]

@@ -1,7 +1,7 @@
-"""What ``iscsi-test-cu -V`` printed, to one outcome per test.
+"""The parser of ``iscsi-test-cu -V`` output, which produces one outcome per test.
 
-The tool's exit status says little, and it counts a test as passed that found a command missing or that was not for this
-kind of volume: it prints a line with SKIPPED then. One test prints nothing at all when it does nothing.
+The tool's exit status and summary are not enough. A test that finds a command unsupported, or that does not apply to
+the volume, prints a SKIPPED line but counts as passed. One test can also pass without doing or printing anything.
 """
 
 import re
@@ -18,7 +18,7 @@ _MAXIMUM_REASONS = 3
 
 
 class Outcome(StrEnum):
-    """How one test ended; the value is what the matrix shows."""
+    """The outcome of one test. The value is shown in the result table."""
 
     FAILED = "FAIL"
     PASSED = "pass"
@@ -28,7 +28,7 @@ class Outcome(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """``reason`` is the tool's own text, "" for a test that passed."""
+    """The outcome of one test, with the reason if it failed or was skipped."""
 
     outcome: Outcome
     reason: str = ""
@@ -38,12 +38,12 @@ _PRECEDENCE = (Outcome.FAILED, Outcome.PASSED, Outcome.SKIPPED, Outcome.NOT_RUN)
 
 
 def better_known(one: Result, other: Result) -> Result:
-    """Choose the result of a test that was run twice: a failure first, else a run that did something."""
+    """Merge two results of the same test. The precedence is failed, passed, skipped, not run."""
     return min(one, other, key=lambda result: _PRECEDENCE.index(result.outcome))
 
 
 class _Test:
-    """One test while its lines are read."""
+    """The parser state for the output of one test."""
 
     def __init__(self) -> None:
         self.passed: bool | None = None
@@ -52,7 +52,7 @@ class _Test:
         self.reasons: list[str] = []
 
     def add(self, line: str) -> None:
-        if self.passed is not None:  # what follows the verdict is CUnit's list of reasons, or cleaning up
+        if self.passed is not None:  # after the verdict come CUnit's failure reasons and cleanup messages
             reason = _REASON.match(line)
             if not self.passed and reason:
                 self.reasons.append(reason[1].strip())
@@ -63,7 +63,7 @@ class _Test:
                 return
         if line.strip():
             self.said_anything = True
-        if "[SKIPP" in line:  # SKIPPED, and SKIPPING a part
+        if "[SKIPP" in line:  # SKIPPED, or SKIPPING for part of a test
             self.skipped.append(line.strip())
 
     def result(self) -> Result:
@@ -78,9 +78,9 @@ class _Test:
 
 
 def parse_output(lines: Iterable[str]) -> tuple[Mapping[str, Result], str]:
-    """Results by ``Suite.Test``; what is wrong with the output as a whole, "" when its summary counts the same.
+    """Return the results by ``Suite.Test``, and an error if the output is incomplete or contradicts its summary.
 
-    Of a test that ran twice, the second time counts.
+    The error is "" otherwise. If a test ran twice, the second result counts.
     """
     suite, test = "", _Test()
     tests: list[tuple[str, _Test]] = []
@@ -113,6 +113,6 @@ def _complaint(results: Sequence[tuple[str, Result]], summary: re.Match[str] | N
 
 
 def parse_list(lines: Iterable[str]) -> list[str]:
-    """The tests that ``iscsi-test-cu --list`` names, as ``Suite.Test``."""
+    """Return the ``Suite.Test`` names in the output of ``iscsi-test-cu --list``."""
     names = (line.strip().split(".", 2) for line in lines)
     return [".".join(name[1:]) for name in names if len(name) == 3 and name[0] == "ALL"]

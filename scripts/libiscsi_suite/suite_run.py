@@ -1,4 +1,4 @@
-"""Arrays and ``iscsi-test-cu`` as processes: one array for each kind of volume, and the suite against it."""
+"""The processes of a suite run: arrays with one kind of volume, and ``iscsi-test-cu`` against them."""
 
 import asyncio
 import os
@@ -20,9 +20,9 @@ TEST_TIMEOUT_SECONDS = 120.0
 _POLL_SECONDS = 0.25
 _TEST_START = b"  Test: "
 MAXIMUM_OUTPUT_BYTES = 64 << 20
-"""Twenty times what a suite prints. Some of the tool's loops print until the array answers as they hope."""
+"""About 20 times the normal output of a suite. Some of the tool's retry loops print without limit."""
 PATHS = 2
-"""Portals of an array: the second is for the tests of multipath I/O."""
+"""The number of portals per array. The multipath tests need the second."""
 _FAULT = re.compile(r"Traceback|internal error", re.IGNORECASE)
 
 
@@ -36,14 +36,14 @@ class Tool:
 
 @dataclass(frozen=True, slots=True)
 class KindRun:
-    """What came of one kind; ``faults`` are lines about the array or the tool themselves, [] when all went well."""
+    """The test results for one kind of volume. ``faults`` lists failures of the array or of the tool itself."""
 
     results: Mapping[str, Result]
     faults: Sequence[str]
 
 
 async def list_tests(tool: str) -> list[str]:
-    """The names of all tests that the tool has."""
+    """Return the ``Suite.Test`` names of all of the tool's tests."""
     process = await asyncio.create_subprocess_exec(tool, "--list", stdout=asyncio.subprocess.PIPE)
     output, _ = await process.communicate()
     return parse_list(output.decode(errors="replace").splitlines())
@@ -148,6 +148,6 @@ async def _run_tool(command: Sequence[str], environment: Mapping[str, str], outp
 
 
 def _bound() -> None:
-    """In the child, before exec: an end with its parent, and of its output."""
+    """Limit the size of the tool's output file, and make the tool die with its parent. Used as ``preexec_fn``."""
     die_with_parent()
     resource.setrlimit(resource.RLIMIT_FSIZE, (MAXIMUM_OUTPUT_BYTES, MAXIMUM_OUTPUT_BYTES))

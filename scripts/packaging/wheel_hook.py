@@ -1,4 +1,4 @@
-"""What a wheel has beside the code, made as it is built: manual pages, completion for shells, the project's pages."""
+"""The Hatch build hook that adds manual pages, shell completions and the documentation to the wheel."""
 
 import argparse
 import re
@@ -16,11 +16,11 @@ _RELATIVE_LINK = re.compile(r"\]\((?!\w+:)([^)#]+)")
 
 
 class WheelHook(BuildHookInterface):
-    """Puts them below ``share``, where man and the shells look beside a command's ``bin``."""
+    """A hook that installs the files under ``share``, where man and the shells look for commands in ``bin``."""
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         self._made = TemporaryDirectory()
-        if version == "editable":  # a checkout changes, and they would not
+        if version == "editable":  # the generated files would go stale as the checkout changes
             return
         root, shared = Path(self.root).resolve(), build_data["shared_data"]
         for parser in _parsers(root):
@@ -36,7 +36,7 @@ class WheelHook(BuildHookInterface):
 
     def _texts(self, parser: argparse.ArgumentParser) -> dict[str, str]:
         about = {"project_name": "pairvol", "version": self.metadata.version, "description": parser.description}
-        epilog, parser.epilog = str(parser.epilog), None  # it has columns, which a formatter would fill into lines
+        epilog, parser.epilog = str(parser.epilog), None  # the formatter would reflow its columns
         notes = epilog.replace("-", r"\-")
         return {
             f"man/man1/{parser.prog}.1": f"{Manpage(parser, _data=about)}\n.SH NOTES\n.nf\n{notes}.fi\n",
@@ -55,7 +55,10 @@ def _parsers(root: Path) -> list[argparse.ArgumentParser]:
 
 
 def _linked(path: Path, seen: set[Path]) -> Iterator[Path]:
-    """A page, and every file that a reader can reach from it."""
+    """Yield ``path`` and every file that is reachable through relative Markdown links.
+
+    Directories yield their files.
+    """
     if path in seen:
         return
     seen.add(path)

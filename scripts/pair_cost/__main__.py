@@ -1,4 +1,4 @@
-"""``scripts/pair-cost``: what a pair costs its hosts, and what its copies cost the link."""
+"""The command line of ``scripts/pair-cost``: the cost of replication for host I/O and for the replication link."""
 
 import argparse
 import json
@@ -42,7 +42,7 @@ exit status: 0 measured; 1 a measure could not be made; 2 wrong arguments; 130 i
 
 
 def write_cost(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
-    """4 KiB writes on 256 MiB, in PAIR and in SMPL, in turn."""
+    """Compare 4 KiB writes to a 256 MiB volume in PAIR with writes to one in SMPL, alternating between them."""
     sequential, single = (Load(4096, depth, write=True, client=Client.OWN) for depth in (32, 1))
     loads = {"qd32": (sequential, options.count), "qd32 random": (replace(sequential, random=True), options.count),
              "qd1": (single, max(1, options.count // 4))}  # fmt: skip
@@ -72,7 +72,7 @@ def write_cost(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
 
 
 def copy_cost(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
-    """The initial copy of a volume full of data beside what the disk or the loopback allows, and a plain copier."""
+    """Compare the initial copy of a filled volume with nbdcopy, with dd on disk, and with iperf3 in memory."""
     size, repetitions = options.copy_size, options.repeat
     on_disk = {each.name: initial_copies(directory, ROOT, size, repetitions, each) for each in (NBDCOPY, DD)}
     with in_memory(size) as memory:
@@ -91,7 +91,7 @@ def copy_cost(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
 
 
 def load_cost(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
-    """Host writes of 4 KiB, QD 32, with and without a resync of everything at full speed beside them."""
+    """Compare 4 KiB host writes at queue depth 32 with and without an unthrottled resync of the whole volume."""
     pairs, longer = writes_beside_resync(directory, ROOT, options.copy_size * 2, options.repeat, options.count)
     note = "" if longer == options.repeat else "; the resync ended before the writes did"
     wanted = _wanted("pair-write-during-resync")
@@ -100,7 +100,7 @@ def load_cost(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
 
 
 def resync_cost(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
-    """Time and bytes of a resync after 0.1, 1, 10 and 100 % of the volume have changed."""
+    """Measure the duration and the traffic of a resync after 0.1, 1, 10 and 100 % of the volume has changed."""
     return {
         f"resync of {done.share * 100:g} %": {
             "changed MiB": round(done.changed_bytes / MEBIBYTE, 1),
@@ -114,7 +114,7 @@ def resync_cost(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
 
 
 def reserve_cost(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
-    """Measure RESERVE of a quorum volume through two shims, and judge it by the bars."""
+    """Measure the RESERVE latency of a quorum volume through two shims, and compare it with the thresholds."""
     times = reserve_times(directory, ROOT, options.reserves)
     value = Value(tuple(figure for figures in times.values() for figure in figures), "ms")
     judged = {bar.quantity: bar for bar in BARS if bar.measure == "pair-reserve"}
@@ -135,7 +135,7 @@ def _judged(value: Value, bar: Bar) -> str:
 
 
 def _wanted(measure: str) -> float:
-    """The number of the only bar of a measure."""
+    """Return the threshold of a measure that has exactly one."""
     (number,) = (bar.number for bar in BARS if bar.measure == measure)
     return number
 
@@ -197,7 +197,7 @@ def _check(options: argparse.Namespace) -> None:
 
 
 def main(words: Sequence[str] | None = None) -> int:
-    """Entry point; the exit status."""
+    """Run the selected measures and return the exit status, which --help explains."""
     options = _arguments().parse_args(words)
     place = partial(tempfile.TemporaryDirectory, prefix="pairvol-cost-", dir=options.directory)
     try:

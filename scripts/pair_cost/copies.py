@@ -1,4 +1,4 @@
-"""What the copies of a pair do: the initial one beside plain copiers, one under a host's writes, delta resyncs."""
+"""Measures of a pair's copies: the initial copy against other copy tools, resync under load, and delta resync."""
 
 import json
 import shutil
@@ -22,14 +22,14 @@ from storage_model.protocol.pair_cdb import PairOut
 
 MEBIBYTE = 1 << 20
 SHARES = (0.001, 0.01, 0.1, 1.0)
-"""A resync is measured after each of these shares of the volume has changed."""
+"""The changed fractions of the volume for which a resync is measured."""
 _LIMIT_SECONDS = 300.0
 _MEMORY = Path("/dev/shm")
 
 
 @dataclass(frozen=True, slots=True)
 class Rates:
-    """Bytes per second of an initial copy, and of another copier right after it."""
+    """The bytes per second of an initial copy, and of another tool that ran directly after it."""
 
     ours: float
     other: float
@@ -41,7 +41,7 @@ class Rates:
 
 @dataclass(frozen=True, slots=True)
 class DeltaResync:
-    """Says what a resync cost after ``share`` of the volume had changed."""
+    """The cost of a resync after the fraction ``share`` of the volume had changed."""
 
     share: float
     changed_bytes: int
@@ -55,9 +55,10 @@ class DeltaResync:
 
 @dataclass(frozen=True, slots=True)
 class Copier:
-    """``rate(source, target)``: its bytes per second; ``source`` is the file of a volume full of data.
+    """A reference tool. ``rate(source, target)`` runs it and returns its bytes per second.
 
-    ``target`` is a file of the same size, like that of our S-VOL; what is made beside it goes with the arrays.
+    ``source`` is the P-VOL's backing file, and ``target`` is a file prepared like the S-VOL's. Files created in the
+    directory of ``target`` are deleted with the arrays.
     """
 
     name: str
@@ -67,10 +68,10 @@ class Copier:
 def initial_copies(
     directory: Path, root: Path, size: int, repetitions: int, other: Copier, *, onto_data: bool = False
 ) -> list[Rates]:
-    """Each of a volume full of data, in the page cache and on the disk, until the copy is durable.
+    """Time the initial copy of a filled, cached volume until it is durable, and then time ``other``.
 
-    To a new file, which is sparse; ``onto_data``: to one that is full of other data, so that nobody has to find space.
-    Raises BenchmarkError, also when the other's tools are missing.
+    The destination is a sparse file. With ``onto_data`` it is already filled, so that no blocks have to be allocated.
+    Raises BenchmarkError, also if the programs that ``other`` needs are missing.
     """
     if missing := peers.missing_packages({other.name}):
         raise BenchmarkError(f"tools are missing: apt-get install {' '.join(missing)}")
@@ -90,10 +91,10 @@ def initial_copies(
 
 @contextmanager
 def in_memory(size: int) -> Iterator[Path]:
-    """A directory on a file system in memory, with room for :func:`initial_copies`; raises BenchmarkError.
+    """Yield a tmpfs directory that is large enough for :func:`initial_copies`. Raises BenchmarkError.
 
-    Where this process may mount one, its pages are large, as those of ext4 and XFS are; :data:`_MEMORY` has pages of
-    4 KiB, at half the speed for everybody who reads and writes files.
+    If mounting is permitted, the directory is a new tmpfs with huge pages, comparable to the large folios of ext4 and
+    XFS. Otherwise it is in /dev/shm, whose 4 KiB pages halve the speed of file I/O.
     """
     needed = 4 * size
     if not _MEMORY.is_dir() or (free := shutil.disk_usage(_MEMORY).free) < needed:
@@ -108,7 +109,7 @@ def in_memory(size: int) -> Iterator[Path]:
 
 
 def _mounted(directory: Path, size: int) -> bool:
-    """A file system of its own there, if this process may have one."""
+    """Try to mount a tmpfs with huge pages on ``directory``. Return True on success."""
     if shutil.which("mount") is None:
         return False
     command = ["mount", "-t", "tmpfs", "-o", f"huge=always,size={size}", "pairvol-copies", str(directory)]
@@ -116,7 +117,7 @@ def _mounted(directory: Path, size: int) -> bool:
 
 
 def _iperf3_rate(source: Path, target: Path) -> float:
-    """One stream over loopback, without the pacing that our connections go without as well."""
+    """Measure one TCP stream on loopback with reno, which like pairvol's loopback connections does not pace."""
     port, log = str(free_port()), target.with_name("iperf3.log")
     with running(["iperf3", "-s", "-1", "--forceflush", "-p", port], log) as server:
         wait_for_server(lambda: "listening" in log.read_text(errors="replace"), server, "iperf3", log)
@@ -126,7 +127,7 @@ def _iperf3_rate(source: Path, target: Path) -> float:
 
 
 def _nbdcopy_rate(source: Path, target: Path) -> float:
-    """From one NBD server's file to another one's, over TCP, as two arrays would; durable at the end, as ours is."""
+    """Measure a copy between two NBD servers over TCP, including the final flush, as between two arrays."""
     with ExitStack() as stack:
         urls: list[str] = []
         for file in (source, target):
@@ -139,7 +140,7 @@ def _nbdcopy_rate(source: Path, target: Path) -> float:
 
 
 def _dd_rate(source: Path, target: Path) -> float:
-    """From file to file without any network, durable at the end: what the disk allows."""
+    """Measure a local file copy including the final fsync, which shows the limit of the disk."""
     started = time.perf_counter()
     clients.finish([["dd", f"if={source}", f"of={target}", "bs=1M", "conv=notrunc,fsync", "status=none"]])
     return source.stat().st_size / (time.perf_counter() - started)
@@ -151,9 +152,9 @@ IPERF3, NBDCOPY, DD = Copier("iperf3", _iperf3_rate), Copier("nbdcopy", _nbdcopy
 def writes_beside_resync(
     directory: Path, root: Path, size: int, repetitions: int, count: int
 ) -> tuple[list[Pair], int]:
-    """``count`` host writes of 4 KiB, QD 32, beside a full-speed resync of everything (ours), and without (other).
+    """Time ``count`` 4 KiB host writes at queue depth 32 during a full resync (``ours``) and without (``other``).
 
-    Also how many of the resyncs lasted longer than the writes.
+    Return the rounds, and the number of rounds in which the resync outlasted the writes.
     """
     load, pairs, longer = Load(4096, 32, write=True, client=Client.OWN), [], 0
     with two_sites(directory, root, size, full=(P_VOL,)) as sites:
@@ -170,7 +171,7 @@ def writes_beside_resync(
 
 
 def delta_resyncs(directory: Path, root: Path, size: int, shares: Sequence[float] = SHARES) -> Iterator[DeltaResync]:
-    """Resync a sparse volume after each of these shares of it has changed, in regions spread over it."""
+    """Change each fraction of a sparse volume in evenly spread regions while the pair is split, and time the resync."""
     with two_sites(directory, root, size) as sites:
         sites.copy(PairOut.CREATE)
         for share in shares:
@@ -181,6 +182,6 @@ def delta_resyncs(directory: Path, root: Path, size: int, shares: Sequence[float
 
 
 def _change(array: Server, length: int, count: int) -> None:
-    """Writes of ``length`` bytes to so many places of the paired volume."""
+    """Write ``length`` bytes to each of ``count`` locations, spread evenly over the paired volume."""
     load = Load(length, 8, write=True, blocks=count, client=Client.OWN)
     clients.run(array, load, count, limit=_LIMIT_SECONDS)

@@ -1,4 +1,4 @@
-"""From RESERVE to GOOD: a host at a shim, two arrays, and votes that are durable at both before it is told."""
+"""RESERVE latency of a quorum volume through a shim, including the durable commit at both arrays."""
 
 import asyncio
 import time
@@ -21,7 +21,7 @@ _SIZE_BYTES = 16 << 20
 
 
 def reserve_times(directory: Path, root: Path, count: int) -> dict[str, list[float]]:
-    """Milliseconds of ``count`` RESERVEs of a quorum volume, by what each one led to. Raises BenchmarkError."""
+    """Time ``count`` RESERVEs. Return the milliseconds, grouped by the kind of resync that each RESERVE caused."""
     with two_sites(directory, root, _SIZE_BYTES, quorum=True) as sites, ExitStack() as stack:
         sites.copy(PairOut.CREATE)
         sites.control(PairOut.SPLIT)
@@ -30,7 +30,7 @@ def reserve_times(directory: Path, root: Path, count: int) -> dict[str, list[flo
 
 
 async def _reserve_in_turn(sites: Sites, urls: Sequence[str], count: int) -> dict[str, list[float]]:
-    """Twice in a row from each site, so that half of them make the other array's volume the P-VOL first."""
+    """Send RESERVE twice in a row from each site, so that every second RESERVE has to swap P-VOL and S-VOL."""
     times: dict[str, list[float]] = {RESYNC: [], SWAP_RESYNC: []}
     async with AsyncExitStack() as stack:
         session = await stack.enter_async_context(operator(sites.a))

@@ -1,4 +1,4 @@
-"""Two arrays on loopback, as processes, with one pair between them and one volume without a pair at the first."""
+"""Two arrays on loopback for measurements, each with one paired and one unpaired volume."""
 
 import asyncio
 import contextlib
@@ -26,20 +26,20 @@ from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus
 
 PAIRED, SIMPLE = 0, 1
-"""LUNs, and places among the URLs."""
+"""The LUNs of the paired and the unpaired volume, which are also their indexes in ``Server.urls``."""
 _NAMES = {PAIRED: "paired", SIMPLE: "simple"}
 P_VOL, S_VOL = ("a", PAIRED), ("b", PAIRED)
-"""The volumes of the pair: array and LUN."""
+"""The pair's volumes as (site, LUN)."""
 _COPIED = re.compile(r"copied (\d+) regions, (\d+) bytes sent, (\d+) fetched, in ([\d.]+) s")
 _POLL_SECONDS = 0.01
 _PATIENT_POLL_SECONDS = 0.1
-"""A copy is asked about this rarely: the log has its time, and every question slows it down."""
+"""The polling interval during a copy. Polls slow the copy down, and its exact duration comes from the log."""
 _COPY_SECONDS = 600.0
 T = TypeVar("T")
 
 
 class Copied(NamedTuple):
-    """What a copy came to, by the array's log. ``sent_bytes``: over the link, in both directions."""
+    """The statistics of a copy, from the array's log. ``sent_bytes`` counts both directions of the link."""
 
     regions: int
     sent_bytes: int
@@ -48,25 +48,25 @@ class Copied(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Sites:
-    """``a`` is the P-VOL's array. Each call is a session of its own, so that none is idle while clients work."""
+    """Both arrays; ``a`` has the P-VOL. Each call uses a new session, so that no session idles during a measurement."""
 
     a: Server
     b: Server
 
     def volume_file(self) -> Path:
-        """The file of the paired volume at the first array."""
+        """Return the backing file of the paired volume at array A."""
         return _volume_file(self.a.directory, "a", PAIRED)
 
     def status(self) -> PairStatus:
         return self._ask(_status)
 
     def control(self, action: PairOut) -> None:
-        """One verb, at the first array."""
+        """Send one pair control command to array A."""
         out = PairControlOut(action, PairOption.NONE, None, 0, 0)
         self._ask(lambda session: send_pair_control(session, PAIRED, out, b"", STATUS_SECONDS))
 
     def until(self, state: PairState) -> None:
-        """Until the pair is in that state."""
+        """Wait until array A reports ``state``."""
         self._ask(lambda session: until(session, state, _COPY_SECONDS, _PATIENT_POLL_SECONDS))
 
     def until_failover_ready(self) -> None:
@@ -78,7 +78,7 @@ class Sites:
         self._ask(lambda session: wait_until(lambda: is_ready(session), what="the witness as arbiter"))
 
     def copy(self, action: PairOut) -> Copied:
-        """CREATE or RESYNC, to its end."""
+        """Run a CREATE or RESYNC to completion and return its statistics."""
         before = len(self._copies())
         self.control(action)
         self.until(PairState.PAIR)
@@ -100,13 +100,13 @@ class Sites:
 
 
 def operator(array: Server) -> contextlib.AbstractAsyncContextManager[IscsiSession]:
-    """A session that no host has."""
+    """Open a session under the operator's initiator name."""
     return logged_in(array.urls[PAIRED], OPERATOR, bytes.fromhex("00023d000001"))
 
 
 @contextlib.asynccontextmanager
 async def logged_in(url: str, initiator: str, isid: bytes) -> AsyncIterator[IscsiSession]:
-    """A session; what goes wrong in it is a BenchmarkError."""
+    """Open a session with the target of ``url``. A SessionError inside the block becomes a BenchmarkError."""
     unit = Unit.of(url)
     try:
         session = await IscsiSession.connect(unit.host, unit.port, unit.target, initiator, isid)
@@ -119,7 +119,10 @@ async def logged_in(url: str, initiator: str, isid: bytes) -> AsyncIterator[Iscs
 
 
 async def until(session: IscsiSession, state: PairState, seconds: float, poll: float = _POLL_SECONDS) -> None:
-    """Raises BenchmarkError when the pair is not in that state in time, or is in PSUE on its way to PAIR."""
+    """Wait until the pair is in ``state``.
+
+    Raises WaitTimeout after ``seconds``, or BenchmarkError if the pair goes to PSUE while PAIR is expected.
+    """
 
     async def has_reached_state() -> bool:
         current = (await _status(session)).state
@@ -144,11 +147,10 @@ def two_sites(
     full: Collection[tuple[str, int]] = (),
     reads: str = "",
 ) -> Iterator[Sites]:
-    """Arrays of the checkout ``root``, started and linked; with the block they end, and their files go.
+    """Run two linked arrays from checkout ``root``. After the block, stop them and delete their files.
 
-    ``reads``: the pair is stretched, and hosts read it so ("confirmed" or "lease").
-
-    The volumes of ``full`` hold data from end to end, in the page cache and on the disk; the others are sparse.
+    If ``reads`` is "confirmed" or "lease", the pair is stretched and uses that read mode. The volumes in ``full`` are
+    filled with data, flushed and in the page cache; the others are sparse.
     """
     pairs = (
         PairSpec(_NAMES[PAIRED], str(size_bytes), quorum=quorum, stretched=bool(reads), leased=reads == "lease"),
@@ -170,16 +172,16 @@ def two_sites(
 
 @contextlib.contextmanager
 def pair_and_simple(directory: Path, root: Path, size_bytes: int) -> Iterator[Server]:
-    """The first array: a volume in PAIR and one in SMPL, full of data. Its ``relay`` is the S-VOL's array."""
+    """Yield array A with two filled volumes, one in PAIR and one in SMPL. Its ``relay`` is the S-VOL's array."""
     with two_sites(directory, root, size_bytes, full=(P_VOL, ("a", SIMPLE))) as sites:
-        sites.control(PairOut.CREATE)  # what the log says of the copy may be another checkout's wording
+        sites.control(PairOut.CREATE)  # not copy(), because another checkout may log the copy differently
         sites.until(PairState.PAIR)
         yield replace(sites.a, relay=sites.b.pid)
 
 
 @contextlib.contextmanager
 def stretched_pair(directory: Path, root: Path, size_bytes: int, reads: str) -> Iterator[Server]:
-    """The P-VOL's array, and the volume's URLs at both: that of the P-VOL first. Its ``relay`` is the other array."""
+    """Yield the P-VOL's array of a stretched pair. Its URLs are the P-VOL's and the S-VOL's; ``relay`` is the peer."""
     with two_sites(directory, root, size_bytes, full=(P_VOL, S_VOL), reads=reads) as sites:
         sites.control(PairOut.CREATE)
         sites.until(PairState.PAIR)
@@ -188,7 +190,7 @@ def stretched_pair(directory: Path, root: Path, size_bytes: int, reads: str) -> 
 
 
 def fill(file: Path, size_bytes: int) -> None:
-    """With random data, which is on the disk on return: what is measured next shares the disk with nobody."""
+    """Fill ``file`` with random data and flush it, so that writeback does not disturb the next measurement."""
     arrays.write_volume(file, size_bytes)
     with file.open("rb") as volume:
         os.fsync(volume.fileno())
