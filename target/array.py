@@ -1,4 +1,4 @@
-"""The composition root: builds one array out of its configuration, starts it and stops it. [IO]"""
+"""The composition root: builds an array from its configuration, starts it and stops it. [IO]"""
 
 import asyncio
 import logging
@@ -82,9 +82,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("pairvol.array")
 
-DRAIN_TIMEOUT_SECONDS = 5.0  # seconds that the commands of a volume that goes have to end by themselves
-STOP_FLUSH_TIMEOUT_SECONDS = 2.0  # seconds that the other array waits for what the disks here have to say at the end
-START_FLUSH_TIMEOUT_SECONDS = 2.0  # seconds that a start after a crash waits for the same, before it goes on beside it
+DRAIN_TIMEOUT_SECONDS = 5.0  # how long a reload waits for the commands in flight on an LU that it changes or removes
+STOP_FLUSH_TIMEOUT_SECONDS = 2.0  # how long a shutdown waits for the replicas to flush before it closes the link
+START_FLUSH_TIMEOUT_SECONDS = 2.0  # how long a start waits for the flush after a crash, before it continues in parallel
 
 T = TypeVar("T")
 
@@ -94,9 +94,9 @@ def _make_throttle(bytes_per_second: int) -> Throttle:
 
 
 async def _wait_shielded(task: "asyncio.Task[T]", seconds: float) -> T:
-    """Wait for the task, not longer than so many seconds; the task itself goes on. Raises TimeoutError.
+    """Return the task's result, or raise TimeoutError after ``seconds`` without cancelling the task.
 
-    Not by ``wait_for``: from Python 3.12 on that needs a current task, and a command begins without one.
+    ``asyncio.wait_for`` is unsuitable: since Python 3.12 it needs a current task, and a command starts without one.
     """
     shielded = asyncio.shield(task)
     try:
@@ -110,7 +110,10 @@ async def _wait_shielded(task: "asyncio.Task[T]", seconds: float) -> T:
 
 
 def _may_have_lost_writes(replica: Replica) -> bool:
-    """True until it is known whether this half has lost what it acknowledged before a crash, and the other one has."""
+    """Return True if the replica is in PSUE and its first flush after a crash has not yet completed.
+
+    Until that flush, acknowledged writes may turn out to be lost locally and to exist only on the peer.
+    """
     volume = replica.volume
     return replica.state is PairState.PSUE and isinstance(volume, FileVolume) and volume.needs_first_flush
 
@@ -124,10 +127,10 @@ class StagedVolume(NamedTuple):
 
 
 class Array:
-    """One storage array: volumes, pairs, the link to the other array, and the iSCSI portals.
+    """One storage array: its volumes, its pairs, the replication link and the iSCSI portals.
 
-    ``start`` opens everything and raises UserError; ``stop`` closes everything. ``urls`` lists the LUNs once started,
-    ``other`` is what it knows of the array with the other halves.
+    After :meth:`start`, ``urls`` lists the URL of each LUN at each portal. ``peer`` is None unless the configuration
+    has a ``[remote_copy]`` section.
     """
 
     def __init__(self, config: ArrayConfig) -> None:
@@ -139,7 +142,7 @@ class Array:
         self._backends = Backends()
         self._bitmaps: dict[str, BitmapFile] = {}
         self.reloading_pairs: frozenset[str] = frozenset()
-        """Names the pairs that a reload is changing: they are busy, and none of them is created meanwhile."""
+        """The names of the pairs that a reload is changing. They report busy, so that they cannot be created."""
         self._store: MetadataStore | None = None
         self._lun_identity_store: LunIdentityStore | None = None
         self.peer: Peer | None = None
@@ -156,21 +159,25 @@ class Array:
         self.urls: list[str] = []
 
     async def start(self) -> None:
-        """Volumes first, the portals last: nobody is served by half an array."""
+        """Open the state directory and volumes, start the pairs and the link, and then listen on the portals.
+
+        The portals come last, so that no host reaches a partly started array. On failure, closes everything again and
+        raises UserError, or VolumeError or OSError for an I/O error.
+        """
         config = self._config
         try:
-            access = load_access_rules(config.access, config.discovery)  # before a file is made
+            access = load_access_rules(config.access, config.discovery)  # validate before any file is created
             self._access.rules, self._access.discovery = access
             security = None if config.remote_copy is None else load_link_security(config.remote_copy)
             self._open_state()
-            config = self._config  # which has a name now
+            config = self._config  # now includes the serial number and IQN
             self._server.target_iqn = config.iqn
             self._server.fault_timer = asyncio.get_running_loop().call_later if config.allow_faults else None
             assert self._store is not None
             self._stored_pairs = self._store.load_known_pairs()
-            check_stored_pairs(config, self._stored_pairs)  # before a file is touched
+            check_stored_pairs(config, self._stored_pairs)  # validate before any volume is opened
             if config.broker is not None:
-                from target.event_bus import EventBus  # its library takes a sixth of the start of an array
+                from target.event_bus import EventBus  # imported lazily: aiomqtt is a sixth of the startup time
 
                 self._events = EventBus(config.broker, config.serial)
                 self._events.start()
@@ -199,7 +206,7 @@ class Array:
             raise
 
     def _open_state(self) -> None:
-        """The array has its name from here on, and its state directory for itself."""
+        """Lock the state directory, open the metadata store, and determine the array's serial number and IQN."""
         config, path = self._config, self._state_dir
         if path is not None:
             self._state = StateDirectory(path)
@@ -210,7 +217,7 @@ class Array:
                 each for group in all_portal_groups(config.portals, config.portal_groups) for each in group.portals
             ]
             serial = serial_from_portals(portals) if path is None else generate_serial()
-        # A number that nobody has given is only for an array that has none yet.
+        # A default serial number is used only if the store does not have one yet.
         self._store = MetadataStore(path and path / "metadata.sqlite", serial, given=bool(config.serial))
         serial = self._store.serial
         self._config = replace(config, serial=serial, iqn=config.iqn or default_iqn(serial))
@@ -235,14 +242,14 @@ class Array:
         self._attach_unit(unit, config, medium)
 
     def _attach_unit(self, unit: LogicalUnit, config: VolumeConfig, medium: str) -> None:
-        """The last step before it serves. ``medium`` is the identity of the volume."""
+        """Connect the LU to its persisted SANITIZE state and its Ceph gateway, as the last step before it serves."""
         self._sanitize_store.attach(unit, config.name, medium, config.file or config.remote_url)
         self._backends.attach(unit, self._volumes[config.name], self._server)
 
     def _make_unit(self, config: VolumeConfig, stored: BackingStore, medium: str) -> LogicalUnit:
-        """Without a pair. ``medium`` is the identity of the volume."""
+        """Create an unpaired logical unit on a backing store, and restore its persistent reservations."""
         assert self._store is not None
-        # What is in memory, or without a state directory, is not kept, and an initiator that wants it kept is told so.
+        # APTPL needs a persistent volume and a state directory. Without a reservation store, the LU rejects APTPL.
         kept = persistent_volume_id(stored) and self._state_dir is not None
         notes = VolumeReservationStore(self._store, medium)
         unit = LogicalUnit(
@@ -259,7 +266,7 @@ class Array:
         return unit
 
     def _attach_pair(self, unit: LogicalUnit, config: VolumeConfig, pair: PairConfig) -> None:
-        """The unit's volume is half of a pair from now on."""
+        """Create the pair's local replica on the LU's volume, and route the LU's I/O and reservations through it."""
         assert self.peer is not None
         replica, control, reservations = self._make_pair(unit, config, pair)
         set_paired(replica.volume, True)
@@ -271,7 +278,7 @@ class Array:
         self.peer.add(control)
 
     def detach_pair(self, unit: LogicalUnit, pair: PairConfig) -> None:
-        """The reverse, when nobody uses its half any more."""
+        """Detach a pair from its LU, which then serves the plain volume. The replica must no longer be in use."""
         assert self.peer is not None
         volume = self.peer.remove(pair.name).replica.volume
         set_paired(volume, False)
@@ -297,7 +304,7 @@ class Array:
         return base_directory(self._config) / file
 
     def _paired_files(self) -> dict[str, Path]:
-        """By the names of the pairs."""
+        """Return the path of each file-backed replica, by pair name."""
         files = {volume.name: volume.file for volume in self._config.volumes}
         return {
             pair.name: self._resolve_path(file)
@@ -306,7 +313,7 @@ class Array:
         }
 
     def _check_paired_file(self, config: VolumeConfig, pair: PairConfig, record: PairRecord) -> None:
-        """A new, empty file in the place of a paired volume would pass for its data."""
+        """Raise UserError if a replica's file is missing or truncated, because new zeros would pass for its data."""
         if (
             config.file is not None
             and record.state is not PairState.SMPL
@@ -321,15 +328,18 @@ class Array:
             self._check_not_truncated(self._resolve_path(config.file), pair, record)
 
     def _check_not_truncated(self, path: Path, pair: PairConfig, record: PairRecord) -> None:
-        """What a file has lost reads as zeros once somebody has made it longer again: it is not believed then."""
+        """Raise UserError if a replica's file is shorter than recorded, and mark the replica as rolled back.
+
+        The flag is persisted, because the lost part would read as zeros if the file were extended again.
+        """
         assert self._store is not None
         was = self._stored_pairs.get(pair.name)
         if was is None or not path.is_file():
             return
         size, whole = path.stat().st_size, was.parameters.size_bytes
         if not 0 < size < whole or read_volume_id(path) not in (None, was.parameters.volume):
-            return  # an empty one is made anew, with another identity; another pair's is refused for what it is
-        if pair.name not in self._changed_offline:  # else it is known how the whole one was left
+            return  # an empty file gets a new volume ID; another pair's file is rejected later
+        if pair.name not in self._changed_offline:  # otherwise the offline-change record covers it
             self._store.save_pair_parameters(pair.name, was.parameters, self._mark_rolled_back(record).rolled_back)
         raise UserError(
             f"volume file {path}: it has {size} bytes, but pair {pair.name} was made with {whole}: the rest of its data"
@@ -367,7 +377,7 @@ class Array:
         new_from = first_new_region(self._stored_pairs.get(pair.name), terms, p_vol=p_vol)
         if not file.load(bitmap, paired=paired, new_from=new_from) and paired:
             log.warning("pair %s: its bitmap is missing, so every region counts as different", pair.name)
-        self._store.save_pair_parameters(pair.name, terms, record.rolled_back)  # not before the marks on what is new
+        self._store.save_pair_parameters(pair.name, terms, record.rolled_back)  # only after the added regions are dirty
         marks = DirtyRegions(bitmap, file)
         name = pair.group if pair.group in consistency_groups(self._config.pairs) else ""
         group = self.peer.find_group(name)
@@ -400,7 +410,11 @@ class Array:
     def _verify_backing_store(
         self, config: VolumeConfig, pair: PairConfig, volume: Volume, record: PairRecord
     ) -> tuple[PairRecord, PairParameters]:
-        """With another file than the pair was made with, its half is as good as one with an earlier state."""
+        """Return the pair's record and current parameters. Raises UserError if the backing store cannot be used.
+
+        If the backing store was replaced, or was modified while the array was stopped, the returned record marks the
+        local replica as rolled back.
+        """
         assert self._store is not None and self._config.remote_copy is not None
         kind = volume.size_bytes, volume.block_length, config.quorum
         identity = persistent_volume_id(volume)
@@ -422,7 +436,7 @@ class Array:
         return replace(record, rolled_back=tuple(sorted({*record.rolled_back, self._config.serial})))
 
     def _select_throttle(self, copy_rate: int | None) -> Throttle:
-        """None: what all pairs without a rate of their own share."""
+        """Return a new throttle for ``copy_rate`` bytes per second, or the array's shared throttle if it is None."""
         return self._shared_throttle if copy_rate is None else _make_throttle(copy_rate)
 
     async def _start_portals(self) -> None:
@@ -443,14 +457,12 @@ class Array:
                 self.urls += [f"iscsi://{bound}/{config.iqn}/{lun}" for lun in sorted(self.units)]
 
     def report(self, nexus: ITNexus) -> ArrayReport:
-        """What it tells this nexus of itself."""
+        """Return the array's status report, limited to the LUs and sessions that ``nexus`` may see."""
         assert self.portal is not None
         config, troubles = self._config, () if self.peer is None else self.peer.list_problems()
         return build_array_report(
             config, base_directory(config), self._started_at, self._server, self.portal, troubles, nexus
         )
-
-    # Operations for target.reload
 
     @property
     def config(self) -> ArrayConfig:
@@ -542,14 +554,14 @@ class Array:
         await self._served_files.record(config.volumes)
 
     async def remove_volume(self, config: VolumeConfig) -> None:
-        """Its commands end by themselves, and are answered, or are aborted; then it is closed."""
+        """Stop serving a volume and close it. Commands in flight are aborted after ``DRAIN_TIMEOUT_SECONDS``."""
         unit = self.units.pop(config.lun)
         self._server.on_inventory_changed(config.lun)
         try:
             if not await self.try_drain(unit):
                 await self._server.abort_all(unit)
             await self._sanitize_store.detach(unit)
-        except asyncio.CancelledError:  # the array stops: it closes this one as it does the others
+        except asyncio.CancelledError:  # the array is stopping; put the LU back so that stop() closes it
             self.units[config.lun] = unit
             raise
         volume = self._volumes.pop(config.name)
@@ -561,7 +573,7 @@ class Array:
         log.info("volume %s is gone: LUN %d", config.name, config.lun)
 
     async def try_drain(self, unit: LogicalUnit) -> bool:
-        """True when the commands that it has now have ended, False if they take too long."""
+        """Wait for the commands in flight on ``unit``. Return False if that exceeds ``DRAIN_TIMEOUT_SECONDS``."""
         try:
             async with asyncio.timeout(DRAIN_TIMEOUT_SECONDS):
                 await self._server.drain(unit)
@@ -570,21 +582,22 @@ class Array:
         return True
 
     async def stop(self, *, gracefully: bool = False) -> None:
-        """Portals first: what was acknowledged is in the volumes when they close.
+        """Stop the portals, then the link, and then close the volumes and the state directory.
 
-        ``gracefully``: initiators are asked to log out, and have a second for it.
+        The portals stop first, so that every acknowledged write is in the volumes when they close. With ``gracefully``,
+        initiators get a logout request and one second to comply.
         """
         if self.portal is not None:
             await self.portal.stop(gracefully=gracefully)
         for unit in self.units.values():
             await self._sanitize_store.detach(unit)
         if self.peer is not None:
-            # While there is a link: should a disk fail now, the other array hears of it.
+            # Flush while the link is still up, so that the peer learns of any disk failure.
             await flush_all([replica.flush for replica in self._replicas()], STOP_FLUSH_TIMEOUT_SECONDS)
             stopping = asyncio.create_task(self.peer.stop())
             while not stopping.done() and not any(map(is_stalled, self._volumes.values())):
                 await asyncio.wait([stopping], timeout=STOP_FLUSH_TIMEOUT_SECONDS)
-            if stopping.done():  # else it ends with what waits for the disk
+            if stopping.done():  # otherwise it is blocked on stalled disk I/O
                 stopping.result()
         if self._events is not None:
             await self._events.stop()
@@ -608,9 +621,9 @@ class Array:
             self._state.close()
 
     async def _flush_after_crash(self) -> None:
-        """An array that was killed has left writes to the kernel.
+        """Flush the writes that a crashed process left in the page cache.
 
-        If a disk cannot keep them its half of a pair is bad, and both arrays have to know before it is copied from.
+        If the flush fails, the replica has lost writes, and both arrays must know that before a resync copies from it.
         """
         replicas = {replica.identity.volume_name: replica for replica in self._replicas()}
         due = [

@@ -1,4 +1,4 @@
-"""The array at the other end of the remote-copy link, and the pairs that both have. [IO]"""
+"""The peer array: owns the replication link and dispatches its events and frames to the pairs. [IO]"""
 
 import asyncio
 import logging
@@ -28,8 +28,11 @@ log = logging.getLogger("pairvol.array")
 
 
 class Peer:
-    """``controls`` has this array's half of each pair, by the pair's name; ``ports`` are its own target port groups,
-    and ``other_ports`` what is known of the other array's."""
+    """This array's connection to its peer, and the pairs that are replicated over it.
+
+    ``controls`` maps each pair's name to the controller of its local replica. The constructor takes the local ALUA
+    target port groups and the local copy of the peer's, which it keeps up to date.
+    """
 
     def __init__(
         self,
@@ -47,7 +50,7 @@ class Peer:
         self._store = store
         self._peer_identity = store.load_peer_identity(config.peer_serial)
         self._peer_pairs: Mapping[str, AdvertisedPair] | None = None
-        """What it has; None while the link is down, or the pairs have yet to hear that it is up."""
+        """The pairs that the peer advertises, by name; None while the link is down or before the handshakes start."""
         self._handshake_task: asyncio.Task[None] | None = None
         self.link = LinkTransport(
             Hello(serial, config.peer_serial, (), identity=store.identity),
@@ -92,7 +95,7 @@ class Peer:
         return list({id(control.group): control.group for control in self.controls.values()}.values())
 
     def list_problems(self) -> Iterator[str]:
-        """What keeps the halves here from theirs, or from their witness, in sentences for an operator."""
+        """Yield a message for the operator about each problem with the link, the pairs or the witness."""
         peer = self._config.peer_serial
         if not self.link.is_up:
             yield f"no link to array {peer}: {self.link.down_reason or 'it has not connected yet'}"
@@ -104,21 +107,21 @@ class Peer:
         yield from self._failover.list_problems(peer)
 
     def find_group(self, name: str) -> PairGroup | None:
-        """The one that has the pairs of this consistency group, if there are any yet; None for a pair alone, ""."""
+        """Return the consistency group ``name``, or None if it has no pairs yet or ``name`` is "" (a single pair)."""
         return next((control.group for control in self.controls.values() if name and control.group.name == name), None)
 
     def add(self, control: PairControl) -> None:
-        """It is not offered before :meth:`offer`."""
+        """Register a pair. A connected peer does not learn of it until :meth:`advertise` is called."""
         self.controls[control.replica.identity.name] = self._by_ldev[control.replica.identity.ldev] = control
 
     def remove(self, name: str) -> PairControl:
-        """Without a word to the other array; see :meth:`offer`."""
+        """Unregister a pair and return its controller. Call :meth:`advertise` afterwards to notify the peer."""
         control = self.controls.pop(name)
         del self._by_ldev[control.replica.identity.ldev]
         return control
 
     def advertise(self, changed: Collection[str]) -> None:
-        """These pairs have come, gone or changed here: the other array hears so, and those that are there meet anew."""
+        """Notify the peer that these pairs were added, removed or changed, and repeat their groups' handshakes."""
         self.link.advertise_pairs(changed)
         if self._peer_pairs is not None:
             for group in self._groups_containing(changed):
@@ -132,17 +135,17 @@ class Peer:
         await self._failover.watch(self.groups, self._config.peer_serial)
 
     async def _confirm_epochs(self) -> bool:
-        """See ``WitnessRegisters``."""
+        """Return True if the link is up and the peer confirms the epoch of every failover-ready replica."""
         return self._peer_pairs is not None and all(
             [await replica.confirm_epoch() for replica in self.replicas if replica.is_failover_ready]
         )
 
     async def start(self) -> None:
-        """Listen, or dial; raises UserError."""
+        """Start the replication link, by listening or by connecting in the background. Raises UserError."""
         await self.link.start(self._config.listen, self._config.peer)
 
     async def stop(self) -> None:
-        """First what still needs the link, then the link, then what the pairs have under way."""
+        """Stop the tasks that need the link, then the link, and then the pairs' operations in flight."""
         await self._generations.stop()
         await self._failover.stop(self.groups)
         await self.link.stop()
@@ -154,7 +157,10 @@ class Peer:
             await asyncio.gather(self._handshake_task, return_exceptions=True)
 
     def _expected_identity(self) -> str | None:
-        """What the other array must have: that of the one which the pairs here were made with."""
+        """Return the identity that the peer must present, or None if any is acceptable.
+
+        While a pair exists or is in doubt, only the array with which it was created is accepted.
+        """
         paired = any(replica.role is not PairRole.SMPL or replica.is_in_doubt for replica in self.replicas)
         return self._peer_identity if paired else None
 
@@ -167,14 +173,21 @@ class Peer:
             self._start_handshakes(hello)
 
     async def _connect_new_peer(self, hello: Hello) -> None:
-        """Durable first: after a vote and a crash, another one by this serial number would pass for this one."""
+        """Persist the identity of a new peer, and then start the handshakes.
+
+        In the other order, a crash after a pair change was prepared would let a different array with the same serial
+        number pass for this peer.
+        """
         await self._store.save_peer_identity(hello.serial, hello.identity)
         self._generations.reset_peer()
         self._peer_identity, self._handshake_task = hello.identity, None
         self._start_handshakes(hello)
 
     async def _connect_after_rollback(self, hello: Hello, serials: frozenset[str]) -> None:
-        """Durable first: at the next meeting the counts look right again."""
+        """Persist that the arrays in ``serials`` were rolled back, and then start the handshakes.
+
+        The flag must be durable first, because the generation numbers will look consistent at the next connection.
+        """
         replicas = [replica for replica in self.replicas if replica.role is not PairRole.SMPL]
         if replicas:
             log.error(
@@ -198,7 +211,7 @@ class Peer:
         self._generations.on_link_up(hello)
 
     async def _restart_handshakes(self, changed: Collection[str]) -> None:
-        """The other array has changed these pairs: to their groups the link was down, and is up."""
+        """Simulate a link loss and a reconnection for the groups of the pairs that the peer has changed."""
         groups = self._groups_containing(changed)
         controls = [control for control in self.controls.values() if control.group in groups]
         await asyncio.gather(*(control.on_link_down("the other array has changed it") for control in controls))
@@ -208,7 +221,7 @@ class Peer:
                 group.on_link_up(self._peer_pairs)
 
     async def _on_link_down(self, reason: str) -> None:
-        if self._handshake_task is not None:  # the pairs hear of the link before they hear of its loss
+        if self._handshake_task is not None:  # deliver link-up to the pairs before link-down
             await asyncio.wait([self._handshake_task])
             self._handshake_task = None
         self._peer_pairs = None
