@@ -229,8 +229,8 @@ class Array:
         if pair is not None:
             self._check_paired_file(config, pair, self._store.load_pair(pair.name))
         volume = self._volumes[config.name] = await self._open_volume(config, self._config)
-        medium = get_volume_id(volume)
-        unit = self.units[config.lun] = self._make_unit(config, volume, medium)
+        volume_id = get_volume_id(volume)
+        unit = self.units[config.lun] = self._make_unit(config, volume, volume_id)
         if pair is not None:
             if unit.reservation.persistent.registrations:
                 log.warning(
@@ -239,30 +239,30 @@ class Array:
                     config.name,
                 )
             self._attach_pair(unit, config, pair)
-        self._attach_unit(unit, config, medium)
+        self._attach_unit(unit, config, volume_id)
 
-    def _attach_unit(self, unit: LogicalUnit, config: VolumeConfig, medium: str) -> None:
+    def _attach_unit(self, unit: LogicalUnit, config: VolumeConfig, volume_id: str) -> None:
         """Connect the LU to its persisted SANITIZE state and its Ceph gateway, as the last step before it serves."""
-        self._sanitize_store.attach(unit, config.name, medium, config.file or config.remote_url)
+        self._sanitize_store.attach(unit, config.name, volume_id, config.file or config.remote_url)
         self._backends.attach(unit, self._volumes[config.name], self._server)
 
-    def _make_unit(self, config: VolumeConfig, stored: BackingStore, medium: str) -> LogicalUnit:
+    def _make_unit(self, config: VolumeConfig, stored: BackingStore, volume_id: str) -> LogicalUnit:
         """Create an unpaired logical unit on a backing store, and restore its persistent reservations."""
         assert self._store is not None
         # APTPL needs a persistent volume and a state directory. Without a reservation store, the LU rejects APTPL.
-        kept = persistent_volume_id(stored) and self._state_dir is not None
-        notes = VolumeReservationStore(self._store, medium)
+        is_persistent = persistent_volume_id(stored) and self._state_dir is not None
+        reservation_store = VolumeReservationStore(self._store, volume_id)
         unit = LogicalUnit(
             config.lun,
             self._backends.wrap_volume(config.name, stored, encrypted=config.encrypted),
-            UnitIdentity(self._store.wwid_for(medium)),
-            reservation_store=notes if kept else None,
+            UnitIdentity(self._store.wwid_for(volume_id)),
+            reservation_store=reservation_store if is_persistent else None,
             write_protected=config.write_protected,
             removable=config.removable,
             thin=config.thin,
             physical_block_length=config.physical_block_length,
         )
-        unit.reservation.apply(notes.load())
+        unit.reservation.apply(reservation_store.load())
         return unit
 
     def _attach_pair(self, unit: LogicalUnit, config: VolumeConfig, pair: PairConfig) -> None:
@@ -333,25 +333,25 @@ class Array:
         The flag is persisted, because the lost part would read as zeros if the file were extended again.
         """
         assert self._store is not None
-        was = self._stored_pairs.get(pair.name)
-        if was is None or not path.is_file():
+        stored = self._stored_pairs.get(pair.name)
+        if stored is None or not path.is_file():
             return
-        size, whole = path.stat().st_size, was.parameters.size_bytes
-        if not 0 < size < whole or read_volume_id(path) not in (None, was.parameters.volume):
+        size, expected = path.stat().st_size, stored.parameters.size_bytes
+        if not 0 < size < expected or read_volume_id(path) not in (None, stored.parameters.volume):
             return  # an empty file gets a new volume ID; another pair's file is rejected later
         if pair.name not in self._changed_offline:  # otherwise the offline-change record covers it
-            self._store.save_pair_parameters(pair.name, was.parameters, self._mark_rolled_back(record).rolled_back)
+            self._store.save_pair_parameters(pair.name, stored.parameters, self._mark_rolled_back(record).rolled_back)
         raise UserError(
-            f"volume file {path}: it has {size} bytes, but pair {pair.name} was made with {whole}: the rest of its data"
+            f"volume file {path}: it has {size} bytes, but pair {pair.name} was made with {expected}: the rest of its data"
             " is lost. Restore the whole file, or have all of it copied from the other array:"
-            f" truncate -s {whole} {path}; it then serves nobody until an operator names the good side"
+            f" truncate -s {expected} {path}; it then serves nobody until an operator names the good side"
             " (pairctl status says how)"
         )
 
     def _make_pair(
         self, unit: LogicalUnit, config: VolumeConfig, pair: PairConfig
     ) -> tuple[Replica, PairControl, PairReservations]:
-        volume, disk = self._volumes[config.name], unit.identity.serial
+        volume, wwid = self._volumes[config.name], unit.identity.serial
         remote_copy = self._config.remote_copy
         assert self._store and self._state_dir and self.peer and remote_copy
         identity = PairIdentity(
@@ -363,22 +363,23 @@ class Array:
             config.ldev,
             config.quorum,
             pair.fence,
-            disk,
+            wwid,
             pair.is_stretched,
             pair.uses_read_lease,
         )
         bitmap = DirtyBitmap(volume.size_bytes)
         file = BitmapFile(self._state_dir / f"{pair.name}.bitmap")
         self._bitmaps[pair.name] = file
-        record = reset_if_other_volume(self._store.load_pair(pair.name), self._config.serial, disk)
-        record, terms = self._verify_backing_store(config, pair, volume, record)
+        record = reset_if_other_volume(self._store.load_pair(pair.name), self._config.serial, wwid)
+        record, parameters = self._verify_backing_store(config, pair, volume, record)
         paired = record.state is not PairState.SMPL
         p_vol = record.committed.role_at(self._config.serial) is PairRole.P_VOL
-        new_from = first_new_region(self._stored_pairs.get(pair.name), terms, p_vol=p_vol)
+        new_from = first_new_region(self._stored_pairs.get(pair.name), parameters, p_vol=p_vol)
         if not file.load(bitmap, paired=paired, new_from=new_from) and paired:
             log.warning("pair %s: its bitmap is missing, so every region counts as different", pair.name)
-        self._store.save_pair_parameters(pair.name, terms, record.rolled_back)  # only after the added regions are dirty
-        marks = DirtyRegions(bitmap, file)
+        # Save the new size only after the added regions are marked dirty.
+        self._store.save_pair_parameters(pair.name, parameters, record.rolled_back)
+        dirty_regions = DirtyRegions(bitmap, file)
         name = pair.group if pair.group in consistency_groups(self._config.pairs) else ""
         group = self.peer.find_group(name)
         if group is None:
@@ -397,7 +398,7 @@ class Array:
             identity,
             volume,
             record,
-            marks,
+            dirty_regions,
             group.replicas,
             self.peer.link,
             hooks,
@@ -418,19 +419,19 @@ class Array:
         assert self._store is not None and self._config.remote_copy is not None
         kind = volume.size_bytes, volume.block_length, config.quorum
         identity = persistent_volume_id(volume)
-        terms = PairParameters(identity, config.name, *kind, pair.group, self._config.remote_copy.peer_serial)
-        foreign = is_volume_replaced(self._config, pair, terms, self._stored_pairs)
-        if foreign or pair.name in self._changed_offline:
+        parameters = PairParameters(identity, config.name, *kind, pair.group, self._config.remote_copy.peer_serial)
+        is_replaced = is_volume_replaced(self._config, pair, parameters, self._stored_pairs)
+        if is_replaced or pair.name in self._changed_offline:
             record = self._mark_rolled_back(record)
             log.error(
                 "pair %s: %s %s: it serves nobody until an operator names the good side (pairctl status says how)",
                 pair.name,
                 config.remote_url or self._resolve_path(config.file or ""),
                 "is another file than it was made with, or a copy"
-                if foreign
+                if is_replaced
                 else "is not as this array left it, but from a backup, or written by somebody else",
             )
-        return record, terms
+        return record, parameters
 
     def _mark_rolled_back(self, record: PairRecord) -> PairRecord:
         return replace(record, rolled_back=tuple(sorted({*record.rolled_back, self._config.serial})))
@@ -459,9 +460,9 @@ class Array:
     def report(self, nexus: ITNexus) -> ArrayReport:
         """Return the array's status report, limited to the LUs and sessions that ``nexus`` may see."""
         assert self.portal is not None
-        config, troubles = self._config, () if self.peer is None else self.peer.list_problems()
+        config, problems = self._config, () if self.peer is None else self.peer.list_problems()
         return build_array_report(
-            config, base_directory(config), self._started_at, self._server, self.portal, troubles, nexus
+            config, base_directory(config), self._started_at, self._server, self.portal, problems, nexus
         )
 
     @property
@@ -609,8 +610,8 @@ class Array:
                 self._paired_files(),
                 (replica for replica in self._replicas() if replica.role is not PairRole.SMPL),
             )
-            whole = (replica.identity.name for replica in replicas if replica.identity.volume_name in closed)
-            await self._offline_changes.record({name: files[name] for name in whole if name in files})
+            clean = (replica.identity.name for replica in replicas if replica.identity.volume_name in closed)
+            await self._offline_changes.record({name: files[name] for name in clean if name in files})
         for bitmap in self._bitmaps.values():
             bitmap.close()
         if self._lun_identity_store is not None:
@@ -626,12 +627,12 @@ class Array:
         If the flush fails, the replica has lost writes, and both arrays must know that before a resync copies from it.
         """
         replicas = {replica.identity.volume_name: replica for replica in self._replicas()}
-        due = [
+        flushes = [
             replicas.get(name, volume).flush
             for name, volume in self._volumes.items()
             if isinstance(volume, FileVolume) and (volume.needs_first_flush or volume.has_lost_writes)
         ]
-        await flush_all(due, START_FLUSH_TIMEOUT_SECONDS)
+        await flush_all(flushes, START_FLUSH_TIMEOUT_SECONDS)
 
     def _replicas(self) -> list[Replica]:
         return [] if self.peer is None else self.peer.replicas

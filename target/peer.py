@@ -41,7 +41,7 @@ class Peer:
         store: MetadataStore,
         security: LinkSecurity,
         ports: TargetPortGroups,
-        other_ports: TargetPortGroups,
+        peer_ports: TargetPortGroups,
         witness: KeyValueStore | None = None,
     ) -> None:
         self.controls: dict[str, PairControl] = {}
@@ -67,7 +67,7 @@ class Peer:
             tls=security.tls,
         )
         self._generations = GenerationExchange(store, (serial, config.peer_serial), self.link, asyncio.sleep)
-        self._alua_sync = AluaSync(ports, other_ports, self.link.send)
+        self._alua_sync = AluaSync(ports, peer_ports, self.link.send)
         registers = WitnessRegisters(
             witness or NoWitness(),
             store,
@@ -100,8 +100,8 @@ class Peer:
         if not self.link.is_up:
             yield f"no link to array {peer}: {self.link.down_reason or 'it has not connected yet'}"
         elif self._peer_pairs is not None and (missing := self.controls.keys() - self._peer_pairs.keys()):
-            spare = ", ".join(sorted(self._peer_pairs.keys() - self.controls.keys()))
-            instead = f", but {spare}: a pair has the same name at both arrays" if spare else ""
+            unmatched = ", ".join(sorted(self._peer_pairs.keys() - self.controls.keys()))
+            instead = f", but {unmatched}: a pair has the same name at both arrays" if unmatched else ""
             yield f"array {peer} has no pair {', '.join(sorted(missing))}{instead}"
         yield from (f"{', '.join(group.replicas)}: {group.problem}" for group in self.groups if group.problem)
         yield from self._failover.list_problems(peer)
@@ -167,8 +167,8 @@ class Peer:
     def _on_link_up(self, hello: Hello) -> None:
         if hello.identity != self._peer_identity:
             self._handshake_task = asyncio.create_task(self._connect_new_peer(hello))
-        elif turned_back := self._generations.detect_rollback(hello):
-            self._handshake_task = asyncio.create_task(self._connect_after_rollback(hello, turned_back))
+        elif rolled_back := self._generations.detect_rollback(hello):
+            self._handshake_task = asyncio.create_task(self._connect_after_rollback(hello, rolled_back))
         else:
             self._start_handshakes(hello)
 
@@ -203,7 +203,7 @@ class Peer:
         self._start_handshakes(hello)
 
     def _start_handshakes(self, hello: Hello) -> None:
-        self._peer_pairs = {offer.name: offer for offer in hello.pairs}
+        self._peer_pairs = {pair.name: pair for pair in hello.pairs}
         for group in self.groups:
             group.on_link_up(self._peer_pairs)
         self._alua_sync.send_states()
@@ -247,8 +247,8 @@ class Peer:
         elif frame.type is FrameType.GENERATION:
             await self._generations.receive(frame)
         elif frame.type is FrameType.PAIRS:
-            offers, changed = decode_pairs(frame.payload)
-            self._peer_pairs = {offer.name: offer for offer in offers}
+            advertised, changed = decode_pairs(frame.payload)
+            self._peer_pairs = {pair.name: pair for pair in advertised}
             self._handshake_task = asyncio.create_task(self._restart_handshakes(changed))
         elif control := self._by_ldev.get(frame.pair):
             await control.receive(frame)
