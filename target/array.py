@@ -234,8 +234,8 @@ class Array:
         if pair is not None:
             if unit.reservation.persistent.registrations:
                 log.warning(
-                    "volume %s: the persistent reservations that it had by itself do not hold while it belongs to a"
-                    " pair",
+                    "volume %s: the persistent reservations from before the volume was paired are not enforced while"
+                    " it belongs to a pair",
                     config.name,
                 )
             self._attach_pair(unit, config, pair)
@@ -320,9 +320,9 @@ class Array:
             and not self._resolve_path(config.file).exists()
         ):
             raise UserError(
-                f"volume file {self._resolve_path(config.file)} is missing, but pair {pair.name} is {record.state.name}:"
-                " restore it. If it is lost: pairctl delete --force at the other array, start here with an empty state"
-                " directory, create the pair anew from the other side"
+                f"volume file {self._resolve_path(config.file)} is missing, but pair {pair.name} is"
+                f" {record.state.name}: restore it. If the file is lost, run pairctl delete --force on the peer, start"
+                " this array with an empty state directory, and create the pair again from the peer"
             )
         if config.file is not None:
             self._check_not_truncated(self._resolve_path(config.file), pair, record)
@@ -342,10 +342,10 @@ class Array:
         if pair.name not in self._changed_offline:  # otherwise the offline-change record covers it
             self._store.save_pair_parameters(pair.name, stored.parameters, self._mark_rolled_back(record).rolled_back)
         raise UserError(
-            f"volume file {path}: it has {size} bytes, but pair {pair.name} was made with {expected}: the rest of its data"
-            " is lost. Restore the whole file, or have all of it copied from the other array:"
-            f" truncate -s {expected} {path}; it then serves nobody until an operator names the good side"
-            " (pairctl status says how)"
+            f"volume file {path}: it has {size} bytes, but pair {pair.name} was created with {expected}: the rest of"
+            " its data is lost. Restore the complete file, or prepare a full resync from the peer with"
+            f" truncate -s {expected} {path}; the replica then rejects host I/O until you choose the resync source"
+            " (see pairctl status)"
         )
 
     def _make_pair(
@@ -376,7 +376,7 @@ class Array:
         p_vol = record.committed.role_at(self._config.serial) is PairRole.P_VOL
         new_from = first_new_region(self._stored_pairs.get(pair.name), parameters, p_vol=p_vol)
         if not file.load(bitmap, paired=paired, new_from=new_from) and paired:
-            log.warning("pair %s: its bitmap is missing, so every region counts as different", pair.name)
+            log.warning("pair %s: dirty bitmap is missing; the next resync copies the whole volume", pair.name)
         # Save the new size only after the added regions are marked dirty.
         self._store.save_pair_parameters(pair.name, parameters, record.rolled_back)
         dirty_regions = DirtyRegions(bitmap, file)
@@ -424,12 +424,12 @@ class Array:
         if is_replaced or pair.name in self._changed_offline:
             record = self._mark_rolled_back(record)
             log.error(
-                "pair %s: %s %s: it serves nobody until an operator names the good side (pairctl status says how)",
+                "pair %s: %s %s; the replica rejects host I/O until you choose the resync source (see pairctl status)",
                 pair.name,
                 config.remote_url or self._resolve_path(config.file or ""),
-                "is another file than it was made with, or a copy"
+                "is a copy or a different file, not the one that the pair was created with"
                 if is_replaced
-                else "is not as this array left it, but from a backup, or written by somebody else",
+                else "was modified or restored from a backup while the array was stopped",
             )
         return record, parameters
 
@@ -519,7 +519,7 @@ class Array:
         self._attach_unit(unit, config, volume_id)
         self._sanitize_store.resume(unit)
         self._server.on_inventory_changed(config.lun)
-        log.info("volume %s is there: LUN %d", config.name, config.lun)
+        log.info("volume %s: added as LUN %d", config.name, config.lun)
 
     def attach_pairs(self, pairs: Sequence[PairConfig], units: Mapping[str, LogicalUnit]) -> None:
         """Attach all of ``pairs`` to their ``units`` (by volume name), or none. Raises UserError."""
@@ -569,9 +569,9 @@ class Array:
         try:
             await volume.close()
         except VolumeError as error:
-            log.error("volume %s at its removal: %s", config.name, error)
+            log.error("volume %s: close failed during removal: %s", config.name, error)
         self._backends.on_closed(volume)
-        log.info("volume %s is gone: LUN %d", config.name, config.lun)
+        log.info("volume %s: removed from LUN %d", config.name, config.lun)
 
     async def try_drain(self, unit: LogicalUnit) -> bool:
         """Wait for the commands in flight on ``unit``. Return False if that exceeds ``DRAIN_TIMEOUT_SECONDS``."""

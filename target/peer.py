@@ -101,7 +101,7 @@ class Peer:
             yield f"no link to array {peer}: {self.link.down_reason or 'it has not connected yet'}"
         elif self._peer_pairs is not None and (missing := self.controls.keys() - self._peer_pairs.keys()):
             unmatched = ", ".join(sorted(self._peer_pairs.keys() - self.controls.keys()))
-            instead = f", but {unmatched}: a pair has the same name at both arrays" if unmatched else ""
+            instead = f", but has {unmatched}; give each pair the same name on both arrays" if unmatched else ""
             yield f"array {peer} has no pair {', '.join(sorted(missing))}{instead}"
         yield from (f"{', '.join(group.replicas)}: {group.problem}" for group in self.groups if group.problem)
         yield from self._failover.list_problems(peer)
@@ -191,9 +191,8 @@ class Peer:
         replicas = [replica for replica in self.replicas if replica.role is not PairRole.SMPL]
         if replicas:
             log.error(
-                "array %s came back with an earlier state (from a backup, or a snapshot of its machine): its halves of"
-                " %s serve nobody, and every region of them counts as different, until an operator names the good side"
-                " (pairctl status says how)",
+                "array %s: rollback detected: its state is older than before (restored backup or VM snapshot); its"
+                " replicas of %s reject host I/O until you choose the source of a full resync (see pairctl status)",
                 " and array ".join(sorted(serials)),
                 ", ".join(replica.identity.name for replica in replicas),
             )
@@ -214,7 +213,7 @@ class Peer:
         """Simulate a link loss and a reconnection for the groups of the pairs that the peer has changed."""
         groups = self._groups_containing(changed)
         controls = [control for control in self.controls.values() if control.group in groups]
-        await asyncio.gather(*(control.on_link_down("the other array has changed it") for control in controls))
+        await asyncio.gather(*(control.on_link_down("pair reconfigured on the peer") for control in controls))
         self._handshake_task = None
         if self._peer_pairs is not None:
             for group in groups:

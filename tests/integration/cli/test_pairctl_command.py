@@ -316,7 +316,7 @@ async def test_a_pair_that_is_named_otherwise_at_the_other_site(tmp_path: Path) 
         await arrays.b.start()
         await wait_until(lambda: "no such pair" in arrays.a.log, what="that they meet")
         status, _, error = await pairctl(arrays.a.port, "create", "data0")
-        assert status != 0 and "array 30096 has no pair data0, but disk0" in error
+        assert status != 0 and "array 30096 has no pair data0, but has disk0" in error
         assert PAIRCTL_INITIATOR_NAME not in arrays.a.log, "monitors ask every few seconds"
 
 

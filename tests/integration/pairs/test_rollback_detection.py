@@ -56,7 +56,7 @@ async def test_s_vol_from_a_backup_is_copied_as_a_whole(tmp_path: Path) -> None:
         await turn_back(arrays, arrays.b)
         status = await arrays.a.status(0)
         assert StatusFlag.PEER_ROLLED_BACK in status.flags and status.differing_bytes == status.size_bytes
-        assert not arrays.equal() and "came back with an earlier state" in arrays.a.log
+        assert not arrays.equal() and "rollback detected: its state is older" in arrays.a.log
         await arrays.a.control(0, PairOut.RESYNC, PairOption.GOOD_P_VOL)
         await arrays.mirroring()
         assert arrays.equal() and arrays.b.file("data")[8 * BLOCK : 9 * BLOCK] == NEW
@@ -148,7 +148,7 @@ async def test_a_volume_from_a_backup_is_not_believed_though_it_has_its_identity
         assert StatusFlag.ROLLED_BACK in (await arrays.b.status(0)).flags
         status = await arrays.a.status(0)
         assert StatusFlag.PEER_ROLLED_BACK in status.flags and status.differing_bytes == status.size_bytes
-        assert "data.vol is not as this array left it" in arrays.b.log
+        assert "data.vol was modified or restored from a backup" in arrays.b.log
 
 
 @pytest.mark.slow
@@ -164,7 +164,7 @@ async def test_a_volume_that_was_cut_short_does_not_pass_for_the_copy_when_it_is
         volume = arrays.a.state / "data.vol"
         os.truncate(volume, 1 << 20)
         line = await asyncio.to_thread(refused_start, arrays.a)
-        assert "it has 1048576 bytes, but pair data was made with 4194304: the rest of its data is lost" in line
+        assert "it has 1048576 bytes, but pair data was created with 4194304: the rest of its data is lost" in line
         (mend,) = re.findall("truncate -s [0-9]+ [^ ;]+", line)
         subprocess.run(mend.split(), check=True)
         await arrays.a.start()

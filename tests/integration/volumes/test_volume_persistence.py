@@ -70,7 +70,7 @@ async def test_volumes_that_are_counted_otherwise_are_refused(tmp_path: Path) ->
     state = ("--state-dir", str(tmp_path / "state"))
     await written(tmp_path, *state, "--volume", "1MiB,name=log", "--volume", "2MiB", data=b"2", lun=1)
     line = refusal(*state, "--volume", "2MiB", directory=tmp_path)
-    assert f"{tmp_path}/state/volume0.img is missing, but {tmp_path}/state/volume1.img is there" in line
+    assert f"{tmp_path}/state/volume0.img is missing, but {tmp_path}/state/volume1.img exists" in line
     await written(tmp_path, *state, "--volume", f"file={tmp_path}/state/volume1.img", data=b"2")
     (tmp_path / "state" / "volume0.img").write_bytes(bytes(1 << 20))
     exchanged = (
@@ -132,7 +132,7 @@ def test_what_a_relative_path_meant_without_a_state_directory_is_not_left_behind
     (tmp_path / "array.toml").write_text('[array]\n[[volumes]]\nname = "v"\nsize = "1MiB"\nfile = "old.img"\n')
     (tmp_path / "old.img").write_bytes(bytes(1 << 20))
     line = refusal("--config", "array.toml", "--state-dir", "state", directory=tmp_path)
-    assert "state/old.img is missing, but old.img is there" in line
+    assert "state/old.img is missing, but old.img exists" in line
 
 
 async def test_a_state_directory_in_use_is_refused_until_its_array_ends(tmp_path: Path) -> None:
