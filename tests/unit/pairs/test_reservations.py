@@ -645,5 +645,5 @@ async def test_an_order_in_the_name_of_this_arrays_own_nexus_cuts_the_link(at: S
     at.pair.wire.carry(at.pair.b, Frame(FrameType.RESERVE_OUT, at.pair.a.ldev, payload=order.encode().encode()))
     await at.pair.quiet()
     (error,) = at.pair.wire.errors
-    assert "a nexus of this array" in str(error)
+    assert "I_T nexus of the receiving array" in str(error)
     at.pair.wire.errors.clear()
