@@ -22,32 +22,32 @@ _GOOD = ScsiStatus.GOOD
 class AccessCase(Enum):
     """What a half of a pair is to hosts at this moment."""
 
-    SMPL = "no pair (SMPL)"
+    SMPL = "not paired (SMPL)"
     P_VOL = "P-VOL"
-    OWNER_IN_DOUBT = "P-VOL, or a volume about to be paired, while a vote is out that gives it away"
-    ROLE_IN_DOUBT = "P-VOL, while a vote is out that moves it"
-    P_VOL_INCONSISTENT = "P-VOL in PSUE that lacks regions which only the S-VOL has"
-    P_VOL_YIELDING = "P-VOL of a stretched pair whose disk fails, until the S-VOL takes its place"
-    P_VOL_FENCE_LEVEL = "P-VOL in PSUE that its fence level stops"
+    OWNER_IN_DOUBT = "P-VOL or unpaired volume, while a change of owner, roles or resync source is in doubt"
+    ROLE_IN_DOUBT = "P-VOL, while a role swap is in doubt"
+    P_VOL_INCONSISTENT = "P-VOL in PSUE that has not fetched all regions from the S-VOL"
+    P_VOL_YIELDING = "stretched P-VOL with a failed disk, until the S-VOL takes over"
+    P_VOL_FENCE_LEVEL = "P-VOL in PSUE whose fence level blocks writes"
     S_VOL = "S-VOL in PAIR or PSUS"
     S_VOL_WRITABLE = "S-VOL in PSUS, split with -rw"
     S_VOL_NOT_CURRENT = "S-VOL in COPY or PSUE"
-    S_VOL_STRETCHED = "S-VOL of a stretched pair, while the P-VOL's array can be reached"
-    FENCED = "P-VOL of a stretched pair, when the other half has gone on"
-    ROLLED_BACK = "a half with an earlier state again"
+    S_VOL_STRETCHED = "stretched S-VOL, while the peer is reachable"
+    FENCED = "fenced P-VOL of a stretched pair, after the peer took over"
+    ROLLED_BACK = "rolled-back replica"
 
 
 class Verdict(Enum):
     """What a READ or WRITE ends with before it touches the medium."""
 
-    ALLOW = "yes"
-    ALLOW_IF_IN_SYNC = "where it has the region, else 2h 04h/00h"
-    NO_DATA = "2h 04h/00h"
-    WAIT_FOR_LINK = "2h 04h/00h until the link is back"
-    IN_TRANSITION = "2h 04h/0Ah"
-    RETRY_THEN_PROTECT = "2h 04h/0Ah for 20 s after a loss of the link, then 7h 27h/00h"
-    USE_PEER_PATH = "2h 04h/0Bh where hosts know paths to both arrays, else 7h 27h/00h"
-    NEEDS_OPERATOR = "2h 04h/03h until an operator names the good side"
+    ALLOW = "allowed"
+    ALLOW_IF_IN_SYNC = "allowed for regions in sync, otherwise NOT READY (2/04/00)"
+    NO_DATA = "NOT READY (2/04/00)"
+    WAIT_FOR_LINK = "NOT READY (2/04/00) until the link returns"
+    IN_TRANSITION = "NOT READY, ALUA transition (2/04/0A)"
+    RETRY_THEN_PROTECT = "NOT READY (2/04/0A) for 20 s after a link loss, then DATA PROTECT (7/27/00)"
+    USE_PEER_PATH = "NOT READY, standby (2/04/0B) if ALUA reports both arrays, otherwise DATA PROTECT (7/27/00)"
+    NEEDS_OPERATOR = "NOT READY (2/04/03) until an operator chooses the resync source"
 
 
 class AccessRule(NamedTuple):

@@ -1,7 +1,9 @@
-"""This repository's pages (Markdown): headings, links, tables and commands, for the tests that keep them true.
+"""A parser for the repository's Markdown pages: headings, links, tables and code blocks.
 
-A command that the tests cannot run stands behind a comment, which a reader of the page does not see:
-``<!-- not run by the tests: needs root -->``.
+An HTML comment on the line before a code block controls how ``test_documented_commands.py`` treats the block:
+
+- ``<!-- not run by the tests: REASON -->`` excludes it.
+- ``<!-- the tests stop: TEXT -->`` first stops the server whose command contains TEXT, as a reader does with Ctrl-C.
 """
 
 import re
@@ -9,31 +11,35 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
+from textwrap import dedent
 
 from scripts.harness.processes import ROOT
 
 __all__ = ["ROOT", "Block", "Page", "page", "pages"]
-ROOMS = ("target", "initiator_shim", "storage_model", "scripts", "tests")
+DIRECTORIES = ("target", "initiator_shim", "storage_model", "scripts", "tests")
 
-_FENCE = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-_NOT_RUN = re.compile(r"<!-- not run by the tests: (.+) -->\s*\Z")
+_FENCE = re.compile(r"^ *```(\w*)\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)
+_DIRECTIVE = re.compile(r"<!-- (not run by the tests|the tests stop): (.+) -->\s*\Z")
 _LINK = re.compile(r"\[[^][]*\]\(([^)\s]+)\)")
 _HEADING = re.compile(r"^#+ (.+)$", re.MULTILINE)
-_CODE = re.compile(r"`[^`\n]*`")
+_CODE = re.compile(r"`([^`\n]*)`")
 
 
 @dataclass(frozen=True)
 class Block:
-    """Between two fences; ``not_run`` is why the tests leave it alone, "" if they do not."""
+    """A fenced code block. ``not_run`` and ``stops`` hold the text of the comment before it, or ""."""
 
     line: int
     language: str
     text: str
     not_run: str
+    stops: str
 
 
 @dataclass(frozen=True)
 class Page:
+    """One Markdown file."""
+
     path: Path
 
     @cached_property
@@ -42,7 +48,7 @@ class Page:
 
     @cached_property
     def prose(self) -> str:
-        """Without what is between fences."""
+        """The text without its code blocks."""
         return _FENCE.sub("", self.text)
 
     @property
@@ -53,8 +59,13 @@ class Page:
     def blocks(self) -> Iterator[Block]:
         for fence in _FENCE.finditer(self.text):
             before = self.text[: fence.start()]
-            reason = _NOT_RUN.search(before)
-            yield Block(before.count("\n") + 1, fence[1], fence[2], reason[1] if reason else "")
+            directives = dict(_DIRECTIVE.findall(before))
+            not_run, stops = directives.get("not run by the tests", ""), directives.get("the tests stop", "")
+            yield Block(before.count("\n") + 1, fence[1], dedent(fence[2]), not_run, stops)
+
+    @property
+    def code_spans(self) -> list[str]:
+        return _CODE.findall(self.prose)
 
     @property
     def links(self) -> list[str]:
@@ -62,16 +73,17 @@ class Page:
 
     @property
     def anchors(self) -> set[str]:
-        """What a link may name behind ``#``: each heading as GitHub makes an anchor of it."""
+        """The anchors that GitHub generates from the headings."""
         headings = (re.sub(r"[^\w\- ]", "", heading.lower()) for heading in _HEADING.findall(self.prose))
         return {heading.replace(" ", "-") for heading in headings}
 
-    def table(self, *columns: str) -> list[tuple[str, ...]]:
-        """The cells of the one table with this head, row by row."""
-        head = f"| {' | '.join(columns)} |\n"
-        assert self.text.count(head) == 1, f"{self.name}: one table with the head {head}"
+    def table(self, *columns: str, section: str = "") -> list[tuple[str, ...]]:
+        """Return the rows of the only table with these columns, in the page or under the heading ``section``."""
+        text = self.text.partition(f"\n## {section}\n")[2].partition("\n## ")[0] if section else self.text
+        header = f"| {' | '.join(columns)} |\n"
+        assert text.count(header) == 1, f"{self.name} {section}: expected one table with the header {header}"
         rows = []
-        for line in self.text.partition(head)[2].splitlines()[1:]:
+        for line in text.partition(header)[2].splitlines()[1:]:
             if not line.startswith("|"):
                 break
             cells = re.split(r"(?<!\\)\|", line)[1:-1]
@@ -80,11 +92,11 @@ class Page:
 
 
 def pages() -> list[Page]:
-    """All of the repository."""
-    inner = (path for room in ROOMS for path in (ROOT / room).rglob("*.md"))
-    return [Page(path) for path in (*sorted(ROOT.glob("*.md")), *sorted(inner))]
+    """Return all pages of the repository."""
+    nested = (path for directory in DIRECTORIES for path in (ROOT / directory).rglob("*.md"))
+    return [Page(path) for path in (*sorted(ROOT.glob("*.md")), *sorted(nested))]
 
 
 def page(name: str) -> Page:
-    """By its path in the repository."""
+    """Return the page at ``name``, a path relative to the repository's root."""
     return Page(ROOT / name)

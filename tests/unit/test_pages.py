@@ -1,125 +1,198 @@
-"""What the pages say of the code is what the code has: links, the map of the rooms, tables of answers, words, keys."""
+"""The documentation agrees with the code: links, file names, reference tables and quoted messages."""
 
+import ast
+import json
 import re
+from collections import defaultdict
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from initiator_shim.pairctl.arguments import ALIASES
 from initiator_shim.pairctl.display import PairUnit, as_json
-from storage_model.pair import timeouts
+from storage_model.options.broker import FORBIDDEN_KEY
+from storage_model.options.sizes import parse_size
 from storage_model.pair.states import FenceLevel, PairRole, PairState, Refusal
 from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
-from target.remote_copy.host_access import ACCESS_TABLE
+from storage_model.standards.scsi_sense_codes import AscAscq
+from target.configuration.config import DEFAULT_BACKGROUND_RATE, parse_config
+from target.configuration.table import ConfigTable
 from tests.model_check.invariants import CHECKED
 from tests.support.architecture_rules import PACKAGES
-from tests.support.pages import ROOT, Page, page, pages
+from tests.support.generated_pages import GENERATORS, UPDATE_COMMAND, regenerate
+from tests.support.pages import DIRECTORIES, ROOT, Page, page, pages
 
-PAIRS, CODECS, HOST_SIDE = "target/pairs/README.md", "storage_model/README.md", "initiator_shim/README.md"
-_IN_CODE = re.compile(r"`([^`]+)`")
+ARCHITECTURE, WIRE_FORMATS = page("target/README.md"), page("storage_model/README.md")
+CONFIGURATION, PAIRCTL = page("target/docs/configuration.md"), page("target/docs/pairctl.md")
+MAX_COLUMNS = 120
+_CODE = re.compile(r"`([^`]+)`")
+
+every_page = pytest.mark.parametrize("each", pages(), ids=lambda each: each.name)
 
 
-@pytest.mark.parametrize("each", pages(), ids=lambda each: each.name)
-def test_links_lead_somewhere(each: Page) -> None:
+def _linked_pages(paths: set[Path]) -> set[Path]:
+    linked = {(path.parent / link.partition("#")[0]).resolve() for path in paths for link in Page(path).links}
+    return {path for path in linked if path.suffix == ".md"}
+
+
+@every_page
+def test_links_resolve(each: Page) -> None:
     for link in each.links:
         if link.startswith(("https://", "http://")):
             continue
         path, _, anchor = link.partition("#")
-        there = (each.path.parent / path).resolve() if path else each.path
-        assert there.exists(), f"{each.name}: {link}"
-        assert not anchor or anchor in Page(there).anchors, f"{each.name}: {link}"
+        target = (each.path.parent / path).resolve() if path else each.path
+        assert target.exists(), f"{each.name}: {link}"
+        assert not anchor or anchor in Page(target).anchors, f"{each.name}: {link}"
 
 
-def test_the_readme_is_read_in_one_sitting() -> None:
+@every_page
+def test_named_source_files_exist(each: Page) -> None:
+    paths = [span for span in each.code_spans if re.fullmatch(rf"({'|'.join(DIRECTORIES)})/[\w./-]*", span)]
+    assert [path for path in paths if not (ROOT / path).exists()] == []
+
+
+@every_page
+def test_prose_is_wrapped(each: Page) -> None:
+    lines = [line for line in each.prose.splitlines() if not line.lstrip().startswith("|")]
+    assert [line for line in lines if len(line) > MAX_COLUMNS] == []
+
+
+@every_page
+def test_sense_codes_in_the_text_exist(each: Page) -> None:
+    known = {*AscAscq, *(refusal.asc_ascq for refusal in Refusal)}
+    codes = re.findall(r"\b[0-9A-F]/([0-9A-F]{2})/([0-9A-F]{2})\b", each.prose)
+    assert [code for code in codes if int("".join(code), 16) not in known] == []
+
+
+@every_page
+def test_generated_parts_are_up_to_date(each: Page) -> None:
+    assert each.text == regenerate(each.text), f"run {UPDATE_COMMAND}"
+
+
+def test_every_generator_is_used() -> None:
+    used = {name for each in pages() for name in re.findall(r"^<!-- generated: (\S+) -->$", each.text, re.MULTILINE)}
+    assert used == set(GENERATORS)
+
+
+def test_readme_is_short() -> None:
     assert len(page("README.md").text.splitlines()) <= 200
 
 
-def test_each_page_is_reached_from_the_readme() -> None:
-    reached, new = set[Path](), {ROOT / "README.md"}
-    while new:
-        reached |= new
-        linked = {(path.parent / link.partition("#")[0]).resolve() for path in new for link in Page(path).links}
-        new = {path for path in linked if path.suffix == ".md"} - reached
-    assert reached == {each.path for each in pages()}
+def test_user_pages_are_one_link_from_the_readme_and_all_pages_two() -> None:
+    readme = {ROOT / "README.md"}
+    direct = _linked_pages(readme)
+    assert set((ROOT / "target/docs").glob("*.md")) <= direct
+    assert readme | direct | _linked_pages(direct) == {each.path for each in pages()}
 
 
-def _map() -> dict[str, str]:
-    """What the README says of each room."""
-    rows = re.findall(r"^\| `([\w/]+)/` \| (.+) \|$", page("README.md").text, re.MULTILINE)
-    return dict(rows)
+def test_source_map_lists_every_package_with_existing_files() -> None:
+    rows = ARCHITECTURE.table("package", "contents", "start with")
+    listed = {ROOT / package.strip("`"): _CODE.findall(files) for package, _, files in rows}
+    assert set(listed) == {path.parent for package in PACKAGES for path in (ROOT / package).rglob("*.py")}
+    assert [name for package, names in listed.items() for name in names if not (package / name).exists()] == []
 
 
-def test_the_map_has_every_room() -> None:
-    modules = (path for package in PACKAGES for path in (ROOT / package).rglob("*.py"))
-    rooms = {path.parent.relative_to(ROOT).as_posix() for path in modules}
-    assert rooms | {"tests", "scripts"} == set(_map())
+_EVERY_SECTION = """
+array = {serial = "30095"}
+volumes = [{name = "v", size = "1MiB"}]
+portal_groups = [{tag = 1}]
+access = [{}]
+remote_copy = {listen = "a:1", peer = "b:1", peer_serial = "30096"}
+pairs = [{name = "p", volume = "v"}]
+witness = {endpoints = ["http://c"]}
+"""
+_TYPE_NAMES = {str: "string", int: "integer", bool: "boolean", list: "list", object: "string or list"}
+_POSITIONAL_DEFAULTS = {"lun": "position, from 0", "ldev": "position, from 1", "group": "same as `name`"}
 
 
-@pytest.mark.parametrize("room", _map())
-def test_the_map_names_files_that_are_there(room: str) -> None:
-    names = [name for name in _IN_CODE.findall(_map()[room]) if name.endswith(".py")]
-    assert names or room in ("tests", "scripts", "storage_model/process")
-    assert [name for name in names if not (ROOT / room / name).exists()] == []
+def _parsed_keys(monkeypatch: pytest.MonkeyPatch) -> dict[str, dict[str, tuple[type, Any, bool]]]:
+    """Return the type, default and required flag of each key that the parser reads, by section ("" for top level)."""
+    keys: dict[str, dict[str, tuple[type, Any, bool]]] = defaultdict(dict)
+    take = ConfigTable.take
+
+    def record(table: ConfigTable, key: str, kind: type, default: Any = None, *, required: bool = False) -> Any:
+        section = re.sub(r"^file: |(\[0\])?\.$", "", table.key_location(""))
+        keys[section][key] = kind, default, required
+        return take(table, key, kind, default, required=required)
+
+    monkeypatch.setattr(ConfigTable, "take", record)
+    parse_config(_EVERY_SECTION, "file")
+    del keys["events"][FORBIDDEN_KEY]
+    return keys
 
 
-# ------------------------------------------------------------------------------------------------- tables of the pages
+def test_configuration_reference_has_every_key_with_its_type_and_default(monkeypatch: pytest.MonkeyPatch) -> None:
+    keys = _parsed_keys(monkeypatch)
+    for section, (section_kind, _, _) in keys[""].items():
+        heading = f"`[[{section}]]`" if section_kind is list else f"`[{section}]`"
+        table = CONFIGURATION.table("key", "type", "default", "meaning", section=heading)
+        rows = {key.strip("`"): (kind, default) for key, kind, default, _ in table}
+        assert rows.keys() == keys[section].keys(), section
+        for key, (kind, default, is_required) in keys[section].items():
+            shown_type, shown_default = rows[key]
+            assert (shown_type, shown_default == "required") == (_TYPE_NAMES[kind], is_required), (section, key)
+            if key == "background_rate":
+                assert parse_size(shown_default, key) == DEFAULT_BACKGROUND_RATE
+            elif default in (None, "", []):  # unset: the page describes the effect, and must not show a value
+                assert shown_default == "`[]`" or not re.fullmatch(r"`[^`]*`", shown_default), (section, key)
+            else:
+                assert shown_default == _POSITIONAL_DEFAULTS.get(key, f"`{json.dumps(default)}`"), (section, key)
 
 
-def test_what_hosts_may_do_with_a_half() -> None:
-    rows = [(replica.value, access.reads.value, access.writes.value) for replica, access in ACCESS_TABLE.items()]
-    assert page(PAIRS).table("half", "reads", "writes") == rows
+def test_messages_quoted_in_recovery_occur_in_the_source() -> None:
+    modules = (ast.parse(path.read_text()) for package in PACKAGES for path in (ROOT / package).rglob("*.py"))
+    strings: list[str] = []
+    for module in modules:
+        nodes = list(ast.walk(module))
+        docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+        strings += [str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings]
+    source = "\n".join(strings)
+    lines = [line for block in page("target/docs/recovery.md").blocks for line in block.text.splitlines()]
+    variable_parts = r"…|data0|3009[56]|[PS]-VOL|: "
+    fragments = {fragment.strip(" :") for line in lines for fragment in re.split(variable_parts, line)}
+    assert lines and sorted(fragment for fragment in fragments if fragment not in source) == []
 
 
-def test_times_of_stretched_pairs() -> None:
-    rows = [seconds for _, seconds in page(PAIRS).table("what", "seconds")]
-    witness = timeouts.LINK_FLAP_SECONDS, timeouts.LINK_FLAP_SECONDS + timeouts.P_VOL_HEAD_START_SECONDS
-    disk = (
-        timeouts.DISK_IO_TIMEOUT_TICKS * timeouts.HEARTBEAT_INTERVAL_SECONDS,
-        timeouts.DISK_FLUSH_TIMEOUT_TICKS * timeouts.HEARTBEAT_INTERVAL_SECONDS,
-    )
-    times = timeouts.STRETCHED_PEER_TIMEOUT_SECONDS, *witness, *disk, timeouts.MAX_IO_HOLD_SECONDS
-    assert rows[: len(times)] == [f"{seconds:g}" for seconds in times]
+def test_metrics_page_lists_every_alert() -> None:
+    rows = page("target/docs/metrics.md").table("alert", "condition", "action")
+    alerts = re.findall(r"alert: (\w+)", (ROOT / "target/web/alerts.yml").read_text())
+    assert [alert.strip("`") for alert, *_ in rows] == alerts
 
 
-def test_sense_codes() -> None:
-    rows = {
-        (f"{refusal.sense_key:X}h {refusal.asc_ascq >> 8:02X}h/{refusal.asc_ascq & 0xFF:02X}h", refusal.text)
-        for refusal in Refusal
-    }
-    assert set(page(CODECS).table("sense", "reason")) == rows
-
-
-def test_service_actions() -> None:
+def test_wire_formats_list_every_service_action() -> None:
     rows = {(f"{verb:02X}h", verb.name.replace("_", " ")) for verb in PairOut}
-    assert {row[:2] for row in page(CODECS).table("service action", "verb", "remark")} == rows
+    assert {row[:2] for row in WIRE_FORMATS.table("service action", "command", "notes")} == rows
 
 
-def test_frame_types() -> None:
-    cells = [types for _, types in page(CODECS).table("frames", "types")]
+def test_wire_formats_list_every_frame_type() -> None:
+    cells = [types for _, types in WIRE_FORMATS.table("purpose", "frame types")]
     assert sorted(", ".join(cells).split(", ")) == sorted(kind.name for kind in FrameType)
 
 
-def test_verbs_of_pairctl() -> None:
-    rows = page(HOST_SIDE).table("verb", "CCI", "what it does")
-    words = {word for verb, *_ in rows for code in _IN_CODE.findall(verb) for word in code.split()[:1]}
-    assert words == {*ALIASES, "status"}
+def test_pairctl_reference_lists_every_command() -> None:
+    rows = PAIRCTL.table("command", "CCI name", "effect")
+    assert {code.split()[0] for command, *_ in rows for code in _CODE.findall(command)} == {*ALIASES, "status"}
 
 
-def test_keys_of_json() -> None:
+def test_pairctl_reference_lists_every_json_key_once() -> None:
     status = PairStatus(
         PairRole.SMPL, PairState.SMPL, FenceLevel.DATA, StatusFlag.NONE,
         0, 0, 0, 0, 0, 0, "", "", "", None, "", "", "",
     )  # fmt: skip
-    keys = [key for cell, _ in page(HOST_SIDE).table("key", "value") for key in _IN_CODE.findall(cell)]
-    assert {*keys, "lun", "peer"} == set(as_json(PairUnit(0, status)))
-    assert len(keys) == len(set(keys))
+    keys = [key for cell, _ in PAIRCTL.table("key", "value") for key in _CODE.findall(cell)]
+    assert sorted(keys) == sorted(as_json(PairUnit(0, status)))
 
 
-def test_invariants_and_words_are_defined_once() -> None:
-    numbers = re.findall(r"^\| (I\d+) \|", page(PAIRS).text, re.MULTILINE)
+def test_invariants_of_the_model_checker_are_documented() -> None:
+    numbers = [number for number, _ in ARCHITECTURE.table("number", "invariant")]
     assert numbers == [f"I{number}" for number in range(1, 11)]
     assert {name for name in CHECKED if re.fullmatch(r"I\d+", name)} <= set(numbers)
-    words = [word for cell, _ in page(PAIRS).table("word", "what it means here") for word in cell.split(", ")]
-    assert len(words) == len(set(words))
+
+
+def test_glossary_defines_each_term_once() -> None:
+    terms = [term for cell, _ in page("target/docs/glossary.md").table("term", "meaning") for term in cell.split(", ")]
+    assert len(terms) == len(set(terms))

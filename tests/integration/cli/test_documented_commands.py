@@ -1,8 +1,7 @@
-"""The commands that the pages show do what the pages say, in the order of each page.
+"""The commands in the documentation run, in the order of each page, and print the output that the page shows.
 
-Ports and folders are others, so that nothing else on the machine is in the way. Arrays and shims, which a reader starts
-in a terminal of their own, serve until the page starts others. What a page shows behind a command is compared line by
-line, but for numbers and spaces; a line ``…`` stands for any.
+Ports and directories are replaced by unused ones. Arrays and shims run in the background until the page starts other
+servers. Output is compared line by line, ignoring numbers and spacing; a line ``…`` stands for omitted output.
 """
 
 import asyncio
@@ -26,23 +25,23 @@ READY_SECONDS = 20.0
 COMMANDS = ("sh", "console", "python")
 NOT_RUN = {
     "README.md": 1,
-    "target/README.md": 2,
-    "target/pairs/README.md": 1,
     "scripts/README.md": 1,
+    "target/docs/quickstart.md": 2,
+    "target/docs/quorum-disk.md": 1,
+    "target/docs/volumes.md": 1,
 }
-"""Blocks of each page that need root, another machine or hours. A new one wants a good reason."""
+"""The number of excluded blocks on each page. Exclude a block only if it needs root, other software or hours."""
 
-_OWN_PAGES = (
-    "tests/system/linux/README.md",
-    "tests/system/clusters/README.md",
-    "target/ceph/README.md",
-)  # root, or a Ceph
+_SYSTEM_PAGES = ("tests/system/linux/README.md", "tests/system/clusters/README.md", "target/docs/ceph.md")
+"""Pages whose commands all need root or a Ceph cluster."""
+_INSTALL_COMMAND = "pip install ."
+"""Not run, because the package is already importable; ``test_wheel.py`` tests the installation."""
 _SERVER = re.compile(r"pairvol-(array|shim) ")
 _FILE = re.compile(r"# (\w+\.py)\n")
-_PORT = re.compile(r"\b(32[67]\d|1883)\b")
+_PORT = re.compile(r"\b(32[67]\d|1883|8080)\b")
 _LAUNCHER = re.compile(r"\bscripts/([a-z-]+)(?= |$)", re.MULTILINE)
-_TOOLS = {"qemu-io": "qemu-io", "openssl": "openssl", "scripts/stretched": "etcd"}
-"""What a command needs beyond this project."""
+_TOOLS = {"qemu-io": "qemu-io", "iscsi-ls": "iscsi-ls", "openssl": "openssl", "scripts/stretched": "etcd"}
+"""The external program that a command needs, by a word of the command."""
 
 
 def commands_of(each: Page) -> list[Block]:
@@ -50,13 +49,13 @@ def commands_of(each: Page) -> list[Block]:
 
 
 def masked(line: str) -> str:
-    """Without what another run has otherwise: numbers, and which of the two sites."""
+    """Return ``line`` without the parts that vary between runs: numbers, spacing and site names."""
     line = re.sub(r"\b(site|host)( [AB]|-[ab])\b", r"\1", line)
     return " ".join(re.sub(r"\d+(\.\d+)?", "N", line).split())
 
 
 def module_of(launcher: str) -> str:
-    """What a command in ``scripts`` starts when its environment is there."""
+    """Return the Python module that the launcher ``scripts/LAUNCHER`` runs."""
     match = re.search(r'-m ([\w.]+) "\$@"', (ROOT / "scripts" / launcher).read_text())
     assert match is not None, launcher
     return match[1]
@@ -64,12 +63,14 @@ def module_of(launcher: str) -> str:
 
 @dataclass
 class Reader:
-    """Follows one page, in a directory of its own."""
+    """A simulated reader who runs the commands of one page in ``directory``."""
 
     directory: Path
     require_tool: Callable[[str], str]
     ports: dict[str, str] = field(default_factory=dict)
-    servers: list[ChildProcess] = field(default_factory=list)
+    servers: dict[str, ChildProcess] = field(default_factory=dict)
+    stopped: set[str] = field(default_factory=set)
+    start_count: int = 0
 
     def __post_init__(self) -> None:
         examples = self.directory / "scripts" / "examples"
@@ -78,23 +79,28 @@ class Reader:
             file.write_text(self.here(file.read_text()))
 
     def here(self, text: str) -> str:
-        """With ports and folders of this run."""
+        """Return ``text`` with the ports, directories and interpreter of this run."""
         text = text.replace("/tmp/", f"{self.directory}/")
         text = _PORT.sub(lambda port: self.ports.setdefault(port[0], str(free_port())), text)
         return _LAUNCHER.sub(lambda launcher: f"{sys.executable} -m {module_of(launcher[1])}", text)
 
     async def follow(self, block: Block) -> None:
+        if block.stops:
+            (command,) = (command for command in self.servers if block.stops in command)
+            await self.servers.pop(command).end()
+            self.stopped.add(command)
         if block.language == "console":
             for part in re.split(r"^\$ ", block.text, flags=re.MULTILINE)[1:]:
                 command, _, shown = part.partition("\n")
-                self.compare(shown, await self.run(command))
+                if command != _INSTALL_COMMAND:
+                    self.compare(shown, await self.run(command))
         elif block.language == "python":
             await self.run_python(self.here(block.text))
         else:
             await self.run(block.text)
 
     async def run_python(self, text: str) -> None:
-        """A block that begins with the name of a file is that file; tests in it have to pass."""
+        """Run a Python block. If its first line names a file, save it there, and run it with pytest if it has tests."""
         file = _FILE.match(text)
         if file is None:
             await self.finish(sys.executable, "-c", text)
@@ -109,9 +115,9 @@ class Reader:
             assert line == "…" or masked(self.here(line)) in lines, f"the page shows {line!r}, and there is\n{output}"
 
     async def run(self, text: str) -> str:
-        """Servers go on behind it; everything else between two of them is one script."""
+        """Run shell commands and return their output. Servers replace earlier ones, unless this is a restart."""
         lines = text.replace("\\\n", " ").splitlines()
-        if any(map(_SERVER.match, lines)):
+        if any(_SERVER.match(line) and line not in self.stopped for line in lines):
             await self.end_servers()
         script, output = list[str](), ""
         for line in lines:
@@ -125,8 +131,8 @@ class Reader:
         return output + await self.shell("\n".join(script))
 
     async def until_linked(self) -> None:
-        """The two arrays find each other while a reader goes to the next terminal."""
-        logs = [server.log for server in self.servers[:2]]
+        """Wait for the replication link, which comes up while a human reader switches terminals."""
+        logs = [server.log for command, server in self.servers.items() if "--config" in command]
         await wait_until(lambda: all(" is up" in log.read_text() for log in logs), what="the link between the arrays")
 
     async def shell(self, script: str) -> str:
@@ -137,12 +143,13 @@ class Reader:
 
     async def serve(self, command: str) -> str:
         words = ["bash", "-c", f"cd '{self.directory}'; exec {self.here(command)}"]
-        server = await ChildProcess.start(f"server-{len(self.servers)}", words, self.directory)
-        self.servers.append(server)
+        server = await ChildProcess.start(f"server-{self.start_count}", words, self.directory)
+        self.servers[command] = server
+        self.start_count += 1
         return "\n".join([*await server.until_ready(READY_SECONDS), "ready\n"])
 
     async def finish(self, *words: str) -> str:
-        """The output of a command that ends by itself, and well."""
+        """Run a command, assert that it exits with 0, and return its output."""
         log = self.directory / "output"
         with log.open("wb") as file:
             process = await asyncio.create_subprocess_exec(
@@ -160,7 +167,7 @@ class Reader:
         return output
 
     async def end_servers(self) -> None:
-        await end_all(self.servers)
+        await end_all(self.servers.values())
         self.servers.clear()
 
 
@@ -174,8 +181,10 @@ async def reader(directory: Path, require_tool: Callable[[str], str]) -> AsyncIt
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [each.name for each in pages() if commands_of(each) and each.name not in _OWN_PAGES])
-async def test_the_commands_of_a_page(
+@pytest.mark.parametrize(
+    "name", [each.name for each in pages() if commands_of(each) and each.name not in _SYSTEM_PAGES]
+)
+async def test_commands_of_a_page_succeed(
     name: str, tmp_path: Path, require_tool: Callable[[str], str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]))
@@ -187,7 +196,7 @@ async def test_the_commands_of_a_page(
                 await one.follow(block)
 
 
-def test_few_commands_are_not_run() -> None:
+def test_only_listed_blocks_are_excluded() -> None:
     skipped = {each.name: sum(bool(block.not_run) for block in commands_of(each)) for each in pages()}
     assert {name: count for name, count in skipped.items() if count} == NOT_RUN
     for name in NOT_RUN:

@@ -6,7 +6,7 @@ from statistics import median
 from tests.system.clusters.faults import Outcome
 
 COLUMNS = (
-    *("cluster", "fault", "serves before", "and after", "seconds without service", "while all comes back"),
+    *("cluster", "fault", "serving before", "serving after", "outage (s)", "outage during recovery (s)"),
     *("records acknowledged", "lost", "two writers"),
 )
 

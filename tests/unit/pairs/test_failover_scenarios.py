@@ -7,12 +7,12 @@ import pytest
 
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import InTransition
-from tests.support.pages import ROOT, Page
+from tests.support.pages import page
 from tests.support.pair_in_memory import Site, block
 from tests.support.stretched_in_memory import Stretched, execute, read, sleep, stretched_pair
 
 _RETRY_SECONDS = 1.0
-ROWS = Page(ROOT / "target/pairs/README.md").table("what happens, in this order", "who serves hosts")
+ROWS = page("target/docs/active-active.md").table("events, in order", "array that serves hosts")
 
 
 class _Story:
@@ -25,7 +25,7 @@ class _Story:
 
     async def happens(self, event: str) -> None:
         what = next(name for name in self.up if event.startswith(name))
-        self.up[what] = event.endswith("back")
+        self.up[what] = event.endswith("returns")
         if what in self._sites:
             site = self._sites[what]
             await (self._pair.start_one(site) if self.up[what] else site.crash())
@@ -49,7 +49,7 @@ class _Story:
 
     async def serving(self) -> str:
         served = [name for name, site in self._sites.items() if self.up[name] and await _serves(site)]
-        return "both" if len(served) == 2 else served[0] if served else "nobody"
+        return "both" if len(served) == 2 else served[0] if served else "neither"
 
 
 async def _serves(site: Site) -> bool:

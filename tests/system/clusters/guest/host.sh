@@ -26,7 +26,7 @@ for site in a b; do
 done
 udevadm settle
 
-# SETTINGS=recommended: as target/pairs/README.md has them. Else everything is multipath's own choice but the name.
+# SETTINGS=recommended: as target/docs/multipath.md has them. Else everything is multipath's own choice but the name.
 cat >/etc/multipath.conf <<'END'
 defaults {
   find_multipaths no
@@ -34,7 +34,7 @@ defaults {
   user_friendly_names yes
 }
 END
-[ "${SETTINGS:-recommended}" = default ] || sed -n '/^devices {/,/^}/p' "$PAIRVOL_ROOT/target/pairs/README.md" >>/etc/multipath.conf
+[ "${SETTINGS:-recommended}" = default ] || sed -n '/^devices {/,/^}/p' "$PAIRVOL_ROOT/target/docs/multipath.md" >>/etc/multipath.conf
 multipathd -d -v2 &
 until_true compgen -G "${MAP}*"
 disk=$(compgen -G "${MAP}*")

@@ -1,0 +1,139 @@
+"""Generators for the parts of the documentation that are derived from the code.
+
+A page marks such a part with ``<!-- generated: NAME -->`` and ``<!-- end -->``. ``test_pages.py`` fails if a part is
+out of date; ``python -m tests.support.generated_pages`` updates all of them.
+"""
+
+import ast
+import logging
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from contextlib import closing
+from itertools import pairwise
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from prometheus_client.parser import text_string_to_metric_families
+
+from storage_model.pair import timeouts
+from storage_model.pair.states import TRANSITIONS, PairVerb, Refusal
+from storage_model.standards.scsi_sense_codes import AscAscq
+from target.remote_copy.host_access import ACCESS_TABLE
+from target.testing import ArrayPair
+from target.web.metrics import render_metrics
+from target.web.status import EventLog, build_status
+from tests.support.pages import pages
+
+UPDATE_COMMAND = "python -m tests.support.generated_pages"
+_GENERATED = re.compile(r"(<!-- generated: ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
+_VERB_LABELS = {
+    PairVerb.RECOVER: "resync --good",
+    PairVerb.SWAP_RECOVER: "resync --good",
+    PairVerb.SWAP_RESYNC: "swap resync",
+    PairVerb.RELEASE: "owner's RELEASE",
+}
+_AUTOMATIC_TRANSITIONS = (
+    ("COPY", "PAIR", "copy complete"),
+    ("COPY", "PSUE", "error"),
+    ("PAIR", "PSUE", "error"),
+    ("PSUE", "COPY", "automatic resync"),
+)
+
+
+def _table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    lines = [f"| {' | '.join(row)} |\n" for row in (columns, *rows)]
+    lines.insert(1, "|---" * len(columns) + "|\n")
+    return "".join(lines)
+
+
+def _state_diagram() -> str:
+    """Return a Mermaid diagram of the commands that change a pair's state. Roles are omitted."""
+    edges: dict[tuple[str, str], dict[str, None]] = defaultdict(dict)
+    for ((_, before), verb), result in TRANSITIONS.items():
+        if not isinstance(result, Refusal) and result[1] is not before:
+            edges[before.name, result[1].name][_VERB_LABELS.get(verb, verb.value)] = None
+    lines = [f'    {before} -->|"{", ".join(labels)}"| {after}\n' for (before, after), labels in edges.items()]
+    lines += [f'    {before} -.->|"{label}"| {after}\n' for before, after, label in _AUTOMATIC_TRANSITIONS]
+    return f"```mermaid\nflowchart LR\n{''.join(lines)}```\n"
+
+
+def _host_access() -> str:
+    rows = ((case.value, rule.reads.value, rule.writes.value) for case, rule in ACCESS_TABLE.items())
+    return _table(("replica", "READ", "WRITE"), rows)
+
+
+def _format_code(asc_ascq: int) -> str:
+    return f"{asc_ascq >> 8:02X}/{asc_ascq & 0xFF:02X}"
+
+
+def _pair_sense_codes() -> str:
+    refusals = sorted(Refusal, key=lambda refusal: refusal.asc_ascq)
+    return _table(("code", "meaning"), ((f"{r.sense_key:X}/{_format_code(r.asc_ascq)}", r.text) for r in refusals))
+
+
+def _standard_sense_codes() -> str:
+    rows = ((_format_code(code), code.name.replace("_", " ").replace("I T ", "I_T ")) for code in sorted(AscAscq))
+    return _table(("ASC/ASCQ", "name"), rows)
+
+
+def _metrics() -> str:
+    """Return a table of the metrics that a running array with pairs exports."""
+    with TemporaryDirectory() as directory, closing(ArrayPair(Path(directory))) as pair:
+        array = pair.a.array
+        text = pair.a.thread.call(lambda: render_metrics(build_status(array, EventLog()), array.units)).decode()
+    rows = []
+    for family in text_string_to_metric_families(text):
+        name = f"{family.name}_total" if family.type == "counter" else family.name
+        labels = ", ".join(f"`{label}`" for label in family.samples[0].labels if label != "le")
+        rows.append((f"`{name}`", family.type, labels, family.documentation))
+    return _table(("metric", "type", "labels", "meaning"), rows)
+
+
+def _format_timeout(name: str) -> str:
+    value = getattr(timeouts, name)
+    if name.endswith("_TICKS"):
+        return f"{value * timeouts.HEARTBEAT_INTERVAL_SECONDS:g} s"
+    numbers = ", ".join(f"{number:g}" for number in (value if isinstance(value, tuple) else (value,)))
+    return f"{numbers} s" if name.endswith("_SECONDS") else numbers
+
+
+def _timeouts() -> str:
+    """Return one table for each comment heading in ``timeouts.py``, with the constants' docstrings."""
+    source = Path(timeouts.__file__).read_text()
+    lines = source.splitlines()
+    sections: dict[str, list[tuple[str, str, str]]] = defaultdict(list)
+    for constant, docstring in pairwise(ast.parse(source).body):
+        if isinstance(constant, ast.AnnAssign):
+            name = ast.unparse(constant.target)
+            assert isinstance(docstring, ast.Expr), f"{name} needs a docstring"
+            heading = next(line[2:] for line in reversed(lines[: constant.lineno]) if line.startswith("# "))
+            meaning = " ".join(ast.literal_eval(docstring.value).replace("``", "`").split())
+            sections[heading].append((f"`{name}`", _format_timeout(name), meaning))
+    tables = (
+        f"### {heading}\n\n{_table(('constant', 'value', 'meaning'), rows)}" for heading, rows in sections.items()
+    )
+    return "\n".join(tables)
+
+
+GENERATORS = {
+    "state-diagram": _state_diagram,
+    "host-access": _host_access,
+    "pair-sense-codes": _pair_sense_codes,
+    "standard-sense-codes": _standard_sense_codes,
+    "metrics": _metrics,
+    "timeouts": _timeouts,
+}
+
+
+def regenerate(text: str) -> str:
+    """Return the text of a page with its generated parts up to date."""
+    return _GENERATED.sub(lambda part: f"{part[1]}\n{GENERATORS[part[2]]()}\n{part[3]}", text)
+
+
+if __name__ == "__main__":
+    logging.disable()  # the arrays that export the metrics log their shutdown
+    for each in pages():
+        if (updated := regenerate(each.text)) != each.text:
+            each.path.write_text(updated)
+            print(f"updated {each.name}")
