@@ -7,8 +7,11 @@ anything: names of tasks, loggers, and what ``_NEUTRAL`` lists with the reason.
 """
 
 import asyncio
+import ctypes
 import gc
 import hashlib
+import itertools
+import sys
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import is_dataclass
@@ -192,6 +195,8 @@ class Fingerprint:
         for hidden in stack:
             if not isinstance(hidden, (FrameType, CodeType, FunctionType)) and hidden is not local:
                 self._walk(hidden)
+        if sys.version_info >= (3, 15):
+            self._parts.append(str(_loop_indexes(coroutine, stack)))
         self._walk(getattr(coroutine, "cr_await", None) or getattr(coroutine, "gi_yieldfrom", None))
 
     def _callable(self, thing: Any) -> None:
@@ -228,6 +233,17 @@ class Fingerprint:
                     parts.append(repr(value))
                 else:
                     walk(value)
+
+
+def _loop_indexes(coroutine: Any, referents: list[Any]) -> list[int]:
+    """Return the positions of the ``for`` loops in a suspended coroutine that have no iterator object.
+
+    For a built-in sequence, CPython 3.15 keeps the sequence and a tagged integer (low bits 11) in adjacent stack slots
+    of the frame, which is embedded in the coroutine. No API shows that integer.
+    """
+    slots = (ctypes.c_size_t * (coroutine.__sizeof__() // ctypes.sizeof(ctypes.c_size_t))).from_address(id(coroutine))
+    sequences = {id(thing) for thing in referents if isinstance(thing, list | tuple | str | bytes)}
+    return [index >> 2 for slot, index in itertools.pairwise(slots) if slot & ~1 in sequences and index & 3 == 3]
 
 
 def _is_anonymous(thing: Any) -> bool:
