@@ -314,7 +314,7 @@ async def test_a_pair_that_is_named_otherwise_at_the_other_site(tmp_path: Path) 
         await arrays.b.stop()
         arrays.b.config.write_text(arrays.b.config.read_text().replace("data0", "disk0"))
         await arrays.b.start()
-        await wait_until(lambda: "no such pair" in arrays.a.log, what="that they meet")
+        await wait_until(lambda: "not configured at the peer" in arrays.a.log, what="that they meet")
         status, _, error = await pairctl(arrays.a.port, "create", "data0")
         assert status != 0 and "array 30096 has no pair data0, but has disk0" in error
         assert PAIRCTL_INITIATOR_NAME not in arrays.a.log, "monitors ask every few seconds"
