@@ -75,10 +75,12 @@ def _plan(options: argparse.Namespace) -> Plan:
     if pairs < 1 or not 0.1 <= seconds <= 30:
         raise UserError("--pairs must be at least 1, --seconds between 0.1 and 30")
     every = measures.against_checkout() if options.against else measures.comparisons()
-    alone = () if options.check or options.against else (*SINGLE_MEASURES, *HUNG_DISK_MEASURES, *PAIR_MEASURES)
-    names = _chosen_names(options, every, alone)
+    singles_available = (
+        () if options.check or options.against else (*SINGLE_MEASURES, *HUNG_DISK_MEASURES, *PAIR_MEASURES)
+    )
+    names = _chosen_names(options, every, singles_available)
     chosen = [each for each in every if each.name in names]
-    singles = [each for each in alone if each.name in names]
+    singles = [each for each in singles_available if each.name in names]
     for root in filter(None, (options.root, options.against)):
         if not (root / "target" / "__main__.py").is_file():
             raise UserError(f"{root}: there is no array in it")
@@ -89,9 +91,9 @@ def _plan(options: argparse.Namespace) -> Plan:
 def _chosen_names(options: argparse.Namespace, every: Sequence[Comparison], alone: Sequence[SingleMeasure]) -> set[str]:
     names = {each.name for each in every} | {each.name for each in alone}
     if options.only:
-        if unknown := [pattern for pattern in options.only if not measures.names_that_fit(names, [pattern])]:
+        if unknown := [pattern for pattern in options.only if not measures.matching_names(names, [pattern])]:
             raise UserError(f"--only {unknown[0]}: no measure is called so (see --list)")
-        return measures.names_that_fit(names, options.only)
+        return measures.matching_names(names, options.only)
     if options.check and not options.against:
         return {floor.measure for floor in bars.FLOORS}
     long = {each.name for each in every if not each.quick} | {each.name for each in alone if not each.quick}
@@ -112,7 +114,7 @@ def _run(plan: Plan, stage: Stage, results: Results) -> None:
         try:
             pairs = _pairs(comparison, plan, stage)
             results.comparisons[comparison.name] = comparison, pairs
-            _say(f"[{number}/{total}] {report.progress(comparison, pairs)}")
+            _print_progress(f"[{number}/{total}] {report.progress(comparison, pairs)}")
             interrupts.check()
         except PairvolError as error:
             _fail(results, comparison.name, error)
@@ -123,7 +125,7 @@ def _run(plan: Plan, stage: Stage, results: Results) -> None:
         try:
             value = single.take(stage.directory, stage.root, plan.pairs)
             results.values[single.name] = value
-            _say(f"[{number}/{total}] {single.name}: {value.middle:.4g} {value.unit} ({value.note})")
+            _print_progress(f"[{number}/{total}] {single.name}: {value.middle:.4g} {value.unit} ({value.note})")
             interrupts.check()
         except (PairvolError, OSError) as error:
             _fail(results, single.name, error)
@@ -138,13 +140,13 @@ def _pairs(comparison: Comparison, plan: Plan, stage: Stage) -> list[Pair]:
     return clients.pairs(servers, [side.load for side in sides], counts, plan.pairs, plan.seconds)
 
 
-def _say(line: str) -> None:
+def _print_progress(line: str) -> None:
     print(line, file=sys.stderr, flush=True)
 
 
 def _fail(results: Results, name: str, error: Exception) -> None:
     results.failures[name] = str(error)
-    _say(f"{name}: FAILED: {error}")
+    _print_progress(f"{name}: FAILED: {error}")
 
 
 def main(words: Sequence[str] | None = None) -> int:
@@ -166,10 +168,10 @@ def main(words: Sequence[str] | None = None) -> int:
 def _measure(plan: Plan, options: argparse.Namespace) -> int:
     status, others = 0, options.against.resolve() if options.against else None
     try:
-        place = tempfile.TemporaryDirectory(prefix="pairvol-bench-", dir=options.directory)
+        temporary = tempfile.TemporaryDirectory(prefix="pairvol-bench-", dir=options.directory)
     except OSError as error:
         raise UserError(f"--directory {options.directory}: {error.strerror}") from None
-    with place as directory:
+    with temporary as directory:
         root = options.root.resolve()
         results = Results(machine.describe(root, Path(directory)))
         processors = Processors() if options.pin else None

@@ -15,7 +15,7 @@ from scripts.harness.processes import READY_SECONDS, blocking
 _MEBIBYTE = 1 << 20
 
 
-def volume_word(file: Path, block: int) -> str:
+def volume_argument(file: Path, block: int) -> str:
     """Return the ``--volume`` argument for an existing file with logical blocks of ``block`` bytes."""
     return f"{file.stat().st_size // _MEBIBYTE}MiB,file={file},block={block}"
 
@@ -63,7 +63,7 @@ def server_of(program: Program) -> Server:
     return Server(program.name, program.process.pid, urls, directory=program.directory)
 
 
-def offers_option(root: Path, option: str) -> bool:
+def has_option(root: Path, option: str) -> bool:
     """Return True if the ``--help`` of the array in checkout ``root`` mentions ``option``."""
     command, environment = python_command(Array.module, "--help"), {**os.environ, "PYTHONPATH": str(root)}
     result = subprocess.run(

@@ -101,10 +101,10 @@ def run(server: Server, load: Load, count: int, seconds: float = 1.0, *, limit: 
             elapsed = float(seconds)
             count = round(sum(parse_iscsi_perf(output) for output in finished.outputs) * seconds)
         case Client.OWN:
-            said = json.loads(finished.outputs[0])
-            elapsed, count = float(said["seconds"]), int(said["operations"])
+            result = json.loads(finished.outputs[0])
+            elapsed, count = float(result["seconds"]), int(result["operations"])
             # The client reports its own CPU time, which excludes Python's startup and the encoding of commands.
-            return Sample(count, elapsed, load.length, server_seconds, float(said["cpu"]), relay_seconds)
+            return Sample(count, elapsed, load.length, server_seconds, float(result["cpu"]), relay_seconds)
     return Sample(count, elapsed, load.length, server_seconds, finished.client_seconds, relay_seconds)
 
 
@@ -114,25 +114,25 @@ def _commands(server: Server, load: Load, count: int, seconds: int) -> Iterator[
             yield _own_command(server, load, count)
         case Client.PERF:
             # iscsi-perf counts in logical blocks and aligns random offsets to one block, so it uses the 4 KiB LUN.
-            words = ["-m", str(load.depth), "-b", str(load.length // _PERF_BLOCK), "-t", str(seconds), "-x", "0"]
-            words += ["-r"] if load.random else []
+            arguments = ["-m", str(load.depth), "-b", str(load.length // _PERF_BLOCK), "-t", str(seconds), "-x", "0"]
+            arguments += ["-r"] if load.random else []
             for _ in range(load.sessions):
-                yield ["iscsi-perf", *words, server.urls[1]]
+                yield ["iscsi-perf", *arguments, server.urls[1]]
         case Client.QEMU:
-            words = ["-c", str(count // load.sessions), "-d", str(load.depth), "-s", str(load.length)]
-            words += ["-w", "--pattern=90"] if load.write else []
-            words += ["-S", str(_STRIDE * load.length)] if load.random else []  # no two accesses are adjacent
+            arguments = ["-c", str(count // load.sessions), "-d", str(load.depth), "-s", str(load.length)]
+            arguments += ["-w", "--pattern=90"] if load.write else []
+            arguments += ["-S", str(_STRIDE * load.length)] if load.random else []  # no two accesses are adjacent
             for _ in range(load.sessions):
-                yield ["qemu-img", "bench", "-f", "raw", "-t", "none", *words, server.urls[0]]
+                yield ["qemu-img", "bench", "-f", "raw", "-t", "none", *arguments, server.urls[0]]
 
 
 def _own_command(server: Server, load: Load, count: int) -> list[str]:
-    words = ["--length", str(load.length), "--depth", str(load.depth), "--sessions", str(load.sessions)]
-    words += ["--count", str(count), "--blocks", str(load.blocks)]
-    words += ["--write"] if load.write else []
-    words += ["--random"] if load.random else []
-    words += ["--digests"] if load.digests else []
-    return python_command("scripts.benchmark.own_client", *words, *server.urls[: load.units])
+    arguments = ["--length", str(load.length), "--depth", str(load.depth), "--sessions", str(load.sessions)]
+    arguments += ["--count", str(count), "--blocks", str(load.blocks)]
+    arguments += ["--write"] if load.write else []
+    arguments += ["--random"] if load.random else []
+    arguments += ["--digests"] if load.digests else []
+    return python_command("scripts.benchmark.own_client", *arguments, *server.urls[: load.units])
 
 
 def finish(commands: Sequence[Sequence[str]], limit: float = LIMIT_SECONDS) -> Finished:

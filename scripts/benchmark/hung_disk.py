@@ -22,32 +22,35 @@ _WRITE, _READ = b"\x2a" + bytes(7) + b"\x08\0", b"\x28" + bytes(7) + b"\x08\0"
 _TOOLS = "mkfs.ext4", "mount", "umount", "fsfreeze"
 
 
-def slowest_beside_hung_disk(directory: Path, root: Path, repetitions: int) -> Value:
+def latency_with_stalled_disk(directory: Path, root: Path, repetitions: int) -> Value:
     """Measure the slowest write plus read of a healthy volume, in milliseconds.
 
     The same session has eight writes in flight to a volume on the frozen file system.
     """
     if os.geteuid() != 0 or not all(map(shutil.which, _TOOLS)):
         raise BenchmarkError(f"a disk that hangs needs root and {', '.join(_TOOLS)}")
-    with _file_system(directory) as place:
-        words = [f"--volume=16MiB,file={place / 'hung.img'}", f"--volume=16MiB,file={directory / 'beside.img'}"]
-        with arrays.array(directory, root, words, "hung-disk") as server:
-            return Value(tuple(asyncio.run(_times(server, place, repetitions))), "ms", f"{_SECONDS:g} s each")
+    with _file_system(directory) as mount_point:
+        arguments = [
+            f"--volume=16MiB,file={mount_point / 'hung.img'}",
+            f"--volume=16MiB,file={directory / 'beside.img'}",
+        ]
+        with arrays.array(directory, root, arguments, "hung-disk") as server:
+            return Value(tuple(asyncio.run(_times(server, mount_point, repetitions))), "ms", f"{_SECONDS:g} s each")
 
 
-async def _times(server: Server, place: Path, repetitions: int) -> list[float]:
+async def _times(server: Server, mount_point: Path, repetitions: int) -> list[float]:
     slowest = []
     async with logged_in(server.urls[0], "iqn.2026-11.org.example:beside", bytes.fromhex("00023d000001")) as session:
         for lun in range(2):
             await session.execute(lun, bytes(6))  # unit attention
             await session.execute(lun, _WRITE, _PAGE)
         for _ in range(repetitions):
-            _run("fsfreeze", "--freeze", place)
+            _run("fsfreeze", "--freeze", mount_point)
             try:
                 hung = [asyncio.create_task(session.execute(0, _WRITE, _PAGE)) for _ in range(8)]
                 slowest.append(await _slowest(session))
             finally:
-                _run("fsfreeze", "--unfreeze", place)
+                _run("fsfreeze", "--unfreeze", mount_point)
             await asyncio.gather(*hung)
     return slowest
 
@@ -65,20 +68,20 @@ async def _slowest(session: IscsiSession) -> float:
 @contextlib.contextmanager
 def _file_system(directory: Path) -> Iterator[Path]:
     """Mount a new ext4 file system on a loop device, and yield its mount point."""
-    image, place = directory / "file-system.img", directory / "file-system"
-    place.mkdir(exist_ok=True)
+    image, mount_point = directory / "file-system.img", directory / "file-system"
+    mount_point.mkdir(exist_ok=True)
     with image.open("wb") as file:
         file.truncate(64 << 20)
     _run("mkfs.ext4", "-q", image)
-    _run("mount", "-o", "loop", image, place)
+    _run("mount", "-o", "loop", image, mount_point)
     try:
-        yield place
+        yield mount_point
     finally:
-        _run("umount", place)
+        _run("umount", mount_point)
 
 
 def _run(*words: str | Path) -> None:
     subprocess.run(words, check=True)
 
 
-HUNG_DISK_MEASURES: Sequence[SingleMeasure] = (SingleMeasure("hung-disk", slowest_beside_hung_disk),)
+HUNG_DISK_MEASURES: Sequence[SingleMeasure] = (SingleMeasure("hung-disk", latency_with_stalled_disk),)

@@ -59,7 +59,7 @@ def _commit(root: Path) -> str:
 
 def _git(root: Path, *words: str) -> str:
     try:
-        said = subprocess.run(["git", *words], cwd=root, capture_output=True, text=True, timeout=30, check=True)
+        result = subprocess.run(["git", *words], cwd=root, capture_output=True, text=True, timeout=30, check=True)
     except (OSError, subprocess.SubprocessError):
         return ""
-    return said.stdout.strip()
+    return result.stdout.strip()

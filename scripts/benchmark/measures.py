@@ -44,11 +44,11 @@ def _direction(load: Load) -> str:
 
 def name_of(load: Load) -> str:
     """Return a name such as ``read-4k-qd32``. Random access, several sessions and digests each add a part."""
-    words = ["random"] if load.random else []
-    words += [_direction(load), _size(load.length), f"qd{load.depth}"]
-    words += [f"{load.sessions}-sessions"] if load.sessions > 1 else []
-    words += ["digests"] if load.digests else []
-    return "-".join(words)
+    parts = ["random"] if load.random else []
+    parts += [_direction(load), _size(load.length), f"qd{load.depth}"]
+    parts += [f"{load.sessions}-sessions"] if load.sessions > 1 else []
+    parts += ["digests"] if load.digests else []
+    return "-".join(parts)
 
 
 def _versus(server: str, load: Load, quick: bool = False, note: str = "", ours: str = "array") -> Comparison:
@@ -95,7 +95,7 @@ def _versus_others() -> Iterator[Comparison]:
         yield _versus("nbdkit", replace(load, random=True), False, note)
 
 
-def _within_ourselves() -> Iterator[Comparison]:
+def _feature_costs() -> Iterator[Comparison]:
     for length, depth in ((4, 32), (256, 16)):
         for load in _both(length, depth):
             own = replace(load, client=Client.OWN)
@@ -157,7 +157,7 @@ def comparisons() -> list[Comparison]:
     return [
         *_versus_tgt(),
         *_versus_others(),
-        *_within_ourselves(),
+        *_feature_costs(),
         *_growth(),
         *_mirrored("volume in SMPL"),
         *_stretched(),
@@ -172,19 +172,19 @@ def against_checkout() -> list[Comparison]:
         Load(4096, 32, write=write, sessions=count, client=Client.OWN) for count in (4, 16) for write in (False, True)
     ]
     loads += [Load(4096, 32, write=write, digests=True, client=Client.OWN) for write in (False, True)]
-    alone = [
+    unpaired = [
         replace(_versus("other checkout", load), name=f"{name_of(load)}-vs-other", quick=load.length != 64 * KIBIBYTE)
         for load in loads
     ]
-    return [*alone, *_mirrored("other checkout's volume in PAIR", "-vs-other")]
+    return [*unpaired, *_mirrored("other checkout's volume in PAIR", "-vs-other")]
 
 
-def names_that_fit(names: Collection[str], patterns: Collection[str]) -> set[str]:
+def matching_names(names: Collection[str], patterns: Collection[str]) -> set[str]:
     """Return the names that match a pattern. An exact name matches only itself, others as a glob or a substring."""
-    fitting: set[str] = set()
+    matches: set[str] = set()
     for pattern in patterns:
         if pattern in names:
-            fitting.add(pattern)
+            matches.add(pattern)
         else:
-            fitting |= {name for name in names if fnmatchcase(name, pattern) or pattern in name}
-    return fitting
+            matches |= {name for name in names if fnmatchcase(name, pattern) or pattern in name}
+    return matches

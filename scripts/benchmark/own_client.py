@@ -45,7 +45,7 @@ _NO_TAG = 0xFFFFFFFF
 _WORD = Struct(">I")
 
 
-class Place(NamedTuple):
+class BlockRange(NamedTuple):
     """The LUN and block range of one command."""
 
     lun: int
@@ -91,20 +91,20 @@ class Session:
     def done(self) -> bool:
         return self.completed == self._work.count
 
-    def encode(self, places: Sequence[Place]) -> None:
+    def encode(self, ranges: Sequence[BlockRange]) -> None:
         """Encode one READ(16) or WRITE(16) header for each block range."""
         opcode, work = (0x8A, self._work) if self._work.write else (0x88, self._work)
-        for number, (lun, lba, blocks) in enumerate(places):
+        for number, (lun, lba, blocks) in enumerate(ranges):
             cdb = bytes((opcode, 0)) + lba.to_bytes(8) + blocks.to_bytes(4) + b"\0\0"
             bhs = ScsiCommandPdu(
                 read=not work.write, write=work.write, final=True, lun=lun_to_bytes(lun), itt=number,
                 expected_data_transfer_length=work.length, cmd_sn=1 + number, exp_stat_sn=0, cdb=cdb,
                 data=self._payload[: self._immediate],
             ).encode_bhs()  # fmt: skip
-            self._headers.append(self._sealed(bhs))
+            self._headers.append(self._with_header_digest(bhs))
             self._luns.append(lun_to_bytes(lun))
 
-    def _sealed(self, bhs: bytes) -> bytes:
+    def _with_header_digest(self, bhs: bytes) -> bytes:
         return bhs + crc32c(bhs) if self._work.digests else bhs
 
     def send(self, count: int) -> None:
@@ -178,13 +178,13 @@ class Session:
     def _other(self, position: int) -> None:
         opcode = self._inbox[position]
         if opcode == Opcode.R2T:
-            self._answer_r2t(bytes(self._view[position : position + BHS_LENGTH]))
+            self._send_data_out(bytes(self._view[position : position + BHS_LENGTH]))
         elif opcode == Opcode.NOP_IN and _WORD.unpack_from(self._inbox, position + 20)[0] == _NO_TAG:
             return
         else:
             raise BenchmarkError(f"the server sent PDU {opcode:02X}h")
 
-    def _answer_r2t(self, r2t: bytes) -> None:
+    def _send_data_out(self, r2t: bytes) -> None:
         """Send the Data-Out PDUs for one R2T, split at MaxRecvDataSegmentLength (RFC 7143 §11.7, §11.8)."""
         itt, ttt = int.from_bytes(r2t[16:20]), int.from_bytes(r2t[20:24])
         offset, wanted = int.from_bytes(r2t[40:44]), int.from_bytes(r2t[44:48])
@@ -195,7 +195,7 @@ class Session:
                 final=begin + length == offset + wanted, lun=self._luns[itt], itt=itt, ttt=ttt, data_sn=data_sn,
                 buffer_offset=begin, data=self._payload[begin : begin + length],
             )  # fmt: skip
-            parts += [self._sealed(pdu.encode_bhs()), *self._data(begin, length)]
+            parts += [self._with_header_digest(pdu.encode_bhs()), *self._data(begin, length)]
         self._write(parts)
 
 
@@ -225,24 +225,24 @@ def run(sessions: Sequence[Session], depth: int) -> tuple[float, float]:
     return seconds, time.process_time() - busy
 
 
-def places(units: Sequence[Capacity], options: argparse.Namespace, seed: int) -> list[Place]:
+def block_ranges(units: Sequence[Capacity], options: argparse.Namespace, seed: int) -> list[BlockRange]:
     """Generate the block ranges of one session's commands, using the logical units in turn."""
-    draw = random.Random(seed)
-    walks = [_walk(unit, options, draw) for unit in units]
+    generator = random.Random(seed)
+    walks = [_walk(unit, options, generator) for unit in units]
     count = options.count // options.sessions
     return list(islice((next(walk) for walk in cycle(walks)), count))
 
 
-def _walk(unit: Capacity, options: argparse.Namespace, draw: random.Random) -> Iterator[Place]:
+def _walk(unit: Capacity, options: argparse.Namespace, generator: random.Random) -> Iterator[BlockRange]:
     """Yield an endless series of block ranges in one logical unit: random, or sequential from a random start."""
     blocks = options.length // unit.block_length
     slots, step = unit.blocks // blocks, 1
     if options.blocks:  # a fixed set of locations, spread evenly over the volume
         slots, step = options.blocks, slots // options.blocks
-    number = draw.randrange(slots)
+    number = generator.randrange(slots)
     while True:
-        yield Place(unit.lun, number * step * blocks, blocks)
-        number = draw.randrange(slots) if options.random else (number + 1) % slots
+        yield BlockRange(unit.lun, number * step * blocks, blocks)
+        number = generator.randrange(slots) if options.random else (number + 1) % slots
 
 
 def payload(length: int) -> bytes:
@@ -257,10 +257,10 @@ def open_sessions(units: Sequence[Unit], options: argparse.Namespace) -> list[Se
     data = payload(options.length)
     sessions = []
     for number in range(options.sessions):
-        connection, answers = log_in(units[0], texts, number)
+        connection, login_keys = log_in(units[0], texts, number)
         capacities = [capacity(connection, unit.lun, options.digests, 1) for unit in units]
-        session = Session(connection, answers, work, data)
-        session.encode(places(capacities, options, number))
+        session = Session(connection, login_keys, work, data)
+        session.encode(block_ranges(capacities, options, number))
         sessions.append(session)
     return sessions
 

@@ -88,15 +88,15 @@ def log_in(unit: Unit, texts: LoginTexts, number: int) -> tuple[socket.socket, d
     connection = socket.create_connection((unit.host, unit.port), timeout=ANSWER_SECONDS)
     try:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        answers: dict[str, str] = {}
+        login_keys: dict[str, str] = {}
         for request in texts.requests(number):
             connection.sendall(request)
-            answers = _login_answer(connection)
+            login_keys = _login_answer(connection)
         connection.settimeout(None)
     except BaseException:
         connection.close()
         raise
-    return connection, answers
+    return connection, login_keys
 
 
 def _login_answer(connection: socket.socket) -> dict[str, str]:

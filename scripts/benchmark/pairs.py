@@ -17,7 +17,7 @@ from scripts.pair_cost.copies import (
     delta_resyncs,
     in_memory,
     initial_copies,
-    writes_beside_resync,
+    writes_during_resync,
 )
 from scripts.pair_cost.reserve import reserve_times
 
@@ -46,7 +46,7 @@ def _rates(found: Sequence[Rates]) -> Value:
 
 def _writes_during_resync(directory: Path, root: Path, repetitions: int) -> Value:
     """Measure host write IOPS during a resync, relative to the IOPS without a resync."""
-    found, longer = writes_beside_resync(directory, root, _LOAD_BYTES, repetitions, _WRITES)
+    found, longer = writes_during_resync(directory, root, _LOAD_BYTES, repetitions, _WRITES)
     during, without = (median(getattr(pair, side).rate for pair in found) for side in ("ours", "other"))
     note = f"{during:,.0f} / {without:,.0f} IOPS"
     if longer < repetitions:
@@ -58,8 +58,8 @@ def _reserve(directory: Path, root: Path, repetitions: int) -> Value:
     """Measure the milliseconds from RESERVE to GOOD, which includes a durable commit at both arrays."""
     times = reserve_times(directory, root, _RESERVES * repetitions)
     value = Value(tuple(figure for figures in times.values() for figure in figures), "ms")
-    by_way = ", ".join(f"by {way} {median(figures):.3g} ms" for way, figures in times.items())
-    return Value(value.figures, value.unit, f"99 of 100 within {value.figure(Quantity.P99):.3g} ms; {by_way}")
+    by_kind = ", ".join(f"by {kind} {median(figures):.3g} ms" for kind, figures in times.items())
+    return Value(value.figures, value.unit, f"99 of 100 within {value.figure(Quantity.P99):.3g} ms; {by_kind}")
 
 
 def _delta_resync(directory: Path, root: Path, repetitions: int) -> Value:

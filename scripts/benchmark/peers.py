@@ -48,18 +48,18 @@ def _has_qemu_module() -> bool:
 
 def versions() -> dict[str, str]:
     """Return the version of each installed tool."""
-    asked = {
+    commands = {
         "tgt": ["tgtd", "--version"],
         "istgt": ["istgt", "-V"],
         "nbdkit": ["nbdkit", "--version"],
         "qemu-img": ["qemu-img", "--version"],
     }
-    return {name: _version(command) for name, command in asked.items() if shutil.which(command[0])}
+    return {name: _version(command) for name, command in commands.items() if shutil.which(command[0])}
 
 
 def _version(command: Sequence[str]) -> str:
-    said = subprocess.run(command, capture_output=True, text=True, timeout=_ADMIN_SECONDS, check=False)
-    return " ".join(re.findall(r"\d+[\d.]*\d", said.stdout + said.stderr)[:2]) or "unknown"
+    output = subprocess.run(command, capture_output=True, text=True, timeout=_ADMIN_SECONDS, check=False)
+    return " ".join(re.findall(r"\d+[\d.]*\d", output.stdout + output.stderr)[:2]) or "unknown"
 
 
 @contextlib.contextmanager
@@ -78,10 +78,10 @@ def tgtd(directory: Path, files: Sequence[Path], store: str = "rdwr") -> Iterato
         if "failed to create/bind to portal" in log.read_text(errors="replace"):  # tgtd keeps running in this case
             raise BenchmarkError(f"tgtd has no portal: {tail(log)}")
         name = "iqn.2026-11.org.example:tgt"
-        for words in _tgt_target(name, files, store):
-            done, said = _tgtadm(control, environment, "--lld", "iscsi", *words)
+        for arguments in _tgt_target(name, files, store):
+            done, output = _tgtadm(control, environment, "--lld", "iscsi", *arguments)
             if not done:
-                raise BenchmarkError(f"tgtadm {' '.join(words)}: {said}")
+                raise BenchmarkError(f"tgtadm {' '.join(arguments)}: {output}")
         urls = tuple(f"iscsi://127.0.0.1:{port}/{name}/{lun}" for lun in range(1, len(files) + 1))
         yield Server("tgt", process.pid, urls, directory=directory)
 

@@ -18,7 +18,7 @@ STORM = 1000
 _WARM_SESSIONS = 50
 _SESSIONS_OPTION = "--max-sessions"
 _WANTED_SESSIONS = STORM + 2 * _WARM_SESSIONS
-_LEAVING = 20
+_SESSION_HEADROOM = 20
 """Headroom below the session limit for closed sessions that the array has not cleaned up yet."""
 _VOLUMES = 1000
 
@@ -40,11 +40,13 @@ def login_storm(directory: Path, root: Path, repetitions: int) -> Value:
     figures = []
     with _array_for_sessions(directory, root) as (server, limit):
         for number in range(repetitions):
-            seconds, held = storm(Unit.of(server.urls[0]), STORM, min(STORM, limit - _LEAVING), number * STORM)
+            seconds, held = storm(Unit.of(server.urls[0]), STORM, min(STORM, limit - _SESSION_HEADROOM), number * STORM)
             figures.append(STORM / seconds)
             _close(held)
             _wait_for_quiet(server)
-    stays = "they stay" if limit >= STORM + _LEAVING else f"each leaves again, {limit - _LEAVING} at once"
+    stays = (
+        "they stay" if limit >= STORM + _SESSION_HEADROOM else f"each leaves again, {limit - _SESSION_HEADROOM} at once"
+    )
     return Value(tuple(figures), "logins/s", stays)
 
 
@@ -91,22 +93,22 @@ SINGLE_MEASURES = (
 def _array_for_sessions(directory: Path, root: Path) -> Iterator[tuple[Server, int]]:
     """Run an array with one small in-memory volume. Yield the array and its session limit."""
     _raise_descriptor_limit()
-    words = _words(root)
+    arguments = _array_arguments(root)
     limit = _session_limit(directory, root)
-    with arrays.array(directory, root, words, "sessions") as server:
+    with arrays.array(directory, root, arguments, "sessions") as server:
         yield server, limit
 
 
 @cache
-def _words(root: Path) -> tuple[str, ...]:
-    more = (_SESSIONS_OPTION, str(_WANTED_SESSIONS)) if arrays.offers_option(root, _SESSIONS_OPTION) else ()
+def _array_arguments(root: Path) -> tuple[str, ...]:
+    more = (_SESSIONS_OPTION, str(_WANTED_SESSIONS)) if arrays.has_option(root, _SESSIONS_OPTION) else ()
     return "--volume", "1MiB", *more
 
 
 @cache
 def _session_limit(directory: Path, root: Path) -> int:
     """Find the session limit, up to ``_WANTED_SESSIONS``, by logging in to a temporary array until a login fails."""
-    with arrays.array(directory, root, _words(root), "limit") as server, contextlib.ExitStack() as cleanup:
+    with arrays.array(directory, root, _array_arguments(root), "limit") as server, contextlib.ExitStack() as cleanup:
         unit = Unit.of(server.urls[0])
         texts = LoginTexts(unit.target)
         for number in range(_WANTED_SESSIONS):

@@ -52,22 +52,24 @@ class Stage:
         self._processors = processors
         self._running: dict[str, tuple[Server, contextlib.ExitStack]] = {}
         self._starts: dict[str, Callable[[Path], contextlib.AbstractContextManager[Server]]] = {
-            "array": lambda place: arrays.array(place, root, self._words(place)),
-            "other checkout": lambda place: arrays.array(place, self._other(), self._words(place), "other checkout"),
-            "shim": lambda place: arrays.shim(place, root, self.server("array")),
-            "tgt": lambda place: peers.tgtd(place, self._files(place)),
-            "istgt": lambda place: peers.istgt(place, self._files(place)[0]),
-            "nbdkit": lambda place: peers.nbdkit(place, self._files(place)[0]),
-            "volume in PAIR": lambda place: pair_and_simple(place, root, size),
-            "other checkout's volume in PAIR": lambda place: pair_and_simple(place, self._other(), size),
-            "volume in SMPL": lambda place: self._simple(),
-            "stretched at the P-VOL": lambda place: stretched_pair(place, root, size, "confirmed"),
-            "stretched at the S-VOL": lambda place: self._s_vol_of("stretched at the P-VOL"),
-            "leased at the P-VOL": lambda place: stretched_pair(place, root, size, "lease"),
-            "leased at the S-VOL": lambda place: self._s_vol_of("leased at the P-VOL"),
-            "array of 64 LUNs": lambda place: arrays.array(place, root, self._sparse(place, MANY_UNITS, SMALL)),
-            "array of 64 MiB": lambda place: arrays.array(place, root, self._sparse(place, 1, SMALL)),
-            "array of 1 TiB": lambda place: arrays.array(place, root, self._sparse(place, 1, TEBIBYTE)),
+            "array": lambda path: arrays.array(path, root, self._array_arguments(path)),
+            "other checkout": lambda path: arrays.array(
+                path, self._other(), self._array_arguments(path), "other checkout"
+            ),
+            "shim": lambda path: arrays.shim(path, root, self.server("array")),
+            "tgt": lambda path: peers.tgtd(path, self._files(path)),
+            "istgt": lambda path: peers.istgt(path, self._files(path)[0]),
+            "nbdkit": lambda path: peers.nbdkit(path, self._files(path)[0]),
+            "volume in PAIR": lambda path: pair_and_simple(path, root, size),
+            "other checkout's volume in PAIR": lambda path: pair_and_simple(path, self._other(), size),
+            "volume in SMPL": lambda path: self._simple(),
+            "stretched at the P-VOL": lambda path: stretched_pair(path, root, size, "confirmed"),
+            "stretched at the S-VOL": lambda path: self._s_vol_of("stretched at the P-VOL"),
+            "leased at the P-VOL": lambda path: stretched_pair(path, root, size, "lease"),
+            "leased at the S-VOL": lambda path: self._s_vol_of("leased at the P-VOL"),
+            "array of 64 LUNs": lambda path: arrays.array(path, root, self._sparse(path, MANY_UNITS, SMALL)),
+            "array of 64 MiB": lambda path: arrays.array(path, root, self._sparse(path, 1, SMALL)),
+            "array of 1 TiB": lambda path: arrays.array(path, root, self._sparse(path, 1, TEBIBYTE)),
         }
 
     def __enter__(self) -> Self:
@@ -83,12 +85,12 @@ class Stage:
     def server(self, name: str) -> Server:
         """Return the server called ``name``, starting it if necessary. Raises PairvolError if it does not start."""
         if name not in self._running:
-            place = self.directory / name.replace(" ", "-")
-            place.mkdir(exist_ok=True)
+            path = self.directory / name.replace(" ", "-")
+            path.mkdir(exist_ok=True)
             stack = contextlib.ExitStack()
             try:
                 with self._processors.starting_a_server() if self._processors else contextlib.nullcontext():
-                    server = stack.enter_context(self._starts[name](place))
+                    server = stack.enter_context(self._starts[name](path))
             except OSError as error:
                 raise BenchmarkError(f"{name}: {error.strerror or error}") from None
             self._running[name] = server, stack
@@ -120,21 +122,21 @@ class Stage:
         assert array.relay is not None
         return contextlib.nullcontext(replace(array, pid=array.relay, relay=array.pid, urls=array.urls[1:]))
 
-    def _files(self, place: Path) -> list[Path]:
+    def _files(self, path: Path) -> list[Path]:
         """Return the backing files of both LUNs. They are fully written, so that no server benefits from holes."""
-        files = [place / f"volume{number}.img" for number in range(len(_BLOCKS))]
+        files = [path / f"volume{number}.img" for number in range(len(_BLOCKS))]
         for file in files:
             if not file.exists():
                 arrays.write_volume(file, self._size)
         return files
 
-    def _words(self, place: Path) -> list[str]:
-        volumes = zip(self._files(place), _BLOCKS, strict=True)
-        return [word for file, block in volumes for word in ("--volume", arrays.volume_word(file, block))]
+    def _array_arguments(self, path: Path) -> list[str]:
+        volumes = zip(self._files(path), _BLOCKS, strict=True)
+        return [argument for file, block in volumes for argument in ("--volume", arrays.volume_argument(file, block))]
 
-    def _sparse(self, place: Path, count: int, size: int) -> list[str]:
-        files = [place / f"volume{number}.img" for number in range(count)]
+    def _sparse(self, path: Path, count: int, size: int) -> list[str]:
+        files = [path / f"volume{number}.img" for number in range(count)]
         for file in files:
             with file.open("ab") as volume:
                 volume.truncate(size)
-        return [word for file in files for word in ("--volume", arrays.volume_word(file, _BLOCKS[0]))]
+        return [argument for file in files for argument in ("--volume", arrays.volume_argument(file, _BLOCKS[0]))]

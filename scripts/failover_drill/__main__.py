@@ -45,14 +45,14 @@ def _arguments() -> argparse.ArgumentParser:
         help="serve the web UI, wait until a browser opens it, pause after each step (default: %(const)g seconds), "
         "and keep the arrays running at the end until Ctrl-C",
     )
-    what = parser.add_mutually_exclusive_group()
-    what.add_argument(
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument(
         "--fail",
         metavar="WHAT",
         choices=[failure.value for failure in Failure],
         help=f"the failure in part 1: {', '.join(Failure)} (default: {Failure.HEARTBEAT})",
     )
-    what.add_argument("--races", metavar="N", type=_count, help="only repeat the RESERVE race N times, with jitter")
+    mode.add_argument("--races", metavar="N", type=_count, help="only repeat the RESERVE race N times, with jitter")
     parser.add_argument("--quorum-only", action="store_true", help="stop after part 1")
     parser.add_argument(
         "--without-shims",
@@ -107,7 +107,7 @@ def _discard(stream: TextIO) -> None:
     os.close(null)
 
 
-def _conduct(arguments: argparse.Namespace, options: Options, directory: Path) -> int:
+def _run_demo(arguments: argparse.Namespace, options: Options, directory: Path) -> int:
     stream = sys.stderr if arguments.json == _STDOUT else sys.stdout
     colour = arguments.colour == "always" or (arguments.colour == "auto" and stream.isatty())
     timeline = Timeline(stream, colour, arguments.watch or 0.0)
@@ -115,7 +115,7 @@ def _conduct(arguments: argparse.Namespace, options: Options, directory: Path) -
     if options.races:
         opening["series"] = f"{options.races} start races"
     else:
-        opening["failure"] = f"{options.failure}: {options.failure.words}"
+        opening["failure"] = f"{options.failure}: {options.failure.description}"
     drill = Drill(options, directory, timeline)
     status = _FAILED
     try:
@@ -163,12 +163,12 @@ def _check_writable(path: Path) -> None:
         path.unlink()
 
 
-def _make_directory(kept: Path | None) -> Path:
+def _make_directory(requested: Path | None) -> Path:
     """Create the directory ``kept``, or a temporary one if it is None. Raises OSError."""
-    if kept is None:
+    if requested is None:
         return Path(tempfile.mkdtemp(prefix="pairvol-drill-"))
-    kept.mkdir(parents=True)
-    return kept.resolve()
+    requested.mkdir(parents=True)
+    return requested.resolve()
 
 
 def _options(arguments: argparse.Namespace) -> Options:
@@ -196,11 +196,11 @@ def main() -> int:
     if arguments.witness == WitnessKind.ETCD and installed_etcd() is None:
         print(f"scripts/demo: {ETCD_MISSING}", file=sys.stderr)
         return _USAGE
-    kept: Path | None = arguments.directory
+    requested: Path | None = arguments.directory
     try:
-        directory = _make_directory(kept)
+        directory = _make_directory(requested)
     except OSError as error:
-        print(f"scripts/demo: --directory {kept}: {error.strerror}", file=sys.stderr)
+        print(f"scripts/demo: --directory {requested}: {error.strerror}", file=sys.stderr)
         return _USAGE
     try:
         if arguments.json not in (None, _STDOUT):
@@ -209,8 +209,8 @@ def main() -> int:
         directory.rmdir()
         print(f"scripts/demo: --json {arguments.json}: {error.strerror}", file=sys.stderr)
         return _USAGE
-    status = _conduct(arguments, _options(arguments), directory)
-    if kept is None and status in (0, _INTERRUPTED, _OUTPUT_CLOSED):
+    status = _run_demo(arguments, _options(arguments), directory)
+    if requested is None and status in (0, _INTERRUPTED, _OUTPUT_CLOSED):
         shutil.rmtree(directory, ignore_errors=True)
     elif status not in (0, _OUTPUT_CLOSED):
         print(f"scripts/demo: volumes and logs are in {directory}", file=sys.stderr)

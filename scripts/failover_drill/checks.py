@@ -12,7 +12,7 @@ Statuses = Mapping[Site, PairStatus | None]
 """The status of one pair at each array; None for an array that is down or unreachable."""
 
 REFUSED = "RESERVATION CONFLICT"
-PATIENCE_SECONDS = 2.0
+VOTE_TIMEOUT_SECONDS = 2.0
 """The arrays' timeout for the peer's vote. The shims wait slightly longer."""
 BOTH_SITES_FROM = 20
 """The number of races from which each site is expected to win at least once."""
@@ -33,7 +33,7 @@ def owner_site(statuses: Statuses) -> Site | None:
     return site_of_initiator(owners.pop()) if len(owners) == 1 else None
 
 
-def owner_words(owner: Site | None) -> str:
+def format_owner(owner: Site | None) -> str:
     """Format the owner for display."""
     return f"{owner.host} (site {owner})" if owner else "none"
 
@@ -51,8 +51,8 @@ def replicas(statuses: Statuses) -> str:
 def states_are(name: str, allowed: frozenset[PairState], statuses: Statuses) -> Check:
     """Check that the pair is in one of the ``allowed`` states on every running array."""
     states = {status.state for status in statuses.values() if status}
-    words = " or ".join(state.name for state in sorted(allowed))
-    return Check(f"{name}: {words} on every running array", bool(states) and states <= allowed, replicas(statuses))
+    names = " or ".join(state.name for state in sorted(allowed))
+    return Check(f"{name}: {names} on every running array", bool(states) and states <= allowed, replicas(statuses))
 
 
 def figure_holds(figure: Figure, statuses: Statuses) -> Check:
@@ -137,7 +137,7 @@ class Race:
     @property
     def timed_out(self) -> bool:
         """True if a RESERVE got no response, or took as long as the arrays' vote timeout."""
-        return any(value is None or value >= PATIENCE_SECONDS for value in self.seconds.values())
+        return any(value is None or value >= VOTE_TIMEOUT_SECONDS for value in self.seconds.values())
 
     @property
     def longest(self) -> float:

@@ -39,7 +39,7 @@ _DATA_ISID = bytes.fromhex("800000000002")
 _MANAGEMENT_BLOCK = 1
 
 
-class Part(Enum):
+class NodeState(Enum):
     """The node's state in the cluster."""
 
     STOPPED = "stopped"
@@ -64,7 +64,7 @@ class ClusterNode:
         self._settings = settings
         self._quorum = Disk(quorum, QUORUM.lun)
         self._data = {pair.lun: Disk(data, pair.lun) for pair in DATA_PAIRS}
-        self._part = Part.STOPPED
+        self._state = NodeState.STOPPED
         self._armed = False
         self._renewals = 0
         self._management_sequence = 0
@@ -115,7 +115,7 @@ class ClusterNode:
         await _until(order["at"])
         async with self._quorum_lock:
             result = await self._reserve("start")
-            self._part = Part.OWNER if result["good"] else Part.MEMBER
+            self._state = NodeState.OWNER if result["good"] else NodeState.MEMBER
             self._heartbeat.decided((await self._quorum.pair_status()).epoch)
         if not result["good"]:
             emit(Event.JOINED)
@@ -125,17 +125,17 @@ class ClusterNode:
 
     async def _peer_lost(self, reason: str) -> None:
         """Send a reset and then RESERVE to the quorum volume (¶58). The winner takes over, and the loser stops."""
-        if self._part not in (Part.OWNER, Part.MEMBER):
+        if self._state not in (NodeState.OWNER, NodeState.MEMBER):
             return
-        emit(Event.PEER_LOST, reason=reason, part=self._part.value)
+        emit(Event.PEER_LOST, reason=reason, part=self._state.value)
         await asyncio.sleep(self._settings.hesitation)
         async with self._quorum_lock:
-            if self._part not in (Part.OWNER, Part.MEMBER):
+            if self._state not in (NodeState.OWNER, NodeState.MEMBER):
                 return
-            self._part = Part.ARBITRATING
+            self._state = NodeState.ARBITRATING
             emit(Event.RESET, response=await self._quorum.reset())
             won = (await self._reserve("failure"))["good"]
-            self._part = Part.OWNER if won else Part.RETIRED
+            self._state = NodeState.OWNER if won else NodeState.RETIRED
             self._armed, self._renewals = False, 0
             self._heartbeat.decided((await self._quorum.pair_status()).epoch)
         if won:
@@ -145,13 +145,13 @@ class ClusterNode:
 
     async def _watch_quorum(self) -> None:
         """Periodically renew the reservation as the owner, or test the path to the quorum volume as a member."""
-        while self._part in (Part.OWNER, Part.MEMBER, Part.ARBITRATING):
+        while self._state in (NodeState.OWNER, NodeState.MEMBER, NodeState.ARBITRATING):
             await asyncio.sleep(self._settings.renewal_interval)
             async with self._quorum_lock:
-                if self._part is Part.OWNER and not await self._renew():
-                    self._part = Part.RETIRED
+                if self._state is NodeState.OWNER and not await self._renew():
+                    self._state = NodeState.RETIRED
                     self._spawn(self._retire("no longer the owner"))
-                elif self._part is Part.MEMBER:
+                elif self._state is NodeState.MEMBER:
                     await self._quorum.ready()
 
     async def _renew(self) -> bool:
@@ -172,9 +172,9 @@ class ClusterNode:
 
     async def _quorum_lost(self, reason: str) -> None:
         """Leave the cluster because the quorum volume is unreachable."""
-        if self._part is not Part.STOPPED:
+        if self._state is not NodeState.STOPPED:
             emit(Event.QUORUM_LOST, reason=reason)
-        self._part = Part.RETIRED
+        self._state = NodeState.RETIRED
         await self._retire("the quorum volume is unreachable")
 
     async def _retire(self, reason: str) -> None:
@@ -256,9 +256,9 @@ class ClusterNode:
 
     async def quiesce(self, _: Fields) -> Fields:
         """Stop the applications. An owner first waits for the result of one renewal, which the checks need."""
-        while self._part is Part.OWNER and not self._renewals:  # noqa: ASYNC110
+        while self._state is NodeState.OWNER and not self._renewals:  # noqa: ASYNC110
             await asyncio.sleep(self._settings.heartbeat_interval)
-        return {"last": await self._stop_applications(), "renewals": self._renewals, "part": self._part.value}
+        return {"last": await self._stop_applications(), "renewals": self._renewals, "part": self._state.value}
 
     async def write_quorum(self, _: Fields) -> Fields:
         async with self._quorum_lock:
@@ -271,7 +271,7 @@ class ClusterNode:
     async def release(self, _: Fields) -> Fields:
         return {"status": describe(await self._quorum.release())}
 
-    async def obey(self, order: Fields) -> Fields:
+    async def execute(self, order: Fields) -> Fields:
         """Execute one request and return the fields of its response, or only ``error`` if it failed."""
         handlers: dict[str, Callable[[Fields], Awaitable[Fields]]] = {
             Order.START: self.start,
@@ -320,7 +320,7 @@ async def serve(settings: NodeSettings) -> None:
     try:
         while line := await orders.readline():
             order = decode_line(line)
-            sys.stdout.buffer.write(encode_line({"answer": order["id"], **await node.obey(order)}))
+            sys.stdout.buffer.write(encode_line({"answer": order["id"], **await node.execute(order)}))
             sys.stdout.buffer.flush()
     finally:
         await node.close()

@@ -14,7 +14,7 @@ from scripts.failover_drill.checks import Check, RaceSeries, Statuses, owner_sit
 from scripts.failover_drill.node_protocol import Event, Fields, Order
 from scripts.failover_drill.proof import Proof
 from scripts.failover_drill.races import run_races
-from scripts.failover_drill.report import Timeline, Told, told_by_nodes
+from scripts.failover_drill.report import Timeline, TimelineEntry, node_entries
 from scripts.failover_drill.scenario import DATA_PAIRS, QUORUM, Failure, PairedVolume, Site, Timing
 from scripts.failover_drill.site_loss import SiteLoss
 from scripts.failover_drill.sites import DrillFailed, until
@@ -29,7 +29,7 @@ from target.link.proxy import CutMode
 
 _START_LEAD = 0.1
 _DECIDED = {Event.RESERVE, Event.OWNERSHIP_LOST, Event.QUORUM_LOST, Event.BROKEN}
-_OF_THE_RACE = frozenset({*_DECIDED, Event.PEER_LOST, Event.RESET})
+_RACE_EVENTS = frozenset({*_DECIDED, Event.PEER_LOST, Event.RESET})
 _SETTLED = {Event.TAKEOVER_DONE, Event.RETIRED, Event.BROKEN}
 
 
@@ -73,9 +73,9 @@ class Drill:
         self._directory = directory
         self._timeline = timeline
         self._random = random.Random(options.seed)
-        self._marks: dict[Site, int] = dict.fromkeys(Site, 0)
-        self._untold: list[tuple[Site, Fields]] = []
-        self._as_in_the_figures: list[Check] = []
+        self._event_counts: dict[Site, int] = dict.fromkeys(Site, 0)
+        self._pending_events: list[tuple[Site, Fields]] = []
+        self._figure_checks: list[Check] = []
         self._checks: list[Check] = []
         self._stage: Stage | None = None
         self._web_ui = WebUi() if options.watch else None
@@ -165,19 +165,19 @@ class Drill:
     async def _order(self, site: Site, order: Order, **fields: object) -> Fields:
         return await self.stage.nodes[site].order(order, self.stage.timing.step_deadline, **fields)
 
-    def _news(self, names: frozenset[Event] = frozenset(Event)) -> list[Told]:
+    def _new_entries(self, names: frozenset[Event] = frozenset(Event)) -> list[TimelineEntry]:
         """Return timeline entries for the unreported node events of the types in ``names``. Others remain pending."""
         for site, node in self.stage.nodes.items():
-            self._untold += [(site, event) for event in node.events[self._marks[site] :]]
-            self._marks[site] = len(node.events)
-        now = [told for told in self._untold if told[1]["event"] in names]
-        self._untold = [told for told in self._untold if told[1]["event"] not in names]
-        return told_by_nodes(now)
+            self._pending_events += [(site, event) for event in node.events[self._event_counts[site] :]]
+            self._event_counts[site] = len(node.events)
+        now = [item for item in self._pending_events if item[1]["event"] in names]
+        self._pending_events = [item for item in self._pending_events if item[1]["event"] not in names]
+        return node_entries(now)
 
-    async def _show(self, figure: scenario.Figure, quorum: Statuses, told: Iterable[Told] = ()) -> None:
+    async def _show(self, figure: scenario.Figure, quorum: Statuses, entries: Iterable[TimelineEntry] = ()) -> None:
         """Print and check a figure whose quorum pair states do not depend on the failure."""
-        self._timeline.figure(figure, quorum, [*told, *self._news()])
-        self._as_in_the_figures.append(checks.figure_holds(figure, quorum))
+        self._timeline.figure(figure, quorum, [*entries, *self._new_entries()])
+        self._figure_checks.append(checks.figure_holds(figure, quorum))
         await self._timeline.pause()
 
     async def _figures(self) -> None:
@@ -187,13 +187,11 @@ class Drill:
         await self._figure_9()
         await self._figure_10(owner)
         before = await self._figure_11()
-        self._checks.append(
-            checks.all_held("Figures 7 to 11: quorum0 is in the expected state", self._as_in_the_figures)
-        )
+        self._checks.append(checks.all_held("Figures 7 to 11: quorum0 is in the expected state", self._figure_checks))
         proof = Proof(self.stage, self._options.failure, owner, before, await self._fail())
         decided = await self._until_decided(proof)
         title = proof.expectation.outcome.value
-        self._timeline.figure(scenario.FIGURE_12, decided, self._news(_OF_THE_RACE), title=title)
+        self._timeline.figure(scenario.FIGURE_12, decided, self._new_entries(_RACE_EVENTS), title=title)
         await self._timeline.pause()
         await self._figure_13(proof)
         await self._timeline.pause()
@@ -212,8 +210,11 @@ class Drill:
             await self._until_state(PairState.PAIR, pair)
         await self.stage.views[QUORUM.home].pair_control(QUORUM.lun, PairOut.SPLIT)
         names = ", ".join(pair.name for pair in pairs)
-        told = [Told("operator", f"created pairs {names}"), Told("operator", f"split pair {QUORUM.name}")]
-        await self._show(scenario.FIGURE_7, await self._until_state(PairState.PSUS), told)
+        entries = [
+            TimelineEntry("operator", f"created pairs {names}"),
+            TimelineEntry("operator", f"split pair {QUORUM.name}"),
+        ]
+        await self._show(scenario.FIGURE_7, await self._until_state(PairState.PSUS), entries)
 
     async def _start(self) -> Site:
         """Make both hosts send RESERVE at the same time, apart from random jitter. Return the winner's site."""
@@ -251,17 +252,17 @@ class Drill:
         await asyncio.sleep(self.stage.timing.normal_running)
         statuses = await self.stage.statuses(QUORUM)
         counts = self.stage.acknowledged()
-        told = [
-            Told(pair.home.host, f"wrote {len(counts.get(pair.p_volume, ()))} records to {pair.name}")
+        entries = [
+            TimelineEntry(pair.home.host, f"wrote {len(counts.get(pair.p_volume, ()))} records to {pair.name}")
             for pair in DATA_PAIRS
         ]
-        await self._show(scenario.FIGURE_11, statuses, told)
+        await self._show(scenario.FIGURE_11, statuses, entries)
         return statuses
 
     async def _fail(self) -> dict[Site, int]:
         """Inject the failure. Return the number of events that each node had reported before it."""
         stage, failure = self.stage, self._options.failure
-        marks = {site: len(node.events) for site, node in stage.nodes.items()}
+        event_counts = {site: len(node.events) for site, node in stage.nodes.items()}
         if failure in (Failure.HEARTBEAT, Failure.LINK):
             for cable in stage.cables.heartbeat.values():
                 cable.cut(CutMode.SILENT)
@@ -272,45 +273,47 @@ class Drill:
             await stage.kill_host(failure.dead_host)
         if failure.dead_array is not None:
             await stage.arrays[failure.dead_array].kill()
-        self._timeline.figure(scenario.FAILURE, await stage.statuses(QUORUM), title=failure.words)
-        return marks
+        self._timeline.figure(scenario.FAILURE, await stage.statuses(QUORUM), title=failure.description)
+        return event_counts
 
     async def _until_decided(self, proof: Proof) -> Statuses:
         """Wait until every running host has a race result and the quorum pair is in the expected state."""
         deadline = self.stage.timing.step_deadline
-        living = [site for site in Site if self.stage.host_lives(site)]
+        running = [site for site in Site if self.stage.is_host_running(site)]
         await asyncio.gather(
-            *(self.stage.nodes[site].wait_for(_DECIDED, deadline, proof.marks[site]) for site in living)
+            *(self.stage.nodes[site].wait_for(_DECIDED, deadline, proof.event_counts[site]) for site in running)
         )
         return await self._until_state(proof.expectation.quorum)
 
     async def _figure_13(self, proof: Proof) -> None:
         """Wait until the winner has taken over and the loser has stopped (¶61), run briefly, and stop the writes."""
         stage, deadline = self.stage, self.stage.timing.step_deadline
-        living = [site for site in Site if stage.host_lives(site)]
-        await asyncio.gather(*(stage.nodes[site].wait_for(_SETTLED, deadline, proof.marks[site]) for site in living))
+        running = [site for site in Site if stage.is_host_running(site)]
+        await asyncio.gather(
+            *(stage.nodes[site].wait_for(_SETTLED, deadline, proof.event_counts[site]) for site in running)
+        )
         await asyncio.sleep(stage.timing.after_takeover)
         data = [(pair, await self._until_state(proof.expectation.data, pair)) for pair in DATA_PAIRS]
         await proof.quiesce()
         title = "the winner takes over all volumes and applications" if proof.expectation.takeover else "no takeover"
-        self._timeline.figure(scenario.FIGURE_13, await stage.statuses(QUORUM), self._news(), data, title)
+        self._timeline.figure(scenario.FIGURE_13, await stage.statuses(QUORUM), self._new_entries(), data, title)
 
     async def _repair(self, proof: Proof, quorum_state: PairState) -> None:
         """Restart the array or restore the link, wait for the automatic resync, and check the data at both arrays."""
         stage, dead = self.stage, self._options.failure.dead_array
-        told = []
+        entries = []
         if dead is not None:
             await stage.open_array(dead)
-            told.append(Told("operator", f"restarted {dead.array}"))
+            entries.append(TimelineEntry("operator", f"restarted {dead.array}"))
         else:
             for cable in stage.cables.link.values():
                 cable.restore()
-            told.append(Told("operator", "restored the replication link"))
+            entries.append(TimelineEntry("operator", "restored the replication link"))
         for pair in DATA_PAIRS:
             await self._until("the replication link is up", _link_up, pair)
         quorum = await self._until_state(quorum_state)
         data = [(pair, await self._until_state(PairState.PAIR, pair)) for pair in DATA_PAIRS]
-        self._timeline.figure(scenario.REPAIR, quorum, [*told, *self._news()], data)
+        self._timeline.figure(scenario.REPAIR, quorum, [*entries, *self._new_entries()], data)
         await self._timeline.pause()
         self._checks += await proof.checks_after_repair(quorum)
 

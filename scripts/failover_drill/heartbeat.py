@@ -18,8 +18,8 @@ from storage_model.options.broker import Broker
 _CONNECT_SECONDS = 1.0
 _MQTT_KEEPALIVE = 2
 _QUEUE_MAX = 100
-_FAREWELL_SECONDS = 0.5
-_FAREWELL_ATTEMPTS = 3
+_STOP_SECONDS = 0.5
+_STOP_ATTEMPTS = 3
 
 
 class PresenceWatch:
@@ -32,8 +32,8 @@ class PresenceWatch:
         self.seen = False
         self._timeout = timeout
         self._boot_id: str | None = None
-        self._heard_at = 0.0
-        self._over = False
+        self._last_heartbeat_at = 0.0
+        self._is_lost = False
 
     def receive(self, payload: bytes, retained: bool, now: float) -> str | None:
         """Process a presence message from the peer. A malformed message is ignored."""
@@ -43,20 +43,20 @@ class PresenceWatch:
         except (ValueError, KeyError, TypeError):
             return None
         if online and not retained:  # a retained message does not show that the peer is still alive
-            self.seen, self._boot_id, self._heard_at = True, boot_id, now
+            self.seen, self._boot_id, self._last_heartbeat_at = True, boot_id, now
         elif not online and boot_id == self._boot_id:  # ignore a last will from an earlier boot of the peer
             return self._lost("its MQTT last will arrived" if sequence is None else "it left the cluster")
         return None
 
     def check(self, now: float) -> str | None:
         """Check for a heartbeat timeout. A peer that has never been seen does not time out."""
-        silence = now - self._heard_at
+        silence = now - self._last_heartbeat_at
         return self._lost(f"no heartbeat for {silence:.1f} s") if self.seen and silence > self._timeout else None
 
     def _lost(self, reason: str) -> str | None:
-        if self._over:
+        if self._is_lost:
             return None
-        self._over = True
+        self._is_lost = True
         return reason
 
 
@@ -94,12 +94,12 @@ class Heartbeat:
         """Stop the heartbeat. The peer is notified unless the network is cut."""
         # Cancel repeatedly. Before Python 3.12, asyncio.wait_for, which aiomqtt uses for acknowledgements, loses a
         # cancellation that coincides with the awaited result.
-        for _ in range(_FAREWELL_ATTEMPTS):
+        for _ in range(_STOP_ATTEMPTS):
             living = [task for task in self._tasks if not task.done()]
             for task in living:
                 task.cancel()
             if living:
-                await asyncio.wait(living, timeout=_FAREWELL_SECONDS)
+                await asyncio.wait(living, timeout=_STOP_SECONDS)
 
     async def _listen(self) -> None:
         """Receive the peer's messages, reconnecting indefinitely. A lost broker looks like a heartbeat timeout."""

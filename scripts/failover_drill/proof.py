@@ -33,7 +33,7 @@ class Proof:
 
     def __init__(self, stage: Stage, failure: Failure, owner: Site, before: Statuses, marks: dict[Site, int]) -> None:
         self.expectation = EXPECTATIONS[failure, owner]
-        self.marks = marks
+        self.event_counts = marks
         self._stage = stage
         self._owner = owner
         self._before = before
@@ -45,13 +45,15 @@ class Proof:
         return [
             site
             for site, node in self._stage.nodes.items()
-            if any(event["event"] == Event.RESERVE and event["good"] for event in node.events[self.marks[site] :])
+            if any(
+                event["event"] == Event.RESERVE and event["good"] for event in node.events[self.event_counts[site] :]
+            )
         ]
 
     async def quiesce(self) -> None:
         """Stop the applications, so that the records on the volumes can be counted."""
         deadline = self._stage.timing.step_deadline
-        living = [site for site in Site if self._stage.host_lives(site)]
+        living = [site for site in Site if self._stage.is_host_running(site)]
         answers = await asyncio.gather(*(self._stage.nodes[site].order(Order.QUIESCE, deadline) for site in living))
         self._quiesced = dict(zip(living, answers, strict=True))
 
@@ -62,9 +64,9 @@ class Proof:
         winner = good[0] if len(good) == 1 else None
         found = [checks.failure_outcome(self.expectation, self._owner, good)]
         found.append(checks.ownership_after(self.expectation, self._before, after, winner))
-        if all(self._stage.array_lives(site) for site in Site):
+        if all(self._stage.is_array_running(site) for site in Site):
             found.append(checks.arrays_agree(after))
-        found += self._parts_played(winner)
+        found += self._node_states(winner)
         found += await self._writes_refused(owner_site(after))
         found.append(checks.states_are("after the failure, quorum0", frozenset({self.expectation.quorum}), after))
         for pair in DATA_PAIRS:
@@ -74,7 +76,7 @@ class Proof:
         found += await self._records(winner)
         return found
 
-    def _parts_played(self, winner: Site | None) -> list[Check]:
+    def _node_states(self, winner: Site | None) -> list[Check]:
         """Check that the winner runs its applications and renews its reservation, and that other nodes have left."""
         found = []
         for site, answer in self._quiesced.items():
@@ -93,10 +95,10 @@ class Proof:
                     detail,
                 )
             )
-            found.append(self._applications_go_on(site))
+            found.append(self._applications_running(site))
         return found
 
-    def _applications_go_on(self, winner: Site) -> Check:
+    def _applications_running(self, winner: Site) -> Check:
         """Check for new acknowledged records: on both volumes after a takeover, otherwise on the winner's own."""
         counts = {volume: len(numbers) for volume, numbers in self._stage.acknowledged().items()}
         pairs = [pair for pair in DATA_PAIRS if self.expectation.takeover or pair.home is winner]
@@ -110,11 +112,11 @@ class Proof:
         found = []
         deadline = self._stage.timing.step_deadline
         for site in self._quiesced:
-            if site is not owner and self._stage.array_lives(site):
+            if site is not owner and self._stage.is_array_running(site):
                 answer = await self._stage.nodes[site].order(Order.WRITE_QUORUM, deadline)
                 found.append(checks.refused(site.host, answer["status"]))
         intruder = Record(QUORUM.p_volume, 0, 0).encode()
-        for site in filter(self._stage.array_lives, Site):
+        for site in filter(self._stage.is_array_running, Site):
             outcome = await self._stage.views[site].disks[QUORUM.lun].try_write(_INTRUDER_BLOCK, intruder)
             found.append(checks.refused(f"another initiator, directly to {site.array},", describe(outcome)))
         return found
@@ -126,7 +128,7 @@ class Proof:
         for pair in DATA_PAIRS:
             numbers = acknowledged.get(pair.p_volume, set())
             where = winner if self.expectation.takeover and winner is not None else pair.home
-            if self._stage.array_lives(where):
+            if self._stage.is_array_running(where):
                 found.append(await self._readable_at(where, pair, numbers))
             else:
                 found.append(self._surviving_copy(pair, numbers))
@@ -136,7 +138,7 @@ class Proof:
         """Check that the arrays agree, that the owner is unchanged, and that each array has every record."""
         found = [checks.arrays_agree(quorum)]
         owner = owner_site(quorum)
-        found.append(Check("the owner is unchanged", owner is self._owner, checks.owner_words(owner)))
+        found.append(Check("the owner is unchanged", owner is self._owner, checks.format_owner(owner)))
         acknowledged = self._stage.acknowledged()
         found += [
             await self._readable_at(site, pair, acknowledged.get(pair.p_volume, set()))
@@ -159,8 +161,8 @@ class Proof:
         survivor = pair.home.other
         data = self._stage.volume_file(survivor, pair).read_bytes()[: (max(acknowledged, default=0) + 1) * RECORD_BYTES]
         records = {record.sequence for record in records_in(data, pair.p_volume, 0) if record is not None}
-        place = f"the backing file of data-{pair.number_at(survivor)} on {survivor.array}"
-        return checks.records_readable(pair.name, acknowledged, records, place)
+        source = f"the backing file of data-{pair.number_at(survivor)} on {survivor.array}"
+        return checks.records_readable(pair.name, acknowledged, records, source)
 
 
 async def read_records(disk: Disk, volume: int, last: int) -> set[int]:

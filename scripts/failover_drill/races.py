@@ -24,13 +24,13 @@ _POLL_INTERVAL = 0.005
 async def run_races(stage: Stage, count: int, jitter: random.Random, timeline: Timeline) -> list[Race]:
     """Run ``count`` races. Before each one, the quorum pair is in PSUS and has no owner."""
     races: list[Race] = []
-    said_at = time.monotonic()
+    reported_at = time.monotonic()
     for number in range(1, count + 1):
         race = await _race(stage, jitter)
         races.append(race)
         await _stop_cluster(stage, race)
-        if time.monotonic() - said_at > _PROGRESS_SECONDS:
-            said_at = time.monotonic()
+        if time.monotonic() - reported_at > _PROGRESS_SECONDS:
+            reported_at = time.monotonic()
             timeline.progress(f"race {number} of {count}")
     return races
 
@@ -61,15 +61,15 @@ async def _stop_cluster(stage: Stage, race: Race) -> None:
     owner = owner_site(await stage.statuses(QUORUM))
     for site in sorted(race.good | ({owner} if owner else set())):
         await stage.nodes[site].order(Order.RELEASE, stage.timing.step_deadline)
-    give_up_at = time.monotonic() + stage.timing.step_deadline
+    deadline = time.monotonic() + stage.timing.step_deadline
     while True:
         statuses = await stage.statuses(QUORUM)
         known = [status for status in statuses.values() if status]
         if len(known) == len(Site) and all(s.state is PairState.PSUS and s.owner is None for s in known):
             return
-        if time.monotonic() > give_up_at:
-            words = "; ".join(f"array {s.serial}: {s.state.name}, owner {s.owner}" for s in known)
-            raise PairvolError(f"the cluster did not stop after a RELEASE: {words}")
+        if time.monotonic() > deadline:
+            states = "; ".join(f"array {s.serial}: {s.state.name}, owner {s.owner}" for s in known)
+            raise PairvolError(f"the cluster did not stop after a RELEASE: {states}")
         # A RELEASE during COPY arms the pair. If the pair is in PAIR instead, split it as the operator.
         if len(known) == len(Site) and all(s.state is PairState.PAIR and s.owner is None for s in known):
             with contextlib.suppress(PairvolError):  # the state has changed; poll again

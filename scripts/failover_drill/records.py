@@ -28,8 +28,8 @@ class Record:
     def encode(self) -> bytes:
         """Return the record as a 512-byte block."""
         header = _HEADER.pack(_MAGIC, self.volume, self.host, self.sequence)
-        room = RECORD_BYTES - _CHECKSUM.size
-        body = (header * (room // len(header) + 1))[:room]
+        body_length = RECORD_BYTES - _CHECKSUM.size
+        body = (header * (body_length // len(header) + 1))[:body_length]
         return body + _CHECKSUM.pack(zlib.crc32(body))
 
     @classmethod

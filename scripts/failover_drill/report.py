@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TextIO
 
-from scripts.failover_drill.checks import Check, RaceSeries, Statuses, owner_site, owner_words
+from scripts.failover_drill.checks import Check, RaceSeries, Statuses, format_owner, owner_site
 from scripts.failover_drill.node_protocol import Event, Fields
 from scripts.failover_drill.scenario import (
     DATA_PAIRS,
@@ -82,18 +82,18 @@ class Palette:
 
 
 @dataclass(frozen=True, slots=True)
-class Told:
+class TimelineEntry:
     """One line of the timeline: the component that acted (``who``), such as a host, and its action."""
 
     who: str
     text: str
 
 
-def told_by_nodes(events: Iterable[tuple[Site, Fields]]) -> list[Told]:
+def node_entries(events: Iterable[tuple[Site, Fields]]) -> list[TimelineEntry]:
     """Convert (site, event) tuples to timeline entries in chronological order."""
     ordered = sorted(events, key=lambda pair: float(pair[1]["at"]))
     return [
-        Told(site.host, DESCRIPTIONS[event["event"]](event))
+        TimelineEntry(site.host, DESCRIPTIONS[event["event"]](event))
         for site, event in ordered
         if event["event"] in DESCRIPTIONS
     ]
@@ -163,7 +163,7 @@ class Timeline:
         self,
         figure: Figure,
         quorum: Statuses | None,
-        told: Iterable[Told] = (),
+        entries: Iterable[TimelineEntry] = (),
         data: Iterable[tuple[PairedVolume, Statuses]] = (),
         title: str = "",
     ) -> None:
@@ -171,7 +171,7 @@ class Timeline:
 
         ``quorum`` is None in part 2, which has no quorum pair.
         """
-        lines, pairs, at = list(told), list(data), self.seconds
+        lines, pairs, at = list(entries), list(data), self.seconds
         title = title or figure.title
         paint = self._palette.break_ if figure in (FAILURE, SITE_LOST) else self._palette.heading
         head = f"{figure.name.ljust(11)}{title}"
@@ -179,7 +179,7 @@ class Timeline:
         owner = owner_site(quorum or {})
         if quorum is not None:
             self._line(QUORUM.name, self._replicas(quorum))
-            self._line("owner", owner_words(owner))
+            self._line("owner", format_owner(owner))
         for pair, statuses in pairs:
             self._line(pair.name, self._replicas(statuses))
         for line in lines:
@@ -245,10 +245,10 @@ class Timeline:
             self._print(self._palette.faint(f"            {check.detail}"))
         held = all(check.held for check in self._checks)
         failed = sum(not check.held for check in self._checks)
-        words = f"all {len(self._checks)} checks passed" if held else f"{failed} of {len(self._checks)} checks FAILED"
+        summary = f"all {len(self._checks)} checks passed" if held else f"{failed} of {len(self._checks)} checks FAILED"
         paint = self._palette.good if held else self._palette.bad
         self._print()
-        self._print(paint(words) + self._palette.faint(f", {self.seconds:.1f} s"))
+        self._print(paint(summary) + self._palette.faint(f", {self.seconds:.1f} s"))
         return held
 
     def write_json(self, path: Path, events: Iterable[tuple[Site, Fields]]) -> None:

@@ -119,11 +119,11 @@ class Failure(StrEnum):
         return {Failure.ARRAY_A: Site.A, Failure.ARRAY_B: Site.B}.get(self)
 
     @property
-    def words(self) -> str:
-        return _FAILURE_WORDS[self]
+    def description(self) -> str:
+        return _FAILURE_DESCRIPTIONS[self]
 
 
-_FAILURE_WORDS = {
+_FAILURE_DESCRIPTIONS = {
     Failure.HEARTBEAT: "the heartbeat network is cut",
     Failure.HOST_A: f"{Site.A.host} and its shim are killed",
     Failure.HOST_B: f"{Site.B.host} and its shim are killed",

@@ -14,7 +14,7 @@ from scripts.failover_drill.checks import Check, Statuses, records_readable, sta
 from scripts.failover_drill.disk import Disk
 from scripts.failover_drill.proof import read_records
 from scripts.failover_drill.records import Record
-from scripts.failover_drill.report import Timeline, Told
+from scripts.failover_drill.report import Timeline, TimelineEntry
 from scripts.failover_drill.scenario import STRETCHED_PAIR, Site, Timing, initiator_name
 from scripts.failover_drill.sites import EXAMPLES, ArrayView, CopyPorts, demo_array, until
 from scripts.failover_drill.web_ui import WebUi
@@ -27,7 +27,7 @@ from storage_model.protocol.pair_cdb import PairOut
 LOST, LEFT = Site.A, Site.B
 """The lost site has the P-VOL, so the surviving S-VOL must take over, which is the harder case."""
 _WITNESS_IN_EXAMPLES = "http://127.0.0.1:2379"
-_PATIENCE = 25.0
+_COMMAND_TIMEOUT_SECONDS = 25.0
 """The hosts' command timeout. An array holds a command for at most 20 s during a tiebreak."""
 
 
@@ -45,7 +45,7 @@ class _Writer:
         self._task = asyncio.create_task(self._run())
 
     async def _run(self) -> None:
-        disk = Disk(self._session, STRETCHED_PAIR.lun, _PATIENCE)
+        disk = Disk(self._session, STRETCHED_PAIR.lun, _COMMAND_TIMEOUT_SECONDS)
         for number in self._numbers:
             began = time.monotonic()
             await disk.write(number, Record(STRETCHED_PAIR.p_volume, self._site.number, number).encode())
@@ -150,11 +150,11 @@ class SiteLoss:
         for site in Site:
             await self._open_host(site)
         await asyncio.sleep(self._timing.normal_running)
-        told = [
-            Told(site.host, f"wrote {host.written()} records through {site.array}")
+        entries = [
+            TimelineEntry(site.host, f"wrote {host.written()} records through {site.array}")
             for site, host in self._hosts.items()
         ]
-        self._timeline.figure(scenario.STRETCHED, None, told, [(STRETCHED_PAIR, await self._statuses())])
+        self._timeline.figure(scenario.STRETCHED, None, entries, [(STRETCHED_PAIR, await self._statuses())])
 
     async def _lose_site(self) -> float:
         """Kill site A and wait for the takeover. Return the duration of site B's slowest write, in seconds."""
@@ -164,25 +164,25 @@ class SiteLoss:
         await self._end_host(LOST)
         before = other.written()
 
-        def goes_on(statuses: Statuses) -> bool:
+        def has_taken_over(statuses: Statuses) -> bool:
             left = statuses[LEFT]
             # One more write may have been mirrored before the site was lost, so wait for two.
             return left is not None and left.role is PairRole.P_VOL and other.written() > before + 1
 
-        statuses = await until(f"site {LEFT} takes over", self._statuses, goes_on, self._timing.step_deadline)
-        told = [
-            Told("witness", f"{LEFT.array} won the tiebreak"),
-            Told(LEFT.host, f"writes resumed after {other.longest:.1f} s"),
+        statuses = await until(f"site {LEFT} takes over", self._statuses, has_taken_over, self._timing.step_deadline)
+        entries = [
+            TimelineEntry("witness", f"{LEFT.array} won the tiebreak"),
+            TimelineEntry(LEFT.host, f"writes resumed after {other.longest:.1f} s"),
         ]
-        self._timeline.figure(scenario.SITE_LOST, None, told, [(STRETCHED_PAIR, statuses)])
+        self._timeline.figure(scenario.SITE_LOST, None, entries, [(STRETCHED_PAIR, statuses)])
         return other.longest
 
     async def _site_returns(self) -> list[Check]:
         await self._open_array(LOST)
         statuses = await self._mirroring()
         await self._open_host(LOST)
-        told = [Told(LOST.host, f"writes resumed through {LOST.array}")]
-        self._timeline.figure(scenario.SITE_BACK, None, told, [(STRETCHED_PAIR, statuses)])
+        entries = [TimelineEntry(LOST.host, f"writes resumed through {LOST.array}")]
+        self._timeline.figure(scenario.SITE_BACK, None, entries, [(STRETCHED_PAIR, statuses)])
         await self._timeline.pause()
         for site in list(self._hosts):
             await self._end_host(site)

@@ -134,7 +134,7 @@ class NodeHandle:
         self.events: list[Fields] = []
         self._answers: dict[int, asyncio.Future[Fields]] = {}
         self._last_id = 0
-        self._news = asyncio.Condition()
+        self._message_received = asyncio.Condition()
         self._reading = asyncio.create_task(self._read())
 
     @classmethod
@@ -152,7 +152,7 @@ class NodeHandle:
     async def _read(self) -> None:
         while line := await self.child.read_line():
             fields = decode_line(line)
-            async with self._news:
+            async with self._message_received:
                 if "answer" in fields:
                     waiting = self._answers.pop(fields["answer"], None)
                     if waiting is not None and not waiting.done():
@@ -160,12 +160,12 @@ class NodeHandle:
                 else:
                     assert len(self.events) < _EVENTS_MAX, "a node tells too much"
                     self.events.append(fields)
-                self._news.notify_all()
+                self._message_received.notify_all()
         for waiting in self._answers.values():
             if not waiting.done():
                 waiting.set_exception(NodeFailed(f"{self.child.name} exited:\n{self.child.log_tail()}"))
-        async with self._news:
-            self._news.notify_all()
+        async with self._message_received:
+            self._message_received.notify_all()
 
     async def order(self, order: Order, deadline: float, **fields: object) -> Fields:
         """Send a request and return the response. Raises NodeFailed on an error or after ``deadline`` seconds."""
@@ -189,11 +189,11 @@ class NodeHandle:
     async def wait_for(self, names: set[Event], deadline: float, since: int = 0) -> Fields:
         """Wait until :meth:`seen` finds an event, and return it. Raises NodeFailed on exit or timeout."""
         try:
-            async with asyncio.timeout(deadline), self._news:
+            async with asyncio.timeout(deadline), self._message_received:
                 while (event := self.seen(names, since)) is None:
                     if self._reading.done():
                         raise NodeFailed(f"{self.child.name} exited:\n{self.child.log_tail()}")
-                    await self._news.wait()
+                    await self._message_received.wait()
                 return event
         except TimeoutError:
             wanted = " or ".join(sorted(names))

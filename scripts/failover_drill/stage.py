@@ -133,10 +133,10 @@ class Stage:
         """Return all events that the nodes have reported, each with its site."""
         return [(site, event) for site, node in self.nodes.items() for event in node.events]
 
-    def array_lives(self, site: Site) -> bool:
+    def is_array_running(self, site: Site) -> bool:
         return self.arrays[site].running
 
-    def host_lives(self, site: Site) -> bool:
+    def is_host_running(self, site: Site) -> bool:
         return self.nodes[site].child.running
 
     async def statuses(self, pair: PairedVolume) -> Statuses:
@@ -144,7 +144,7 @@ class Stage:
         return {site: await self._status(site, pair) for site in Site}
 
     async def _status(self, site: Site, pair: PairedVolume) -> PairStatus | None:
-        return await self.views[site].status(pair.lun) if self.array_lives(site) else None
+        return await self.views[site].status(pair.lun) if self.is_array_running(site) else None
 
     async def kill_host(self, site: Site) -> None:
         """Kill the host's cluster node and its shim."""

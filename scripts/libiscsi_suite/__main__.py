@@ -55,10 +55,10 @@ def _arguments() -> argparse.ArgumentParser:
 async def _run_kinds(
     tool: Tool, kinds: Sequence[Kind], tests: Sequence[str], jobs: int, directory: Path
 ) -> list[KindRun]:
-    room = asyncio.Semaphore(max(jobs, 1))
+    job_slots = asyncio.Semaphore(max(jobs, 1))
 
     async def run(kind: Kind) -> KindRun:
-        async with room:
+        async with job_slots:
             found = await run_kind(tool, kind, tests, directory)
             print(f"{kind.name}: done", file=sys.stderr, flush=True)
             return found

@@ -18,14 +18,13 @@ DESTRUCTIVE = ("-d", "--allow-sanitize")
 SANITIZE = "ALL.Sanitize"
 
 LUN_RESET = "iSCSITMF.LUNResetSimpleAsync"
-"""A test that needs its own process: within its suite it does nothing, because the test before it closes the
-connection.
+"""A test that needs its own process, because the preceding test of its suite closes the connection.
 
-The test starts by asserting a flag that only the response to its own earlier LUN RESET sets. It therefore runs twice,
-in the families ALL and iSCSI: the first run fails with any target, and the second counts. The first run also frees its
-write task before it logs out, and valgrind shows libiscsi storing the write's response in the freed memory. If that
-response is late, as on a busy machine, and has a residual count, the tool crashes before the second run.
-``KEEP_FREED_MEMORY`` prevents the crash.
+Within the suite it does nothing. Run alone, it starts by asserting a flag that only the response to its own earlier LUN
+RESET sets. It therefore runs twice, in the families ALL and iSCSI: the first run fails with any target, and the second
+counts. The first run also frees its write task before it logs out, and valgrind shows libiscsi storing the write's
+response in the freed memory. If that response is late, as on a busy machine, and has a residual count, the tool crashes
+before the second run. ``KEEP_FREED_MEMORY`` prevents the crash.
 """
 KEEP_FREED_MEMORY = {"GLIBC_TUNABLES": "glibc.malloc.tcache_count=65535"}
 """An environment that makes writes to freed memory harmless.
@@ -77,7 +76,7 @@ class Kind:
     """
 
     name: str
-    words: str
+    volume: str
     file: str | None = None
     prefilled_bytes: int = 0
     suites: tuple[str, ...] | None = None

@@ -37,7 +37,7 @@ class Result:
 _PRECEDENCE = (Outcome.FAILED, Outcome.PASSED, Outcome.SKIPPED, Outcome.NOT_RUN)
 
 
-def better_known(one: Result, other: Result) -> Result:
+def merge_results(one: Result, other: Result) -> Result:
     """Merge two results of the same test. The precedence is failed, passed, skipped, not run."""
     return min(one, other, key=lambda result: _PRECEDENCE.index(result.outcome))
 
@@ -47,7 +47,7 @@ class _Test:
 
     def __init__(self) -> None:
         self.passed: bool | None = None
-        self.said_anything = False
+        self.has_output = False
         self.skipped: list[str] = []
         self.reasons: list[str] = []
 
@@ -62,7 +62,7 @@ class _Test:
                 self.passed = passed
                 return
         if line.strip():
-            self.said_anything = True
+            self.has_output = True
         if "[SKIPP" in line:  # SKIPPED, or SKIPPING for part of a test
             self.skipped.append(line.strip())
 
@@ -72,7 +72,7 @@ class _Test:
             return Result(Outcome.FAILED, "; ".join([*unfinished, *self.reasons[:_MAXIMUM_REASONS]]))
         if self.skipped:
             return Result(Outcome.SKIPPED, self.skipped[0])
-        if not self.said_anything:
+        if not self.has_output:
             return Result(Outcome.SKIPPED, "it did nothing")
         return Result(Outcome.PASSED)
 
@@ -97,17 +97,17 @@ def parse_output(lines: Iterable[str]) -> tuple[Mapping[str, Result], str]:
         else:
             test.add(line)
     results = [(name, test.result()) for name, test in tests]
-    return dict(results), _complaint(results, summary)
+    return dict(results), _output_error(results, summary)
 
 
-def _complaint(results: Sequence[tuple[str, Result]], summary: re.Match[str] | None) -> str:
+def _output_error(results: Sequence[tuple[str, Result]], summary: re.Match[str] | None) -> str:
     if not results:
         return "it ran no test"
     if summary is None:
         return f"it did not come to its summary; the last test was {results[-1][0]}"
     failed = sum(result.outcome is Outcome.FAILED for _, result in results)
-    total, ran, _, said_failed = map(int, summary.groups())
-    if (total, ran, said_failed) != (len(results), len(results), failed):
+    total, ran, _, reported_failed = map(int, summary.groups())
+    if (total, ran, reported_failed) != (len(results), len(results), failed):
         return f"its summary ({summary[0].strip()}) contradicts its {len(results)} tests, {failed} of them failed"
     return ""
 

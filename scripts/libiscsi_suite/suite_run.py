@@ -13,7 +13,7 @@ from pathlib import Path
 from scripts.harness.arrays import Array
 from scripts.harness.processes import ProcessFailed, die_with_parent
 from scripts.libiscsi_suite.kinds import DESTRUCTIVE, SANITIZE, Kind, Run, runs_of
-from scripts.libiscsi_suite.suite_output import Outcome, Result, better_known, parse_list, parse_output
+from scripts.libiscsi_suite.suite_output import Outcome, Result, merge_results, parse_list, parse_output
 
 TEST_TIMEOUT_SECONDS = 120.0
 """Default limit for one test. The slowest, in Sanitize, sleep for about half a minute."""
@@ -73,7 +73,7 @@ async def _run_on_an_array(tool: Tool, kind: Kind, runs: Sequence[Run], director
         for run in runs:
             found = await run_suite(tool, run, urls[: run.paths], directory)
             for test, result in found.results.items():
-                results[test] = better_known(result, results.get(test, Result(Outcome.NOT_RUN)))
+                results[test] = merge_results(result, results.get(test, Result(Outcome.NOT_RUN)))
             faults += found.faults
         if not array.running:
             faults.append("the array has exited")
@@ -95,29 +95,29 @@ async def run_suite(tool: Tool, run: Run, urls: Sequence[str], directory: Path) 
         command = [tool.path, "-V", *DESTRUCTIVE, "-t", selector, *urls]
         has_timed_out = await _run_tool(command, run.environment, output, tool.test_timeout_seconds)
         with output.open(errors="replace") as lines:
-            found, complaint = parse_output(lines)
+            found, output_error = parse_output(lines)
         results |= found
         if not (has_timed_out and found):
             break
         reason = f"timed out after {tool.test_timeout_seconds:g} s (see {output})"
         results[list(found)[-1]] = Result(Outcome.FAILED, reason)
-        selector, complaint = ",".join(f"ALL.{test}" for test in run.tests if test not in results), ""
-    if not complaint and all(result.outcome is not Outcome.FAILED for result in results.values()):
+        selector, output_error = ",".join(f"ALL.{test}" for test in run.tests if test not in results), ""
+    if not output_error and all(result.outcome is not Outcome.FAILED for result in results.values()):
         output.unlink()
-    return KindRun(results, [f"{run.selector}: {complaint} (see {output})"] if complaint else [])
+    return KindRun(results, [f"{run.selector}: {output_error} (see {output})"] if output_error else [])
 
 
 def _array_arguments(kind: Kind, directory: Path) -> list[str]:
-    words = kind.words
+    volume = kind.volume
     if kind.file is not None:
         file = directory / kind.file
-        words += f",file={file}"
+        volume += f",file={file}"
         if kind.prefilled_bytes:
             file.write_bytes(os.urandom(1 << 20) * (kind.prefilled_bytes >> 20))
-            words = f"{kind.prefilled_bytes},{words}"
+            volume = f"{kind.prefilled_bytes},{volume}"
     options = ["--portal", "127.0.0.1:0"] * PATHS + ["--background-rate", kind.rate, "--log-level", "warning"]
     lower_luns = ["--volume", "1MiB"] * kind.lun
-    return [*options, *lower_luns, "--volume", words]
+    return [*options, *lower_luns, "--volume", volume]
 
 
 async def _run_tool(command: Sequence[str], environment: Mapping[str, str], output: Path, limit_seconds: float) -> bool:

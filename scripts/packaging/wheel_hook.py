@@ -24,10 +24,10 @@ class WheelHook(BuildHookInterface):
             return
         root, shared = Path(self.root).resolve(), build_data["shared_data"]
         for parser in _parsers(root):
-            for place, text in self._texts(parser).items():
-                file = Path(self._made.name, Path(place).name)
+            for destination, text in self._texts(parser).items():
+                file = Path(self._made.name, Path(destination).name)
                 file.write_text(text, encoding="utf-8")
-                shared[str(file)] = f"share/{place}"
+                shared[str(file)] = f"share/{destination}"
         for file in _linked(root / "README.md", set()):
             shared[str(file)] = f"share/doc/pairvol/{file.relative_to(root)}"
 

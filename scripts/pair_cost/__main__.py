@@ -24,7 +24,7 @@ from scripts.pair_cost.copies import (
     delta_resyncs,
     in_memory,
     initial_copies,
-    writes_beside_resync,
+    writes_during_resync,
 )
 from scripts.pair_cost.reserve import reserve_times
 from scripts.pair_cost.sites import PAIRED, SIMPLE, pair_and_simple
@@ -92,7 +92,7 @@ def copy_cost(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
 
 def load_cost(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
     """Compare 4 KiB host writes at queue depth 32 with and without an unthrottled resync of the whole volume."""
-    pairs, longer = writes_beside_resync(directory, ROOT, options.copy_size * 2, options.repeat, options.count)
+    pairs, longer = writes_during_resync(directory, ROOT, options.copy_size * 2, options.repeat, options.count)
     note = "" if longer == options.repeat else "; the resync ended before the writes did"
     wanted = _wanted("pair-write-during-resync")
     ratio = ratios(pairs, Quantity.RATE).middle
@@ -123,7 +123,11 @@ def reserve_cost(directory: Path, options: argparse.Namespace) -> dict[str, Any]
         for name, quantity in (("median", Quantity.VALUE), ("p99", Quantity.P99))
     }
     return {
-        **{f"RESERVE to GOOD by {way}, median ms": round(median(values), 2) for way, values in times.items() if values},
+        **{
+            f"RESERVE to GOOD by {kind}, median ms": round(median(values), 2)
+            for kind, values in times.items()
+            if values
+        },
         **figures,
         "RESERVE to GOOD, longest ms": round(max(value.figures), 2),
     }
@@ -178,8 +182,8 @@ def _measure(options: argparse.Namespace, directory: Path) -> int:
             failed = 1
             print(f"{name}: FAILED: {error}", file=sys.stderr, flush=True)
             continue
-        for what, figure in results[name].items():
-            print(f"{what}: {figure}", flush=True)
+        for label, figure in results[name].items():
+            print(f"{label}: {figure}", flush=True)
     if options.json:
         options.json.write_text(json.dumps(results, indent=1) + "\n")
     return failed
@@ -199,10 +203,10 @@ def _check(options: argparse.Namespace) -> None:
 def main(words: Sequence[str] | None = None) -> int:
     """Run the selected measures and return the exit status, which --help explains."""
     options = _arguments().parse_args(words)
-    place = partial(tempfile.TemporaryDirectory, prefix="pairvol-cost-", dir=options.directory)
+    temporary_directory = partial(tempfile.TemporaryDirectory, prefix="pairvol-cost-", dir=options.directory)
     try:
         _check(options)
-        with interrupts.as_keyboard_interrupts(), place() as directory:
+        with interrupts.as_keyboard_interrupts(), temporary_directory() as directory:
             return _measure(options, Path(directory))
     except (UserError, OSError) as error:
         print(f"scripts/pair-cost: {error}", file=sys.stderr)

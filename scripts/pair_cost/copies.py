@@ -122,8 +122,8 @@ def _iperf3_rate(source: Path, target: Path) -> float:
     with running(["iperf3", "-s", "-1", "--forceflush", "-p", port], log) as server:
         wait_for_server(lambda: "listening" in log.read_text(errors="replace"), server, "iperf3", log)
         client = ["iperf3", "-c", "127.0.0.1", "-p", port, "-t", "2", "-C", "reno", "-J"]
-        (said,) = clients.finish([client]).outputs
-    return float(json.loads(said)["end"]["sum_received"]["bits_per_second"]) / 8
+        (output,) = clients.finish([client]).outputs
+    return float(json.loads(output)["end"]["sum_received"]["bits_per_second"]) / 8
 
 
 def _nbdcopy_rate(source: Path, target: Path) -> float:
@@ -131,9 +131,9 @@ def _nbdcopy_rate(source: Path, target: Path) -> float:
     with ExitStack() as stack:
         urls: list[str] = []
         for file in (source, target):
-            place = target.with_name(f"nbdkit-of-{file.name}")
-            place.mkdir()
-            urls += stack.enter_context(peers.nbdkit(place, file)).urls
+            server_directory = target.with_name(f"nbdkit-of-{file.name}")
+            server_directory.mkdir()
+            urls += stack.enter_context(peers.nbdkit(server_directory, file)).urls
         started = time.perf_counter()
         clients.finish([["nbdcopy", "--flush", *urls]])
         return source.stat().st_size / (time.perf_counter() - started)
@@ -149,7 +149,7 @@ def _dd_rate(source: Path, target: Path) -> float:
 IPERF3, NBDCOPY, DD = Copier("iperf3", _iperf3_rate), Copier("nbdcopy", _nbdcopy_rate), Copier("dd", _dd_rate)
 
 
-def writes_beside_resync(
+def writes_during_resync(
     directory: Path, root: Path, size: int, repetitions: int, count: int
 ) -> tuple[list[Pair], int]:
     """Time ``count`` 4 KiB host writes at queue depth 32 during a full resync (``ours``) and without (``other``).

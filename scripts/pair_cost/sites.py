@@ -32,7 +32,7 @@ P_VOL, S_VOL = ("a", PAIRED), ("b", PAIRED)
 """The pair's volumes as (site, LUN)."""
 _COPIED = re.compile(r"copied (\d+) regions, (\d+) bytes sent, (\d+) fetched, in ([\d.]+) s")
 _POLL_SECONDS = 0.01
-_PATIENT_POLL_SECONDS = 0.1
+_COPY_POLL_SECONDS = 0.1
 """The polling interval during a copy. Polls slow the copy down, and its exact duration comes from the log."""
 _COPY_SECONDS = 600.0
 T = TypeVar("T")
@@ -58,16 +58,16 @@ class Sites:
         return _volume_file(self.a.directory, "a", PAIRED)
 
     def status(self) -> PairStatus:
-        return self._ask(_status)
+        return self._with_session(_status)
 
     def control(self, action: PairOut) -> None:
         """Send one pair control command to array A."""
         out = PairControlOut(action, PairOption.NONE, None, 0, 0)
-        self._ask(lambda session: send_pair_control(session, PAIRED, out, b"", STATUS_SECONDS))
+        self._with_session(lambda session: send_pair_control(session, PAIRED, out, b"", STATUS_SECONDS))
 
     def until(self, state: PairState) -> None:
         """Wait until array A reports ``state``."""
-        self._ask(lambda session: until(session, state, _COPY_SECONDS, _PATIENT_POLL_SECONDS))
+        self._with_session(lambda session: until(session, state, _COPY_SECONDS, _COPY_POLL_SECONDS))
 
     def until_failover_ready(self) -> None:
         """Wait until the witness is the arbiter of the stretched pair. Raises WaitTimeout."""
@@ -75,7 +75,7 @@ class Sites:
         async def is_ready(session: IscsiSession) -> bool:
             return (await _status(session)).arbiter is Arbiter.WITNESS
 
-        self._ask(lambda session: wait_until(lambda: is_ready(session), what="the witness as arbiter"))
+        self._with_session(lambda session: wait_until(lambda: is_ready(session), what="the witness as arbiter"))
 
     def copy(self, action: PairOut) -> Copied:
         """Run a CREATE or RESYNC to completion and return its statistics."""
@@ -88,15 +88,15 @@ class Sites:
         return copies[-1]
 
     def _copies(self) -> list[Copied]:
-        said = _COPIED.findall((self.a.directory / f"{self.a.name}.log").read_text())
-        return [Copied(int(regions), int(sent) + int(fetched), float(took)) for regions, sent, fetched, took in said]
+        matches = _COPIED.findall((self.a.directory / f"{self.a.name}.log").read_text())
+        return [Copied(int(regions), int(sent) + int(fetched), float(took)) for regions, sent, fetched, took in matches]
 
-    def _ask(self, what: Callable[[IscsiSession], Awaitable[T]]) -> T:
-        async def ask() -> T:
+    def _with_session(self, what: Callable[[IscsiSession], Awaitable[T]]) -> T:
+        async def run_in_session() -> T:
             async with operator(self.a) as session:
                 return await what(session)
 
-        return asyncio.run(ask())
+        return asyncio.run(run_in_session())
 
 
 def operator(array: Server) -> contextlib.AbstractAsyncContextManager[IscsiSession]:
@@ -156,16 +156,16 @@ def two_sites(
         PairSpec(_NAMES[PAIRED], str(size_bytes), quorum=quorum, stretched=bool(reads), leased=reads == "lease"),
         PairSpec(_NAMES[SIMPLE], str(size_bytes), is_paired=False),
     )
-    with tempfile.TemporaryDirectory(prefix="sites-", dir=directory) as made, contextlib.ExitStack() as stack:
-        place = Path(made)
+    with tempfile.TemporaryDirectory(prefix="sites-", dir=directory) as temporary, contextlib.ExitStack() as stack:
+        base = Path(temporary)
         for name in SERIALS:
-            (place / f"state-{name}").mkdir()
+            (base / f"state-{name}").mkdir()
         for name, lun in full:
-            fill(_volume_file(place, name, lun), size_bytes)
+            fill(_volume_file(base, name, lun), size_bytes)
         # Without a witness the P-VOL's array always wins a tiebreak, so it would not confirm its reads.
-        witness = stack.enter_context(blocking(EtcdProcess(place))).direct_url if reads else ""
+        witness = stack.enter_context(blocking(EtcdProcess(base))).direct_url if reads else ""
         sites = stack.enter_context(
-            blocking(TwoSites(SiteArray, place, pairs, root, (witness, witness), has_cable=False))
+            blocking(TwoSites(SiteArray, base, pairs, root, (witness, witness), has_cable=False))
         )
         yield Sites(arrays.server_of(sites.a), arrays.server_of(sites.b))
 
@@ -196,5 +196,5 @@ def fill(file: Path, size_bytes: int) -> None:
         os.fsync(volume.fileno())
 
 
-def _volume_file(place: Path, name: str, lun: int) -> Path:
-    return place / f"state-{name}" / PairSpec(_NAMES[lun]).file_name
+def _volume_file(base: Path, name: str, lun: int) -> Path:
+    return base / f"state-{name}" / PairSpec(_NAMES[lun]).file_name

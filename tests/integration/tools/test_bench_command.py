@@ -193,7 +193,7 @@ def running_array(tmp_path: Path) -> Iterator[Server]:
     for block in (512, 4096):
         file = tmp_path / f"{block}.img"
         file.write_bytes(bytes(VOLUME_BYTES))
-        volumes += ["--volume", arrays.volume_word(file, block)]
+        volumes += ["--volume", arrays.volume_argument(file, block)]
     with arrays.array(tmp_path, ROOT, volumes) as server:
         yield server
 

@@ -6,7 +6,7 @@ import pytest
 
 from scripts.harness.processes import ROOT
 from scripts.pair_cost.__main__ import main
-from scripts.pair_cost.copies import Copier, delta_resyncs, initial_copies, writes_beside_resync
+from scripts.pair_cost.copies import Copier, delta_resyncs, initial_copies, writes_during_resync
 from scripts.pair_cost.reserve import RESYNC, SWAP_RESYNC, reserve_times
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 
@@ -48,7 +48,7 @@ def _regions(data: bytes) -> list[bytes]:
 
 @pytest.mark.slow
 def test_writes_beside_a_resync(tmp_path: Path) -> None:
-    pairs, longer = writes_beside_resync(tmp_path, ROOT, SIZE_BYTES, 1, 64)
+    pairs, longer = writes_during_resync(tmp_path, ROOT, SIZE_BYTES, 1, 64)
     assert [pair.ours.operations for pair in pairs] == [pair.other.operations for pair in pairs] == [64]
     assert longer in (0, 1)
     assert list(tmp_path.iterdir()) == []

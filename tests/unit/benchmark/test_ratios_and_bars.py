@@ -6,7 +6,7 @@ import pytest
 
 from scripts.benchmark.bars import BARS, FLOORS, Bar, judge
 from scripts.benchmark.hung_disk import HUNG_DISK_MEASURES
-from scripts.benchmark.measures import comparisons, names_that_fit
+from scripts.benchmark.measures import comparisons, matching_names
 from scripts.benchmark.pairs import PAIR_MEASURES
 from scripts.benchmark.samples import Pair, Quantity, Sample, Spread, Value, ratios
 from scripts.benchmark.sessions import SINGLE_MEASURES
@@ -110,7 +110,7 @@ def test_measure_names_are_unique() -> None:
 )
 def test_pattern_selects_measures_by_substring_or_glob(pattern: str, fitting: set[str]) -> None:
     names = ["read-4k-vs-tgt", "random-read-4k-vs-tgt", "read-4k-vs-istgt"]
-    assert names_that_fit(names, [pattern]) == fitting
+    assert matching_names(names, [pattern]) == fitting
 
 
 def test_middle_of_a_value_is_its_median() -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from scripts.failover_drill.checks import Check, Race, RaceSeries
 from scripts.failover_drill.node_protocol import Event, NodeSettings, decode_line, encode_line
-from scripts.failover_drill.report import DESCRIPTIONS, OutputClosed, Timeline, Told, told_by_nodes
+from scripts.failover_drill.report import DESCRIPTIONS, OutputClosed, Timeline, TimelineEntry, node_entries
 from scripts.failover_drill.scenario import FIGURE_7, QUORUM, Site
 from scripts.harness.arrays import Portal
 from scripts.harness.processes import ProcessFailed
@@ -23,7 +23,7 @@ def test_colours_are_only_decoration() -> None:
         stream = io.StringIO()
         timeline = Timeline(stream, colour)
         timeline.opening(seed=7)
-        timeline.figure(FIGURE_7, NOBODY_KNOWS, [Told("host-a", "RESERVE: GOOD after 1.0 ms")])
+        timeline.figure(FIGURE_7, NOBODY_KNOWS, [TimelineEntry("host-a", "RESERVE: GOOD after 1.0 ms")])
         timeline.proof([Check("something", True, "seen")])
         texts.append(stream.getvalue())
     plain, coloured = texts
@@ -45,7 +45,7 @@ def test_the_proof_holds_only_if_every_check_does() -> None:
 def test_the_transcript_is_json_with_everything(tmp_path: Path) -> None:
     timeline = Timeline(io.StringIO(), False)
     timeline.opening(seed=7, failure="link: cut")
-    timeline.figure(FIGURE_7, NOBODY_KNOWS, [Told("operator", "split")], [(QUORUM, NOBODY_KNOWS)])
+    timeline.figure(FIGURE_7, NOBODY_KNOWS, [TimelineEntry("operator", "split")], [(QUORUM, NOBODY_KNOWS)])
     race = Race(frozenset({Site.A}), {Site.A: 0.01, Site.B: 0.02})
     timeline.races(RaceSeries.of([race]))
     timeline.proof([Check("something", True, "seen")])
@@ -81,7 +81,7 @@ def test_node_events_are_told_in_the_order_of_their_time() -> None:
         (Site.B, {"event": "armed", "at": 1.0}),
         (Site.A, {"event": "ready", "at": 0.0}),
     ]
-    told = told_by_nodes(events)
+    told = node_entries(events)
     assert [line.who for line in told] == ["host-b", "host-a"], "what has no description is not told"
 
 

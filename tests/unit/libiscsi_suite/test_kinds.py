@@ -13,7 +13,7 @@ def test_kind_names_and_files_are_unique() -> None:
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.name)
 def test_volume_options_match_the_name_of_the_kind(kind: Kind) -> None:
-    options = kind.words if kind.file is None else f"{kind.words},file=f"
+    options = kind.volume if kind.file is None else f"{kind.volume},file=f"
     config = parse_volume_option(f"64MiB,{options}" if kind.prefilled_bytes else options, 0)
     assert config.thin == (not kind.name.startswith("full"))
     assert config.block_length == (4096 if kind.name.endswith("4096") else 512)

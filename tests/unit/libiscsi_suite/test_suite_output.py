@@ -2,7 +2,7 @@
 
 import pytest
 
-from scripts.libiscsi_suite.suite_output import Outcome, Result, better_known, parse_list, parse_output
+from scripts.libiscsi_suite.suite_output import Outcome, Result, merge_results, parse_list, parse_output
 
 OUTPUT = """\
     Send INQUIRY (Expecting SUCCESS) evpd:0 page_code:00 alloc_len:64
@@ -86,9 +86,9 @@ def test_last_result_of_a_repeated_test_counts() -> None:
 
 def test_merged_result_prefers_failed_then_passed_then_skipped() -> None:
     failed, passed, skipped, none = (Result(outcome) for outcome in Outcome)
-    assert better_known(failed, passed) == better_known(passed, failed) == failed
-    assert better_known(passed, skipped) == better_known(skipped, passed) == passed
-    assert better_known(skipped, none) == better_known(none, skipped) == skipped
+    assert merge_results(failed, passed) == merge_results(passed, failed) == failed
+    assert merge_results(passed, skipped) == merge_results(skipped, passed) == passed
+    assert merge_results(skipped, none) == merge_results(none, skipped) == skipped
 
 
 def test_list_parser_keeps_only_the_tests_of_the_all_family() -> None:
