@@ -21,12 +21,11 @@ from storage_model.errors import PairvolError, UserError
 
 _SHORT, _USAGE, _INTERRUPTED = 1, 2, 130
 _EPILOG = """\
-Each comparison is a number of pairs: ours, the other, ours, the other, each on files of its own that are written from
-end to end, cached, and on the same file system; what counts is the median of the pairs' ratios. Servers that a
-measure does not use are idle meanwhile.
+Each comparison alternates between two servers for several rounds (--pairs), and reports the median of the per-round
+ratios. Each server has its own fully written, cached files on the same file system. Other servers stay idle.
 
-exit status: 0 measured, whatever the bars say; 1 a floor of --check was not held, or a measure could not be made;
-2 wrong arguments, or tools are missing; 130 interrupted, after the tables of what was done
+exit status: 0 all measures ran, even if a goal was missed; 1 a limit of --check was exceeded, or a measure failed;
+2 invalid arguments or missing tools; 130 interrupted (the finished measures are still reported)
 """
 
 
@@ -45,25 +44,33 @@ class Plan:
 def _arguments() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="scripts/bench",
-        description="Measures the array and the shim beside Debian's tgt, istgt and nbdkit, with the same clients.",
+        description="Compare the array and the shim with Debian's tgt, istgt and nbdkit, using the same clients.",
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     extent = parser.add_mutually_exclusive_group()
-    extent.add_argument("--quick", action="store_true", help="most measures with a bar, 3 pairs each, in 5 minutes")
-    extent.add_argument("--check", action="store_true", help="a few ratios with wide margins, for CI, in 90 seconds")
-    parser.add_argument("--only", action="append", default=[], metavar="PATTERN", help="measures by (part of) name")
-    parser.add_argument("--list", action="store_true", help="print the names of the measures and end")
-    parser.add_argument("--pairs", type=int, metavar="N", help="pairs per comparison (5; 3 of --quick, --check)")
+    extent.add_argument("--quick", action="store_true", help="run most measures that have a goal (5 minutes)")
+    extent.add_argument("--check", action="store_true", help="test a few regression limits, for CI (90 seconds)")
     parser.add_argument(
-        "--seconds", type=float, metavar="S", help="of each run of a client (2; 0.8 of --quick, --check)"
+        "--only", action="append", default=[], metavar="PATTERN", help="select by name, substring or glob"
+    )
+    parser.add_argument("--list", action="store_true", help="list the measures and exit")
+    parser.add_argument(
+        "--pairs", type=int, metavar="N", help="rounds per measure (default: 5; 3 with --quick or --check)"
+    )
+    parser.add_argument(
+        "--seconds", type=float, metavar="S", help="duration of a client run (default: 2; 0.8 with --quick or --check)"
     )
     parser.add_argument("--root", type=Path, default=ROOT, metavar="DIR", help="run the array of another checkout")
-    parser.add_argument("--against", type=Path, metavar="DIR", help="compare with the array of DIR, instead of peers")
-    parser.add_argument("--pin", action="store_true", help="servers on the first processor, clients on the others")
-    parser.add_argument("--directory", type=Path, default=Path("/var/tmp"), help="volumes lie there (%(default)s)")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="every sample, the machine and the bars")
-    parser.add_argument("--svg", type=Path, metavar="FILE", help="a plot of the ratios")
+    parser.add_argument(
+        "--against", type=Path, metavar="DIR", help="compare with the checkout DIR instead of other servers"
+    )
+    parser.add_argument("--pin", action="store_true", help="pin servers to the first CPU and clients to the others")
+    parser.add_argument(
+        "--directory", type=Path, default=Path("/var/tmp"), help="directory for the volumes (default: %(default)s)"
+    )
+    parser.add_argument("--json", type=Path, metavar="FILE", help="write all samples and verdicts to FILE")
+    parser.add_argument("--svg", type=Path, metavar="FILE", help="write a plot of the ratios to FILE")
     return parser
 
 
@@ -73,7 +80,7 @@ def _plan(options: argparse.Namespace) -> Plan:
     pairs = options.pairs if options.pairs is not None else (3 if short else 5)
     seconds = options.seconds if options.seconds is not None else (0.8 if short else 2.0)
     if pairs < 1 or not 0.1 <= seconds <= 30:
-        raise UserError("--pairs must be at least 1, --seconds between 0.1 and 30")
+        raise UserError(f"--pairs must be at least 1 and --seconds from 0.1 to 30, not {pairs} and {seconds:g}")
     every = measures.against_checkout() if options.against else measures.comparisons()
     singles_available = (
         () if options.check or options.against else (*SINGLE_MEASURES, *HUNG_DISK_MEASURES, *PAIR_MEASURES)
@@ -83,7 +90,7 @@ def _plan(options: argparse.Namespace) -> Plan:
     singles = [each for each in singles_available if each.name in names]
     for root in filter(None, (options.root, options.against)):
         if not (root / "target" / "__main__.py").is_file():
-            raise UserError(f"{root}: there is no array in it")
+            raise UserError(f"{root}: not a pairvol checkout (target/__main__.py is missing)")
     size = 128 * MEBIBYTE if short else 256 * MEBIBYTE
     return Plan(chosen, singles, pairs, seconds, size, bars.FLOORS if options.check else bars.BARS)
 
@@ -92,7 +99,7 @@ def _chosen_names(options: argparse.Namespace, every: Sequence[Comparison], alon
     names = {each.name for each in every} | {each.name for each in alone}
     if options.only:
         if unknown := [pattern for pattern in options.only if not measures.matching_names(names, [pattern])]:
-            raise UserError(f"--only {unknown[0]}: no measure is called so (see --list)")
+            raise UserError(f"--only {unknown[0]}: no such measure (see --list)")
         return measures.matching_names(names, options.only)
     if options.check and not options.against:
         return {floor.measure for floor in bars.FLOORS}

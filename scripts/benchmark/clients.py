@@ -148,7 +148,7 @@ def finish(commands: Sequence[Sequence[str]], limit: float = LIMIT_SECONDS) -> F
             try:
                 process.wait(max(0.0, started + limit - time.monotonic()))
             except subprocess.TimeoutExpired:
-                raise BenchmarkError(f"{commands[0][0]} did not end within {limit:g} s") from None
+                raise BenchmarkError(f"{commands[0][0]} did not finish within {limit:g} s") from None
         texts = tuple(output.read_text(errors="replace") for output in outputs)
         for process, command, text in zip(processes, commands, texts, strict=True):
             if process.returncode != 0:

@@ -28,7 +28,7 @@ def latency_with_stalled_disk(directory: Path, root: Path, repetitions: int) -> 
     The same session has eight writes in flight to a volume on the frozen file system.
     """
     if os.geteuid() != 0 or not all(map(shutil.which, _TOOLS)):
-        raise BenchmarkError(f"a disk that hangs needs root and {', '.join(_TOOLS)}")
+        raise BenchmarkError(f"the stalled-disk measure needs root and these programs: {', '.join(_TOOLS)}")
     with _file_system(directory) as mount_point:
         arguments = [
             f"--volume=16MiB,file={mount_point / 'hung.img'}",
@@ -60,7 +60,7 @@ async def _slowest(session: IscsiSession) -> float:
     while (begun := time.monotonic()) < end:
         outcomes = await session.execute(1, _WRITE, _PAGE), await session.execute(1, _READ, data_in_length=len(_PAGE))
         if any(outcome.status for outcome in outcomes):
-            raise BenchmarkError("a command for the volume beside failed")
+            raise BenchmarkError("a command to the healthy volume failed while the other disk was stalled")
         longest = max(longest, time.monotonic() - begun)
     return longest * 1000
 

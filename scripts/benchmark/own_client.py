@@ -141,7 +141,7 @@ class Session:
         """
         received = self.connection.recv_into(self._view[self._have :])
         if not received:
-            raise BenchmarkError("the server hung up")
+            raise BenchmarkError("the server closed the connection")
         end, position, before = self._have + received, 0, self.completed
         if self._skip:
             position = min(self._skip, end)
@@ -172,7 +172,7 @@ class Session:
 
     def _complete(self, position: int) -> None:
         if self._inbox[position + 3]:
-            raise BenchmarkError(f"a command ended with status {self._inbox[position + 3]:02X}h")
+            raise BenchmarkError(f"a command failed with SCSI status {self._inbox[position + 3]:02X}h")
         self.completed += 1
 
     def _other(self, position: int) -> None:
@@ -182,7 +182,7 @@ class Session:
         elif opcode == Opcode.NOP_IN and _WORD.unpack_from(self._inbox, position + 20)[0] == _NO_TAG:
             return
         else:
-            raise BenchmarkError(f"the server sent PDU {opcode:02X}h")
+            raise BenchmarkError(f"the server sent an unexpected PDU, opcode {opcode:02X}h")
 
     def _send_data_out(self, r2t: bytes) -> None:
         """Send the Data-Out PDUs for one R2T, split at MaxRecvDataSegmentLength (RFC 7143 §11.7, §11.8)."""
@@ -213,7 +213,7 @@ def run(sessions: Sequence[Session], depth: int) -> tuple[float, float]:
     while left:
         ready = poll.poll(ANSWER_SECONDS)
         if not ready:
-            raise BenchmarkError(f"the server has been silent for {ANSWER_SECONDS:g} s")
+            raise BenchmarkError(f"no response from the server for {ANSWER_SECONDS:g} s")
         for descriptor, _ in ready:
             session = by_descriptor[descriptor]
             completed = session.receive()
@@ -266,18 +266,18 @@ def open_sessions(units: Sequence[Unit], options: argparse.Namespace) -> list[Se
 
 
 def _arguments() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser("own_client", description="A load on iSCSI units; JSON on standard output.")
-    parser.add_argument("urls", nargs="+", metavar="URL", help="units of one target; the load goes round them")
-    parser.add_argument("--count", type=int, default=10000, help="operations, of all sessions together")
+    parser = argparse.ArgumentParser("own_client", description="Generate iSCSI load and print the result as JSON.")
+    parser.add_argument("urls", nargs="+", metavar="URL", help="logical units of one target, used in turn")
+    parser.add_argument("--count", type=int, default=10000, help="total operations over all sessions")
     parser.add_argument("--length", type=int, default=4096, help="bytes per operation")
     parser.add_argument("--depth", type=int, default=32, help="operations in flight per session")
     parser.add_argument("--sessions", type=int, default=1)
-    parser.add_argument("--blocks", type=int, default=0, help="so many places, spread over the volume (0: all)")
+    parser.add_argument("--blocks", type=int, default=0, help="use only this many locations, spread evenly (0: all)")
     parser.add_argument("--write", action="store_true")
     parser.add_argument("--random", action="store_true")
-    parser.add_argument("--digests", action="store_true", help="CRC32C of headers and data")
-    parser.add_argument("--storm", type=int, default=0, metavar="N", help="N logins instead")
-    parser.add_argument("--hold", type=int, default=64, help="sessions open at once in a storm")
+    parser.add_argument("--digests", action="store_true", help="enable CRC32C header and data digests")
+    parser.add_argument("--storm", type=int, default=0, metavar="N", help="perform N logins instead of I/O")
+    parser.add_argument("--hold", type=int, default=64, help="maximum open sessions with --storm")
     return parser
 
 

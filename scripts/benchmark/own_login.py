@@ -102,14 +102,14 @@ def log_in(unit: Unit, texts: LoginTexts, number: int) -> tuple[socket.socket, d
 def _login_answer(connection: socket.socket) -> dict[str, str]:
     bhs = _receive_exactly(connection, BHS_LENGTH)
     if bhs[0] & 0x3F != Opcode.LOGIN_RESPONSE:
-        raise BenchmarkError(f"the login is answered with PDU {bhs[0]:02X}h")
+        raise BenchmarkError(f"login failed: expected a Login Response, got opcode {bhs[0]:02X}h")
     length = int.from_bytes(bhs[5:8])
     text = _receive_exactly(connection, length + -length % 4)[:length]
     response = LoginResponsePdu.decode(bhs, b"", text)
     if response.status:
-        raise BenchmarkError(f"the login is refused with {response.status:04X}h")
+        raise BenchmarkError(f"login rejected with status {response.status:04X}h")
     if not response.transit:
-        raise BenchmarkError("the target wants a longer login")
+        raise BenchmarkError("login failed: the target requires more negotiation steps than this client supports")
     return parse_text(text)
 
 
@@ -118,7 +118,7 @@ def _receive_exactly(connection: socket.socket, length: int) -> bytes:
     while len(received) < length:
         data = connection.recv(length - len(received))
         if not data:
-            raise BenchmarkError("the server hung up")
+            raise BenchmarkError("the server closed the connection")
         received += data
     return bytes(received)
 
@@ -135,7 +135,7 @@ def capacity(connection: socket.socket, lun: int, digests: bool, cmd_sn: int) ->
         data, status = _one_answer(connection, digests)
         if not status and len(data) >= 12:
             return Capacity(lun, int.from_bytes(data[:8]) + 1, int.from_bytes(data[8:12]))
-    raise BenchmarkError(f"LUN {lun} does not say how large it is")
+    raise BenchmarkError(f"LUN {lun}: READ CAPACITY(16) failed")
 
 
 def _one_answer(connection: socket.socket, digests: bool) -> tuple[bytes, int]:

@@ -59,7 +59,7 @@ def _reserve(directory: Path, root: Path, repetitions: int) -> Value:
     times = reserve_times(directory, root, _RESERVES * repetitions)
     value = Value(tuple(figure for figures in times.values() for figure in figures), "ms")
     by_kind = ", ".join(f"by {kind} {median(figures):.3g} ms" for kind, figures in times.items())
-    return Value(value.figures, value.unit, f"99 of 100 within {value.figure(Quantity.P99):.3g} ms; {by_kind}")
+    return Value(value.figures, value.unit, f"99th percentile {value.figure(Quantity.P99):.3g} ms; {by_kind}")
 
 
 def _delta_resync(directory: Path, root: Path, repetitions: int) -> Value:

@@ -76,7 +76,7 @@ def tgtd(directory: Path, files: Sequence[Path], store: str = "rdwr") -> Iterato
             lambda: _tgtadm(control, environment, "--mode", "system", "--op", "show")[0], process, "tgtd", log
         )
         if "failed to create/bind to portal" in log.read_text(errors="replace"):  # tgtd keeps running in this case
-            raise BenchmarkError(f"tgtd has no portal: {tail(log)}")
+            raise BenchmarkError(f"tgtd could not bind its portal: {tail(log)}")
         name = "iqn.2026-11.org.example:tgt"
         for arguments in _tgt_target(name, files, store):
             done, output = _tgtadm(control, environment, "--lld", "iscsi", *arguments)

@@ -53,7 +53,7 @@ def _body(results: Results, bars: Sequence[Bar], width: int, height: int) -> Ite
     machine = results.machine
     about = ", ".join(machine[key] for key in ("date", "processor", "python", "commit") if machine.get(key))
     yield f'<rect class="page" width="{width}" height="{height}"/>'
-    yield _text(12, 20, "The array beside other targets: medians of pairs, thin line: least to greatest", "title")
+    yield _text(12, 20, "pairvol compared with other targets: median ratio; thin line: minimum to maximum", "title")
     yield _text(12, 38, f"{about}; {machine.get('command', '')}", "small")
     for panel in _PANELS:
         yield from _axis(panel, height)
@@ -64,7 +64,7 @@ def _body(results: Results, bars: Sequence[Bar], width: int, height: int) -> Ite
         for panel in _PANELS:
             bar = wanted.get(panel.quantity)
             yield from _bar(panel, y, ratios(pairs, panel.quantity), bar)
-    legend = "green: as wanted, orange: short of it, blue: nothing is wanted; purple mark: what is wanted"
+    legend = "green: goal met, orange: goal missed, blue: no goal; purple mark: the goal"
     yield _text(12, height - 10, legend, "small")
 
 

@@ -76,7 +76,7 @@ class Pair:
             case Quantity.SHIM_CPU:
                 return self.ours.relay_seconds / self.ours.server_seconds
             case Quantity.VALUE | Quantity.P99 | Quantity.GREATEST:
-                raise ValueError("a value is not compared")
+                raise ValueError("this quantity applies to single measures, not to comparisons")
 
 
 @dataclass(frozen=True, slots=True)

@@ -52,7 +52,7 @@ def cpu_seconds(pid: int) -> float:
     try:
         return time.clock_gettime(clock)
     except OSError:
-        raise BenchmarkError(f"process {pid} is gone") from None
+        raise BenchmarkError(f"process {pid} has exited") from None
 
 
 def resident_bytes(pid: int) -> int:
@@ -60,7 +60,7 @@ def resident_bytes(pid: int) -> int:
     for line in Path(f"/proc/{pid}/status").read_text().splitlines():
         if line.startswith("VmRSS:"):
             return int(line.split()[1]) * 1024
-    raise BenchmarkError(f"process {pid} has no memory")
+    raise BenchmarkError(f"process {pid} has no VmRSS; it has probably exited")
 
 
 @contextlib.contextmanager
@@ -105,7 +105,7 @@ def wait_for_server(is_ready: Callable[[], bool], process: "subprocess.Popen[byt
 
 def tail(log: Path, lines: int = 5) -> str:
     """Return the last lines of a log file, joined into one line."""
-    return " / ".join(log.read_text(errors="replace").splitlines()[-lines:]) or "it said nothing"
+    return " / ".join(log.read_text(errors="replace").splitlines()[-lines:]) or "the log is empty"
 
 
 def python_command(module: str, *words: str) -> list[str]:

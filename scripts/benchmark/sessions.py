@@ -45,7 +45,9 @@ def login_storm(directory: Path, root: Path, repetitions: int) -> Value:
             _close(held)
             _wait_for_quiet(server)
     stays = (
-        "they stay" if limit >= STORM + _SESSION_HEADROOM else f"each leaves again, {limit - _SESSION_HEADROOM} at once"
+        "all sessions stay open"
+        if limit >= STORM + _SESSION_HEADROOM
+        else f"at most {limit - _SESSION_HEADROOM} sessions open"
     )
     return Value(tuple(figures), "logins/s", stays)
 
@@ -79,7 +81,7 @@ def start_of_many_volumes(directory: Path, root: Path, repetitions: int) -> Valu
         started = time.perf_counter()
         with arrays.array(directory, root, ["--config", str(configuration)], "many-volumes"):
             figures.append(time.perf_counter() - started)
-    return Value(tuple(figures[1:]), "s", f"when it makes the files: {figures[0]:.2f} s")
+    return Value(tuple(figures[1:]), "s", f"first start, which creates the files: {figures[0]:.2f} s")
 
 
 SINGLE_MEASURES = (
@@ -125,7 +127,7 @@ def _raise_descriptor_limit() -> None:
     wanted = STORM + 512
     if soft < wanted:
         if hard < wanted:
-            raise BenchmarkError(f"a process may open only {hard} files here (ulimit -n)")
+            raise BenchmarkError(f"the open file limit is {hard}, but {wanted} are needed; raise it with ulimit -Hn")
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 

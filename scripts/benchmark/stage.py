@@ -27,7 +27,7 @@ class Processors:
         self.of_servers = {min(self.all)}
         self.of_clients = self.all - self.of_servers
         if not self.of_clients:
-            raise UserError("--pin: there is only one processor")
+            raise UserError("--pin needs at least two CPUs, but only one is available")
 
     @contextlib.contextmanager
     def starting_a_server(self) -> Iterator[None]:
@@ -108,7 +108,7 @@ class Stage:
 
     def _other(self) -> Path:
         if self._other_root is None:
-            raise BenchmarkError("there is no other checkout")
+            raise BenchmarkError("this measure needs --against DIR")
         return self._other_root
 
     def _simple(self) -> contextlib.AbstractContextManager[Server]:

@@ -158,7 +158,7 @@ class NodeHandle:
                     if waiting is not None and not waiting.done():
                         waiting.set_result(fields)
                 else:
-                    assert len(self.events) < _EVENTS_MAX, "a node tells too much"
+                    assert len(self.events) < _EVENTS_MAX, "too many events from one node"
                     self.events.append(fields)
                 self._message_received.notify_all()
         for waiting in self._answers.values():

@@ -105,7 +105,7 @@ class ChildProcess:
             self._process.stdin.write(line)
             await self._process.stdin.drain()
         except (ConnectionError, RuntimeError) as error:
-            raise ProcessFailed(f"{self.name} no longer listens: {error}") from None
+            raise ProcessFailed(f"{self.name} has closed its standard input: {error}") from None
 
     async def until_ready(self, deadline: float) -> list[str]:
         """Wait for the output line ``ready`` and return the lines before it. Later output goes to the log.

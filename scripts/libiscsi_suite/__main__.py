@@ -22,22 +22,19 @@ TOOL = "iscsi-test-cu"
 def _arguments() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="scripts/test-suites",
-        description=f"Runs libiscsi's {TOOL} against a fresh array of each kind of volume and prints what came of each"
-        " test on each kind.",
+        description=f"Run libiscsi's {TOOL} against a new array for each kind of volume, and print a table of results.",
         epilog="exit status: 0 no test failed, and each ran unskipped on at least one of the kinds; 1 otherwise;"
-        " 2 wrong arguments, or the tool is not installed; 130 interrupted",
+        " 2 invalid arguments, or the tool is not installed; 130 interrupted",
     )
     kinds = [kind.name for kind in KINDS]
     parser.add_argument(
-        "--kind", action="append", choices=kinds, metavar="KIND", help=f"of {', '.join(kinds)}; repeatable"
-    )
-    parser.add_argument("--volume", metavar="WORDS", help="one more kind, of 64 MiB, overwritten: rbd=POOL/IMAGE")
-    parser.add_argument(
-        "--suite", action="append", metavar="SUITE", help=f"of those that {TOOL} --list names; repeatable"
+        "--kind", action="append", choices=kinds, metavar="KIND", help=f"one of {', '.join(kinds)}; repeatable"
     )
     parser.add_argument(
-        "--jobs", type=int, default=len(KINDS), help="kinds at the same time (all: the tool mostly sleeps)"
+        "--volume", metavar="VOLUME", help="also test (and overwrite) this 64 MiB volume, such as rbd=POOL/IMAGE"
     )
+    parser.add_argument("--suite", action="append", metavar="SUITE", help=f"a suite from {TOOL} --list; repeatable")
+    parser.add_argument("--jobs", type=int, default=len(KINDS), help="kinds to test concurrently (default: all)")
     parser.add_argument(
         "--lun", type=int, choices=range(256), metavar="LUN", help="serve every kind at this LUN (default: 0 to 7)"
     )
@@ -48,7 +45,7 @@ def _arguments() -> argparse.ArgumentParser:
         metavar="SECONDS",
         help="fail a test that takes longer, and continue with the next (default: %(default)g)",
     )
-    parser.add_argument("--directory", type=Path, help="keep volumes, logs and the tool's output there (must be new)")
+    parser.add_argument("--directory", type=Path, help="keep volumes, logs and the tool's output in this new directory")
     return parser
 
 
@@ -85,11 +82,11 @@ async def _report(tool: str, options: argparse.Namespace, directory: Path) -> bo
     sections = {
         "failed": matrix.failures(tests, results),
         "ran unskipped on no kind": matrix.never_run(tests, results),
-        "went wrong": [f"{name}: {fault}" for name, run in runs.items() for fault in run.faults],
+        "array or tool errors": [f"{name}: {fault}" for name, run in runs.items() for fault in run.faults],
     }
     for title, lines in sections.items():
         print(f"\n{title}: {len(lines)}", *(f"  {line}" for line in lines), sep="\n")
-    print(f"\n{len(tests)} tests, {len(kinds)} kinds: {'FAILED' if any(sections.values()) else 'all well'}")
+    print(f"\n{len(tests)} tests, {len(kinds)} kinds: {'FAILED' if any(sections.values()) else 'passed'}")
     return not any(sections.values())
 
 

@@ -68,12 +68,12 @@ class _Test:
 
     def result(self) -> Result:
         if not self.passed:
-            unfinished = ["the tool did not come to its end"] if self.passed is None else []
+            unfinished = ["the tool exited before the test finished"] if self.passed is None else []
             return Result(Outcome.FAILED, "; ".join([*unfinished, *self.reasons[:_MAXIMUM_REASONS]]))
         if self.skipped:
             return Result(Outcome.SKIPPED, self.skipped[0])
         if not self.has_output:
-            return Result(Outcome.SKIPPED, "it did nothing")
+            return Result(Outcome.SKIPPED, "the test produced no output")
         return Result(Outcome.PASSED)
 
 
@@ -102,13 +102,13 @@ def parse_output(lines: Iterable[str]) -> tuple[Mapping[str, Result], str]:
 
 def _output_error(results: Sequence[tuple[str, Result]], summary: re.Match[str] | None) -> str:
     if not results:
-        return "it ran no test"
+        return "the tool ran no test"
     if summary is None:
-        return f"it did not come to its summary; the last test was {results[-1][0]}"
+        return f"the tool exited before its summary; the last test was {results[-1][0]}"
     failed = sum(result.outcome is Outcome.FAILED for _, result in results)
     total, ran, _, reported_failed = map(int, summary.groups())
     if (total, ran, reported_failed) != (len(results), len(results), failed):
-        return f"its summary ({summary[0].strip()}) contradicts its {len(results)} tests, {failed} of them failed"
+        return f"the summary ({summary[0].strip()}) contradicts the output: {len(results)} tests, {failed} failed"
     return ""
 
 

@@ -32,12 +32,14 @@ from storage_model.errors import PairvolError, UserError
 
 _USAGE, _INTERRUPTED = 2, 130
 _EPILOG = """\
-Two arrays are started on loopback. `write`: a volume in PAIR beside one in SMPL at the same array. `copy`: the initial
-copy beside dd and nbdcopy, durable on the disk, and beside iperf3 and nbdcopy in memory, where no disk limits anybody.
-`load`: host writes while a resync goes on. `resync`: time and bytes of a resync after a share of a sparse volume has
-changed (--size). `reserve`: from RESERVE to GOOD of a quorum volume, through two shims.
+measures, each with two arrays on loopback:
+  write     writes to a volume in PAIR, compared with a volume in SMPL at the same array
+  copy      the initial copy, compared with dd and nbdcopy on disk, and with iperf3 and nbdcopy in memory
+  load      host writes during a resync
+  resync    duration and traffic of a resync after part of a sparse volume has changed
+  reserve   latency of RESERVE on a quorum volume, through a shim at each site
 
-exit status: 0 measured; 1 a measure could not be made; 2 wrong arguments; 130 interrupted
+exit status: 0 all measures ran; 1 a measure failed; 2 invalid arguments; 130 interrupted
 """
 
 
@@ -156,18 +158,30 @@ _MEASURES: dict[str, Callable[[Path, argparse.Namespace], dict[str, Any]]] = {
 def _arguments() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="scripts/pair-cost",
-        description="What a pair costs its hosts, and what its copies cost the link.",
+        description="Measure the cost of replication for host I/O and for the replication link.",
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("measures", nargs="*", metavar="MEASURE", help=f"{', '.join(_MEASURES)} (all)")
-    parser.add_argument("--size", type=int, default=4096, metavar="MIB", help="of the volume of `resync` (%(default)s)")
-    parser.add_argument("--copy-size", type=int, default=512, metavar="MIB", help="of `copy`, half of `load`'s")
-    parser.add_argument("--count", type=int, default=20000, help="of 4 KiB writes in a round (%(default)s)")
-    parser.add_argument("--repeat", type=int, default=3, help="rounds, of which the median counts (%(default)s)")
-    parser.add_argument("--reserves", type=int, default=400, help="of `reserve` (%(default)s)")
-    parser.add_argument("--directory", type=Path, default=Path("/var/tmp"), help="volumes lie there (%(default)s)")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="the same figures")
+    parser.add_argument("measures", nargs="*", metavar="MEASURE", help=f"{', '.join(_MEASURES)} (default: all)")
+    parser.add_argument(
+        "--size", type=int, default=4096, metavar="MIB", help="volume size for `resync` (default: %(default)s)"
+    )
+    parser.add_argument(
+        "--copy-size",
+        type=int,
+        default=512,
+        metavar="MIB",
+        help="volume size for `copy`; `load` uses twice this (default: %(default)s)",
+    )
+    parser.add_argument("--count", type=int, default=20000, help="4 KiB writes per round (default: %(default)s)")
+    parser.add_argument("--repeat", type=int, default=3, help="rounds; the median is reported (default: %(default)s)")
+    parser.add_argument(
+        "--reserves", type=int, default=400, help="RESERVE commands for `reserve` (default: %(default)s)"
+    )
+    parser.add_argument(
+        "--directory", type=Path, default=Path("/var/tmp"), help="directory for the volumes (default: %(default)s)"
+    )
+    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the results to FILE")
     return parser
 
 
@@ -192,10 +206,10 @@ def _measure(options: argparse.Namespace, directory: Path) -> int:
 def _check(options: argparse.Namespace) -> None:
     for name in options.measures:
         if name not in _MEASURES:
-            raise UserError(f"{name}: no measure is called so ({', '.join(_MEASURES)})")
+            raise UserError(f"{name}: no such measure (choose from {', '.join(_MEASURES)})")
     for name in ("size", "copy_size", "count", "repeat", "reserves"):
         if not 1 <= getattr(options, name) <= 1 << 22:
-            raise UserError(f"--{name.replace('_', '-')} {getattr(options, name)} is out of range")
+            raise UserError(f"--{name.replace('_', '-')} {getattr(options, name)} is out of range (1 to {1 << 22})")
     options.size *= MEBIBYTE
     options.copy_size *= MEBIBYTE
 

@@ -48,7 +48,7 @@ async def _reserve_in_turn(sites: Sites, urls: Sequence[str], count: int) -> dic
             outcome = await host.execute(PAIRED, _RESERVE)
             seconds = time.perf_counter() - started
             if outcome.status:
-                raise BenchmarkError(f"RESERVE {number} was answered with status {outcome.status:02X}h")
+                raise BenchmarkError(f"RESERVE {number} failed with SCSI status {outcome.status:02X}h")
             if number >= _WARM_UP:
                 times[RESYNC if number % 2 else SWAP_RESYNC].append(seconds * 1000)
             await host.execute(PAIRED, _RELEASE)

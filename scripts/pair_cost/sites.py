@@ -84,7 +84,7 @@ class Sites:
         self.until(PairState.PAIR)
         copies = self._copies()
         if len(copies) != before + 1:
-            raise BenchmarkError("the array's log does not say what was copied")
+            raise BenchmarkError("the array's log has no statistics line for the finished copy")
         return copies[-1]
 
     def _copies(self) -> list[Copied]:

@@ -23,7 +23,7 @@ def test_every_test_on_every_kind_of_volume(require_tool: Callable[[str], str]) 
     finished = run_suites()
     verdict = finished.stdout[finished.stdout.find("\nfailed:") :]
     assert finished.returncode == 0, verdict + finished.stderr
-    assert finished.stdout.endswith("tests, 8 kinds: all well\n")
+    assert finished.stdout.endswith("tests, 8 kinds: passed\n")
 
 
 def test_a_test_that_runs_nowhere_is_a_failure(require_tool: Callable[[str], str]) -> None:
@@ -33,7 +33,7 @@ def test_a_test_that_runs_nowhere_is_a_failure(require_tool: Callable[[str], str
     assert finished.returncode == 1 and lines[-1] == "2 tests, 1 kinds: FAILED"
     assert "ReadOnly.ReadOnlySBC  skip" in lines and "TestUnitReady.Simple  pass" in lines
     assert [line for line in lines if "not write-protected" in line]
-    assert {"failed: 0", "ran unskipped on no kind: 1", "went wrong: 0"} <= set(lines)
+    assert {"failed: 0", "ran unskipped on no kind: 1", "array or tool errors: 0"} <= set(lines)
 
 
 @pytest.mark.parametrize(

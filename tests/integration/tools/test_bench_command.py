@@ -150,10 +150,10 @@ def test_interrupted(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("words", "told"),
     [
-        (("--only", "no-such-measure"), "no measure is called so"),
+        (("--only", "no-such-measure"), "no such measure"),
         (("--pairs", "0"), "--pairs must be at least 1"),
         (("--quick", "--check"), "not allowed with"),
-        (("--against", "/nowhere"), "/nowhere: there is no array in it"),
+        (("--against", "/nowhere"), "/nowhere: not a pairvol checkout"),
         (("--only", "start", "--directory", "/nowhere"), "--directory /nowhere: No such file"),
     ],
 )
@@ -234,5 +234,5 @@ def test_cpu_time_and_memory_of_another_process() -> None:
         assert own <= cpu_seconds(process.pid) < own + 0.1
         assert 1 << 20 < resident_bytes(process.pid) < 1 << 30
         process.communicate(b"\n")
-    with pytest.raises(BenchmarkError, match="is gone"):
+    with pytest.raises(BenchmarkError, match="has exited"):
         cpu_seconds(process.pid)

@@ -65,7 +65,7 @@ def test_half_of_the_reserves_exchange_the_roles(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("words", "told"),
     [
-        (("speed",), "speed: no measure is called so (write, copy, load, resync, reserve)"),
+        (("speed",), "speed: no such measure (choose from write, copy, load, resync, reserve)"),
         (("--copy-size", "0"), "--copy-size 0 is out of range"),
         (("reserve", "--directory", "/nowhere"), "/nowhere"),
     ],

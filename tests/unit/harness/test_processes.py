@@ -86,7 +86,7 @@ async def test_what_is_written_to_a_dead_child_is_an_error(tmp_path: Path) -> No
         while await child.read_line():
             pass
     await child.end()
-    with pytest.raises(ProcessFailed, match="no longer listens"):
+    with pytest.raises(ProcessFailed, match="closed its standard input"):
         await fill(child)
 
 

@@ -49,7 +49,7 @@ def test_each_test_is_classified_with_its_reason() -> None:
     }
     assert results["Read10.BeyondEol"].reason.startswith("test_read10_beyond_eol.c:55")
     assert results["NoMedia.NoMediaSBC"].reason == "[SKIPPED] LUN is not removable. Skipping test."
-    assert results["iSCSITMF.LUNResetSimpleAsync"].reason == "it did nothing"
+    assert results["iSCSITMF.LUNResetSimpleAsync"].reason == "the test produced no output"
 
 
 def test_partly_skipped_test_counts_as_skipped() -> None:
@@ -59,7 +59,7 @@ def test_partly_skipped_test_counts_as_skipped() -> None:
 
 def test_output_that_ends_during_a_test_fails_that_test() -> None:
     results, complaint = parse(OUTPUT.partition("passed")[0])
-    assert results == {"Read10.Simple": Result(Outcome.FAILED, "the tool did not come to its end")}
+    assert results == {"Read10.Simple": Result(Outcome.FAILED, "the tool exited before the test finished")}
     assert "Read10.Simple" in complaint
 
 
