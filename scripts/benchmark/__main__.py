@@ -95,15 +95,17 @@ def _plan(options: argparse.Namespace) -> Plan:
     return Plan(chosen, singles, pairs, seconds, size, bars.FLOORS if options.check else bars.BARS)
 
 
-def _chosen_names(options: argparse.Namespace, every: Sequence[Comparison], alone: Sequence[SingleMeasure]) -> set[str]:
-    names = {each.name for each in every} | {each.name for each in alone}
+def _chosen_names(
+    options: argparse.Namespace, every: Sequence[Comparison], singles_available: Sequence[SingleMeasure]
+) -> set[str]:
+    names = {each.name for each in every} | {each.name for each in singles_available}
     if options.only:
         if unknown := [pattern for pattern in options.only if not measures.matching_names(names, [pattern])]:
             raise UserError(f"--only {unknown[0]}: no such measure (see --list)")
         return measures.matching_names(names, options.only)
     if options.check and not options.against:
         return {floor.measure for floor in bars.FLOORS}
-    long = {each.name for each in every if not each.quick} | {each.name for each in alone if not each.quick}
+    long = {each.name for each in every if not each.quick} | {each.name for each in singles_available if not each.quick}
     return names - long if options.quick else names
 
 
@@ -156,9 +158,9 @@ def _fail(results: Results, name: str, error: Exception) -> None:
     _print_progress(f"{name}: FAILED: {error}")
 
 
-def main(words: Sequence[str] | None = None) -> int:
+def main(arguments: Sequence[str] | None = None) -> int:
     """Run the benchmark and return its exit status, which --help explains."""
-    options = _arguments().parse_args(words)
+    options = _arguments().parse_args(arguments)
     try:
         plan = _plan(options)
         if options.list:

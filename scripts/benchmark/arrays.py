@@ -42,10 +42,10 @@ def read_through(directory: Path) -> None:
 
 
 @contextlib.contextmanager
-def array(directory: Path, root: Path, words: Sequence[str], name: str = "array") -> Iterator[Server]:
+def array(directory: Path, root: Path, arguments: Sequence[str], name: str = "array") -> Iterator[Server]:
     """Run ``pairvol-array`` from checkout ``root`` on a free port for the duration of a ``with`` block."""
     options = "--portal", "127.0.0.1:0", "--log-level", "warning"
-    with blocking(Array(directory, *options, *words, name=name, root=root)) as started:
+    with blocking(Array(directory, *options, *arguments, name=name, root=root)) as started:
         yield server_of(started)
 
 

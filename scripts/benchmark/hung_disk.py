@@ -80,8 +80,8 @@ def _file_system(directory: Path) -> Iterator[Path]:
         _run("umount", mount_point)
 
 
-def _run(*words: str | Path) -> None:
-    subprocess.run(words, check=True)
+def _run(*arguments: str | Path) -> None:
+    subprocess.run(arguments, check=True)
 
 
 HUNG_DISK_MEASURES: Sequence[SingleMeasure] = (SingleMeasure("hung-disk", latency_with_stalled_disk),)

@@ -57,9 +57,9 @@ def _commit(root: Path) -> str:
     return commit + ("+" if commit and _git(root, "status", "--porcelain", "--untracked-files=no") else "")
 
 
-def _git(root: Path, *words: str) -> str:
+def _git(root: Path, *arguments: str) -> str:
     try:
-        result = subprocess.run(["git", *words], cwd=root, capture_output=True, text=True, timeout=30, check=True)
+        result = subprocess.run(["git", *arguments], cwd=root, capture_output=True, text=True, timeout=30, check=True)
     except (OSError, subprocess.SubprocessError):
         return ""
     return result.stdout.strip()

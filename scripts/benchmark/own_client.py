@@ -67,15 +67,15 @@ class Work:
 class Session:
     """One logged-in connection and its pre-encoded commands."""
 
-    def __init__(self, connection: socket.socket, answers: dict[str, str], work: Work, payload: bytes) -> None:
+    def __init__(self, connection: socket.socket, login_keys: dict[str, str], work: Work, payload: bytes) -> None:
         self.completed = 0
         self.connection = connection
         self._work = work
         self._payload = payload
-        self._segment = int(answers.get("MaxRecvDataSegmentLength", "8192"))
-        first_burst = min(int(answers.get("FirstBurstLength", str(FIRST_BURST))), self._segment)
+        self._segment = int(login_keys.get("MaxRecvDataSegmentLength", "8192"))
+        first_burst = min(int(login_keys.get("FirstBurstLength", str(FIRST_BURST))), self._segment)
         self._immediate = min(work.length, first_burst) if work.write else 0
-        if answers.get("ImmediateData") == "No":
+        if login_keys.get("ImmediateData") == "No":
             self._immediate = 0
         self._headers: list[bytes] = []
         self._luns: list[bytes] = []
@@ -281,9 +281,9 @@ def _arguments() -> argparse.ArgumentParser:
     return parser
 
 
-def main(words: Sequence[str] | None = None) -> int:
+def main(arguments: Sequence[str] | None = None) -> int:
     """Run the load, print the result as JSON, and return the exit status."""
-    options = _arguments().parse_args(words)
+    options = _arguments().parse_args(arguments)
     units = [Unit.of(url) for url in options.urls]
     try:
         if options.storm:

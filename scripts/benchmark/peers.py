@@ -94,9 +94,9 @@ def _tgt_target(name: str, files: Sequence[Path], store: str) -> Iterator[list[s
     yield ["--mode", "target", "--op", "bind", "--tid", "1", "--initiator-address", "ALL"]
 
 
-def _tgtadm(control: str, environment: Mapping[str, str], *words: str) -> tuple[bool, str]:
+def _tgtadm(control: str, environment: Mapping[str, str], *arguments: str) -> tuple[bool, str]:
     done = subprocess.run(
-        ["tgtadm", "-C", control, *words],
+        ["tgtadm", "-C", control, *arguments],
         env={**os.environ, **environment},
         capture_output=True,
         text=True,

@@ -108,5 +108,5 @@ def tail(log: Path, lines: int = 5) -> str:
     return " / ".join(log.read_text(errors="replace").splitlines()[-lines:]) or "the log is empty"
 
 
-def python_command(module: str, *words: str) -> list[str]:
-    return [sys.executable, "-m", module, *words]
+def python_command(module: str, *arguments: str) -> list[str]:
+    return [sys.executable, "-m", module, *arguments]

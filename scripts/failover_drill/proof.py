@@ -31,9 +31,11 @@ class Proof:
     failure.
     """
 
-    def __init__(self, stage: Stage, failure: Failure, owner: Site, before: Statuses, marks: dict[Site, int]) -> None:
+    def __init__(
+        self, stage: Stage, failure: Failure, owner: Site, before: Statuses, event_counts: dict[Site, int]
+    ) -> None:
         self.expectation = EXPECTATIONS[failure, owner]
-        self.event_counts = marks
+        self.event_counts = event_counts
         self._stage = stage
         self._owner = owner
         self._before = before

@@ -90,9 +90,9 @@ async def _report(tool: str, options: argparse.Namespace, directory: Path) -> bo
     return not any(sections.values())
 
 
-def main(words: Sequence[str] | None = None) -> int:
+def main(arguments: Sequence[str] | None = None) -> int:
     """Run the suite and return the exit status, which --help explains."""
-    options = _arguments().parse_args(words)
+    options = _arguments().parse_args(arguments)
     try:
         tool = shutil.which(TOOL)
         if tool is None:

@@ -214,9 +214,9 @@ def _check(options: argparse.Namespace) -> None:
     options.copy_size *= MEBIBYTE
 
 
-def main(words: Sequence[str] | None = None) -> int:
+def main(arguments: Sequence[str] | None = None) -> int:
     """Run the selected measures and return the exit status, which --help explains."""
-    options = _arguments().parse_args(words)
+    options = _arguments().parse_args(arguments)
     temporary_directory = partial(tempfile.TemporaryDirectory, prefix="pairvol-cost-", dir=options.directory)
     try:
         _check(options)

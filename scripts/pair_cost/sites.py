@@ -91,10 +91,10 @@ class Sites:
         matches = _COPIED.findall((self.a.directory / f"{self.a.name}.log").read_text())
         return [Copied(int(regions), int(sent) + int(fetched), float(took)) for regions, sent, fetched, took in matches]
 
-    def _with_session(self, what: Callable[[IscsiSession], Awaitable[T]]) -> T:
+    def _with_session(self, action: Callable[[IscsiSession], Awaitable[T]]) -> T:
         async def run_in_session() -> T:
             async with operator(self.a) as session:
-                return await what(session)
+                return await action(session)
 
         return asyncio.run(run_in_session())
 
