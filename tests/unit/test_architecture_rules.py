@@ -1,4 +1,4 @@
-"""Each architecture rule can fail, and lets its neighbours pass: small sources, one per case."""
+"""Tests of the architecture rules themselves: each rejects a small violating source and accepts similar valid ones."""
 
 from textwrap import dedent
 
@@ -26,7 +26,7 @@ def messages(rule: Rule, path: str, text: str) -> list[str]:
         ("", Kind.PURE),
     ],
 )
-def test_the_kind_is_the_end_of_the_first_line(text: str, kind: Kind) -> None:
+def test_file_kind_is_the_tag_that_ends_the_first_docstring_line(text: str, kind: Kind) -> None:
     assert SourceFile("target/a.py", text).kind is kind
 
 
@@ -44,7 +44,7 @@ def test_the_kind_is_the_end_of_the_first_line(text: str, kind: Kind) -> None:
         ("target/testing.py", "from tests import eventually"),
     ],
 )
-def test_sides_that_meet(path: str, statement: str) -> None:
+def test_forbidden_cross_package_import_is_reported(path: str, statement: str) -> None:
     (message,) = messages(rules.sides_are_separate, path, PURE + statement)
     assert message.startswith(f"{path}:{1 + statement.count(chr(10)) + 1}: ")
     assert "must not import" in message
@@ -60,7 +60,7 @@ def test_sides_that_meet(path: str, statement: str) -> None:
         ("target/testing.py", "from initiator_shim.pyscsi_device import PyscsiDevice"),
     ],
 )
-def test_sides_that_may_meet(path: str, statement: str) -> None:
+def test_allowed_cross_package_import_passes(path: str, statement: str) -> None:
     assert messages(rules.sides_are_separate, path, PURE + statement) == []
 
 
@@ -72,12 +72,12 @@ def test_relative_imports_are_resolved() -> None:
 
 
 @pytest.mark.parametrize("statement", ["import aiomqtt", "from pyscsi.pyscsi import scsi", "import yaml"])
-def test_storage_model_with_a_foreign_library(statement: str) -> None:
+def test_third_party_import_in_storage_model_is_reported(statement: str) -> None:
     (message,) = messages(rules.storage_model_stands_alone, "storage_model/a.py", PURE + statement)
     assert "imports only the standard library, construct, crc32c" in message
 
 
-def test_storage_model_with_what_it_may_have() -> None:
+def test_allowed_imports_in_storage_model_pass() -> None:
     text = PURE + "import struct, construct, crc32c\nfrom storage_model.standards import pair_cdb\n"
     assert messages(rules.storage_model_stands_alone, "storage_model/a.py", text) == []
     assert messages(rules.storage_model_stands_alone, "target/a.py", PURE + "import aiomqtt") == []
@@ -91,12 +91,12 @@ def test_storage_model_with_what_it_may_have() -> None:
         ("storage_model/processes.py", IO),
     ],
 )
-def test_storage_model_has_io_files_in_one_room_only(path: str, head: str) -> None:
+def test_storage_model_io_file_outside_the_process_package_is_reported(path: str, head: str) -> None:
     (message,) = messages(rules.storage_model_stands_alone, path, head)
     assert "storage_model.process" in message
 
 
-def test_the_room_for_processes() -> None:
+def test_process_package_may_import_os_and_aiomqtt_but_not_pyscsi() -> None:
     assert messages(rules.storage_model_stands_alone, "storage_model/process/a.py", IO + "import os, aiomqtt") == []
     assert len(messages(rules.storage_model_stands_alone, "storage_model/process/a.py", IO + "import pyscsi")) == 1
 
@@ -110,7 +110,7 @@ def test_the_room_for_processes() -> None:
         "if TYPE_CHECKING:\n    import storage_model.process.accepting",
     ],
 )
-def test_who_may_know_the_room_for_processes(statement: str) -> None:
+def test_only_io_files_may_import_the_process_package(statement: str) -> None:
     for path, head in (("storage_model/a.py", PURE), ("target/a.py", PURE), ("initiator_shim/a.py", COROUTINE)):
         assert len(messages(rules.process_serves_io_files, path, head + statement)) == 1
     for path in ("storage_model/process/b.py", "target/a.py", "initiator_shim/a.py"):
@@ -137,7 +137,7 @@ def test_who_may_know_the_room_for_processes(statement: str) -> None:
         ("def f():\n    import socket", "[IO] file"),
     ],
 )
-def test_imports_that_are_not_pure(statement: str, remedy: str) -> None:
+def test_impure_import_in_a_pure_file_is_reported_with_a_remedy(statement: str, remedy: str) -> None:
     (message,) = messages(rules.imports_fit_the_kind, "target/a.py", PURE + statement)
     assert remedy in message
 
@@ -156,7 +156,7 @@ def test_imports_that_are_not_pure(statement: str, remedy: str) -> None:
         "from typing import TYPE_CHECKING\nif TYPE_CHECKING:\n    import socket",
     ],
 )
-def test_imports_that_are_pure(statement: str) -> None:
+def test_pure_import_passes(statement: str) -> None:
     assert messages(rules.imports_fit_the_kind, "target/a.py", PURE + statement) == []
 
 
@@ -164,17 +164,17 @@ def test_imports_that_are_pure(statement: str) -> None:
     "statement",
     ["import time", "import socket", "from asyncio import sleep", "import asyncio.subprocess", "import aiomqtt"],
 )
-def test_imports_that_a_coroutine_file_may_not_have(statement: str) -> None:
+def test_io_import_in_a_coroutine_file_is_reported(statement: str) -> None:
     (message,) = messages(rules.imports_fit_the_kind, "target/a.py", COROUTINE + statement)
     assert "a [C] file must not import" in message
 
 
-def test_imports_that_a_coroutine_file_may_have() -> None:
+def test_coroutine_file_may_import_asyncio_and_logging() -> None:
     text = COROUTINE + "import asyncio\nfrom asyncio import Event\nimport logging\n"
     assert messages(rules.imports_fit_the_kind, "target/a.py", text) == []
 
 
-def test_an_io_file_imports_what_it_likes() -> None:
+def test_io_file_may_import_io_modules() -> None:
     assert messages(rules.imports_fit_the_kind, "target/a.py", IO + "import socket, time, asyncio, aiomqtt\n") == []
 
 
@@ -189,19 +189,19 @@ def test_an_io_file_imports_what_it_likes() -> None:
         "asyncio.timeout(1)",
     ],
 )
-def test_asyncio_beyond_waiting(expression: str) -> None:
+def test_asyncio_clock_or_io_in_a_coroutine_file_is_reported(expression: str) -> None:
     text = COROUTINE + f"import asyncio\nasync def f(x):\n    {expression}\n"
     (message,) = messages(rules.asyncio_is_for_waiting_only, "target/a.py", text)
     assert "a [C] file must not use asyncio." in message
 
 
-def test_asyncio_under_another_name() -> None:
+def test_aliased_asyncio_import_is_reported() -> None:
     text = COROUTINE + "import asyncio as aio\n"
     (message,) = messages(rules.asyncio_is_for_waiting_only, "target/a.py", text)
     assert "under its own name" in message
 
 
-def test_asyncio_for_waiting() -> None:
+def test_asyncio_synchronization_passes() -> None:
     body = (
         "import asyncio\nasync def f(x):\n    await asyncio.gather(x)\n    asyncio.Lock()\n    await asyncio.sleep(0)\n"
     )
@@ -214,7 +214,7 @@ def test_asyncio_for_waiting() -> None:
     ["from target.iscsi.portal import IscsiPortal", "from target.iscsi import portal", "import target.iscsi.portal"],
 )
 @pytest.mark.parametrize("head", [PURE, COROUTINE])
-def test_io_by_way_of_our_own_file(head: str, statement: str) -> None:
+def test_import_of_an_io_file_from_a_non_io_file_is_reported(head: str, statement: str) -> None:
     kinds = {"target.iscsi.portal": Kind.IO, "target.scsi.unit.task": Kind.PURE}
     source = SourceFile("target/a.py", head + statement)
     (violation,) = rules.only_io_imports_io(source, kinds)
@@ -230,7 +230,7 @@ def test_io_files_and_annotations_may_import_io() -> None:
     assert not list(rules.only_io_imports_io(SourceFile("target/a.py", PURE + "from target.scsi import task"), kinds))
 
 
-def test_an_import_circle() -> None:
+def test_import_cycle_is_reported() -> None:
     portal = SourceFile("target/portal.py", "from target.serving import Serving\n")
     guarded = "if TYPE_CHECKING:\n    from target import portal\n"
     (violation,) = rules.no_import_circle([portal, SourceFile("target/serving.py", guarded)])
@@ -247,27 +247,27 @@ class Port(Protocol):
 '''
 
 
-def test_coroutines_in_a_pure_file() -> None:
+def test_coroutine_in_a_pure_file_is_reported() -> None:
     (message,) = messages(rules.no_coroutines_in_pure_files, "target/a.py", PURE + "async def f(): ...\n")
     assert "`async def` in a pure file (f)" in message
     method = PURE + "class Port:\n    async def read(self): ...\n"
     assert len(messages(rules.no_coroutines_in_pure_files, "target/a.py", method)) == 1
 
 
-def test_a_protocol_may_declare_coroutines_but_not_write_them() -> None:
+def test_protocol_in_a_pure_file_may_declare_but_not_implement_coroutines() -> None:
     for protocol in (PROTOCOL, PROTOCOL.replace("Protocol", "typing.Protocol"), PROTOCOL.replace("ocol)", "ocol[T])")):
         assert messages(rules.no_coroutines_in_pure_files, "target/a.py", PURE + protocol) == []
     with_code = PURE + PROTOCOL.replace("...", "return await self.more()")
     assert len(messages(rules.no_coroutines_in_pure_files, "target/a.py", with_code)) == 1
 
 
-def test_coroutines_elsewhere() -> None:
+def test_coroutine_and_io_files_may_define_coroutines() -> None:
     for head in (COROUTINE, IO):
         assert messages(rules.no_coroutines_in_pure_files, "target/a.py", head + "async def f(): ...\n") == []
 
 
 @pytest.mark.parametrize("call", ["open('a')", "print(1)", "input()", "eval('1')"])
-def test_io_without_an_import(call: str) -> None:
+def test_io_builtin_outside_an_io_file_is_reported(call: str) -> None:
     for head in (PURE, COROUTINE):
         (message,) = messages(rules.no_io_builtins, "target/a.py", head + call)
         assert f"{call.partition('(')[0]}() in a" in message
@@ -275,7 +275,7 @@ def test_io_without_an_import(call: str) -> None:
     assert messages(rules.no_io_builtins, "target/a.py", PURE + "volume.open('a')") == []
 
 
-def test_a_moment_may_be_told_but_not_the_present_one() -> None:
+def test_pure_file_may_use_datetime_but_not_datetime_now() -> None:
     head = PURE + "from datetime import datetime\n"
     (message,) = messages(rules.no_io_builtins, "target/a.py", head + "datetime.now()")
     assert "`now`" in message
@@ -283,23 +283,23 @@ def test_a_moment_may_be_told_but_not_the_present_one() -> None:
         assert messages(rule, "target/a.py", head + "datetime.fromtimestamp(0)") == []
 
 
-def test_module_docstring() -> None:
+def test_missing_module_docstring_is_reported() -> None:
     assert len(messages(rules.has_module_docstring, "target/a.py", "x = 1\n")) == 1
     assert messages(rules.has_module_docstring, "target/a.py", PURE) == []
     assert messages(rules.has_module_docstring, "target/__init__.py", "\n") == []
 
 
 @pytest.mark.parametrize("docstring", ["[IO] A file.", "A file. [io]", "A file [C].", "A file.\n\nWords. [IO]", "A[C]"])
-def test_a_misplaced_kind(docstring: str) -> None:
+def test_misplaced_kind_tag_is_reported(docstring: str) -> None:
     assert len(messages(rules.kind_is_spelled_right, "target/a.py", f'"""{docstring}"""\n')) == 1
 
 
 @pytest.mark.parametrize("docstring", ["A file. [IO]", "A file.", "Awaits what [C] files await, and more."])
-def test_a_kind_in_its_place(docstring: str) -> None:
+def test_correctly_placed_kind_tag_passes(docstring: str) -> None:
     assert messages(rules.kind_is_spelled_right, "target/a.py", f'"""{docstring}"""\n') == []
 
 
-def test_sizes() -> None:
+def test_overlong_function_or_file_is_reported() -> None:
     function = "def f():\n" + "    x = 1\n" * 69
     assert messages(rules.fits_the_screen, "target/a.py", function) == []
     (too_long,) = messages(rules.fits_the_screen, "target/a.py", "async " + function + "    x = 2\n")
@@ -310,38 +310,38 @@ def test_sizes() -> None:
 
 
 @pytest.mark.parametrize("name", ["utils", "common", "net_utils", "helpers", "misc"])
-def test_file_names_that_say_nothing(name: str) -> None:
+def test_vague_file_name_is_reported(name: str) -> None:
     assert len(messages(rules.names_say_something, f"target/{name}.py", "")) == 1
 
 
-def test_class_names_that_say_nothing() -> None:
+def test_vague_class_name_is_reported() -> None:
     assert len(messages(rules.names_say_something, "target/a.py", "class PairManager: ...")) == 1
     assert messages(rules.names_say_something, "target/task_manager.py", "class Pair: ...") == []
 
 
 @pytest.mark.parametrize("call", ["time.sleep(0.1)", "asyncio.sleep(2)", "sleep(1)"])
-def test_sleeping_in_tests(call: str) -> None:
+def test_constant_sleep_in_a_test_is_reported(call: str) -> None:
     (message,) = messages(rules.no_constant_sleep, "tests/a.py", call)
     assert f"{call} in a test" in message
 
 
 @pytest.mark.parametrize("call", ["asyncio.sleep(0)", "sleep(interval)", "clock.advance(1)"])
-def test_not_sleeping_in_tests(call: str) -> None:
+def test_zero_or_variable_sleep_in_a_test_passes(call: str) -> None:
     assert messages(rules.no_constant_sleep, "tests/a.py", call) == []
 
 
 @pytest.mark.parametrize("word", sorted(rules.FORBIDDEN_TEXT))
-def test_forbidden_text(word: str) -> None:
+def test_forbidden_text_is_reported(word: str) -> None:
     (violation,) = rules.no_forbidden_text("README.md", f"fine\nsee {word} for more\n")
     assert violation.line == 2
     assert repr(word) in violation.message
 
 
-def test_text_that_only_resembles_it() -> None:
+def test_text_that_only_resembles_forbidden_text_passes() -> None:
     assert not list(rules.no_forbidden_text("README.md", "a/frame" + "work/x and net" + "/work" + "s\n"))
 
 
-def test_top_level() -> None:
+def test_unexpected_top_level_entry_is_reported() -> None:
     kept = ["README.md", "target/a.py", "tests/b.py", ".ci/run", ".gitignore"]
     assert not list(rules.top_level_is_fixed(kept))
     (violation,) = rules.top_level_is_fixed([*kept, "docs/a.md", "docs/b.md"])

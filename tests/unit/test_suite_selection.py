@@ -1,4 +1,4 @@
-"""``tests/conftest.py``: which suite a test belongs to, missing requirements, and inherited signal dispositions."""
+"""``tests/conftest.py``: suite selection, missing requirements, and inherited signal dispositions."""
 
 import signal
 import subprocess

@@ -1,4 +1,4 @@
-"""Access rules as users write them, in a file and in words; secrets from files and from the environment."""
+"""Access rules in the configuration file and in ``--access``, and secrets from files and the environment."""
 
 import os
 import re
@@ -53,18 +53,18 @@ mutual_secret_env = "ARRAY_SECRET"
 
 [[access]]
 """
-WORDS = (
+OPTION = (
     "initiator=iqn.2026-11.org.example:host-*,address=127.0.0.0/8,address=::1,lun=0,lun=1,read-only,"
     "chap-user=host,chap-secret-file=/etc/pairvol/secrets/host,mutual-user=array,mutual-secret-env=ARRAY_SECRET"
 )
 
 
-def test_tables() -> None:
-    """A secret file is looked for beside the file that names it."""
+def test_access_tables_are_parsed() -> None:
+    """A relative secret path is resolved against the directory of the configuration file."""
     assert parse_config(TABLES, "/etc/pairvol/site.toml").access == (FULL, AccessConfig())
 
 
-def test_the_example() -> None:
+def test_example_access_file_is_valid() -> None:
     file = ROOT / "scripts" / "examples" / "access.toml"
     hosts, shims, backup = parse_config(file.read_text(encoding="utf-8"), str(file)).access
     assert hosts.chap is not None and hosts.chap.secret.file == str(file.parent / "secrets" / "host")
@@ -72,12 +72,12 @@ def test_the_example() -> None:
     assert (backup.luns, backup.read_only, backup.chap) == ((1,), True, None)
 
 
-def test_words() -> None:
-    assert parse_access_option(WORDS) == FULL
+def test_access_option_is_parsed() -> None:
+    assert parse_access_option(OPTION) == FULL
     assert parse_access_option("initiator=*") == AccessConfig()
 
 
-def test_words_on_the_command_line_take_the_place_of_the_file_s(tmp_path: Path) -> None:
+def test_access_options_replace_the_rules_of_the_file(tmp_path: Path) -> None:
     file = tmp_path / "array.toml"
     file.write_text(TABLES)
     config, _ = load_configuration(["--config", str(file), "--access", "initiator=*:a", "--access", "lun=1"])
@@ -99,8 +99,8 @@ def test_no_rule_is_no_restriction() -> None:
         ("2001:db8::/96", "2001:db8::/96"),
     ],
 )
-def test_networks(text: str, network: str) -> None:
-    """An IPv4 network in IPv6's clothes is IPv4, as the peers that it is meant for."""
+def test_addresses_are_normalized_to_networks(text: str, network: str) -> None:
+    """An IPv4-mapped IPv6 network becomes an IPv4 network, so that it matches IPv4 clients."""
     assert parse_access_option(f"address={text}").addresses == (ip_network(network),)
 
 
@@ -132,7 +132,7 @@ def test_networks(text: str, network: str) -> None:
         ("mutual_user = 'a'\nmutual_secret_env = 'A'", "mutual_user requires chap_user"),
     ],
 )
-def test_what_is_wrong_in_a_table(line: str, message: str) -> None:
+def test_invalid_access_table_gives_a_one_line_error(line: str, message: str) -> None:
     text = f"[array]\n[[volumes]]\nname = 'a'\nsize = '1MiB'\n[[access]]\n{line}\n"
     with pytest.raises(UserError) as raised:
         parse_config(text, "a.toml")
@@ -141,7 +141,7 @@ def test_what_is_wrong_in_a_table(line: str, message: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "message"),
+    ("option", "message"),
     [
         ("", "'' is not one of initiator="),
         ("chap-secret=hush", "'chap-secret' is not one of"),
@@ -157,22 +157,22 @@ def test_what_is_wrong_in_a_table(line: str, message: str) -> None:
         ("chap-secret-env=hush", "chap-user is missing"),
     ],
 )
-def test_what_is_wrong_in_words(words: str, message: str) -> None:
-    """The value of a word that is not known may be a secret: it is not repeated."""
+def test_invalid_access_option_gives_an_error_without_the_secret(option: str, message: str) -> None:
+    """The value of an unknown key may be a secret, so the error must not repeat it."""
     with pytest.raises(UserError) as raised:
-        parse_access_option(words, 1)
+        parse_access_option(option, 1)
     assert str(raised.value).startswith("--access (number 2): ") and message in str(raised.value)
     assert "hush" not in str(raised.value)
 
 
-def test_a_lun_that_no_volume_has() -> None:
+def test_rule_with_an_unknown_lun_is_rejected() -> None:
     with pytest.raises(
         UserError, match=r"^--access \(number 1\): no volume has LUN 4; add the volume or correct the rule$"
     ):
         check_luns([parse_access_option("lun=0,lun=4")], {0, 1})
 
 
-def test_too_many_rules() -> None:
+def test_too_many_rules_are_rejected() -> None:
     with pytest.raises(UserError, match="1025 access rules, at most 1024"):
         parse_access("a.toml", [{}] * 1025)
 
@@ -204,22 +204,22 @@ def test_secret_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("mode", [0o644, 0o640, 0o604, 0o622])
-def test_a_file_that_others_may_read_or_change(secret_file: Path, mode: int) -> None:
+def test_secret_file_accessible_to_other_users_is_rejected(secret_file: Path, mode: int) -> None:
     secret_file.chmod(mode)
     with pytest.raises(UserError) as raised:
         read_secret(source(secret_file))
     assert str(raised.value) == (f"a.toml: key: {secret_file} is accessible to other users: chmod 600 {secret_file}")
-    secret_file.chmod(0o600)  # what the line says helps
+    secret_file.chmod(0o600)  # the suggested fix works
     read_secret(source(secret_file))
 
 
-def test_a_file_that_is_not_there(tmp_path: Path) -> None:
+def test_missing_secret_file_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(UserError, match=r"^a\.toml: key: .*/nothing: No such file or directory$"):
         read_secret(source(tmp_path / "nothing"))
 
 
-def test_what_is_no_file(tmp_path: Path) -> None:
-    """A FIFO without a writer must not hold up the array either."""
+def test_directory_or_fifo_as_secret_file_is_rejected(tmp_path: Path) -> None:
+    """Opening a FIFO that has no writer must not block the array."""
     fifo = tmp_path / "fifo"
     os.mkfifo(fifo, 0o600)
     for path in (tmp_path, fifo):
@@ -227,7 +227,7 @@ def test_what_is_no_file(tmp_path: Path) -> None:
             read_secret(source(path))
 
 
-def test_a_file_without_end(secret_file: Path) -> None:
+def test_oversized_secret_file_is_rejected(secret_file: Path) -> None:
     secret_file.write_bytes(b"x" * (1 << 20))
     with pytest.raises(UserError, match="12 to 255 bytes"):
         read_secret(source(secret_file))
@@ -242,12 +242,12 @@ mutual_secret_env = "ARRAY_SECRET"
 """
 
 
-def test_discovery() -> None:
-    """Without the section nobody is asked for anything."""
+def test_discovery_chap_is_parsed_from_section_and_option() -> None:
+    """Without a ``[discovery]`` section, discovery needs no authentication."""
     assert parse_config(TABLES, "/etc/pairvol/site.toml").discovery == NO_AUTH == AccessConfig()
     assert parse_config(TABLES + DISCOVERY, "/etc/pairvol/site.toml").discovery == AccessConfig(chap=HOST, mutual=ARRAY)
-    words = WORDS.partition("read-only,")[2]
-    assert load_configuration(["--volume", "1MiB", "--discovery", words])[0].discovery == AccessConfig(
+    option = OPTION.partition("read-only,")[2]
+    assert load_configuration(["--volume", "1MiB", "--discovery", option])[0].discovery == AccessConfig(
         chap=HOST, mutual=ARRAY
     )
 
@@ -261,13 +261,13 @@ def test_discovery() -> None:
         ("[discovery]", "[[discovery]]", "f.toml: discovery = "),
     ],
 )
-def test_wrong_discovery(old: str, new: str, message: str) -> None:
+def test_invalid_discovery_section_is_rejected(old: str, new: str, message: str) -> None:
     with pytest.raises(UserError, match="^" + re.escape(message)):
         parse_config(TABLES + DISCOVERY.replace(old, new), "f.toml")
 
 
 @pytest.mark.parametrize(
-    ("words", "message"),
+    ("option", "message"),
     [
         ("initiator=x", "--discovery: 'initiator' is not one of chap-user=…"),
         ("", "--discovery: '' is not one of chap-user=…"),
@@ -275,12 +275,14 @@ def test_wrong_discovery(old: str, new: str, message: str) -> None:
         ("mutual-user=a,mutual-secret-file=b", "--discovery: mutual-user requires chap-user"),
     ],
 )
-def test_wrong_discovery_words(words: str, message: str) -> None:
+def test_invalid_discovery_option_is_rejected(option: str, message: str) -> None:
     with pytest.raises(UserError, match="^" + re.escape(message)):
-        load_configuration(["--volume", "1MiB", "--discovery", words])
+        load_configuration(["--volume", "1MiB", "--discovery", option])
 
 
-def test_a_secret_of_discovery_serves_one_direction_only(secret_file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mutual_discovery_secret_must_differ_from_chap_secrets(
+    secret_file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("ARRAY_SECRET", "staple and so on")
     account = AccountConfig("host", source(secret_file))
     discovery = AccessConfig(chap=ARRAY, mutual=account, where="discovery")
@@ -288,7 +290,7 @@ def test_a_secret_of_discovery_serves_one_direction_only(secret_file: Path, monk
         load_access_rules([AccessConfig(chap=account, where="rule 0")], discovery)
 
 
-def test_rules_with_their_secrets(secret_file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rules_are_loaded_with_their_secrets(secret_file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ARRAY_SECRET", "staple and so on")
     configs = [
         AccessConfig("*:a", (), (1, 2), False, AccountConfig("host", source(secret_file)), ARRAY),
@@ -309,8 +311,8 @@ def test_rules_with_their_secrets(secret_file: Path, monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.parametrize("same_rule", [True, False])
-def test_one_secret_for_both_directions(secret_file: Path, same_rule: bool) -> None:
-    """RFC 7143 §9.2.1. Not within a rule, and not from one to another."""
+def test_same_secret_for_both_directions_is_rejected(secret_file: Path, same_rule: bool) -> None:
+    """RFC 7143 §9.2.1. The check applies within a rule and across rules."""
     account = AccountConfig("host", source(secret_file))
     other = secret_file.with_name("other")
     other.write_text("staple and so on")

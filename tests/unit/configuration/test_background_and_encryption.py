@@ -1,4 +1,4 @@
-"""The words for the pace of SANITIZE and FORMAT UNIT, and for encrypted volumes."""
+"""Settings for the rate of SANITIZE and FORMAT UNIT, and for encrypted volumes."""
 
 import pytest
 
@@ -27,13 +27,13 @@ volume = "data"
 """
 
 
-def test_the_file() -> None:
+def test_rate_and_encryption_are_read_from_the_file() -> None:
     config = parse_config(FILE, "a.toml")
     assert config.background_rate == 32 << 20
     assert config.volumes[0].encrypted
 
 
-def test_the_command_line() -> None:
+def test_rate_and_encryption_are_read_from_the_command_line() -> None:
     config, _ = load_configuration(["--volume", "64MiB,encrypted", "--volume", "64MiB", "--background-rate", "1MiB"])
     assert config.background_rate == 1 << 20
     assert [volume.encrypted for volume in config.volumes] == [True, False]
@@ -41,14 +41,14 @@ def test_the_command_line() -> None:
 
 
 @pytest.mark.parametrize("rate", ["0", "fast", "-1MiB"])
-def test_a_rate_that_is_none(rate: str) -> None:
+def test_invalid_rate_is_rejected(rate: str) -> None:
     with pytest.raises(UserError, match="--background-rate"):
         load_configuration(["--volume", "64MiB", f"--background-rate={rate}"])
 
 
 @pytest.mark.parametrize("rate", ["1B", "1048575"])
-def test_a_rate_at_which_nothing_ends(rate: str) -> None:
-    """Whoever waits for a step waits for 1 MiB of it."""
+def test_rate_below_1_mib_per_second_is_rejected(rate: str) -> None:
+    """Each step covers 1 MiB, so a lower rate would stall commands that wait for a step."""
     with pytest.raises(UserError) as caught:
         load_configuration(["--volume", "64MiB", "--background-rate", rate])
     assert str(caught.value) == f"--background-rate: {rate} per second is too slow (at least 1MiB)"
@@ -56,11 +56,11 @@ def test_a_rate_at_which_nothing_ends(rate: str) -> None:
         parse_config(FILE.replace("32MiB", rate), "a.toml")
 
 
-def test_encryption_has_no_value() -> None:
+def test_encrypted_option_takes_no_value() -> None:
     with pytest.raises(UserError, match="encrypted=yes"):
         parse_volume_option("64MiB,encrypted=yes", 0)
 
 
-def test_a_paired_volume_is_not_encrypted() -> None:
+def test_paired_volume_cannot_be_encrypted() -> None:
     with pytest.raises(UserError, match="'data' is encrypted, which a paired volume cannot be"):
         parse_config(FILE + PAIR, "a.toml")

@@ -1,4 +1,4 @@
-"""Configuration files: good ones are read, each wrong one is told in one line with file, key and value."""
+"""Configuration parsing: valid files are read, and each error is one line with the file, key and value."""
 
 import pytest
 from hypothesis import given
@@ -63,7 +63,7 @@ broker = "mqtt://127.0.0.1:1883"
 """
 
 
-def test_good_file() -> None:
+def test_valid_file_is_parsed() -> None:
     assert parse_config(GOOD, "site-a.toml") == ArrayConfig(
         iqn="iqn.2026-11.org.pairvol:site-a",
         serial="30095",
@@ -83,11 +83,11 @@ def test_good_file() -> None:
     )
 
 
-def test_state_directory_is_beside_the_file_wherever_the_array_is_started() -> None:
+def test_state_directory_is_relative_to_the_configuration_file() -> None:
     assert parse_config(GOOD, "/etc/pairvol/site-a.toml").state_dir == "/etc/pairvol/state-a"
 
 
-def test_volumes_live_in_the_state_directory_unless_memory_is_asked_for() -> None:
+def test_volumes_default_to_files_in_the_state_directory() -> None:
     text = '[array]\nstate_dir = "state"\n[[volumes]]\nname = "kept"\nsize = "1MiB"\n'
     text += '[[volumes]]\nname = "scratch"\nsize = "1MiB"\nmemory = true\n'
     assert [volume.file for volume in parse_config(text, "f").volumes] == ["kept.img", None]
@@ -95,16 +95,16 @@ def test_volumes_live_in_the_state_directory_unless_memory_is_asked_for() -> Non
     assert [volume.file for volume in without.volumes] == [None, None]
 
 
-def test_least_file() -> None:
+def test_minimal_file_gets_defaults() -> None:
     config = parse_config('[array]\n[[volumes]]\nname = "v"\nsize = "1MiB"\n', "f")
     assert config.portals == (("127.0.0.1", 3260),)
     assert config.volumes == (VolumeConfig("v", 0, 1 << 20, None, 512, False, 1),)
-    assert (config.iqn, config.serial) == ("", "")  # the array finds one of its own
+    assert (config.iqn, config.serial) == ("", "")  # the array generates both
     assert (config.remote_copy, config.pairs, config.broker, config.state_dir) == (None, (), None, None)
 
 
 @pytest.mark.parametrize("site", ["a", "b"])
-def test_sample_files_are_good_and_fit_each_other(site: str) -> None:
+def test_example_files_are_valid_and_match_each_other(site: str) -> None:
     examples = ROOT / "scripts" / "examples"
     mine, other = (
         parse_config((examples / f"site-{name}.toml").read_text(encoding="utf-8"), name)
@@ -119,7 +119,7 @@ def test_sample_files_are_good_and_fit_each_other(site: str) -> None:
 
 
 WRONG = [
-    # what is replaced, by what, the whole line that the user reads
+    # original text, replacement, complete error message
     ('iqn = "iqn.2026-11.org.pairvol:site-a"', 'iqn = "Disk"',
      "f.toml: array.iqn: 'Disk' is not an iSCSI name (such as iqn.2026-11.org.example:a, in lower case)"),
     ('serial = "30095"', 'serial = "3009"', "f.toml: array.serial = '3009' must be five to twelve digits"),
@@ -192,7 +192,7 @@ WRONG = [
 
 
 @pytest.mark.parametrize(("good", "wrong", "line"), WRONG, ids=[wrong or "without " + good for good, wrong, _ in WRONG])
-def test_wrong_file(good: str, wrong: str, line: str) -> None:
+def test_invalid_value_gives_the_exact_error(good: str, wrong: str, line: str) -> None:
     assert good in GOOD
     with pytest.raises(UserError) as error:
         parse_config(GOOD.replace(good, wrong, 1), "f.toml")
@@ -213,14 +213,14 @@ def test_wrong_file(good: str, wrong: str, line: str) -> None:
          "f.toml: pairs need a [remote_copy] section with the address of the peer"),
     ],
 )  # fmt: skip
-def test_file_of_another_kind(text: str, line: str) -> None:
+def test_malformed_file_gives_a_one_line_error(text: str, line: str) -> None:
     with pytest.raises(UserError) as error:
         parse_config(text, "f.toml")
     assert str(error.value).startswith(line)
     assert "\n" not in str(error.value)
 
 
-def test_target_ports_of_an_array_with_pairs_leave_room_for_those_of_the_other() -> None:
+def test_portal_group_tag_must_be_below_32768_on_an_array_with_pairs() -> None:
     group = '[[portal_groups]]\ntag = {}\nportals = ["h:1"]\n'
     assert parse_config(GOOD + group.format(0x7FFF), "f.toml").portal_groups
     with pytest.raises(UserError, match=r"portal_groups\.tag = 32768 must be below 32768 on an array with pairs"):
@@ -228,7 +228,7 @@ def test_target_ports_of_an_array_with_pairs_leave_room_for_those_of_the_other()
 
 
 @given(st.text(max_size=60) | st.binary(max_size=60).map(lambda data: data.decode("latin-1")))
-def test_any_text_is_a_configuration_or_one_line(text: str) -> None:
+def test_arbitrary_text_gives_a_user_error_that_names_the_file(text: str) -> None:
     with pytest.raises(UserError) as error:
         parse_config(text, "f.toml")
     assert str(error.value).startswith("f.toml")
@@ -238,12 +238,12 @@ def test_any_text_is_a_configuration_or_one_line(text: str) -> None:
     ("text", "size"),
     [("512", 512), ("1B", 1), ("4 KiB", 4096), (" 256MiB ", 256 << 20), ("2GiB", 2 << 30), ("1T", 1 << 40)],
 )
-def test_sizes(text: str, size: int) -> None:
+def test_valid_size_is_parsed(text: str, size: int) -> None:
     assert parse_size(text, "here") == size
 
 
 @pytest.mark.parametrize("text", ["", "MiB", "-1", "1.5GiB", "1mib", "1MB", "0x10", "٣", "9" * 400, "2048PiB", "0MiB"])
-def test_wrong_sizes(text: str) -> None:
+def test_invalid_size_is_rejected(text: str) -> None:
     with pytest.raises(UserError, match=r"^here: ") as error:
         parse_size(text, "here")
     assert text in str(error.value)
@@ -257,20 +257,20 @@ def test_wrong_sizes(text: str) -> None:
         ("array-b.example:3260", ("array-b.example", 3260)),
     ],
 )
-def test_addresses(text: str, address: tuple[str, int]) -> None:
+def test_valid_address_is_parsed(text: str, address: tuple[str, int]) -> None:
     assert parse_address(text, "here") == address
 
 
 @pytest.mark.parametrize(
     "text", ["", ":", "h", "h:", ":1", "h:-1", "h:65536", "h:1x", "h:٣", "x" * 300 + ":1", "a..b:1"]
 )
-def test_wrong_addresses(text: str) -> None:
+def test_invalid_address_is_rejected(text: str) -> None:
     with pytest.raises(UserError, match=r"^here: "):
         parse_address(text, "here")
 
 
 @pytest.mark.parametrize(
-    ("words", "volume"),
+    ("option", "volume"),
     [
         ("256MiB", VolumeConfig("volume3", 3, 256 << 20, ldev=4)),
         ("1MiB,file=a b.img,block=4096,name=n,quorum", VolumeConfig("n", 3, 1 << 20, "a b.img", 4096, True, 4)),
@@ -280,23 +280,23 @@ def test_wrong_addresses(text: str) -> None:
         ("file=a.iso,write-protected", VolumeConfig("volume3", 3, None, "a.iso", ldev=4, write_protected=True)),
     ],
 )
-def test_volume_words(words: str, volume: VolumeConfig) -> None:
-    assert parse_volume_option(words, 3) == volume
+def test_volume_option_is_parsed(option: str, volume: VolumeConfig) -> None:
+    assert parse_volume_option(option, 3) == volume
 
 
 @pytest.mark.parametrize(
-    "words",
+    "option",
     ["", "x", "1MiB,", "1MiB,file", "1MiB,file=", "1MiB,quorum=1", "1MiB,block=1", "1MiB,size=1",
      "1MiB,block=512,block=512", "1MiB,name=a/b", "513"],
 )  # fmt: skip
-def test_wrong_volume_words(words: str) -> None:
+def test_invalid_volume_option_is_rejected(option: str) -> None:
     with pytest.raises(UserError) as error:
-        parse_volume_option(words, 0)
-    assert str(error.value).startswith(f"--volume {words}: ")
+        parse_volume_option(option, 0)
+    assert str(error.value).startswith(f"--volume {option}: ")
 
 
 @pytest.mark.parametrize(
-    ("words", "line"),
+    ("option", "line"),
     [
         ("1MiB,fast", "'fast' is not one of file=PATH, block=512|4096, physical=SIZE, name=NAME, faults=PATH,"
          " rbd=POOL/IMAGE, nbd=URI, memory, thin, full, write-protected, removable, encrypted, quorum"),
@@ -313,13 +313,13 @@ def test_wrong_volume_words(words: str) -> None:
          "a physical block of 512 bytes is not possible (a power of two from 4096 to 1048576)"),
     ],
 )  # fmt: skip
-def test_what_wrong_volume_words_are_told(words: str, line: str) -> None:
+def test_invalid_volume_option_gives_the_exact_error(option: str, line: str) -> None:
     with pytest.raises(UserError) as error:
-        parse_volume_option(words, 0)
-    assert str(error.value) == f"--volume {words}: {line}"
+        parse_volume_option(option, 0)
+    assert str(error.value) == f"--volume {option}: {line}"
 
 
-def test_kinds_of_volumes() -> None:
+def test_volume_attributes_are_parsed() -> None:
     text = """
 [array]
 [[volumes]]
@@ -348,7 +348,7 @@ provisioning = "thin"
     "name",
     ["iqn.2026-11.org.pairvol:site-a", "iqn.2026-11.org.pairvol", "eui.02004567A425678D", "naa.52004567BA64678D"],
 )
-def test_iscsi_names(name: str) -> None:
+def test_valid_iscsi_name_is_accepted(name: str) -> None:
     assert check_iqn(name, "here") == name
 
 
@@ -356,18 +356,18 @@ def test_iscsi_names(name: str) -> None:
     "name",
     ["", "iqn", "iqn.2026-1.org.x", "iqn.2026-11.ORG", "eui.1", "iqn.2026-11.org:a b", "iqn.2026-11.o:" + "x" * 210],
 )
-def test_wrong_iscsi_names(name: str) -> None:
+def test_invalid_iscsi_name_is_rejected(name: str) -> None:
     with pytest.raises(UserError, match=r"^here: "):
         check_iqn(name, "here")
 
 
-def test_serial_of_an_array_that_was_given_none() -> None:
+def test_default_serial_is_derived_from_the_iqn() -> None:
     serial = serial_from_iqn("iqn.2026-11.org.pairvol:array")
     assert serial == serial_from_iqn("iqn.2026-11.org.pairvol:array") and len(serial) == 5
     assert serial != serial_from_iqn("iqn.2026-11.org.pairvol:other")
 
 
-def test_rate_of_copies_of_the_array_and_of_a_pair() -> None:
+def test_copy_rate_is_parsed_for_array_and_pair() -> None:
     text = GOOD.replace('serial = "30095"', 'serial = "30095"\ncopy_rate = "50MiB"', 1)
     text = text.replace('volume = "quorum"', 'volume = "quorum"\ncopy_rate = "1MiB"', 1)
     config = parse_config(text, "f")
@@ -378,19 +378,19 @@ def test_rate_of_copies_of_the_array_and_of_a_pair() -> None:
 
 
 @pytest.mark.parametrize("rate", ["fast", "63KiB", "0"])
-def test_rate_of_copies_that_cannot_be(rate: str) -> None:
+def test_invalid_copy_rate_is_rejected(rate: str) -> None:
     with pytest.raises(UserError, match=r"f: pairs\[0\]\.copy_rate"):
         parse_config(GOOD.replace('volume = "quorum"', f'volume = "quorum"\ncopy_rate = "{rate}"', 1), "f")
 
 
-def test_reads_of_a_stretched_pair() -> None:
+def test_read_lease_requires_a_stretched_pair() -> None:
     stretched = GOOD.replace('volume = "data-70"\n\n[events]', 'volume = "data-70"\n{}\n\n[events]')
     witness = '[witness]\nendpoints = ["http://127.0.0.1:2379"]\n'
     (_, pair) = parse_config(stretched.format('stretched = true\nreads = "lease"') + witness, "f").pairs
     assert pair.is_stretched and pair.uses_read_lease
-    for words, error in (
+    for option, error in (
         ('reads = "lease"', "requires stretched = true"),
         ('stretched = true\nreads = "x"', "or lease"),
     ):
         with pytest.raises(UserError, match=error):
-            parse_config(stretched.format(words) + witness, "f")
+            parse_config(stretched.format(option) + witness, "f")

@@ -1,4 +1,4 @@
-"""Where the link's key and certificates are: every error is one line that names the key, and never the secret."""
+"""Link key and certificate settings: each error is one line that names the setting and never shows the secret."""
 
 from pathlib import Path
 
@@ -25,7 +25,7 @@ def test_files_are_relative_to_the_configuration() -> None:
     assert config.tls.ca_file == "/etc/ca.pem"
 
 
-def test_without_either() -> None:
+def test_link_has_no_key_or_tls_by_default() -> None:
     security = load_link_security(parse())
     assert security.key is None and security.tls is None
 
@@ -47,13 +47,13 @@ def test_without_either() -> None:
         ),
     ],
 )
-def test_wrong_configuration(more: dict[str, object], line: str) -> None:
+def test_invalid_settings_give_the_exact_error(more: dict[str, object], line: str) -> None:
     with pytest.raises(UserError) as error:
         parse(**more)
     assert str(error.value) == f"dir/f.toml: {line}"
 
 
-def test_key_from_the_environment_and_its_length(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_key_from_the_environment_needs_at_least_16_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LINK_KEY", "0123456789abcdef")
     key = load_link_security(parse(key_env="LINK_KEY")).key
     assert key is not None and key.value == b"0123456789abcdef"
@@ -81,7 +81,7 @@ def test_files_that_others_can_read_are_refused(tmp_path: Path) -> None:
         load_link_security(secured(tmp_path, key_file="link.key"))
 
 
-def test_files_that_are_not_what_they_should_be(tmp_path: Path) -> None:
+def test_missing_or_invalid_tls_file_gives_a_one_line_error(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     certificate, private_key, ca = authority.issue("a", "30095").words()
     files = {"certificate_file": certificate, "private_key_file": private_key, "ca_file": ca}

@@ -1,4 +1,4 @@
-"""A configuration that no longer fits a pair is refused in one line: file, key, both values, and the mend."""
+"""A configuration that conflicts with a stored pair is refused in one line: file, key, both values and the fix."""
 
 from dataclasses import replace
 
@@ -39,13 +39,13 @@ P1 = PairParameters("b" * 32, "d", 2 << 20, 512, False, "p1", "30095")
 KNOWN = {"p0": StoredPair(PairState.PSUS, P0), "p1": StoredPair(PairState.PAIR, P1)}
 
 
-def test_configuration_as_it_was_is_accepted() -> None:
+def test_unchanged_configuration_is_accepted() -> None:
     check_stored_pairs(parse_config(CONFIG, "b.toml"), KNOWN)
     assert PairParameters.decode(P0.encode()) == P0
 
 
 @pytest.mark.parametrize(
-    ("before", "after", "words"),
+    ("before", "after", "message"),
     [
         ("quorum = true", "quorum = false", "volumes[0].quorum = false, but pair p0 (PSUS) was created with true"),
         ('size = "2MiB"', 'size = "1MiB"', "volumes[1].size = 1048576, but pair p1 (PAIR) was created with 2097152"),
@@ -57,14 +57,14 @@ def test_configuration_as_it_was_is_accepted() -> None:
         ('[[pairs]]\nname = "p0"\nvolume = "q"\ngroup = "g"\n', "", '(name = "p0", volume = "q")'),
     ],
 )  # fmt: skip
-def test_edited_configuration_is_refused_with_the_mend(before: str, after: str, words: str) -> None:
+def test_edited_configuration_is_refused_with_the_fix(before: str, after: str, message: str) -> None:
     assert before in CONFIG
     with pytest.raises(UserError) as error:
         check_stored_pairs(parse_config(CONFIG.replace(before, after, 1), "b.toml"), KNOWN)
-    assert words in str(error.value) and "pairctl delete" in str(error.value) and "\n" not in str(error.value)
+    assert message in str(error.value) and "pairctl delete" in str(error.value) and "\n" not in str(error.value)
 
 
-def test_files_that_were_exchanged_are_refused_and_a_copy_is_doubted() -> None:
+def test_swapped_or_resized_file_is_refused_and_a_replaced_one_is_detected() -> None:
     config = parse_config(CONFIG, "b.toml")
     (p0, _) = config.pairs
     assert not is_volume_replaced(config, p0, P0, KNOWN)
@@ -77,6 +77,6 @@ def test_files_that_were_exchanged_are_refused_and_a_copy_is_doubted() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "{}", "[]", "x", '{"volume": 1}'])
-def test_terms_that_cannot_be_read(text: str) -> None:
+def test_corrupt_stored_parameters_raise_value_error(text: str) -> None:
     with pytest.raises(ValueError, match="invalid stored pair parameters"):
         PairParameters.decode(text)

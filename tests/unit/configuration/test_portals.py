@@ -1,4 +1,4 @@
-"""[[portal_groups]] and --portal: what is understood, and the one line for what is not."""
+"""Parsing and error messages of ``[[portal_groups]]``, ``--portal`` and ``--advertise``."""
 
 from pathlib import Path
 
@@ -35,7 +35,7 @@ def groups_of(text: str) -> tuple[PortalGroupConfig, ...]:
     return all_portal_groups(config.portals, config.portal_groups)
 
 
-def test_good_groups() -> None:
+def test_valid_groups_are_parsed() -> None:
     assert groups_of(GOOD) == (
         PortalGroupConfig(
             1, (Address("127.0.0.1", 3260),), AccessState.ACTIVE_NON_OPTIMIZED, advertise=("203.0.113.5:3260",)
@@ -46,11 +46,11 @@ def test_good_groups() -> None:
     )  # fmt: skip
 
 
-def test_without_groups_there_is_group_1() -> None:
+def test_group_1_is_the_default() -> None:
     assert groups_of(HEAD) == (PortalGroupConfig(1, (Address("127.0.0.1", 3260),)),)
 
 
-def test_port_0_is_never_the_same_port() -> None:
+def test_port_0_is_not_a_duplicate_address() -> None:
     text = HEAD.replace("3260", "0") + '[[portal_groups]]\ntag = 2\nportals = ["127.0.0.1:0", "127.0.0.1:0"]\n'
     assert len(groups_of(text)[1].portals) == 2
 
@@ -91,38 +91,38 @@ def test_port_0_is_never_the_same_port() -> None:
          "f.toml: portal_groups[0].aula is not a known key: did you mean alua?"),
     ],
 )  # fmt: skip
-def test_wrong_groups(old: str, new: str, message: str) -> None:
+def test_invalid_group_gives_the_exact_error(old: str, new: str, message: str) -> None:
     assert GOOD.count(old) == 1
     with pytest.raises(UserError) as caught:
         parse_config(GOOD.replace(old, new), "f.toml")
     assert str(caught.value) == message
 
 
-def test_too_many_groups() -> None:
+def test_too_many_groups_are_rejected() -> None:
     sections = "".join(f'[[portal_groups]]\ntag = {tag}\nportals = ["h:{tag}"]\n' for tag in range(2, 68))
     with pytest.raises(UserError, match=r"f\.toml: 66 portal_groups, at most 64 are possible"):
         parse_config(HEAD + sections, "f.toml")
 
 
-def words(*portals: str) -> dict[int, tuple[tuple[str, int], ...]]:
-    arguments = [word for portal in portals for word in ("--portal", portal)]
+def parse_portals(*portals: str) -> dict[int, tuple[tuple[str, int], ...]]:
+    arguments = [argument for portal in portals for argument in ("--portal", portal)]
     config, _ = load_configuration(["--volume", "1MiB", *arguments])
     return {group.tag: group.portals for group in all_portal_groups(config.portals, config.portal_groups)}
 
 
 def test_portals_on_the_command_line() -> None:
-    assert words() == {1: (("127.0.0.1", 3260),)}
-    assert words("127.0.0.1:1", "[::1]:2,1", "127.0.0.1:3,5") == {
+    assert parse_portals() == {1: (("127.0.0.1", 3260),)}
+    assert parse_portals("127.0.0.1:1", "[::1]:2,1", "127.0.0.1:3,5") == {
         1: (("127.0.0.1", 1), ("::1", 2)),
         5: (("127.0.0.1", 3),),
     }
-    assert words("127.0.0.1:3,5") == {5: (("127.0.0.1", 3),)}  # nothing listens that nobody asked for
+    assert parse_portals("127.0.0.1:3,5") == {5: (("127.0.0.1", 3),)}  # group 1 gets no default portal
 
 
 @pytest.mark.parametrize("tag", ["", "0", "65536", "x", "1,2", "-1"])
-def test_wrong_tags_on_the_command_line(tag: str) -> None:
+def test_invalid_tag_on_the_command_line_is_rejected(tag: str) -> None:
     with pytest.raises(UserError, match="is not a portal group tag"):
-        words(f"127.0.0.1:1,{tag}")
+        parse_portals(f"127.0.0.1:1,{tag}")
 
 
 def test_the_command_line_replaces_the_portals_of_the_groups_it_names(tmp_path: Path) -> None:
@@ -134,8 +134,8 @@ def test_the_command_line_replaces_the_portals_of_the_groups_it_names(tmp_path: 
     assert (seven.portals, seven.access_state) == ((("127.0.0.1", 9),), AccessState.STANDBY)
 
 
-def advertised(*words: str) -> dict[int, tuple[str, ...]]:
-    config, _ = load_configuration(["--volume", "1MiB", *words])
+def advertised(*arguments: str) -> dict[int, tuple[str, ...]]:
+    config, _ = load_configuration(["--volume", "1MiB", *arguments])
     return {group.tag: group.advertise for group in all_portal_groups(config.portals, config.portal_groups)}
 
 
@@ -149,7 +149,7 @@ def test_advertised_addresses_on_the_command_line() -> None:
 
 
 @pytest.mark.parametrize(
-    ("word", "message"),
+    ("argument", "message"),
     [
         ("203.0.113.5", "--advertise: '203.0.113.5' is not an address"),
         ("[::]:3260", r"--advertise = '\[::\]:3260': wildcard address"),
@@ -158,12 +158,12 @@ def test_advertised_addresses_on_the_command_line() -> None:
         ("203.0.113.5:3260,x", "--advertise 203.0.113.5:3260,x: 'x' is not a portal group tag"),
     ],
 )
-def test_wrong_advertised_addresses_on_the_command_line(word: str, message: str) -> None:
+def test_invalid_advertise_option_is_rejected(argument: str, message: str) -> None:
     with pytest.raises(UserError, match=message):
-        advertised("--advertise", word)
+        advertised("--advertise", argument)
 
 
-def test_the_sample_file_is_good() -> None:
+def test_example_file_is_valid() -> None:
     sample = ROOT / "scripts" / "examples" / "two-ports.toml"
     config = parse_config(sample.read_text(encoding="utf-8"), "two-ports.toml")
     states = {group.tag: group.access_state for group in all_portal_groups(config.portals, config.portal_groups)}

@@ -1,4 +1,4 @@
-"""What a configuration may change of an array that runs."""
+"""The configuration changes that a reload may apply to a running array."""
 
 from dataclasses import replace
 
@@ -35,12 +35,12 @@ OLD = ArrayConfig(
 )
 
 
-def test_nothing_has_changed() -> None:
+def test_unchanged_configuration_retains_all_volumes() -> None:
     changes = volume_changes(OLD, OLD)
     assert (changes.retained, changes.added, changes.removed) == ((A, B), (), ())
 
 
-def test_volumes_come_and_go_and_grow() -> None:
+def test_volumes_can_be_added_removed_and_grown() -> None:
     grown = replace(B, size_bytes=B.size_bytes)
     changes = volume_changes(OLD, replace(OLD, volumes=(grown, C)))
     assert (changes.retained, changes.added, changes.removed) == ((grown,), (C,), (A,))
@@ -57,7 +57,7 @@ def test_copy_rates_may_change() -> None:
     assert changed_copy_rates(new, new) == {}
 
 
-def test_pairs_come_and_go_with_their_whole_group() -> None:
+def test_changing_a_pair_reloads_its_whole_group() -> None:
     p, q, r = (PairConfig(name, group, name, FenceLevel.NEVER) for name, group in (("p", "g"), ("q", "g"), ("r", "r")))
     old = replace(OLD, pairs=(p, r))
 
@@ -71,14 +71,14 @@ def test_pairs_come_and_go_with_their_whole_group() -> None:
 
     assert changes(r, p) == changes(replace(p, copy_rate=1 << 20), r) == ("", "", "")
     assert changes(p) == ("r", "", "")
-    assert changes(p, q, r) == ("p", "pq", ""), "a group is decided as one"
+    assert changes(p, q, r) == ("p", "pq", ""), "a consistency group is reloaded as a whole"
     assert changes(p, replace(r, fence=FenceLevel.DATA)) == ("r", "r", "")
     assert changes(p, replace(r, group="g")) == ("pr", "pr", "")
     assert changes(p, r, growing="p") == ("p", "p", "p")
     assert changes(p, q, r, growing="p") == ("p", "pq", "")
 
 
-def test_a_lun_may_go_to_another_volume() -> None:
+def test_lun_can_be_reassigned_to_another_volume() -> None:
     changes = volume_changes(OLD, replace(OLD, volumes=(B, replace(C, lun=A.lun))))
     assert [volume.name for volume in (*changes.added, *changes.removed)] == ["c", "a"]
 
@@ -101,15 +101,15 @@ def test_a_lun_may_go_to_another_volume() -> None:
         ({"volumes": (B, replace(C, file=A.file))}, "volume c has the file of a, which is still served"),
     ],
 )
-def test_what_cannot_change(changed: dict[str, object], what: str) -> None:
+def test_change_of_a_fixed_setting_is_rejected(changed: dict[str, object], what: str) -> None:
     with pytest.raises(UserError) as caught:
         volume_changes(OLD, replace(OLD, **changed))  # type: ignore[arg-type]
     assert str(caught.value).startswith("f.toml: ") and what in str(caught.value)
     assert "\n" not in str(caught.value)
 
 
-def test_states_that_the_file_has_changed() -> None:
-    """A state that a host has set stays, when the file says what it said before."""
+def test_only_alua_states_changed_in_the_file_are_applied() -> None:
+    """A state that a host has set survives the reload if the value in the file is unchanged."""
     standby = (replace(OLD.portal_groups[0], access_state=AccessState.STANDBY),)
     assert access_state_changes(OLD, OLD) == {}
     assert access_state_changes(OLD, replace(OLD, portal_groups=standby)) == {2: AccessState.STANDBY}
@@ -130,7 +130,7 @@ SIZELESS = replace(A, size_bytes=None)
         (replace(A, size_bytes=2 * MIB), 2 * MIB, 2 * MIB),
     ],
 )
-def test_growth(config: VolumeConfig, file_bytes: int, size: int) -> None:
+def test_volume_grows_to_the_configured_or_file_size(config: VolumeConfig, file_bytes: int, size: int) -> None:
     assert check_new_size(config, MIB, file_bytes, "f.toml") == size
 
 
@@ -147,7 +147,7 @@ def test_growth(config: VolumeConfig, file_bytes: int, size: int) -> None:
         (SIZELESS, MIB + 100, "volume a: 1048676 bytes are not a whole number of 512-byte blocks"),
     ],
 )
-def test_what_is_no_growth(config: VolumeConfig, file_bytes: int, what: str) -> None:
+def test_shrinking_or_inconsistent_size_is_rejected(config: VolumeConfig, file_bytes: int, what: str) -> None:
     with pytest.raises(UserError) as caught:
         check_new_size(config, MIB, file_bytes, "f.toml")
     assert str(caught.value) == f"f.toml: {what}"

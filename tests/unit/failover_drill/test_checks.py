@@ -1,4 +1,4 @@
-"""The checks: each holds when it should, and, what matters more, each can fail."""
+"""The checks of the failover drill: each passes when it should and, more importantly, each can fail."""
 
 from dataclasses import replace
 
@@ -57,26 +57,26 @@ def both(state: PairState, epoch: int = 5, owner: Site | None = Site.A) -> dict[
 
 
 def changed(statuses: dict[Site, PairStatus | None], **fields: object) -> dict[Site, PairStatus | None]:
-    """Let array 30096 say something else in these fields; all other statuses stay."""
+    """Return the statuses with ``fields`` replaced in the status of site B."""
     other = statuses[Site.B]
     assert other is not None
     return {**statuses, Site.B: replace(other, **fields)}  # type: ignore[arg-type]
 
 
-def test_a_figure_holds_in_its_own_state_only() -> None:
+def test_figure_check_passes_only_in_the_expected_state() -> None:
     assert checks.figure_holds(FIGURE_8, both(PairState.PAIR)).held
     assert not checks.figure_holds(FIGURE_8, both(PairState.PSUS)).held
     assert checks.figure_holds(FIGURE_10, both(PairState.PSUS)).held
     assert not checks.figure_holds(FIGURE_10, changed(both(PairState.PSUS), state=PairState.PSUE)).held
 
 
-def test_a_state_that_nobody_can_tell_holds_nothing() -> None:
+def test_figure_check_fails_when_no_array_reports_a_status() -> None:
     assert not checks.figure_holds(FIGURE_8, {Site.A: None, Site.B: None}).held
     assert checks.figure_holds(FIGURE_8, {**both(PairState.PAIR), Site.B: None}).held
 
 
 @pytest.mark.parametrize(("good", "held"), [([], False), ([Site.A], True), ([Site.B], True), ([Site.A, Site.B], False)])
-def test_one_winner(good: list[Site], held: bool) -> None:
+def test_one_winner_check_requires_exactly_one(good: list[Site], held: bool) -> None:
     assert checks.one_winner("start", good).held is held
 
 
@@ -97,11 +97,13 @@ def test_one_winner(good: list[Site], held: bool) -> None:
         (NOBODY, [Site.B], False),
     ],
 )
-def test_the_outcome_of_a_failure(expectation: Expectation, good: list[Site], held: bool) -> None:
+def test_failure_outcome_check_accepts_only_expected_winners(
+    expectation: Expectation, good: list[Site], held: bool
+) -> None:
     assert checks.failure_outcome(expectation, Site.A, good).held is held
 
 
-def test_arrays_agree() -> None:
+def test_agreement_check_fails_on_any_mismatch_or_missing_status() -> None:
     agreed = both(PairState.PAIR)
     assert checks.arrays_agree(agreed).held
     assert not checks.arrays_agree(changed(agreed, epoch=6)).held
@@ -110,7 +112,7 @@ def test_arrays_agree() -> None:
     assert not checks.arrays_agree({**agreed, Site.B: None}).held
 
 
-def test_the_owner_by_the_word_of_the_arrays() -> None:
+def test_owner_site_is_known_only_if_the_reporting_arrays_agree() -> None:
     agreed = both(PairState.PAIR, owner=Site.B)
     assert checks.owner_site(agreed) is Site.B
     assert checks.owner_site({**agreed, Site.A: None}) is Site.B
@@ -126,14 +128,14 @@ def test_a_winner_owns_a_later_epoch() -> None:
     assert not checks.ownership_after(RACE, before, both(PairState.PAIR, 6, None), None).held
 
 
-def test_an_owner_who_keeps_it_stays_in_its_epoch() -> None:
+def test_retained_ownership_keeps_its_epoch() -> None:
     before = both(PairState.PSUS, epoch=5)
     assert checks.ownership_after(OWNER_KEEPS, before, both(PairState.PSUS, 5), Site.A).held
     assert not checks.ownership_after(OWNER_KEEPS, before, both(PairState.PSUS, 6), Site.A).held
     assert not checks.ownership_after(NOBODY, before, both(PairState.PSUS, 5, Site.B), None).held
 
 
-def test_records_must_be_there_and_be_some() -> None:
+def test_records_check_fails_if_records_are_missing_or_none_were_written() -> None:
     assert checks.records_readable("data0", {1, 2, 3}, {1, 2, 3, 4}, "array 30095").held
     missing = checks.records_readable("data0", {1, 2, 3}, {1, 3}, "array 30095")
     assert not missing.held
@@ -151,7 +153,7 @@ def race(*good: Site, seconds: float | None = 0.01) -> Race:
     return Race(frozenset(good), {Site.A: 0.005, Site.B: seconds})
 
 
-def test_a_series_with_one_winner_in_each_race() -> None:
+def test_series_with_one_winner_per_race_passes() -> None:
     series = RaceSeries.of([race(Site.A), race(Site.B, seconds=0.03), race(Site.B)])
     assert series.won == {Site.A: 1, Site.B: 2}
     assert series.refused == 3

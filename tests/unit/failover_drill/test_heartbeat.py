@@ -1,4 +1,4 @@
-"""Presence: what makes a peer seen, and what makes it lost."""
+"""Detection of a cluster node's presence and loss from its MQTT heartbeats."""
 
 import json
 
@@ -11,13 +11,13 @@ def presence(boot_id: str = "first", seq: int | None = 1, online: bool = True) -
     return json.dumps({"boot_id": boot_id, "seq": seq, "epoch": 0, "online": online}).encode()
 
 
-def test_a_peer_never_heard_is_not_missed() -> None:
+def test_peer_that_was_never_seen_is_not_reported_lost() -> None:
     watch = PresenceWatch(timeout=1.0)
     assert watch.check(now=100.0) is None
     assert not watch.seen
 
 
-def test_silence_is_told_once() -> None:
+def test_heartbeat_timeout_is_reported_once() -> None:
     watch = PresenceWatch(timeout=1.0)
     assert watch.receive(presence(), False, now=10.0) is None
     assert watch.seen
@@ -26,21 +26,21 @@ def test_silence_is_told_once() -> None:
     assert watch.check(now=20.0) is None
 
 
-def test_beats_keep_the_peer_alive() -> None:
+def test_heartbeats_keep_the_peer_alive() -> None:
     watch = PresenceWatch(timeout=1.0)
     for beat in range(20):
         watch.receive(presence(seq=beat), False, now=beat * 0.9)
         assert watch.check(now=beat * 0.9 + 0.8) is None
 
 
-def test_the_last_will_is_told_from_a_farewell() -> None:
+def test_last_will_is_distinguished_from_a_clean_shutdown() -> None:
     for sequence, reason in ((None, "its MQTT last will arrived"), (7, "it left the cluster")):
         watch = PresenceWatch(timeout=1.0)
         watch.receive(presence(), False, now=0.0)
         assert watch.receive(presence(seq=sequence, online=False), False, now=0.1) == reason
 
 
-def test_what_the_broker_kept_of_an_earlier_life_says_nothing() -> None:
+def test_messages_from_an_earlier_boot_are_ignored() -> None:
     watch = PresenceWatch(timeout=1.0)
     watch.receive(presence("earlier"), True, now=0.0)
     assert not watch.seen
@@ -50,7 +50,7 @@ def test_what_the_broker_kept_of_an_earlier_life_says_nothing() -> None:
 
 
 @pytest.mark.parametrize("payload", [b"", b"{", b"[]", b"7", b"{}", b"\xff", b'{"boot_id": 1, "seq": 2}'])
-def test_nonsense_is_not_a_heartbeat(payload: bytes) -> None:
+def test_malformed_payload_is_ignored(payload: bytes) -> None:
     watch = PresenceWatch(timeout=1.0)
     assert watch.receive(payload, False, now=0.0) is None
     assert not watch.seen

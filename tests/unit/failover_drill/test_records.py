@@ -1,4 +1,4 @@
-"""Records: what is written is found again, and nothing else passes for a record."""
+"""The drill's data records and acknowledgement logs: round trips, and detection of corrupt or misplaced blocks."""
 
 from pathlib import Path
 
@@ -13,7 +13,7 @@ from scripts.failover_drill.records import (
 )
 
 
-def test_a_record_is_one_block_and_comes_back() -> None:
+def test_record_is_one_block_and_round_trips() -> None:
     record = Record(70, 10, 123456789012)
     assert len(record.encode()) == RECORD_BYTES
     assert Record.decode(record.encode()) == record
@@ -27,7 +27,7 @@ def test_one_wrong_bit_anywhere_is_noticed(position: int) -> None:
 
 
 def test_a_torn_block_is_noticed() -> None:
-    """Half of one record and half of the next: each half is intact, the block is not."""
+    """Each half comes from a valid record, but the block as a whole is invalid."""
     torn = Record(70, 10, 5).encode()[:256] + Record(70, 10, 6).encode()[256:]
     assert Record.decode(torn) is None
 
@@ -37,13 +37,13 @@ def test_other_blocks_are_no_records(block: bytes) -> None:
     assert Record.decode(block) is None
 
 
-def test_a_record_counts_only_in_its_place() -> None:
+def test_record_at_the_wrong_lba_or_volume_is_invalid() -> None:
     right, elsewhere, other_volume = Record(70, 10, 4), Record(70, 10, 9), Record(73, 11, 6)
     data = right.encode() + elsewhere.encode() + other_volume.encode() + bytes(RECORD_BYTES)
     assert list(records_in(data, 70, 4)) == [right, None, None, None]
 
 
-def test_acknowledgements_of_both_hosts_come_back_by_volume(tmp_path: Path) -> None:
+def test_acknowledgements_of_both_hosts_are_grouped_by_volume(tmp_path: Path) -> None:
     for host in (10, 11):
         log = AcknowledgementLog(tmp_path / f"{host}.log")
         log.acknowledge(Record(70, host, host))

@@ -1,4 +1,4 @@
-"""The timeline: plain or coloured, and the same facts as JSON."""
+"""The drill's timeline as plain text, coloured text and JSON."""
 
 import io
 import json
@@ -33,7 +33,7 @@ def test_colours_are_only_decoration() -> None:
     assert without_times[0] == without_times[1]
 
 
-def test_the_proof_holds_only_if_every_check_does() -> None:
+def test_verdict_passes_only_if_every_check_passes() -> None:
     good, bad = Check("one", True, "seen"), Check("two", False, "not seen")
     assert Timeline(io.StringIO(), False).proof([good, good])
     stream = io.StringIO()
@@ -60,13 +60,13 @@ def test_the_transcript_is_json_with_everything(tmp_path: Path) -> None:
     assert [event["host"] for event in transcript["events"]] == ["host-a", "host-b"]
 
 
-def test_a_transcript_without_a_proof_has_not_passed(tmp_path: Path) -> None:
+def test_transcript_without_a_verdict_has_not_passed(tmp_path: Path) -> None:
     path = tmp_path / "transcript.json"
     Timeline(io.StringIO(), False).write_json(path, [])
     assert not json.loads(path.read_text())["passed"]
 
 
-def test_a_reader_that_went_away_is_told_apart_from_other_errors() -> None:
+def test_broken_pipe_raises_output_closed() -> None:
     class Closed(io.StringIO):
         def write(self, text: str) -> int:
             raise BrokenPipeError
@@ -75,22 +75,22 @@ def test_a_reader_that_went_away_is_told_apart_from_other_errors() -> None:
         Timeline(Closed(), False).opening(seed=7)
 
 
-def test_node_events_are_told_in_the_order_of_their_time() -> None:
+def test_node_events_are_reported_in_time_order() -> None:
     events = [
         (Site.A, {"event": "joined", "at": 2.0}),
         (Site.B, {"event": "armed", "at": 1.0}),
         (Site.A, {"event": "ready", "at": 0.0}),
     ]
-    told = node_entries(events)
-    assert [line.who for line in told] == ["host-b", "host-a"], "what has no description is not told"
+    entries = node_entries(events)
+    assert [line.who for line in entries] == ["host-b", "host-a"], "events without a description are omitted"
 
 
-def test_every_event_is_told_or_left_out_on_purpose() -> None:
+def test_every_event_has_a_description_or_is_deliberately_omitted() -> None:
     quiet = {Event.READY, Event.PEER_SEEN, Event.TAKEOVER_DONE}
     assert set(Event) - set(DESCRIPTIONS) == quiet
 
 
-def test_lines_and_settings_survive_the_pipe() -> None:
+def test_lines_and_settings_round_trip() -> None:
     assert decode_line(encode_line({"order": "start", "at": 1.5})) == {"order": "start", "at": 1.5}
     with pytest.raises(ValueError, match="not a JSON object"):
         decode_line(b"[1]\n")
@@ -98,7 +98,7 @@ def test_lines_and_settings_survive_the_pipe() -> None:
     assert NodeSettings.from_json(settings.to_json()) == settings
 
 
-def test_a_portal_is_the_first_url() -> None:
+def test_portal_is_parsed_from_the_first_url() -> None:
     portal = Portal.from_urls("array", ["noise", "iscsi://127.0.0.1:3260/iqn.2026-11.org.pairvol:site-a/0"])
     assert portal == Portal(("127.0.0.1", 3260), "iqn.2026-11.org.pairvol:site-a")
     with pytest.raises(ProcessFailed, match="array printed no iscsi"):

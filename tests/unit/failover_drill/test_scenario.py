@@ -1,4 +1,4 @@
-"""The expectations: every failure at every owner has one, and none of them lets two hosts win."""
+"""The drill's expectations: one exists for every failure and owner, and none lets two hosts win."""
 
 import itertools
 import tomllib
@@ -31,14 +31,14 @@ def test_every_failure_has_an_expectation_for_either_owner() -> None:
 
 
 @pytest.mark.parametrize(("failure", "owner"), EXPECTATIONS)
-def test_who_is_dead_cannot_win(failure: Failure, owner: Site) -> None:
+def test_site_with_a_dead_host_or_array_cannot_win(failure: Failure, owner: Site) -> None:
     expectation = EXPECTATIONS[failure, owner]
     assert failure.dead_host not in expectation.good
     assert failure.dead_array not in expectation.good
 
 
 @pytest.mark.parametrize(("failure", "owner"), EXPECTATIONS)
-def test_without_both_arrays_votes_nobody_new_wins(failure: Failure, owner: Site) -> None:
+def test_takeover_requires_both_arrays_and_the_link(failure: Failure, owner: Site) -> None:
     expectation = EXPECTATIONS[failure, owner]
     if failure is Failure.LINK or failure.dead_array is not None:
         assert expectation.outcome is not Outcome.ONE_WINS
@@ -50,7 +50,7 @@ def test_without_both_arrays_votes_nobody_new_wins(failure: Failure, owner: Site
 
 
 @pytest.mark.parametrize("expectation", list(dict.fromkeys(EXPECTATIONS.values())), ids=lambda e: e.why[:30])
-def test_the_outcome_and_who_may_have_good_fit(expectation: Expectation) -> None:
+def test_outcome_is_consistent_with_the_allowed_winners(expectation: Expectation) -> None:
     match expectation.outcome:
         case Outcome.NOBODY:
             assert not expectation.good
@@ -109,7 +109,7 @@ def test_the_example_configurations_are_each_other_s_peers() -> None:
         (pair.name, pair.group, pair.fence) for pair in b.pairs
     ]
     groups = [*all_portal_groups(a.portals, a.portal_groups), *all_portal_groups(b.portals, b.portal_groups)]
-    assert len({group.tag for group in groups}) == len(groups), "hosts with paths to both tell them apart by the tag"
+    assert len({group.tag for group in groups}) == len(groups), "tags must be unique across both sites"
     addresses = [*(each for group in groups for each in group.portals), a.remote_copy.listen, b.remote_copy.listen]
     assert len(set(addresses)) == len(addresses)
 

@@ -1,4 +1,4 @@
-"""The broker comes up, carries retained messages and last wills, and goes; mosquitto and the embedded one alike."""
+"""Startup, retained messages, last wills and shutdown of both mosquitto and the embedded MQTT broker."""
 
 import asyncio
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Children: their output is in hand, their failures are told, and none is left behind."""
+"""Child processes of the harness: output capture, failure reports and cleanup."""
 
 import asyncio
 import os
@@ -36,14 +36,14 @@ async def test_the_lines_before_ready_are_returned(tmp_path: Path) -> None:
     assert child.exit_status == -signal.SIGTERM
 
 
-async def test_a_child_that_ends_early_says_why(tmp_path: Path) -> None:
+async def test_early_exit_is_reported_with_the_error_output(tmp_path: Path) -> None:
     child = await start("import sys; sys.exit('port in use')", tmp_path)
     with pytest.raises(ProcessFailed, match="port in use"):
         await child.until_ready(20.0)
     await child.end()
 
 
-async def test_a_child_that_never_gets_ready_is_given_up(tmp_path: Path) -> None:
+async def test_child_that_never_becomes_ready_times_out(tmp_path: Path) -> None:
     child = await start("import time; time.sleep(600)", tmp_path)
     with pytest.raises(ProcessFailed, match="not ready within"):
         await child.until_ready(0.2)
@@ -51,22 +51,22 @@ async def test_a_child_that_never_gets_ready_is_given_up(tmp_path: Path) -> None
     assert not alive(child.pid)
 
 
-async def test_who_ignores_sigterm_is_killed(tmp_path: Path) -> None:
+async def test_child_that_ignores_sigterm_is_killed(tmp_path: Path) -> None:
     child = await start(STUBBORN, tmp_path)
     await child.until_ready(20.0)
     await child.end(grace=0.2)
     assert child.exit_status == -signal.SIGKILL
 
 
-async def test_kill_is_kill_9(tmp_path: Path) -> None:
+async def test_kill_sends_sigkill(tmp_path: Path) -> None:
     child = await start(READY, tmp_path)
     await child.until_ready(20.0)
     await child.kill()
     assert child.exit_status == -signal.SIGKILL
-    await child.end()  # the second end of a dead child is no error
+    await child.end()  # ending a dead child is not an error
 
 
-async def test_ending_all_ends_each(tmp_path: Path) -> None:
+async def test_end_all_ends_every_child(tmp_path: Path) -> None:
     children = [await start(READY, tmp_path, f"child{number}") for number in range(3)]
     for child in children:
         await child.until_ready(20.0)
@@ -80,7 +80,7 @@ async def fill(child: ChildProcess) -> None:
         await child.write_line(b"x" * 65536)
 
 
-async def test_what_is_written_to_a_dead_child_is_an_error(tmp_path: Path) -> None:
+async def test_write_to_a_dead_child_raises(tmp_path: Path) -> None:
     child = await start("pass", tmp_path)
     async with asyncio.timeout(20.0):
         while await child.read_line():
@@ -90,7 +90,7 @@ async def test_what_is_written_to_a_dead_child_is_an_error(tmp_path: Path) -> No
         await fill(child)
 
 
-async def test_children_die_with_a_conductor_that_is_killed(tmp_path: Path) -> None:
+async def test_children_die_when_their_parent_is_killed(tmp_path: Path) -> None:
     conductor = f"""
 import asyncio, pathlib, sys
 from scripts.harness.processes import ChildProcess
@@ -110,7 +110,7 @@ asyncio.run(main())
 
 
 def _runs(pid: int) -> bool:
-    """Not gone, and not a zombie that init has yet to collect."""
+    """Return True if the process exists and is not a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] != "Z"
     except (FileNotFoundError, ProcessLookupError):

@@ -1,4 +1,4 @@
-"""Polling in bounded time."""
+"""``wait_until``: polling with a timeout."""
 
 import asyncio
 
@@ -22,7 +22,7 @@ async def test_awaits_a_coroutine_condition() -> None:
     assert await wait_until(condition) is True
 
 
-async def test_gives_up_and_names_the_condition() -> None:
+async def test_timeout_names_the_condition() -> None:
     with pytest.raises(WaitTimeout, match=r"after 0\.05 s waiting for: the moon; last value 0"):
         await wait_until(lambda: 0, within=0.05, what="the moon")
 

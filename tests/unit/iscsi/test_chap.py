@@ -1,4 +1,4 @@
-"""Challenges of a target: none twice, each remembered while its login lasts."""
+"""CHAP challenges: each is unique and is remembered for as long as its login lasts."""
 
 import pytest
 
@@ -9,13 +9,13 @@ from target.iscsi.chap import MAX_RECENT_CHALLENGES, Challenges, ChapAccount, Ta
 from tests.support.chap_login import counting_bytes
 
 
-def test_a_draw_that_was_there_is_drawn_again() -> None:
+def test_duplicate_challenge_is_regenerated() -> None:
     draws = iter([b"one", b"one", b"two"])
     challenges = Challenges(lambda length: next(draws))
     assert (challenges.issue(3), challenges.issue(3)) == (b"one", b"two")
 
 
-def test_a_random_source_that_repeats_itself_is_an_error_of_the_target() -> None:
+def test_repeating_random_source_is_a_target_error() -> None:
     challenges = Challenges(bytes)
     challenges.issue(16)
     with pytest.raises(RemoteProtocolError, match="random source repeats") as raised:
@@ -23,12 +23,12 @@ def test_a_random_source_that_repeats_itself_is_an_error_of_the_target() -> None
     assert raised.value.reason == LoginStatus.TARGET_ERROR
 
 
-def test_a_random_source_that_gives_too_little_is_one_as_well() -> None:
+def test_short_random_value_is_an_error() -> None:
     with pytest.raises(RemoteProtocolError, match="random source"):
         Challenges(lambda length: b"x").issue(16)
 
 
-def test_an_open_challenge_is_remembered_whatever_comes_after_it() -> None:
+def test_outstanding_challenge_is_never_evicted() -> None:
     challenges = Challenges(counting_bytes())
     first = challenges.issue(16)
     others = [challenges.issue(16) for _ in range(MAX_RECENT_CHALLENGES + 10)]
@@ -37,14 +37,14 @@ def test_an_open_challenge_is_remembered_whatever_comes_after_it() -> None:
     assert not challenges.was_issued(first) and challenges.was_issued(others[-1])
 
 
-def test_memory_is_bounded() -> None:
+def test_challenge_history_is_bounded() -> None:
     challenges = Challenges(counting_bytes())
     for _ in range(3 * MAX_RECENT_CHALLENGES):
         challenges.release(challenges.issue(16))
     assert (len(challenges._outstanding), len(challenges._recent)) == (0, MAX_RECENT_CHALLENGES)
 
 
-def test_a_login_gives_its_challenge_back() -> None:
+def test_closing_a_login_releases_its_challenge() -> None:
     challenges = Challenges(counting_bytes())
     chap = TargetChap(ChapAccount("joe", Secret(b"correct horse")), None, challenges)
     chap.receive({"CHAP_A": "5"})

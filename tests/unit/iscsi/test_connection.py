@@ -1,4 +1,4 @@
-"""The full feature phase of one connection: data both ways, digests, text, keepalive, logout, limits."""
+"""Full feature phase of one iSCSI connection: data transfer, digests, text, keepalive, logout and limits."""
 
 import pytest
 from hypothesis import given, settings
@@ -44,7 +44,7 @@ def discovery() -> Driver:
 
 
 @pytest.mark.parametrize("digest", ["None", "CRC32C"])
-def test_read_is_cut_to_segments_and_bursts_and_ends_with_status(digest: str) -> None:
+def test_read_is_split_into_segments_and_bursts_and_ends_with_status(digest: str) -> None:
     driver = logged_in(MaxRecvDataSegmentLength="600", MaxBurstLength="1024", HeaderDigest=digest, DataDigest=digest)
     answers = driver.send(driver.read(5, 2050))
     assert all(isinstance(pdu, DataInPdu) for pdu in answers)
@@ -69,7 +69,7 @@ def test_failed_read_sends_its_data_and_then_the_sense() -> None:
 
 @settings(max_examples=30)
 @given(st.booleans(), st.booleans(), st.booleans(), st.integers(1, 5000), st.integers(1, 3))
-def test_write_in_all_four_combinations(
+def test_write_succeeds_with_any_initial_r2t_and_immediate_data_setting(
     initial_r2t: bool, immediate_data: bool, digests: bool, length: int, outstanding: int
 ) -> None:
     driver = logged_in(
@@ -83,11 +83,11 @@ def test_write_in_all_four_combinations(
     )
     source = bytes(index * 5 & 0xFF for index in range(length))
     immediate = min(length, 300) if immediate_data else 0
-    unasked = immediate if initial_r2t else min(length, 700)
-    answers = driver.send(driver.write(9, length, source[:immediate], final=immediate == unasked))
-    if immediate != unasked:
+    unsolicited = immediate if initial_r2t else min(length, 700)
+    answers = driver.send(driver.write(9, length, source[:immediate], final=immediate == unsolicited))
+    if immediate != unsolicited:
         assert answers == []
-        answers = driver.send(DataOutPdu(itt=9, buffer_offset=immediate, data=source[immediate:unasked]))
+        answers = driver.send(DataOutPdu(itt=9, buffer_offset=immediate, data=source[immediate:unsolicited]))
     while isinstance(answers[0], R2TPdu):
         assert len(answers) <= outstanding
         batch = []
@@ -131,7 +131,7 @@ def test_damaged_data_out_fails_its_command() -> None:
     assert driver.tasks == []
 
 
-def test_nop_out_is_echoed_up_to_our_peers_segment_length() -> None:
+def test_nop_out_is_echoed_up_to_initiator_segment_length() -> None:
     driver = logged_in(MaxRecvDataSegmentLength="512")
     (echo,) = driver.send(NopOutPdu(immediate=True, itt=77, cmd_sn=100, data=bytes(range(256)) * 3))
     assert isinstance(echo, NopInPdu)
@@ -139,7 +139,7 @@ def test_nop_out_is_echoed_up_to_our_peers_segment_length() -> None:
     assert driver.send(NopOutPdu(immediate=True, cmd_sn=100)) == []
 
 
-def test_keepalive() -> None:
+def test_unanswered_keepalive_ends_the_connection() -> None:
     driver = logged_in(Limits(nop_interval=30, nop_timeout=10))
     assert driver.connection.next_deadline() == 30
     driver.connection.handle_deadline(30)
@@ -154,8 +154,8 @@ def test_keepalive() -> None:
     assert driver.connection.phase is Phase.ENDED
 
 
-def test_initiator_that_keeps_its_own_host_out_is_asked_whether_it_is_there() -> None:
-    """Its machine may have lost its power, and be back as another nexus: until the next ping would be too long."""
+def test_probe_pings_early_and_ends_an_unresponsive_connection() -> None:
+    """A host that lost power may return as a new I_T nexus, which the old one would block until the next ping."""
     driver = logged_in(Limits(nop_interval=60, probe_idle_time=2, probe_timeout=5))
     connection = driver.connection
     connection.request_probe()
@@ -166,14 +166,14 @@ def test_initiator_that_keeps_its_own_host_out_is_asked_whether_it_is_there() ->
     assert connection.next_deadline() == 7
     driver.now = 6
     assert driver.send(NopOutPdu(immediate=True, ttt=ping.ttt, cmd_sn=100)) == []
-    assert connection.next_deadline() == 66, "it is there"
+    assert connection.next_deadline() == 66, "the probe was answered"
     connection.request_probe()
     connection.handle_deadline(8)
     connection.handle_deadline(13)
     assert connection.phase is Phase.ENDED
 
 
-def test_send_targets_in_discovery_is_cut_to_the_peers_segment_length() -> None:
+def test_discovery_session_answers_send_targets_and_rejects_scsi_commands() -> None:
     driver = discovery()
     (response,) = driver.send(TextRequestPdu(itt=4, cmd_sn=100, data=format_text({"SendTargets": "All"})))
     assert isinstance(response, TextResponsePdu) and response.final and response.ttt == RESERVED_TAG
@@ -190,13 +190,13 @@ def test_send_targets_in_discovery_is_cut_to_the_peers_segment_length() -> None:
         ("All", [("SendTargets", "Reject")]),
     ],
 )
-def test_send_targets_in_a_normal_session(value: str, answer: list[tuple[str, str]]) -> None:
+def test_send_targets_in_normal_session_reports_only_its_own_target(value: str, answer: list[tuple[str, str]]) -> None:
     driver = logged_in()
     (response,) = driver.send(TextRequestPdu(itt=4, cmd_sn=100, data=format_text({"SendTargets": value})))
     assert isinstance(response, TextResponsePdu) and parse_pairs(response.data) == answer
 
 
-def test_text_both_continued_and_answered_in_pieces() -> None:
+def test_text_request_and_response_may_span_several_pdus() -> None:
     driver = discovery()
     keys = format_text({f"X-{index:03}": "1" for index in range(60)})
     (response,) = driver.send(TextRequestPdu(itt=4, cmd_sn=100, final=False, cont=True, data=keys[:100]))
@@ -216,7 +216,7 @@ def test_text_both_continued_and_answered_in_pieces() -> None:
     assert cmd_sn > 103
 
 
-def test_text_limits_and_parameters() -> None:
+def test_text_request_updates_segment_length_and_invalid_requests_are_rejected() -> None:
     driver = logged_in(Limits(text_bytes=100))
     (response,) = driver.send(TextRequestPdu(itt=4, cmd_sn=100, data=format_text({"MaxRecvDataSegmentLength": "1024"})))
     assert isinstance(response, TextResponsePdu) and response.data == b""
@@ -229,11 +229,11 @@ def test_text_limits_and_parameters() -> None:
         assert isinstance(reject, RejectPdu) and reject.reason == RejectReason.PROTOCOL_ERROR
 
 
-def test_logout_waits_for_the_portal() -> None:
+def test_logout_response_waits_until_the_portal_completes_it() -> None:
     driver = logged_in()
     assert driver.send(LogoutRequestPdu(reason=0, itt=8, cid=7, cmd_sn=100)) == []
     assert isinstance(driver.events[-1], LogoutReceived)
-    assert driver.send(driver.read(9, 10)) == []  # nothing runs any more
+    assert driver.send(driver.read(9, 10)) == []  # no command runs after a logout request
     driver.connection.complete_logout()
     (response,) = driver.received()
     assert isinstance(response, LogoutResponsePdu) and (response.response, response.itt) == (0, 8)
@@ -241,7 +241,7 @@ def test_logout_waits_for_the_portal() -> None:
 
 
 @pytest.mark.parametrize(("reason", "cid", "response"), [(1, 8, 1), (2, 7, 2)])
-def test_logout_that_cannot_be(reason: int, cid: int, response: int) -> None:
+def test_logout_for_unknown_cid_or_for_recovery_fails(reason: int, cid: int, response: int) -> None:
     driver = logged_in()
     (answer,) = driver.send(LogoutRequestPdu(reason=reason, itt=8, cid=cid, cmd_sn=100))
     assert isinstance(answer, LogoutResponsePdu) and answer.response == response
@@ -254,28 +254,28 @@ def test_paused_writing_and_the_data_in_limit_hold_commands_back() -> None:
     assert driver.send(driver.read(1, 600), driver.read(2, 600), driver.read(3, 600)) == []
     driver.connection.pause_writing(False)
     events = driver.connection.next_events()
-    assert len(events) == 1  # the next would pass the limit until the first is written
+    assert len(events) == 1  # the next would exceed the limit until the first is sent
     driver._handle(events)
     assert [pdu.itt for pdu in driver.received() if isinstance(pdu, DataInPdu)] == [1, 2, 3]
 
 
-def test_the_room_of_all_connections_holds_back_all_but_one_command_of_each() -> None:
+def test_full_shared_buffer_still_admits_one_command_per_connection() -> None:
     room, limits = BufferUsage(), Limits(total_data_bytes=1000)
     greedy, other = Driver(limits=limits, room=room), Driver(limits=limits, room=room)
     greedy.login()
     other.login(InitialR2T="Yes", ImmediateData="No")
     greedy.send(greedy.read(1, 700))
     assert other.send(other.read(1, 400), other.read(2, 200)) == []
-    assert [task.tag for task in other.tasks] == [1]  # over the limit, but the first one; the second waits
+    assert [task.tag for task in other.tasks] == [1]  # the first is admitted over the limit; the second waits
     (r2t,) = other.send(other.write(3, 100))
-    assert isinstance(r2t, R2TPdu)  # the first of its kind
+    assert isinstance(r2t, R2TPdu)  # the first write is also admitted
     assert room.used_bytes == 1200
     greedy.connection.end("")
     assert room.used_bytes == 500
     other._handle(other.connection.next_events())
     assert [task.tag for task in other.tasks] == [1, 2]
     greedy.connection.complete(greedy.commands[0], good(greedy.tasks[0]))
-    assert room.used_bytes == 700  # what ends late was given back already
+    assert room.used_bytes == 700  # the buffer of a late completion is not released twice
 
 
 def test_r2ts_wait_for_memory() -> None:
@@ -290,7 +290,7 @@ def test_r2ts_wait_for_memory() -> None:
     assert isinstance(response, ScsiResponsePdu | R2TPdu) and {response.itt, second.itt} == {1, 2}
 
 
-def test_aborted_command_gets_no_response_and_gives_its_place_back() -> None:
+def test_aborted_command_gets_no_response_and_reopens_the_window() -> None:
     driver = Driver(limits=Limits(queue_depth=1))
     driver.login()
     assert driver.send(driver.read(1, 8), driver.read(2, 8)) == []
@@ -301,7 +301,7 @@ def test_aborted_command_gets_no_response_and_gives_its_place_back() -> None:
     assert [task.tag for task in driver.tasks] == [1, 3]
 
 
-def test_results_after_the_end_are_of_no_consequence() -> None:
+def test_completion_after_connection_end_is_ignored() -> None:
     driver = Driver()
     driver.login()
     driver.send(driver.read(1, 8))
@@ -312,7 +312,7 @@ def test_results_after_the_end_are_of_no_consequence() -> None:
 
 @settings(max_examples=150)
 @given(st.lists(st.binary(min_size=1, max_size=120), min_size=1, max_size=6), st.booleans())
-def test_noise_never_raises(noise: list[bytes], login: bool) -> None:
+def test_random_bytes_never_raise(noise: list[bytes], login: bool) -> None:
     driver = logged_in() if login else Driver(good)
     for piece in noise:
         try:
@@ -327,7 +327,7 @@ def test_noise_never_raises(noise: list[bytes], login: bool) -> None:
     st.binary(min_size=43, max_size=43),
     st.binary(max_size=40),
 )
-def test_any_pdu_in_order_is_survived(opcode: int, noise: bytes, data: bytes) -> None:
+def test_random_pdu_with_valid_cmd_sn_does_not_drop_the_connection(opcode: int, noise: bytes, data: bytes) -> None:
     driver = logged_in()
     lengths = len(data).to_bytes(4)
     bhs = bytearray(bytes((opcode,)) + noise[:3] + lengths + noise[3:])
@@ -336,7 +336,7 @@ def test_any_pdu_in_order_is_survived(opcode: int, noise: bytes, data: bytes) ->
     assert driver.connection.phase in (Phase.FULL_FEATURE, Phase.LOGGING_OUT)
 
 
-def test_extended_cdb() -> None:
+def test_extended_cdb_is_assembled_from_ahs() -> None:
     driver = logged_in()
     driver.send(driver.command(1, cdb=b"\x7f" + bytes(15), ahs=bytes.fromhex("0011 01 00") + bytes(range(16))))
     assert driver.tasks[0].cdb == b"\x7f" + bytes(15) + bytes(range(16))

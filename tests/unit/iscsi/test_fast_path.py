@@ -1,4 +1,4 @@
-"""Runs of plain commands: the same answers and the same media as the long way, whatever comes with them and between."""
+"""The iSCSI fast path: responses and volume contents must equal those of the general path for any command mix."""
 
 import asyncio
 import random
@@ -45,16 +45,16 @@ from tests.support.fast_path_session import (
 
 
 @pytest.mark.parametrize("seed", range(12))
-async def test_the_answers_and_the_media_are_those_of_the_long_way(seed: int, tmp_path: Path) -> None:
+async def test_responses_and_volume_contents_match_the_general_path(seed: int, tmp_path: Path) -> None:
     outcomes = []
     for server_class in (DeviceServer, TheLongWay):
-        choose = random.Random(seed)
+        rng = random.Random(seed)
         async with session(tmp_path / server_class.__name__, server_class) as host:
-            answers = await answers_to_a_stream(host, choose, random.Random(f"{seed} {server_class}"))
+            answers = await answers_to_a_stream(host, rng, random.Random(f"{seed} {server_class}"))
         outcomes.append((answers, [(tmp_path / server_class.__name__ / name).read_bytes() for name in "01"]))
-    (short, media), (long, media_of_the_long_way) = outcomes
-    assert [itt for itt in long if short[itt] != long[itt]] == []
-    assert media == media_of_the_long_way
+    (fast, contents), (general, general_contents) = outcomes
+    assert [itt for itt in general if fast[itt] != general[itt]] == []
+    assert contents == general_contents
 
 
 def reserve(unit: LogicalUnit) -> None:
@@ -70,17 +70,17 @@ STATES: dict[str, Callable[[LogicalUnit], object]] = {
     "stopped": lambda unit: setattr(unit, "is_started", False),
     "no medium": lambda unit: setattr(unit, "is_loaded", False),
     "closed": lambda unit: unit.tasks.close(),
-    "taken for another unit": lambda unit: unit.stale_nexuses.update(dict.fromkeys(unit.unit_attentions.nexuses)),
+    "stale LUN mapping": lambda unit: unit.stale_nexuses.update(dict.fromkeys(unit.unit_attentions.nexuses)),
 }
 
 
 @pytest.mark.parametrize("state", STATES)
-async def test_a_unit_that_has_more_to_say_says_it(state: str, tmp_path: Path) -> None:
+async def test_responses_match_the_general_path_in_every_lu_state(state: str, tmp_path: Path) -> None:
     answers = []
     for server_class in (DeviceServer, TheLongWay):
         async with session(tmp_path / server_class.__name__, server_class) as host:
             STATES[state](host.units[0])
-            host.send(  # no read of what is being written: either content would be right
+            host.send(  # reads avoid the written blocks, where old and new data are both valid
                 host.writes(0, bytes(PAGE)),
                 host.reads(8),
                 host.reads(0, lun=1),
@@ -90,26 +90,24 @@ async def test_a_unit_that_has_more_to_say_says_it(state: str, tmp_path: Path) -
     assert answers[0] == answers[1]
 
 
-async def test_plain_commands_do_take_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    runs = counted_runs(monkeypatch)
+async def test_eligible_commands_use_the_fast_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    batches = counted_runs(monkeypatch)
     async with session(tmp_path / "v") as host:
         host.send(
             *(host.writes(number * 8, bytes(PAGE)) for number in range(8)),
             *(host.reads(0) for _ in range(8)),
         )
         await host.answers(16)
-    assert sum(runs) == 16 and max(runs) > 1
+    assert sum(batches) == 16 and max(batches) > 1
 
 
-# ---------------------------------------------------------------- a disk that hangs
+# ---------------------------------------------------------------- stalled disk I/O
 
 SERVERS = pytest.mark.parametrize("server_class", [DeviceServer, TheLongWay])
 
 
 @SERVERS
-def test_a_frozen_disk_holds_up_its_own_commands_alone(
-    server_class: type[DeviceServer], disk: Disk, tmp_path: Path
-) -> None:
+def test_stalled_disk_blocks_only_its_own_writes(server_class: type[DeviceServer], disk: Disk, tmp_path: Path) -> None:
     async def test() -> None:
         async with session(tmp_path / "v", server_class) as host:
             disk.freeze(host.units[0])
@@ -132,14 +130,14 @@ def test_a_frozen_disk_holds_up_its_own_commands_alone(
 
 
 @SERVERS
-def test_an_abort_is_confirmed_when_nothing_can_land_any_more(
+def test_lu_reset_completes_only_after_stalled_writes_finish(
     server_class: type[DeviceServer], disk: Disk, tmp_path: Path
 ) -> None:
     async def test() -> None:
         async with session(tmp_path / "v", server_class) as host:
             disk.freeze(host.units[0])
             host.send(host.writes(0, bytes(PAGE)), host.writes(8, bytes(PAGE)))
-            await wait_until(lambda: len(host.units[0].tasks) == 2, what="both are under way")
+            await wait_until(lambda: len(host.units[0].tasks) == 2, what="both writes in flight")
             reset = TaskManagementRequestPdu(
                 function=TaskFunction.LOGICAL_UNIT_RESET, lun=bytes(8), itt=99, cmd_sn=host.cmd_sn, immediate=True
             )
@@ -155,7 +153,7 @@ def test_an_abort_is_confirmed_when_nothing_can_land_any_more(
 
 
 @SERVERS
-def test_an_ordered_write_that_hangs_holds_up_nobody_else(
+def test_stalled_ordered_write_does_not_block_other_lus(
     server_class: type[DeviceServer], disk: Disk, tmp_path: Path
 ) -> None:
     async def test() -> None:
@@ -171,24 +169,24 @@ def test_an_ordered_write_that_hangs_holds_up_nobody_else(
 
 
 @SERVERS
-def test_a_write_that_ends_inside_a_block_does_not_wait_for_itself(
+def test_stalled_write_of_a_partial_block_does_not_deadlock(
     server_class: type[DeviceServer], disk: Disk, tmp_path: Path
 ) -> None:
     async def test() -> None:
         async with session(tmp_path / "v", server_class) as host:
             disk.freeze(host.units[0])
             host.send(host.command(transfer(0x2A, 0, 16), bytes(PAGE + 100)))
-            await wait_until(lambda: len(host.units[0].tasks) == 1, what="it is held up")
+            await wait_until(lambda: len(host.units[0].tasks) == 1, what="the write stalls")
             disk.thaw()
             assert len(await host.answers(1)) == 1
 
     in_the_arrays_loop(test)
 
 
-def test_reads_before_a_write_that_hangs_are_answered_though_the_socket_is_full(
+def test_reads_before_a_stalled_write_complete_despite_a_full_socket(
     disk: Disk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """And the write is known: a reset would wait for it."""
+    """The write must also be in the task set, so that a reset would wait for it."""
     made = PortalConnection.connection_made
 
     def with_a_small_buffer(serving: PortalConnection, transport: asyncio.BaseTransport) -> None:
@@ -202,7 +200,7 @@ def test_reads_before_a_write_that_hangs_are_answered_though_the_socket_is_full(
             disk.freeze(host.units[0])
             reads = [host.reads(0, 112, lun=1) for _ in range(17)]
             host.send(*reads, host.writes(0, bytes(PAGE)))
-            await wait_until(lambda: len(host.units[0].tasks) == 1, what="it is held up")
+            await wait_until(lambda: len(host.units[0].tasks) == 1, what="the write stalls")
             assert len(told(await host.answers(17))) == 17
             disk.thaw()
             assert isinstance(await host.receive(), ScsiResponsePdu)
@@ -210,7 +208,7 @@ def test_reads_before_a_write_that_hangs_are_answered_though_the_socket_is_full(
     in_the_arrays_loop(test)
 
 
-def test_what_lands_after_a_flush_is_not_taken_for_flushed(disk: Disk, tmp_path: Path) -> None:
+def test_write_that_completes_after_a_flush_counts_as_unflushed(disk: Disk, tmp_path: Path) -> None:
     async def test() -> None:
         async with session(tmp_path / "v") as host:
             volume = host.units[0].volume
@@ -218,7 +216,7 @@ def test_what_lands_after_a_flush_is_not_taken_for_flushed(disk: Disk, tmp_path:
             await volume.flush()
             disk.freeze(host.units[0])
             host.send(host.writes(0, bytes(PAGE)))
-            await wait_until(lambda: len(host.units[0].tasks) == 1, what="it is held up")
+            await wait_until(lambda: len(host.units[0].tasks) == 1, what="the write stalls")
             await volume.flush()
             disk.thaw()
             await host.receive()
@@ -229,19 +227,19 @@ def test_what_lands_after_a_flush_is_not_taken_for_flushed(disk: Disk, tmp_path:
     in_the_arrays_loop(test)
 
 
-async def test_status_numbers_stay_in_order_beside_commands_that_take_threads(tmp_path: Path) -> None:
-    choose = random.Random(2)
+async def test_stat_sn_stays_in_order_when_some_commands_run_in_threads(tmp_path: Path) -> None:
+    rng = random.Random(2)
     async with session(tmp_path / "v") as host:
         for _ in range(60):
-            host.send(*(host.writes(1000 + choose.randrange(500), bytes(BLOCK)) for _ in range(3)))
+            host.send(*(host.writes(1000 + rng.randrange(500), bytes(BLOCK)) for _ in range(3)))
             for _ in range(4):
-                for _ in range(choose.randrange(4)):
+                for _ in range(rng.randrange(4)):
                     await asyncio.sleep(0)
                 host.send(host.reads(0))
             told(await host.answers(7))
 
 
-async def test_a_number_that_is_used_twice_ends_the_run(tmp_path: Path) -> None:
+async def test_duplicate_task_tag_in_a_batch_gets_a_response_or_reject(tmp_path: Path) -> None:
     async with session(tmp_path / "v") as host:
         first = host.writes(0, bytes(PAGE))
         host.send(first, replace(host.writes(8, bytes(PAGE)), itt=first.itt))
@@ -249,10 +247,10 @@ async def test_a_number_that_is_used_twice_ends_the_run(tmp_path: Path) -> None:
         assert (await host.receive()).opcode in (Opcode.REJECT, Opcode.SCSI_RESPONSE)
 
 
-def test_a_host_that_is_alone_is_served_beside_the_loop_and_others_all_the_same(
+def test_busy_polling_for_a_sole_sender_does_not_starve_other_sessions(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It runs in another thread, since it has to answer while the array's waits for it."""
+    """The busy initiator runs in another thread because it must send while the array's thread is polling."""
     waits: list[PortalConnection] = []
     wait = PortalConnection._busy_poll
 
@@ -261,23 +259,23 @@ def test_a_host_that_is_alone_is_served_beside_the_loop_and_others_all_the_same(
         wait(serving, connection)
 
     monkeypatch.setattr(PortalConnection, "_busy_poll", counted)
-    monkeypatch.setattr(serving_module, "BUSY_POLL_SECONDS", 0.01)  # two threads have one interpreter
+    monkeypatch.setattr(serving_module, "BUSY_POLL_SECONDS", 0.01)  # both threads share the GIL
     monkeypatch.setattr(portal_module, "_SOLE_SENDER_RECEIVES", 1)
 
     async def one_at_a_time(host: Host) -> None:
         for number in range(300):
             host.send(host.writes(number * 8 % 1024, bytes((number % 256,)) * PAGE), host.reads(number * 8 % 1024))
-            # In either order: where the machine has much else to do the write is taken for one that its disk holds up.
+            # Either order is valid: on a loaded machine the write may be treated as stalled.
             assert {*map(type, await host.answers(2))} == {ScsiResponsePdu, DataInPdu}
             if number % 2:
                 host.send(host.reads(number * 8 % 1024))
                 read = await host.receive()
                 assert isinstance(read, DataInPdu) and read.data[0] == number % 256
-            else:  # DPO: it goes the long way, and is received in pieces
+            else:  # DPO forces the general path; the PDU arrives in two pieces
                 write = host.encoded(host.writes(1024, bytes(64 << 10), options=0x10))
                 for piece in (write[:30_000], write[30_000:]):
                     host.writer.write(piece)
-                    for _ in range(50):  # long enough for the array to have looked for more in vain
+                    for _ in range(50):  # long enough for the array's busy poll to fail
                         await asyncio.sleep(0)
                 answer = await host.receive()
                 assert isinstance(answer, ScsiResponsePdu) and not answer.status
@@ -305,7 +303,7 @@ def test_a_host_that_is_alone_is_served_beside_the_loop_and_others_all_the_same(
 
 
 class HalfCachedVolume(FileVolume):
-    """Every third page has to be fetched from the disk."""
+    """File volume on which every third page misses the page cache."""
 
     def readv_now(self, offset_bytes: int, places: list[memoryview]) -> bool:
         return offset_bytes // PAGE % 3 > 0 and super().readv_now(offset_bytes, places)
@@ -316,20 +314,20 @@ class HalfCachedVolume(FileVolume):
 
 @pytest.mark.parametrize("digests", [(False, False), (True, True)])
 @pytest.mark.parametrize("seed", range(4))
-async def test_a_run_goes_on_behind_reads_that_wait_for_the_disk(
+async def test_responses_match_the_general_path_with_cache_misses(
     seed: int, digests: tuple[bool, bool], tmp_path: Path
 ) -> None:
     outcomes = []
     for server_class in (DeviceServer, TheLongWay):
-        choose = random.Random(seed)
+        rng = random.Random(seed)
         async with session(tmp_path / server_class.__name__, server_class, HalfCachedVolume, digests) as host:
-            outcomes.append(await answers_to_a_stream(host, choose, random.Random(f"{seed} {server_class}")))
+            outcomes.append(await answers_to_a_stream(host, rng, random.Random(f"{seed} {server_class}")))
     assert [itt for itt in outcomes[1] if outcomes[0][itt] != outcomes[1][itt]] == []
 
 
-async def test_most_go_in_runs_though_some_wait_for_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    runs = counted_runs(monkeypatch)
+async def test_batch_continues_after_a_cache_miss(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    batches = counted_runs(monkeypatch)
     async with session(tmp_path / "v", volume_class=HalfCachedVolume) as host:
-        host.send(*(host.reads(page * 16) for page in range(12)))  # every other page: each is an operation
+        host.send(*(host.reads(page * 16) for page in range(12)))  # every other page, so that no reads are merged
         assert len(told(await host.answers(12))) == 12
-    assert sum(runs) == 8
+    assert sum(batches) == 8

@@ -1,4 +1,4 @@
-"""Plain commands go in runs in a session with digests, too."""
+"""The iSCSI fast path in sessions with header or data digests."""
 
 import random
 from dataclasses import replace
@@ -29,33 +29,33 @@ BOTH = True, True
 @pytest.mark.parametrize("digests", [(True, False), (False, True), BOTH], ids=["header", "data", "both"])
 @pytest.mark.parametrize("volume_class", [FileVolume, MirroredVolume])
 @pytest.mark.parametrize("seed", range(4))
-async def test_the_answers_and_the_media_are_those_of_the_long_way(
+async def test_responses_and_volume_contents_match_the_general_path(
     seed: int, volume_class: type[FileVolume], digests: tuple[bool, bool], tmp_path: Path
 ) -> None:
     outcomes = []
     for server_class in (DeviceServer, TheLongWay):
-        choose = random.Random(seed)
+        rng = random.Random(seed)
         async with session(tmp_path / server_class.__name__, server_class, volume_class, digests) as host:
-            answers = await answers_to_a_stream(host, choose, random.Random(f"{seed} {server_class}"))
+            answers = await answers_to_a_stream(host, rng, random.Random(f"{seed} {server_class}"))
         outcomes.append((answers, [(tmp_path / server_class.__name__ / name).read_bytes() for name in "01"]))
-    (short, media), (long, media_of_the_long_way) = outcomes
-    assert [itt for itt in long if short[itt] != long[itt]] == []
-    assert media == media_of_the_long_way
+    (fast, contents), (general, general_contents) = outcomes
+    assert [itt for itt in general if fast[itt] != general[itt]] == []
+    assert contents == general_contents
 
 
-async def test_plain_commands_do_take_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    runs = counted_runs(monkeypatch, DigestFastPath)
+async def test_eligible_commands_use_the_fast_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    batches = counted_runs(monkeypatch, DigestFastPath)
     async with session(tmp_path / "v", digests=BOTH) as host:
         host.send(*(host.writes(number * 8, bytes(PAGE)) for number in range(6)), *(host.reads(0) for _ in range(6)))
         await host.answers(12)
-    assert sum(runs) == 12 and max(runs) > 1
+    assert sum(batches) == 12 and max(batches) > 1
 
 
-async def test_a_damaged_write_is_refused_and_not_made(tmp_path: Path) -> None:
+async def test_write_with_data_digest_error_is_rejected(tmp_path: Path) -> None:
     async with session(tmp_path / "v", digests=BOTH) as host:
         writes = [host.writes(number * 8, bytes((number + 1,)) * PAGE) for number in range(3)]
         damaged = bytearray(host.encoded(*writes))
-        damaged[PAGE + 56 + 1000] ^= 1  # in the data of the second
+        damaged[PAGE + 56 + 1000] ^= 1  # in the data of the second write
         host.writer.write(damaged)
         first, reject = await host.answers(2)
         assert isinstance(first, ScsiResponsePdu) and isinstance(reject, RejectPdu)
@@ -65,8 +65,8 @@ async def test_a_damaged_write_is_refused_and_not_made(tmp_path: Path) -> None:
         assert [read.data[number * PAGE] for number in range(3)] == [1, 2, 3]
 
 
-async def test_a_damaged_length_ends_the_session(tmp_path: Path) -> None:
-    """Nobody waits for the data that it announces."""
+async def test_corrupt_data_segment_length_ends_the_session(tmp_path: Path) -> None:
+    """The target must check the header digest before it waits for the announced data."""
     async with session(tmp_path / "v", digests=BOTH) as host:
         damaged = bytearray(host.encoded(host.reads(0)))
         damaged[6] ^= 0x10
@@ -75,13 +75,13 @@ async def test_a_damaged_length_ends_the_session(tmp_path: Path) -> None:
         assert await host.closed()
 
 
-def test_a_frozen_disk_holds_up_its_own_commands_alone(disk: Disk, tmp_path: Path) -> None:
+def test_stalled_disk_blocks_only_its_own_writes(disk: Disk, tmp_path: Path) -> None:
     async def test() -> None:
         async with session(tmp_path / "v", digests=BOTH) as host:
             disk.freeze(host.units[0])
             host.send(*(host.writes(number * 8, bytes((number,)) * PAGE, lun=number % 2) for number in range(8)))
             assert len(told(await host.answers(4))) == 4
-            await wait_until(lambda: len(host.units[0].tasks) == 4, what="the others are held up")
+            await wait_until(lambda: len(host.units[0].tasks) == 4, what="the writes to LUN 0 stall")
             disk.thaw()
             assert len(told(await host.answers(4))) == 4
 

@@ -1,4 +1,4 @@
-"""The login phase, seen from the initiator: stages, C bit, refusals with their status, limits."""
+"""The iSCSI login phase as an initiator sees it: stages, the C bit, rejection statuses and limits."""
 
 from typing import Any
 
@@ -19,7 +19,7 @@ def exchange(driver: Driver, request: LoginRequestPdu) -> LoginResponsePdu:
     return response
 
 
-def test_operational_stage_alone() -> None:
+def test_login_may_skip_the_security_stage() -> None:
     driver = Driver()
     answers = driver.login(MaxRecvDataSegmentLength="4096", InitialR2T="No", MaxBurstLength="8192")
     assert answers == {
@@ -30,13 +30,13 @@ def test_operational_stage_alone() -> None:
     }
     parameters = driver.connection.parameters
     assert parameters.initiator_max_recv_data_segment_length == 4096
-    assert parameters.first_burst_length == 8192  # its default is more than the MaxBurstLength that was agreed
+    assert parameters.first_burst_length == 8192  # the default exceeds the negotiated MaxBurstLength
     completed = driver.events[0]
     assert isinstance(completed, LoginCompleted) and completed.nexus is not None
     assert (completed.nexus.initiator_name, completed.nexus.isid) == (INITIATOR, ISID)
 
 
-def test_both_stages_and_a_stage_that_is_not_left_at_once() -> None:
+def test_login_through_both_stages_with_delayed_transit() -> None:
     driver = Driver()
     first = driver.login_request({**NAMES, "AuthMethod": "CHAP,None"}, csg=SECURITY, nsg=0, transit=False)
     response = exchange(driver, first)
@@ -59,7 +59,7 @@ def test_security_straight_to_full_feature_keeps_the_default_segment_length() ->
     assert driver.connection.parameters.max_recv_data_segment_length == 8192
 
 
-def test_text_continued_over_several_requests() -> None:
+def test_login_text_may_span_several_requests() -> None:
     driver = Driver()
     text = format_text({**NAMES, "MaxBurstLength": "1024"})
     for piece in (text[:5], text[5:60]):
@@ -83,7 +83,7 @@ def test_discovery_session_has_no_nexus() -> None:
     assert "TargetPortalGroupTag" not in answers
 
 
-def test_unknown_and_obsolete_keys() -> None:
+def test_unknown_key_is_not_understood_and_obsolete_key_is_rejected() -> None:
     answers = Driver().login(**{"X-com.example": "1", "OFMarkInt": "2048~8192", "TaskReporting": "FastAbort,RFC3720"})
     assert answers["X-com.example"] == "NotUnderstood"
     assert answers["OFMarkInt"] == "Reject"
@@ -113,7 +113,9 @@ def test_unknown_and_obsolete_keys() -> None:
         (LoginStatus.INITIATOR_ERROR, {**NAMES, **{f"X-{index}": "" for index in range(64)}}, {}),
     ],
 )
-def test_refusals(status: LoginStatus, pairs: dict[str, str], fields: dict[str, Any]) -> None:
+def test_invalid_login_is_rejected_with_matching_status(
+    status: LoginStatus, pairs: dict[str, str], fields: dict[str, Any]
+) -> None:
     driver = Driver()
     response = exchange(driver, driver.login_request(pairs, **fields))
     assert (response.status, response.transit, response.data) == (status, False, b"")
@@ -121,7 +123,7 @@ def test_refusals(status: LoginStatus, pairs: dict[str, str], fields: dict[str, 
     assert driver.end_reason is not None and f"{status:04X}h" in driver.end_reason
 
 
-def test_a_key_may_not_come_twice_nor_the_isid_change() -> None:
+def test_repeated_key_or_changed_isid_or_cid_is_an_initiator_error() -> None:
     for change in ({"data": format_text({"MaxBurstLength": "512"})}, {"isid": bytes(6)}, {"cid": 8}):
         driver = Driver()
         first = format_text({**NAMES, "MaxBurstLength": "512"})
@@ -129,7 +131,7 @@ def test_a_key_may_not_come_twice_nor_the_isid_change() -> None:
         assert exchange(driver, driver.login_request(**change)).status == LoginStatus.INITIATOR_ERROR
 
 
-def test_something_else_than_login() -> None:
+def test_non_login_pdu_during_login_is_rejected() -> None:
     driver = Driver()
     (response,) = driver.send(NopOutPdu(itt=1))
     assert isinstance(response, LoginResponsePdu) and response.status == LoginStatus.INVALID_DURING_LOGIN
@@ -154,7 +156,7 @@ def test_login_has_a_deadline() -> None:
     assert driver.connection.next_events() == [ConnectionEnded("login not finished within 15 s")]
 
 
-def test_portal_refuses() -> None:
+def test_login_rejected_by_the_portal_cannot_be_accepted_later() -> None:
     driver = Driver()
     driver.send(driver.login_request(tsih=77))
     driver.connection.reject_login(LoginStatus.SESSION_DOES_NOT_EXIST, "no such session")

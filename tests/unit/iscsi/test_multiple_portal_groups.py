@@ -1,4 +1,4 @@
-"""Several portal groups on loopback sockets: sessions in each, redirections, and the end of the portal."""
+"""A target with several portal groups on loopback sockets: sessions, redirection and shutdown."""
 
 import asyncio
 import logging
@@ -29,14 +29,14 @@ ELSEWHERE = "192.0.2.7:3260"
 
 
 class Nexuses:
-    """A SCSI side that knows who is there."""
+    """Fake SCSI layer that records established I_T nexuses and received tasks."""
 
     def __init__(self) -> None:
         self.here: set[ITNexus] = set()
         self.tasks: list[ScsiTask] = []
 
     def fast_path_unit(self, nexus: ITNexus, lun: int) -> None:
-        """No command is plain."""
+        """Disable the fast path."""
 
     def register_stalled(self, tasks: Sequence[ScsiTask]) -> Callable[[], None]:
         raise AssertionError("there is no disk that could hang")
@@ -100,7 +100,7 @@ def nexus(tag: int) -> ITNexus:
 
 
 async def test_one_initiator_port_has_a_session_in_each_group(connect: Connect, scsi: Nexuses) -> None:
-    """RFC 7143 §4.4.3: they are different nexuses, and neither reinstates the other."""
+    """RFC 7143 §4.4.3: the sessions are different I_T nexuses, so neither reinstates the other."""
     one, two = await connect(1), await connect(2)
     assert parse_text((await one.login()).data)["TargetPortalGroupTag"] == "1"
     assert parse_text((await two.login()).data)["TargetPortalGroupTag"] == "2"
@@ -119,16 +119,14 @@ async def test_a_second_login_to_the_same_group_reinstates(connect: Connect, scs
     assert scsi.here == {nexus(1), nexus(2)}
 
 
-async def test_a_tsih_belongs_to_its_group(connect: Connect) -> None:
+async def test_tsih_is_valid_only_in_its_portal_group(connect: Connect) -> None:
     tsih = (await (await connect(1)).login()).tsih
     assert (await (await connect(2)).login(tsih=tsih)).status == LoginStatus.SESSION_DOES_NOT_EXIST
     assert (await (await connect(1)).login(tsih=tsih)).status == LoginStatus.TOO_MANY_CONNECTIONS
 
 
 @pytest.mark.parametrize("tag", [1, 2])
-async def test_discovery_lists_both_groups_first_the_one_that_was_asked(
-    connect: Connect, portal: IscsiPortal, tag: int
-) -> None:
+async def test_discovery_lists_the_contacted_group_first(connect: Connect, portal: IscsiPortal, tag: int) -> None:
     client = await (await connect(tag)).logged_in(
         data=format_text({"InitiatorName": INITIATOR, "SessionType": "Discovery"})
     )
@@ -143,7 +141,7 @@ async def test_discovery_lists_both_groups_first_the_one_that_was_asked(
     ]
 
 
-async def test_a_redirection_asks_the_sessions_of_its_group_to_log_out(
+async def test_redirection_requests_logout_only_in_its_group(
     connect: Connect, portal: IscsiPortal, scsi: Nexuses, caplog: pytest.LogCaptureFixture
 ) -> None:
     one, two = await (await connect(1)).logged_in(), await (await connect(2)).logged_in()
@@ -154,7 +152,7 @@ async def test_a_redirection_asks_the_sessions_of_its_group_to_log_out(
     two.send(LogoutRequestPdu(itt=3, cmd_sn=1, cid=CID))
     assert isinstance(await two.receive(), LogoutResponsePdu)
     assert scsi.here == {nexus(1)}
-    await one.read()  # and has heard nothing
+    await one.read()  # group 1 received no async message
     response = await (await connect(2)).login()
     assert response.status == LoginStatus.TARGET_MOVED_TEMPORARILY
     assert parse_text(response.data) == {"TargetAddress": ELSEWHERE}
@@ -162,7 +160,7 @@ async def test_a_redirection_asks_the_sessions_of_its_group_to_log_out(
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
 
-async def test_who_does_not_log_out_is_dropped(connect: Connect, portal: IscsiPortal) -> None:
+async def test_session_that_ignores_logout_request_is_dropped(connect: Connect, portal: IscsiPortal) -> None:
     two = await (await connect(2)).logged_in()
     portal.redirect(2, ELSEWHERE)
     assert (await two.message()).async_event == AsyncEvent.LOGOUT_REQUESTED
@@ -171,7 +169,7 @@ async def test_who_does_not_log_out_is_dropped(connect: Connect, portal: IscsiPo
     assert await two.closed()
 
 
-async def test_the_same_redirection_again_asks_nobody(
+async def test_repeated_redirection_has_no_effect(
     connect: Connect, portal: IscsiPortal, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "pairvol.iscsi")
@@ -184,7 +182,7 @@ async def test_the_same_redirection_again_asks_nobody(
     await two.read()
 
 
-async def test_a_login_that_is_under_way_when_its_group_moves_ends(connect: Connect, portal: IscsiPortal) -> None:
+async def test_redirection_ends_a_login_in_progress(connect: Connect, portal: IscsiPortal) -> None:
     two = await connect(2)
     await two.login(transit=False, nsg=0)
     portal.redirect(2, ELSEWHERE)
@@ -196,7 +194,7 @@ async def test_a_graceful_stop_waits_for_logouts(connect: Connect, portal: Iscsi
     stop = asyncio.create_task(portal.stop(gracefully=True))
     message = await client.message()
     assert (message.async_event, message.parameter3) == (AsyncEvent.LOGOUT_REQUESTED, 1)
-    await client.read()  # served until it has gone
+    await client.read()  # commands are served until the logout
     assert not stop.done()
     client.send(LogoutRequestPdu(itt=3, cmd_sn=2, cid=CID))
     assert isinstance(await client.receive(), LogoutResponsePdu)
@@ -205,18 +203,18 @@ async def test_a_graceful_stop_waits_for_logouts(connect: Connect, portal: Iscsi
     assert scsi.here == set()
 
 
-async def test_a_graceful_stop_does_not_wait_for_ever(connect: Connect, portal: IscsiPortal) -> None:
+async def test_graceful_stop_drops_sessions_after_the_logout_timeout(connect: Connect, portal: IscsiPortal) -> None:
     client = await (await connect(1)).logged_in()
     started = time.monotonic()
     await portal.stop(gracefully=True)
     assert 0.9 < time.monotonic() - started < 1.7
     assert (await client.message()).async_event == AsyncEvent.LOGOUT_REQUESTED
     dropped = (AsyncEvent.CONNECTION_DROPPED, AsyncEvent.ALL_CONNECTIONS_DROPPED)
-    assert (await client.message()).async_event in dropped  # its own second and the portal's end together
+    assert (await client.message()).async_event in dropped  # the session's and the portal's timeouts coincide
     assert await client.closed()
 
 
-async def test_a_stop_at_once_says_so(connect: Connect, portal: IscsiPortal) -> None:
+async def test_immediate_stop_sends_all_connections_dropped(connect: Connect, portal: IscsiPortal) -> None:
     client = await (await connect(1)).logged_in()
     async with asyncio.timeout(0.9):
         await portal.stop()

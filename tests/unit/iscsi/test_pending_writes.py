@@ -1,4 +1,4 @@
-"""Writes of a volume that has a copy elsewhere: begun in runs, answered in runs, and each by itself for who asks."""
+"""Fast-path writes to a replicated volume: submitted and completed in batches, but still individual SCSI tasks."""
 
 import random
 from dataclasses import replace
@@ -39,22 +39,22 @@ def mirrored(host: Host, lun: int = 0, *, silent: bool = False) -> MirroredVolum
 
 
 @pytest.mark.parametrize("seed", range(12))
-async def test_the_answers_and_the_media_are_those_of_the_long_way(seed: int, tmp_path: Path) -> None:
+async def test_responses_and_volume_contents_match_the_general_path(seed: int, tmp_path: Path) -> None:
     outcomes, longest = [], []
     for server_class in (DeviceServer, TheLongWay):
-        choose = random.Random(seed)
+        rng = random.Random(seed)
         async with session(tmp_path / server_class.__name__, server_class, MirroredVolume) as host:
-            answers = await answers_to_a_stream(host, choose, random.Random(f"{seed} {server_class}"))
+            answers = await answers_to_a_stream(host, rng, random.Random(f"{seed} {server_class}"))
             assert not len(host.units[0].tasks) and not len(host.units[1].tasks)
             longest.append(max(mirrored(host).commands))
         outcomes.append((answers, [(tmp_path / server_class.__name__ / name).read_bytes() for name in "01"]))
-    (short, media), (long, media_of_the_long_way) = outcomes
-    assert [itt for itt in long if short[itt] != long[itt]] == []
-    assert media == media_of_the_long_way
+    (fast, contents), (general, general_contents) = outcomes
+    assert [itt for itt in general if fast[itt] != general[itt]] == []
+    assert contents == general_contents
     assert longest[1] == 1
 
 
-async def test_neighbours_are_mirrored_together_and_answered_when_the_copy_has_them(tmp_path: Path) -> None:
+async def test_adjacent_writes_are_batched_and_complete_when_the_peer_acknowledges(tmp_path: Path) -> None:
     async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
         volume = mirrored(host, silent=True)
         writes = [host.writes(number * 8, bytes((number,)) * PAGE) for number in range(8)]
@@ -74,7 +74,7 @@ def management(host: Host, function: TaskFunction, itt: int = 0xFFFFFFFF) -> Tas
 
 
 @pytest.mark.parametrize("function", [TaskFunction.ABORT_TASK, TaskFunction.LOGICAL_UNIT_RESET])
-async def test_who_is_aborted_is_not_answered_and_the_others_are(function: TaskFunction, tmp_path: Path) -> None:
+async def test_only_aborted_writes_get_no_response(function: TaskFunction, tmp_path: Path) -> None:
     async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
         volume = mirrored(host, silent=True)
         writes = [host.writes(number * 8, bytes(PAGE)) for number in range(3)]
@@ -88,7 +88,7 @@ async def test_who_is_aborted_is_not_answered_and_the_others_are(function: TaskF
         assert [pdu.itt for pdu in after if isinstance(pdu, ScsiResponsePdu)] == answered
 
 
-async def test_an_ordered_command_waits_for_them(tmp_path: Path) -> None:
+async def test_ordered_command_waits_for_pending_writes(tmp_path: Path) -> None:
     async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
         volume = mirrored(host, silent=True)
         host.send(host.writes(0, bytes(PAGE)), replace(host.reads(0), attribute=TaskAttribute.ORDERED))
@@ -99,7 +99,7 @@ async def test_an_ordered_command_waits_for_them(tmp_path: Path) -> None:
         assert [type(pdu) for pdu in await host.answers(2)] == [ScsiResponsePdu, DataInPdu]
 
 
-async def test_each_hears_what_went_wrong(tmp_path: Path) -> None:
+async def test_replication_failure_fails_every_write_of_the_batch(tmp_path: Path) -> None:
     async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
         volume = mirrored(host, silent=True)
         writes = [host.writes(0, bytes(PAGE)), host.writes(8, bytes(2 * PAGE)), host.writes(0, bytes(PAGE), lun=1)]
@@ -111,7 +111,7 @@ async def test_each_hears_what_went_wrong(tmp_path: Path) -> None:
             assert (pdu.itt, pdu.status, pdu.data[4] & 0x0F) == (write.itt, ScsiStatus.CHECK_CONDITION, 7)
 
 
-async def test_a_bad_page_fails_its_own_command_alone(tmp_path: Path) -> None:
+async def test_medium_error_fails_only_the_affected_write(tmp_path: Path) -> None:
     async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
         mirrored(host).bad = 2 * PAGE
         writes = [host.writes(number * 8, bytes((number + 1,)) * PAGE) for number in range(4)]
@@ -124,12 +124,12 @@ async def test_a_bad_page_fails_its_own_command_alone(tmp_path: Path) -> None:
         assert not len(host.units[0].tasks)
 
 
-async def test_what_is_written_again_comes_before_an_ordered_write(tmp_path: Path) -> None:
+async def test_retried_writes_precede_a_later_ordered_write(tmp_path: Path) -> None:
     async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
         volume = mirrored(host, silent=True)
         volume.bad = 2 * PAGE
         host.send(*(host.writes(number * 8, b"old!" * 1024) for number in range(4)))
-        await wait_until(lambda: len(host.units[0].tasks) == 4, what="they are under way")
+        await wait_until(lambda: len(host.units[0].tasks) == 4, what="all writes in flight")
         host.send(replace(host.writes(0, b"new!" * 1024), attribute=TaskAttribute.ORDERED))
         await wait_until(lambda: host.units[0].tasks.ordered, what="the ordered one waits")
         volume.answer()
@@ -139,19 +139,19 @@ async def test_what_is_written_again_comes_before_an_ordered_write(tmp_path: Pat
         assert isinstance(read, DataInPdu) and bytes(read.data[:4]) == b"new!"
 
 
-async def test_what_is_written_again_has_its_place_in_a_full_task_set(tmp_path: Path) -> None:
+async def test_retried_writes_are_admitted_to_a_closed_task_set(tmp_path: Path) -> None:
     async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
         volume, unit = mirrored(host, silent=True), host.units[0]
         volume.bad = PAGE
         host.send(*(host.writes(number * 8, bytes(PAGE)) for number in range(3)))
-        await wait_until(lambda: len(unit.tasks) == 3, what="they are under way")
+        await wait_until(lambda: len(unit.tasks) == 3, what="all writes in flight")
         unit.tasks.close()  # as a reload does
         volume.answer()
         assert [pdu.status for pdu in await host.answers(3) if isinstance(pdu, ScsiResponsePdu)].count(2) == 1
         assert not len(unit.tasks)
 
 
-async def test_a_tag_that_is_in_use_is_refused(tmp_path: Path) -> None:
+async def test_tag_of_a_pending_write_cannot_be_reused(tmp_path: Path) -> None:
     async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
         volume = mirrored(host, silent=True)
         write = host.writes(0, bytes(PAGE))
@@ -163,11 +163,11 @@ async def test_a_tag_that_is_in_use_is_refused(tmp_path: Path) -> None:
         assert (await host.receive()).itt == write.itt
 
 
-async def test_the_window_is_full_of_them(tmp_path: Path) -> None:
+async def test_pending_writes_count_against_the_command_window(tmp_path: Path) -> None:
     async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
         volume = mirrored(host, silent=True)
         host.send(*(host.writes(number % 1024, bytes(BLOCK * 8)) for number in range(0, 8 * 130, 8)))
-        await wait_until(lambda: len(host.units[0].tasks) == 128, what="as many as the window has")
+        await wait_until(lambda: len(host.units[0].tasks) == 128, what="a full command window")
         volume.answer()
         answers = await host.answers(128)
         assert answers[-1].max_cmd_sn - answers[-1].exp_cmd_sn == 127  # type: ignore[union-attr]
@@ -175,7 +175,7 @@ async def test_the_window_is_full_of_them(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("hangs_up", [True, False])
-async def test_the_end_of_the_session_waits_for_them(hangs_up: bool, tmp_path: Path) -> None:
+async def test_pending_write_stays_in_task_set_after_session_ends(hangs_up: bool, tmp_path: Path) -> None:
     async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
         volume, unit = mirrored(host, silent=True), host.units[0]
         host.send(host.writes(0, bytes(PAGE)), host.reads(0, lun=1))
@@ -183,7 +183,7 @@ async def test_the_end_of_the_session_waits_for_them(hangs_up: bool, tmp_path: P
         if hangs_up:
             host.writer.close()
         else:
-            unit.tasks.all()  # somebody has looked at them before
+            unit.tasks.all()  # the batch was already split into tasks
             host.writer.close()
         await wait_until(lambda: all(task.is_aborted for task in unit.tasks.all()), what="the write is aborted")
         assert len(unit.tasks) == 1
@@ -191,7 +191,7 @@ async def test_the_end_of_the_session_waits_for_them(hangs_up: bool, tmp_path: P
         assert not len(unit.tasks)
 
 
-def test_a_disk_that_hangs_under_one_holds_up_no_other(disk: Disk, tmp_path: Path) -> None:
+def test_stalled_disk_does_not_block_other_lus(disk: Disk, tmp_path: Path) -> None:
     async def test() -> None:
         async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
             disk.freeze(host.units[0])

@@ -1,4 +1,4 @@
-"""The portal on a loopback socket, with a SCSI side that only records."""
+"""The iSCSI portal on a loopback socket, with a fake SCSI layer that records calls."""
 
 import asyncio
 import logging
@@ -35,7 +35,7 @@ from target.scsi.unit.task import ScsiTask, TaskOutcome
 from tests.support.iscsi_driver import INITIATOR, IQN, NAMES, TARGET, good
 from tests.support.portal_client import PortalClient, read_command
 
-WAIT, FAIL = b"\xc0", b"\xc1"  # CDBs of the fake SCSI side
+WAIT, FAIL = b"\xc0", b"\xc1"  # operation codes of the fake SCSI layer
 SESSIONS_MAX = 8
 
 
@@ -45,7 +45,7 @@ class FakeScsiPort:
         self.waiting: dict[int, tuple[ScsiTask, asyncio.Future[None]]] = {}
 
     def fast_path_unit(self, nexus: ITNexus, lun: int) -> None:
-        """No command is plain."""
+        """Disable the fast path."""
 
     def register_stalled(self, tasks: Sequence[ScsiTask]) -> Callable[[], None]:
         raise AssertionError("there is no disk that could hang")
@@ -118,7 +118,7 @@ async def connect(portal: IscsiPortal) -> AsyncIterator[Connect]:
         client.writer.close()
 
 
-async def test_commands_that_do_not_wait_pass_those_that_do(connect: Connect, scsi: FakeScsiPort) -> None:
+async def test_fast_command_overtakes_a_waiting_command(connect: Connect, scsi: FakeScsiPort) -> None:
     client = await connect()
     assert (await client.login()).status == LoginStatus.SUCCESS
     client.send(read_command(1, 1, WAIT), read_command(2, 2))
@@ -151,7 +151,7 @@ async def test_reinstatement_ends_the_older_session_first(connect: Connect, scsi
     assert isinstance(await other.receive(), DataInPdu)
 
 
-async def test_login_that_names_a_session(connect: Connect) -> None:
+async def test_login_with_nonzero_tsih_is_rejected(connect: Connect) -> None:
     one, two, three = await connect(), await connect(), await connect()
     tsih = (await one.login()).tsih
     assert (await two.login(tsih=tsih)).status == LoginStatus.TOO_MANY_CONNECTIONS
@@ -162,10 +162,10 @@ async def test_login_that_names_a_session(connect: Connect) -> None:
 async def test_lost_connection_is_a_lost_nexus(connect: Connect, scsi: FakeScsiPort, portal: IscsiPortal) -> None:
     client = await connect()
     await client.login()
-    (serving,) = portal._connections
+    (connection,) = portal._connections
     client.writer.close()
     async with asyncio.timeout(5):
-        await serving.closed.wait()
+        await connection.closed.wait()
     assert scsi.log == ["established 1", "lost 1"] and len(portal.sessions) == 0
 
 
@@ -173,7 +173,7 @@ async def test_task_management_response_comes_after_the_aborted_command(connect:
     client = await connect()
     await client.login()
     client.send(read_command(1, 1, WAIT), read_command(4, 2))
-    assert isinstance(await client.receive(), DataInPdu)  # the second passes the first, which runs
+    assert isinstance(await client.receive(), DataInPdu)  # the second command overtakes the first, which is in flight
     client.send(TaskManagementRequestPdu(function=5, itt=2, cmd_sn=3))
     response = await client.receive()  # and no SCSI Response before it
     assert isinstance(response, TaskManagementResponsePdu) and response.response == 0
@@ -187,7 +187,7 @@ async def test_task_management_response_comes_after_the_aborted_command(connect:
 async def test_nothing_is_received_after_a_cold_reset(
     connect: Connect, scsi: FakeScsiPort, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A command that an initiator sends as soon as it has the response is for its next session."""
+    """A command sent right after the TARGET COLD RESET response belongs to the initiator's next session."""
     client = await connect()
     await client.login()
     at_once = b"".join(bytes(part) for part in encode_pdu(NopOutPdu(immediate=True, itt=2, cmd_sn=2)))
@@ -243,7 +243,7 @@ async def test_a_bug_ends_one_session_without_a_traceback(connect: Connect, capl
     assert "internal error" in record.getMessage() and record.exc_info is None
 
 
-async def test_garbage_is_one_log_line(connect: Connect, caplog: pytest.LogCaptureFixture) -> None:
+async def test_non_iscsi_input_logs_one_warning(connect: Connect, caplog: pytest.LogCaptureFixture) -> None:
     client = await connect()
     client.writer.write(b"GET / HTTP/1.1\r\nHost: example\r\nAccept: */*\r\n\r\n" + bytes(48))
     assert await client.closed_after_the_rest()
@@ -257,7 +257,7 @@ async def test_silent_connections_end_at_the_login_deadline(connect: Connect, ca
     assert "login not finished within 0.2 s" in caplog.text
 
 
-async def test_a_client_may_have_as_many_sessions_as_it_leaves_free(
+async def test_one_client_may_use_at_most_half_of_the_sessions(
     connect: Connect, caplog: pytest.LogCaptureFixture
 ) -> None:
     clients = [await connect() for _ in range(SESSIONS_MAX // 2)]
@@ -271,7 +271,7 @@ async def test_a_client_may_have_as_many_sessions_as_it_leaves_free(
     assert isinstance(await clients[0].receive(), DataInPdu)
 
 
-async def test_slow_reader_holds_commands_back_not_memory(connect: Connect, portal: IscsiPortal) -> None:
+async def test_reads_beyond_the_data_in_limit_all_complete(connect: Connect, portal: IscsiPortal) -> None:
     portal.limits = replace(portal.limits, data_in_bytes=1 << 20)
     client = await connect()
     await client.login()
@@ -287,33 +287,35 @@ async def test_slow_reader_holds_commands_back_not_memory(connect: Connect, port
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "127.0.0.1:x", "127.0.0.1:70000", "192.0.2.1:0"])
-async def test_bad_portal_address(address: str, portal: IscsiPortal) -> None:
+async def test_bad_portal_address_is_a_user_error(address: str, portal: IscsiPortal) -> None:
     with pytest.raises(UserError, match="portal"):
         await portal.start(address)
 
 
-async def test_port_in_use(portal: IscsiPortal) -> None:
+async def test_port_in_use_is_a_user_error(portal: IscsiPortal) -> None:
     address = portal.addresses[0]
     with pytest.raises(UserError, match=f"^portal {address}: cannot listen: Address already in use "):
         await portal.start(address)
 
 
 @pytest.mark.system  # needs an IPv6 loopback address
-async def test_ipv6(portal: IscsiPortal) -> None:
+async def test_portal_listens_on_ipv6(portal: IscsiPortal) -> None:
     bound = await portal.start("[::1]:0")
     assert bound.startswith("[::1]:")
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "0.0.0.0"])
-async def test_only_a_portal_that_stays_inside_this_machine_sends_without_the_systems_choice(host: str) -> None:
+async def test_only_a_loopback_portal_overrides_congestion_control(host: str) -> None:
     portal = IscsiPortal(TARGET, FakeScsiPort())
     _, _, port = (await portal.start(f"{host}:0")).rpartition(":")
     client = await PortalClient.connect(f"127.0.0.1:{port}")
     await client.logged_in()
-    (serving,) = portal._connections
-    chosen = serving._transport.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16)
+    (connection,) = portal._connections
+    chosen = connection._transport.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16)
     with socket.socket() as new:
-        systems = new.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16)
-    assert chosen.rstrip(b"\0") == (LOOPBACK_CONGESTION_CONTROL if host == "127.0.0.1" else systems.rstrip(b"\0"))
+        system_default = new.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16)
+    assert chosen.rstrip(b"\0") == (
+        LOOPBACK_CONGESTION_CONTROL if host == "127.0.0.1" else system_default.rstrip(b"\0")
+    )
     client.writer.close()
     await portal.stop()

@@ -38,7 +38,7 @@ def test_open_commands_close_the_window_and_max_cmd_sn_never_goes_back() -> None
     assert window.receive(1, 1) == [1]
 
 
-def test_cancelled_numbers_are_used_up() -> None:
+def test_cancelled_cmd_sn_is_skipped() -> None:
     window: CommandWindow[str] = CommandWindow(5, 8)
     window.receive(6, "six")
     window.receive(7, "seven")
@@ -48,7 +48,7 @@ def test_cancelled_numbers_are_used_up() -> None:
     assert window.cancel(3) == [] and window.exp_cmd_sn == 9
 
 
-def test_session_table() -> None:
+def test_session_table_assigns_unique_tsihs_and_removes_only_the_given_session() -> None:
     table: SessionTable[str] = SessionTable()
     one, two = SessionKey("iqn.a", bytes(6)), SessionKey("iqn.a", b"\1" * 6)
     first, second = table.add(one, "first"), table.add(two, "second")
@@ -61,10 +61,10 @@ def test_session_table() -> None:
     assert second not in {table.new_tsih() for _ in range(70000)}
 
 
-def test_the_tsih_of_a_session_that_is_over_is_free_again() -> None:
+def test_tsih_of_an_ended_session_is_reused() -> None:
     table: SessionTable[int] = SessionTable()
     keys = [SessionKey("iqn.a", number.to_bytes(6)) for number in range(100)]
-    for _ in range(700):  # 70,000 sessions, a hundred at a time: more than there are numbers
+    for _ in range(700):  # 70,000 sessions, 100 at a time, exceed the 16-bit TSIH space
         tsihs = {table.add(key, number) for number, key in enumerate(keys)}
         assert len(tsihs) == len(keys) and 0 not in tsihs
         for number, key in enumerate(keys):
@@ -72,7 +72,7 @@ def test_the_tsih_of_a_session_that_is_over_is_free_again() -> None:
     assert len(table) == 0
 
 
-def test_the_next_number_is_taken_only_when_nothing_waits_and_the_window_is_open() -> None:
+def test_try_accept_requires_next_cmd_sn_empty_queue_and_open_window() -> None:
     window: CommandWindow[str] = CommandWindow(0xFFFFFFFF, 2)
     assert not window.try_accept(0) and window.try_accept(0xFFFFFFFF) and window.exp_cmd_sn == 0
     window.receive(1, "waits")

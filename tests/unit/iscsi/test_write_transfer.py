@@ -1,4 +1,4 @@
-"""Data-Out of one command: every negotiated combination, and what is wrong in it."""
+"""Data-Out of one command: every combination of negotiated parameters, and protocol errors."""
 
 import pytest
 from hypothesis import given
@@ -67,22 +67,22 @@ def test_every_combination_collects_all_bytes(
         max_outstanding_r2t=outstanding,
     )
     source = bytes(index * 7 & 0xFF for index in range(length))
-    unasked = min(length, agreed.first_burst_length)
-    immediate = min(unasked, segment) if immediate_data else 0
-    final = initial_r2t or immediate == unasked
+    unsolicited = min(length, agreed.first_burst_length)
+    immediate = min(unsolicited, segment) if immediate_data else 0
+    final = initial_r2t or immediate == unsolicited
     transfer = WriteTransfer(length, agreed, memoryview(source)[:immediate], final, LIMIT)
     if not final:
         assert not transfer.needs_r2t
-        for pdu in pieces(immediate, unasked, segment, RESERVED_TAG, source):
+        for pdu in pieces(immediate, unsolicited, segment, RESERVED_TAG, source):
             transfer.receive(pdu)
     ttt = 0
     while not transfer.is_done:
-        asked = []
+        r2ts = []
         while transfer.needs_r2t:
             ttt += 1
-            asked.append(solicit(transfer, ttt))
-        assert 1 <= len(asked) <= outstanding
-        for r2t in asked:
+            r2ts.append(solicit(transfer, ttt))
+        assert 1 <= len(r2ts) <= outstanding
+        for r2t in r2ts:
             assert r2t.desired_data_transfer_length <= burst
             end = r2t.buffer_offset + r2t.desired_data_transfer_length
             for pdu in pieces(r2t.buffer_offset, end, segment, r2t.ttt, source):
@@ -92,8 +92,8 @@ def test_every_combination_collects_all_bytes(
 
 def test_r2t_numbers_count_up() -> None:
     transfer = WriteTransfer(5000, parameters(initial_r2t=True, max_outstanding_r2t=3), b"", True, LIMIT)
-    asked = [solicit(transfer, ttt) for ttt in (1, 2, 3)]
-    assert [(r2t.r2t_sn, r2t.buffer_offset, r2t.desired_data_transfer_length) for r2t in asked] == [
+    r2ts = [solicit(transfer, ttt) for ttt in (1, 2, 3)]
+    assert [(r2t.r2t_sn, r2t.buffer_offset, r2t.desired_data_transfer_length) for r2t in r2ts] == [
         (0, 0, 2000),
         (1, 2000, 2000),
         (2, 4000, 1000),
@@ -109,13 +109,13 @@ def test_r2t_numbers_count_up() -> None:
         ({}, 1001, True, INCORRECT_AMOUNT_OF_DATA),
     ],
 )
-def test_data_nobody_asked_for(
+def test_unexpected_unsolicited_data_fails_the_command(
     changes: dict[str, object], immediate: int, final: bool, failure: tuple[int, int]
 ) -> None:
     transfer = WriteTransfer(3000, parameters(**changes), bytes(immediate), final, LIMIT)
     assert transfer.failure == failure and not transfer.needs_r2t
     assert transfer.is_done is final
-    if not final:  # the status waits for the Final bit that is owed
+    if not final:  # the status is held until the F bit arrives
         transfer.receive(DataOutPdu(data=bytes(10)))
         assert transfer.is_done
 
@@ -146,7 +146,7 @@ def test_damaged_data_waits_for_the_final_bit() -> None:
     assert transfer.is_done and transfer.failure == PROTOCOL_SERVICE_CRC_ERROR
 
 
-def test_unknown_and_out_of_turn_transfer_tags() -> None:
+def test_unknown_or_out_of_order_transfer_tag_is_a_protocol_error() -> None:
     transfer = WriteTransfer(4000, parameters(initial_r2t=True, max_outstanding_r2t=2), b"", True, LIMIT)
     solicit(transfer, 1)
     solicit(transfer, 2)
@@ -156,16 +156,16 @@ def test_unknown_and_out_of_turn_transfer_tags() -> None:
     assert transfer.failure is None
 
 
-def test_short_first_burst() -> None:
+def test_short_first_burst_fails_only_if_transfer_exceeds_first_burst_length() -> None:
     whole = WriteTransfer(900, parameters(), b"", False, LIMIT)
-    whole.receive(DataOutPdu(data=bytes(500)))  # all of it could have come: we ask for the rest
+    whole.receive(DataOutPdu(data=bytes(500)))  # the transfer fits in the first burst, so an R2T requests the rest
     assert whole.failure is None and solicit(whole).buffer_offset == 500
     cut = WriteTransfer(3000, parameters(), b"", False, LIMIT)
     cut.receive(DataOutPdu(data=bytes(500)))
     assert cut.failure == INCORRECT_AMOUNT_OF_DATA
 
 
-def test_longer_than_we_ever_keep() -> None:
+def test_transfer_over_the_limit_fails() -> None:
     transfer = WriteTransfer(LIMIT + 1, parameters(), b"", True, LIMIT)
     assert transfer.is_done and transfer.failure == TRANSFER_TOO_LONG
 
@@ -176,18 +176,18 @@ def test_immediate_data_alone_is_not_copied() -> None:
     assert transfer.data is data
 
 
-def test_data_that_was_received_in_its_place_is_not_copied() -> None:
+def test_data_received_into_the_transfer_buffer_is_not_copied() -> None:
     transfer = WriteTransfer(3000, parameters(initial_r2t=True), b"", True, LIMIT)
     transfer.is_buffer_reserved = True
     r2t = solicit(transfer)
-    place = transfer.find_buffer(r2t.ttt, 0, 0, 2000)
-    assert place is not None and len(place) == 2000
-    place[:] = b"a" * 2000
-    transfer.receive(DataOutPdu(final=True, itt=1, ttt=r2t.ttt, data=place.toreadonly()))
+    buffer = transfer.find_buffer(r2t.ttt, 0, 0, 2000)
+    assert buffer is not None and len(buffer) == 2000
+    buffer[:] = b"a" * 2000
+    transfer.receive(DataOutPdu(final=True, itt=1, ttt=r2t.ttt, data=buffer.toreadonly()))
     r2t = solicit(transfer, 2)
     transfer.receive(DataOutPdu(final=True, itt=1, ttt=r2t.ttt, buffer_offset=2000, data=b"b" * 1000))
     assert transfer.failure is None and bytes(transfer.data) == b"a" * 2000 + b"b" * 1000
-    assert isinstance(transfer.data, bytearray) and place.obj is transfer.data
+    assert isinstance(transfer.data, bytearray) and buffer.obj is transfer.data
 
 
 @pytest.mark.parametrize(
@@ -195,7 +195,7 @@ def test_data_that_was_received_in_its_place_is_not_copied() -> None:
     [(2, 0, 0, 10), (1, 1, 0, 10), (1, 0, 4, 10), (1, 0, 0, 2001), (RESERVED_TAG, 0, 0, 10)],
     ids=["other tag", "other DataSN", "other offset", "beyond the burst", "unsolicited"],
 )
-def test_data_that_is_not_expected_has_no_place(ttt: int, data_sn: int, offset: int, length: int) -> None:
+def test_unexpected_data_out_gets_no_buffer(ttt: int, data_sn: int, offset: int, length: int) -> None:
     transfer = WriteTransfer(3000, parameters(initial_r2t=True), b"", True, LIMIT)
     transfer.is_buffer_reserved = True
     solicit(transfer)

@@ -1,4 +1,4 @@
-"""Data-In that the kernel sends from the page cache: which reads, and that the bytes are the same."""
+"""Zero-copy Data-In from the page cache: which reads are eligible, and that the data arrives intact."""
 
 import os
 import random
@@ -42,11 +42,11 @@ def file(tmp_path: Path) -> Iterator[int]:
     os.close(descriptor)
 
 
-# ---------------------------------------------------------------- which commands
+# ---------------------------------------------------------------- eligible commands
 
 
 class Initiator(Driver):
-    """Reads are answered with what is in file 9, which is never looked at, where the transport lets them be."""
+    """Driver that answers eligible reads with a range of file descriptor 9, which is never accessed."""
 
     def __init__(self, **login: str) -> None:
         super().__init__(self._answer, lends=True)
@@ -60,7 +60,7 @@ class Initiator(Driver):
         return TaskOutcome(data_in=bytes(task.data_in_length), transfer_length_bytes=task.data_in_length)
 
     def execute(self, *commands: ScsiCommandPdu) -> list[Sendable]:
-        """What would be sent, without what the stream of a driver would make of it."""
+        """Execute the commands and return the target's send buffers without decoding them."""
         events = self.connection.receive_data(b"".join(pdu.encode_bhs() for pdu in commands), self.now)
         self._handle(events)
         return self.connection.data_to_send()
@@ -71,31 +71,31 @@ def ranges(buffers: list[Sendable]) -> list[FileRange]:
 
 
 def statuses(buffers: list[Sendable]) -> list[int]:
-    """The statuses of the SCSI Responses among these buffers."""
+    """Return the status of each SCSI Response in ``buffers``."""
     return [
         bytes(buffer)[3] for buffer in buffers if not isinstance(buffer, FileRange) and bytes(buffer[:1]) == b"\x21"
     ]
 
 
-def test_a_long_read_is_lent_and_a_short_one_is_not() -> None:
+def test_only_long_reads_use_zero_copy() -> None:
     host = Initiator()
     assert ranges(host.execute(host.read(1, MIN_ZERO_COPY_BYTES))) == [FileRange(9, 0, MIN_ZERO_COPY_BYTES)]
     assert not ranges(host.execute(host.read(2, MIN_ZERO_COPY_BYTES - BLOCK)))
 
 
-def test_it_is_cut_into_the_initiators_data_segments() -> None:
+def test_file_range_is_split_into_data_segments() -> None:
     host = Initiator(MaxRecvDataSegmentLength="65536")
     buffers = host.execute(host.read(1, 160 << 10))
     assert ranges(buffers) == [FileRange(9, 0, 65536), FileRange(9, 65536, 65536), FileRange(9, 131072, 32768)]
     assert len(buffers) == 6
 
 
-def test_an_initiator_that_takes_only_short_data_segments_is_lent_nothing() -> None:
+def test_short_data_segments_disable_zero_copy() -> None:
     host = Initiator(MaxRecvDataSegmentLength="8192")
     assert not ranges(host.execute(host.read(1, 65536)))
 
 
-def test_more_than_the_initiator_expects_is_cut_off() -> None:
+def test_file_range_is_truncated_to_the_expected_length() -> None:
     host = Driver(lambda task: TaskOutcome(transfer_length_bytes=SIZE, file_range=FileRange(9, 0, SIZE)), lends=True)
     host.login(MaxRecvDataSegmentLength="65536")
     host._handle(host.connection.receive_data(host.read(1, 65536).encode_bhs(), 0.0))
@@ -105,31 +105,31 @@ def test_more_than_the_initiator_expects_is_cut_off() -> None:
     assert pdu.overflow and pdu.residual_count == SIZE - 65536
 
 
-def test_with_a_data_digest_nothing_is_lent() -> None:
+def test_data_digest_disables_zero_copy() -> None:
     host = Initiator(DataDigest="CRC32C")
     assert not ranges(host.execute(host.read(1, 65536)))
 
 
-def test_with_a_header_digest_it_is() -> None:
+def test_header_digest_allows_zero_copy() -> None:
     host = Initiator(HeaderDigest="CRC32C")
     pdu = host.read(1, 65536)
     host._handle(host.connection.receive_data(b"".join(map(bytes, encode_pdu(pdu, header_digest=True))), 0.0))
     assert ranges(host.connection.data_to_send())
 
 
-def test_a_transport_that_cannot_is_lent_nothing() -> None:
+def test_transport_without_zero_copy_gets_copied_data() -> None:
     host = Driver(lambda task: TaskOutcome(data_in=bytes(2) if task.can_zero_copy else bytes(1)))
     host.login()
     (answer,) = host.send(host.read(1, 65536))
     assert isinstance(answer, DataInPdu) and len(answer.data) == 1
 
 
-# ---------------------------------------------------------------- an initiator that asks for an order (SAM-5 8.6)
+# ---------------------------------------------------------------- ORDERED commands (SAM-5 8.6)
 
 ORDERED = {"attribute": TaskAttribute.ORDERED}
 
 
-def test_an_ordered_command_comes_again_when_a_lent_read_before_it_may_not_have_arrived() -> None:
+def test_ordered_command_after_unacknowledged_zero_copy_read_gets_busy() -> None:
     host = Initiator()
     host.execute(host.read(1, 65536))
     assert statuses(host.execute(host.command(2, **ORDERED))) == [ScsiStatus.BUSY]
@@ -145,7 +145,7 @@ def test_an_ordered_command_runs_when_the_read_has_been_acknowledged() -> None:
     assert not ranges(host.execute(host.read(3, 65536)))
 
 
-def test_an_ordered_command_in_the_same_segment_as_the_read_before_it() -> None:
+def test_ordered_command_in_the_same_segment_disables_zero_copy() -> None:
     host = Initiator()
     buffers = host.execute(host.read(1, 65536), host.command(2, **ORDERED))
     assert not ranges(buffers) and statuses(buffers) == [ScsiStatus.GOOD]
@@ -155,7 +155,7 @@ def test_an_ordered_command_in_the_same_segment_as_the_read_before_it() -> None:
 
 
 def test_written_pages_are_cached_and_a_hole_is_not(file: int) -> None:
-    """Without cachestat(2), which came with Linux 6.5 and which a container may forbid, no page counts as cached."""
+    """Without cachestat(2), which needs Linux 6.5 and which a container may forbid, no page counts as cached."""
     cache = PageCache(file)
     os.ftruncate(file, 4 * SIZE)
     for offset, length in (0, SIZE), (5 * PAGE_BYTES + 512, 512), (SIZE - 512, 512):
@@ -163,7 +163,7 @@ def test_written_pages_are_cached_and_a_hole_is_not(file: int) -> None:
     assert not cache.is_cached(3 * SIZE, 512) and not cache.is_cached(0, 4 * SIZE)
 
 
-def test_a_kernel_that_does_not_tell_is_not_asked_again(file: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unsupported_cachestat_disables_the_cache_check(file: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("target.volumes.file_system._CACHESTAT", 0xFFFF)
     cache = PageCache(file)
     assert not cache.is_cached(0, 512) and not cache.is_supported and not cache.is_cached(0, 512)
@@ -187,22 +187,20 @@ def send(near: socket.socket, buffers: list[Sendable]) -> list[Buffer]:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_what_arrives_and_what_is_left_are_what_was_to_be_sent(
+def test_sent_bytes_plus_remainder_equal_the_input(
     seed: int, file: int, pair: tuple[socket.socket, socket.socket]
 ) -> None:
-    """Buffers and ranges of all lengths, also more than a socket takes and more than one system call does."""
-    choose = random.Random(seed)
+    """The input may exceed both the socket buffer and the limit of one system call."""
+    rng = random.Random(seed)
     near, far = pair
     buffers: list[Sendable] = []
-    for _ in range(choose.choice((1, 3, 40, 1500))):
-        if choose.random() < 0.3:
-            start = choose.randrange(SIZE - 1)
-            length = min(SIZE - start, choose.choice((1, 48, 4096, 70_000, 1 << 20)))
+    for _ in range(rng.choice((1, 3, 40, 1500))):
+        if rng.random() < 0.3:
+            start = rng.randrange(SIZE - 1)
+            length = min(SIZE - start, rng.choice((1, 48, 4096, 70_000, 1 << 20)))
             buffers.append(FileRange(file, start, length))
         else:
-            buffers.append(
-                choose.choice((bytes, bytearray, memoryview))(choose.randbytes(choose.choice((1, 48, 5000))))
-            )
+            buffers.append(rng.choice((bytes, bytearray, memoryview))(rng.randbytes(rng.choice((1, 48, 5000)))))
     wanted = b"".join(read_ranges(buffers))
     rest = b"".join(send(near, buffers))
     near.shutdown(socket.SHUT_WR)
@@ -210,7 +208,7 @@ def test_what_arrives_and_what_is_left_are_what_was_to_be_sent(
     assert got + rest == wanted
 
 
-def test_a_full_socket_takes_nothing(file: int, pair: tuple[socket.socket, socket.socket]) -> None:
+def test_full_socket_leaves_all_data_unsent(file: int, pair: tuple[socket.socket, socket.socket]) -> None:
     near, _ = pair
     while not send(near, [bytes(1 << 20)]):
         pass
@@ -219,7 +217,7 @@ def test_a_full_socket_takes_nothing(file: int, pair: tuple[socket.socket, socke
     assert b"".join(send(near, [data])) == CONTENT[4096 : 4096 + 65536]
 
 
-def test_a_file_that_was_cut_short_under_us(file: int, pair: tuple[socket.socket, socket.socket]) -> None:
+def test_truncated_file_raises_file_range_unreadable(file: int, pair: tuple[socket.socket, socket.socket]) -> None:
     os.ftruncate(file, 8192)
     with pytest.raises(FileRangeUnreadable, match="ends before byte 8192"):
         send(pair[0], [b"header", FileRange(file, 8192, 512)])
@@ -229,7 +227,7 @@ def test_a_file_that_was_cut_short_under_us(file: int, pair: tuple[socket.socket
         read_ranges([FileRange(file, 0, 65536)])
 
 
-# ---------------------------------------------------------------- all of it
+# ---------------------------------------------------------------- end to end
 
 
 READ_10 = 0x28
@@ -257,22 +255,22 @@ async def host(volume: FileVolume) -> AsyncIterator[PortalClient]:
     client = await PortalClient.connect(await portal.start("127.0.0.1:0"))
     await client.logged_in(data=format_text({**NAMES, "MaxRecvDataSegmentLength": "262144"}))
     client.send(ScsiCommandPdu(itt=1, cmd_sn=1, cdb=bytes(16)))
-    assert isinstance(await client.receive(), ScsiResponsePdu)  # power on
+    assert isinstance(await client.receive(), ScsiResponsePdu)  # power-on unit attention
     yield client
     client.writer.close()
     await portal.stop()
 
 
-async def test_reads_through_the_portal_are_lent(
+async def test_reads_through_the_portal_use_zero_copy(
     host: PortalClient, volume: FileVolume, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """More at a time than the socket takes, from an initiator that is in no hurry."""
-    lent: list[int] = []
-    lend_now = volume.file_range_now
+    """The initiator requests more than the socket buffer holds and starts to read late."""
+    range_lengths: list[int] = []
+    file_range_now = volume.file_range_now
 
     def watched(offset_bytes: int, length_bytes: int) -> FileRange | None:
-        found = lend_now(offset_bytes, length_bytes)
-        lent.append(found.length_bytes if found else 0)
+        found = file_range_now(offset_bytes, length_bytes)
+        range_lengths.append(found.length_bytes if found else 0)
         return found
 
     monkeypatch.setattr(volume, "file_range_now", watched)
@@ -281,7 +279,7 @@ async def test_reads_through_the_portal_are_lent(
     )  # also on a kernel without cachestat(2)
     count = SIZE // 4 // BLOCK
     host.send(*(read_blocks(itt, itt % 4 * count, count) for itt in range(2, 34)))
-    await wait_until(lambda: len(lent) > 1, what="the first reads")
+    await wait_until(lambda: len(range_lengths) > 1, what="the first reads")
     data: dict[int, bytes] = dict.fromkeys(range(2, 34), b"")
     while any(len(part) < count * BLOCK for part in data.values()):
         pdu = await host.receive()
@@ -290,10 +288,10 @@ async def test_reads_through_the_portal_are_lent(
     for itt, part in data.items():
         start = itt % 4 * count * BLOCK
         assert part == CONTENT[start : start + count * BLOCK]
-    assert len(lent) == 32 and set(lent) == {SIZE // 4}
+    assert len(range_lengths) == 32 and set(range_lengths) == {SIZE // 4}
 
 
-async def test_a_volume_file_that_is_cut_short_ends_the_connection_and_nothing_else(
+async def test_truncated_volume_file_ends_the_connection_without_internal_error(
     host: PortalClient, volume: FileVolume, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     os.truncate(volume.path, 4096)

@@ -1,4 +1,4 @@
-"""Two arrays prove a common key to each other: each wrong thing is refused, and both ends know why."""
+"""Mutual authentication of the replication link with a shared key, and per-frame authentication tags."""
 
 from dataclasses import replace
 
@@ -34,8 +34,8 @@ def sent(end: LinkProtocol) -> bytes:
     return b"".join(bytes(part) for part in end.data_to_send(0.0))
 
 
-def converse(a: LinkProtocol, b: LinkProtocol) -> tuple[list[LinkEvent], list[LinkEvent]]:
-    """Until neither has anything to say."""
+def exchange(a: LinkProtocol, b: LinkProtocol) -> tuple[list[LinkEvent], list[LinkEvent]]:
+    """Exchange data until both ends are idle; return the events of each."""
     events: tuple[list[LinkEvent], list[LinkEvent]] = [], []
     for _ in range(8):
         from_a, from_b = sent(a), sent(b)
@@ -46,33 +46,33 @@ def converse(a: LinkProtocol, b: LinkProtocol) -> tuple[list[LinkEvent], list[Li
 
 def opened(binding: bytes = b"") -> tuple[LinkProtocol, LinkProtocol]:
     a, b = link("30095", binding=binding), link("30096", binding=binding)
-    converse(a, b)
+    exchange(a, b)
     return a, b
 
 
 def reason(events: list[LinkEvent]) -> str:
-    """Why a link failed that was never open."""
+    """Return the failure reason of a link that never opened."""
     (event,) = events
     assert isinstance(event, LinkFailed), event
     return event.reason
 
 
 def refused_by_both(a: LinkProtocol, b: LinkProtocol, expected: str) -> None:
-    """Whoever found out tells the other; both have the reason for their log."""
-    reasons = [reason(events) for events in converse(a, b)]
+    """Assert that both ends fail with ``expected``: the end that detects the error sends the reason to its peer."""
+    reasons = [reason(events) for events in exchange(a, b)]
     assert all(expected in one for one in reasons), reasons
 
 
 def test_both_open_and_frames_go_both_ways() -> None:
     a, b = link("30095"), link("30096")
-    assert converse(a, b) == ([LinkOpened(hello("30096"))], [LinkOpened(hello("30095"))])
+    assert exchange(a, b) == ([LinkOpened(hello("30096"))], [LinkOpened(hello("30095"))])
     a.send(WRITE)
     b.send(WRITE)
-    assert converse(a, b) == ([WRITE], [WRITE])
+    assert exchange(a, b) == ([WRITE], [WRITE])
 
 
-def test_any_cut_of_the_bytes_opens_the_link() -> None:
-    """Also one behind which the bytes are read in another way: the first tag may come with the proof."""
+def test_handshake_succeeds_byte_by_byte() -> None:
+    """Framing changes after authentication, and the first tagged frame may arrive together with the proof."""
     a, b = link("30095"), link("30096")
     b_events = b.receive_data(sent(a), 0.0)
     a.receive_data(sent(b), 0.0)
@@ -96,19 +96,19 @@ def test_any_cut_of_the_bytes_opens_the_link() -> None:
         ({}, {"binding": b"another channel"}, "does not prove that it has the key"),
     ],
 )  # fmt: skip
-def test_wrong_thing_is_refused_with_the_reason_at_both_ends(
+def test_mismatch_is_refused_with_the_reason_at_both_ends(
     a: dict[str, object], b: dict[str, object], expected: str
 ) -> None:
     refused_by_both(link("30095", **a), link("30096", **b), expected)  # type: ignore[arg-type]
 
 
-def test_the_highest_common_version_holds() -> None:
+def test_highest_common_version_is_chosen() -> None:
     a, b = link("30095", versions=(1, 2, 3, 7)), link("30096", versions=(3, 1, 2, 9))
-    converse(a, b)
+    exchange(a, b)
     assert a.version == b.version == 3 and VERSIONS == (1,)
 
 
-def test_fields_that_this_array_does_not_know_are_ignored() -> None:
+def test_unknown_hello_fields_are_ignored() -> None:
     end = link("30095", None)
     payload = bytes(hello("30096", nonce="", required=()).to_frame().payload)
     frame = Frame(FrameType.HELLO, payload=payload[:-1] + b', "of the future": {"a": [1]}}')
@@ -116,8 +116,8 @@ def test_fields_that_this_array_does_not_know_are_ignored() -> None:
     assert isinstance(event, LinkOpened)
 
 
-def test_nobody_in_the_middle_can_change_a_hello() -> None:
-    """The proof is over every byte of it: versions cannot be taken away, nor pairs resized."""
+def test_tampered_hello_fails_authentication() -> None:
+    """The proof covers every byte of HELLO, so a man in the middle cannot downgrade the version or resize pairs."""
     a, b = link("30095", versions=(1, 2)), link("30096", versions=(1, 2))
     sent(a)
     b.receive_data(wire(hello("30095", versions=(1,)).to_frame()), 0.0)
@@ -131,13 +131,13 @@ def wire(frame: Frame) -> bytes:
 
 
 @pytest.mark.parametrize("serial", ["30095", "30096"])
-def test_what_it_has_said_itself_proves_nothing(serial: str) -> None:
-    """Reflection: the attacker has no key and sends back what it hears, serial numbers exchanged."""
+def test_reflected_proof_is_refused(serial: str) -> None:
+    """The attacker has no key and sends the array's own messages back with the serial numbers swapped."""
     end = link(serial)
     sent(end)
     other = "30095" if serial == "30096" else "30096"
     end.receive_data(wire(hello(other).to_frame()), 0.0)
-    proof = sent(end) or wire(Frame(FrameType.AUTHENTICATE, payload=bytes(32)))  # the one that listens waits for one
+    proof = sent(end) or wire(Frame(FrameType.AUTHENTICATE, payload=bytes(32)))  # the listener sends no proof first
     assert "does not prove" in reason(end.receive_data(proof, 0.0))
 
 
@@ -147,7 +147,7 @@ def test_hello_with_this_arrays_own_nonce_is_refused() -> None:
     assert "fresh" in reason(end.receive_data(wire(echo.to_frame()), 0.0))
 
 
-def test_recorded_connection_opens_no_second_one() -> None:
+def test_replayed_handshake_is_refused() -> None:
     a, b = link("30095"), link("30096")
     recorded = [sent(a)]
     b.receive_data(recorded[0], 0.0)
@@ -159,8 +159,8 @@ def test_recorded_connection_opens_no_second_one() -> None:
     assert "does not prove" in reason(again.receive_data(recorded[1], 0.0))
 
 
-def test_array_that_listens_proves_nothing_to_whoever_has_not() -> None:
-    """Its proof is something to try keys on."""
+def test_listener_sends_no_proof_to_an_unauthenticated_client() -> None:
+    """A proof would allow an offline search for the key."""
     listening = link("30096")
     assert sent(listening) == wire(hello("30096").to_frame())
     listening.receive_data(wire(hello("30095").to_frame()), 0.0)
@@ -172,26 +172,26 @@ def test_array_that_listens_proves_nothing_to_whoever_has_not() -> None:
 @pytest.mark.parametrize(
     "kind", [kind for kind in FrameType if kind not in (FrameType.AUTHENTICATE, FrameType.REFUSED)]
 )
-def test_nothing_is_acted_on_before_the_proof(kind: FrameType) -> None:
+def test_frame_before_authentication_is_refused(kind: FrameType) -> None:
     end = link("30096")
     end.receive_data(wire(hello("30095").to_frame()), 0.0)
     assert reason(end.receive_data(wire(Frame(kind, payload=b"x")), 0.0)) == f"{kind.name} before AUTHENTICATE"
 
 
-def test_a_stranger_gets_little_room() -> None:
+def test_oversized_hello_is_refused_at_its_header() -> None:
     frame = Frame(FrameType.HELLO, payload=bytes(MAX_HELLO_LENGTH + 1))
     assert "at most" in reason(link("30096").receive_data(wire(frame)[:HEADER_LENGTH], 0.0))
 
 
 @pytest.mark.parametrize("binding", [b"", b"of an encrypted channel"])
-def test_frames_have_tags_where_nothing_else_protects_them(binding: bytes) -> None:
+def test_frames_are_tagged_only_without_tls(binding: bytes) -> None:
     a, _ = opened(binding)
     a.send(WRITE)
     assert len(sent(a)) == len(wire(WRITE)) + (0 if binding else TAG_LENGTH)
 
 
 def written(end: LinkProtocol) -> list[bytes]:
-    """Three writes, each as it is on the wire."""
+    """Send three WRITE frames and return the wire bytes of each."""
     made = []
     for number in range(3):
         end.send(replace(WRITE, request=number))
@@ -207,19 +207,19 @@ def test_replayed_reordered_and_missing_frames_are_refused(order: tuple[int, ...
     for index in order:
         events += b.receive_data(frames[index], 0.0)
     assert isinstance(events[-1], LinkFailed) and "its tag is wrong" in events[-1].reason
-    (told,) = a.receive_data(sent(b), 0.0)
-    assert isinstance(told, LinkFailed) and "its tag is wrong" in told.reason
+    (event,) = a.receive_data(sent(b), 0.0)
+    assert isinstance(event, LinkFailed) and "its tag is wrong" in event.reason
 
 
-def test_frame_that_was_never_sent_is_refused() -> None:
+def test_forged_or_reflected_frame_is_refused() -> None:
     _, b = opened()
     for data in (wire(WRITE) + bytes(TAG_LENGTH), written(b)[0]):
         fresh = opened()[1]
-        (event,) = fresh.receive_data(data, 0.0)  # invented; its own, sent back
+        (event,) = fresh.receive_data(data, 0.0)  # first a forged frame, then a reflected one
         assert isinstance(event, LinkFailed) and "its tag is wrong" in event.reason
 
 
-def test_a_changed_bit_is_noticed_wherever_it_is() -> None:
+def test_flipped_bit_is_detected_at_any_position() -> None:
     a, _ = opened()
     frame = written(a)[0]
     for index in range(len(frame)):
@@ -234,7 +234,7 @@ def test_a_truncated_frame_is_not_acted_on() -> None:
     assert b.receive_data(written(a)[0][:-1], 0.0) == []
 
 
-def test_every_key_of_a_connection_is_another() -> None:
+def test_derived_keys_are_all_distinct_and_hidden_from_repr() -> None:
     made = [
         derive_connection_keys(KEY, b"A", b"B", dials=True, version=1, binding=b""),
         derive_connection_keys(KEY, b"B", b"A", dials=True, version=1, binding=b""),

@@ -1,4 +1,4 @@
-"""How a connection of the remote-copy link sends and receives: when a request leaves, and what is held back."""
+"""I/O of one replication link connection: send batching, flow control and receive buffers."""
 
 import asyncio
 import contextlib
@@ -26,7 +26,7 @@ from tests.support.link_ends import ENDS, MEBIBYTE, End, certificates, two_ends
 
 
 class Writes:
-    """What went straight into sockets: of each system call, the frames."""
+    """Recorder of direct socket writes; ``calls`` holds the frame types of each system call."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.calls: list[list[FrameType]] = []
@@ -42,7 +42,7 @@ def write_frame(payload: bytes = b"data") -> Frame:
     return Frame(FrameType.WRITE, payload=payload)
 
 
-async def test_request_that_is_alone_leaves_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_single_request_is_sent_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
     async with two_ends() as (a, _):
         writes = Writes(monkeypatch)
         answer = a.transport.request(write_frame())
@@ -51,8 +51,8 @@ async def test_request_that_is_alone_leaves_at_once(monkeypatch: pytest.MonkeyPa
         assert writes.calls == [[FrameType.WRITE], [FrameType.ANSWER]]
 
 
-async def test_burst_leaves_in_a_few_system_calls(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody waits for the first one to be answered, and with much to send, nobody for the end of the turn with it."""
+async def test_many_requests_are_batched_into_few_system_calls(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first request is sent at once, and each full batch without waiting for the end of the loop iteration."""
     async with two_ends() as (a, b):
         b.let.clear()
         writes = Writes(monkeypatch)
@@ -66,8 +66,8 @@ async def test_burst_leaves_in_a_few_system_calls(monkeypatch: pytest.MonkeyPatc
         assert writes.calls == [[FrameType.ANSWER] * count for count in (8, 8, 4)]
 
 
-async def test_long_payload_leaves_at_once_though_others_are_under_way(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The other array writes it while this one reads the next."""
+async def test_large_payload_is_sent_immediately_despite_requests_in_flight(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The peer can then write one payload while this array reads the next."""
     monkeypatch.setattr(connection, "_LARGE_PAYLOAD_BYTES", 100)
     async with two_ends() as (a, _):
         writes = Writes(monkeypatch)
@@ -76,7 +76,7 @@ async def test_long_payload_leaves_at_once_though_others_are_under_way(monkeypat
         await asyncio.gather(*answers)
 
 
-async def test_what_is_answered_in_one_receive_leaves_together(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_answers_to_one_receive_are_sent_together(monkeypatch: pytest.MonkeyPatch) -> None:
     async with two_ends() as (a, b):
         writes = Writes(monkeypatch)
         b.stream.pause_reading()
@@ -87,7 +87,7 @@ async def test_what_is_answered_in_one_receive_leaves_together(monkeypatch: pyte
         assert writes.calls[2:] == [[FrameType.ANSWER] * 7]
 
 
-async def test_writes_that_are_done_at_once_share_an_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_synchronously_completed_writes_share_one_answer_frame(monkeypatch: pytest.MonkeyPatch) -> None:
     async with two_ends() as (a, b):
         writes = Writes(monkeypatch)
         b.writes_now = 6
@@ -101,7 +101,7 @@ async def test_writes_that_are_done_at_once_share_an_answer(monkeypatch: pytest.
 
 
 @pytest.mark.parametrize("with_tls", [False, True])
-async def test_more_than_the_socket_takes_arrives_whole_and_in_order(with_tls: bool, tmp_path: Path) -> None:
+async def test_data_beyond_the_socket_buffer_arrives_intact_and_in_order(with_tls: bool, tmp_path: Path) -> None:
     async with two_ends(certificates(tmp_path) if with_tls else None) as (a, b):
         for end in (a, b):
             end.stream.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 20_000)
@@ -111,7 +111,7 @@ async def test_more_than_the_socket_takes_arrives_whole_and_in_order(with_tls: b
         assert not a.connection._unsent and not b.connection._unsent
 
 
-async def test_little_of_what_waits_for_the_socket_is_copied() -> None:
+async def test_at_most_64_kib_of_unsent_data_is_copied() -> None:
     async with two_ends() as (a, b):
         b.stream.pause_reading()
         payload = bytes(8 * MEBIBYTE)
@@ -123,7 +123,7 @@ async def test_little_of_what_waits_for_the_socket_is_copied() -> None:
         assert (await answer).payload == payload and (await later).payload == b"later"
 
 
-async def test_what_waits_for_the_socket_still_leaves_when_this_end_hangs_up() -> None:
+async def test_unsent_data_is_delivered_after_local_disconnect() -> None:
     async with two_ends() as (a, b):
         b.stream.pause_reading()
         answer = a.transport.request(write_frame(bytes(8 * MEBIBYTE)))
@@ -136,8 +136,8 @@ async def test_what_waits_for_the_socket_still_leaves_when_this_end_hangs_up() -
 
 
 @pytest.mark.parametrize("length", [100, 100_000])
-async def test_with_too_many_handlers_nothing_is_read(length: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Neither by the event loop nor in the same turn of it."""
+async def test_handler_limit_pauses_reading(length: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """This covers both reads by the event loop and further reads within the same loop iteration."""
     monkeypatch.setattr(connection, "_MAX_HANDLERS", 4)
     async with two_ends() as (a, b):
         b.let.clear()
@@ -155,27 +155,27 @@ async def test_with_too_many_handlers_nothing_is_read(length: int, monkeypatch: 
         assert b.stream.is_reading()
 
 
-async def test_answers_are_read_however_many_requests_wait_for_their_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    """They are no handlers: it is the answers that they wait for."""
+async def test_queued_requests_do_not_count_against_the_handler_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """They wait for answers, so pausing the receiver would deadlock."""
     monkeypatch.setattr(connection, "_MAX_HANDLERS", 4)
     monkeypatch.setattr(transport, "_FORWARD_INFLIGHT_LIMITS", (2, MEBIBYTE))
-    heard: list[Frame | LinkDown] = []
+    answers: list[Frame | LinkDown] = []
     async with two_ends() as (a, b):
         b.let.clear()
         for _ in range(20):
-            a.transport.send_request(Frame(FrameType.FORWARD_WRITES, payload=b"data"), heard.append)
+            a.transport.send_request(Frame(FrameType.FORWARD_WRITES, payload=b"data"), answers.append)
         b.transport.send(Frame(FrameType.PORT_GROUPS))
         await wait_until(lambda: len(b.handled) == 2 and a.handled, what="a frame of the other end")
         b.let.set()
-        await wait_until(lambda: len(heard) == 20, what="the answers")
-        assert all(isinstance(answer, Frame) for answer in heard)
+        await wait_until(lambda: len(answers) == 20, what="the answers")
+        assert all(isinstance(answer, Frame) for answer in answers)
 
 
 @pytest.mark.parametrize("with_tls", [False, True])
-async def test_with_too_many_bytes_in_handlers_nothing_is_read(
+async def test_handler_byte_limit_pauses_reading(
     with_tls: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """And it is read again as soon as enough of them have ended, not when a timer of the link looks."""
+    """Reading must resume as soon as enough handlers finish, without help from the link's timer."""
     monkeypatch.setattr(connection, "_MAX_HANDLER_BYTES", 3 * MEBIBYTE)
     async with two_ends(certificates(tmp_path) if with_tls else None) as (a, b):
         b.let.clear()
@@ -190,10 +190,10 @@ async def test_with_too_many_bytes_in_handlers_nothing_is_read(
 
 
 @pytest.mark.parametrize("with_tls", [False, True])
-async def test_long_payload_is_not_received_by_way_of_the_buffer(
+async def test_large_payload_bypasses_the_receive_buffer(
     with_tls: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """But for what came together with its header."""
+    """Only the part that arrives together with the header is copied."""
     async with two_ends(certificates(tmp_path) if with_tls else None) as (a, b):
         copied = 0
         received = LinkProtocol.receive_data
@@ -210,8 +210,8 @@ async def test_long_payload_is_not_received_by_way_of_the_buffer(
         assert copied < 10_000 + a.transport.receive_buffer.nbytes + 4096
 
 
-async def test_who_hangs_up_without_a_word_may_be_no_array(caplog: pytest.LogCaptureFixture) -> None:
-    """The port of its iSCSI portal, as a rule."""
+async def test_close_without_hello_logs_a_hint_to_check_the_peer_address(caplog: pytest.LogCaptureFixture) -> None:
+    """The usual cause is that the address points to the peer's iSCSI portal."""
     server = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0)
     end = End(ENDS[0])
     async with server:
@@ -222,7 +222,7 @@ async def test_who_hangs_up_without_a_word_may_be_no_array(caplog: pytest.LogCap
         await end.transport.stop()
 
 
-def test_stranger_gets_no_memory_for_what_it_announces() -> None:
+def test_unauthenticated_client_gets_no_payload_buffer() -> None:
     link = LinkProtocol(Hello(ENDS[0], ENDS[1], ()), 0)
     frame = Frame(FrameType.HELLO, payload=bytes(MAX_HELLO_LENGTH))
     assert link.receive_data(bytes(frame.encode()[0]), 0) == [] and link.payload_buffer() is None
@@ -237,7 +237,7 @@ def test_stranger_gets_no_memory_for_what_it_announces() -> None:
 
 
 def writelines_of_312(self: Any, buffers: Iterable[Buffer]) -> None:
-    """Python 3.12.0 to 3.12.8 do it so, and never tell the protocol to pause or to go on."""
+    """Emulate ``writelines`` of Python 3.12.0 to 3.12.8, which never pauses or resumes the protocol."""
     data = b"".join(buffers)
     if not self._buffer:
         with contextlib.suppress(BlockingIOError):
@@ -248,7 +248,7 @@ def writelines_of_312(self: Any, buffers: Iterable[Buffer]) -> None:
 
 
 def writelines_of_3129(self: Any, buffers: Iterable[Buffer]) -> None:
-    """Python 3.12.9 and later do it so: they try to send at once, behind what waits already."""
+    """Emulate ``writelines`` of Python 3.12.9 and later, which appends to the buffer and sends at once."""
     self._buffer.extend(b"".join(buffers))
     self._write_ready()
     if self._buffer:
@@ -256,7 +256,7 @@ def writelines_of_3129(self: Any, buffers: Iterable[Buffer]) -> None:
         self._maybe_pause_protocol()
 
 
-async def test_a_full_socket_is_waited_for_with_every_python(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_large_send_completes_when_writelines_never_pauses_the_protocol(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("asyncio.selector_events._SelectorSocketTransport.writelines", writelines_of_312)
     async with two_ends() as (a, _):
         payload = bytes(8 * MEBIBYTE)
@@ -265,8 +265,8 @@ async def test_a_full_socket_is_waited_for_with_every_python(monkeypatch: pytest
         assert answer.payload == payload
 
 
-async def test_hanging_up_sends_what_was_held_back_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The socket may take it all just then."""
+async def test_disconnect_sends_unsent_data_exactly_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The socket may accept all remaining data during the disconnect."""
     monkeypatch.setattr("asyncio.selector_events._SelectorSocketTransport.writelines", writelines_of_3129)
     async with two_ends() as (a, b):
         b.stream.pause_reading()
@@ -278,7 +278,7 @@ async def test_hanging_up_sends_what_was_held_back_once(monkeypatch: pytest.Monk
             await asyncio.sleep(0)
         reader = b.stream.get_extra_info("socket")._sock.dup()
         with reader:
-            received = take(reader)  # before the sender's loop has seen that there is room
+            received = take(reader)  # before the sender's loop sees that the socket is writable
             a.connection.disconnect("the test does")
             async with asyncio.timeout(20):
                 while (piece := take(reader)) or len(received) < count * 200_000:
@@ -289,7 +289,7 @@ async def test_hanging_up_sends_what_was_held_back_once(monkeypatch: pytest.Monk
 
 
 def take(sock: socket.socket) -> bytes:
-    """What is there."""
+    """Return all data that can be read without blocking."""
     taken = bytearray()
     with contextlib.suppress(BlockingIOError):
         while piece := sock.recv(1 << 20):
@@ -298,7 +298,7 @@ def take(sock: socket.socket) -> bytes:
 
 
 class Waiting:
-    """A connection that has asked for several things, and the clock that it looks at."""
+    """A connection with three requests in flight and a fake clock."""
 
     def __init__(self, connection: LinkConnection, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now, self.connection = 1000.0, connection
@@ -307,30 +307,30 @@ class Waiting:
             connection.send_request(Frame(FrameType.WRITE, payload=b"x"), lambda answer: None)
         self.requests = list(connection._in_flight)
 
-    def told(self, request: int, length_bytes: int) -> None:
+    def report_progress(self, request: int, length_bytes: int) -> None:
         self.connection._dispatch_frame(Frame(FrameType.PING, request=request, length_bytes=length_bytes))
 
     def waits_for(self) -> list[float]:
         return [self.now - since for _, since in self.connection._in_flight.values()]
 
 
-async def test_a_request_that_is_being_transmitted_is_no_silent_peer(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_receive_progress_resets_the_request_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     async with two_ends() as (a, b):
-        b.let.clear()  # it has them, and answers nothing
+        b.let.clear()  # the peer receives the requests but does not answer
         with monkeypatch.context() as patch:
             waiting = Waiting(a.connection, patch)
             _, second, _ = waiting.requests
             waiting.now += 9
-            waiting.told(second, 100)
-            assert waiting.waits_for() == [9, 0, 0]  # the first one is there: whoever is asked for it may hang
+            waiting.report_progress(second, 100)
+            assert waiting.waits_for() == [9, 0, 0]  # the first was fully received, so its handler may be stalled
             waiting.now += 9
-            waiting.told(second, 100)
-            assert waiting.waits_for() == [18, 9, 9]  # nothing has come since: it does not read
-            waiting.told(second, 200)
+            waiting.report_progress(second, 100)
+            assert waiting.waits_for() == [18, 9, 9]  # no progress: the peer is not reading
+            waiting.report_progress(second, 200)
             assert waiting.waits_for() == [18, 0, 0]
 
 
-def test_a_ping_tells_what_is_being_received() -> None:
+def test_ping_reports_receive_progress() -> None:
     one, other = (LinkProtocol(Hello(serial, ENDS[serial == ENDS[0]], ()), 0.0) for serial in ENDS)
     one.receive_data(b"".join(map(bytes, other.data_to_send(0.0))), 0.0)
     other.receive_data(b"".join(map(bytes, one.data_to_send(0.0))), 0.0)
@@ -344,12 +344,12 @@ def test_a_ping_tells_what_is_being_received() -> None:
         assert received - HEADER_LENGTH <= ping.length_bytes <= received
     other.receive_data(data[200_000:], 0.6)
     other.handle_deadline(2.0)
-    assert one.receive_data(b"".join(map(bytes, other.data_to_send(2.0))), 2.0) == []  # nothing is coming any more
+    assert one.receive_data(b"".join(map(bytes, other.data_to_send(2.0))), 2.0) == []  # no frame is partly received
 
 
 @pytest.mark.parametrize("kind", [FrameType.FORWARD, FrameType.FORWARD_WRITES])
 @pytest.mark.parametrize("behind", [0, 3])
-def test_a_forwarded_write_at_a_disk_that_hangs_holds_up_no_other_frame(kind: FrameType, behind: int) -> None:
+def test_forwarded_write_on_a_stalled_disk_blocks_no_other_frame(kind: FrameType, behind: int) -> None:
     async def main(loop: HandoffLoop) -> None:
         disk, data, written = Disk(), b"x" * MEBIBYTE, list[bytes]()
         async with two_ends() as (a, b):
@@ -363,7 +363,7 @@ def test_a_forwarded_write_at_a_disk_that_hangs_holds_up_no_other_frame(kind: Fr
 
             b.transport.on_frame = received
             held = asyncio.ensure_future(a.transport.request(Frame(kind, payload=data)))
-            others = [a.transport.request(Frame(FrameType.READY)) for _ in range(behind)]  # in one receive with its end
+            others = [a.transport.request(Frame(FrameType.READY)) for _ in range(behind)]  # in the same receive
             async with asyncio.timeout(5):
                 await asyncio.gather(*others)
                 for length in (0, 100, MEBIBYTE):

@@ -1,4 +1,4 @@
-"""An array that comes back with an earlier state is found out at the next meeting, and no crash looks like one."""
+"""Generation exchange: the next handshake detects a rolled-back array, and a crash is never mistaken for one."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -15,13 +15,13 @@ A, B = "30095", "30096"
 
 
 class Store:
-    """Durable counts of one array."""
+    """Fake persistent store for the generation numbers of one array."""
 
     def __init__(self) -> None:
         self.counts = Generation()
         self.fails = False
         self.hold: asyncio.Event | None = None
-        """What the next save waits for."""
+        """Event that the next save waits for."""
 
     def load_generation(self, peer_serial: str) -> Generation:
         return self.counts
@@ -35,13 +35,13 @@ class Store:
 
 
 class Side:
-    """One array's end; ``tick`` lets the time pass after which it looks whether anything was asked for."""
+    """One array's end of the exchange; releasing ``ticks`` triggers its next periodic check for new requests."""
 
     def __init__(self, serials: tuple[str, str], store: Store) -> None:
         self.serials, self.store = serials, store
         self.requests = count()
         self.other: Side
-        self.told = 0
+        self.highest_sent = 0
         self.ticks = asyncio.Semaphore(0)
         self.exchange = GenerationExchange(store, serials, self, self._sleep)
 
@@ -52,7 +52,7 @@ class Side:
         return next(self.requests)
 
     def send(self, frame: Frame) -> None:
-        self.told = max(self.told, frame.epoch)
+        self.highest_sent = max(self.highest_sent, frame.epoch)
         task = asyncio.create_task(self.other.exchange.receive(frame))
         task.add_done_callback(lambda done: done.result())
 
@@ -67,7 +67,7 @@ async def quiet() -> None:
 
 @asynccontextmanager
 async def linked(a_store: Store, b_store: Store) -> AsyncIterator[tuple[Side, Side, frozenset[str]]]:
-    """Both arrays, started and linked, and whom they hold for turned back."""
+    """Connect two arrays; yield both and the serial numbers of those detected as rolled back."""
     a, b = Side((A, B), a_store), Side((B, A), b_store)
     a.other, b.other = b, a
     found = a.exchange.detect_rollback(b.hello())
@@ -83,13 +83,13 @@ async def linked(a_store: Store, b_store: Store) -> AsyncIterator[tuple[Side, Si
 
 
 async def work(side: Side) -> None:
-    """A request, and the moment after which it is noticed."""
+    """Simulate one request and the periodic check that notices it."""
     next(side.requests)
     side.ticks.release()
     await quiet()
 
 
-async def test_state_from_before_a_meeting_is_found_out() -> None:
+async def test_rollback_to_before_a_connection_is_detected() -> None:
     a, b = Store(), Store()
     async with linked(a, b):
         pass
@@ -100,10 +100,10 @@ async def test_state_from_before_a_meeting_is_found_out() -> None:
     async with linked(a, b) as (_, _, found):
         assert found == {B}
     async with linked(a, b) as (_, _, found):
-        assert not found, "it has been told, and both count on from there"
+        assert not found, "a rollback must be reported only once"
 
 
-async def test_state_from_the_middle_of_a_connection_is_found_out() -> None:
+async def test_rollback_to_the_middle_of_a_connection_is_detected() -> None:
     a, b = Store(), Store()
     async with linked(a, b) as (first, _, _):
         await work(first)
@@ -119,7 +119,7 @@ async def test_state_from_the_middle_of_a_connection_is_found_out() -> None:
         a.counts, b.counts = present
 
 
-async def test_a_restored_array_does_not_count_up_to_what_is_known() -> None:
+async def test_restored_array_jumps_past_the_generation_known_to_its_peer() -> None:
     a, b = Store(), Store()
     for _ in range(5):
         async with linked(a, b):
@@ -130,7 +130,7 @@ async def test_a_restored_array_does_not_count_up_to_what_is_known() -> None:
     assert b.counts.own > 5
 
 
-async def test_nothing_is_written_while_nothing_is_asked_for() -> None:
+async def test_idle_link_does_not_advance_the_generation() -> None:
     a, b = Store(), Store()
     async with linked(a, b) as (first, second, _):
         for side in (first, second):
@@ -143,7 +143,7 @@ async def test_nothing_is_written_while_nothing_is_asked_for() -> None:
         assert (a.counts, b.counts) == before
 
 
-async def test_a_count_that_cannot_be_saved_is_not_told() -> None:
+async def test_generation_that_cannot_be_saved_is_not_sent() -> None:
     a, b = Store(), Store()
     async with linked(a, b) as (first, _, _):
         a.fails = True
@@ -151,15 +151,15 @@ async def test_a_count_that_cannot_be_saved_is_not_told() -> None:
         await work(first)
         assert b.counts.peer <= a.counts.own and b.counts.peer == known
         a.fails = False
-        first.ticks.release()  # tried again, though nothing more was asked for
+        first.ticks.release()  # the save is retried without a new request
         await quiet()
         assert a.counts.own > known
     async with linked(a, b) as (_, _, found):
         assert not found
 
 
-async def test_a_slow_save_takes_back_no_count_that_was_told_meanwhile() -> None:
-    """Found by the simulator: the array was taken for turned back at the next meeting."""
+async def test_slow_save_does_not_overwrite_a_newer_generation() -> None:
+    """Found by the simulator: the next handshake wrongly detected a rollback."""
     a, b = Store(), Store()
     async with linked(a, b) as (_, second, _):
         second.ticks.release()
@@ -168,22 +168,22 @@ async def test_a_slow_save_takes_back_no_count_that_was_told_meanwhile() -> None
         b.hold = slow = asyncio.Event()
         second.ticks.release()
         await quiet()
-        assert b.hold is None, "what was heard is being saved"
+        assert b.hold is None, "the received generation is being saved"
         asked = asyncio.create_task(second.exchange.receive(Frame(FrameType.GENERATION, epoch=101, flags=1)))
         await quiet()
         slow.set()
         await asked
         await quiet()
-        assert b.counts.own == second.exchange.generation.own == second.told
+        assert b.counts.own == second.exchange.generation.own == second.highest_sent
 
 
-async def test_another_array_by_the_same_number_is_compared_with_nothing() -> None:
+async def test_replaced_peer_is_not_detected_as_rolled_back() -> None:
     a, b = Store(), Store()
     async with linked(a, b) as (first, _, _):
         first.exchange.reset_peer()
         assert not first.exchange.detect_rollback(Hello(B, A, (), generation=Generation()))
 
 
-def test_hello_has_the_counts() -> None:
+def test_hello_carries_the_generation() -> None:
     hello = Hello(B, A, (), generation=Generation(3, 4))
     assert Hello.decode(hello.to_frame().payload) == hello

@@ -1,4 +1,4 @@
-"""What two arrays know of each other in time, without a clock that both share."""
+"""Heartbeat freshness, leases and lease grants between two arrays that share no clock."""
 
 import pytest
 
@@ -19,84 +19,86 @@ def clock() -> Clock:
 
 
 @pytest.fixture
-def beats(clock: Clock) -> Heartbeat:
+def heartbeat(clock: Clock) -> Heartbeat:
     return Heartbeat(clock)
 
 
-def test_what_names_an_old_beat_is_old(beats: Heartbeat, clock: Clock) -> None:
-    first = beats.next_sequence()
+def test_heartbeat_sequence_expires_with_age_or_disconnect(heartbeat: Heartbeat, clock: Clock) -> None:
+    first = heartbeat.next_sequence()
     clock.now += MAX_FORWARD_AGE_SECONDS - 0.1
-    second = beats.next_sequence()
-    assert beats.is_fresh(first) and beats.is_fresh(second) and not beats.is_fresh(second + 1)
+    second = heartbeat.next_sequence()
+    assert heartbeat.is_fresh(first) and heartbeat.is_fresh(second) and not heartbeat.is_fresh(second + 1)
     clock.now += 0.2
-    assert not beats.is_fresh(first) and beats.is_fresh(second)
-    beats.on_disconnected()
-    assert not beats.is_fresh(second), "it belongs to another connection"
+    assert not heartbeat.is_fresh(first) and heartbeat.is_fresh(second)
+    heartbeat.on_disconnected()
+    assert not heartbeat.is_fresh(second), "it belongs to another connection"
 
 
-def test_a_lease_counts_from_when_the_beat_was_sent(beats: Heartbeat, clock: Clock) -> None:
-    assert not beats.has_lease
-    beat = beats.next_sequence()
+def test_lease_starts_when_the_heartbeat_was_sent(heartbeat: Heartbeat, clock: Clock) -> None:
+    assert not heartbeat.has_lease
+    sequence = heartbeat.next_sequence()
     clock.now += LEASE_SECONDS - 0.1
-    assert not beats.has_lease
-    beats.on_ack(beat)
-    assert beats.has_lease
+    assert not heartbeat.has_lease
+    heartbeat.on_ack(sequence)
+    assert heartbeat.has_lease
     clock.now += 0.2
-    assert not beats.has_lease
-    beats.on_ack(beat)
-    assert not beats.has_lease
+    assert not heartbeat.has_lease
+    heartbeat.on_ack(sequence)
+    assert not heartbeat.has_lease
 
 
-def test_a_later_answer_to_an_earlier_beat_takes_nothing_away(beats: Heartbeat, clock: Clock) -> None:
-    first = beats.next_sequence()
+def test_late_ack_of_an_older_heartbeat_does_not_shorten_the_lease(heartbeat: Heartbeat, clock: Clock) -> None:
+    first = heartbeat.next_sequence()
     clock.now += 1.5
-    beats.on_ack(beats.next_sequence())
-    beats.on_ack(first)
+    heartbeat.on_ack(heartbeat.next_sequence())
+    heartbeat.on_ack(first)
     clock.now += 1.0
-    assert beats.has_lease
+    assert heartbeat.has_lease
 
 
-def test_a_lost_connection_ends_the_lease_and_no_promise(beats: Heartbeat) -> None:
-    beats.last_received = 7
-    beats.on_ack(beats.next_sequence())
-    beats.on_disconnected()
-    assert not beats.has_lease and beats.has_granted_lease
+def test_disconnect_ends_the_lease_but_not_the_grant(heartbeat: Heartbeat) -> None:
+    heartbeat.last_received = 7
+    heartbeat.on_ack(heartbeat.next_sequence())
+    heartbeat.on_disconnected()
+    assert not heartbeat.has_lease and heartbeat.has_granted_lease
 
 
-def test_a_promise_outlasts_every_lease_that_comes_of_it(beats: Heartbeat, clock: Clock) -> None:
-    """The other array counts from when it sent its beat; this one from when it told that it had heard it."""
+def test_grant_outlasts_the_lease_it_gives(heartbeat: Heartbeat, clock: Clock) -> None:
+    """The peer's lease starts when it sends a heartbeat; the grant starts when this array acknowledges it."""
     clock.now += LEASE_GRANT_SECONDS
-    assert not beats.has_granted_lease
-    beats.next_sequence()
-    assert not beats.has_granted_lease, "nobody can take it for a promise: nothing was heard"
-    beats.last_received = 1
-    beats.next_sequence()
+    assert not heartbeat.has_granted_lease
+    heartbeat.next_sequence()
+    assert not heartbeat.has_granted_lease, "no heartbeat was received, so none is acknowledged"
+    heartbeat.last_received = 1
+    heartbeat.next_sequence()
     clock.now += LEASE_SECONDS * 1.1
-    assert beats.has_granted_lease
+    assert heartbeat.has_granted_lease
     clock.now += LEASE_GRANT_SECONDS - LEASE_SECONDS
-    assert not beats.has_granted_lease
+    assert not heartbeat.has_granted_lease
 
 
 @pytest.mark.parametrize("new_connection", [False, True])
-def test_beats_to_a_silent_array_promise_nothing_more(beats: Heartbeat, clock: Clock, new_connection: bool) -> None:
-    """Over a new connection the same number is another beat: that array may have been restarted."""
-    beats.last_received = 1
-    beats.next_sequence()
+def test_repeated_ack_renews_the_grant_only_on_a_new_connection(
+    heartbeat: Heartbeat, clock: Clock, new_connection: bool
+) -> None:
+    """On a new connection the same sequence number is a different heartbeat, because the peer may have restarted."""
+    heartbeat.last_received = 1
+    heartbeat.next_sequence()
     clock.now += LEASE_GRANT_SECONDS
     if new_connection:
-        beats.on_disconnected()
-        beats.last_received = 1
-    beats.next_sequence()
-    assert beats.has_granted_lease is new_connection
+        heartbeat.on_disconnected()
+        heartbeat.last_received = 1
+    heartbeat.next_sequence()
+    assert heartbeat.has_granted_lease is new_connection
 
 
-def test_an_array_that_starts_may_have_promised_before(clock: Clock) -> None:
+def test_starting_array_assumes_an_outstanding_grant(clock: Clock) -> None:
     assert Heartbeat(clock).has_granted_lease
 
 
-def test_who_stops_needs_no_promise(beats: Heartbeat) -> None:
-    beats.last_received = 1
-    beats.next_sequence()
-    beats.release_grant()
-    beats.next_sequence()
-    assert not beats.has_granted_lease
+def test_released_grant_is_not_renewed_without_a_new_heartbeat(heartbeat: Heartbeat) -> None:
+    heartbeat.last_received = 1
+    heartbeat.next_sequence()
+    heartbeat.release_grant()
+    heartbeat.next_sequence()
+    assert not heartbeat.has_granted_lease

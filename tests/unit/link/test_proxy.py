@@ -1,4 +1,4 @@
-"""The cable that can be cut: whole, silent, reset, mended; held in one direction; slow."""
+"""The fault-injecting link proxy: forwarding, silent cut, reset, restore, one-way hold and delay."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -29,14 +29,14 @@ async def proxy() -> AsyncIterator[LinkProxy]:
     server.close()
 
 
-async def ask(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, text: bytes) -> bytes:
+async def round_trip(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, text: bytes) -> bytes:
     writer.write(text)
     async with asyncio.timeout(SOON):
         return await reader.readexactly(len(text))
 
 
 async def dropped(reader: asyncio.StreamReader) -> bool:
-    """True when the connection ends."""
+    """Return True if the connection is closed or reset."""
     try:
         async with asyncio.timeout(SOON):
             return await reader.read(1) == b""
@@ -46,16 +46,16 @@ async def dropped(reader: asyncio.StreamReader) -> bool:
 
 async def test_bytes_pass_both_ways_and_in_bulk(proxy: LinkProxy) -> None:
     reader, writer = await asyncio.open_connection(*proxy.address)
-    assert await ask(reader, writer, b"hello") == b"hello"
+    assert await round_trip(reader, writer, b"hello") == b"hello"
     bulk = bytes(range(256)) * 8192
-    assert await ask(reader, writer, bulk) == bulk
+    assert await round_trip(reader, writer, bulk) == bulk
     writer.close()
-    await wait_until(lambda: proxy.connections == 0, what="the proxy lets go")
+    await wait_until(lambda: proxy.connections == 0, what="the proxy closes the connection")
 
 
-async def test_the_end_of_one_side_reaches_the_other(proxy: LinkProxy) -> None:
+async def test_eof_is_forwarded(proxy: LinkProxy) -> None:
     reader, writer = await asyncio.open_connection(*proxy.address)
-    await ask(reader, writer, b"x")
+    await round_trip(reader, writer, b"x")
     writer.write_eof()
     assert await dropped(reader)
     writer.close()
@@ -63,7 +63,7 @@ async def test_the_end_of_one_side_reaches_the_other(proxy: LinkProxy) -> None:
 
 async def test_a_reset_drops_connections_and_refuses_new_ones(proxy: LinkProxy) -> None:
     reader, writer = await asyncio.open_connection(*proxy.address)
-    await ask(reader, writer, b"x")
+    await round_trip(reader, writer, b"x")
     proxy.cut(CutMode.RESET)
     assert await dropped(reader)
     writer.close()
@@ -72,13 +72,13 @@ async def test_a_reset_drops_connections_and_refuses_new_ones(proxy: LinkProxy) 
     late_writer.close()
     proxy.restore()
     reader, writer = await asyncio.open_connection(*proxy.address)
-    assert await ask(reader, writer, b"again") == b"again"
+    assert await round_trip(reader, writer, b"again") == b"again"
     writer.close()
 
 
-async def test_in_a_silent_cut_nothing_arrives_and_nothing_ends(proxy: LinkProxy) -> None:
+async def test_silent_cut_blocks_data_and_keeps_the_connection_open(proxy: LinkProxy) -> None:
     reader, writer = await asyncio.open_connection(*proxy.address)
-    await ask(reader, writer, b"x")
+    await round_trip(reader, writer, b"x")
     proxy.cut(CutMode.SILENT)
     writer.write(b"lost")
     with pytest.raises(TimeoutError):
@@ -86,14 +86,14 @@ async def test_in_a_silent_cut_nothing_arrives_and_nothing_ends(proxy: LinkProxy
             await reader.read(1)
     assert proxy.connections == 1
     proxy.restore()
-    assert await dropped(reader), "what hung in the cut does not come back to life"
+    assert await dropped(reader), "a connection from before the cut must not resume"
     writer.close()
 
 
 @pytest.mark.parametrize("direction", Direction)
-async def test_what_is_held_in_one_direction_arrives_late(proxy: LinkProxy, direction: Direction) -> None:
+async def test_held_data_arrives_after_release(proxy: LinkProxy, direction: Direction) -> None:
     reader, writer = await asyncio.open_connection(*proxy.address)
-    await ask(reader, writer, b"x")
+    await round_trip(reader, writer, b"x")
     proxy.hold(direction)
     writer.write(b"late")
     with pytest.raises(TimeoutError):
@@ -105,16 +105,16 @@ async def test_what_is_held_in_one_direction_arrives_late(proxy: LinkProxy, dire
     writer.close()
 
 
-async def test_a_slow_cable(proxy: LinkProxy) -> None:
+async def test_delay_applies_in_both_directions(proxy: LinkProxy) -> None:
     proxy.delay = A_WHILE / 2  # each way
     reader, writer = await asyncio.open_connection(*proxy.address)
     began = asyncio.get_running_loop().time()
-    assert await ask(reader, writer, b"x") == b"x"
+    assert await round_trip(reader, writer, b"x") == b"x"
     assert asyncio.get_running_loop().time() - began >= A_WHILE
     writer.close()
 
 
-async def test_a_dead_far_side_drops_the_caller() -> None:
+async def test_unreachable_server_drops_the_client() -> None:
     gone = await asyncio.start_server(_echo, "127.0.0.1", 0)
     address = gone.sockets[0].getsockname()[:2]
     gone.close()

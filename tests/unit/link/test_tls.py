@@ -1,4 +1,4 @@
-"""The link over real sockets with a key, with certificates, with both; who is refused, and what both logs say."""
+"""Link security over real sockets with a key, TLS or both: which peers are refused, and the reason in both logs."""
 
 import asyncio
 import contextlib
@@ -26,7 +26,7 @@ LOG = "pairvol.link"
 
 
 class End:
-    """Answers every request with its payload."""
+    """Link endpoint that answers every request with the request's payload."""
 
     def __init__(self, serial: str, key: Secret | None = None, tls: LinkTls | None = None) -> None:
         hello = Hello(serial, ENDS[serial == ENDS[0]], ())
@@ -131,20 +131,20 @@ REFUSED: dict[str, tuple[Setup, Setup, str, str]] = {
 
 
 @pytest.mark.parametrize("name", REFUSED)
-async def test_wrong_proof_is_refused_with_the_reason_in_both_logs(
+async def test_wrong_credentials_are_refused_with_the_reason_in_both_logs(
     name: str, tmp_path: Path, authority: Authority, caplog: pytest.LogCaptureFixture
 ) -> None:
-    setup_a, setup_b, told_by_a, told_by_b = REFUSED[name]
+    setup_a, setup_b, reason_at_a, reason_at_b = REFUSED[name]
     other = Authority(tmp_path, "another-authority")
     a, b = End(ENDS[0], *setup_a(authority, other)), End(ENDS[1], *setup_b(authority, other))
 
-    def told(peer: str, reason: str) -> bool:
+    def is_logged(peer: str, reason: str) -> bool:
         lines = [record.getMessage() for record in caplog.records if record.name == LOG]
         return any(f"link to array {peer} refused: " in line and reason in line for line in lines)
 
     async with connected(a, b):
-        await wait_until(lambda: told(ENDS[1], told_by_a), what="the reason in the log of the array that dials")
-        await wait_until(lambda: told(ENDS[0], told_by_b), what="the reason in the log of the array that listens")
+        await wait_until(lambda: is_logged(ENDS[1], reason_at_a), what="the reason in the dialer's log")
+        await wait_until(lambda: is_logged(ENDS[0], reason_at_b), what="the reason in the listener's log")
         assert not a.transport.is_up and not b.transport.is_up and a.losses == b.losses == 0
 
 
@@ -161,24 +161,24 @@ async def test_old_versions_of_tls_are_refused(authority: Authority) -> None:
         await b.transport.stop()
 
 
-# ------------------------------------------------------------------------------------- strangers beside a live link
+# ------------------------------------------------------------------------------------------ unauthenticated clients
 
 
 @pytest.mark.parametrize("with_tls", [False, True])
-async def test_flood_of_strangers_neither_ends_the_link_nor_keeps_the_peer_out(
+async def test_connection_flood_neither_ends_the_link_nor_locks_out_the_peer(
     with_tls: bool, authority: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Silent ones and loud ones, more than there is room for, before the peer comes and while it is there."""
+    """Idle clients and clients that send garbage exceed the connection limit, before and after the peer connects."""
     for module in (protocol, connection):
-        monkeypatch.setattr(module, "PEER_TIMEOUT_SECONDS", 60.0)  # nobody goes for lack of words
+        monkeypatch.setattr(module, "PEER_TIMEOUT_SECONDS", 60.0)  # idle clients must not time out
     a, b = (End(serial, KEY, tls_of(authority, serial) if with_tls else None) for serial in ENDS)
     await b.transport.start(("127.0.0.1", 0), ("127.0.0.1", 1))
-    strangers = []
+    clients = []
     try:
         for _ in range(2):
             for number in range(4 * transport._MAX_UNAUTHENTICATED):
                 _, writer = await asyncio.open_connection("127.0.0.1", b.port)
-                strangers.append(writer)
+                clients.append(writer)
                 if number % 2:
                     writer.write(b"\xff" * 65536)
             await wait_until(lambda: len(b.transport.connections) <= transport._MAX_UNAUTHENTICATED + 1, what="room")
@@ -188,14 +188,14 @@ async def test_flood_of_strangers_neither_ends_the_link_nor_keeps_the_peer_out(
         assert (await a.transport.request(Frame(FrameType.FLUSH, payload=b"there"))).payload == b"there"
         assert a.losses == b.losses == 0
     finally:
-        for writer in strangers:
+        for writer in clients:
             writer.transport.abort()
         await a.transport.stop()
         await b.transport.stop()
 
 
-async def test_stranger_who_says_the_right_hello_does_not_take_the_links_place() -> None:
-    """Without a key it would: a new connection of the peer replaces the old one."""
+async def test_valid_hello_without_the_key_does_not_replace_the_link() -> None:
+    """On a link without a key it would, because a new connection from the peer replaces the old one."""
     a, b = End(ENDS[0], KEY), End(ENDS[1], KEY)
     async with connected(a, b):
         await both_up(a, b)
@@ -212,14 +212,14 @@ async def test_stranger_who_says_the_right_hello_does_not_take_the_links_place()
         assert a.transport.is_up and b.transport.is_up and a.losses == b.losses == 0
 
 
-async def test_peer_that_comes_back_replaces_its_half_open_connection() -> None:
+async def test_reconnecting_peer_replaces_its_half_open_connection() -> None:
     a, again, b = End(ENDS[0], KEY), End(ENDS[0], KEY), End(ENDS[1], KEY)
     async with connected(a, b):
         await both_up(a, b)
         old = b.transport._connection
         dialer = a.transport._dialer
         assert dialer is not None
-        dialer.cancel()  # the machine has lost its power: the old connection is there, and nobody speaks on it
+        dialer.cancel()  # simulate a power loss, which leaves the old connection half-open
         try:
             await again.transport.start(("127.0.0.1", 0), ("127.0.0.1", b.port))
             await wait_until(lambda: b.transport._connection not in (None, old), what="the new connection in its place")
@@ -229,7 +229,7 @@ async def test_peer_that_comes_back_replaces_its_half_open_connection() -> None:
             await again.transport.stop()
 
 
-async def test_strangers_cannot_fill_the_log(caplog: pytest.LogCaptureFixture) -> None:
+async def test_handshake_failures_are_rate_limited_in_the_log(caplog: pytest.LogCaptureFixture) -> None:
     b = End(ENDS[1], KEY)
     with caplog.at_level(logging.WARNING, LOG):
         for number in range(1000):
@@ -241,7 +241,7 @@ async def test_strangers_cannot_fill_the_log(caplog: pytest.LogCaptureFixture) -
     ("host", "key", "warned"),
     [("127.0.0.1", None, False), ("::1", None, False), ("0.0.0.0", None, True), ("0.0.0.0", KEY, False)],
 )
-async def test_open_link_is_warned_about(
+async def test_unauthenticated_link_on_a_public_address_logs_a_warning(
     host: str, key: Secret | None, warned: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     b = End(ENDS[1], key)

@@ -1,4 +1,4 @@
-"""The link between two arrays: who is let in and what the other is told, silence, pings, and where answers go."""
+"""The replication link: handshake, refusal reasons, timeouts, pings, and matching of answers to requests."""
 
 import asyncio
 import contextlib
@@ -22,8 +22,8 @@ from target.link.interface import LinkDown
 from target.link.protocol import LinkFailed, LinkOpened, LinkProtocol, RequestsDone
 from target.link.transport import LinkTransport
 
-OFFER = AdvertisedPair("quorum0", 10, 1 << 20, 512, True)
-HELLO_A = Hello("30095", "30096", (OFFER,))
+ADVERTISED = AdvertisedPair("quorum0", 10, 1 << 20, 512, True)
+HELLO_A = Hello("30095", "30096", (ADVERTISED,))
 HELLO_B = Hello("30096", "30095", ())
 
 
@@ -46,7 +46,7 @@ def opened(now: float = 0.0) -> tuple[LinkProtocol, LinkProtocol]:
     return a, b
 
 
-# ------------------------------------------------------------------------------------------------ the machine
+# ------------------------------------------------------------------------------------------- sans-IO protocol
 
 
 def test_handshake_opens_both_ends() -> None:
@@ -74,7 +74,7 @@ def test_frames_that_come_with_the_hello_are_not_lost() -> None:
         (Hello("30096", "30095", (), ()), "no common version: the peer speaks (), this array (1,)"),
     ],
 )
-def test_whoever_is_refused_is_told_why_and_both_ends_know(hello: Hello, reason: str) -> None:
+def test_refused_hello_gives_the_reason_to_both_ends(hello: Hello, reason: str) -> None:
     a = LinkProtocol(HELLO_A, 0)
     sent(a)
     assert a.receive_data(wire(hello.to_frame()), 0) == [LinkFailed(reason)]
@@ -87,8 +87,8 @@ def test_whoever_is_refused_is_told_why_and_both_ends_know(hello: Hello, reason:
 
 
 @pytest.mark.parametrize(("known", "accepted"), [(None, True), ("mine", True), ("other", False), ("", False)])
-def test_array_that_lost_its_memory_is_another_array(known: str | None, accepted: bool) -> None:
-    """Its votes are gone with it: with its voice, an epoch could be decided twice (I1)."""
+def test_peer_with_a_changed_identity_is_refused(known: str | None, accepted: bool) -> None:
+    """An array that lost its state has lost its votes, so an epoch could be committed twice (invariant I1)."""
     hello = Hello("30096", "30095", (), identity="mine")
     (event,) = LinkProtocol(HELLO_A, 0, known).receive_data(wire(hello.to_frame()), 0)
     assert isinstance(event, LinkOpened if accepted else LinkFailed)
@@ -104,19 +104,19 @@ def test_array_that_lost_its_memory_is_another_array(known: str | None, accepted
         (wire(HELLO_B.to_frame()) * 2, "a second HELLO"),
     ],
 )
-def test_whatever_is_no_handshake_is_refused(data: bytes, reason: str) -> None:
+def test_invalid_handshake_is_refused(data: bytes, reason: str) -> None:
     (event,) = LinkProtocol(HELLO_A, 0).receive_data(data, 0)
     assert isinstance(event, LinkFailed) and event.reason.startswith(reason)
 
 
-def test_a_peers_words_are_one_printable_line_of_bounded_length() -> None:
+def test_refusal_reason_from_the_peer_is_sanitized_and_truncated() -> None:
     refused = Frame(FrameType.REFUSED, payload=b"\x1b[2J\n" + b"x" * 10_000 + b"\xff")
     (event,) = LinkProtocol(HELLO_A, 0).receive_data(wire(refused), 0)
     assert isinstance(event, LinkFailed)
     assert event.reason.isprintable() and len(event.reason) < 400
 
 
-def test_damage_in_an_open_link_fails_it() -> None:
+def test_corrupt_frame_fails_an_open_link() -> None:
     a, _ = opened()
     data = bytearray(wire(Frame(FrameType.WRITE, payload=b"data")))
     data[-1] ^= 1
@@ -125,7 +125,7 @@ def test_damage_in_an_open_link_fails_it() -> None:
     assert frames(a)[-1].type is FrameType.REFUSED
 
 
-def test_requests_that_are_done_are_told_together_and_in_their_place() -> None:
+def test_acknowledgements_are_batched_without_reordering() -> None:
     a, b = opened()
     sent(a), sent(b)
     for request in (1, 2, 0xFFFFFFFF):
@@ -139,7 +139,7 @@ def test_requests_that_are_done_are_told_together_and_in_their_place() -> None:
     ]
 
 
-def test_answers_that_cannot_be_read_fail_the_link() -> None:
+def test_malformed_answers_frame_fails_the_link() -> None:
     a, _ = opened()
     (event,) = a.receive_data(wire(Frame(FrameType.ANSWERS, payload=b"12345")), 0)
     assert event == LinkFailed("ANSWERS with a payload of 5 bytes")
@@ -149,7 +149,7 @@ def test_silence_ends_the_link_and_pings_prevent_it() -> None:
     a, b = opened()
     sent(a), sent(b)
     now = 0.0
-    for _ in range(20):  # nothing but pings, much longer than the limit
+    for _ in range(20):  # only pings, for much longer than the timeout
         now = a.next_deadline() or 0
         assert now <= b.next_deadline()  # type: ignore[operator]
         for link, other in ((a, b), (b, a)):
@@ -165,7 +165,7 @@ def test_silence_ends_the_link_and_pings_prevent_it() -> None:
 
 
 def test_deadlines_are_never_in_the_past_once_handled() -> None:
-    """Else the timer would be called at once, again and again."""
+    """A deadline in the past would make the timer spin."""
     for link in (LinkProtocol(HELLO_A, 0), opened()[0]):
         now = 0.0
         while (deadline := link.next_deadline()) is not None:
@@ -175,7 +175,7 @@ def test_deadlines_are_never_in_the_past_once_handled() -> None:
             link.data_to_send(now)
 
 
-def test_no_hello_in_time_whatever_else_is_said() -> None:
+def test_trickled_hello_times_out() -> None:
     link = LinkProtocol(HELLO_A, 0)
     hello = wire(HELLO_B.to_frame())
     for index in range(3):
@@ -188,7 +188,7 @@ def test_no_hello_in_time_whatever_else_is_said() -> None:
 
 
 class End:
-    """A transport with its handler, which the test may hold up."""
+    """A link transport with handlers that the test can block."""
 
     def __init__(self, hello: Hello) -> None:
         self.transport = LinkTransport(hello, self.opened, self.lost, self.received)
@@ -246,7 +246,7 @@ def break_connection(end: End) -> None:
     end.transport._connection.disconnect("the test breaks it")
 
 
-async def test_answers_find_their_requests() -> None:
+async def test_answers_are_matched_to_their_requests() -> None:
     async with two_ends() as (a, b, _):
         requests = [Frame(FrameType.WRITE, payload=str(number).encode()) for number in range(20)]
         replies = await asyncio.gather(*(a.transport.request(frame) for frame in requests))
@@ -254,7 +254,7 @@ async def test_answers_find_their_requests() -> None:
         assert bytes((await b.transport.request(Frame(FrameType.FLUSH))).payload) == b"re: "
 
 
-async def test_what_is_unanswered_when_the_link_breaks_is_not_known_to_be_done() -> None:
+async def test_pending_request_fails_with_link_down_on_disconnect() -> None:
     async with two_ends() as (a, b, _):
         b.let.clear()
         answer = a.transport.request(Frame(FrameType.WRITE))
@@ -268,8 +268,8 @@ async def test_what_is_unanswered_when_the_link_breaks_is_not_known_to_be_done()
         await asyncio.gather(a.up.wait(), b.up.wait())
 
 
-async def test_answer_of_an_old_connection_is_none_on_the_new_one() -> None:
-    """The numbers start anew: the late answer would tell that another request was done, a vote perhaps."""
+async def test_answer_from_an_old_connection_is_not_sent_on_the_new_one() -> None:
+    """Request IDs restart on each connection, so the late answer would acknowledge another request, such as a vote."""
     async with two_ends() as (a, b, _):
         b.let.clear()
         old = a.transport.request(Frame(FrameType.WRITE, payload=b"old"))
@@ -293,7 +293,7 @@ async def test_answer_of_an_old_connection_is_none_on_the_new_one() -> None:
         (FrameType.FLUSH, True, PEER_REQUEST_STALL_SECONDS),
     ],
 )
-async def test_who_waits_for_a_medium_hears_so(kind: FrameType, stretched: bool, seconds: float) -> None:
+async def test_stalled_request_is_answered_with_disk_stalled(kind: FrameType, stretched: bool, seconds: float) -> None:
     late: list[int] = []
     async with two_ends() as (a, b, _):
         b.transport.is_stretched, b.transport.on_disk_stall = lambda pair: stretched, late.append
@@ -310,14 +310,16 @@ async def test_who_waits_for_a_medium_hears_so(kind: FrameType, stretched: bool,
 
 
 @pytest.mark.parametrize("dials", [True, False])
-async def test_an_array_stays_away_until_it_wants_a_link_again(dials: bool, caplog: pytest.LogCaptureFixture) -> None:
+async def test_offline_array_keeps_the_link_down_until_it_is_online_again(
+    dials: bool, caplog: pytest.LogCaptureFixture
+) -> None:
     async with two_ends() as (a, b, _):
         end = a if dials else b
         end.transport.set_offline("its disks do not answer")
         await asyncio.gather(a.down.wait(), b.down.wait())
         caplog.clear()
         if not dials:
-            await wait_until(lambda: "its disks do not answer" in caplog.text, what="the other one dials in vain")
+            await wait_until(lambda: "its disks do not answer" in caplog.text, what="the peer is refused")
         assert not (a.up.is_set() or b.up.is_set())
         end.transport.set_offline("")
         await asyncio.gather(a.up.wait(), b.up.wait())
@@ -333,8 +335,8 @@ async def test_handler_that_fails_breaks_its_own_connection_only(caplog: pytest.
     assert "could not be handled" in caplog.text
 
 
-async def test_medium_that_fails_is_told_without_a_traceback(caplog: pytest.LogCaptureFixture) -> None:
-    """A vote that cannot be saved on a full disk: nobody's bug (found by ``scripts/torture``)."""
+async def test_disk_failure_in_a_handler_is_logged_without_a_traceback(caplog: pytest.LogCaptureFixture) -> None:
+    """A vote that cannot be saved on a full disk is not a bug. Found by the chaos test."""
     async with two_ends() as (a, b, _):
         with pytest.raises(LinkDown, match="a medium of the other array failed"):
             await a.transport.request(Frame(FrameType.PROPOSE, payload=b"full"))
@@ -344,8 +346,8 @@ async def test_medium_that_fails_is_told_without_a_traceback(caplog: pytest.LogC
     assert "Traceback" not in caplog.text
 
 
-async def test_new_link_waits_until_the_loss_of_the_old_one_is_dealt_with() -> None:
-    """Half-open at B: A dials anew while B still takes the old connection for alive."""
+async def test_new_connection_is_refused_until_the_link_loss_is_handled() -> None:
+    """A reconnects while B still considers the old, half-open connection alive."""
     async with two_ends() as (_, b, port):
         b.let_loss.clear()
         b.up.clear()
@@ -362,8 +364,8 @@ async def test_new_link_waits_until_the_loss_of_the_old_one_is_dealt_with() -> N
         assert b.events == ["opened", "losing", "lost", "opened"]
 
 
-async def test_stop_ends_what_waits_for_an_answer() -> None:
-    """Also at the end that dials, whose dialler waits for the end of the connection."""
+async def test_stop_fails_pending_requests() -> None:
+    """This stops the dialing end, whose dialer task waits for the connection to close."""
     async with two_ends() as (a, b, _):
         b.let.clear()
         answer = asyncio.ensure_future(a.transport.request(Frame(FrameType.WRITE)))
@@ -375,7 +377,7 @@ async def test_stop_ends_what_waits_for_an_answer() -> None:
         assert not a.transport.is_up
 
 
-async def test_stranger_is_refused_and_the_link_stays() -> None:
+async def test_garbage_connection_is_refused_and_the_link_stays_up() -> None:
     async with two_ends() as (a, b, port):
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(b"\0" * 100)
@@ -396,7 +398,7 @@ async def test_idle_link_stays_up(monkeypatch: pytest.MonkeyPatch) -> None:
         assert a.events == b.events == ["opened"]
 
 
-async def test_peer_that_falls_silent_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_silent_peer_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(protocol, "PEER_TIMEOUT_SECONDS", 0.1)  # shorter than the interval between pings
     async with two_ends() as (a, b, _):
         await asyncio.gather(a.down.wait(), b.down.wait())
