@@ -22,23 +22,23 @@ _SEEDS = 1 << 32
 def _arguments() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="scripts/fuzz",
-        description="Attacks a live array, with volumes of every kind, over real sockets: damaged PDU streams, login "
-        "and text requests, CDBs and parameter lists. A well-behaved initiator checks all the time that it is served "
-        "right, and the array's memory, file descriptors and log are watched.",
-        epilog="exit status: 0 the array stood it, 1 something was found, 2 wrong arguments, 130 interrupted",
+        description="Fuzzes a live array, with volumes of every kind, over real sockets: corrupt PDU streams, login "
+        "and text requests, CDBs and parameter lists. A well-behaved initiator continuously verifies its own I/O, "
+        "and the array's memory, file descriptors and log are monitored.",
+        epilog="exit status: 0 no findings, 1 findings, 2 invalid arguments, 130 interrupted",
     )
-    parser.add_argument("--minutes", type=float, default=1.0, help="how long (default: 1)")
-    parser.add_argument("--seed", type=int, help="a random one otherwise, and printed")
+    parser.add_argument("--minutes", type=float, default=1.0, help="duration (default: 1)")
+    parser.add_argument("--seed", type=int, help="random seed (default: generated and printed)")
     parser.add_argument(
-        "--connections", type=int, default=6, metavar="N", help="rude initiators at a time (default: 6)"
+        "--connections", type=int, default=6, metavar="N", help="concurrent fuzzing initiators (default: 6)"
     )
     parser.add_argument(
-        "--progress", type=float, default=30.0, metavar="SECONDS", help="between two lines (default: 30)"
+        "--progress", type=float, default=30.0, metavar="SECONDS", help="interval of progress lines (default: 30)"
     )
     parser.add_argument(
         "--replay",
         metavar="KIND:WORKER:NUMBER",
-        help="one episode of the seed's campaign alone, as a finding names it",
+        help="run only the episode that a finding names; needs the same --seed",
     )
     return parser
 
@@ -58,7 +58,7 @@ async def _run(options: argparse.Namespace, seed: int, directory: Path) -> int:
     await campaign.run(options.minutes, options.replay)
     print(campaign.summary(), flush=True)
     if campaign.findings:
-        print(f"again: scripts/fuzz --minutes {options.minutes:g} --seed {seed}", flush=True)
+        print(f"to reproduce: scripts/fuzz --minutes {options.minutes:g} --seed {seed}", flush=True)
         return _FAILED
     return _INTERRUPTED if interrupted else 0
 
@@ -75,17 +75,17 @@ def _check(options: argparse.Namespace) -> str:
 
 def main() -> int:
     options = _arguments().parse_args()
-    wrong = _check(options)
-    if wrong:
-        print(f"scripts/fuzz: {wrong}", file=sys.stderr)
+    problem = _check(options)
+    if problem:
+        print(f"scripts/fuzz: {problem}", file=sys.stderr)
         return _USAGE
     seed = random.SystemRandom().randrange(_SEEDS) if options.seed is None else options.seed
-    logging.getLogger("asyncio").setLevel(logging.ERROR)  # it warns of writes to a connection that has been reset
+    logging.getLogger("asyncio").setLevel(logging.ERROR)  # asyncio warns about writes after a reset
     print(f"seed {seed}", flush=True)
     try:
-        # In memory where that is possible: a campaign is not about the speed of a disk.
-        place = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
-        with tempfile.TemporaryDirectory(prefix="pairvol-fuzz-", dir=place) as directory:
+        # Use tmpfs if possible, so that disk speed does not limit the campaign.
+        parent = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
+        with tempfile.TemporaryDirectory(prefix="pairvol-fuzz-", dir=parent) as directory:
             return asyncio.run(_run(options, seed, Path(directory)))
     except PairvolError as error:
         print(f"scripts/fuzz: {error}", file=sys.stderr)

@@ -1,4 +1,4 @@
-"""A campaign: rude initiators side by side against one array, a canary beside them, and a verdict at the end."""
+"""A fuzzing campaign: concurrent fuzzing initiators and a canary against one array, then checks for leaks."""
 
 import asyncio
 import contextlib
@@ -23,7 +23,7 @@ _MEBIBYTE = 1 << 20
 
 
 class Campaign:
-    """``findings`` is empty when the array stood it."""
+    """One fuzzing run. ``findings`` is empty if the array passed."""
 
     def __init__(self, seed: int, workers: int, directory: Path, progress_seconds: float = 30.0) -> None:
         self.seed = seed
@@ -40,11 +40,11 @@ class Campaign:
         self._enough = asyncio.Event()
 
     def stop(self) -> None:
-        """Ends :meth:`run` early, in good order."""
+        """Make :meth:`run` end early but cleanly."""
         self._enough.set()
 
     async def run(self, minutes: float, only: str | None = None) -> None:
-        """``only``: the name of one episode, ``kind:worker:number``, instead of all of them."""
+        """Fuzz for ``minutes``, or run just the episode ``only``, given as ``kind:worker:number``."""
         array = await LiveArray(self._directory).start()
         try:
             self._around = Surroundings(array)
@@ -58,12 +58,12 @@ class Campaign:
             self._found(str(finding))
         finally:
             if not array.running:
-                self._found("the array has ended by itself")
+                self._found("the array exited unexpectedly")
             status = await array.end()
             if status != 0:
                 self._found(f"the array ended with status {status}")
             for line in array.bad_lines[:5]:
-                self._found(f"its log says: {line}")
+                self._found(f"unexpected log line: {line}")
 
     async def _attack(self, minutes: float, only: str | None) -> None:
         assert self._canary is not None
@@ -98,12 +98,12 @@ class Campaign:
         try:
             async with asyncio.timeout(EPISODE_SECONDS):
                 await EPISODES[kind][0](random.Random(f"{self.seed}:{name}"), self._around)
-        except HungUp:  # before it had begun: reinstated by another worker, for example
+        except HungUp:  # closed during login, for example because another worker reinstated the session
             self.episodes["ended by the array"] += 1
         except Finding as finding:
             self._found(f"{name}: {finding}")
         except TimeoutError:
-            self._found(f"{name}: not over after {EPISODE_SECONDS:g} s")
+            self._found(f"{name}: timed out after {EPISODE_SECONDS:g} s")
 
     async def _watch_canary(self) -> None:
         assert self._canary is not None
@@ -116,22 +116,22 @@ class Campaign:
     async def _watch_array(self) -> None:
         assert self._around is not None
         array = self._around.array
-        told = time.monotonic()
+        last_report = time.monotonic()
         while array.running:
             self.samples.append(array.resident_bytes())
-            if time.monotonic() - told >= self._progress_seconds:
-                told = time.monotonic()
+            if time.monotonic() - last_report >= self._progress_seconds:
+                last_report = time.monotonic()
                 print(self._progress(), flush=True)
             if array.bad_lines:
                 self._found(f"recent episodes: {' '.join(self._recent)}")
                 self.stop()
                 return
             await asyncio.sleep(min(SAMPLE_SECONDS, self._progress_seconds))
-        self._found(f"the array is gone; recent episodes: {' '.join(self._recent)}")
+        self._found(f"the array has exited; recent episodes: {' '.join(self._recent)}")
         self.stop()
 
     async def _aftermath(self, resting: list[str]) -> None:
-        """Nobody is there any more: it must serve as before, and hold no more than before."""
+        """Check that the idle array still serves correct data and has leaked no file descriptors or memory."""
         assert self._around is not None and self._canary is not None
         array = self._around.array
         await self._canary.check_all()
@@ -141,10 +141,10 @@ class Campaign:
             await asyncio.sleep(_QUIET_STEP)
         else:
             more = _more_descriptors(array.descriptors(), resting)
-            self._found(f"file descriptors are open that were not at the beginning: {_counted(more)}")
+            self._found(f"leaked file descriptors: {_counted(more)}")
         verdict = trend(self.samples)
         if verdict is not None and not verdict.flat:
-            self._found(f"its memory grows: {verdict}")
+            self._found(f"the array's memory use grows: {verdict}")
         await self._canary.close()
 
     def _found(self, finding: str) -> None:
@@ -154,7 +154,7 @@ class Campaign:
         else:
             self.stop()
 
-    # ------------------------------------------------------------------------------------------------ what is told
+    # ------------------------------------------------------------------------------------------------------ reporting
 
     def _progress(self) -> str:
         assert self._around is not None and self._canary is not None
@@ -168,7 +168,7 @@ class Campaign:
         )
 
     def summary(self) -> str:
-        """Several lines."""
+        """Return the multi-line final report."""
         around, canary = self._around, self._canary
         if around is None or canary is None:
             return "the campaign did not begin"
@@ -187,7 +187,7 @@ class Campaign:
 
 
 def _more_descriptors(now: list[str], resting: list[str]) -> Counter[str]:
-    """Sockets and pipes by their number; a file may be opened when it is first needed, but once."""
+    """Count the descriptors opened since ``resting``, by file or kind. A single lazily opened one is allowed."""
     kinds = [Counter(name.partition(":")[0] for name in names) for names in (now, resting)]
     return Counter({name: count for name, count in (kinds[0] - kinds[1]).items() if kinds[0][name] > 1})
 

@@ -1,4 +1,4 @@
-"""A well-behaved initiator beside the fuzzers: right data, in bounded time, all the time."""
+"""A well-behaved initiator that checks during fuzzing that the array returns correct data in bounded time."""
 
 import asyncio
 import contextlib
@@ -23,9 +23,9 @@ _ACTIVE_GROUPS = bytes(4) + b"\0\0\0\1" + b"\0\0\0\2"
 
 
 class Canary:
-    """Writes numbered versions to its blocks, reads them back, logs in anew now and then.
+    """Initiator that writes version numbers to its blocks, reads them back, and occasionally logs in again.
 
-    ``slowest`` is the longest command in seconds, ``longest_without`` the longest time that it had no session.
+    ``slowest`` is the longest command latency and ``longest_without`` the longest time without a session, in seconds.
     """
 
     def __init__(self, array: LiveArray, seed: int) -> None:
@@ -33,32 +33,32 @@ class Canary:
         self.slowest = self.longest_without = 0.0
         self._array = array
         self._chance = random.Random(seed)
-        # What a block may hold: one version, or two when a write's fate is not known.
+        # Valid versions of each block: more than one if the outcome of a write is unknown.
         self._versions: list[set[int]] = [{0} for _ in range(BLOCKS)]
         self._next_version = 1
         self._session: IscsiSession | None = None
         self._lost_at = time.monotonic()
 
     async def run(self) -> None:
-        """For ever; raises Finding."""
+        """Repeat :meth:`step` until cancelled. Raises Finding."""
         while True:
             await self.step()
             await asyncio.sleep(_PAUSE)
 
     async def step(self) -> None:
-        """One write and one read, or a new session."""
+        """Write one block and read one block, logging in first if necessary."""
         try:
             if self._session is None or self._chance.random() < 0.02:
                 await self._log_in_anew()
             await self._write(self._chance.randrange(BLOCKS))
             await self._read(self._chance.randrange(BLOCKS))
         except SessionLost:
-            # Its target may be reset by whoever is logged in to it. What counts is to be back in time.
+            # Any logged-in initiator may reset the target, so only a late reconnect is a finding.
             self.counts["sessions lost"] += 1
             self._forget_session()
 
     async def check_all(self) -> None:
-        """Every block, at the end."""
+        """Read and verify every block."""
         for lba in range(BLOCKS):
             if self._session is None:
                 await self._log_in_anew()
@@ -96,7 +96,7 @@ class Canary:
         self.longest_without = max(self.longest_without, time.monotonic() - self._lost_at)
 
     async def _execute(self, cdb: bytes, data_out: bytes = b"", data_in_length: int = 0) -> ScsiOutcome:
-        """Until it is GOOD: others may reset the unit, or set the state of the target port groups."""
+        """Retry ``cdb`` until it returns GOOD, because fuzzers may reset the LU or change ALUA states."""
         outcome = ScsiOutcome(0)
         for _ in range(_TRIES):
             outcome = await self._timed(cdb, data_out, data_in_length)

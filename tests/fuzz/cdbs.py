@@ -1,6 +1,6 @@
-"""CDBs, by the array's own word about what it knows (REPORT SUPPORTED OPERATION CODES), and beside it.
+"""CDB generator driven by the array's REPORT SUPPORTED OPERATION CODES data, plus unsupported opcodes.
 
-A command that the array learns later is fuzzed without a change here: its usage mask says which bits it looks at.
+New commands are fuzzed without a change here, because their CDB usage data shows which bits the array evaluates.
 """
 
 import random
@@ -16,7 +16,7 @@ _ALL_COMMANDS_HEADER, _DESCRIPTOR = 4, 8
 # LBA and number of blocks, by the group code of the operation code (SPC-4 4.2.5.1).
 _LBA_FIELDS = {0: (1, 4), 1: (2, 6), 2: (2, 6), 4: (2, 10), 5: (2, 6)}
 _COUNT_FIELDS = {0: (4, 5), 1: (7, 9), 2: (7, 9), 4: (10, 14), 5: (6, 10)}
-# Operation codes with blocks to send, in groups by how many bytes they take: one count, twice it, one block.
+# Operation codes with Data-Out blocks, grouped by the amount of data that they take.
 _WRITES = {0x0A, 0x2A, 0xAA, 0x8A, 0x2E, 0xAE, 0x8E, 0x9C, 0x8B}
 _VERIFIES = {0x2F, 0xAF, 0x8F}
 _COMPARE_AND_WRITE = 0x89
@@ -27,7 +27,7 @@ _SERVICE_ACTIONS = {0x5E, 0x5F, 0x7F, 0x83, 0x84, 0x9D, 0x9E, 0x9F, 0xA3, 0xA4, 
 
 @dataclass(frozen=True, slots=True)
 class KnownCommand:
-    """One command of the array. ``usage`` has a bit set for each bit of the CDB that the array looks at."""
+    """A command that the array supports. ``usage`` has a bit set for each CDB bit that the array evaluates."""
 
     opcode: int
     service_action: int | None
@@ -36,7 +36,7 @@ class KnownCommand:
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """One SCSI command as an initiator sends it; ``data_in_length`` is what it is ready to take, in bytes."""
+    """One SCSI command to send; ``data_in_length`` is the size of the Data-In buffer in bytes."""
 
     cdb: bytes
     data_out: bytes = b""
@@ -48,7 +48,7 @@ def ask_for_all() -> Command:
 
 
 def listed(data: bytes) -> list[tuple[int, int | None]]:
-    """Operation codes and service actions of an answer to :func:`ask_for_all` (SPC-4 6.35.2)."""
+    """Parse the response to :func:`ask_for_all` into operation codes and service actions (SPC-4 6.35.2)."""
     end = _ALL_COMMANDS_HEADER + int.from_bytes(data[:4], "big")
     found: list[tuple[int, int | None]] = []
     position = _ALL_COMMANDS_HEADER
@@ -66,12 +66,12 @@ def ask_for_one(opcode: int, service_action: int | None) -> Command:
 
 
 def described(opcode: int, service_action: int | None, data: bytes) -> KnownCommand:
-    """The answer to :func:`ask_for_one` (SPC-4 6.35.3)."""
+    """Parse the response to :func:`ask_for_one` (SPC-4 6.35.3)."""
     return KnownCommand(opcode, service_action, data[4 : 4 + int.from_bytes(data[2:4], "big")])
 
 
 class CdbGrammar:
-    """Draws commands for a logical unit of ``landmarks.blocks`` blocks."""
+    """Generator of random commands for an LU of ``landmarks.blocks`` blocks."""
 
     def __init__(self, known: Sequence[KnownCommand], landmarks: Landmarks) -> None:
         self._known = list(known)
@@ -79,7 +79,7 @@ class CdbGrammar:
         self.forbidden_opcodes: frozenset[int] = frozenset()
 
     def draw(self, chance: random.Random) -> Command:
-        """Seven of ten as they should be but for their values, the others damaged or of unknown kind."""
+        """Return a random command: 70 % well-formed with random values, 20 % corrupted, 10 % with any opcode."""
         kind = chance.random()
         if kind < 0.1 or not self._known:
             command = self._unknown(chance)
@@ -126,7 +126,7 @@ class CdbGrammar:
             cdb[1] = cdb[1] & 0xE0 | known.service_action & 0x1F
 
     def _blocks(self, chance: random.Random, cdb: bytearray) -> tuple[bytes, int]:
-        """Fills in address and count, mostly of blocks that exist; what is to be sent, and how much to be taken."""
+        """Set a mostly valid LBA and block count in ``cdb``; return the Data-Out and the Data-In length."""
         marks, group = self._landmarks, cdb[0] >> 5
         most = LARGEST_TRANSFER_BYTES // marks.block_length
         count = chance.choice((0, 1, 1, 2, 8, most, number(chance, 8)))

@@ -1,4 +1,4 @@
-"""Random values as fuzzing wants them: near the edges more often than in the middle."""
+"""Random values for fuzzing, biased towards boundary cases."""
 
 import random
 from collections.abc import Sequence
@@ -10,7 +10,7 @@ _MOST_DAMAGE = 8
 
 
 def number(chance: random.Random, bits: int, *landmarks: int) -> int:
-    """An unsigned number of so many bits: small, a power of two or one beside it, a landmark, or anything."""
+    """Return an unsigned ``bits``-bit number: small, near a power of two, the maximum or a landmark, or uniform."""
     largest = (1 << bits) - 1
     kind = chance.randrange(6)
     if kind == 0:
@@ -27,14 +27,14 @@ def number(chance: random.Random, bits: int, *landmarks: int) -> int:
 
 
 def content(chance: random.Random, length: int) -> bytes:
-    """Data whose bytes do not matter much: all alike as often as not, since those are quick to make and to compare."""
+    """Return ``length`` filler bytes. 70 % of the results repeat one byte, which is fast to build and compare."""
     if chance.random() < 0.7:
         return bytes((chance.choice((0, 0, 0xFF, chance.randrange(256))),)) * length
     return chance.randbytes(length)
 
 
 def damaged(chance: random.Random, data: bytes) -> bytes:
-    """The data with a few things wrong: bits, bytes, numbers, pieces lost, doubled or strange."""
+    """Return ``data`` with a few mutations: changed bits, bytes or numbers, and deleted, inserted or repeated runs."""
     changed = bytearray(data)
     for _ in range(chance.randint(1, _MOST_DAMAGE if chance.random() < 0.2 else 2)):
         position = chance.randrange(len(changed) + 1)
@@ -58,5 +58,5 @@ def damaged(chance: random.Random, data: bytes) -> bytes:
 
 
 def some(chance: random.Random, things: Sequence[T], most: int) -> list[T]:
-    """From none to ``most`` of the things, in any order, with repetitions."""
+    """Choose up to ``most`` items at random, with replacement."""
     return [chance.choice(things) for _ in range(chance.randrange(most + 1))]

@@ -1,4 +1,4 @@
-"""What a stranger, or a peer gone mad, may send to the port of the remote-copy link."""
+"""Frames that an unauthenticated client or a faulty peer might send to the replication link port."""
 
 import json
 import random
@@ -7,29 +7,29 @@ from storage_model.protocol.hello_frames import AdvertisedPair, Hello
 from storage_model.protocol.link_frames import Answer, Frame, FrameType, encode_parts
 from tests.fuzz.chance import content, damaged, number
 
-SERIAL, PEER_SERIAL = "30097", "30096"  # the one with the higher number listens
+SERIAL, PEER_SERIAL = "30097", "30096"  # the array with the higher serial number listens
 LDEV = 60
 
 
 def hello(chance: random.Random, size_bytes: int) -> Frame:
-    """Make a HELLO: in one of two cases as the other array would say it."""
-    offer = AdvertisedPair("paired", LDEV, size_bytes, 512, True)
+    """Return a HELLO frame, which is valid half of the time."""
+    advertised = AdvertisedPair("paired", LDEV, size_bytes, 512, True)
     if chance.random() < 0.5:
-        return Hello(PEER_SERIAL, SERIAL, (offer,), identity="fuzz").to_frame()
-    offer = AdvertisedPair(
+        return Hello(PEER_SERIAL, SERIAL, (advertised,), identity="fuzz").to_frame()
+    advertised = AdvertisedPair(
         chance.choice(("paired", "", "x" * 300)), number(chance, 16, LDEV), number(chance, 64, size_bytes),
         chance.choice((512, 0, 4096)), chance.random() < 0.5,
     )  # fmt: skip
     made = Hello(
         chance.choice((PEER_SERIAL, SERIAL, "", "99999")), chance.choice((SERIAL, PEER_SERIAL, "1")),
-        (offer,) * chance.choice((0, 1, 2, 300)), chance.choice(((1,), (), (0, 2), (1, 1, 1))),
+        (advertised,) * chance.choice((0, 1, 2, 300)), chance.choice(((1,), (), (0, 2), (1, 1, 1))),
         chance.choice(("fuzz", "", "another")),
     )  # fmt: skip
     return made.to_frame()
 
 
 def frame(chance: random.Random, size_bytes: int) -> Frame:
-    """A frame of any type, its fields near to what they may be."""
+    """Return a frame of a random type with nearly valid fields."""
     kind = chance.choice(list(FrameType))
     payload = chance.choice(
         (
@@ -52,7 +52,7 @@ def frame(chance: random.Random, size_bytes: int) -> Frame:
 
 
 def link_bytes(chance: random.Random, size_bytes: int) -> bytes:
-    """A conversation's one side; damaged somewhere in one of four cases."""
+    """Return the bytes that one side of a connection sends; a quarter of the results are corrupted."""
     frames = [hello(chance, size_bytes)] if chance.random() < 0.9 else []
     frames += [frame(chance, size_bytes) for _ in range(chance.choice((0, 1, 5, 20)))]
     data = b"".join(bytes(part) for one in frames for part in one.encode())

@@ -1,4 +1,4 @@
-"""What one rude initiator does from its connection to its end: an episode, made of one seed."""
+"""Fuzzing episodes. An episode is the activity of one misbehaving connection, derived from one seed."""
 
 import asyncio
 import contextlib
@@ -29,19 +29,19 @@ from tests.fuzz.parameter_lists import Landmarks
 from tests.fuzz.pdu_streams import StreamState, stream_bytes
 from tests.fuzz.wire import HungUp, RudeConnection, describe_status
 
-_COMMAND_SECONDS = 20.0  # behind a SANITIZE that is waited for, and an ORDERED command that waits for it
+_COMMAND_SECONDS = 20.0  # allows for a SANITIZE without IMMED and an ORDERED command queued behind it
 _RESET_CODES = (0x29, 0x2F)  # power on or reset; commands cleared by another initiator
 _QUIET_SECONDS = 0.02
 _POWER_ON_TRIES = 5
 _RESTORE_TRIES = 3
 _INITIATORS = tuple(f"{FUZZ}-{index},i,0x80000000000{index}" for index in range(4))
-# What another initiator may have done to ours, so that its session may end.
+# Reasons for which another initiator may legitimately end a session.
 _EXCUSED = ("TARGET COLD RESET", "session reinstated")
 
 
 @dataclass
 class Surroundings:
-    """What all episodes share: the array, what it said of itself, and what was counted."""
+    """State shared by all episodes: the array, its reported commands and LU properties, and counters."""
 
     array: LiveArray
     known: Mapping[int, list[KnownCommand]] = field(default_factory=dict)
@@ -55,14 +55,14 @@ class Surroundings:
 
 
 def _name_and_isid(chance: random.Random) -> tuple[str, bytes]:
-    """One of a few initiator ports, so that sessions meet and reinstate each other; any ISID now and then."""
+    """Choose one of a few initiator ports, so that sessions reinstate each other; 30 % get a random ISID."""
     index = chance.randrange(4)
     isid = bytes((0x80, 0, 0, 0, 0, index)) if chance.random() < 0.7 else chance.randbytes(6)
     return f"{FUZZ}-{index}", isid
 
 
 async def learn(around: Surroundings) -> None:
-    """Asks the array about its units: capacity, designators, and every command with its usage mask."""
+    """Query each LU's capacity, designators and supported commands with their CDB usage data."""
     session = await IscsiSession.connect(*around.array.addresses[0], around.array.iqn, f"{FUZZ}-0")
     known: dict[int, list[KnownCommand]] = {}
     for lun in LUNS:
@@ -71,10 +71,10 @@ async def learn(around: Surroundings) -> None:
                 break
         capacity = (await session.execute(lun, b"\x9e\x10" + bytes(11) + b"\x20\0\0", b"", 32)).data_in
         page = (await session.execute(lun, b"\x12\1\x83\x04\0\0", b"", 1024)).data_in
-        marks = Landmarks(
+        landmarks = Landmarks(
             int.from_bytes(capacity[:8], "big") + 1, int.from_bytes(capacity[8:12], "big"), (), _INITIATORS
         )
-        around.landmarks[lun] = replace(marks, designators=_designators(page))
+        around.landmarks[lun] = replace(landmarks, designators=_designators(page))
         everything = ask_for_all()
         answer = (await session.execute(lun, everything.cdb, b"", everything.data_in_length)).data_in
         known[lun] = []
@@ -82,8 +82,8 @@ async def learn(around: Surroundings) -> None:
             one = ask_for_one(opcode, service_action)
             data = (await session.execute(lun, one.cdb, b"", one.data_in_length)).data_in
             known[lun].append(described(opcode, service_action, data))
-    designators = tuple(each for marks in around.landmarks.values() for each in marks.designators)
-    around.landmarks = {lun: replace(marks, designators=designators) for lun, marks in around.landmarks.items()}
+    designators = tuple(each for landmarks in around.landmarks.values() for each in landmarks.designators)
+    around.landmarks = {lun: replace(landmarks, designators=designators) for lun, landmarks in around.landmarks.items()}
     around.known = known
     await session.logout()
 
@@ -102,7 +102,7 @@ def _designators(page: bytes) -> tuple[bytes, ...]:
 
 
 async def login_text(chance: random.Random, around: Surroundings) -> None:
-    """Logins of every kind, with CHAP now and then right, most of them wrong somewhere."""
+    """Send random, mostly invalid login requests, sometimes with correct CHAP."""
     connection = await RudeConnection.open(chance.choice(around.array.addresses), around.responses)
     with_chap = chance.random() < 0.4
     name, isid = (
@@ -136,7 +136,7 @@ async def _go_on_with_chap(
     try:
         pairs = dict(parse_pairs(response.data))
     except RemoteProtocolError as error:
-        raise Finding(f"a login response with text that is none: {error}") from None
+        raise Finding(f"malformed text in a login response: {error}") from None
     request = LoginRequestPdu(isid=response.isid, itt=7, cid=1, cmd_sn=1, csg=0, nsg=1, transit=chance.random() < 0.5)
     if pairs.get("AuthMethod") == "CHAP":
         await connection.send(
@@ -154,7 +154,7 @@ async def _go_on_with_chap(
 
 
 async def noise(chance: random.Random, around: Surroundings) -> None:
-    """Bytes that were never meant to be iSCSI, or a connection that says nothing and goes."""
+    """Send random non-iSCSI bytes, or nothing, and disconnect."""
     connection = await RudeConnection.open(chance.choice(around.array.addresses), around.responses)
     try:
         around.sent["bytes of noise"] += (length := chance.choice((0, 1, 47, 48, 49, 1000, 9000)))
@@ -169,7 +169,7 @@ async def noise(chance: random.Random, around: Surroundings) -> None:
 
 
 async def copy_link(chance: random.Random, around: Surroundings) -> None:
-    """A stranger at the port of the remote-copy link; its answers are not looked at."""
+    """Send random frames to the replication link port and ignore the responses."""
     try:
         async with asyncio.timeout(_COMMAND_SECONDS):
             reader, writer = await asyncio.open_connection(*around.array.link_address)
@@ -193,7 +193,7 @@ async def copy_link(chance: random.Random, around: Surroundings) -> None:
 
 
 async def _logged_in(chance: random.Random, around: Surroundings, *, discovery: bool = False) -> RudeConnection:
-    """A proper login with random terms; raises HungUp when the array will not have us (any more)."""
+    """Log in with random valid parameters. Raises HungUp if the array refuses or closes the connection."""
     connection = await RudeConnection.open(chance.choice(around.array.addresses), around.responses)
     name, isid = _name_and_isid(chance)
     pairs = {"InitiatorName": name, "SessionType": "Discovery"} if discovery else {
@@ -225,11 +225,11 @@ async def _logged_in(chance: random.Random, around: Surroundings, *, discovery: 
 
 
 async def pdu_stream(chance: random.Random, around: Surroundings) -> None:
-    """PDUs of every kind, in bunches, until the array has had enough; ends by FIN, RST or in the middle of a PDU."""
+    """Send bursts of random PDUs; end with FIN, with RST, in mid-PDU, or when the array disconnects."""
     connection = await _logged_in(chance, around)
     lun, grammar = around.grammar(chance)
     state = StreamState(1, (lun, *LUNS), connection.header_digest, connection.data_digest)
-    reads = chance.random() < 0.85  # some never take an answer
+    reads = chance.random() < 0.85  # some episodes never read responses
     try:
         for _ in range(chance.choice((1, 3, 10, 30))):
             count = chance.choice((1, 4, 16))
@@ -246,13 +246,13 @@ async def pdu_stream(chance: random.Random, around: Surroundings) -> None:
     except HungUp:
         pass
     except TimeoutError:
-        raise Finding("the array did not hang up after the end of our stream") from None
+        raise Finding("the array did not close the connection after EOF") from None
     finally:
         await connection.close()
 
 
 async def text_phase(chance: random.Random, around: Surroundings) -> None:
-    """Text negotiation in the full feature phase, also of discovery sessions."""
+    """Fuzz text negotiation in the full feature phase of a normal or discovery session."""
     connection = await _logged_in(chance, around, discovery=chance.random() < 0.5)
     ttt, cmd_sn = RESERVED_TAG, 1
     try:
@@ -273,7 +273,7 @@ async def text_phase(chance: random.Random, around: Surroundings) -> None:
 async def _proper_session(
     around: Surroundings, address: tuple[str, int], name: str, isid: bytes, digests: bool
 ) -> IscsiSession:
-    """Log in as an initiator that does nothing wrong: that it cannot is a finding."""
+    """Perform a valid login. Raises Finding if it fails."""
     try:
         return await IscsiSession.connect(*address, around.array.iqn, name, isid, _COMMAND_SECONDS, digests=digests)
     except SessionError as error:
@@ -281,9 +281,9 @@ async def _proper_session(
 
 
 async def commands(chance: random.Random, around: Surroundings) -> None:
-    """A well-behaved session whose CDBs and parameter lists are wild: each command must be answered, all of them.
+    """Send random CDBs and parameter lists over a valid session; every command must be answered.
 
-    The initiator is a strict one: an answer that breaks RFC 7143 is a finding.
+    The initiator is strict, so a response that violates RFC 7143 is a finding.
     """
     isid = bytes((0x80, 0xFF)) + chance.randbytes(4)
     session = await _proper_session(
@@ -320,7 +320,7 @@ async def commands(chance: random.Random, around: Surroundings) -> None:
 
 
 async def _told_of_a_reset(session: IscsiSession, lun: int) -> bool:
-    """TAS is 0: a command that another initiator's reset has ended is not answered; a unit attention says so."""
+    """Return True if a unit attention shows that another initiator aborted the command, which is silent at TAS=0."""
     for _ in range(_POWER_ON_TRIES):
         sense = (await session.execute(lun, bytes(6), b"", 0, _COMMAND_SECONDS)).sense
         if sense[2:3] == b"\x06" and sense[12] in _RESET_CODES:
@@ -329,28 +329,28 @@ async def _told_of_a_reset(session: IscsiSession, lun: int) -> bool:
 
 
 async def _excuse(array: LiveArray, port: int, error: SessionLost) -> None:
-    """The session of an initiator that did nothing wrong has ended: by another one's right, or it is a finding."""
+    """Raise Finding unless the array's log shows that another initiator legitimately ended the session."""
     for _ in range(100):
         if port in array.drop_reasons:
             break
         await asyncio.sleep(0.02)
     reason = array.drop_reasons.get(port, "")
     if not reason.startswith(_EXCUSED):
-        raise Finding(f"a proper session was lost: {error}; the array says: {reason or 'nothing'}")
+        raise Finding(f"a proper session was lost: {error}; logged reason: {reason or 'none'}")
 
 
 def local_port(session: IscsiSession) -> int:
-    """By which the array's log names the connection."""
+    """Return the session's local TCP port, which identifies the connection in the array's log."""
     transport = session._transport
     return int(transport.get_extra_info("sockname")[1]) if transport is not None else 0
 
 
 async def _restore_unit(session: IscsiSession, lun: int) -> None:
-    """A reset ends what keeps the unit busy, but another initiator may reset it, too, right after.
+    """Reset the LU, make its port groups active, start it, and clear its reservations.
 
-    Its reset or CLEAR TASK SET ends a command of ours without an answer (TAS is 0: SAM-5 5.6), and its ORDERED command
-    makes ours wait for a copy or an erasure. That one comes after each of several resets is unlikely; that a reset does
-    not come back is a finding.
+    Another initiator's reset or CLEAR TASK SET aborts these commands silently (TAS=0, SAM-5 5.6), and its ORDERED
+    command can queue them behind a copy or SANITIZE, so a timeout is retried. Repeated timeouts are unlikely and count
+    as a finding, as does an unanswered reset.
     """
     register = bytes(8) + (1).to_bytes(8, "big") + bytes(8)
     clear = (1).to_bytes(8, "big") + bytes(16)
@@ -375,7 +375,7 @@ async def _restore_unit(session: IscsiSession, lun: int) -> None:
 
 
 async def restore(chance: random.Random, around: Surroundings) -> None:
-    """Undoes what would let every later command end at the same early check: states, protection, reservations."""
+    """Restore all LUs, so that later commands do not all fail at the same early state or reservation check."""
     session = await _proper_session(around, around.array.addresses[0], f"{FUZZ}-0", chance.randbytes(6), False)
     port = local_port(session)
     try:
@@ -400,4 +400,4 @@ EPISODES: dict[str, tuple[Episode, int]] = {
     "link": (copy_link, 1),
     "restore": (restore, 1),
 }
-"""By name, with their weight."""
+"""Episode function and selection weight, by name."""

@@ -1,5 +1,5 @@
-"""What a campaign has found: the array did something that it must not, whatever its peers do."""
+"""The exception for array behaviour that no client input may cause."""
 
 
 class Finding(Exception):
-    """One sentence. The campaign fails; it goes on until its end all the same, since the next one may say more."""
+    """A defect, described in one sentence. It fails the campaign, which normally continues to collect more findings."""

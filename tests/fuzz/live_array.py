@@ -1,4 +1,4 @@
-"""The array under attack: a process of its own, with volumes of every kind, and an eye on what it holds."""
+"""The fuzzed array: a child process with volumes of every kind, whose log, memory and descriptors are monitored."""
 
 import asyncio
 import contextlib
@@ -95,7 +95,7 @@ class LiveArray(Array):
             self.drop_reasons[int(found[2])] = line.partition("connection dropped: ")[2]
 
     def resident_bytes(self) -> int:
-        """VmRSS; 0 when it is gone."""
+        """Return the array's VmRSS in bytes, or 0 if it has exited."""
         return self._status("VmRSS") * 1024
 
     def _status(self, key: str) -> int:
@@ -106,7 +106,7 @@ class LiveArray(Array):
         return 0
 
     def descriptors(self) -> list[str]:
-        """What each of its open file descriptors stands for."""
+        """Return the link target of each open file descriptor of the array."""
         directory, found = Path(f"/proc/{self.process.pid}/fd"), []
         with contextlib.suppress(OSError):
             for name in os.listdir(directory):

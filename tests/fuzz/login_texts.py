@@ -1,4 +1,4 @@
-"""Login and text requests: every key that there is, with values that are right, wrong, huge or cut short."""
+"""Generators of login and text requests: every key, with valid, invalid, oversized or truncated values."""
 
 import random
 from dataclasses import replace
@@ -17,7 +17,7 @@ _LONGEST_TEXT = 8192
 
 
 def value(chance: random.Random) -> str:
-    """One value of a key."""
+    """Return a random value for a text key."""
     match chance.randrange(8):
         case 0 | 1 | 2:
             return chance.choice(_WORDS)
@@ -50,7 +50,7 @@ def key(chance: random.Random) -> str:
 
 
 def text(chance: random.Random, beginning: dict[str, str]) -> bytes:
-    """A text segment: ``current_command``, then some keys; one in three is damaged."""
+    """Return a text segment with the keys in ``beginning`` and some random ones; a third are corrupted."""
     pairs = list(beginning.items())
     pairs += [(key(chance), value(chance)) for _ in range(chance.choice((0, 1, 2, 3, 5, 5, 10, 70, 140)))]
     if chance.random() < 0.1:
@@ -64,7 +64,7 @@ def text(chance: random.Random, beginning: dict[str, str]) -> bytes:
 
 
 def login_request(chance: random.Random, cmd_sn: int, beginning: dict[str, str], isid: bytes) -> LoginRequestPdu:
-    """One Login Request; its header as it should be in three of four cases."""
+    """Return a Login Request; three quarters have a valid header."""
     csg = chance.choice((0, 0, 1, 1, 1))
     request = LoginRequestPdu(
         transit=chance.random() < 0.7, csg=csg, nsg=3 if csg or chance.random() < 0.5 else 1, isid=isid, itt=7, cid=1,
@@ -88,7 +88,7 @@ def login_request(chance: random.Random, cmd_sn: int, beginning: dict[str, str],
 
 
 def text_request(chance: random.Random, cmd_sn: int, ttt: int) -> TextRequestPdu:
-    """A Text Request of the full feature phase, going on with ``ttt`` as often as not."""
+    """Return a Text Request for the full feature phase; 70 % continue the exchange ``ttt``."""
     cont = chance.random() < 0.3
     return TextRequestPdu(
         immediate=chance.random() < 0.5,
@@ -102,7 +102,7 @@ def text_request(chance: random.Random, cmd_sn: int, ttt: int) -> TextRequestPdu
 
 
 def chap_response(identifier: str, secret: bytes, challenge: str) -> str:
-    """CHAP_R for MD5 (RFC 1994); a challenge that makes no sense gives a response that makes none."""
+    """Compute CHAP_R with MD5 (RFC 1994). An unparsable challenge gives a wrong response instead of an error."""
     try:
         number_, bytes_ = int(identifier, 0) & 0xFF, bytes.fromhex(challenge[2:])
     except ValueError:

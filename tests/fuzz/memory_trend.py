@@ -1,4 +1,4 @@
-"""Whether a process's memory grows: judged by its samples after a warm-up."""
+"""Memory leak detection from samples of a process's size after a warm-up."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -6,22 +6,22 @@ from statistics import median
 
 WARM_UP_SHARE = 0.25
 ALLOWED_GROWTH_SHARE = 0.05
-# glibc keeps freed memory for reuse, up to what the largest commands of a moment once needed: steps of some MiB, then
-# no more. A leak of 30 bytes per command is beyond this within an hour.
+# glibc keeps freed memory for reuse, up to the peak that concurrent large commands needed, so the size rises in steps
+# of a few MiB and then levels off. A leak of 30 bytes per command exceeds this allowance within an hour.
 ALLOWED_GROWTH_BYTES = 20 << 20
 _MEBIBYTE = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
 class Trend:
-    """``before`` and ``after`` are medians of the first and the last quarter after the warm-up, bytes."""
+    """Median sizes in bytes of the first and the last quarter of the samples after the warm-up."""
 
     before: float
     after: float
 
     @property
     def flat(self) -> bool:
-        """Growth within what allocators and caches do."""
+        """True if the growth is within the allowance for allocators and caches."""
         return self.after - self.before <= max(ALLOWED_GROWTH_BYTES, self.before * ALLOWED_GROWTH_SHARE)
 
     def __str__(self) -> str:
@@ -30,7 +30,7 @@ class Trend:
 
 
 def trend(samples: Sequence[int]) -> Trend | None:
-    """None when there are too few samples to tell."""
+    """Return the trend of ``samples``, or None if there are too few."""
     warm = samples[int(len(samples) * WARM_UP_SHARE) :]
     quarter = len(warm) // 4
     if quarter < 3:

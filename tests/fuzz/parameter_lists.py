@@ -1,4 +1,4 @@
-"""Parameter lists of the commands that take one: as the standards lay them out, then with things wrong."""
+"""Generators of SCSI parameter lists: built as the standards define them, then optionally corrupted."""
 
 import random
 from collections.abc import Callable, Mapping
@@ -12,10 +12,10 @@ _ISCSI_PROTOCOL = 5
 
 @dataclass(frozen=True, slots=True)
 class Landmarks:
-    """What of the logical unit and its surroundings values may be near to.
+    """Properties of the LU and its initiators around which fuzzed values cluster.
 
-    ``designators`` are identification descriptors of VPD page 83h, header included, of all units; ``initiators`` names
-    with ISIDs as a TransportID has them.
+    ``designators`` holds the VPD page 83h descriptors of all LUs, including their headers. ``initiators`` holds
+    initiator names with ISIDs in TransportID format.
     """
 
     blocks: int
@@ -29,7 +29,7 @@ Maker = Callable[[random.Random, Landmarks], bytes]
 
 @dataclass(frozen=True, slots=True)
 class ParameterList:
-    """``length_field``: first byte and end of the PARAMETER LIST LENGTH in the CDB; None where there is none."""
+    """Generator for one command. ``length_field`` is the CDB byte range of PARAMETER LIST LENGTH, if there is one."""
 
     length_field: tuple[int, int] | None
     well_formed: Maker
@@ -77,7 +77,7 @@ def _mode_select_10(chance: random.Random, landmarks: Landmarks) -> bytes:
 
 
 def _range(chance: random.Random, landmarks: Landmarks, count_bits: int = 32) -> tuple[int, int]:
-    """LBA and number of blocks, mostly inside the unit."""
+    """Return an LBA and a block count, mostly within the LU."""
     count = chance.choice((0, 1, 8, 100, number(chance, count_bits, landmarks.blocks)))
     if chance.random() < 0.8:
         return chance.randrange(max(landmarks.blocks - count, 1)), count
@@ -94,7 +94,7 @@ def _unmap(chance: random.Random, landmarks: Landmarks) -> bytes:
 
 
 def transport_id(chance: random.Random, landmarks: Landmarks) -> bytes:
-    """SPC-4 7.6.4.6: format 00b is the name alone, 01b name and ISID; ends with a NUL, padded to four bytes."""
+    """Build an iSCSI TransportID (SPC-4 7.6.4.6) of format 00b (name) or 01b (name and ISID), padded to 4 bytes."""
     name = chance.choice(landmarks.initiators).encode()
     with_isid = chance.random() < 0.5
     if not with_isid:
@@ -122,14 +122,14 @@ def _register_and_move(chance: random.Random, landmarks: Landmarks) -> bytes:
 
 
 def _copy_target(chance: random.Random, landmarks: Landmarks) -> bytes:
-    """An E4h identification descriptor target descriptor (SPC-4 6.4.5.4), for a direct-access device."""
+    """Build an identification descriptor target descriptor (E4h, SPC-4 6.4.5.4) for a direct-access device."""
     designator = chance.choice(landmarks.designators) if landmarks.designators else content(chance, 20)
     body = bytes((0xE4, 0, 0, 0)) + designator[:24].ljust(24, b"\0")
     return body + b"\0" + landmarks.block_length.to_bytes(3, "big")
 
 
 def _copy_segment(chance: random.Random, landmarks: Landmarks) -> bytes:
-    """02h: from block device to block device (SPC-4 6.4.6.2); sometimes another."""
+    """Build a block-to-block segment descriptor (02h, SPC-4 6.4.6.2), sometimes with another type code."""
     code = chance.choice((0x02, 0x02, 0x02, 0x00, 0x0C, chance.randrange(256)))
     source, _ = _range(chance, landmarks)
     destination, count = _range(chance, landmarks, 16)
@@ -155,7 +155,7 @@ def _set_target_port_groups(chance: random.Random, landmarks: Landmarks) -> byte
 
 
 def _format_unit(chance: random.Random, landmarks: Landmarks) -> bytes:
-    """A short or a long header; IMMED now and then; an initialization pattern now and then (SBC-3 5.3.2)."""
+    """Build a short or long header, sometimes with IMMED or an initialization pattern (SBC-3 5.3.2)."""
     flags = chance.choice((0, 0x02, 0x02, 0x0A, 0x80, chance.randrange(256)))
     header = bytes((chance.choice((0, 0, chance.randrange(8))), flags, 0, 0))
     if chance.random() < 0.3:

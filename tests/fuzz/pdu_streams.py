@@ -1,4 +1,4 @@
-"""Streams of PDUs in the full feature phase: every opcode, fields that are right or not, bytes damaged on the way."""
+"""Generator of full feature phase PDU streams: every opcode, valid and invalid fields, and corrupted bytes."""
 
 import random
 from collections import deque
@@ -26,7 +26,7 @@ TARGET_COLD_RESET = 7
 
 @dataclass
 class StreamState:
-    """What a peer that wants to be nearly right has to remember. ``ttts`` are (ITT, TTT, offset, length) of R2Ts."""
+    """Session state needed to generate nearly valid PDUs. ``r2ts`` holds (ITT, TTT, offset, length) of each R2T."""
 
     cmd_sn: int
     luns: tuple[int, ...]
@@ -38,12 +38,12 @@ class StreamState:
     r2ts: deque[tuple[int, int, int, int]] = field(default_factory=lambda: deque(maxlen=32))
 
     def next_cmd_sn(self, chance: random.Random, immediate: bool) -> int:
-        """In order, nearly always."""
+        """Return a CmdSN, which is the next in order 97 % of the time."""
         kind, cmd_sn = chance.random(), self.cmd_sn
         if kind < 0.97:
             self.cmd_sn = self.cmd_sn + (not immediate) & 0xFFFFFFFF
             return cmd_sn
-        if kind < 0.985:  # ahead of what comes next, which fills the hole
+        if kind < 0.985:  # skip ahead; later commands fill the gap
             return cmd_sn + chance.choice((1, 2, 100, 127, 128, 1000)) & 0xFFFFFFFF
         return number(chance, 32, cmd_sn)
 
@@ -54,7 +54,7 @@ class StreamState:
 def stream_bytes(
     chance: random.Random, grammar: CdbGrammar, state: StreamState, count: int, damage: float = 0.33
 ) -> bytes:
-    """So many PDUs as they go over the wire; with the probability ``damage`` the bytes of one are damaged."""
+    """Return ``count`` encoded PDUs; with probability ``damage``, one of them is corrupted."""
     pieces = []
     for _ in range(count):
         pdu = _any_pdu(chance, grammar, state)
@@ -131,14 +131,14 @@ def _command(chance: random.Random, command: Command, state: StreamState) -> Scs
 
 
 def _ahs(chance: random.Random) -> bytes:
-    """Extended CDB, bidirectional length, or neither; its length field right or not (RFC 7143 §11.2.2)."""
+    """Build an AHS of type extended CDB, bidirectional length or unknown, with any length (RFC 7143 §11.2.2)."""
     body = content(chance, chance.choice((1, 5, 16, 40)))
     ahs = chance.choice((len(body), 0, 0xFFFF, 3)).to_bytes(2, "big") + bytes((chance.choice((1, 2, 7)),)) + body
     return ahs + bytes(-len(ahs) % 4)
 
 
 def _data_out(chance: random.Random, state: StreamState) -> DataOutPdu:
-    """An answer to an R2T of ours, whole, in part, out of place or too long; or to none."""
+    """Build a Data-Out PDU that is unsolicited or answers an R2T, possibly with a wrong offset, length or tag."""
     if state.r2ts and chance.random() < 0.8:
         itt, ttt, offset, length = state.r2ts.popleft() if chance.random() < 0.7 else state.r2ts[0]
         length = min(length, 65536)
@@ -160,7 +160,7 @@ def _data_out(chance: random.Random, state: StreamState) -> DataOutPdu:
 def _task_management(chance: random.Random, state: StreamState) -> TaskManagementRequestPdu:
     immediate = chance.random() < 0.9
     function = chance.choice(_RESETS) if chance.random() < 0.9 else chance.randrange(128)
-    if function == TARGET_COLD_RESET and chance.random() < 0.8:  # it ends every session there is
+    if function == TARGET_COLD_RESET and chance.random() < 0.8:  # a cold reset ends every session, so keep it rare
         function = 1
     return TaskManagementRequestPdu(
         immediate, function, _lun(chance, state), number(chance, 32), chance.choice(state.itts),

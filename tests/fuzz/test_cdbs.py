@@ -1,4 +1,4 @@
-"""CDBs of every kind at logical units of every kind: a status, a sense that makes sense, and nothing left behind."""
+"""Fuzzed CDBs against LUs of every kind: each gets a valid status and sense data, and leaks no state."""
 
 import asyncio
 import gc
@@ -19,8 +19,8 @@ LUN_INDEX = st.sampled_from(LUNS)
 
 @settings(max_examples=400)
 @given(steps=st.lists(st.tuples(NEXUS_INDEX, LUN_INDEX, SEEDS), min_size=1, max_size=40))
-def test_commands_by_the_usage_masks(steps: list[tuple[int, int, int]]) -> None:
-    """Several nexuses take turns: what one leaves (reservations, mode pages, a stopped unit) the next one meets."""
+def test_commands_generated_from_cdb_usage_data_complete(steps: list[tuple[int, int, int]]) -> None:
+    """Several I_T nexuses take turns, so each sees the reservations, mode pages and stopped LUs of the others."""
 
     async def example() -> None:
         every = EveryKind()
@@ -41,12 +41,14 @@ def test_commands_by_the_usage_masks(steps: list[tuple[int, int, int]]) -> None:
     length=st.integers(0, 1 << 32),
     attribute=st.sampled_from(list(TaskAttribute)),
 )
-def test_any_bytes(lun: int, cdb: bytes, data_out: bytes, length: int, attribute: TaskAttribute) -> None:
-    """Also at units that are not there, and shorter or longer than a CDB may be."""
+def test_arbitrary_cdb_bytes_complete(
+    lun: int, cdb: bytes, data_out: bytes, length: int, attribute: TaskAttribute
+) -> None:
+    """This includes LUNs without an LU and CDBs of invalid length."""
 
     async def example() -> None:
         every = EveryKind()
-        for _ in range(2):  # the first may be the unit attention
+        for _ in range(2):  # the first attempt may get a unit attention
             await every.run(NEXUSES[0], lun, Command(cdb.ljust(16, b"\0"), data_out, length), attribute)
         every.assert_at_rest()
         await every.stop()
@@ -56,8 +58,8 @@ def test_any_bytes(lun: int, cdb: bytes, data_out: bytes, length: int, attribute
 
 @settings(max_examples=60)
 @given(seed=SEEDS)
-def test_commands_side_by_side_with_task_management(seed: int) -> None:
-    """Sixty commands at once, with aborts, resets and a lost nexus among them: all of them end."""
+def test_concurrent_commands_complete_despite_task_management(seed: int) -> None:
+    """Sixty commands run concurrently with aborts, resets and I_T nexus loss."""
 
     async def example() -> None:
         chance = random.Random(seed)
@@ -85,11 +87,11 @@ def test_commands_side_by_side_with_task_management(seed: int) -> None:
 
 
 async def test_memory_is_bounded() -> None:
-    """Whatever the commands, what is kept of them does not grow with their number."""
+    """Retained memory must not grow with the number of commands."""
     every = EveryKind()
     chance = random.Random(5)
     grammars = {lun: await every.grammar(lun) for lun in LUNS}
-    for unit in every.units.values():  # so that writes are not what grows
+    for unit in every.units.values():  # preallocate, so that writes do not count as growth
         await unit.volume.write(0, b"\1" * (1 << 20))
 
     async def attack(count: int) -> None:
@@ -107,13 +109,13 @@ async def test_memory_is_bounded() -> None:
         kept = tracemalloc.get_traced_memory()[0] - before
     finally:
         tracemalloc.stop()
-    # A chunk of a medium that was unmapped and is written again counts too.
+    # The limit allows for volume chunks that were unmapped and then written again.
     assert kept < (len(LUNS) << 20) + (256 << 10)
     every.assert_at_rest()
 
 
-async def test_what_the_fuzzer_draws_is_not_all_refused() -> None:
-    """A fuzzer whose every command fails at the same early check finds nothing: many kinds of end, and a third good."""
+async def test_generated_commands_often_succeed_and_fail_in_varied_ways() -> None:
+    """A fuzzer whose commands all fail at the same early check would find nothing."""
     every = EveryKind()
     grammar = await every.grammar(0)
     chance = random.Random(1)

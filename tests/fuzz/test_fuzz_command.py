@@ -1,4 +1,4 @@
-"""``scripts/fuzz`` as a user runs it: a short campaign, an interrupted one, and one against an array that is broken."""
+"""The ``scripts/fuzz`` command: short, interrupted and replayed campaigns, and its memory and log checks."""
 
 import re
 from functools import partial
@@ -16,7 +16,7 @@ run_fuzz = partial(run_script, "tests.fuzz", seconds=60.0)
 
 
 @pytest.mark.slow
-async def test_a_short_campaign() -> None:
+async def test_short_campaign_has_no_findings() -> None:
     status, output = await run_fuzz("--minutes", "0.1", "--seed", "1", "--connections", "3")
     assert status == 0, output
     assert output.startswith("seed 1\n")
@@ -27,27 +27,26 @@ async def test_a_short_campaign() -> None:
 
 
 @pytest.mark.slow
-async def test_interrupted() -> None:
-    """The summary of what was done so far, and the status that a shell gives to an interrupted command."""
+async def test_interrupted_campaign_prints_summary_and_exits_130() -> None:
     status, output = await run_fuzz("--minutes", "5", "--seed", "2", "--progress", "1", interrupt_after="episodes,")
     assert status == 130, output
     assert re.search(r"^findings +none$", output, re.MULTILINE)
 
 
 @pytest.mark.parametrize(
-    ("words", "told"),
+    ("arguments", "message"),
     [
         (("--minutes", "0"), "--minutes"),
         (("--connections", "0"), "--connections"),
         (("--replay", "nothing"), "KIND:WORKER:NUMBER"),
     ],
 )
-async def test_wrong_arguments(words: tuple[str, ...], told: str) -> None:
-    status, output = await run_fuzz(*words)
-    assert status == 2 and told in output
+async def test_invalid_arguments_exit_2(arguments: tuple[str, ...], message: str) -> None:
+    status, output = await run_fuzz(*arguments)
+    assert status == 2 and message in output
 
 
-async def test_one_episode_again() -> None:
+async def test_replay_runs_one_episode() -> None:
     status, output = await run_fuzz("--seed", "1", "--replay", "stream:0:1")
     assert status == 0, output
     assert re.search(r"^episodes +stream 1", output, re.MULTILINE)
@@ -59,13 +58,13 @@ async def test_one_episode_again() -> None:
         ([40] * 100, True),
         ([10] * 20 + [40] * 80, True),  # the warm-up does not count
         ([40 + index % 5 for index in range(100)], True),
-        ([40] * 60 + [55] * 40, True),  # a step, as allocators make it
+        ([40] * 60 + [55] * 40, True),  # a step, as caused by the allocator
         ([40 + index // 2 for index in range(100)], False),
         ([40] * 60 + [70] * 40, False),
     ],
 )
-def test_the_verdict_on_memory(samples: list[int], flat: bool) -> None:
-    """Samples in MiB."""
+def test_memory_trend_flags_only_growth_beyond_the_allowance(samples: list[int], flat: bool) -> None:
+    """The samples are in MiB."""
     verdict = trend([sample * MEBIBYTE for sample in samples])
     assert verdict is not None and verdict.flat is flat
 
@@ -74,7 +73,7 @@ def test_too_few_samples_give_no_verdict() -> None:
     assert trend([MEBIBYTE] * 10) is None
 
 
-def test_lines_of_the_log_that_no_peer_may_bring_about(tmp_path: Path) -> None:
+def test_errors_and_tracebacks_in_the_log_are_flagged(tmp_path: Path) -> None:
     array = LiveArray(tmp_path)
     good = "2026-11-23 02:00:00,123 WARNING pairvol.iscsi: 127.0.0.1:5555 (x): connection dropped: TARGET COLD RESET"
     array._log_line(good)

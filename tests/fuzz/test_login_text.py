@@ -1,4 +1,4 @@
-"""Login and text requests of every kind, into a connection: an answer or a refusal, and nothing kept for it."""
+"""Fuzzed login and text requests against one connection: each is answered or rejected, with bounded memory."""
 
 import random
 from dataclasses import replace
@@ -37,7 +37,7 @@ def control(with_chap: bool) -> AccessControl | None:
 
 
 def check_login_answers(driver: Driver, answers: list[Pdu]) -> None:
-    """Login Responses of a known status whose text an initiator can read, within what it takes during login."""
+    """Assert that each PDU is a Login Response with a known status and at most 8192 bytes of valid text."""
     for pdu in answers:
         assert isinstance(pdu, LoginResponsePdu)
         assert pdu.status in set(LoginStatus)
@@ -50,7 +50,7 @@ def check_login_answers(driver: Driver, answers: list[Pdu]) -> None:
 
 @settings(max_examples=150)
 @given(seed=SEEDS, requests=st.integers(1, 8), with_chap=st.booleans())
-def test_login_requests(seed: int, requests: int, with_chap: bool) -> None:
+def test_fuzzed_login_requests_get_valid_responses(seed: int, requests: int, with_chap: bool) -> None:
     chance = random.Random(seed)
     driver = Driver(access=control(with_chap))
     names = {**NAMES, "AuthMethod": "CHAP"} if with_chap and chance.random() < 0.8 else NAMES
@@ -61,13 +61,13 @@ def test_login_requests(seed: int, requests: int, with_chap: bool) -> None:
         check_login_answers(driver, driver.send(request))
         if driver.connection.phase is not Phase.LOGIN:
             break
-    if with_chap:  # whoever knows nothing gets nowhere
+    if with_chap:  # without the secret, the login must never succeed
         assert driver.connection.phase in (Phase.LOGIN, Phase.ENDED)
 
 
 @settings(max_examples=100)
 @given(texts=st.lists(st.binary(max_size=400), min_size=1, max_size=5), csg=st.sampled_from((0, 1)), cont=st.booleans())
-def test_any_bytes_as_the_text_of_a_login(texts: list[bytes], csg: int, cont: bool) -> None:
+def test_arbitrary_login_text_gets_valid_responses(texts: list[bytes], csg: int, cont: bool) -> None:
     driver = Driver()
     for number, text in enumerate(texts):
         data = format_text(NAMES) + text if number == 0 else text
@@ -77,8 +77,8 @@ def test_any_bytes_as_the_text_of_a_login(texts: list[bytes], csg: int, cont: bo
 
 @settings(max_examples=80)
 @given(seed=SEEDS, discovery=st.booleans(), segment_length=st.sampled_from(("512", "8192")))
-def test_text_requests(seed: int, discovery: bool, segment_length: str) -> None:
-    """In the full feature phase: every answer fits what the initiator takes, and the negotiation's text is bounded."""
+def test_fuzzed_text_requests_get_bounded_responses(seed: int, discovery: bool, segment_length: str) -> None:
+    """Each response must fit the initiator's segment length, and the buffered text must stay within its limit."""
     chance = random.Random(seed)
     driver = Driver()
     names = {name: value for name, value in NAMES.items() if name != "TargetName"} | {"SessionType": "Discovery"}
@@ -98,7 +98,7 @@ def test_text_requests(seed: int, discovery: bool, segment_length: str) -> None:
         assert len(text._text) <= LIMITS.text_bytes
         assert len(text._response) <= 2 * LIMITS.text_bytes
         if isinstance(answer, TextResponsePdu):
-            # What it takes may be changed by this very text, for what comes after.
+            # This request may itself have changed MaxRecvDataSegmentLength.
             assert len(answer.data) <= max(
                 int(segment_length), driver.connection.parameters.initiator_max_recv_data_segment_length
             )

@@ -1,4 +1,4 @@
-"""Parameter lists of every command that takes one: laid out by the standards, damaged, or mere bytes."""
+"""Fuzzed parameter lists for every command that takes one: well-formed, corrupted or random bytes."""
 
 import asyncio
 import random
@@ -13,7 +13,7 @@ from tests.fuzz.cdbs import Command
 from tests.fuzz.parameter_lists import PARAMETER_LISTS, Landmarks, ParameterList
 from tests.fuzz.units_of_every_kind import INITIATORS, LUNS, NEXUSES, EveryKind
 
-# Of the service actions that are drawn for safety's sake only those that may exist.
+# PARAMETER_LISTS covers more service actions than exist; test only the plausible ones.
 _CASES = [
     (opcode, action, made)
     for (opcode, action), made in PARAMETER_LISTS.items()
@@ -44,11 +44,11 @@ def _cdb(opcode: int, action: int | None, made: ParameterList, length: int, flag
     wrong_length=st.one_of(st.none(), st.integers(0, 1 << 16)),
     data=st.one_of(st.none(), st.binary(max_size=300)),
 )
-def test_any_parameter_list(
+def test_fuzzed_parameter_lists_complete(
     opcode: int, action: int | None, made: ParameterList, seed: int, lun: int, flags: int,
     wrong_length: int | None, data: bytes | None,
 ) -> None:  # fmt: skip
-    """The length in the CDB is right or not; several lists follow each other, so that some state builds up."""
+    """The length in the CDB may be wrong. Six lists are sent in a row, so that state builds up."""
 
     async def example() -> None:
         every = EveryKind()
@@ -72,8 +72,10 @@ def test_any_parameter_list(
 @pytest.mark.parametrize(
     ("opcode", "action", "made"), _CASES, ids=lambda case: f"{case:02X}" if isinstance(case, int) else ""
 )
-async def test_a_list_cut_after_every_byte(opcode: int, action: int | None, made: ParameterList) -> None:
-    """Each length from nothing up, said truly in the CDB: never more than an ILLEGAL REQUEST."""
+async def test_list_truncated_at_any_byte_causes_no_internal_error(
+    opcode: int, action: int | None, made: ParameterList
+) -> None:
+    """The CDB gives the true length of each truncated list."""
     every = EveryKind()
     landmarks = Landmarks(2048, 512, (), tuple(f"{name},i,0x800000000001" for name in INITIATORS))
     whole = made.well_formed(random.Random(opcode), landmarks)[:400]

@@ -1,6 +1,6 @@
-"""Streams of PDUs, damaged and cut anywhere, into a connection with a real device server behind it.
+"""Corrupted and arbitrarily split PDU streams against a connection with a real device server.
 
-What comes out must be PDUs that RFC 7143 knows, what is kept must be bounded, and nothing raises.
+The output must be valid RFC 7143 PDUs, memory must stay bounded, and no exception may escape.
 """
 
 import asyncio
@@ -43,7 +43,7 @@ TERMS = st.fixed_dictionaries(
 
 
 class Wire:
-    """A connection that has logged in, and the portal's part: runs what the events ask for."""
+    """A logged-in connection with a stand-in for the portal, which executes the connection's events."""
 
     def __init__(self, terms: dict[str, str], slow: float, chance: random.Random) -> None:
         driver = Driver(limits=LIMITS, target=TARGET)
@@ -130,7 +130,7 @@ class Wire:
         collected = sum(
             len(command.transfer._data) for command in tasks._commands.values() if command.transfer is not None
         )
-        # One command may always have all that it needs; every other one its first burst.
+        # One command may always buffer its whole transfer, and every other command its first burst.
         assert collected <= LIMITS.data_out_bytes_per_command + LIMITS.data_out_bytes + most * 65536
 
 
@@ -140,7 +140,9 @@ class Wire:
     slow=st.sampled_from((0.0, 0.5, 1.0)),
     seeds=st.lists(st.tuples(st.integers(0, (1 << 32) - 1), st.sampled_from((1, 4, 16))), min_size=1, max_size=8),
 )
-def test_streams_of_pdus(terms: dict[str, str], slow: float, seeds: list[tuple[int, int]]) -> None:
+def test_fuzzed_pdu_streams_keep_state_bounded(
+    terms: dict[str, str], slow: float, seeds: list[tuple[int, int]]
+) -> None:
     async def example() -> None:
         chance = random.Random(seeds[0][0])
         wire = Wire(terms, slow, chance)
@@ -179,7 +181,7 @@ def _cut(chance: random.Random, data: bytes) -> list[bytes]:
 
 @settings(max_examples=200)
 @given(data=st.lists(st.binary(max_size=200), max_size=10), terms=TERMS)
-def test_mere_bytes_after_the_login(data: list[bytes], terms: dict[str, str]) -> None:
+def test_random_bytes_after_login_keep_state_bounded(data: list[bytes], terms: dict[str, str]) -> None:
     async def example() -> None:
         wire = Wire(terms, 0.0, random.Random(0))
         for piece in data:
@@ -191,8 +193,8 @@ def test_mere_bytes_after_the_login(data: list[bytes], terms: dict[str, str]) ->
 
 @settings(max_examples=60)
 @given(terms=TERMS, seed=st.integers(0, (1 << 32) - 1))
-def test_a_connection_that_lives_still_answers(terms: dict[str, str], seed: int) -> None:
-    """After whole PDUs, however wild, a ping is answered, or the connection has been ended for a reason."""
+def test_connection_answers_a_ping_after_fuzzed_pdus_unless_it_ended(terms: dict[str, str], seed: int) -> None:
+    """The PDUs are not corrupted, so the stream stays in frame."""
 
     async def example() -> None:
         chance = random.Random(seed)

@@ -1,7 +1,7 @@
-"""Commands that wait for one another: WRITE ATOMIC, SANITIZE, ORDERED, PREEMPT AND ABORT, copies, aborts, lost nexuses.
+"""Deadlock fuzzing of commands that wait for each other: WRITE ATOMIC, SANITIZE, ORDERED, PREEMPT AND ABORT, copies.
 
-Each waits for something else (blocks, all older commands, what it has aborted), on media that let others run in the
-middle of everything. A ring of them would hang for ever; none may, and nothing of them may be left behind.
+Each waits for something different (a block range, all older commands, or the commands it aborted). They run with
+aborts and I_T nexus loss on volumes that yield in every operation. No command may hang or leave state behind.
 """
 
 import asyncio
@@ -50,7 +50,7 @@ Request = tuple[bytes, bytes]
 
 
 class Turns:
-    """Lets others run, a random number of times."""
+    """Callable that yields to the event loop a random number of times."""
 
     def __init__(self, chance: random.Random) -> None:
         self._chance = chance
@@ -61,7 +61,7 @@ class Turns:
 
 
 class SlowVolume(MemoryVolume):
-    """Others run before and after each access, and in the middle of an atomic write."""
+    """Volume that yields before and after each access, and in the middle of an atomic write."""
 
     def __init__(self, turns: Turns) -> None:
         super().__init__(SIZE, BLOCK)
@@ -90,7 +90,7 @@ class SlowVolume(MemoryVolume):
 
 
 class SlowStore:
-    """Slower than a medium: what has asked for the change may be preempted, or a SANITIZE may come, meanwhile."""
+    """Reservation store slower than the volume, so that a PREEMPT or SANITIZE can arrive during a save."""
 
     def __init__(self, turns: Turns) -> None:
         self._turns = turns
@@ -101,7 +101,7 @@ class SlowStore:
 
 
 class Crowd(CopyBench):
-    """Two units, three nexuses, and requests of every kind that waits, drawn by ``chance``."""
+    """Two LUs, three I_T nexuses, and a random generator of every kind of command that can wait."""
 
     def __init__(self, chance: random.Random) -> None:
         super().__init__()
@@ -115,7 +115,7 @@ class Crowd(CopyBench):
                 reservation_store=SlowStore(turns),
             )
             for lun in range(2)
-        ] + self.units[2:]  # the third is only named, in copies
+        ] + self.units[2:]  # the third LU appears only in copy descriptors
         self.server = DeviceServer(dict(enumerate(self.units[:2])))
         self.tag = 0
         for nexus in NEXUSES:
@@ -180,7 +180,7 @@ class Crowd(CopyBench):
         return b"\x83" + bytes(9) + len(data).to_bytes(4, "big") + b"\0\0", data
 
     async def register(self) -> None:
-        """Whoever is registered from the beginning can be preempted."""
+        """Register all I_T nexuses up front, so that they can be preempted."""
         for nexus in NEXUSES:
             data = BasicParameters(0, KEYS[nexus], False, False, False, b"").encode()
             outcome = await self.server.execute(ScsiTask(nexus, 0, 0, out_cdb(REGISTER, len(data)), data))
@@ -233,6 +233,6 @@ async def one_crowd(seed: int) -> None:
 
 
 @pytest.mark.parametrize("first_seed", range(0, 400, 100))
-async def test_no_ring_of_waiting_commands(first_seed: int) -> None:
+async def test_waiting_commands_never_deadlock(first_seed: int) -> None:
     for seed in range(first_seed, first_seed + 100):
         await one_crowd(seed)

@@ -1,4 +1,4 @@
-"""A device server with a small logical unit of each kind, and commands run to their end, whatever they are."""
+"""A device server with one small LU of each kind, and a runner that checks the outcome of any command."""
 
 import asyncio
 
@@ -21,7 +21,7 @@ THIN, FULL, LARGE_BLOCKS, PROTECTED, REMOVABLE = LUNS = (0, 1, 2, 3, 4)
 SIZE_BYTES = 1 << 20
 COMMAND_SECONDS = 10.0
 
-# What the array may say; HARDWARE ERROR and MEDIUM ERROR mean that it has broken something itself.
+# Allowed sense keys. HARDWARE ERROR and MEDIUM ERROR would indicate a bug in the array.
 SENSE_KEYS = {
     SenseKey.NO_SENSE, SenseKey.NOT_READY, SenseKey.ILLEGAL_REQUEST, SenseKey.UNIT_ATTENTION, SenseKey.DATA_PROTECT,
     SenseKey.COPY_ABORTED, SenseKey.ABORTED_COMMAND, SenseKey.MISCOMPARE,
@@ -46,7 +46,7 @@ _grammars: dict[int, CdbGrammar] = {}
 
 
 class EveryKind:
-    """``run`` executes one command and checks what must hold for any; use inside of one event loop."""
+    """Test bench whose ``run`` executes a command and checks the general invariants. Use within one event loop."""
 
     def __init__(self) -> None:
         self.units = make_units()
@@ -56,7 +56,7 @@ class EveryKind:
             self.server.nexus_established(nexus)
 
     async def grammar(self, lun: int) -> CdbGrammar:
-        """By what the unit says of itself; asked once, since units of one number are all alike."""
+        """Return the CDB generator for ``lun``, built from the LU's reported commands and cached across instances."""
         if lun not in _grammars:
             _grammars[lun] = await EveryKind()._learn(lun)
         return _grammars[lun]
@@ -75,7 +75,7 @@ class EveryKind:
         return CdbGrammar(known, landmarks)
 
     async def _ask(self, lun: int, command: Command) -> bytes:
-        """Until it answers: unit attentions come first."""
+        """Execute ``command``, retrying past unit attentions, and return its Data-In."""
         for _ in range(5):
             outcome = await self.run(NEXUSES[0], lun, command)
             if outcome.status is ScsiStatus.GOOD:
@@ -101,7 +101,7 @@ class EveryKind:
         return outcome
 
     def assert_at_rest(self) -> None:
-        """No task, no range of blocks and no exception is left in any unit."""
+        """Assert that no LU has a task or range lock left, an oversized unit attention queue, or a changed size."""
         for lun, unit in self.units.items():
             assert len(unit.tasks) == 0 and not unit.tasks.ordered, lun
             assert not unit.range_lock._shared and not unit.range_lock.exclusive, lun
@@ -110,7 +110,7 @@ class EveryKind:
             assert unit.block_count * unit.block_length == SIZE_BYTES, lun
 
     async def stop(self) -> None:
-        """End what runs in the background."""
+        """Stop all background operations."""
         for unit in self.units.values():
             if unit.operation is not None:
                 await unit.operation.stop()

@@ -1,4 +1,4 @@
-"""One rude connection to the array: anything may be sent; what comes back is checked, counted and bounded in time."""
+"""A fuzzing connection to the array: it sends arbitrary data, and validates and counts the responses."""
 
 import asyncio
 import contextlib
@@ -22,11 +22,11 @@ _READ_BYTES = 1 << 16
 
 
 class HungUp(Exception):
-    """The array has closed the connection: that is its right."""
+    """The array closed the connection, which is a legitimate reaction to invalid input."""
 
 
 def describe(pdu: Pdu) -> str:
-    """What an answer is counted as."""
+    """Return the label under which a response is counted."""
     match pdu:
         case LoginResponsePdu():
             return f"Login Response {pdu.status:04X}h"
@@ -45,7 +45,7 @@ def describe_status(status: int, sense: bytes) -> str:
 
 
 class RudeConnection:
-    """Answers are counted in ``responses``. Raises HungUp when the array ends it, Finding when it answers nonsense."""
+    """Connection that counts PDUs in ``responses``. Raises HungUp on disconnect and Finding on a malformed PDU."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, responses: Counter[str]) -> None:
         self.header_digest = self.data_digest = False
@@ -77,7 +77,7 @@ class RudeConnection:
         await self.send_bytes(b"".join(bytes(part) for part in parts))
 
     async def send_bytes(self, data: bytes) -> None:
-        """The array may stop to read while we do not, so nothing is waited for."""
+        """Send ``data`` without draining, or drop it if 4 MiB are queued, because the array may stop reading."""
         transport = self._writer.transport
         if not transport.is_closing() and transport.get_write_buffer_size() < 4 << 20:
             with contextlib.suppress(OSError):
@@ -89,7 +89,7 @@ class RudeConnection:
             self._writer.write_eof()
 
     async def answers(self, within: float) -> list[Pdu]:
-        """What has come, at least something; nothing when ``wait_for`` seconds pass without."""
+        """Return the PDUs completed by the next read, or an empty list after ``within`` seconds without data."""
         try:
             async with asyncio.timeout(within):
                 data = await self._reader.read(_READ_BYTES)
@@ -102,12 +102,12 @@ class RudeConnection:
         try:
             pdus = [decode_pdu(raw) for raw in self._stream.receive_data(data)]
         except RemoteProtocolError as error:
-            raise Finding(f"the array sent what is no PDU: {error}") from None
+            raise Finding(f"the array sent a malformed PDU: {error}") from None
         self._responses.update(describe(pdu) for pdu in pdus)
         return pdus
 
     async def until_hung_up(self, within: float = ANSWER_SECONDS) -> None:
-        """After the end of our stream the array must hang up as well."""
+        """Wait until the array closes the connection, as it must after EOF. Raises TimeoutError."""
         with contextlib.suppress(HungUp):
             async with asyncio.timeout(within):
                 while True:

@@ -11,13 +11,13 @@ _CAP_DAC_OVERRIDE, _CAP_NET_BIND_SERVICE = 1, 10
 
 
 def _without_privileges() -> None:
-    """In the child, before exec: root keeps its name, but file modes and low port numbers count for it, too."""
+    """Drop capabilities in the child before exec, so that file modes and privileged ports also apply to root."""
     for capability in (_CAP_DAC_OVERRIDE, _CAP_NET_BIND_SERVICE):
         ctypes.CDLL(None).prctl(_PR_CAPBSET_DROP, capability)
 
 
 def run(*words: str, module: str = "target") -> "subprocess.CompletedProcess[str]":
-    """A command that ends by itself."""
+    """Run ``module`` to completion and capture its output. Raises TimeoutExpired after 20 s."""
     return subprocess.run(
         [sys.executable, "-m", module, *words],
         capture_output=True,
@@ -28,7 +28,7 @@ def run(*words: str, module: str = "target") -> "subprocess.CompletedProcess[str
 
 
 def assert_user_error(words: Sequence[str], *parts: str) -> None:
-    """One line on standard error that has all ``parts``, exit status 2, nothing on standard output."""
+    """Assert that the array exits with status 2, no output, and one error line that contains all ``parts``."""
     result = run(*words)
     assert_refusal(result.returncode, result.stdout, result.stderr, parts)
 

@@ -1,4 +1,4 @@
-"""One zero-configuration array in a process of its own, and what every test wants to know of it."""
+"""A single array in a child process, with helpers to connect to it, read its log and stop it."""
 
 import os
 import re
@@ -24,25 +24,25 @@ class ArrayProcess(Array):
         super().__init__(directory, *arguments, name=name, wrapper=wrapper)
 
     def log_of(self, name: str) -> list[str]:
-        """The log's lines about the connection from this address and port, but for its regular beginning and end."""
+        """Return the log lines about connection ``name`` (``address:port``), except for normal login and close."""
         about = re.compile(rf" (INFO|WARNING|ERROR|CRITICAL) \S+ {re.escape(name)}\b")
         regular = (": logged in", ": connection closed")
         return [line for line in self.log.splitlines() if about.search(line) and not any(w in line for w in regular)]
 
     async def connect(self, initiator_name: str = HOST, isid: bytes = DEFAULT_ISID) -> IscsiSession:
-        """A session that has heard of the power on already."""
+        """Log in and clear the power-on unit attention of LUN 0."""
         session = await super().connect(initiator_name, isid)
         await session.execute(0, bytes(6))
         return session
 
     async def assert_serving(self) -> None:
-        """A new initiator logs in and gets a GOOD status."""
+        """Assert that a new initiator can log in and that TEST UNIT READY returns GOOD."""
         session = await self.connect("iqn.2026-11.org.example:healthy", bytes.fromhex("00023d0000fe"))
         assert (await session.execute(0, bytes(6))).status == 0
         await session.logout()
 
     async def end_by(self, number: signal.Signals) -> float:
-        """Send the signal; the seconds until the process is gone. Its status must be 0, its log free of tracebacks."""
+        """Send the signal and return the seconds until the array exits. Assert status 0 and no logged traceback."""
         started = time.monotonic()
         os.kill(self.process.pid, number)
         await wait_until(lambda: not self.process.running, within=10, what=f"the array's end by {number.name}")
@@ -54,7 +54,7 @@ class ArrayProcess(Array):
 
 @asynccontextmanager
 async def running_array(directory: Path, *words: str, name: str = "array") -> AsyncIterator[ArrayProcess]:
-    """An array for a ``with`` block; at its end a SIGTERM must do, and the log must show no traceback."""
+    """Run an array for the duration of a ``with`` block; it must then exit cleanly on SIGTERM."""
     array = ArrayProcess(directory, *(words or ("--portal", "127.0.0.1:0", "--volume", "64MiB")), name=name)
     try:
         yield await array.start()

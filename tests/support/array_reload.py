@@ -21,7 +21,7 @@ class Served:
     _reloads: int = 0
 
     async def reload(self, *sections: str) -> str:
-        """Write the file, send SIGHUP; what the log said of it."""
+        """Rewrite the configuration file, send SIGHUP, and return the log line with the result."""
         self.config.write_text(ARRAY + "".join(sections))
         before = len(self.array.log)
         os.kill(self.array.process.pid, signal.SIGHUP)
@@ -32,7 +32,7 @@ class Served:
         return await wait_until(answer, what="an answer to SIGHUP")
 
     async def sense(self, lun: int, cdb: bytes = bytes(6)) -> str:
-        """Key and code of the next command's sense; empty: GOOD."""
+        """Execute ``cdb`` and return the sense key and ASC/ASCQ in hex, or an empty string for GOOD."""
         outcome = await self.session.execute(lun, cdb, data_in_length=512 if cdb[0] else 0)
         return f"{outcome.sense[2]:x} {outcome.sense[12:14].hex()}" if outcome.status else ""
 

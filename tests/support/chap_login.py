@@ -1,4 +1,4 @@
-"""A login with CHAP from the initiator's side, written anew from RFC 7143 §12.1.3 and RFC 1994, for tests."""
+"""The initiator side of a CHAP login, implemented independently from RFC 7143 §12.1.3 and RFC 1994."""
 
 import hashlib
 from collections.abc import Iterator, Mapping
@@ -22,7 +22,7 @@ OWN_CHALLENGE = bytes(range(16))
 
 
 def counting_bytes() -> RandomBytes:
-    """A random source that is none: each draw is another number."""
+    """Return a deterministic random source that yields consecutive numbers."""
     numbers: Iterator[int] = count(1)
     return lambda length: (next(numbers) % (1 << 8 * length)).to_bytes(length, "big")
 
@@ -37,12 +37,12 @@ def response(algorithm: str, identifier: int, secret: bytes, challenge: bytes) -
 
 
 def answer_to(keys: Mapping[str, str], secret: bytes = SECRET) -> str:
-    """CHAP_R for the target's CHAP_A, CHAP_I and CHAP_C."""
+    """Compute CHAP_R from the target's CHAP_A, CHAP_I and CHAP_C."""
     return response(keys["CHAP_A"], int(keys["CHAP_I"]), secret, bytes.fromhex(keys["CHAP_C"][2:]))
 
 
 class ChapLogin:
-    """One login in the security stage; each step answers what the target said, and ``status`` what became of it."""
+    """One CHAP login. Each step returns the target's keys; ``status`` holds the latest login status."""
 
     def __init__(self, access: AccessControl | None = None, driver: Driver | None = None) -> None:
         self.driver = driver or Driver(access=access or control())
@@ -65,16 +65,16 @@ class ChapLogin:
         return self.send(request)
 
     def begin(self, method: str = "CHAP", algorithms: str = "5", **names: str) -> dict[str, str]:
-        """Names and AuthMethod, then CHAP_A; the target's challenge."""
+        """Send the names and AuthMethod, then CHAP_A; return the target's challenge keys."""
         assert self.say({**NAMES, **names, "AuthMethod": method})["AuthMethod"] == "CHAP"
         return self.say({"CHAP_A": algorithms})
 
     def prove(self, keys: Mapping[str, str], secret: bytes = SECRET, **more: str) -> dict[str, str]:
-        """CHAP_N and CHAP_R, with what else is to be said."""
+        """Send CHAP_N, CHAP_R and the keys in ``more``, and request the transit to the next stage."""
         return self.say({"CHAP_N": USER, "CHAP_R": answer_to(keys, secret), **more}, transit=True)
 
     def finish(self) -> None:
-        """The operational stage, to the full feature phase."""
+        """Complete the operational stage and enter the full feature phase."""
         self.say({}, transit=True, stage=OPERATIONAL)
 
     @property

@@ -1,4 +1,4 @@
-"""Running programs, other people's and our own commands, each with a time limit."""
+"""Helpers that run external tools and pairvol commands with a timeout."""
 
 import asyncio
 import random
@@ -9,7 +9,7 @@ TOOL_SECONDS = 30.0
 
 
 async def run(*command: str, seconds: float = TOOL_SECONDS) -> tuple[int, str]:
-    """Exit status, and standard output and error together; from the project's root."""
+    """Run ``command`` in the project root; return its exit status and its combined stdout and stderr."""
     process = await asyncio.create_subprocess_exec(
         *command,
         cwd=ROOT,
@@ -28,14 +28,14 @@ async def run(*command: str, seconds: float = TOOL_SECONDS) -> tuple[int, str]:
 
 
 async def run_tool(*command: str, status: int = 0, seconds: float = TOOL_SECONDS) -> str:
-    """Standard output and error together; the exit status must be ``status``."""
+    """Run ``command``, assert that it exits with ``status``, and return its combined stdout and stderr."""
     ended_with, text = await run(*command, seconds=seconds)
     assert ended_with == status, f"{' '.join(command)} ended with {ended_with}:\n{text}"
     return text
 
 
 def patterned(size_bytes: int, seed: int = 7) -> bytes:
-    """Bytes that do not compress, with a hole in every fourth 64 KiB, as disk images have."""
+    """Return incompressible data in which every fourth 64 KiB is zero, like the holes of a disk image."""
     chance = random.Random(seed)
     piece = 64 << 10
     pieces = [chance.randbytes(piece) if number % 4 else bytes(piece) for number in range(-(-size_bytes // piece))]

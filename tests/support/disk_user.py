@@ -1,4 +1,4 @@
-"""A host's one path to LUN 0 of an array, and the commands that tests of volumes on other machines give it."""
+"""SCSI commands to LUN 0 over one session, for tests of volumes on network storage."""
 
 import struct
 
@@ -11,7 +11,7 @@ from tests.support.pair_of_arrays import write_cdb
 GOOD, CONFLICT = 0x00, 0x18
 STANDBY, TRY_AGAIN, NO_MEDIUM, NO_SPACE = (2, 0x040B), (2, 0x040A), (2, 0x3A00), (7, 0x2707)
 End = int | tuple[int, int]
-"""A status, or a sense key with its additional sense code."""
+"""Result of a command: a SCSI status, or a sense key and ASC/ASCQ."""
 SECONDS = 60.0
 
 
@@ -21,7 +21,7 @@ def end_of(outcome: ScsiOutcome) -> End:
 
 
 class DiskUser:
-    """Unit attentions are passed over. Blocks have 512 bytes."""
+    """A host that uses LUN 0 with 512-byte blocks and retries commands after unit attentions."""
 
     def __init__(self, session: IscsiSession) -> None:
         self.session = session
@@ -35,7 +35,7 @@ class DiskUser:
         return bytes(outcome.data_in)
 
     async def until(self, end: End = GOOD) -> None:
-        """Returns when TEST UNIT READY ends so."""
+        """Wait until TEST UNIT READY has the result ``end``."""
 
         async def ends_so() -> bool:
             return await self.do(bytes(6)) == end
@@ -55,7 +55,7 @@ class DiskUser:
         return await self.do(struct.pack(">B6xHx", 0x42, 24), struct.pack(">HH4xQI4x", 22, 16, lba, blocks))
 
     async def extents(self, lba: int = 0) -> list[tuple[int, int, bool]]:
-        """First block, blocks, and whether they are mapped."""
+        """Return (first LBA, block count, is mapped) for each extent that GET LBA STATUS reports."""
         data = await self.ask(struct.pack(">BBQI2x", 0x9E, 0x12, lba, 4096))
         return [(first, blocks, not status) for first, blocks, status in struct.iter_unpack(">QIB3x", data[8:])]
 
@@ -66,12 +66,12 @@ class DiskUser:
         return await self.ask(b"\x12\x01\x80\0\xff\0")
 
     async def groups(self) -> dict[int, int]:
-        """The access state of each target port group."""
+        """Return the ALUA state of each target port group."""
         data = await self.ask(struct.pack(">BB4xI2x", 0xA3, 0x0A, 4096))
         return {group: state & 0xF for state, group in struct.iter_unpack(">BxH8x", data[4:])}
 
     async def reserve_out(self, action: int, key: int, action_key: int = 0) -> End:
-        """PERSISTENT RESERVE OUT as fence_scsi sends it: write exclusive, registrants only."""
+        """Send PERSISTENT RESERVE OUT with the type that fence_scsi uses: Write Exclusive, Registrants Only."""
         return await self.do(struct.pack(">BBB2xIx", 0x5F, action, 5, 24), struct.pack(">QQ8x", key, action_key))
 
     async def keys(self) -> list[int]:

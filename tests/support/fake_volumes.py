@@ -19,7 +19,10 @@ T = TypeVar("T")
 
 
 class MirroredVolume(FileVolume):
-    """The other array answers in the next turn of the loop, unless it is ``silent``. Byte ``bad`` cannot be written."""
+    """File volume with a simulated peer that acknowledges writes in the next loop iteration.
+
+    While ``silent`` is set, writes stay pending until ``answer``. A write that covers offset ``bad`` fails.
+    """
 
     is_mirroring = can_read_locally = True
     silent = False
@@ -49,7 +52,7 @@ class MirroredVolume(FileVolume):
         return later
 
     def answer(self, error: Exception | None = None) -> None:
-        """To all that it has heard."""
+        """Complete all pending writes, with ``error`` if it is given, and clear ``silent``."""
         self.silent = False
         waiting, self._waiting = self._waiting, []
         for later, result in waiting:
@@ -57,13 +60,13 @@ class MirroredVolume(FileVolume):
 
 
 class DirectHeldVolume(HeldVolume):
-    """One that never waits for its medium, as a file in the page cache; ``file_range`` counts what it lends."""
+    """Volume whose ``*_now`` calls always succeed without blocking, like a file in the page cache."""
 
     def __init__(self) -> None:
         super().__init__()
         self.contents = bytearray(REGIONS * REGION_BYTES)
         self.taken: list[tuple[int, int]] = []
-        """Offset and length of what was written."""
+        """Offset and length of each write."""
 
     def read_now(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
         return bytes(self.contents[offset_bytes : offset_bytes + length_bytes])
@@ -94,7 +97,7 @@ class DirectHeldVolume(HeldVolume):
 
 
 class PlainVolume(DirectHeldVolume):
-    """As a file is; ``fault`` is what it raises instead of writing."""
+    """Volume that behaves like a plain file; if ``fault`` is set, writes raise it."""
 
     def __init__(self) -> None:
         super().__init__()

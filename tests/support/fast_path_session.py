@@ -1,4 +1,4 @@
-"""A session with two units of one target, for plain commands and what else may come between them."""
+"""An iSCSI session with two file-backed LUs, and command generators, for tests of the fast path."""
 
 import asyncio
 import os
@@ -32,14 +32,14 @@ OTHER = ITNexus("iqn.2026-11.org.example:other", bytes(6))
 
 
 class TheLongWay(DeviceServer):
-    """It has more to say about every unit than data."""
+    """Device server that forces every command onto the general path."""
 
     def fast_path_unit(self, nexus: ITNexus, lun: int) -> FastPathUnit | None:
         return None
 
 
 class Host(PortalClient):
-    """A session with units 0 and 1, which has heard of the power on."""
+    """Initiator for LUNs 0 and 1; ``session`` clears its power-on unit attentions."""
 
     units: dict[int, LogicalUnit]
     address: str
@@ -48,7 +48,7 @@ class Host(PortalClient):
     def command(
         self, cdb: bytes, data: bytes = b"", lun: int = 0, length: int = 0, **changes: object
     ) -> ScsiCommandPdu:
-        """The next one: a write with ``data``, or a read of ``length`` bytes."""
+        """Build the command with the next CmdSN: a write of ``data``, or a read of ``length`` bytes."""
         number, self.cmd_sn = self.cmd_sn, self.cmd_sn + 1
         return replace(
             ScsiCommandPdu(
@@ -91,7 +91,7 @@ async def session(
     host = await Host.connect(address)
     host.address = address
     host.units = units
-    # Too short for data that are lent: those may be newer than the read, by writes that are not over.
+    # Segments are too short for zero-copy reads, which could return the data of later, unfinished writes.
     keys = {**NAMES, "MaxRecvDataSegmentLength": "61440", "InitialR2T": "No"}
     keys |= {name: "CRC32C" for name, used in zip(("HeaderDigest", "DataDigest"), digests, strict=True) if used}
     await host.logged_in(data=format_text(keys))
@@ -109,7 +109,7 @@ async def session(
 
 
 def told(pdus: list[Pdu]) -> dict[int, object]:
-    """What each command was answered, but for the numbers of the window: these tell how much has come by then."""
+    """Return the responses by ITT with their timing-dependent sequence numbers zeroed. Assert StatSN order."""
     answers: dict[int, object] = {}
     for pdu in pdus:
         assert isinstance(pdu, DataInPdu | ScsiResponsePdu)
@@ -118,27 +118,28 @@ def told(pdus: list[Pdu]) -> dict[int, object]:
     return answers
 
 
-def commands(host: Host, choose: random.Random) -> list[ScsiCommandPdu]:
-    """Mostly plain ones; what threads write is written once, and read by nobody before the end."""
-    once = iter(choose.sample(range(1024, 2048, 16), 40))
+def commands(host: Host, rng: random.Random) -> list[ScsiCommandPdu]:
+    """Generate 120 commands, most of them eligible for the fast path.
+
+    Writes that run in threads go to blocks that no other command writes, so their order does not matter.
+    """
+    once = iter(rng.sample(range(1024, 2048, 16), 40))
 
     def any_command() -> ScsiCommandPdu:
-        lba, lun, kind = choose.randrange(0, 1000, 8), choose.randrange(2), choose.random()
+        lba, lun, kind = rng.randrange(0, 1000, 8), rng.randrange(2), rng.random()
         if kind < 0.4:
-            return host.reads(
-                lba + choose.choice((0, 0, 3)), choose.choice((1, 8, 8, 8, 16)), lun, choose.choice((0x28, 0x88))
-            )
+            return host.reads(lba + rng.choice((0, 0, 3)), rng.choice((1, 8, 8, 8, 16)), lun, rng.choice((0x28, 0x88)))
         if kind < 0.8:
-            data = choose.randbytes(choose.choice((PAGE, PAGE, 3 * PAGE)))
-            return host.writes(lba, data, lun, choose.choice((0x2A, 0x8A)))
-        return choose.choice(
+            data = rng.randbytes(rng.choice((PAGE, PAGE, 3 * PAGE)))
+            return host.writes(lba, data, lun, rng.choice((0x2A, 0x8A)))
+        return rng.choice(
             (
                 lambda: host.command(bytes(6), lun=lun),
                 lambda: host.command(bytes((0x12, 0, 0, 0, 36, 0)), lun=lun, length=36),
-                lambda: host.writes(next(once), choose.randbytes(BLOCK), lun),
-                lambda: host.writes(next(once), choose.randbytes(PAGE), lun, options=0x08),
+                lambda: host.writes(next(once), rng.randbytes(BLOCK), lun),
+                lambda: host.writes(next(once), rng.randbytes(PAGE), lun, options=0x08),
                 lambda: host.reads(2044, 8, lun),  # past the end
-                lambda: host.reads(lba, 8, 5),  # no such unit
+                lambda: host.reads(lba, 8, 5),  # no such LU
                 lambda: replace(host.reads(lba, 8, lun), expected_data_transfer_length=512),
                 lambda: replace(host.reads(lba, 8, lun), attribute=TaskAttribute.HEAD_OF_QUEUE),
                 lambda: host.command(transfer(0x28, lba, 8, 0xE0), lun=lun, length=PAGE),  # RDPROTECT
@@ -149,9 +150,9 @@ def commands(host: Host, choose: random.Random) -> list[ScsiCommandPdu]:
     return [any_command() for _ in range(120)]
 
 
-async def answers_to_a_stream(host: Host, choose: random.Random, cut: random.Random) -> dict[int, object]:
-    """To :func:`commands`, which come in pieces that ``cut`` chooses."""
-    stream = host.encoded(*commands(host, choose))
+async def answers_to_a_stream(host: Host, rng: random.Random, cut: random.Random) -> dict[int, object]:
+    """Send :func:`commands` in pieces whose sizes ``cut`` chooses; return the responses by ITT."""
+    stream = host.encoded(*commands(host, rng))
     while stream:
         length = cut.choice((1, 47, 48, 49, 4144, 20_000, 100_000))
         host.writer.write(stream[:length])
@@ -163,23 +164,23 @@ async def answers_to_a_stream(host: Host, choose: random.Random, cut: random.Ran
 
 
 def counted_runs(
-    monkeypatch: pytest.MonkeyPatch, lane_class: type[FastPath] | type[DigestFastPath] = FastPath
+    monkeypatch: pytest.MonkeyPatch, path_class: type[FastPath] | type[DigestFastPath] = FastPath
 ) -> list[int]:
-    """Gets how many commands each run has."""
-    runs: list[int] = []
-    run: Callable[..., object] = lane_class.process
+    """Return a list to which the command count of each fast-path batch is appended."""
+    batches: list[int] = []
+    run: Callable[..., object] = path_class.process
 
-    def counted(lane: FastPath, received: memoryview, now: float) -> object:
-        result = run(lane, received, now)
-        runs.append(lane.command_count)
+    def counted(fast_path: FastPath, received: memoryview, now: float) -> object:
+        result = run(fast_path, received, now)
+        batches.append(fast_path.command_count)
         return result
 
-    monkeypatch.setattr(lane_class, "process", counted)
-    return runs
+    monkeypatch.setattr(path_class, "process", counted)
+    return batches
 
 
 class Disk:
-    """The system calls that write to one file wait until it is thawed."""
+    """Disk stall injector: system calls that write to the frozen file block until ``thaw``."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self._thawed = threading.Event()

@@ -14,7 +14,7 @@ PAGE = bytes(4096)
 
 @pytest.fixture(name="disk")
 def freezable_disk(attach_loop: AttachLoop, tmp_path: Path, require_tool: Callable[[str], str]) -> Iterator[Path]:
-    """A directory in a file system of its own."""
+    """Yield the mount point of a new ext4 file system on a loop device."""
     device, directory = attach_loop(), tmp_path / "disk"
     directory.mkdir()
     subprocess.run([require_tool("mkfs.ext4"), "-q", device], check=True)

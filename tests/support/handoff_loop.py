@@ -12,18 +12,18 @@ T = TypeVar("T")
 
 
 def visit(loop: HandoffLoop, work: Callable[..., T], *arguments: Any) -> T:
-    """Do it as a volume does."""
-    relief, mine = loop.handoff, (object(), monotonic())
-    relief.blocking_calls.append(mine)
-    if relief.is_monitor_idle:
-        relief.wake_monitor()
+    """Call ``work`` as a monitored blocking call, as a volume does, so that the loop can be handed off."""
+    handoff, call = loop.handoff, (object(), monotonic())
+    handoff.blocking_calls.append(call)
+    if handoff.is_monitor_idle:
+        handoff.wake_monitor()
     try:
         return work(*arguments)
     finally:
         try:
-            relief.blocking_calls.remove(mine)
+            handoff.blocking_calls.remove(call)
         except ValueError:
-            relief.reacquire_loop(mine)
+            handoff.reacquire_loop(call)
 
 
 def run(main: Callable[[HandoffLoop], Coroutine[Any, Any, T]]) -> T:
@@ -34,7 +34,7 @@ def run(main: Callable[[HandoffLoop], Coroutine[Any, Any, T]]) -> T:
 
 
 class Disk:
-    """It hangs until it is told to go on."""
+    """Fake disk whose writes block until ``answers`` is set."""
 
     def __init__(self) -> None:
         self.answers = threading.Event()

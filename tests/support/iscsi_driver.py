@@ -1,4 +1,4 @@
-"""An initiator's side of one sans-IO Connection, for tests: PDUs in, PDUs out, no socket, no clock."""
+"""A test initiator that drives one sans-IO ``Connection`` with PDUs, without a socket or a clock."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -34,7 +34,7 @@ NAMES = {"InitiatorName": INITIATOR, "TargetName": IQN, "SessionType": "Normal"}
 
 
 class Driver:
-    """Logs in on demand and answers commands with ``execute``; without it they stay open in ``commands``."""
+    """Test initiator. ``execute`` completes each command; without it, commands stay pending in ``commands``."""
 
     def __init__(
         self,
@@ -71,7 +71,7 @@ class Driver:
         return self.received()
 
     def send(self, *pdus: EncodablePdu) -> list[Pdu]:
-        """Sends them in one piece; what came back."""
+        """Send the PDUs as one chunk of bytes and return the target's responses."""
         return self.send_bytes(
             b"".join(bytes(part) for pdu in pdus for part in encode_pdu(pdu, self.header_digest, self.data_digest))
         )
@@ -117,7 +117,7 @@ class Driver:
         return replace(request, **fields)
 
     def login(self, **pairs: str) -> dict[str, str]:
-        """The whole login in one exchange, with ``pairs`` beside the names; the target's answers."""
+        """Log in with one request that has the names and ``pairs``; return the target's keys."""
         assert self.send(self.login_request({**NAMES, **pairs})) == []
         assert isinstance(self.events[-1], LoginCompleted)
         self.connection.accept_login(1)
@@ -130,7 +130,7 @@ class Driver:
         return answers
 
     def command(self, itt: int, **fields: Any) -> ScsiCommandPdu:
-        """The next command in order, unless ``cmd_sn`` says otherwise."""
+        """Build a command with the next CmdSN, unless ``fields`` sets ``cmd_sn``."""
         if "cmd_sn" not in fields:
             fields["cmd_sn"] = self.cmd_sn
             if not fields.get("immediate"):
@@ -145,12 +145,12 @@ class Driver:
 
     @property
     def end_reason(self) -> str | None:
-        """Why the connection ended; None while it lives."""
+        """The reason why the connection ended, or None while it is open."""
         reasons = [event.reason for event in self.events if isinstance(event, ConnectionEnded)]
         return reasons[0] if reasons else None
 
 
 def good(task: ScsiTask) -> TaskOutcome:
-    """Every command succeeds; reads give the bytes 0, 1, 2 … of the length asked for, but not more than 64 KiB."""
+    """Return GOOD status; a read gets the bytes 0, 1, 2, ... up to the requested length, at most 64 KiB."""
     data = bytes(index & 0xFF for index in range(min(task.data_in_length, 65536)))
     return TaskOutcome(data_in=data, transfer_length_bytes=len(data) or len(task.data_out))

@@ -1,5 +1,4 @@
-"""Certificates for two arrays, as an operator's own authority would make them; with ``cryptography``, which the tests
-have for encrypted volumes anyway."""
+"""A test certificate authority for link TLS, built on ``cryptography``, which encrypted volumes already need."""
 
 import datetime
 from dataclasses import dataclass
@@ -17,7 +16,7 @@ DAY = datetime.timedelta(days=1)
 
 @dataclass(frozen=True)
 class CertificateFiles:
-    """What one array's configuration names, in its order."""
+    """The TLS files of one array, in the order of its configuration keys."""
 
     certificate: Path
     private_key: Path
@@ -32,7 +31,7 @@ class CertificateFiles:
 
 
 class Authority:
-    """Signs certificates; its own lies in ``directory``."""
+    """Certificate authority that stores its own and all issued certificates in ``directory``."""
 
     def __init__(self, directory: Path, name: str = "authority") -> None:
         self._directory = directory
@@ -69,7 +68,10 @@ class Authority:
     def issue(
         self, file: str, serial: str | IPv4Address | None, *, begins: int = -1, ends: int = 1
     ) -> CertificateFiles:
-        """For array ``serial``, or for a server at an address; None: for a web server, which names neither."""
+        """Issue a certificate for an array serial number, an IP address, or (None) an unrelated DNS name.
+
+        ``begins`` and ``ends`` give the validity period in days from now.
+        """
         key = ec.generate_private_key(ec.SECP256R1())
         name: x509.GeneralName = x509.DNSName("www.example.org")
         if isinstance(serial, str):

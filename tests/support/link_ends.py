@@ -18,7 +18,7 @@ MEBIBYTE = 1 << 20
 
 
 class End:
-    """Answers a request with its payload, when it is let."""
+    """Link endpoint that answers each request with its payload; handlers wait while ``let`` is clear."""
 
     def __init__(self, serial: str, tls: LinkTls | None = None) -> None:
         hello = Hello(serial, ENDS[serial == ENDS[0]], ())
@@ -30,7 +30,7 @@ class End:
         self.transport.write_now = self.write_now
 
     def write_now(self, frame: Frame) -> bool:
-        """Take as many writes at once as ``writes_now`` allows."""
+        """Complete the next ``writes_now`` writes synchronously and decline the rest."""
         self.writes_now -= 1
         return self.writes_now >= 0
 

@@ -1,4 +1,4 @@
-"""Loop devices: block devices that every Linux has."""
+"""Loop devices, which give tests a real block device on any Linux system."""
 
 import os
 import subprocess
@@ -9,12 +9,12 @@ from pathlib import Path
 LOOP_BYTES = 8 << 20
 
 AttachLoop = Callable[..., Path]
-"""Makes a new device over the same file; words go to losetup."""
+"""Function that attaches another loop device to the same file; its arguments are passed to losetup."""
 
 
 @contextmanager
 def loop_devices(losetup: str, file: Path) -> Iterator[AttachLoop]:
-    """Over ``file``, which is made for them; they are gone at the end."""
+    """Create ``file`` and yield a function that attaches loop devices to it; detach them all on exit."""
     file.touch()
     os.truncate(file, LOOP_BYTES)
     devices: list[str] = []

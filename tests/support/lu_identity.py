@@ -5,7 +5,7 @@ from storage_model.standards.scsi_pages import Association, decode_designators
 
 
 async def identity(session: IscsiSession, lun: int) -> tuple[object, ...]:
-    """What INQUIRY tells of the unit: its serial number and its designators."""
+    """Return the LU's Unit Serial Number VPD page and its logical unit designators."""
     pages = [
         (await session.execute(lun, bytes((0x12, 1, page, 4, 0, 0)), data_in_length=1024)).data_in
         for page in (0x80, 0x83)

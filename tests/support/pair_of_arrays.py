@@ -1,4 +1,4 @@
-"""Two arrays with pairs between them, in processes of their own, and a cable between them that a test can cut."""
+"""Two paired arrays in child processes, connected through a link proxy that a test can cut."""
 
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
@@ -78,7 +78,7 @@ class ArrayUnderTest(SiteArray):
         epoch: int = 0,
         claim: ITNexus | None = None,
     ) -> None:
-        """Raises PairRefused."""
+        """Send a pair control command. Raises PairRefused if the array rejects it."""
         assert self.session is not None
         parameter_list = b"" if claim is None else encode_claim(claim)
         command = PairControlOut(action, options, None, epoch, len(parameter_list))
@@ -99,7 +99,7 @@ def write_cdb(lba: int, blocks: int) -> bytes:
 
 
 def sense_of(outcome: ScsiOutcome) -> tuple[int, int]:
-    """Sense key and ASC/ASCQ of fixed-format sense data."""
+    """Return the sense key and ASC/ASCQ of fixed-format sense data."""
     assert outcome.status == 2, f"status {outcome.status:02X}h, not CHECK CONDITION"
     return outcome.sense[2] & 0xF, int.from_bytes(outcome.sense[12:14], "big")
 
@@ -113,7 +113,7 @@ class PairOfArrays(TwoSites[ArrayUnderTest]):
         super().__init__(ArrayUnderTest, directory, pairs, root, witnesses)
 
     async def cut(self) -> None:
-        """Both arrays know that the link is down when this returns."""
+        """Cut the link and wait until both arrays report it down."""
         self.cable.cut(CutMode.RESET)
 
         async def down() -> bool:
@@ -126,12 +126,12 @@ class PairOfArrays(TwoSites[ArrayUnderTest]):
         await self.linked()
 
     async def create(self, lun: int = 0) -> None:
-        """A becomes the P-VOL's array; returns in PAIR."""
+        """Create the pair with its P-VOL at site A and wait for PAIR."""
         await self.a.control(lun, PairOut.CREATE)
         await self.mirroring(lun)
 
     async def mirroring(self, lun: int = 0) -> None:
-        """Until both say so."""
+        """Wait until both arrays report PAIR."""
         await self.a.until(lun, PairState.PAIR)
         await self.b.until(lun, PairState.PAIR)
 
@@ -142,7 +142,7 @@ class PairOfArrays(TwoSites[ArrayUnderTest]):
 
 @asynccontextmanager
 async def pair_of_arrays(directory: Path, *pairs: PairSpec, root: Path = ROOT) -> AsyncIterator[PairOfArrays]:
-    """``root``: the checkout whose packages both arrays run."""
+    """Run two arrays from the source checkout ``root`` for the duration of a ``with`` block."""
     arrays = PairOfArrays(directory, pairs, root)
     try:
         yield await arrays.start()

@@ -13,7 +13,7 @@ TASK_SET_FULL, NOT_READY = 0x28, b"\2"
 
 
 async def reload(array: ArrayUnderTest, *sections: str) -> str:
-    """With these sections behind those of the start; what the log says of it."""
+    """Reload with ``sections`` appended to the initial configuration; return the log line with the result."""
     first = array.config.read_text().split("# later\n")[0]
     array.config.write_text("# later\n".join([first, "".join(sections)]))
     before = len(array.log)
@@ -26,7 +26,7 @@ async def reload(array: ArrayUnderTest, *sections: str) -> str:
 
 
 async def write(array: ArrayUnderTest, lun: int, lba: int, data: bytes) -> None:
-    """Hosts ask again for a while, as initiators do, where the task set is full or the array NOT READY."""
+    """Write ``data``, retrying on TASK SET FULL and NOT READY for up to 20 s, as an initiator would."""
     async with asyncio.timeout(20):
         outcome = await array.write(lun, lba, data)
         while outcome.status == TASK_SET_FULL or outcome.sense[2:3] == NOT_READY:

@@ -14,7 +14,7 @@ GOOD, CONFLICT, CHECK = ScsiStatus.GOOD, ScsiStatus.RESERVATION_CONFLICT, ScsiSt
 
 
 async def full_status(array: ArrayUnderTest, lun: int = 0) -> tuple[int, list[FullStatus]]:
-    """PRGENERATION and the descriptors, in an order of their own."""
+    """Return PRGENERATION and the READ FULL STATUS descriptors, sorted by key."""
     outcome = await array.execute(lun, bytes((0x5E, 3, 0, 0, 0, 0, 0, 0xFF, 0xFF, 0)), data_in_length=0xFFFF)
     assert outcome.status == GOOD, sense_of(outcome)
     data = bytes(outcome.data_in)
@@ -22,7 +22,7 @@ async def full_status(array: ArrayUnderTest, lun: int = 0) -> tuple[int, list[Fu
 
 
 async def equal_tables(arrays: PairOfArrays, lun: int = 0) -> tuple[int, set[tuple[int, bool]]]:
-    """PRGENERATION, and each key with whether its nexus holds the reservation; the same at both."""
+    """Assert that both arrays agree, and return PRGENERATION and the set of (key, is holder)."""
     found = []
     for array in (arrays.a, arrays.b):
         generation, descriptors = await full_status(array, lun)

@@ -1,4 +1,4 @@
-"""One write of a host as a transport carries it out, which begins plain ones by itself, a run of them at a time."""
+"""Execution of one write through the fast path's batch interface, as the iSCSI transport does it."""
 
 from collections.abc import Sequence
 
@@ -9,14 +9,14 @@ from target.scsi.unit.task import ScsiTask, TaskOutcome
 
 
 class _RunOfOne:
-    """Implements ``TaskBatch``."""
+    """``TaskBatch`` with a single task."""
 
     is_split = True
 
     def __init__(self, task: ScsiTask) -> None:
         self.tasks = (task,)
         self.outcome: Completion[TaskOutcome | None] = Completion()
-        """None: it has to be handed over by itself."""
+        """The task's outcome, or None if the task must be retried on the general path."""
 
     def __len__(self) -> int:
         return 1
@@ -32,12 +32,12 @@ class _RunOfOne:
 
 
 async def carry_out(server: DeviceServer, task: ScsiTask) -> TaskOutcome:
-    """``task``: WRITE (10) to the first block, or a command that is no plain one."""
+    """Execute ``task``, which must be a WRITE(10) to LBA 0 or a command that is ineligible for the fast path."""
     unit = server.fast_path_unit(task.nexus, task.lun)
     if task.cdb[0] == OperationCode.WRITE_10 and unit is not None and unit.mirror_batch is not None:
-        run = _RunOfOne(task)
-        if unit.mirror_batch(0, task.data_out, run, False):
-            outcome = await run.outcome
+        batch = _RunOfOne(task)
+        if unit.mirror_batch(0, task.data_out, batch, False):
+            outcome = await batch.outcome
             if outcome is not None:
                 return outcome
     return await server.execute(task)

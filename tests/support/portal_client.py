@@ -1,4 +1,4 @@
-"""A plain initiator on one socket of a portal under test: PDUs out, PDUs in, each wait bounded."""
+"""A minimal initiator that exchanges PDUs with a portal over one socket, with a timeout on every receive."""
 
 import asyncio
 from dataclasses import replace
@@ -30,7 +30,7 @@ def read_command(itt: int, cmd_sn: int, cdb: bytes = b"\x28") -> ScsiCommandPdu:
 
 
 class PortalClient:
-    """``receive`` raises EOFError when the portal has closed the connection."""
+    """One connection to a portal. ``receive`` raises EOFError once the portal has closed it."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.writer = writer
@@ -40,7 +40,7 @@ class PortalClient:
 
     @classmethod
     async def connect(cls, address: str) -> Self:
-        """``address``: ``host:port``."""
+        """Connect to ``address``, given as ``host:port``."""
         host, _, port = address.rpartition(":")
         return cls(*await asyncio.open_connection(host, int(port)))
 
@@ -52,7 +52,7 @@ class PortalClient:
         self.writer.write(self.encoded(*pdus))
 
     def use_digests(self, header: bool, data: bool) -> None:
-        """After the login that has agreed on them."""
+        """Enable the digests that the login negotiated."""
         self._stream.header_digest, self._stream.data_digest = header, data
 
     async def receive(self) -> Pdu:
@@ -84,18 +84,18 @@ class PortalClient:
         return pdu
 
     async def read(self) -> None:
-        """The first command of a session, and its answer."""
+        """Send a read as the first command of the session and assert that data arrives."""
         self.send(read_command(itt=1, cmd_sn=1))
         assert isinstance(await self.receive(), DataInPdu)
 
     async def closed(self) -> bool:
-        """The portal closes the connection, and sends nothing more before."""
+        """Assert that the portal closes the connection without sending another PDU."""
         with pytest.raises(EOFError):
             await self.receive()
         return True
 
     async def closed_after_the_rest(self) -> bool:
-        """The portal closes the connection, whatever it still sends."""
+        """Discard PDUs until the portal closes the connection."""
         try:
             while True:
                 await self.receive()

@@ -19,7 +19,7 @@ QUORUM, DATA = 0, 1
 
 @dataclass
 class Cluster:
-    """Two sites: array, shim and one host each."""
+    """Two sites, each with an array, a shim and one host."""
 
     arrays: PairOfArrays
     shim_a: ShimUnderTest
@@ -28,7 +28,7 @@ class Cluster:
     host_b: IscsiSession
 
     async def race(self, cdb: bytes = RESERVE_6) -> tuple[int, int]:
-        """Both hosts RESERVE the quorum volume at once."""
+        """Send RESERVE to the quorum volume from both hosts at once; return both statuses."""
         a, b = await asyncio.gather(self.host_a.execute(QUORUM, cdb), self.host_b.execute(QUORUM, cdb))
         return a.status, b.status
 
@@ -40,7 +40,7 @@ class Cluster:
 
 @asynccontextmanager
 async def cluster(directory: Path, *data: PairSpec, group: str = "") -> AsyncIterator[Cluster]:
-    """The quorum pair in PSUS (Figure 7), the data pairs in PAIR."""
+    """Run a cluster with the quorum pair in PSUS (Figure 7 of the patent) and the data pairs in PAIR."""
     pairs = (PairSpec("quorum0", quorum=True, fence="data", group=group), *(data or [PairSpec("data0")]))
     deadline = ("--deadline", str(DEADLINE))
     async with (

@@ -1,4 +1,4 @@
-"""An initiator without manners: a socket to an array's portal, and PDUs or bytes of any kind on it."""
+"""An initiator that can send arbitrary PDUs or bytes to an array's portal, including invalid ones."""
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping
@@ -18,7 +18,7 @@ P = TypeVar("P")
 
 
 class RawInitiator:
-    """One TCP connection. Nothing is checked on the way out, and each wait for the array is bounded."""
+    """One TCP connection. Outgoing data is not validated, and every receive has a timeout."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.cmd_sn = 1
@@ -30,7 +30,7 @@ class RawInitiator:
         self._received: list[Pdu] = []
         address, port = writer.get_extra_info("sockname")
         self.name = f"{address}:{port}"
-        """As the array's log names the connection."""
+        """The connection's name in the array's log."""
 
     @classmethod
     @asynccontextmanager
@@ -47,7 +47,7 @@ class RawInitiator:
             await self._writer.wait_closed()
 
     def pause(self) -> None:
-        """Take nothing any more."""
+        """Stop reading from the socket."""
         transport = self._writer.transport
         assert isinstance(transport, asyncio.Transport)
         transport.pause_reading()
@@ -62,7 +62,7 @@ class RawInitiator:
             self._writer.writelines(encode_pdu(pdu, self.header_digest, self.data_digest))
 
     def command(self, pdu: ScsiCommandPdu, **fields: Any) -> int:
-        """Send it as the next command in order, unless ``fields`` say otherwise; its ITT."""
+        """Send ``pdu`` with the next ITT and CmdSN, unless ``fields`` overrides them; return the allocated ITT."""
         self.itt += 1
         self.send(replace(pdu, **{"itt": self.itt, "cmd_sn": self.cmd_sn, **fields}))
         self.cmd_sn += 1
@@ -81,15 +81,15 @@ class RawInitiator:
         return replace(request, **fields)
 
     async def finish(self) -> list[Pdu]:
-        """Say that nothing more comes, and wait until the array has read it all and hung up; what it answered."""
-        with suppress(OSError):  # it may have hung up already
+        """Send EOF, wait until the array closes the connection, and return the remaining PDUs."""
+        with suppress(OSError):  # the array may have closed the connection already
             self._writer.write_eof()
         return await self.hung_up()
 
     # ----------------------------------------------------------------------------------------------------- receiving
 
     async def receive(self) -> Pdu:
-        """The next PDU; fails when the array hangs up or does not answer."""
+        """Return the next PDU; fail if the array closes the connection or times out."""
         async with asyncio.timeout(ANSWER_SECONDS):
             while not self._received:
                 data = await self._reader.read(1 << 16)
@@ -98,13 +98,13 @@ class RawInitiator:
         return self._received.pop(0)
 
     async def expect(self, kind: type[P]) -> P:
-        """The next PDU, which must be of this kind."""
+        """Return the next PDU and assert that it is of type ``kind``."""
         pdu = await self.receive()
         assert isinstance(pdu, kind), pdu
         return pdu
 
     async def hung_up(self, within: float = ANSWER_SECONDS) -> list[Pdu]:
-        """The PDUs that came before the array closed the connection; fails when it stays open."""
+        """Wait until the array closes the connection and return the remaining PDUs. Raises TimeoutError."""
         with suppress(ConnectionError):
             async with asyncio.timeout(within):
                 while data := await self._reader.read(1 << 16):
@@ -113,7 +113,7 @@ class RawInitiator:
         return received
 
     async def log_in(self, iqn: str, **pairs: str) -> dict[str, str]:
-        """A login as it should be, with ``pairs`` beside the names; the array's answers."""
+        """Perform a valid login with the names and ``pairs``; return the array's keys."""
         names = {"InitiatorName": RUDE, "TargetName": iqn, "SessionType": "Normal"}
         self.send(self.login_request({**names, **pairs}))
         response = await self.expect(LoginResponsePdu)

@@ -24,7 +24,7 @@ def wire(*pdus: EncodablePdu) -> bytes:
 
 @dataclass
 class Bench:
-    """A relay with its two ends; ``digests`` is what the ends use once login is over."""
+    """A relay with a simulated host and array; ``digests`` is whether both use digests after login."""
 
     relay: Relay = field(default_factory=lambda: Relay(SHIM))
     digests: bool = False
@@ -39,12 +39,12 @@ class Bench:
         return b"".join(encode_pdu(pdu, self.digests, self.digests))
 
     def host_sends(self, *pdus: EncodablePdu) -> list[RawPdu]:
-        """Answers what reaches the array."""
+        """Send PDUs from the host and return those that reach the array."""
         self.events += self.relay.receive_from_host(b"".join(map(self.wire, pdus)))
         return self._array_stream.receive_data(b"".join(self.relay.data_to_array()))
 
     def array_sends(self, *pdus: EncodablePdu) -> list[RawPdu]:
-        """Answers what reaches the host."""
+        """Send PDUs from the array and return those that reach the host."""
         self.events += self.relay.receive_from_array(b"".join(map(self.wire, pdus)))
         return self.host_receives()
 

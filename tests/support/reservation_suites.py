@@ -4,7 +4,7 @@ import re
 
 from tests.support.client_tools import run_tool
 
-SUITES = {  # and how many tests each has
+SUITES = {  # number of tests in each suite
     "PrinReadKeys": 2,
     "PrinServiceactionRange": 1,
     "PrinReportCapabilities": 1,
@@ -17,7 +17,7 @@ SUITE_SECONDS = 120.0
 
 
 async def run_suite(tool: str, suite: str, *urls: str) -> str:
-    """The output of the suite, which must have passed and left nothing out."""
+    """Run the suite, assert that every test passed and none was skipped, and return its output."""
     output = await run_tool(tool, "-d", "-t", f"ALL.{suite}", *urls, seconds=SUITE_SECONDS)
     assert not re.search("skipped", output, re.IGNORECASE), output
     counts = re.search(r"^ +tests +(\d+) +(\d+) +(\d+) +0 ", output, re.MULTILINE)

@@ -1,4 +1,4 @@
-"""A campaign of ``scripts`` as a process: what it says, and how it ends when it is interrupted."""
+"""Helper that runs a test campaign as a child process and can interrupt it."""
 
 import asyncio
 import os
@@ -9,9 +9,9 @@ from scripts.harness.processes import ROOT
 
 
 async def run_script(module: str, *words: str, seconds: float, interrupt_after: str = "") -> tuple[int, str]:
-    """Exit status and output; ``interrupt_after`` is what it says before it gets a SIGINT.
+    """Run ``module`` and return its exit status and output.
 
-    Raises TimeoutError when it takes longer than ``seconds``.
+    Send SIGINT when an output line contains ``interrupt_after``. Raises TimeoutError after ``seconds``.
     """
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", module, *words, cwd=ROOT, start_new_session=True,
@@ -29,5 +29,5 @@ async def run_script(module: str, *words: str, seconds: float, interrupt_after: 
             return await process.wait(), output
     finally:
         if process.returncode is None:
-            process.terminate()  # it takes what it has started down
+            process.terminate()  # SIGTERM lets the script stop its own children
             await process.wait()

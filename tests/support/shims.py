@@ -1,4 +1,4 @@
-"""A shim in a process of its own, and hosts that log in through it."""
+"""A shim in a child process, and hosts that log in through it."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -16,7 +16,7 @@ PLAIN_TARGET = "iqn.2026-11.org.pairvol:plain"
 
 @asynccontextmanager
 async def plain_array(directory: Path) -> AsyncIterator[int]:
-    """An array without pairs; its port."""
+    """Run an array without pairs and yield its port."""
     arguments = ["--portal", "127.0.0.1:0", "--volume", "64MiB", "--volume", "16MiB,block=4096", "--iqn", PLAIN_TARGET]
     array = await Array(directory, *arguments, name="array").start()
     try:
@@ -29,7 +29,7 @@ class ShimUnderTest(Shim):
     """A shim that a test's hosts log in through."""
 
     async def host(self, name: str = "host", number: int = 1, *, digests: bool = False) -> IscsiSession:
-        """A host's session through the shim, unit attentions cleared; ``number`` makes it another initiator port."""
+        """Log in through the shim and clear unit attentions; ``number`` selects the ISID."""
         initiator_name = f"iqn.2026-11.org.example:{name}"
         isid = b"\x80" + number.to_bytes(5)
         session = await IscsiSession.connect(*self.address, self.iqn, initiator_name, isid, 5.0, digests=digests)

@@ -1,4 +1,4 @@
-"""Which commands a logical unit has, written down apart from the command table: what a sweep over all codes expects."""
+"""The commands that an LU is expected to support, listed independently of the command table for opcode sweeps."""
 
 NO_SERVICE_ACTION: frozenset[int] = frozenset()
 
@@ -22,9 +22,9 @@ SUPPORTED: dict[int, frozenset[int]] = {
     0x9E: frozenset({0x10, 0x12}),  # READ CAPACITY(16), GET LBA STATUS (SBC-3 5.4, 5.16)
     0xA3: frozenset({0x0A, 0x0C, 0x0D}),  # REPORT TARGET PORT GROUPS, the two REPORT SUPPORTED (SPC-4 6.34 to 6.37)
     0xA4: frozenset({0x0A}),  # SET TARGET PORT GROUPS (SPC-4 6.45)
-    0xC0: frozenset({0x00, 0x01}),  # the pair's own
+    0xC0: frozenset({0x00, 0x01}),  # vendor-specific pair commands
     0xC1: frozenset(range(11)),
 }
 
 ANSWERED_WITHOUT_A_UNIT = frozenset({0x03, 0x12, 0xA0})
-"""REQUEST SENSE, INQUIRY, REPORT LUNS: they have an answer of their own where no logical unit is (SPC-4 6.4.1)."""
+"""REQUEST SENSE, INQUIRY and REPORT LUNS, which are answered even for a LUN without an LU (SPC-4 6.4.1)."""

@@ -1,4 +1,4 @@
-"""A volume in memory with a page cache before its medium: a loss of power takes what was not flushed."""
+"""An in-memory volume with a volatile write cache: a simulated power loss discards unflushed writes."""
 
 import asyncio
 
@@ -10,7 +10,7 @@ from tests.support.pair_in_memory import HeldVolume, Pair
 
 
 class VolatileVolume(HeldVolume):
-    """Flushes wait while ``hold_flush`` is clear; they keep what was written before they began."""
+    """Volume whose flushes persist only the writes that preceded them, and block while ``hold_flush`` is clear."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -31,20 +31,20 @@ class VolatileVolume(HeldVolume):
         self._medium[:] = cached
 
     async def cached(self) -> bytes:
-        """What is read here."""
+        """Return the contents that reads see, including unflushed writes."""
         return bytes(await super().read(0, self.size_bytes))
 
     async def lose_power(self) -> None:
-        """What the medium has is all that there is; while the array is down."""
+        """Discard all unflushed writes. Call this only while the array is down."""
         await self.unmap(0, self.size_bytes)
         for start in range(0, self.size_bytes, REGION_BYTES):
             region = bytes(self._medium[start : start + REGION_BYTES])
             if any(region):
-                await MemoryVolume.write(self, start, region)  # whatever is held
+                await MemoryVolume.write(self, start, region)  # bypasses the write hold
 
 
 class VolatilePair(Pair):
-    """Both sites have such a volume."""
+    """An in-memory pair with a ``VolatileVolume`` at each site."""
 
     def __init__(self, fence: FenceLevel = FenceLevel.NEVER) -> None:
         super().__init__(fence, quorum=False)
@@ -53,7 +53,7 @@ class VolatilePair(Pair):
             self.volumes[site.name] = site.disk.volume = VolatileVolume()
 
     async def lose_power(self, name: str) -> None:
-        """One array loses its power, and starts again."""
+        """Simulate a power loss of array ``name``, then restart and reconnect it."""
         site = self.a if name == "a" else self.b
         await site.crash()
         await self.volumes[name].lose_power()
