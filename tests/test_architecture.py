@@ -1,4 +1,4 @@
-"""The repository keeps its architecture: ``tests/support/architecture_rules.py``, applied to every tracked file."""
+"""Applies the rules in ``tests/support/architecture_rules.py`` to every file in the repository."""
 
 import subprocess
 import warnings
@@ -13,7 +13,7 @@ from tests.support.architecture_rules import Rule, SourceFile, Violation
 
 @cache
 def repository_paths() -> tuple[str, ...]:
-    """Tracked files and those that would be on the next ``git add``; without git, all but dot folders and caches."""
+    """Return the files that git tracks or would add. Without git, return all but dot folders and caches."""
     if (ROOT / ".git").exists():
         command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
         listed = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True, timeout=60).stdout
@@ -40,22 +40,22 @@ def package_sources() -> list[SourceFile]:
 
 def assert_none(violations: list[Violation]) -> None:
     listing = "\n".join(f"  {violation}" for violation in violations)
-    assert not violations, f"{len(violations)} against the architecture:\n{listing}"
+    assert not violations, f"{len(violations)} architecture violations:\n{listing}"
 
 
 def test_the_three_packages_are_found() -> None:
-    """Guards the other tests: over an empty list they would all pass."""
+    """The other tests would pass vacuously on an empty list of files."""
     assert {source.package for source in package_sources()} == set(rules.PACKAGES)
     assert "tests/test_architecture.py" in repository_paths()
 
 
 @pytest.mark.parametrize("rule", rules.PACKAGE_RULES, ids=lambda rule: rule.__name__)
-def test_packages(rule: Rule) -> None:
+def test_packages_follow_the_rule(rule: Rule) -> None:
     assert_none([violation for source in package_sources() for violation in rule(source)])
 
 
 @pytest.mark.parametrize("rule", rules.EVERYWHERE_RULES, ids=lambda rule: rule.__name__)
-def test_all_python_files(rule: Rule) -> None:
+def test_all_python_files_follow_the_rule(rule: Rule) -> None:
     assert_none([violation for source in sources() for violation in rule(source)])
 
 
@@ -65,13 +65,13 @@ def test_only_io_files_import_io_files() -> None:
 
 
 @pytest.mark.parametrize("package", rules.PACKAGES)
-def test_no_import_circle(package: str) -> None:
-    assert_none(list(rules.no_import_circle(source for source in package_sources() if source.package == package)))
+def test_no_import_cycle(package: str) -> None:
+    assert_none(list(rules.no_import_cycle(source for source in package_sources() if source.package == package)))
 
 
-def test_tests_wait_for_events_not_for_time() -> None:
-    """But for the rooms that are programs of their own, whose clock is virtual, or whose pace is meant."""
-    programs = tuple(f"tests/{room}/" for room in ("model_check", "simulation", "chaos/pairs", "fuzz"))
+def test_tests_have_no_fixed_sleeps() -> None:
+    """Packages that are standalone programs are exempt, because their clock is virtual or their pacing deliberate."""
+    programs = tuple(f"tests/{package}/" for package in ("model_check", "simulation", "chaos/pairs", "fuzz"))
     tests = [source for source in sources() if source.package == "tests" and not source.path.startswith(programs)]
     assert_none([violation for source in tests for violation in rules.no_constant_sleep(source)])
 
@@ -81,7 +81,7 @@ def test_scripts_have_docstrings() -> None:
     assert_none([violation for source in scripts for violation in rules.has_module_docstring(source)])
 
 
-def test_no_file_speaks_of_the_place_where_it_was_written() -> None:
+def test_no_file_refers_to_a_development_environment() -> None:
     violations: list[Violation] = []
     for path in repository_paths():
         try:
@@ -97,8 +97,8 @@ def test_top_level_is_fixed() -> None:
 
 
 @pytest.mark.filterwarnings("default")
-def test_long_files_are_mentioned() -> None:
-    """Advice, not a failure: [IO] files are thin, and every file is read in one sitting."""
+def test_long_files_cause_a_warning() -> None:
+    """A file above 400 lines only causes a warning. A file above 700 lines fails."""
     for source in package_sources():
         lines = source.text.count("\n")
         if lines > rules.LONG_FILE_LINES:

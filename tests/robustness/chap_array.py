@@ -1,4 +1,4 @@
-"""An array that asks for CHAP, in a process of its own, and initiators that get as far as its challenge."""
+"""An array process that requires CHAP, and helpers that take a login as far as the challenge."""
 
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
@@ -28,19 +28,19 @@ def secret_file(path: Path, secret: bytes, mode: int = 0o600) -> Path:
 class ChapArray:
     process: ArrayProcess
 
-    def say(self, initiator: RawInitiator, pairs: Mapping[str, str], *, transit: bool = True) -> None:
-        """One request of the security stage."""
+    def send_keys(self, initiator: RawInitiator, pairs: Mapping[str, str], *, transit: bool = True) -> None:
+        """Send one login request in the security negotiation stage."""
         nsg = Stage.LOGIN_OPERATIONAL_NEGOTIATION if transit else Stage.SECURITY_NEGOTIATION
         initiator.send(initiator.login_request(pairs, csg=Stage.SECURITY_NEGOTIATION, nsg=nsg, transit=transit))
 
     @asynccontextmanager
     async def challenged(self) -> AsyncIterator[tuple[RawInitiator, dict[str, str]]]:
-        """A connection that has been asked to prove itself, and the target's CHAP_A, CHAP_I and CHAP_C."""
+        """Yield a connection that has received the CHAP challenge, and the target's CHAP_A, CHAP_I and CHAP_C."""
         async with RawInitiator.connection(self.process.address) as initiator:
             names = {"InitiatorName": RUDE, "TargetName": self.process.iqn, "AuthMethod": "CHAP"}
-            self.say(initiator, names, transit=False)
+            self.send_keys(initiator, names, transit=False)
             await initiator.expect(LoginResponsePdu)
-            self.say(initiator, {"CHAP_A": "5"}, transit=False)
+            self.send_keys(initiator, {"CHAP_A": "5"}, transit=False)
             response = await initiator.expect(LoginResponsePdu)
             assert response.status == 0, response
             yield initiator, parse_text(response.data)
@@ -49,7 +49,7 @@ class ChapArray:
         return await IscsiSession.connect(*self.process.address, self.process.iqn, name, chap=chap)
 
     async def log_in_and_out(self) -> None:
-        """The array serves whoever has the secret."""
+        """Assert that an initiator with the correct secret can log in and run a command."""
         session = await self.log_in()
         await session.execute(0, bytes(6))
         assert (await session.execute(0, bytes(6))).status == 0
@@ -57,11 +57,14 @@ class ChapArray:
 
 
 @asynccontextmanager
-async def chap_array(directory: Path, *access: str, words: tuple[str, ...] = ()) -> AsyncIterator[ChapArray]:
-    """``access`` are the words of ``--access``; ``host.secret`` and ``array.secret`` in them stand for real files."""
+async def chap_array(directory: Path, *access: str, options: tuple[str, ...] = ()) -> AsyncIterator[ChapArray]:
+    """Run an array with one ``--access`` option per ``access`` rule, and the extra arguments ``options``.
+
+    The rules may refer to ``host.secret`` and ``array.secret``, which are created in ``directory``.
+    """
     secret_file(directory / "host.secret", SECRET)
     secret_file(directory / "array.secret", TARGET_SECRET)
-    rules = [word for rule in access for word in ("--access", rule.replace("-file=", f"-file={directory}/"))]
-    arguments = ("--portal", "127.0.0.1:0", "--volume", "16MiB", "--volume", "16MiB", *rules, *words)
+    rules = [argument for rule in access for argument in ("--access", rule.replace("-file=", f"-file={directory}/"))]
+    arguments = ("--portal", "127.0.0.1:0", "--volume", "16MiB", "--volume", "16MiB", *rules, *options)
     async with running_array(directory, *arguments) as process:
         yield ChapArray(process)

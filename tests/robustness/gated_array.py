@@ -1,4 +1,4 @@
-"""An array in this process whose medium waits at a gate, and a count of everything that it holds for its peers."""
+"""An in-process array whose writes block at a gate, with a count of the resources that it holds for initiators."""
 
 import asyncio
 import gc
@@ -32,9 +32,9 @@ GATE_SECONDS = 20.0
 
 
 class GatedVolume(MemoryVolume):
-    """Writes run in threads, as those of a file do, and each waits there until ``open_gate``.
+    """A volume whose writes run in threads, like those of a file, and block there while the gate is shut.
 
-    ``waiting`` counts writes at the gate; ``written`` lists (offset, first byte) of those that reached the medium.
+    ``waiting`` counts the writes at the gate. ``written`` lists (offset, first byte) of those that passed it.
     """
 
     def __init__(self, threads: int = 4) -> None:
@@ -60,7 +60,7 @@ class GatedVolume(MemoryVolume):
         await super().write(offset_bytes, data, fua=fua)
 
     def _in_thread(self, offset_bytes: int, data: Buffer) -> None:
-        """What counts as on the medium is what the thread has done, whether or not anybody waits for it."""
+        """Wait for the gate and record the write, even if the caller has been cancelled."""
         if not self._gate.wait(GATE_SECONDS):
             raise AssertionError("a test left the gate shut")
         self.written.append((offset_bytes, data[0]))
@@ -72,7 +72,7 @@ class GatedVolume(MemoryVolume):
 
 
 def write_command(lba: int, data: bytes = b"", blocks: int | None = None, **fields: Any) -> ScsiCommandPdu:
-    """WRITE(10), by default with all of its data as immediate data."""
+    """Build a WRITE(10). By default all its data is immediate data."""
     count = len(data) // BLOCK if blocks is None else blocks
     cdb = b"\x2a\0" + lba.to_bytes(4, "big") + b"\0" + count.to_bytes(2, "big") + bytes(7)
     pdu = ScsiCommandPdu(write=True, lun=LUN_0, cdb=cdb, expected_data_transfer_length=count * BLOCK, data=data)
@@ -95,7 +95,7 @@ def block(value: int, count: int = 1) -> bytes:
 
 @dataclass
 class GatedArray:
-    """Two logical units, the first one gated. Initiators made with :meth:`initiator` are closed with the array."""
+    """An array with two logical units, of which LUN 0 is gated. Its initiators are closed with it."""
 
     portal: IscsiPortal
     server: DeviceServer
@@ -113,13 +113,13 @@ class GatedArray:
         return self.server.logical_units[0]
 
     async def initiator(self) -> RawInitiator:
-        """A connection that has not logged in."""
+        """Open a connection without logging in."""
         initiator = RawInitiator(*await asyncio.open_connection(*self.address))
         self.initiators.append(initiator)
         return initiator
 
     async def session(self, isid: int = 1, **pairs: str) -> RawInitiator:
-        """A session that has heard of the power on."""
+        """Log in and clear the power-on unit attentions."""
         initiator = await self.initiator()
         await log_in(initiator, isid, **pairs)
         for lun in (LUN_0, LUN_1):
@@ -128,7 +128,7 @@ class GatedArray:
         return initiator
 
     def serving(self, initiator: RawInitiator) -> Any:
-        """The array's end of the connection; None when it is over."""
+        """Return the array's end of the initiator's connection, or None once it has closed."""
         return next((one for one in self.portal._connections if one.peer == initiator.name), None)
 
     def transport(self, initiator: RawInitiator) -> asyncio.Transport:
@@ -141,7 +141,7 @@ class GatedArray:
         return Phase.ENDED if serving is None else serving._connection.phase
 
     def has_dropped(self, initiator: RawInitiator) -> bool:
-        """No command of the initiator's starts any more, or those that run are aborted already."""
+        """Return True if the session is logging out or has ended, or if all tasks of LUN 0 are aborted."""
         if self.phase(initiator) in (Phase.LOGGING_OUT, Phase.ENDED):
             return True
         tasks = self.unit.tasks.all()
@@ -151,7 +151,7 @@ class GatedArray:
         return bytes(await self.volume.read(lba * BLOCK, BLOCK))
 
     def holds(self) -> dict[str, int]:
-        """Everything that peers can make this array hold; what is zero is left out."""
+        """Return the nonzero counts of all resources that initiators can make the array hold."""
         counts = {
             "connections": len(self.portal._connections),
             "sessions": len(self.portal.sessions),
@@ -173,19 +173,19 @@ class GatedArray:
         return {name: count for name, count in counts.items() if count}
 
     async def settled(self, *expected_connections: RawInitiator) -> None:
-        """Wait until nothing is held but the connections named, and until their buffers are free as well."""
+        """Close all other initiators, then assert that the array has freed all resources, buffers and sockets."""
         for initiator in self.initiators:
             if initiator not in expected_connections:
                 await initiator.close()
         await wait_until(lambda: not self.holds(), what="nothing held", within=5)
-        # No gc.collect(): what a dead connection had must not wait for the collector either.
+        # No gc.collect(): a closed connection must be freed by reference counting alone.
         left, sockets = live_objects(), sockets_open()
         assert not left, left
         assert sockets <= self.sockets_at_start, sockets
 
 
 def live_objects() -> dict[str, int]:
-    """Connections and commands that still exist, whoever refers to them."""
+    """Return the nonzero counts of live Connection and Command objects."""
     counts = {"Connection": 0, "Command": 0}
     for thing in gc.get_objects():
         if isinstance(thing, Connection | Command):
@@ -194,17 +194,17 @@ def live_objects() -> dict[str, int]:
 
 
 def sockets_open() -> int:
-    """File descriptors of this process that are sockets, those of the event loop included."""
+    """Return the number of open sockets in this process, including those of the event loop."""
     count = 0
     for name in os.listdir("/proc/self/fd"):
-        with suppress(OSError):  # the descriptor of this very listing
+        with suppress(OSError):  # the descriptor used by listdir is already closed
             count += os.readlink(f"/proc/self/fd/{name}").startswith("socket:")
     return count
 
 
 @asynccontextmanager
 async def gated_array(limits: Limits | None = None, threads: int = 4) -> AsyncIterator[GatedArray]:
-    """At its end nothing may be left, except what an assertion of the test has failed on already."""
+    """Run a ``GatedArray``. On exit, open the gate, close its initiators and stop the portal."""
     volume = GatedVolume(threads)
     units = {
         0: LogicalUnit(0, volume, UnitIdentity("gated")),
@@ -232,13 +232,13 @@ async def log_in(initiator: RawInitiator, isid: int = 1, **pairs: str) -> None:
 
 
 def begin_login(initiator: RawInitiator, isid: int = 1, **pairs: str) -> None:
-    """The one login request; the answer may be long in coming."""
+    """Send the single login request without waiting for the response."""
     names = {"InitiatorName": "iqn.2026-11.org.example:host", "TargetName": IQN, "SessionType": "Normal"}
     initiator.send(initiator.login_request({**names, **pairs}, isid=bytes((0x80, 0, 0, 0, 0, isid))))
 
 
-async def not_answered_yet(initiator: RawInitiator) -> list[Pdu]:
-    """What the array has answered so far, by a ping that it answers after it: nothing is waited for in vain."""
+async def responses_so_far(initiator: RawInitiator) -> list[Pdu]:
+    """Send a ping and return the PDUs that arrive before its reply, which avoids waiting for a timeout."""
     ping = NopOutPdu(immediate=True, itt=0x7FFF0001, cmd_sn=initiator.cmd_sn)
     initiator.send(ping)
     answers: list[Pdu] = []
@@ -248,7 +248,7 @@ async def not_answered_yet(initiator: RawInitiator) -> list[Pdu]:
 
 
 def reset(initiator: RawInitiator) -> None:
-    """RST instead of FIN: SO_LINGER with no time at all. Nothing where the array has hung up already."""
+    """Close the connection with RST (SO_LINGER of 0), unless it is already closed."""
     writer = initiator._writer
     sock = writer.get_extra_info("socket")
     if sock.fileno() >= 0:

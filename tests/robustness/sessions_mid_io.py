@@ -1,4 +1,4 @@
-"""The states in which a session can be when it ends, and the ways in which it can end."""
+"""The states in which a session can end, and the ways to end it."""
 
 import socket
 from collections.abc import Awaitable, Callable
@@ -23,35 +23,35 @@ from tests.robustness.gated_array import (
     begin_login,
     block,
     log_in,
-    not_answered_yet,
     read_command,
     reset,
+    responses_so_far,
     write_command,
 )
 from tests.support.raw_initiator import RawInitiator
 
 ORDERED = 2  # task attribute (RFC 7143 §11.3.1)
 
-# ---------------------------------------------------------------------------------------------------- states to end in
+# Session states
 
 
 async def _mid_r2t(array: GatedArray, initiator: RawInitiator) -> None:
-    """Half of what an R2T asked for."""
+    """Send part of the data that an R2T requested."""
     itt = initiator.command(write_command(0, blocks=1024))
     r2t = await initiator.expect(R2TPdu)
     initiator.send(DataOutPdu(final=False, lun=LUN_0, itt=itt, ttt=r2t.ttt, data=bytes(65536)))
-    await not_answered_yet(initiator)
+    await responses_so_far(initiator)
 
 
 async def _mid_unsolicited(array: GatedArray, initiator: RawInitiator) -> None:
-    """Immediate data, one unsolicited Data-Out, and the Final bit owed."""
+    """Send immediate data and one unsolicited Data-Out, but no PDU with the Final bit."""
     itt = initiator.command(write_command(0, block(1), blocks=1024, final=False))
     initiator.send(DataOutPdu(final=False, lun=LUN_0, itt=itt, ttt=RESERVED_TAG, buffer_offset=BLOCK, data=block(1)))
-    await not_answered_yet(initiator)
+    await responses_so_far(initiator)
 
 
 async def _mid_data_in(array: GatedArray, initiator: RawInitiator) -> None:
-    """Reads of 64 MiB, and nobody takes the data: the array has stopped to read as well."""
+    """Request 64 MiB of reads without receiving the data, until the array stops reading the socket."""
     initiator.pause()
     for _ in range(32):
         initiator.command(read_command(0, 4096))
@@ -59,7 +59,7 @@ async def _mid_data_in(array: GatedArray, initiator: RawInitiator) -> None:
 
 
 async def _little_data_in(array: GatedArray, initiator: RawInitiator) -> None:
-    """Nobody takes the data, but it is so little that the array goes on to read."""
+    """Request a read without receiving the data, small enough that the array keeps reading the socket."""
     initiator.pause()
     initiator._writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
     array.transport(initiator).get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
@@ -75,7 +75,7 @@ async def write_in_a_thread(array: GatedArray, initiator: RawInitiator) -> None:
 
 
 async def large_write_in_a_thread(array: GatedArray, initiator: RawInitiator) -> None:
-    """More than goes to the volume at once: its second half must never get there."""
+    """Block a write that reaches the volume in two pieces. The second piece must never be written."""
     array.volume.shut_gate()
     itt = initiator.command(write_command(0, blocks=12288))
     sent = 0
@@ -102,7 +102,7 @@ async def ordered_behind_a_write(array: GatedArray, initiator: RawInitiator) -> 
 
 
 async def compare_and_write_behind_a_write(array: GatedArray, initiator: RawInitiator) -> None:
-    """It waits for the range, and a later write waits for it."""
+    """Queue a COMPARE AND WRITE behind a blocked write to its range, and another write behind that."""
     await write_in_a_thread(array, initiator)
     cdb = b"\x89" + bytes(12) + b"\1\0\0"
     data = block(0) + block(2)
@@ -112,22 +112,22 @@ async def compare_and_write_behind_a_write(array: GatedArray, initiator: RawInit
 
 
 async def _more_writes_than_memory(array: GatedArray, initiator: RawInitiator) -> None:
-    """100 MiB of writes: R2Ts for 64 of them, the others wait for room."""
+    """Send 100 writes of 1 MiB. 64 get R2Ts, and the others wait for buffer space."""
     for _ in range(100):
         initiator.command(write_command(0, blocks=2048))
-    assert sum(isinstance(pdu, R2TPdu) for pdu in await not_answered_yet(initiator)) >= 64
+    assert sum(isinstance(pdu, R2TPdu) for pdu in await responses_so_far(initiator)) >= 64
 
 
 async def _hole_in_the_command_numbers(array: GatedArray, initiator: RawInitiator) -> None:
     initiator.cmd_sn += 1
     for _ in range(100):
         initiator.command(write_command(0, block(1, 16)))
-    initiator.cmd_sn -= 101  # the number that is missing; a ping carries it as what comes next
-    await not_answered_yet(initiator)
+    initiator.cmd_sn -= 101  # the missing CmdSN, which the ping carries as the next one
+    await responses_so_far(initiator)
 
 
 async def _half_a_pdu(array: GatedArray, initiator: RawInitiator) -> None:
-    await not_answered_yet(initiator)
+    await responses_so_far(initiator)
     whole = b"".join(bytes(part) for part in encode_pdu(write_command(0, block(1, 64), cmd_sn=initiator.cmd_sn)))
     initiator.send_bytes(whole[: len(whole) // 2])
 
@@ -142,7 +142,7 @@ async def _task_management_that_waits(array: GatedArray, initiator: RawInitiator
     await write_in_a_thread(array, initiator)
     for itt in range(100, 110):
         initiator.send(TaskManagementRequestPdu(True, TaskFunction.LOGICAL_UNIT_RESET, LUN_0, itt, cmd_sn=99))
-    assert await not_answered_yet(initiator) == []
+    assert await responses_so_far(initiator) == []
 
 
 State = Callable[[GatedArray, RawInitiator], Awaitable[None]]
@@ -163,7 +163,7 @@ STATES: dict[str, State] = {
 }
 IN_THREADS = [name for name in STATES if "behind" in name or "thread" in name or "waits" in name]
 
-# -------------------------------------------------------------------------------------------------------- ways to end
+# Ways to end a session
 
 
 async def _fin(array: GatedArray, initiator: RawInitiator) -> None:
@@ -175,7 +175,7 @@ async def _rst(array: GatedArray, initiator: RawInitiator) -> None:
 
 
 async def _half_close(array: GatedArray, initiator: RawInitiator) -> None:
-    """The other half stays open until the array has hung up."""
+    """Close the sending direction only. The receiving direction stays open until the array closes it."""
     initiator._writer.write_eof()
 
 
@@ -191,8 +191,8 @@ async def _reinstatement(array: GatedArray, initiator: RawInitiator) -> None:
     begin_login(await array.initiator())
 
 
-async def _reinstatement_given_up(array: GatedArray, initiator: RawInitiator) -> None:
-    """Three logins that take the session's place, and then do not wait for it."""
+async def _abandoned_reinstatement(array: GatedArray, initiator: RawInitiator) -> None:
+    """Start three logins that reinstate the session, and reset each without waiting for its response."""
     for _ in range(3):
         newcomer = await array.initiator()
         begin_login(newcomer)
@@ -216,7 +216,7 @@ ENDINGS: dict[str, State] = {
     "garbage": _garbage,
     "logout": logout,
     "reinstatement": _reinstatement,
-    "reinstatement given up": _reinstatement_given_up,
+    "abandoned reinstatement": _abandoned_reinstatement,
     "cold reset": _cold_reset,
     "portal stops": _portal_stops,
 }

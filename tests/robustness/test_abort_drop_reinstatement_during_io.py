@@ -1,6 +1,6 @@
-"""Sessions that end badly while commands run: nothing is left, nothing is written late, nothing acknowledged is lost.
+"""Abort, connection loss and session reinstatement during I/O: no leak, no late write, no lost acknowledged write.
 
-The medium's writes run in threads and wait there at a gate. So "while it runs" is a state that a test holds, not luck.
+Writes block at a gate in their worker threads, so the tests control exactly which commands are in flight.
 """
 
 import asyncio
@@ -37,9 +37,9 @@ from tests.robustness.gated_array import (
     block,
     gated_array,
     log_in,
-    not_answered_yet,
     read_command,
     reset,
+    responses_so_far,
     write_command,
 )
 from tests.robustness.sessions_mid_io import (
@@ -56,22 +56,22 @@ from tests.support.raw_initiator import RawInitiator
 
 ABORT_TASK = TaskFunction.ABORT_TASK
 
-# What is not read cannot end anything; what is in the middle of a PDU becomes its second half.
-DEAF = {
+# These endings have no effect: the array does not read them, or reads them as the rest of a partial PDU.
+INEFFECTIVE = {
     ("mid Data-In, unread", "garbage"),
     ("mid Data-In, unread", "logout"),
     ("half a PDU", "logout"),
     ("half a PDU", "garbage"),
 }
-CASES = [(state, ending) for state in STATES for ending in ENDINGS if (state, ending) not in DEAF]
+CASES = [(state, ending) for state in STATES for ending in ENDINGS if (state, ending) not in INEFFECTIVE]
 
 
 @pytest.mark.parametrize(("state", "ending"), CASES)
-async def test_nothing_is_left(state: str, ending: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Task sets, block ranges, sessions, nexuses, buffers, asyncio tasks, file descriptors: as before it came."""
+async def test_ended_session_leaks_no_resources(state: str, ending: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Checks task sets, block ranges, sessions, nexuses, buffers, asyncio tasks and file descriptors."""
     monkeypatch.setattr(transport, "LINGER_SECONDS", 0.2)
     initial_r2t = "No" if "unsolicited" in state else "Yes"
-    # An array that does not read notices by its pings only that nobody is there any more.
+    # An array that has stopped reading detects a dead initiator only by its NOP-In pings.
     limits = Limits(nop_interval=0.3, nop_timeout=0.3) if state == "mid Data-In, unread" else Limits()
     async with gated_array(limits) as array:
         assert array.holds() == {}
@@ -82,16 +82,16 @@ async def test_nothing_is_left(state: str, ending: str, monkeypatch: pytest.Monk
         await ENDINGS[ending](array, initiator)
         await wait_until(lambda: array.has_dropped(initiator), what="the end of the session, or its tasks aborted")
         if state in IN_THREADS and ending != "portal stops":
-            assert len(array.portal.sessions) >= 1  # while the thread has not come back, the nexus is not gone
+            assert len(array.portal.sessions) >= 1  # the nexus exists until the blocked write returns
         array.volume.open_gate()
-        # Our side of the connection is still there, and nobody reads.
+        # The initiator's socket is still open and is not being read.
         await wait_until(lambda: array.serving(initiator) is None, what="the end of the connection")
         await array.settled()
-        # Of what had not begun nothing is written: at most the one piece that the thread had in hand.
+        # Only the piece that the thread had already started may be written.
         assert len(array.volume.written) - written <= (1 if state in IN_THREADS else 0)
 
 
-# --------------------------------------------------------------------------------- nothing is written after the answer
+# No write after the response
 
 OF_ALL_NEXUSES = ABORTING_FUNCTIONS[2:]
 RUNNING = {
@@ -116,8 +116,10 @@ def manage(initiator: RawInitiator, function: TaskFunction, referenced: int = RE
     + [(function, "another nexus") for function in OF_ALL_NEXUSES],
 )
 @pytest.mark.parametrize("state", RUNNING)
-async def test_task_management_answers_after_the_last_write(state: str, function: TaskFunction, requester: str) -> None:
-    """SAM-5 7: the response says that the tasks have ended, so that none of them writes after it."""
+async def test_task_management_responds_after_the_last_write(
+    state: str, function: TaskFunction, requester: str
+) -> None:
+    """SAM-5 7: the response means that the tasks have ended, so none of them may write after it."""
     begin, commands = RUNNING[state]
     async with gated_array() as array:
         initiator = await array.session()
@@ -126,25 +128,25 @@ async def test_task_management_answers_after_the_last_write(state: str, function
         if requester == "another nexus":
             manager = await array.initiator()
             await log_in(manager, 2)
-        manage(manager, function, initiator.itt - commands + 1)  # of ABORT TASK: the write that is in the thread
-        assert await not_answered_yet(manager) == []
+        manage(manager, function, initiator.itt - commands + 1)  # ABORT TASK targets the blocked write
+        assert await responses_so_far(manager) == []
         array.volume.open_gate()
         response = await _answer_to_management(manager)
         written = list(array.volume.written)
         assert response.response == 0
         if function is ABORT_TASK:
             assert written[0] == (0, 1)
-            await wait_until(lambda: not len(array.unit.tasks))  # the others go on
+            await wait_until(lambda: not len(array.unit.tasks))  # the other tasks complete
             assert (0, 1) not in array.volume.written[1:]
         else:
-            assert len(written) == 1  # what the thread had in hand, and nothing of what was to follow
+            assert len(written) == 1  # only the piece that the thread had started
             assert not len(array.unit.tasks) and not array.volume.waiting
             await array.settled()
             assert array.volume.written == written
 
 
 async def _answer_to_management(initiator: RawInitiator) -> TaskManagementResponsePdu:
-    """No aborted command is answered before it, nor ever (RFC 7143 §4.2.3.3); those of ABORT TASK's siblings are."""
+    """Return the task management response. Only commands that were not aborted may precede it (RFC 7143 §4.2.3.3)."""
     while True:
         pdu = await initiator.receive()
         if isinstance(pdu, TaskManagementResponsePdu):
@@ -152,17 +154,16 @@ async def _answer_to_management(initiator: RawInitiator) -> TaskManagementRespon
         assert isinstance(pdu, ScsiResponsePdu) and pdu.itt != initiator.itt - 2, pdu
 
 
-async def test_aborted_commands_are_not_answered_and_their_room_is_given_back() -> None:
-    """Neither before nor after the response; and the command window is as wide as before."""
+async def test_aborted_commands_get_no_response_and_the_command_window_recovers() -> None:
     async with gated_array() as array:
         initiator = await array.session()
         wide = await window(initiator)
         await ordered_behind_a_write(array, initiator)
         manage(initiator, TaskFunction.ABORT_TASK_SET)
-        assert await not_answered_yet(initiator) == []
+        assert await responses_so_far(initiator) == []
         array.volume.open_gate()
         assert (await initiator.expect(TaskManagementResponsePdu)).response == 0
-        assert await not_answered_yet(initiator) == []
+        assert await responses_so_far(initiator) == []
         assert await window(initiator) == wide
         initiator.command(write_command(0, block(9)))
         assert (await initiator.expect(ScsiResponsePdu)).status == ScsiStatus.GOOD
@@ -175,13 +176,13 @@ async def window(initiator: RawInitiator) -> int:
     return pdu.max_cmd_sn - pdu.exp_cmd_sn
 
 
-async def test_a_clear_task_set_tells_the_other_nexus() -> None:
-    """TAS is 0: 2Fh/00h is all that it hears of its write (SAM-5 5.6)."""
+async def test_clear_task_set_gives_the_other_nexus_a_unit_attention() -> None:
+    """SAM-5 5.6: with TAS=0 the write gets no status, only COMMANDS CLEARED BY ANOTHER INITIATOR (6/2F/00)."""
     async with gated_array() as array:
         initiator, other = await array.session(1), await array.session(2)
         await write_in_a_thread(array, initiator)
         manage(other, TaskFunction.CLEAR_TASK_SET)
-        await not_answered_yet(other)
+        await responses_so_far(other)
         array.volume.open_gate()
         assert (await other.expect(TaskManagementResponsePdu)).response == 0
         initiator.command(write_command(0, block(2)))
@@ -190,13 +191,13 @@ async def test_a_clear_task_set_tells_the_other_nexus() -> None:
         assert sense_from_segment(response.data)[12:14] == b"\x2f\0"
 
 
-# ------------------------------------------------------------------------------------------------------- reinstatement
+# Session reinstatement
 
 
 @pytest.mark.parametrize("state", RUNNING)
 @pytest.mark.parametrize("ending", ["reinstatement", "drop and login", "RST and login", "logout and login"])
-async def test_a_login_is_answered_after_the_last_write_of_the_session_before(state: str, ending: str) -> None:
-    """§6.3.5: what the initiator reads after its login is what stays."""
+async def test_login_completes_after_the_last_write_of_the_previous_session(state: str, ending: str) -> None:
+    """RFC 7143 §6.3.5: no write of the old session may change the data after the new login."""
     async with gated_array() as array:
         initiator = await array.session()
         await RUNNING[state][0](array, initiator)
@@ -204,14 +205,14 @@ async def test_a_login_is_answered_after_the_last_write_of_the_session_before(st
             await ENDINGS[{"drop": "FIN", "RST": "RST", "logout": "logout"}[ending.split()[0]]](array, initiator)
         newcomer = await array.initiator()
         login = asyncio.create_task(log_in(newcomer))
-        # The login has come (its connection waits for the session's end), and the older session is on its way out.
+        # The new login is waiting for the old session, which is ending.
         await wait_until(lambda: array.has_dropped(initiator) and array.phase(newcomer) is Phase.ESTABLISHING)
         assert not login.done() and len(array.unit.tasks) >= 1
         array.volume.open_gate()
         await login
         written = list(array.volume.written)
         assert len(written) == 1 and not len(array.unit.tasks) and not array.volume.waiting
-        # The new session's own write comes after everything of the older one, and stays.
+        # The new session's write follows all writes of the old session and is not overwritten.
         newcomer.command(TEST_UNIT_READY)
         newcomer.command(write_command(0, block(9)))
         await newcomer.expect(ScsiResponsePdu)
@@ -221,7 +222,7 @@ async def test_a_login_is_answered_after_the_last_write_of_the_session_before(st
         assert array.volume.written == [*written, (0, 9)]
 
 
-async def test_a_logout_is_answered_after_the_last_write() -> None:
+async def test_logout_completes_after_the_last_write() -> None:
     async with gated_array() as array:
         initiator = await array.session()
         await ordered_behind_a_write(array, initiator)
@@ -234,8 +235,8 @@ async def test_a_logout_is_answered_after_the_last_write() -> None:
         await array.settled()
 
 
-async def test_a_reservation_outlives_the_writes_under_it() -> None:
-    """Nobody gets it while a write of its last holder can still reach the medium; the holder's own host waits, busy."""
+async def test_reservation_is_held_until_the_lost_holders_writes_end() -> None:
+    """Until then another host gets RESERVATION CONFLICT, and another session of the same host gets BUSY."""
     async with gated_array() as array:
         initiator, same_host = await array.session(1), await array.session(2)
         other = await array.session(3, InitiatorName="iqn.2026-11.org.example:other")
@@ -254,8 +255,8 @@ async def test_a_reservation_outlives_the_writes_under_it() -> None:
         assert len(array.volume.written) == 1
 
 
-async def test_of_many_logins_for_one_session_the_last_stays() -> None:
-    """Each ends the one before it, also those that wait; the older ones are hung up on."""
+async def test_only_one_of_many_concurrent_reinstatements_survives() -> None:
+    """Each login ends the previous one, even if that login is still waiting."""
     async with gated_array() as array:
         initiator = await array.session()
         await write_in_a_thread(array, initiator)
@@ -284,17 +285,16 @@ async def test_others_are_served_while_a_session_ends_slowly() -> None:
         assert isinstance(await other.receive(), DataInPdu)
 
 
-# -------------------------------------------------------------------------------- nothing that was acknowledged is lost
+# No acknowledged write is lost
 
 
 @pytest.mark.parametrize("seed", range(4))
 async def test_no_acknowledged_write_is_lost(seed: int) -> None:
-    """Sessions end in every way at any moment of a stream of writes; each new one finds all that was acknowledged.
+    """Sessions end in random ways during a stream of writes, and each new session finds all acknowledged data.
 
-    A block holds its version. Between sessions it may be ahead of what was acknowledged, by what was under way; once
-    the next session is there, it stays as it is.
+    Each block holds a version number, which may exceed the acknowledged one by the writes that were in flight.
     """
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     acknowledged, sent = [0] * 8, [0] * 8
     async with gated_array() as array:
         initiator = await array.session()
@@ -303,8 +303,8 @@ async def test_no_acknowledged_write_is_lost(seed: int) -> None:
             for lba, version in enumerate(found):
                 assert acknowledged[lba] <= version <= sent[lba]
             acknowledged, sent = list(found), list(found)
-            await _write_for_a_while(array, initiator, chance, acknowledged, sent)
-            await ENDINGS[chance.choice(["FIN", "RST", "half-close", "garbage", "logout", "reinstatement"])](
+            await _write_for_a_while(array, initiator, rng, acknowledged, sent)
+            await ENDINGS[rng.choice(["FIN", "RST", "half-close", "garbage", "logout", "reinstatement"])](
                 array, initiator
             )
             login = asyncio.create_task(array.session())
@@ -316,26 +316,26 @@ async def test_no_acknowledged_write_is_lost(seed: int) -> None:
 
 
 async def _write_for_a_while(
-    array: GatedArray, initiator: RawInitiator, chance: random.Random, acknowledged: list[int], sent: list[int]
+    array: GatedArray, initiator: RawInitiator, rng: random.Random, acknowledged: list[int], sent: list[int]
 ) -> None:
-    """Some writes, one per block at a time; ends with some of them under way."""
+    """Send random writes, at most one per block at a time, and return with some possibly still in flight."""
     pending: dict[int, int] = {}
-    for _ in range(chance.randrange(1, 40)):
-        lba = chance.randrange(8)
-        if lba in pending.values() or (pending and chance.random() < 0.5):
+    for _ in range(rng.randrange(1, 40)):
+        lba = rng.randrange(8)
+        if lba in pending.values() or (pending and rng.random() < 0.5):
             array.volume.open_gate()
             response = await initiator.expect(ScsiResponsePdu)
             assert response.status == ScsiStatus.GOOD
             acknowledged[pending[response.itt]] = sent[pending[response.itt]]
             del pending[response.itt]
             continue
-        if chance.random() < 0.3:
+        if rng.random() < 0.3:
             array.volume.shut_gate()
         sent[lba] += 1
         pending[initiator.command(write_command(lba, block(sent[lba])))] = lba
 
 
-# ------------------------------------------------------------------------------------------ what changes a whole medium
+# SANITIZE and FORMAT UNIT
 
 ERASING = {
     "block erase": ScsiCommandPdu(lun=LUN_0, cdb=b"\x48\x82" + bytes(14)),
@@ -346,8 +346,8 @@ ERASING = {
 
 @pytest.mark.parametrize("erasing", ERASING)
 @pytest.mark.parametrize("ending", ["abort task set", "LUN reset", "RST", "logout"])
-async def test_an_erasure_that_was_aborted_before_it_began_does_not_begin(erasing: str, ending: str) -> None:
-    """It waits for an older write. Once begun, nothing stops it (SBC-3 4.11.2); but here it is not."""
+async def test_erase_that_is_aborted_while_queued_does_not_start(erasing: str, ending: str) -> None:
+    """The erase waits for an earlier write. Once started, it could not be aborted (SBC-3 4.11.2)."""
     async with gated_array() as array:
         initiator = await array.session()
         initiator.command(write_command(8, block(7)))
@@ -360,8 +360,8 @@ async def test_an_erasure_that_was_aborted_before_it_began_does_not_begin(erasin
                 manage(initiator, TaskFunction.ABORT_TASK_SET)
             case "LUN reset":
                 manage(initiator, TaskFunction.LOGICAL_UNIT_RESET)
-            case way:
-                await ENDINGS[way](array, initiator)
+            case method:
+                await ENDINGS[method](array, initiator)
         await wait_until(lambda: all(task.is_aborted for task in array.unit.tasks.all()))
         array.volume.open_gate()
         await wait_until(lambda: not len(array.unit.tasks))

@@ -1,4 +1,4 @@
-"""CHAP values that are too long, too short or no values (LIO CVE-2018-14633): the login fails, the array lives."""
+"""Oversized, short and malformed CHAP values (LIO CVE-2018-14633) fail the login without harming the array."""
 
 from collections.abc import AsyncIterator
 
@@ -41,7 +41,7 @@ MALFORMED = {
     "a list": "0x00,0x01",
 }
 OF_ANOTHER_LENGTH = {"one byte", "one byte more than the hash", "one byte less than the hash", "1024 bytes"}
-"""What a response must not be, but a challenge may."""
+"""Cases whose length is invalid for a response but valid for a challenge."""
 CHALLENGE = "0x" + "5a" * 16
 
 
@@ -54,7 +54,7 @@ async def array(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[ChapA
 
 
 async def refused(initiator: RawInitiator) -> LoginStatus:
-    """The status of a login that fails; the connection then ends."""
+    """Return the status of a failed login, after waiting for the connection to close."""
     response = await initiator.expect(LoginResponsePdu)
     await initiator.hung_up()
     assert not response.transit and response.data == b""
@@ -62,40 +62,40 @@ async def refused(initiator: RawInitiator) -> LoginStatus:
 
 
 @pytest.mark.parametrize("case", MALFORMED)
-async def test_response(case: str, array: ChapArray) -> None:
+async def test_malformed_chap_response_fails_authentication(case: str, array: ChapArray) -> None:
     async with array.challenged() as (initiator, _):
-        array.say(initiator, {"CHAP_N": USER, "CHAP_R": MALFORMED[case]})
+        array.send_keys(initiator, {"CHAP_N": USER, "CHAP_R": MALFORMED[case]})
         assert await refused(initiator) is LoginStatus.AUTHENTICATION_FAILURE
 
 
 @pytest.mark.parametrize("case", sorted(set(MALFORMED) - OF_ANOTHER_LENGTH))
-async def test_challenge_of_the_initiator(case: str, array: ChapArray) -> None:
-    """After a right response, so that the value is really looked at."""
+async def test_malformed_initiator_challenge_fails_authentication(case: str, array: ChapArray) -> None:
+    """The response is correct, so that the target goes on to parse the challenge."""
     async with array.challenged() as (initiator, keys):
         proof = {"CHAP_N": USER, "CHAP_R": answer_to(keys), "CHAP_I": "1", "CHAP_C": MALFORMED[case]}
-        array.say(initiator, proof)
+        array.send_keys(initiator, proof)
         assert await refused(initiator) is LoginStatus.AUTHENTICATION_FAILURE
 
 
 @pytest.mark.parametrize("identifier", ["", "-1", "256", "4294967296", "9" * 4000, "0x" + "f" * 4000, "x", "1e1"])
-async def test_identifier_of_the_initiator(identifier: str, array: ChapArray) -> None:
+async def test_invalid_initiator_identifier_fails_authentication(identifier: str, array: ChapArray) -> None:
     async with array.challenged() as (initiator, keys):
         proof = {"CHAP_N": USER, "CHAP_R": answer_to(keys), "CHAP_I": identifier, "CHAP_C": CHALLENGE}
-        array.say(initiator, proof)
+        array.send_keys(initiator, proof)
         assert await refused(initiator) is LoginStatus.AUTHENTICATION_FAILURE
 
 
 @pytest.mark.parametrize("name", ["", "x" * 4000, "joe\nERROR forged", "ÿ" * 2000, "%s%n", "joe'--"])
-async def test_user_name(name: str, array: ChapArray) -> None:
+async def test_invalid_user_name_fails_authentication(name: str, array: ChapArray) -> None:
     async with array.challenged() as (initiator, keys):
-        array.say(initiator, {"CHAP_N": name, "CHAP_R": answer_to(keys)})
+        array.send_keys(initiator, {"CHAP_N": name, "CHAP_R": answer_to(keys)})
         assert await refused(initiator) is LoginStatus.AUTHENTICATION_FAILURE
         assert "forged" not in array.process.log
 
 
 @pytest.mark.parametrize("prefix", ["0x", "0b"])
-async def test_a_response_of_1_mib(prefix: str, array: ChapArray) -> None:
-    """It comes in pieces, and the login is over long before its end."""
+async def test_chap_response_of_1_mib_is_rejected_early(prefix: str, array: ChapArray) -> None:
+    """The response is sent in 8 KiB PDUs, and the login must fail before the tenth."""
     async with array.challenged() as (initiator, _):
         text = format_text({"CHAP_N": USER, "CHAP_R": prefix + "A" * (1 << 20)})
         pieces = [text[at : at + 8192] for at in range(0, len(text), 8192)]
@@ -111,10 +111,10 @@ async def test_a_response_of_1_mib(prefix: str, array: ChapArray) -> None:
         await initiator.hung_up()
 
 
-async def test_what_is_right_is_still_taken(array: ChapArray) -> None:
-    """The tests above fail for the values, not for something else."""
+async def test_valid_mutual_chap_login_succeeds(array: ChapArray) -> None:
+    """Control for the tests above: it shows that they fail only because of the malformed values."""
     async with array.challenged() as (initiator, keys):
-        array.say(initiator, {"CHAP_N": USER, "CHAP_R": answer_to(keys), "CHAP_I": "1", "CHAP_C": CHALLENGE})
+        array.send_keys(initiator, {"CHAP_N": USER, "CHAP_R": answer_to(keys), "CHAP_I": "1", "CHAP_C": CHALLENGE})
         response = await initiator.expect(LoginResponsePdu)
         assert response.status == 0 and response.nsg == Stage.LOGIN_OPERATIONAL_NEGOTIATION
         assert set(parse_text(response.data)) == {"CHAP_N", "CHAP_R"}

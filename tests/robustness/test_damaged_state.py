@@ -1,4 +1,4 @@
-"""What an array keeps is damaged or cannot be written: one line says so, with the mend, and nothing is overwritten."""
+"""Damaged or unwritable state files fail the start with one line that gives the fix, and are not overwritten."""
 
 import os
 import resource
@@ -28,8 +28,8 @@ volume = "data"
 """
 
 
-def said(config: Path, limit: Callable[[], None] | None = None) -> str:
-    """The one line that the start ends with."""
+def startup_error(config: Path, limit: Callable[[], None] | None = None) -> str:
+    """Start the array, which must exit with status 2, and return its one error line."""
     command = [sys.executable, "-m", "target", "--config", str(config)]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=60, preexec_fn=limit)
     assert ended.returncode == 2, ended.stderr
@@ -47,28 +47,30 @@ def _directory(state: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("damage", "file", "mend"),
+    ("damage", "file", "fix"),
     [
         (_no_database, "metadata.sqlite", "Restore the state directory from a backup"),
         (_directory, "p0.bitmap", "If you delete this file, all regions become dirty"),
     ],
 )
-def test_damaged_file_is_named_with_its_mend(
-    tmp_path: Path, damage: Callable[[Path], None], file: str, mend: str
+def test_error_names_the_damaged_file_and_the_fix(
+    tmp_path: Path, damage: Callable[[Path], None], file: str, fix: str
 ) -> None:
     config, state = tmp_path / "site.toml", tmp_path / "state"
     config.write_text(CONFIG)
     state.mkdir(mode=0o700)
     damage(state)
     before = {path.name: path.read_bytes() for path in state.iterdir() if path.is_file()}
-    line = said(config)
-    assert str(state / file) in line and mend in line
+    line = startup_error(config)
+    assert str(state / file) in line and fix in line
     assert before.items() <= {path.name: path.read_bytes() for path in state.iterdir() if path.is_file()}.items()
 
 
 @pytest.mark.parametrize("limit_bytes", [0, 4096, 64 << 10])
-def test_start_without_room(tmp_path: Path, limit_bytes: int) -> None:
-    """An array names its directory when no file can grow beyond the limit, as on a full disk."""
+def test_start_on_a_full_disk_names_the_directory(tmp_path: Path, limit_bytes: int) -> None:
+    """RLIMIT_FSIZE simulates the full disk."""
     config = tmp_path / "site.toml"
     config.write_text(CONFIG)
-    assert os.fspath(tmp_path) in said(config, lambda: resource.setrlimit(resource.RLIMIT_FSIZE, (limit_bytes,) * 2))
+    assert os.fspath(tmp_path) in startup_error(
+        config, lambda: resource.setrlimit(resource.RLIMIT_FSIZE, (limit_bytes,) * 2)
+    )

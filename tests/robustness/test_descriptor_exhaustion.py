@@ -1,4 +1,4 @@
-"""The system has no descriptor for one more connection: array and shim say so once, wait, and serve whom they have."""
+"""Out of file descriptors: array and shim log it once, retry accepting, and keep serving existing sessions."""
 
 import asyncio
 import os
@@ -10,49 +10,48 @@ from scripts.harness.waiting import wait_until
 from tests.support.array_process import running_array
 from tests.support.shims import plain_array, shim
 
-COMPLAINT = "cannot accept new connections: Too many open files; existing connections are not affected"
+WARNING = "cannot accept new connections: Too many open files; existing connections are not affected"
 
 
 async def overrun(pid: int, port: int, log: Path, stack: AsyncExitStack) -> None:
-    """More connections than descriptors, for longer than one attempt to accept."""
+    """Lower the process's descriptor limit, and exceed it with connections for several accept attempts."""
     open_now = len(os.listdir(f"/proc/{pid}/fd"))
     limits = resource.prlimit(pid, resource.RLIMIT_NOFILE)
     resource.prlimit(pid, resource.RLIMIT_NOFILE, (open_now + 8, limits[1]))
     stack.callback(resource.prlimit, pid, resource.RLIMIT_NOFILE, limits)
     writers = [(await asyncio.open_connection("127.0.0.1", port))[1] for _ in range(30)]
-    await wait_until(lambda: COMPLAINT in log.read_text(), what="the log says so")
-    waited = asyncio.get_running_loop().time() + 2.5  # asyncio tries again each second
+    await wait_until(lambda: WARNING in log.read_text(), what="the warning in the log")
+    waited = asyncio.get_running_loop().time() + 2.5  # asyncio retries once per second
     await wait_until(lambda: asyncio.get_running_loop().time() > waited, what="further attempts")
     for writer in writers:
         writer.transport.abort()
 
 
-def assert_told_once(log: str) -> None:
-    assert log.count(COMPLAINT) == 1 and "Traceback" not in log, log
+def assert_logged_once(log: str) -> None:
+    assert log.count(WARNING) == 1 and "Traceback" not in log, log
 
 
-async def test_the_array(tmp_path: Path) -> None:
+async def test_portal_survives_descriptor_exhaustion(tmp_path: Path) -> None:
     async with running_array(tmp_path) as array, AsyncExitStack() as stack:
         session = await array.connect()
         await overrun(array.process.pid, array.address[1], array.process.log, stack)
         assert (await session.execute(0, bytes(6))).status == 0
         await array.assert_serving()
-        assert_told_once(array.log)
+        assert_logged_once(array.log)
         session.close()
 
 
-async def test_the_shim(tmp_path: Path) -> None:
+async def test_shim_survives_descriptor_exhaustion(tmp_path: Path) -> None:
     async with plain_array(tmp_path) as array, shim(tmp_path, array) as running, AsyncExitStack() as stack:
         session = await running.host()
         await overrun(running.process.pid, running.port, running.process.log, stack)
         assert (await session.execute(0, bytes(6))).status == 0
         await (await running.host("another", 2)).logout()
-        assert_told_once(running.log)
+        assert_logged_once(running.log)
         session.close()
 
 
-async def test_the_link(tmp_path: Path) -> None:
-    """The array that listens for the other one."""
+async def test_replication_listener_survives_descriptor_exhaustion(tmp_path: Path) -> None:
     config = tmp_path / "site-b.toml"
     config.write_text(
         """
@@ -71,11 +70,11 @@ async def test_the_link(tmp_path: Path) -> None:
     async with running_array(tmp_path, "--config", str(config)) as array, AsyncExitStack() as stack:
         await overrun(array.process.pid, _other_port(array.process.pid, array.address[1]), array.process.log, stack)
         await array.assert_serving()
-        assert_told_once(array.log)
+        assert_logged_once(array.log)
 
 
 def _other_port(pid: int, portal: int) -> int:
-    """Where else the process listens, as the kernel has it."""
+    """Return the process's listening port other than ``portal``, from /proc."""
     inodes = set()
     for name in os.listdir(f"/proc/{pid}/fd"):
         inodes.add(os.readlink(f"/proc/{pid}/fd/{name}").removeprefix("socket:[").removesuffix("]"))

@@ -1,7 +1,7 @@
-"""Connections that never log in (StarWind, Microsoft): few per address, little memory, a short life.
+"""Connections that never log in (seen in StarWind and Microsoft targets) are limited in number, memory and time.
 
-Whoever has the secret always gets in, and a session that is there is never shut out. Those who log in for discovery
-alone, and guests with a secret of their own, do not take the hosts' places either.
+They must not block a valid login or disturb an existing session. Discovery sessions, and guests with their own CHAP
+account, must not use up the hosts' sessions either.
 """
 
 import asyncio
@@ -65,8 +65,8 @@ def address(portal: IscsiPortal, host: str = "127.0.0.1") -> tuple[str, int]:
     return host, int(portal.addresses[0].rpartition(":")[2])
 
 
-class Crowd(AsyncExitStack):
-    """Connections that hold still; each in the list has the local address that it came from."""
+class ConnectionSet(AsyncExitStack):
+    """A set of connections to the portal, each from a chosen source address, that are closed together."""
 
     def __init__(self, portal: IscsiPortal) -> None:
         super().__init__()
@@ -74,7 +74,7 @@ class Crowd(AsyncExitStack):
         self.members: list[RawInitiator] = []
 
     async def join(self, source: str = "127.0.0.1") -> RawInitiator:
-        """One more, and the portal has taken notice of it."""
+        """Open one more connection and wait until the portal has accepted it."""
         reader, writer = await asyncio.open_connection(*address(self._portal), local_addr=(source, 0))
         member = RawInitiator(reader, writer)
         self.push_async_callback(member.close)
@@ -84,37 +84,37 @@ class Crowd(AsyncExitStack):
 
 
 async def assert_serving(initiator: RawInitiator) -> None:
-    for _ in range(2):  # the first may be told of the power on
+    for _ in range(2):  # the first command may get the power-on unit attention
         initiator.command(ScsiCommandPdu(cdb=bytes(16)))
         response = await initiator.expect(ScsiResponsePdu)
     assert response.status == 0
 
 
-# ------------------------------------------------------------------------------------------------------------- the caps
+# Connection limits
 
 
-async def test_the_oldest_silent_connection_of_an_address_makes_room(portal: IscsiPortal) -> None:
-    async with Crowd(portal) as crowd:
+async def test_oldest_silent_connection_is_evicted_at_the_per_address_limit(portal: IscsiPortal) -> None:
+    async with ConnectionSet(portal) as clients:
         for _ in range(CAP + 2):
-            await crowd.join()
-        for member in crowd.members[:2]:
+            await clients.join()
+        for member in clients.members[:2]:
             assert await member.hung_up() == []
         assert len(portal._connection_limits.pending_logins) == CAP
 
 
-async def test_an_address_does_not_take_the_places_of_another(portal: IscsiPortal) -> None:
-    async with Crowd(portal) as crowd:
-        other = await crowd.join("127.0.0.2")
+async def test_connections_from_one_address_do_not_evict_another_address(portal: IscsiPortal) -> None:
+    async with ConnectionSet(portal) as clients:
+        other = await clients.join("127.0.0.2")
         for _ in range(2 * CAP):
-            await crowd.join()
+            await clients.join()
         await other.log_in(IQN)
         await assert_serving(other)
 
 
-async def test_at_the_total_cap_the_most_crowded_address_makes_room(portal: IscsiPortal) -> None:
-    async with Crowd(portal) as crowd:
-        first = [await crowd.join() for _ in range(CAP)]
-        others = [await crowd.join(f"127.0.0.{host}") for host in (2, 3, 4)]
+async def test_address_with_most_connections_is_evicted_at_the_total_limit(portal: IscsiPortal) -> None:
+    async with ConnectionSet(portal) as clients:
+        first = [await clients.join() for _ in range(CAP)]
+        others = [await clients.join(f"127.0.0.{host}") for host in (2, 3, 4)]
         assert await first[0].hung_up() == []
         assert len(portal._connection_limits.pending_logins) == LIMITS.login_connections
         for index, member in enumerate((*others, *first[1:])):
@@ -122,70 +122,70 @@ async def test_at_the_total_cap_the_most_crowded_address_makes_room(portal: Iscs
             assert (await member.expect(LoginResponsePdu)).status == 0
 
 
-async def test_a_session_is_never_shut_out(portal: IscsiPortal) -> None:
-    """Sessions are counted apart: silent connections take neither their places nor their turn."""
-    async with Crowd(portal) as crowd:
-        session = await crowd.join()
+async def test_session_is_not_evicted_by_silent_connections(portal: IscsiPortal) -> None:
+    """Sessions are counted separately from pending logins."""
+    async with ConnectionSet(portal) as clients:
+        session = await clients.join()
         await session.log_in(IQN)
         for _ in range(5 * CAP):
-            await crowd.join()
+            await clients.join()
             await assert_serving(session)
 
 
-async def test_a_new_login_gets_in_through_a_crowd(portal: IscsiPortal) -> None:
-    async with Crowd(portal) as crowd:
+async def test_new_login_succeeds_despite_many_silent_connections(portal: IscsiPortal) -> None:
+    async with ConnectionSet(portal) as clients:
         for number in range(3):
             for _ in range(2 * CAP):
-                await crowd.join()
-            newcomer = await crowd.join()
+                await clients.join()
+            newcomer = await clients.join()
             newcomer.send(newcomer.login_request(NAMES, isid=bytes((0, 0, 0, 0, 1, number))))
             assert (await newcomer.expect(LoginResponsePdu)).status == 0
 
 
-async def test_a_login_under_way_stays_when_silent_ones_can_go(portal: IscsiPortal) -> None:
-    async with Crowd(portal) as crowd:
-        honest = await crowd.join()
+async def test_silent_connections_are_evicted_before_a_login_in_progress(portal: IscsiPortal) -> None:
+    async with ConnectionSet(portal) as clients:
+        honest = await clients.join()
         honest.send(honest.login_request(NAMES, transit=False, nsg=0))
         assert (await honest.expect(LoginResponsePdu)).status == 0
         for _ in range(3 * CAP):
-            await crowd.join()
+            await clients.join()
         honest.send(honest.login_request({}))
         assert (await honest.expect(LoginResponsePdu)).transit
 
 
-async def test_places_come_back_when_connections_go(portal: IscsiPortal) -> None:
+async def test_login_and_disconnect_free_their_pending_login_slots(portal: IscsiPortal) -> None:
     for _ in range(3):
-        async with Crowd(portal) as crowd:
-            members = [await crowd.join() for _ in range(CAP)]
+        async with ConnectionSet(portal) as clients:
+            members = [await clients.join() for _ in range(CAP)]
             assert len(portal._connection_limits.pending_logins) == CAP
             await members[0].log_in(IQN)
             assert len(portal._connection_limits.pending_logins) == CAP - 1
-        await wait_until(lambda: not portal._connections, within=5, what="everybody's end")
+        await wait_until(lambda: not portal._connections, within=5, what="all connections to close")
         assert len(portal._connection_limits.pending_logins) == 0 and not portal.logged_in
 
 
-async def test_discovery_sessions_make_room_for_new_ones_and_take_no_hosts_place() -> None:
-    """They need no secret, and are legal for as long as they like."""
+async def test_discovery_sessions_are_evicted_and_do_not_block_hosts() -> None:
+    """Discovery sessions need no secret and may stay open indefinitely."""
     limits = Limits(connections=2, discovery_sessions=6, discovery_sessions_per_address=CAP)
     portal = portal_with(limits, AccessControl([GUEST_RULE, *control().rules], os.urandom))
     await portal.start("127.0.0.1:0")
-    async with Crowd(portal) as crowd:
+    async with ConnectionSet(portal) as clients:
         for _ in range(3 * CAP):
-            stranger = await crowd.join()
-            stranger.send(stranger.login_request({"InitiatorName": RUDE, "SessionType": "Discovery"}))
-            assert (await stranger.expect(LoginResponsePdu)).status == 0
-        for stranger in crowd.members[:-CAP]:
-            assert await stranger.hung_up() == []
-        for stranger in crowd.members[-CAP:]:
-            stranger.send(TextRequestPdu(itt=2, cmd_sn=1, data=format_text({"SendTargets": "All"})))
-            await stranger.expect(TextResponsePdu)
+            client = await clients.join()
+            client.send(client.login_request({"InitiatorName": RUDE, "SessionType": "Discovery"}))
+            assert (await client.expect(LoginResponsePdu)).status == 0
+        for client in clients.members[:-CAP]:
+            assert await client.hung_up() == []
+        for client in clients.members[-CAP:]:
+            client.send(TextRequestPdu(itt=2, cmd_sn=1, data=format_text({"SendTargets": "All"})))
+            await client.expect(TextResponsePdu)
         await (await log_in(portal, HOST)).logout()
     await portal.stop()
 
 
 @pytest.mark.parametrize("names", ["guest", "guest-{}"], ids=["one name", "invented names"])
 async def test_a_guest_does_not_take_all_sessions(names: str, caplog: pytest.LogCaptureFixture) -> None:
-    """Whoever logs in from the same address with another account still finds a place."""
+    """Another CHAP account must still be able to log in from the same address."""
     portal = portal_with(Limits(connections=256), AccessControl([GUEST_RULE, *control().rules], os.urandom))
     await portal.start("127.0.0.1:0")
     most = 64 if names == "guest" else 128
@@ -207,15 +207,15 @@ async def log_in(portal: IscsiPortal, chap: ChapCredentials, name: str = "host",
     return await IscsiSession.connect(*address(portal), IQN, name, isid, chap=chap)
 
 
-# ------------------------------------------------------------------------------------------------------ time and memory
+# Time and memory
 
 
 async def test_silent_and_slow_connections_end_with_the_login_timeout() -> None:
-    """A byte now and then does not buy more time: the deadline is the login's."""
+    """The timeout covers the whole login, so sending single bytes does not extend it."""
     portal = portal_with(Limits(login_timeout=0.5))
     await portal.start("127.0.0.1:0")
-    async with Crowd(portal) as crowd:
-        silent, slow = await crowd.join(), await crowd.join()
+    async with ConnectionSet(portal) as clients:
+        silent, slow = await clients.join(), await clients.join()
         request = iter(slow.login_request(NAMES).encode_bhs() + bytes(1 << 16))
 
         def over_after_another_byte() -> bool:
@@ -227,31 +227,30 @@ async def test_silent_and_slow_connections_end_with_the_login_timeout() -> None:
     await portal.stop()
 
 
-async def test_memory_of_silent_connections() -> None:
-    """Less than 48 KiB each of ours, whatever it sends of a login that it does not finish."""
+async def test_unfinished_login_uses_less_than_48_kib() -> None:
     count = 100
     portal = portal_with(Limits(login_connections_per_address=count + 1), control())
     await portal.start("127.0.0.1:0")
-    async with Crowd(portal) as crowd:
-        await crowd.join()
+    async with ConnectionSet(portal) as clients:
+        await clients.join()
         gc.collect()
         tracemalloc.start()
         try:
-            before = _of_the_target()
+            before = _target_bytes()
             for _ in range(count):
-                member = await crowd.join()
-                # A header that announces the longest segment, and all of it but the last byte.
+                member = await clients.join()
+                # A header with the maximum data segment length, and all the data except the last byte.
                 member.send_bytes(member.login_request({}, data=bytes(8192)).encode_bhs() + bytes(8191))
             await wait_until(lambda: _waiting_segments(portal) == count, within=10, what="all that was sent")
-            after = _of_the_target()
+            after = _target_bytes()
         finally:
             tracemalloc.stop()
     await portal.stop()
     assert (after - before) / count < 48 << 10
 
 
-def _of_the_target() -> int:
-    """Bytes that our own code holds, asyncio's part of a connection included, the test's not."""
+def _target_bytes() -> int:
+    """Return the traced bytes that were not allocated in this file. They include asyncio's share."""
     gc.collect()
     here = tracemalloc.Filter(False, __file__)
     return sum(trace.size for trace in tracemalloc.take_snapshot().filter_traces([here]).traces)
@@ -262,26 +261,28 @@ def _waiting_segments(portal: IscsiPortal) -> int:
     return sum(stream._segment is not None and stream._filled == 8191 for stream in streams)
 
 
-async def test_answers_that_nobody_reads(portal: IscsiPortal) -> None:
-    """They are as few as the requests that one login may have."""
-    async with Crowd(portal) as crowd:
-        member = await crowd.join()
+async def test_unread_login_responses_are_bounded(portal: IscsiPortal) -> None:
+    """The limit on requests per login also limits the responses."""
+    async with ConnectionSet(portal) as clients:
+        member = await clients.join()
         member.pause()
         keys = {f"{'K' * 60}{index:02}": "" for index in range(60)}
         requests = [member.login_request(NAMES | keys, transit=False, nsg=0)]
         requests += [member.login_request({}, transit=False, nsg=0)] * 200
         member.send(*requests)
         (serving,) = portal._connections
-        await wait_until(lambda: not portal._connections or serving._transport.is_closing(), within=5, what="its end")
+        await wait_until(
+            lambda: not portal._connections or serving._transport.is_closing(), within=5, what="the connection to close"
+        )
         assert serving._transport.get_write_buffer_size() < 64 << 10
 
 
-# ------------------------------------------------------------------------------------------------------- a live array
+# Array process
 
 
 @pytest.mark.slow
-async def test_a_crowd_at_a_live_array(tmp_path: Path) -> None:
-    """Three times the cap, then the same again: sessions go on, and who has the secret logs in."""
+async def test_array_process_keeps_serving_during_a_connection_flood(tmp_path: Path) -> None:
+    """Two floods, each of three times the per-address limit, affect neither a session nor a new login."""
     limits = Limits()
     async with chap_array(tmp_path, CHAP) as array, AsyncExitStack() as stack:
         session = await array.log_in("iqn.2026-11.org.example:early")

@@ -1,6 +1,6 @@
-"""A copy to or from a unit that the initiator may not see (seen in LIO, CVE-2020-28374), and pair control of it.
+"""EXTENDED COPY and pair control must not reach a masked logical unit (LIO CVE-2020-28374).
 
-The designator of a hidden unit can be known or guessed; it must name nothing, as one that was made up.
+An initiator can know or guess the designator of a masked unit, so it must behave like one that does not exist.
 """
 
 import pytest
@@ -17,7 +17,7 @@ HIDDEN = 1
 
 @pytest.fixture
 async def bench() -> CopyBench:
-    """``MASKED`` sees LUN 0 and 2; LUN 1 holds what is not its business."""
+    """A bench on which ``MASKED`` sees LUNs 0 and 2, and the hidden LUN 1 holds data."""
     bench = CopyBench()
     bench.log_in(MASKED, LunMask(frozenset({0, 2})))
     await bench.units[HIDDEN].volume.write(0, PATTERN)
@@ -40,13 +40,13 @@ def as_masked(bench: CopyBench, *segments, lun: int = 0):
     ],
 )
 async def test_a_hidden_unit_is_not_reachable(bench: CopyBench, one_segment) -> None:
-    told = sense(await as_masked(bench, one_segment))
-    assert str(told) == "Ah 0Dh/02h"
+    sense_data = sense(await as_masked(bench, one_segment))
+    assert str(sense_data) == "Ah 0Dh/02h"
     assert await bench.content(HIDDEN) == PATTERN
     assert await bench.content(0) == await bench.content(2) == bytes(SIZE)
 
 
-async def test_the_answer_does_not_tell_it_from_a_unit_that_is_none(bench: CopyBench) -> None:
+async def test_hidden_and_nonexistent_units_give_the_same_sense(bench: CopyBench) -> None:
     hidden = await as_masked(bench, segment(0, HIDDEN, 8))
     none: Cscd = bench.cscd(HIDDEN)
     del bench.server.logical_units[HIDDEN]  # type: ignore[attr-defined]
@@ -54,14 +54,14 @@ async def test_the_answer_does_not_tell_it_from_a_unit_that_is_none(bench: CopyB
     assert (await as_masked(bench, segment(0, HIDDEN, 8))).sense == hidden.sense
 
 
-async def test_the_segments_before_it_are_copied_and_those_after_it_are_not(bench: CopyBench) -> None:
+async def test_copy_stops_at_the_segment_that_names_a_hidden_unit(bench: CopyBench) -> None:
     await bench.units[0].volume.write(0, PATTERN)
-    told = sense(await as_masked(bench, segment(0, 2, 8), segment(0, HIDDEN, 8), segment(0, 2, 8, 0, 1)))
-    assert told.segment is not None and told.segment.number == 1
+    sense_data = sense(await as_masked(bench, segment(0, 2, 8), segment(0, HIDDEN, 8), segment(0, 2, 8, 0, 1)))
+    assert sense_data.segment is not None and sense_data.segment.number == 1
     assert await bench.content(2) == PATTERN[:4096] + bytes(SIZE - 4096)
 
 
-async def test_those_who_see_it_copy_it(bench: CopyBench) -> None:
+async def test_unmasked_initiator_can_copy_from_the_unit(bench: CopyBench) -> None:
     await bench.good(segment(HIDDEN, 0, 8))
     assert (await bench.content(0))[:4096] == PATTERN[:4096]
 
@@ -72,9 +72,9 @@ async def test_a_hidden_unit_has_no_copy_manager(bench: CopyBench, cdb: str) -> 
 
 
 @pytest.mark.parametrize("action", [*PairIn, *PairOut])
-async def test_pair_control_of_a_hidden_unit(bench: CopyBench, action: PairIn | PairOut) -> None:
+async def test_pair_control_of_a_hidden_unit_is_rejected(bench: CopyBench, action: PairIn | PairOut) -> None:
     opcode = "c0" if isinstance(action, PairIn) else "c1"
     outcome = await bench.run(f"{opcode} {action:02x}", bytes(512), MASKED, HIDDEN)
     assert str(sense(outcome)) == "5h 25h/00h"
     seen = await bench.run(f"{opcode} {action:02x}", bytes(512), MASKED, 0)
-    assert not seen.status or str(sense(seen)) != "5h 25h/00h", "the same, where it may be seen"
+    assert not seen.status or str(sense(seen)) != "5h 25h/00h", "control: a visible LUN is supported"

@@ -1,6 +1,6 @@
-"""Login texts that want more than their share (LIO CVE-2013-2850 and later, tgt CVE-2011-0001), before any proof.
+"""Oversized and malformed login text before authentication (LIO CVE-2013-2850 and later, tgt CVE-2011-0001).
 
-Every text comes from somebody who has not shown a secret: what it may cost is bounded, and so is what it gets back.
+The sender is unauthenticated, so the memory that it can use and the size of the responses must be bounded.
 """
 
 import gc
@@ -22,7 +22,7 @@ LIMITS = Limits()
 ERROR, OK = LoginStatus.INITIATOR_ERROR, LoginStatus.SUCCESS
 
 
-def say(text: bytes, names: bytes = format_text(NAMES)) -> ChapLogin:
+def send_text(text: bytes, names: bytes = format_text(NAMES)) -> ChapLogin:
     login = ChapLogin(control())
     login.send(login.driver.login_request(csg=SECURITY, nsg=0, transit=False, data=names + text))
     return login
@@ -52,13 +52,12 @@ def say(text: bytes, names: bytes = format_text(NAMES)) -> ChapLogin:
         (b"InitiatorAlias=" + b"a" * 7000 + b"\0", OK),
     ],
 )
-def test_keys_and_pairs(text: bytes, status: LoginStatus) -> None:
-    assert say(text).status == status
+def test_key_syntax_length_and_count_are_checked(text: bytes, status: LoginStatus) -> None:
+    assert send_text(text).status == status
 
 
-def test_more_keys_in_many_requests() -> None:
-    """The cap is for the login, not for a request."""
-    login = say(b"")
+def test_key_limit_applies_across_the_requests_of_a_login() -> None:
+    login = send_text(b"")
     requests = 0
     while not login.ended:
         login.say({f"K{10 * requests + index}": "" for index in range(10)})
@@ -67,7 +66,7 @@ def test_more_keys_in_many_requests() -> None:
 
 
 @pytest.mark.parametrize("size", [1, 512, 8192])
-def test_a_text_that_never_ends(size: int) -> None:
+def test_endlessly_continued_login_text_fails_the_login(size: int) -> None:
     driver = Driver(access=control())
     request = driver.login_request(csg=SECURITY, nsg=0, transit=False, cont=True, data=b"K" * size)
     answers = [pdu for _ in range(200) for pdu in driver.send(request)]
@@ -80,8 +79,8 @@ def test_a_text_that_never_ends(size: int) -> None:
     "key",
     [f"X-{'K' * 61}", "OFMarkInt", *sorted(key for key in KEYS if key not in ("SendTargets", "AuthMethod"))],
 )
-def test_no_answer_is_longer_than_an_initiator_takes(key: str) -> None:
-    """8192 bytes, until MaxRecvDataSegmentLength is declared (RFC 7143 §13.12); no value is sent back at length."""
+def test_long_value_is_not_echoed_in_the_response(key: str) -> None:
+    """RFC 7143 §13.12: an initiator accepts only 8192 bytes until MaxRecvDataSegmentLength is declared."""
     login = ChapLogin(control())
     login.send(login.driver.login_request(csg=SECURITY, nsg=0, transit=False, data=format_text(NAMES)))
     if key not in NAMES:
@@ -89,9 +88,9 @@ def test_no_answer_is_longer_than_an_initiator_takes(key: str) -> None:
     assert len(login.response.data) < 200
 
 
-def test_the_longest_answer_fits() -> None:
+def test_longest_login_response_fits_one_data_segment() -> None:
     text = b"".join(b"K" * 60 + b"%02d=\0" % number for number in range(61))
-    login = say(text)
+    login = send_text(text)
     assert login.status == OK and 61 * 60 < len(login.response.data) <= LOGIN_DATA_SEGMENT_LENGTH
 
 
@@ -109,8 +108,8 @@ def _separators(driver: Driver) -> list[LoginRequestPdu]:
 
 
 @pytest.mark.parametrize("abuse", [_long, _many, _separators])
-def test_memory_of_one_login(abuse: Callable[[Driver], list[LoginRequestPdu]]) -> None:
-    """Sixteen connections at once: under half a MiB each at the peak, and nothing afterwards."""
+def test_memory_per_login_is_bounded_and_freed(abuse: Callable[[Driver], list[LoginRequestPdu]]) -> None:
+    """Each of 16 concurrent logins must peak below 512 KiB."""
     drivers = [Driver(access=control()) for _ in range(16)]
     requests = [abuse(driver) for driver in drivers]
     gc.collect()
@@ -131,13 +130,15 @@ def test_memory_of_one_login(abuse: Callable[[Driver], list[LoginRequestPdu]]) -
 
 
 @given(st.lists(st.binary(max_size=300), max_size=6), st.booleans(), st.integers(0, 3), st.integers(0, 3))
-def test_any_text_is_a_login_response_or_the_end(texts: list[bytes], names: bool, csg: int, nsg: int) -> None:
+def test_any_text_gets_a_login_response_or_ends_the_connection(
+    texts: list[bytes], names: bool, csg: int, nsg: int
+) -> None:
     driver = Driver(access=control())
     for number, text in enumerate(texts):
         data = format_text(NAMES) + text if names and not number else text
         for pdu in driver.send(driver.login_request(csg=csg, nsg=nsg, transit=bool(nsg), data=data)):
             assert isinstance(pdu, LoginResponsePdu) and len(pdu.data) <= LOGIN_DATA_SEGMENT_LENGTH
-    assert driver.connection.phase in (Phase.LOGIN, Phase.ENDED)  # never further without the secret
+    assert driver.connection.phase in (Phase.LOGIN, Phase.ENDED)  # no full feature phase without the secret
 
 
 @given(
@@ -150,7 +151,7 @@ def test_any_text_is_a_login_response_or_the_end(texts: list[bytes], names: bool
     ),
     st.lists(st.tuples(st.booleans(), st.integers(0, 1)), min_size=5, max_size=5),
 )
-def test_no_order_of_chap_keys_gets_in_without_the_secret(
+def test_no_sequence_of_chap_keys_logs_in_without_the_secret(
     steps: list[dict[str, str]], forms: list[tuple[bool, int]]
 ) -> None:
     driver = Driver(access=control())
@@ -160,6 +161,6 @@ def test_no_order_of_chap_keys_gets_in_without_the_secret(
         assert driver.connection.phase in (Phase.LOGIN, Phase.ENDED)
 
 
-def test_a_name_of_two_lines_does_not_write_into_the_log() -> None:
-    login = say(b"", f"InitiatorName=iqn.x\nERROR forged\0TargetName={IQN}\0".encode())
+def test_initiator_name_with_a_newline_is_rejected() -> None:
+    login = send_text(b"", f"InitiatorName=iqn.x\nERROR forged\0TargetName={IQN}\0".encode())
     assert login.status == ERROR and login.driver.connection.initiator_name == ""

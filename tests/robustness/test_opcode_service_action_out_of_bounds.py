@@ -1,6 +1,6 @@
-"""Operation code and service action out of bounds (FreeBSD CTL, CVE-2024-42416): all 256 x 32 values are answered.
+"""Out-of-range operation codes and service actions (FreeBSD CTL, CVE-2024-42416): all 256 x 32 get a status.
 
-In the process with every kind of filling, and once over a real connection, after which the array still serves.
+They run in process with several CDB fill patterns, and once over a connection to an array that must keep serving.
 """
 
 import asyncio
@@ -39,8 +39,8 @@ async def test_every_code_and_action_ends_with_a_status(filling: str, data: str)
 
 
 @pytest.mark.parametrize("length", range(16))
-async def test_a_cdb_that_is_shorter_than_its_code_says(length: int) -> None:
-    """iSCSI always carries 16 bytes; whatever else delivers a command may not."""
+async def test_truncated_cdb_ends_with_a_status(length: int) -> None:
+    """iSCSI always carries 16 CDB bytes, but other transports may carry fewer."""
     for code in range(256):
         bench = make_bench()
         task = bench.task(b"")
@@ -72,7 +72,7 @@ def is_known(code: int, action: int) -> bool:
     return code in SUPPORTED and (not SUPPORTED[code] or action in SUPPORTED[code])
 
 
-async def test_unknown_ones_over_a_connection(session: IscsiSession) -> None:
+async def test_unsupported_commands_fail_with_illegal_request(session: IscsiSession) -> None:
     for code in range(256):
         actions = [action for action in range(32) if not is_known(code, action)]
         cdbs = (bytes((code, action)) + bytes(14) for action in actions)
@@ -86,7 +86,7 @@ async def test_unknown_ones_over_a_connection(session: IscsiSession) -> None:
             )
 
 
-async def test_every_code_over_a_connection_where_no_unit_is(session: IscsiSession) -> None:
+async def test_commands_to_a_missing_lun_fail_with_lun_not_supported(session: IscsiSession) -> None:
     for code in sorted(set(range(256)) - ANSWERED_WITHOUT_A_UNIT):
         cdbs = (bytes((code, action)) + b"\xff" * 14 for action in range(32))
         outcomes = await asyncio.gather(*(session.execute(200, cdb) for cdb in cdbs))
@@ -95,8 +95,8 @@ async def test_every_code_over_a_connection_where_no_unit_is(session: IscsiSessi
             assert decode_sense(outcome.sense).asc_ascq == 0x2500, f"{code:02X}h {action:02X}h"
 
 
-async def test_known_ones_over_a_connection(session: IscsiSession) -> None:
-    """They change the unit: one is a STOP, one a FORMAT UNIT. In the end it can be used again."""
+async def test_supported_commands_are_recognized_and_leave_the_unit_usable(session: IscsiSession) -> None:
+    """The commands include START STOP UNIT and FORMAT UNIT, which change the state of the logical unit."""
     for code in sorted(SUPPORTED):
         for action in range(32):
             if is_known(code, action):
@@ -109,4 +109,4 @@ async def test_known_ones_over_a_connection(session: IscsiSession) -> None:
     async def ready() -> bool:
         return (await session.execute(0, bytes(16))).status == ScsiStatus.GOOD
 
-    await wait_until(ready, what="the unit to be ready again: a FORMAT UNIT may be under way")
+    await wait_until(ready, what="the unit to be ready again: a FORMAT UNIT may be in progress")

@@ -1,6 +1,6 @@
-"""PR parameter parsing: whatever a PERSISTENT RESERVE OUT carries, it ends with a status, and changes what it may.
+"""Every PERSISTENT RESERVE OUT parameter list gets a status, and a rejected list changes no state.
 
-Seen elsewhere: TransportIDs read past the end of the list, names without a terminator, additional lengths that wrap.
+Bugs seen in other targets: TransportIDs read past the end of the list, unterminated names, and length overflows.
 """
 
 import asyncio
@@ -35,7 +35,7 @@ def cdb(action: int, length: int) -> bytes:
 
 
 def register_list(ids: bytes, announced: int | None = None) -> bytes:
-    """SPEC_I_PT is 1, and TRANSPORTID PARAMETER DATA LENGTH is what ``announced`` says."""
+    """Build a REGISTER list with SPEC_I_PT=1. ``announced`` overrides TRANSPORTID PARAMETER DATA LENGTH."""
     header = BasicParameters(0, NEW_KEY, spec_i_pt=True).encode()[:24]
     return header + (len(ids) if announced is None else announced).to_bytes(4, "big") + ids
 
@@ -48,7 +48,7 @@ def move_list(identity: bytes, announced: int | None = None) -> bytes:
 
 
 async def make_registered() -> Bench:
-    """A holds, and would be allowed to move the reservation; B is logged in and not registered."""
+    """Return a bench on which nexus A holds the reservation, and nexus B is logged in but not registered."""
     bench = make_bench()
     await bench.good(cdb(REGISTER, 24), BasicParameters(0, OWN_KEY).encode())
     await bench.good(cdb(RESERVE, 24), BasicParameters(OWN_KEY).encode())
@@ -56,7 +56,10 @@ async def make_registered() -> Bench:
 
 
 async def send(bench: Bench, action: int, data: bytes, length: int | None = None) -> ScsiStatus | SenseData:
-    """By the nexus that may do it. Anything but GOOD leaves the very same state."""
+    """Send the command from the nexus that is allowed to, and return the status or the sense data.
+
+    Asserts that the reservation state is unchanged unless the status is GOOD.
+    """
     nexus = NEXUS_A if action == REGISTER_AND_MOVE else NEXUS_B
     before = bench.lu.reservation.persistent
     outcome = await bench.run(cdb(action, len(data) if length is None else length), data, nexus)
@@ -76,8 +79,8 @@ async def send(bench: Bench, action: int, data: bytes, length: int | None = None
 @pytest.mark.parametrize(
     ("action", "whole"), [(REGISTER, register_list(PORT + PORT)), (REGISTER_AND_MOVE, move_list(PORT))]
 )
-async def test_every_length_from_0_up(action, whole):
-    """Cut after each byte, with the CDB telling the truth, and telling the whole length."""
+async def test_truncated_list_fails_with_parameter_list_length_error(action, whole):
+    """The list is cut after each byte, and the CDB gives either the cut length or the full length."""
     bench = await make_registered()
     for length in range(len(whole)):
         for announced in (length, len(whole)):
@@ -87,7 +90,7 @@ async def test_every_length_from_0_up(action, whole):
 
 
 @pytest.mark.parametrize("action", range(8))
-async def test_every_length_of_zeros(action):
+async def test_list_of_zeros_of_any_length_ends_with_a_status(action):
     for length in range(300):
         bench = await make_registered()
         answer = await send(bench, action, bytes(length))
@@ -126,15 +129,15 @@ async def test_every_length_of_zeros(action):
     ],
 )
 @pytest.mark.parametrize("action", [REGISTER, REGISTER_AND_MOVE])
-async def test_bad_transport_ids(ids, what, action):
+async def test_malformed_transport_id_is_an_invalid_field(ids, what, action):
     bench = await make_registered()
     answer = await send(bench, action, register_list(ids) if action == REGISTER else move_list(ids))
     assert isinstance(answer, SenseData) and answer.asc_ascq == 0x2600 and answer.in_parameter_list, what
 
 
 @pytest.mark.parametrize("announced", [0, 1, 23, 24, 25, 47, 49, 0x7FFFFFFF, 0xFFFFFFE4, 0xFFFFFFFF])
-async def test_announced_length_of_the_list(announced):
-    """What wraps in 32 bits is only too long here."""
+async def test_wrong_transport_id_data_length_is_rejected(announced):
+    """A length that would overflow 32 bits must be treated as too long."""
     if announced > len(PORT):
         for action, data in (
             (REGISTER, register_list(PORT, announced)),
@@ -147,15 +150,14 @@ async def test_announced_length_of_the_list(announced):
         assert answer is ScsiStatus.GOOD if announced == 0 else isinstance(answer, SenseData)
 
 
-async def test_the_longest_name_is_taken():
+async def test_longest_initiator_name_is_accepted():
     name = "iqn." + "x" * 219
     bench = await make_registered()
     assert await send(bench, REGISTER, register_list(TransportId(name, bytes(6)).encode())) is ScsiStatus.GOOD
     assert any(nexus.initiator_name == name for nexus in bench.lu.reservation.persistent.registrations)
 
 
-async def test_more_initiator_ports_than_a_unit_can_register():
-    """The longest list has more ports than a unit can register: all are refused, and nothing is kept of them."""
+async def test_list_with_too_many_initiator_ports_registers_none():
     one = 4 + 24
     count = (MAXIMUM_LIST_LENGTH - 28) // one
     assert count > 1024
@@ -168,7 +170,7 @@ async def test_more_initiator_ports_than_a_unit_can_register():
 
 
 async def test_memory_is_bounded():
-    """A list that announces 4 GiB, and one that is as long as one may be: what is taken is about the list itself."""
+    """Lists that declare 4 GiB or have the maximum length must use memory only in proportion to that maximum."""
     bench = await make_registered()
     lists = [
         (cdb(REGISTER, 0xFFFFFFFF), register_list(PORT, 0xFFFFFFFF)),
@@ -177,7 +179,7 @@ async def test_memory_is_bounded():
         (cdb(REGISTER, MAXIMUM_LIST_LENGTH), register_list(b"\x45" * (MAXIMUM_LIST_LENGTH - 28))),
         (cdb(REGISTER, MAXIMUM_LIST_LENGTH), register_list(b"\x45\0\0\x14" + b"a" * 20 + bytes(65000 - 24))),
     ]
-    for command, data in lists:  # once before, so that what is made only once does not count
+    for command, data in lists:  # warm-up, to exclude one-time allocations
         await bench.run(command, data, NEXUS_B)
     tracemalloc.start()
     try:
@@ -189,7 +191,7 @@ async def test_memory_is_bounded():
     assert peak < 8 * MAXIMUM_LIST_LENGTH
 
 
-# --- fuzzed
+# Fuzzing
 
 
 def mutated(data: bytes, changes: list[tuple[int, int]], cut: int) -> bytes:
@@ -229,7 +231,7 @@ FUZZ = settings(max_examples=150, deadline=None)
 )
 @example(ids=b"", announced=None, changed=[], cut=0)
 @pytest.mark.parametrize(("action", "make_list"), [(REGISTER, register_list), (REGISTER_AND_MOVE, move_list)])
-def test_transport_ids_fuzzed(action, make_list, ids, announced, changed, cut):
+def test_fuzzed_transport_ids_end_with_a_status(action, make_list, ids, announced, changed, cut):
     async def run() -> None:
         bench = await make_registered()
         await send(bench, action, mutated(make_list(ids, announced), changed, cut))
@@ -240,7 +242,7 @@ def test_transport_ids_fuzzed(action, make_list, ids, announced, changed, cut):
 
 @FUZZ
 @given(action=st.integers(0, 7), data=st.binary(max_size=200), length=st.none() | st.integers(0, 0xFFFFFFFF))
-def test_any_bytes_as_any_list(action, data, length):
+def test_arbitrary_parameter_list_ends_with_a_status(action, data, length):
     async def run() -> None:
         await send(await make_registered(), action, data, length)
 
@@ -249,7 +251,7 @@ def test_any_bytes_as_any_list(action, data, length):
 
 @FUZZ
 @given(data=st.binary(max_size=300) | identities, offset=st.integers(0, 1 << 15))
-def test_decoders_raise_nothing_else(data, offset):
+def test_decoders_raise_only_check_condition(data, offset):
     for decode in (lambda: decode_transport_ids(data, offset), lambda: [decode_move_destination(data)]):
         try:
             found = decode()
@@ -261,7 +263,7 @@ def test_decoders_raise_nothing_else(data, offset):
 
 
 @given(name=st.from_regex(r"\Aiqn\.[a-z0-9:.-]{1,200}\Z"), isid=st.none() | st.binary(min_size=6, max_size=6))
-def test_encoded_transport_ids_are_read_back(name, isid):
+def test_transport_id_encoding_round_trips(name, isid):
     identity = TransportId(name, isid)
     data = identity.encode()
     assert len(data) >= 24 and len(data) % 4 == 0 and data.endswith(b"\0")

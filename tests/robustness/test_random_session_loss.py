@@ -1,6 +1,6 @@
-"""Several initiators at once, each doing anything at any time to a medium that stops and goes: at the end all rests.
+"""Random commands, aborts and reconnections by several initiators on a stalling volume leave no resources behind.
 
-The cases that a person thinks of are in ``test_abort_drop_reinstatement_during_io``; these are the others.
+This complements the hand-written cases in ``test_abort_drop_reinstatement_during_io``.
 """
 
 import asyncio
@@ -40,40 +40,40 @@ FUNCTIONS = [function for function in TaskFunction if function is not TaskFuncti
 Action = Callable[[GatedArray, RawInitiator, random.Random], None]
 
 
-def _write(array: GatedArray, initiator: RawInitiator, chance: random.Random) -> None:
-    initiator.command(write_command(chance.randrange(8), block(1)), attribute=chance.choice((1, 1, 1, 2, 3)))
+def _write(array: GatedArray, initiator: RawInitiator, rng: random.Random) -> None:
+    initiator.command(write_command(rng.randrange(8), block(1)), attribute=rng.choice((1, 1, 1, 2, 3)))
 
 
-def _write_without_data(array: GatedArray, initiator: RawInitiator, chance: random.Random) -> None:
+def _write_without_data(array: GatedArray, initiator: RawInitiator, rng: random.Random) -> None:
     initiator.command(write_command(0, blocks=1024))
 
 
-def _compare_and_write(array: GatedArray, initiator: RawInitiator, chance: random.Random) -> None:
-    cdb = b"\x89" + bytes(8) + bytes((chance.randrange(8),)) + bytes(3) + b"\1\0\0"
+def _compare_and_write(array: GatedArray, initiator: RawInitiator, rng: random.Random) -> None:
+    cdb = b"\x89" + bytes(8) + bytes((rng.randrange(8),)) + bytes(3) + b"\1\0\0"
     data = block(1) + block(1)
     initiator.command(ScsiCommandPdu(write=True, lun=LUN_0, cdb=cdb, expected_data_transfer_length=1024, data=data))
 
 
-def _read(array: GatedArray, initiator: RawInitiator, chance: random.Random) -> None:
-    initiator.command(read_command(0, chance.choice((1, 2048))))
+def _read(array: GatedArray, initiator: RawInitiator, rng: random.Random) -> None:
+    initiator.command(read_command(0, rng.choice((1, 2048))))
 
 
-def _reserve(array: GatedArray, initiator: RawInitiator, chance: random.Random) -> None:
-    initiator.command(RESERVE_6, lun=chance.choice((LUN_0, LUN_1)))
+def _reserve(array: GatedArray, initiator: RawInitiator, rng: random.Random) -> None:
+    initiator.command(RESERVE_6, lun=rng.choice((LUN_0, LUN_1)))
 
 
-def _manage(array: GatedArray, initiator: RawInitiator, chance: random.Random) -> None:
-    back = chance.randrange(1, 6)
+def _manage(array: GatedArray, initiator: RawInitiator, rng: random.Random) -> None:
+    back = rng.randrange(1, 6)
     initiator.send(
         TaskManagementRequestPdu(
-            True, chance.choice(FUNCTIONS), LUN_0, chance.getrandbits(30), initiator.itt - back + 1 & 0xFFFFFFFF,
+            True, rng.choice(FUNCTIONS), LUN_0, rng.getrandbits(30), initiator.itt - back + 1 & 0xFFFFFFFF,
             cmd_sn=initiator.cmd_sn, ref_cmd_sn=initiator.cmd_sn - back & 0xFFFFFFFF,
         )
     )  # fmt: skip
 
 
-def _stop_or_go(array: GatedArray, initiator: RawInitiator, chance: random.Random) -> None:
-    if chance.random() < 0.5:
+def _toggle_gate(array: GatedArray, initiator: RawInitiator, rng: random.Random) -> None:
+    if rng.random() < 0.5:
         array.volume.shut_gate()
     else:
         array.volume.open_gate()
@@ -86,29 +86,31 @@ ACTIONS: list[tuple[Action, int]] = [
     (_read, 2),
     (_reserve, 1),
     (_manage, 3),
-    (_stop_or_go, 3),
+    (_toggle_gate, 3),
 ]
 
 
 @pytest.mark.parametrize("seed", range(12))
-async def test_all_is_at_rest_at_the_end(seed: int) -> None:
-    chance = random.Random(seed)
+async def test_random_commands_and_session_losses_leak_no_resources(seed: int) -> None:
+    rng = random.Random(seed)
     actions = [action for action, weight in ACTIONS for _ in range(weight)]
     async with gated_array() as array:
         sessions = [await array.session(isid) for isid in range(INITIATORS)]
         for _ in range(STEPS):
-            which = chance.randrange(INITIATORS)
-            if chance.random() < 0.12:
-                sessions[which] = await _new_session(array, sessions[which], which, chance)
+            which = rng.randrange(INITIATORS)
+            if rng.random() < 0.12:
+                sessions[which] = await _new_session(array, sessions[which], which, rng)
             else:
-                chance.choice(actions)(array, sessions[which], chance)
+                rng.choice(actions)(array, sessions[which], rng)
             await asyncio.sleep(0)
         for initiator in sessions:
-            _manage(array, initiator, chance)
+            _manage(array, initiator, rng)
         array.volume.open_gate()
         for initiator in sessions:
-            await _still_served(initiator)
-        await wait_until(lambda: not array.volume.waiting and not len(array.portal._tasks), what="the medium at rest")
+            await _assert_responsive(initiator)
+        await wait_until(
+            lambda: not array.volume.waiting and not len(array.portal._tasks), what="the volume to be idle"
+        )
         for unit in array.server.logical_units.values():
             assert not len(unit.tasks) and not unit.tasks._watchers
             assert not unit.range_lock._shared and not unit.range_lock.exclusive
@@ -116,14 +118,14 @@ async def test_all_is_at_rest_at_the_end(seed: int) -> None:
         await array.settled()
 
 
-async def _new_session(array: GatedArray, older: RawInitiator, isid: int, chance: random.Random) -> RawInitiator:
-    """In the place of the older one, which goes first or is pushed aside; some give up before they are let in."""
-    way = chance.randrange(4)
-    if way == 0:
+async def _new_session(array: GatedArray, older: RawInitiator, isid: int, rng: random.Random) -> RawInitiator:
+    """Replace the session ``older``, which is reset, half-closed or reinstated, sometimes after abandoned logins."""
+    method = rng.randrange(4)
+    if method == 0:
         reset(older)
-    elif way == 1:
+    elif method == 1:
         older._writer.write_eof()
-    for _ in range(chance.choice((0, 0, 2))):
+    for _ in range(rng.choice((0, 0, 2))):
         impatient = await array.initiator()
         begin_login(impatient, isid)
         reset(impatient)
@@ -136,8 +138,8 @@ async def _new_session(array: GatedArray, older: RawInitiator, isid: int, chance
     return newcomer
 
 
-async def _still_served(initiator: RawInitiator) -> None:
-    """A ping is answered after whatever else comes, and so is a last task management function."""
+async def _assert_responsive(initiator: RawInitiator) -> None:
+    """Assert that the session still responds to ABORT TASK SET and then to a ping."""
     initiator.send(
         TaskManagementRequestPdu(True, TaskFunction.ABORT_TASK_SET, LUN_0, 0x7FFF0004, cmd_sn=initiator.cmd_sn)
     )

@@ -1,7 +1,7 @@
-"""Responses that crash initiators (open-iscsi, QEMU): never a byte more than was asked for.
+"""Responses never exceed the requested length. Overlong responses have crashed open-iscsi and QEMU.
 
-Parameter data is cut to the ALLOCATION LENGTH, to the byte, for every command that has one (SPC-4 4.2.5.6); Data-In
-PDUs fit the peer's MaxRecvDataSegmentLength; a Reject says which request it is about (RFC 7143 §11.17).
+Parameter data is truncated to ALLOCATION LENGTH for every command that has one (SPC-4 4.2.5.6). Data-In PDUs fit the
+initiator's MaxRecvDataSegmentLength. A Reject identifies its request (RFC 7143 §11.17).
 """
 
 from collections.abc import AsyncIterator
@@ -20,7 +20,7 @@ from tests.support.array_process import ArrayProcess, running_array
 from tests.support.raw_initiator import RawInitiator
 
 FIELDS = {
-    # (operation code, service action or None): first byte and width of ALLOCATION LENGTH, and its least value.
+    # (operation code, service action or None): offset, width and minimum of ALLOCATION LENGTH.
     (0x03, None): (4, 1, 0),
     (0x12, None): (3, 2, 0),
     (0x1A, None): (4, 1, 0),
@@ -35,7 +35,7 @@ FIELDS = {
     (0x84, 0x03): (10, 4, 0),
     (0x9E, 0x10): (10, 4, 0),
     (0x9E, 0x12): (10, 4, 0),
-    (0xA0, None): (6, 4, 16),  # SPC-4 6.35: less than 16 may be refused, and always was
+    (0xA0, None): (6, 4, 16),  # SPC-4 6.35: less than 16 may be rejected
     (0xA3, 0x0A): (6, 4, 0),
     (0xA3, 0x0C): (6, 4, 0),
     (0xA3, 0x0D): (6, 4, 4),  # SPC-4 6.36: at least four
@@ -44,8 +44,8 @@ FIELDS = {
 WITHOUT = {
     *((0x08, None), (0x28, None), (0x88, None), (0xA8, None)),  # READ: a transfer length, in blocks
     (0x25, None),  # READ CAPACITY(10): eight bytes, always
-    *((0x84, 0x00), (0x84, 0x01), (0x84, 0x04)),  # they have data only about a copy; their tests are with the copies
-    *((0xC0, 0x00), (0xC0, 0x01)),  # ours, which no other initiator sends: with the tests of pairctl
+    *((0x84, 0x00), (0x84, 0x01), (0x84, 0x04)),  # need a copy operation; tested with EXTENDED COPY
+    *((0xC0, 0x00), (0xC0, 0x01)),  # vendor-specific; tested with pairctl
 }
 REQUESTS = [
     "03 00",
@@ -96,13 +96,13 @@ def least_of(request: str) -> int:
 
 
 async def prepared() -> Bench:
-    """An echo buffer that holds something, so that it can be read."""
+    """Return a bench whose echo buffer has been written, so that it can be read."""
     bench = make_bench()
     await bench.good("3b 0a 00 000000 000020", bytes(range(32)))
     return bench
 
 
-async def test_every_command_with_parameter_data_is_here() -> None:
+async def test_tables_cover_every_command_that_returns_data() -> None:
     rows = {(row.operation_code, row.service_action) for row in COMMAND_ROWS if row.direction is DataDirection.IN}
     assert rows == set(FIELDS) | WITHOUT
     asked = {bytes.fromhex(request) for request in REQUESTS}
@@ -123,7 +123,7 @@ async def test_allocation_length_is_obeyed_to_the_byte(request_: str) -> None:
 
 
 @pytest.mark.parametrize("request_", [request for request in REQUESTS if least_of(request)])
-async def test_an_allocation_length_that_is_too_small_gets_nothing(request_: str) -> None:
+async def test_allocation_length_below_the_minimum_is_rejected(request_: str) -> None:
     bench = await prepared()
     for length in range(least_of(request_)):
         outcome = await bench.run(cdb_of(request_, length))
@@ -132,7 +132,7 @@ async def test_an_allocation_length_that_is_too_small_gets_nothing(request_: str
 
 
 @pytest.mark.parametrize("request_", ["12 00", "03 00", "03 01", "a0 00"])
-async def test_where_no_unit_is(request_: str) -> None:
+async def test_allocation_length_is_obeyed_for_a_missing_lun(request_: str) -> None:
     bench = make_bench()
     full = bytes((await bench.run(cdb_of(request_, 255), lun=9)).data_in)
     for length in range(least_of(request_), len(full) + 2):
@@ -140,7 +140,7 @@ async def test_where_no_unit_is(request_: str) -> None:
         assert bytes(outcome.data_in) == full[:length] and outcome.transfer_length_bytes == len(outcome.data_in)
 
 
-# --- over a connection
+# Over a connection
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -160,12 +160,12 @@ async def collected(initiator: RawInitiator) -> list[DataInPdu]:
 
 
 @pytest.mark.parametrize("segment", [512, 516, 1024, 8192])
-async def test_data_in_fits_the_receiver(array: ArrayProcess, segment: int) -> None:
-    """RFC 7143 §13.12: MaxRecvDataSegmentLength is what the peer can take in one PDU."""
+async def test_data_in_fits_max_recv_data_segment_length(array: ArrayProcess, segment: int) -> None:
+    """RFC 7143 §13.12."""
     async with RawInitiator.connection(array.address) as initiator:
         await initiator.log_in(array.iqn, MaxRecvDataSegmentLength=str(segment))
         command = ScsiCommandPdu(itt=0, read=True, expected_data_transfer_length=65536, cdb=bytes(16))
-        initiator.command(command)  # hears of the power on
+        initiator.command(command)  # clears the power-on unit attention
         await initiator.receive()
         initiator.command(
             ScsiCommandPdu(
@@ -190,7 +190,7 @@ async def test_data_in_is_never_more_than_expected(array: ArrayProcess, expected
         assert pdus[-1].overflow and pdus[-1].residual_count == 96 - expected
 
 
-async def test_a_reject_says_what_it_rejects(array: ArrayProcess) -> None:
+async def test_reject_carries_the_header_of_the_request(array: ArrayProcess) -> None:
     """RFC 7143 §11.17.4: the header of the request, with its Initiator Task Tag, is the Reject's data."""
     async with RawInitiator.connection(array.address) as initiator:
         await initiator.log_in(array.iqn)

@@ -1,4 +1,4 @@
-"""Secrets are in files that only their owner can read, and nowhere else: no log, no process argument, no state."""
+"""Secret files must be private to their owner, and secrets never appear in logs, process arguments or state."""
 
 import sys
 from base64 import b64encode
@@ -27,16 +27,16 @@ PAIRCTL = ("initiator_shim.pairctl", "-a", "iscsi://127.0.0.1:1", "status")
 FORMS = [form for secret in (SECRET, TARGET_SECRET) for form in (secret, secret.hex().encode(), b64encode(secret))]
 
 
-async def fails(words: Sequence[str]) -> str:
-    """The one line that a command, in a process of its own, ends with, at exit status 2."""
-    output = await run_tool(sys.executable, "-m", *words, status=2)
+async def fails(arguments: Sequence[str]) -> str:
+    """Run a command in a subprocess, which must exit with status 2, and return its one error line."""
+    output = await run_tool(sys.executable, "-m", *arguments, status=2)
     assert all(form not in output.encode() for form in FORMS)
     (line,) = output.splitlines()
     return line
 
 
 def read_secrets(program: str, *arguments: str) -> None:
-    """The part of a command that reads them."""
+    """Run only the part of ``program`` that loads its secrets."""
     if program == "target":
         load_access_rules(load_configuration(list(arguments))[0].access)
     elif program == "initiator_shim":
@@ -45,16 +45,16 @@ def read_secrets(program: str, *arguments: str) -> None:
         load_chap_credentials(argument_parser().parse_args(arguments))
 
 
-def refusal(words: Sequence[str]) -> str:
-    """The error line that a command with these words ends with, found without a process."""
+def load_error(arguments: Sequence[str]) -> str:
+    """Load a command's secrets in process and return the error message, which must not contain a secret."""
     with pytest.raises(UserError) as raised:
-        read_secrets(*words)
+        read_secrets(*arguments)
     assert all(form not in str(raised.value).encode() for form in FORMS) and "\n" not in str(raised.value)
     return str(raised.value)
 
 
-def chap_words(command: Sequence[str], secret: str) -> list[str]:
-    """``command`` with CHAP whose secret is said by ``secret``: ``secret-file=…`` or ``secret-env=…``."""
+def with_chap(command: Sequence[str], secret: str) -> list[str]:
+    """Return ``command`` with CHAP options. ``secret`` is ``secret-file=PATH`` or ``secret-env=NAME``."""
     key, _, value = secret.partition("=")
     if command is ARRAY:
         return [*command, "--access", f"chap-user={USER},chap-{secret}"]
@@ -67,51 +67,53 @@ COMMANDS = pytest.mark.parametrize("command", [ARRAY, SHIM, PAIRCTL], ids=["pair
 @COMMANDS
 async def test_a_file_that_others_can_read_is_refused(command: Sequence[str], tmp_path: Path) -> None:
     file = secret_file(tmp_path / "the secret", SECRET, 0o644)
-    line = await fails(chap_words(command, f"secret-file={file}"))
+    line = await fails(with_chap(command, f"secret-file={file}"))
     assert line.endswith(f"{file} is accessible to other users: chmod 600 '{file}'")
 
 
 @COMMANDS
 def test_a_secret_that_is_too_short_is_refused(command: Sequence[str], tmp_path: Path) -> None:
     file = secret_file(tmp_path / "secret", SECRET[:11])
-    assert "12 to 255 bytes (at least 96 bits), this one has 11" in refusal(chap_words(command, f"secret-file={file}"))
+    assert "12 to 255 bytes (at least 96 bits), this one has 11" in load_error(
+        with_chap(command, f"secret-file={file}")
+    )
 
 
 @COMMANDS
-def test_a_file_or_a_variable_that_is_not_there(command: Sequence[str], tmp_path: Path) -> None:
-    line = refusal(chap_words(command, f"secret-file={tmp_path / 'nothing'}"))
+def test_missing_secret_file_or_variable_is_rejected(command: Sequence[str], tmp_path: Path) -> None:
+    line = load_error(with_chap(command, f"secret-file={tmp_path / 'nothing'}"))
     assert line.endswith("No such file or directory")
-    line = refusal(chap_words(command, "secret-env=PAIRVOL_NO_SUCH_SECRET"))
+    line = load_error(with_chap(command, "secret-env=PAIRVOL_NO_SUCH_SECRET"))
     assert line.endswith("environment variable PAIRVOL_NO_SUCH_SECRET is not set")
 
 
 @COMMANDS
 def test_one_secret_for_both_directions_is_refused(command: Sequence[str], tmp_path: Path) -> None:
     own, other = secret_file(tmp_path / "own", SECRET), secret_file(tmp_path / "other", SECRET)
-    words = chap_words(command, f"secret-file={own}")
+    arguments = with_chap(command, f"secret-file={own}")
     if command is ARRAY:
-        words[-1] += f",mutual-user={TARGET_USER},mutual-secret-file={other}"
+        arguments[-1] += f",mutual-user={TARGET_USER},mutual-secret-file={other}"
     else:
-        words += ["--mutual-user", TARGET_USER, "--mutual-secret-file", str(other)]
-    assert refusal(words).endswith(("they must differ", "must differ from the initiator's"))
+        arguments += ["--mutual-user", TARGET_USER, "--mutual-secret-file", str(other)]
+    assert load_error(arguments).endswith(("they must differ", "must differ from the initiator's"))
 
 
-def test_a_secret_among_the_words_is_not_taken_and_not_repeated() -> None:
-    line = refusal([*ARRAY, "--access", f"chap-user={USER},chap-secret={SECRET.decode()}"])
+def test_secret_on_the_command_line_is_rejected_and_not_echoed() -> None:
+    line = load_error([*ARRAY, "--access", f"chap-user={USER},chap-secret={SECRET.decode()}"])
     assert "'chap-secret' is not one of" in line
 
 
-def test_a_secret_in_the_configuration_file_is_not_taken_and_not_repeated(tmp_path: Path) -> None:
+def test_secret_in_the_configuration_file_is_rejected_and_not_echoed(tmp_path: Path) -> None:
     file = tmp_path / "array.toml"
     file.write_text(
         f'[array]\n[[volumes]]\nname="a"\nsize="1MiB"\n[[access]]\nchap_user="{USER}"\nchap_secret="{SECRET.decode()}"\n'
     )
-    line = refusal(["target", "--config", str(file)])
+    line = load_error(["target", "--config", str(file)])
     assert "chap_secret" in line
 
 
 def traces(directory: Path, *pids: int) -> dict[str, bytes]:
-    """All that the processes have written and what others can see of them, but for the secret files themselves."""
+    """Return all files under ``directory`` except the secret files, and the command lines of ``pids``."""
     found = {
         str(path): path.read_bytes()
         for path in directory.rglob("*")
@@ -122,20 +124,20 @@ def traces(directory: Path, *pids: int) -> dict[str, bytes]:
     return found
 
 
-async def test_no_trace_of_a_secret(tmp_path: Path) -> None:
-    """Good logins and bad ones, at the array and through a shim, with everything logged that can be."""
-    words = ("--log-level", "debug", "--state-dir", str(tmp_path / "state"))
+async def test_secrets_appear_in_no_log_state_file_or_command_line(tmp_path: Path) -> None:
+    """Covers a shim's login and successful and failed logins at the array, which logs at debug level."""
+    arguments = ("--log-level", "debug", "--state-dir", str(tmp_path / "state"))
     options = [
         *("--chap-user", USER, "--chap-secret-file", str(tmp_path / "host.secret")),
         *("--mutual-user", TARGET_USER, "--mutual-secret-file", str(tmp_path / "array.secret")),
     ]
-    async with chap_array(tmp_path, CHAP, words=words) as array:
+    async with chap_array(tmp_path, CHAP, options=arguments) as array:
         port = array.process.address[1]
         async with shim(tmp_path, port, *options) as front:
             await array.log_in_and_out()
             with pytest.raises(LoginRefused):
                 await array.log_in(chap=ChapCredentials(USER, Secret(b"some other secret")))
-            with pytest.raises(LoginRefused):  # the secret where the name should be, as happens
+            with pytest.raises(LoginRefused):  # a common mistake: the secret as the user name
                 await array.log_in(chap=ChapCredentials(SECRET.decode(), Secret(b"some other secret")))
             with pytest.raises(TargetNotTrusted):
                 await array.log_in(

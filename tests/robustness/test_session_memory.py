@@ -1,4 +1,4 @@
-"""What one logged-in initiator can make the target keep: bounded whatever it sends, and given back when it ends."""
+"""The memory that one logged-in initiator can make the target use is bounded, and freed when the session ends."""
 
 import gc
 import tracemalloc
@@ -27,7 +27,7 @@ FIRST_BURST = 65536
 
 
 class Watch:
-    """Bytes allocated since the block began: ``peak`` once it has ended, ``kept`` of them still in use."""
+    """Bytes allocated in a ``watching_memory`` block: the ``peak``, and those still in use at its end (``kept``)."""
 
     peak = kept = 0
 
@@ -54,8 +54,8 @@ def logged_in(**pairs: str) -> Driver:
     return driver
 
 
-def test_large_writes_take_memory_only_when_there_is_room_for_them() -> None:
-    """Ten writes of 64 MiB each, one byte of each unsolicited: what is only announced must cost nothing."""
+def test_large_writes_allocate_memory_only_when_buffer_space_is_granted() -> None:
+    """Ten 64 MiB writes each send one unsolicited byte. The declared length alone must not allocate memory."""
     driver = logged_in()
     with watching_memory() as watch:
         for itt in range(10):
@@ -64,8 +64,8 @@ def test_large_writes_take_memory_only_when_there_is_room_for_them() -> None:
     assert watch.peak < 10 * 2 * FIRST_BURST
 
 
-def test_an_unsolicited_burst_that_is_continued_by_an_r2t_is_whole() -> None:
-    """The memory for the rest comes with the R2T; what was there stays where it belongs."""
+def test_unsolicited_burst_continued_by_r2t_is_reassembled() -> None:
+    """The rest of the buffer is allocated with the R2T, and the data already received must be preserved."""
     driver = logged_in(MaxBurstLength="131072")
     total = FIRST_BURST + 131072 + 512
     content = bytes(index % 251 for index in range(total))
@@ -80,8 +80,8 @@ def test_an_unsolicited_burst_that_is_continued_by_an_r2t_is_whole() -> None:
     assert bytes(task.data_out) == content
 
 
-def test_commands_that_wait_and_are_aborted_leave_nothing() -> None:
-    """One read fills the Data-In room; others queue behind it and are aborted one by one, for as long as it takes."""
+def test_aborted_queued_commands_leak_no_memory() -> None:
+    """One read uses all the Data-In buffer space. Further reads queue behind it and are aborted one by one."""
     driver = logged_in()
     driver.send(driver.read(1, Limits().data_in_bytes))
 
@@ -101,19 +101,19 @@ def test_commands_that_wait_and_are_aborted_leave_nothing() -> None:
     assert watch.kept < 65536
 
 
-def test_a_hole_in_the_command_numbers_bounds_what_waits_behind_it() -> None:
+def test_commands_queued_behind_a_cmd_sn_gap_are_bounded() -> None:
     driver = logged_in()
     driver.cmd_sn += 1
     with watching_memory() as watch:
-        for number in range(300):  # far beyond MaxCmdSN: ignored from there on
+        for number in range(300):  # commands beyond MaxCmdSN are ignored
             driver.send(driver.write(number, FIRST_BURST, data=bytes(FIRST_BURST)))
     assert driver.tasks == []
     assert watch.kept < (Limits().queue_depth + 8) * FIRST_BURST
 
 
 @pytest.mark.parametrize("data", [b"", b"X", b"X" * 8000])
-def test_a_text_that_is_always_to_be_continued(data: bytes) -> None:
-    """C bit after C bit (§6.2): by and by a Reject, nothing is kept, and the next text is answered."""
+def test_endlessly_continued_text_is_rejected_and_freed(data: bytes) -> None:
+    """RFC 7143 §6.2 (C bit). The next text request must still get a response."""
     driver = logged_in()
     ttt, rejects = RESERVED_TAG, 0
     with watching_memory() as watch:
@@ -130,8 +130,8 @@ def test_a_text_that_is_always_to_be_continued(data: bytes) -> None:
     assert b"X-1=NotUnderstood" in bytes(getattr(answer, "data", b""))
 
 
-def test_a_text_that_goes_on_with_nothing() -> None:
-    """The reserved tag is nobody's (§11.10.4): texts sent under it must not pile up, whatever TTT they name."""
+def test_text_with_the_reserved_task_tag_is_rejected_and_freed() -> None:
+    """RFC 7143 §11.10.4: the reserved tag identifies no task, so its text must not accumulate."""
     driver = logged_in()
     with watching_memory() as watch:
         for _ in range(100):
@@ -145,8 +145,8 @@ def test_a_text_that_goes_on_with_nothing() -> None:
     assert watch.kept < 65536
 
 
-def test_answers_that_nobody_takes_hold_commands_back() -> None:
-    """Pings and reads while the socket is full: nothing more starts, whatever is asked for."""
+def test_commands_do_not_start_while_the_socket_is_full() -> None:
+    """Pings still get a reply."""
     driver = Driver(execute=lambda task: pytest.fail("a command has started"))
     driver.login()
     driver.connection.pause_writing(True)
@@ -157,20 +157,19 @@ def test_answers_that_nobody_takes_hold_commands_back() -> None:
     assert bytes(getattr(answer, "data", b"")) == b"still here"
 
 
-def test_an_idle_session_keeps_little_and_nothing_of_the_text_of_its_login() -> None:
-    """A thousand of them are a few MiB; and who may log in may not fill memory with aliases for it."""
+def test_idle_session_is_small_and_discards_its_login_text() -> None:
+    """A thousand sessions should take a few MiB, even if their logins have long aliases."""
     aliases = {"InitiatorAlias": "a" * 3000, "X-com.example.remark": "b" * 3000}
     logged_in(**aliases)
     with watching_memory() as watch:
         drivers = [logged_in(**aliases) for _ in range(20)]
-        for driver in drivers:  # what the tests keep of it
+        for driver in drivers:  # the test driver's own records
             driver.events.clear()
     assert watch.kept < len(drivers) * 8192, "the login's keys and values are still there"
 
 
 @pytest.mark.parametrize("digests", ["None", "CRC32C"])
-def test_a_session_that_has_ended_keeps_nothing(digests: str) -> None:
-    """Commands in every state, then the end of the connection: freed at once, not when the collector comes by."""
+def test_ended_session_frees_its_memory_without_the_garbage_collector(digests: str) -> None:
 
     def session() -> None:
         driver = logged_in(HeaderDigest=digests, DataDigest=digests)

@@ -1,6 +1,6 @@
-"""Whoever reaches the shim's port, as each user of the machine does, neither locks its host out nor fills its log.
+"""Unauthenticated clients and guest accounts can neither lock a host out of the shim nor flood its log.
 
-Nor does a guest that may log in.
+Every local user can reach the shim's port.
 """
 
 import asyncio
@@ -36,36 +36,36 @@ async def connect(running: ShimUnderTest, stack: AsyncExitStack) -> asyncio.Stre
     return reader
 
 
-async def test_silent_connections_make_room_and_sessions_stay(tmp_path: Path) -> None:
+async def test_silent_connections_are_evicted_and_sessions_survive(tmp_path: Path) -> None:
     async with plain_array(tmp_path) as array, shim(tmp_path, array) as running, AsyncExitStack() as stack:
         first = await running.host()
         silent = [await connect(running, stack) for _ in range(2 * LOGINS_MAX)]
         await wait_until(lambda: sum(reader.at_eof() for reader in silent) == 2 * LOGINS_MAX - LOGINS_PER_ADDRESS_MAX)
-        assert all(reader.at_eof() for reader in silent[:LOGINS_MAX]), "the oldest go"
+        assert all(reader.at_eof() for reader in silent[:LOGINS_MAX]), "the oldest are evicted"
         await (await running.host("second", 2)).logout()
         assert (await first.execute(0, bytes(6))).status == 0
         first.close()
 
 
-async def test_discovery_sessions_that_stay_make_room_for_new_ones_and_take_no_hosts_place(tmp_path: Path) -> None:
+async def test_discovery_sessions_are_evicted_and_do_not_block_hosts(tmp_path: Path) -> None:
     async with plain_array(tmp_path) as array, shim(tmp_path, array) as running, AsyncExitStack() as stack:
-        strangers = []
+        clients = []
         for _ in range(SESSIONS_MAX + 1):
-            stranger = await stack.enter_async_context(RawInitiator.connection(("127.0.0.1", running.port)))
-            stranger.send(stranger.login_request({"InitiatorName": RUDE, "SessionType": "Discovery"}))
-            assert (await stranger.expect(LoginResponsePdu)).status == 0
-            strangers.append(stranger)
+            client = await stack.enter_async_context(RawInitiator.connection(("127.0.0.1", running.port)))
+            client.send(client.login_request({"InitiatorName": RUDE, "SessionType": "Discovery"}))
+            assert (await client.expect(LoginResponsePdu)).status == 0
+            clients.append(client)
         await (await running.host()).logout()
-        for stranger in strangers[:-DISCOVERY_SESSIONS_PER_ADDRESS_MAX]:
-            assert await stranger.hung_up() == []
-        for stranger in strangers[-DISCOVERY_SESSIONS_PER_ADDRESS_MAX:]:
-            stranger.send(TextRequestPdu(itt=2, cmd_sn=1, data=format_text({"SendTargets": "All"})))
-            await stranger.expect(TextResponsePdu)
+        for client in clients[:-DISCOVERY_SESSIONS_PER_ADDRESS_MAX]:
+            assert await client.hung_up() == []
+        for client in clients[-DISCOVERY_SESSIONS_PER_ADDRESS_MAX:]:
+            client.send(TextRequestPdu(itt=2, cmd_sn=1, data=format_text({"SendTargets": "All"})))
+            await client.expect(TextResponsePdu)
         assert await discover("127.0.0.1", running.port)
 
 
 class Guest:
-    """Takes what sessions it can; ``{}`` in its ``names`` is another number each time."""
+    """A client that opens as many sessions as it can. ``{}`` in ``names`` is replaced by the session number."""
 
     def __init__(self, running: ShimUnderTest, names: str, chap: ChapCredentials | None = None) -> None:
         self._running, self._names, self._chap = running, names, chap
@@ -96,10 +96,10 @@ async def test_a_guest_that_invents_names_does_not_take_all_sessions(tmp_path: P
         f"chap-user={USER},chap-secret-file=host.secret",
     )
     host = ChapCredentials(USER, Secret(SECRET))
-    words = "--chap-user", USER, "--chap-secret-file", str(tmp_path / "host.secret")
+    arguments = "--chap-user", USER, "--chap-secret-file", str(tmp_path / "host.secret")
     async with (
         chap_array(tmp_path, *rules) as array,
-        shim(tmp_path, array.process.address[1], *words) as running,
+        shim(tmp_path, array.process.address[1], *arguments) as running,
         AsyncExitStack() as stack,
     ):
         guest = Guest(running, GUEST + "-{}", ChapCredentials("guest", Secret(GUEST_SECRET)))
@@ -114,7 +114,7 @@ async def test_a_guest_that_invents_names_does_not_take_all_sessions(tmp_path: P
         )
 
 
-async def test_a_probe_that_returns_for_ever_does_not_fill_the_log(tmp_path: Path) -> None:
+async def test_repeated_port_probes_do_not_flood_the_log(tmp_path: Path) -> None:
     burst, _ = PRE_LOGIN_LOG_BURSTS
     async with plain_array(tmp_path) as array, shim(tmp_path, array) as running:
         for _ in range(3 * burst):

@@ -1,4 +1,4 @@
-"""A host that lost its power has ended nothing: its old session must not keep it out of what it had reserved."""
+"""The stale session of a host that lost power must not lock that host out of its own reservation."""
 
 from scripts.harness.waiting import wait_until
 from storage_model.standards.iscsi_pdu import ScsiCommandPdu, ScsiResponsePdu
@@ -18,7 +18,7 @@ def only_session(array: GatedArray) -> bool:
     return len(array.portal.sessions) == 1
 
 
-async def test_new_login_of_the_host_ends_the_session_that_does_not_answer() -> None:
+async def test_new_login_of_a_host_ends_its_unresponsive_session() -> None:
     async with gated_array(Limits(probe_idle_time=0, probe_timeout=0.3)) as array:
         array.server.transports.append(array.portal)
         dead = await array.session(1)

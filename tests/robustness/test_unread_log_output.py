@@ -1,4 +1,4 @@
-"""Whoever reads the log stops, or is gone: that holds up neither I/O nor the end of the program, at array and shim."""
+"""A stalled or closed log reader blocks neither I/O nor shutdown of the array or the shim."""
 
 import asyncio
 import fcntl
@@ -18,16 +18,16 @@ from storage_model.process.standard_streams import EXIT_FLUSH_TIMEOUT_SECONDS, N
 from tests.support.shims import PLAIN_TARGET, plain_array
 
 PIPE_BYTES = 4096
-"""The smallest: some twenty lines."""
+"""The minimum pipe size, which holds about 20 log lines."""
 SIDES = ("target", "initiator_shim")
 
 
 class Unread:
-    """A program, and the reading ends of what it writes."""
+    """A child process, with the read ends of its stdout and stderr pipes."""
 
-    def __init__(self, words: list[str]) -> None:
+    def __init__(self, arguments: list[str]) -> None:
         self.process = subprocess.Popen(
-            [sys.executable, "-m", *words],
+            [sys.executable, "-m", *arguments],
             cwd=ROOT,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
@@ -38,7 +38,7 @@ class Unread:
         fcntl.fcntl(self.errors.fileno(), fcntl.F_SETPIPE_SZ, PIPE_BYTES)
 
     async def port(self) -> int:
-        """Out of the first URL, once it is ready."""
+        """Wait until the program is ready and return the port of its first URL."""
         lines: list[bytes] = []
         async with asyncio.timeout(30):
             while b"ready\n" not in lines:
@@ -48,13 +48,13 @@ class Unread:
 
 @asynccontextmanager
 async def unread(side: str, directory: Path) -> AsyncIterator[tuple[Unread, int]]:
-    """The program and its port; for the shim, with an array behind it."""
+    """Yield the running program and its port. A separate array is started for the shim to connect to."""
     async with plain_array(directory) as array:
-        words = {
+        arguments = {
             "target": ["--portal", "127.0.0.1:0", "--volume", "1MiB", "--iqn", PLAIN_TARGET],
             "initiator_shim": ["--listen", "127.0.0.1:0", "--array", f"127.0.0.1:{array}"],
         }
-        program = Unread([side, *words[side]])
+        program = Unread([side, *arguments[side]])
         try:
             yield program, await program.port()
         finally:
@@ -68,7 +68,7 @@ async def log_in(port: int, number: int) -> IscsiSession:
 
 
 @pytest.mark.parametrize("side", SIDES)
-async def test_the_log_is_not_read(side: str, tmp_path: Path) -> None:
+async def test_unread_log_does_not_block_io_or_lose_lines(side: str, tmp_path: Path) -> None:
     async with unread(side, tmp_path) as (program, port):
         first = await log_in(port, 0)
         for number in range(1, 80):
@@ -85,19 +85,19 @@ async def test_the_log_is_not_read(side: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("side", SIDES)
-async def test_it_ends_though_the_log_is_not_read(side: str, tmp_path: Path) -> None:
+async def test_unread_log_does_not_block_shutdown(side: str, tmp_path: Path) -> None:
     async with unread(side, tmp_path) as (program, port):
         for number in range(60):
             await (await log_in(port, number)).logout()
         program.process.terminate()
         await wait_until(
-            lambda: program.process.poll() is not None, within=EXIT_FLUSH_TIMEOUT_SECONDS + 10, what="its end"
+            lambda: program.process.poll() is not None, within=EXIT_FLUSH_TIMEOUT_SECONDS + 10, what="the exit"
         )
         assert program.process.returncode == 0
 
 
 @pytest.mark.parametrize("side", SIDES)
-async def test_the_reader_of_the_log_is_gone(side: str, tmp_path: Path) -> None:
+async def test_closed_log_pipe_affects_neither_io_nor_shutdown(side: str, tmp_path: Path) -> None:
     async with unread(side, tmp_path) as (program, port):
         program.errors.close()
         program.output.close()
@@ -106,20 +106,20 @@ async def test_the_reader_of_the_log_is_gone(side: str, tmp_path: Path) -> None:
         assert (await session.execute(0, bytes(6))).status == 0
         await session.logout()
         program.process.terminate()
-        await wait_until(lambda: program.process.poll() is not None, within=15, what="its end")
+        await wait_until(lambda: program.process.poll() is not None, within=15, what="the exit")
         assert program.process.returncode == 0
 
 
-async def test_standard_streams_that_were_closed_are_no_volumes(tmp_path: Path) -> None:
-    """``2>&-``: the next file that is opened would have the number of the log."""
+async def test_closed_standard_streams_are_reopened_on_dev_null(tmp_path: Path) -> None:
+    """After ``2>&-``, a volume file could otherwise get descriptor 2 and receive the log."""
     port, file = free_port(), tmp_path / "disk.img"
 
     def close_streams() -> None:
         die_with_parent()
         os.closerange(0, 3)
 
-    words = [sys.executable, "-m", "target", "--portal", f"127.0.0.1:{port}", "--volume", f"1MiB,file={file}"]
-    process = subprocess.Popen([*words, "--iqn", PLAIN_TARGET], cwd=ROOT, preexec_fn=close_streams)
+    arguments = [sys.executable, "-m", "target", "--portal", f"127.0.0.1:{port}", "--volume", f"1MiB,file={file}"]
+    process = subprocess.Popen([*arguments, "--iqn", PLAIN_TARGET], cwd=ROOT, preexec_fn=close_streams)
 
     async def session() -> IscsiSession | None:
         try:
@@ -136,10 +136,10 @@ async def test_standard_streams_that_were_closed_are_no_volumes(tmp_path: Path) 
     assert file.read_bytes() == bytes(1 << 20)
 
 
-# ------------------------------------------------------------------------------------------------ the stream by itself
+# NonBlockingStream
 
 
-def test_last_words_are_there_when_somebody_reads_again() -> None:
+def test_buffered_output_is_delivered_when_the_reader_resumes() -> None:
     reading, writing = os.pipe()
     fcntl.fcntl(writing, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
     stream = NonBlockingStream(writing)
@@ -152,7 +152,7 @@ def test_last_words_are_there_when_somebody_reads_again() -> None:
     assert read == b"".join(b"%07d\n" % number for number in range(2000)) and stream.wait_drained(10)
 
 
-def test_a_descriptor_that_somebody_made_non_blocking() -> None:
+def test_stream_writes_everything_to_a_non_blocking_descriptor() -> None:
     reading, writing = os.pipe()
     fcntl.fcntl(writing, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
     os.set_blocking(writing, False)
@@ -164,7 +164,7 @@ def test_a_descriptor_that_somebody_made_non_blocking() -> None:
     assert len(read) == 3 * PIPE_BYTES + 1
 
 
-def test_a_full_disk_is_told_to_who_asks() -> None:
+def test_stream_records_a_write_error() -> None:
     stream = NonBlockingStream(os.open("/dev/full", os.O_WRONLY))
     stream.write(b"ready\n")
     assert stream.wait_drained(10) and stream.error is not None and stream.error.strerror == "No space left on device"

@@ -1,10 +1,10 @@
-"""The architecture's rules, as functions from source text to violations.
+"""The architecture rules, as functions from source text to violations.
 
-``tests/test_architecture.py`` applies them to this repository, ``tests/unit/test_architecture_rules.py`` shows that
-each of them can fail. A violation says what to do instead, since its reader is the author of the line.
+``tests/test_architecture.py`` applies them to this repository, and ``tests/unit/test_architecture_rules.py`` shows that
+each can fail. Each violation message includes the fix.
 
-A file of the three packages declares its kind at the end of the first line of its module docstring: ``[IO]``, ``[C]``
-for coroutine, or nothing for pure.
+A file in the three packages declares its kind at the end of the first line of its module docstring: ``[IO]``, ``[C]``
+for coroutines, or no tag for pure.
 """
 
 import ast
@@ -21,18 +21,18 @@ FIXTURES = "target/testing.py"
 DEMO_AND_ITS_TESTS = ("scripts/failover_drill/", "tests/unit/failover_drill/", "tests/integration/tools/test_demo.py")
 MAX_FUNCTION_LINES, MAX_FILE_LINES, LONG_FILE_LINES = 70, 700, 400
 
-# Deny by default: a module that is not here does I/O, reads a clock, draws random numbers or keeps hidden state, or
-# nobody has looked at it yet.
+# An allowlist. A module that is not listed does I/O, reads a clock, generates random numbers, keeps hidden state,
+# or has not been reviewed.
 PURE_STDLIB = frozenset(
     """__future__ abc array ast base64 binascii bisect builtins collections contextlib copy csv dataclasses decimal
     difflib enum errno fractions functools graphlib hashlib heapq hmac ipaddress itertools json keyword math numbers
     operator re shlex statistics string struct textwrap tomllib types typing unicodedata urllib.parse weakref
     zlib""".split()
 )
-# Parts of larger modules that are pure.
+# Pure names from modules that are otherwise impure.
 PURE_NAMES = frozenset(
     {
-        ("datetime", "datetime"),  # a moment that was told, in words; not the present one: see no_io_builtins
+        ("datetime", "datetime"),  # for formatting given times; no_io_builtins rejects datetime.now
         ("fnmatch", "fnmatchcase"),
         ("io", "BytesIO"),
         ("io", "StringIO"),
@@ -42,8 +42,8 @@ PURE_NAMES = frozenset(
     }
 )
 COROUTINE_STDLIB = PURE_STDLIB | {"logging"}
-# Waiting for one another. Not sleep, timeout, wait_for or the loop itself: those read the clock, and a [C] file awaits
-# injected ports only, so that a simulator can drive it.
+# Synchronization only. sleep, timeout, wait_for and the loop read the clock, and a [C] file must await only
+# injected interfaces so that a simulator can drive it.
 COROUTINE_ASYNCIO = frozenset(
     """ALL_COMPLETED Barrier BoundedSemaphore CancelledError Condition Event FIRST_COMPLETED FIRST_EXCEPTION Future
     InvalidStateError Lock LifoQueue PriorityQueue Queue QueueEmpty QueueFull QueueShutDown Semaphore Task TaskGroup
@@ -52,24 +52,24 @@ COROUTINE_ASYNCIO = frozenset(
 PURE_THIRD_PARTY = frozenset({"construct", "crc32c", "pyscsi"})
 IMPURE_THIRD_PARTY = ("pyscsi.pyiscsi", "pyscsi.pyscsi.scsi_device")
 STORAGE_MODEL_THIRD_PARTY = frozenset({"construct", "crc32c"})
-PROCESS_ROOM = "storage_model.process"
-"""What every program of ours does as a process: the one place in storage_model that does I/O."""
+PROCESS_PACKAGE = "storage_model.process"
+"""Process infrastructure shared by all programs, and the only package in storage_model that does I/O."""
 PROCESS_THIRD_PARTY = frozenset({"aiomqtt"})
 IMPURE_BUILTINS = frozenset({"open", "print", "input", "breakpoint", "exec", "eval", "__import__"})
 
-# Written in two halves, so that this file does not trip over itself.
+# Each string is split in two so that this file does not violate the rule.
 FORBIDDEN_TEXT = {
-    "../" + "shared": "a path of one workplace",
-    "/wo" + "rk/": "a path of one workplace",
-    "/tmp/" + "team": "a path of one workplace",
-    "/opt/" + "pypi": "the registry of one machine",
-    "/opt/" + "wheels": "the registry of one machine",
-    "pypi" + ".org": "a registry's host: pip's own configuration says where packages come from",
-    "files.python" + "hosted": "a registry's host: pip's own configuration says where packages come from",
-    "DESIGN" + ".md": "a page that is not part of the repository: say the rule itself",
-    "PAIRS" + ".md": "a page that is not part of the repository: cite the patent's paragraph or figure",
-    "TARGET" + ".md": "a page that is not part of the repository: cite the standard's clause",
-    "LAB" + ".md": "a page that is not part of the repository",
+    "../" + "shared": "a path on a developer's machine: remove it",
+    "/wo" + "rk/": "a path on a developer's machine: remove it",
+    "/tmp/" + "team": "a path on a developer's machine: remove it",
+    "/opt/" + "pypi": "a local package registry: remove it",
+    "/opt/" + "wheels": "a local package registry: remove it",
+    "pypi" + ".org": "a registry host: let pip's configuration select the index",
+    "files.python" + "hosted": "a registry host: let pip's configuration select the index",
+    "DESIGN" + ".md": "a document outside the repository: state the rule itself",
+    "PAIRS" + ".md": "a document outside the repository: cite the patent's paragraph or figure",
+    "TARGET" + ".md": "a document outside the repository: cite the standard's clause",
+    "LAB" + ".md": "a document outside the repository",
 }
 TOP_LEVEL = frozenset(
     {"pyproject.toml", "README.md", "LICENSE", "CHANGELOG.md", "scripts", "tests", "findings", *PACKAGES}
@@ -77,7 +77,7 @@ TOP_LEVEL = frozenset(
 
 
 class Kind(Enum):
-    """What a file may do. Each kind may import the purer ones; nothing but [IO] imports [IO]."""
+    """The kind of a source file, which limits what it may do. Only an [IO] file may import an [IO] file."""
 
     PURE = "pure"
     COROUTINE = "[C]"
@@ -109,13 +109,13 @@ class Import:
 
     @property
     def candidates(self) -> tuple[str, ...]:
-        """The modules that the import may bring in: ``from a import b`` may mean ``a.b``."""
+        """The modules that the import may load: ``from a import b`` may mean ``a.b``."""
         return (self.module,) if self.name is None else (self.module, f"{self.module}.{self.name}")
 
 
 @dataclass(frozen=True)
 class SourceFile:
-    """One Python file; ``path`` is relative to the repository, with slashes."""
+    """One Python file. ``path`` is relative to the repository and uses forward slashes."""
 
     path: str
     text: str
@@ -170,15 +170,16 @@ def _nodes_for_type_checkers(tree: ast.Module) -> Iterator[ast.AST]:
                 yield from ast.walk(statement)
 
 
-# ---- Rule 1: who may import whom -------------------------------------------------------------------------------------
+# Imports between packages
 
 
-def sides_are_separate(source: SourceFile) -> Iterator[Violation]:
-    """``target`` and ``initiator_shim`` never import each other; ``storage_model`` imports neither.
+def packages_are_separate(source: SourceFile) -> Iterator[Violation]:
+    """Check that ``target`` and ``initiator_shim`` never import each other, and ``storage_model`` imports neither.
 
-    But for the fixtures for users' tests, which want an initiator with their array, and which nothing imports.
+    None of them may import tests or scripts. ``target/testing.py`` may import the shim, because its fixtures need an
+    initiator.
     """
-    strangers = {
+    forbidden = {
         "storage_model": {"target", "initiator_shim", "tests", "scripts"},
         "target": {"initiator_shim", "tests", "scripts"},
         "initiator_shim": {"target", "tests", "scripts"},
@@ -186,16 +187,16 @@ def sides_are_separate(source: SourceFile) -> Iterator[Violation]:
     for imported in source.imports:
         if source.path == FIXTURES and imported.top == "initiator_shim":
             continue
-        if imported.top in strangers.get(source.package, ()):
+        if imported.top in forbidden.get(source.package, ()):
             yield source.violation(
                 imported.line,
-                f"{source.package} must not import {imported.module}. What both ends must agree on (layouts, CDBs, "
-                "frames) lives in storage_model/standards/; otherwise hand the object in from outside.",
+                f"{source.package} must not import {imported.module}. Move shared definitions (layouts, CDBs, "
+                "frames) to storage_model, or pass the object in as an argument.",
             )
 
 
-def shared_test_code_has_one_home(source: SourceFile) -> Iterator[Violation]:
-    """Scripts import no test code, no file imports a test module, and only the demo's own tests import the demo."""
+def no_imports_of_tests_or_demo(source: SourceFile) -> Iterator[Violation]:
+    """Check that scripts import no tests, no file imports a test module, and only the demo's tests import the demo."""
     may_import_demo = source.path.startswith(DEMO_AND_ITS_TESTS)
     for imported in source.imports:
         if source.package == "scripts" and imported.top == "tests":
@@ -211,14 +212,17 @@ def shared_test_code_has_one_home(source: SourceFile) -> Iterator[Violation]:
         )
 
 
-def storage_model_stands_alone(source: SourceFile) -> Iterator[Violation]:
-    """``storage_model`` uses the standard library, construct and crc32c, and is pure but for its room ``process``."""
+def storage_model_is_self_contained(source: SourceFile) -> Iterator[Violation]:
+    """Check that ``storage_model`` is pure and uses only the standard library, construct and crc32c.
+
+    Its package ``process`` may do I/O, and its only third-party library is aiomqtt.
+    """
     if source.package != "storage_model":
         return
-    in_process = _is_within(source.module, PROCESS_ROOM)
+    in_process = _is_within(source.module, PROCESS_PACKAGE)
     if not in_process and source.kind is not Kind.PURE:
         yield source.violation(
-            1, f"storage_model is pure but for {PROCESS_ROOM}, so no {source.kind.value} file may live here."
+            1, f"storage_model must be pure: move this {source.kind.value} file to {PROCESS_PACKAGE}."
         )
     third_party = PROCESS_THIRD_PARTY if in_process else STORAGE_MODEL_THIRD_PARTY
     for imported in source.imports:
@@ -226,28 +230,29 @@ def storage_model_stands_alone(source: SourceFile) -> Iterator[Violation]:
             names = ", ".join(sorted(third_party))
             yield source.violation(
                 imported.line,
-                f"{PROCESS_ROOM if in_process else 'storage_model'} imports only the standard library, {names}; "
+                f"{PROCESS_PACKAGE if in_process else 'storage_model'} imports only the standard library, {names}; "
                 f"not {imported.module}.",
             )
 
 
-def process_serves_io_files(source: SourceFile) -> Iterator[Violation]:
-    """Only [IO] files know ``storage_model.process``: the rest of storage_model does not, not even for annotations."""
+def only_io_imports_process(source: SourceFile) -> Iterator[Violation]:
+    """Check that only [IO] files import ``storage_model.process``, even for annotations."""
     if source.kind is Kind.IO:
         return
     for imported in source.imports:
-        if any(_is_within(name, PROCESS_ROOM) for name in imported.candidates):
+        if any(_is_within(name, PROCESS_PACKAGE) for name in imported.candidates):
             yield source.violation(
-                imported.line, f"a {source.kind.value} file must not import from {PROCESS_ROOM}: an [IO] file does."
+                imported.line,
+                f"a {source.kind.value} file must not import from {PROCESS_PACKAGE}: only [IO] files may.",
             )
 
 
-def _is_within(module: str, room: str) -> bool:
-    return module == room or module.startswith(room + ".")
+def _is_within(module: str, package: str) -> bool:
+    return module == package or module.startswith(package + ".")
 
 
-def no_import_circle(sources: Iterable[SourceFile]) -> Iterator[Violation]:
-    """No file comes back to itself through what it imports, annotations included: each can be read before its users."""
+def no_import_cycle(sources: Iterable[SourceFile]) -> Iterator[Violation]:
+    """Check that the files have no import cycle, including imports under ``TYPE_CHECKING``."""
     files = {source.module: source for source in sources}
     imports = {
         module: {name for imported in source.imports for name in imported.candidates if name in files} - {module}
@@ -256,26 +261,26 @@ def no_import_circle(sources: Iterable[SourceFile]) -> Iterator[Violation]:
     try:
         TopologicalSorter(imports).prepare()
     except CycleError as error:
-        circle = error.args[1][::-1]
-        yield files[circle[0]].violation(
-            1, f"{' imports '.join(circle)}: move what both need to a file below them, or declare a Protocol."
+        cycle = error.args[1][::-1]
+        yield files[cycle[0]].violation(
+            1, f"{' imports '.join(cycle)}: move the shared code to a lower-level file, or declare a Protocol."
         )
 
 
-# ---- Rules 2 to 4: what a file of each kind may touch ------------------------------------------------------------
+# Restrictions on pure and [C] files
 
 
 def imports_fit_the_kind(source: SourceFile) -> Iterator[Violation]:
-    """A pure or [C] file imports nothing that does I/O, reads a clock or draws random numbers."""
+    """Check that a pure or [C] file imports no module that does I/O, reads a clock or generates random numbers."""
     if source.kind is Kind.IO:
         return
     for imported in source.imports:
         if imported.type_checking or imported.top in PACKAGES or _is_harmless(imported, source.kind):
             continue
-        what = imported.module if imported.name is None else f"{imported.module}.{imported.name}"
+        imported_name = imported.module if imported.name is None else f"{imported.module}.{imported.name}"
         yield source.violation(
             imported.line,
-            f"a {source.kind.value} file must not import {what}: {_remedy(imported, source.kind)}",
+            f"a {source.kind.value} file must not import {imported_name}: {_remedy(imported, source.kind)}",
         )
 
 
@@ -293,17 +298,17 @@ def _is_harmless(imported: Import, kind: Kind) -> bool:
 def _remedy(imported: Import, kind: Kind) -> str:
     match imported.top:
         case "time" | "datetime":
-            return "time enters as an argument `now` (seconds, float, monotonic)."
+            return "pass the time as an argument `now` (seconds, float, monotonic)."
         case "random" | "secrets" | "uuid":
-            return "random bytes enter as an argument, or from an injected callable."
+            return "take random bytes from an argument or an injected callable."
         case "asyncio" if kind is Kind.PURE:
             return "return events and deadlines as data; waiting belongs in a [C] or [IO] file."
         case "asyncio":
-            return f"[C] files await injected ports, and may use {', '.join(sorted(COROUTINE_ASYNCIO))}."
+            return f"[C] files await injected interfaces, and may use {', '.join(sorted(COROUTINE_ASYNCIO))}."
         case "pathlib":
-            return "a path as a value is a str or a pathlib.PurePath; only an [IO] file opens it."
+            return "represent a path as str or pathlib.PurePath, and open it in an [IO] file."
         case "logging":
-            return "return what happened as an event, and let the caller log it."
+            return "return an event, and let the caller log it."
     return (
         "move that part to an [IO] file and inject it through a Protocol; if this file is the thin I/O shell, end the "
         "first line of its docstring with [IO]; if the module is pure, add it to PURE_STDLIB in "
@@ -312,7 +317,7 @@ def _remedy(imported: Import, kind: Kind) -> str:
 
 
 def asyncio_is_for_waiting_only(source: SourceFile) -> Iterator[Violation]:
-    """A [C] file uses of asyncio only what makes coroutines wait for one another; ``sleep(0)`` yields to them."""
+    """Check that a [C] file uses only asyncio's task and synchronization primitives, and ``sleep(0)``."""
     if source.kind is not Kind.COROUTINE:
         return
     for node in ast.walk(source.tree):
@@ -328,16 +333,16 @@ def asyncio_is_for_waiting_only(source: SourceFile) -> Iterator[Violation]:
             continue
         if node.attr not in COROUTINE_ASYNCIO and id(node) not in yielding:
             instead = {
-                "get_running_loop": "asyncio.Future() makes a future on the running loop; clocks and timers are ports",
-                "sleep": "inject a clock port, or let the [IO] shell call back at a deadline",
-                "timeout": "inject a clock port, or let the [IO] shell cancel at a deadline",
-                "wait_for": "inject a clock port, or let the [IO] shell cancel at a deadline",
-            }.get(node.attr, "put it behind an injected port that an [IO] file implements")
+                "get_running_loop": "create futures with asyncio.Future(), and inject clocks and timers",
+                "sleep": "inject a clock, or let the [IO] shell call back at a deadline",
+                "timeout": "inject a clock, or let the [IO] shell cancel at a deadline",
+                "wait_for": "inject a clock, or let the [IO] shell cancel at a deadline",
+            }.get(node.attr, "put it behind an injected interface that an [IO] file implements")
             yield source.violation(node, f"a [C] file must not use asyncio.{node.attr}: {instead}.")
 
 
 def only_io_imports_io(source: SourceFile, kinds: Mapping[str, Kind]) -> Iterator[Violation]:
-    """A pure or [C] file that imported an [IO] file of ours could do I/O through it. ``kinds``: dotted name to kind."""
+    """Check that a pure or [C] file imports no [IO] file. ``kinds`` maps dotted module names to kinds."""
     if source.kind is Kind.IO:
         return
     for imported in source.imports:
@@ -351,7 +356,7 @@ def only_io_imports_io(source: SourceFile, kinds: Mapping[str, Kind]) -> Iterato
 
 
 def no_coroutines_in_pure_files(source: SourceFile) -> Iterator[Violation]:
-    """No ``async def`` in a pure file, except the stubs by which a Protocol describes a port."""
+    """Check that a pure file has no ``async def``, except for stubs in a Protocol."""
     if source.kind is not Kind.PURE:
         return
     stubs = {id(stub) for stub in _protocol_stubs(source.tree)}
@@ -361,7 +366,7 @@ def no_coroutines_in_pure_files(source: SourceFile) -> Iterator[Violation]:
         names = ", ".join(node.name for node in coroutines)
         yield source.violation(
             coroutines[0],
-            f"`async def` in a pure file ({names}). If they await injected ports only, end the first line of the "
+            f"`async def` in a pure file ({names}). If they await only injected interfaces, end the first line of the "
             "module docstring with [C]; if this is a thin shell around I/O, with [IO]; else return events as data. "
             "(A Protocol may declare async stubs.)",
         )
@@ -385,7 +390,7 @@ def _is_stub_statement(statement: ast.stmt) -> bool:
 
 
 def no_io_builtins(source: SourceFile) -> Iterator[Violation]:
-    """``open`` and its like are I/O without an import; so is the clock behind ``datetime``."""
+    """Check that a pure or [C] file calls no I/O builtin such as ``open``, and no clock method of ``datetime``."""
     if source.kind is Kind.IO:
         return
     for node in ast.walk(source.tree):
@@ -394,7 +399,7 @@ def no_io_builtins(source: SourceFile) -> Iterator[Violation]:
             "datetime.utcnow",
             "datetime.today",
         ):
-            yield source.violation(node, f"{ast.unparse(node)}: time enters as an argument `now`.")
+            yield source.violation(node, f"{ast.unparse(node)}: pass the time as an argument `now`.")
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in IMPURE_BUILTINS:
             yield source.violation(
                 node,
@@ -403,54 +408,54 @@ def no_io_builtins(source: SourceFile) -> Iterator[Violation]:
             )
 
 
-# ---- Shape and words --------------------------------------------------------------------------------------------
+# Docstrings, sizes, names and layout
 
 
 def has_module_docstring(source: SourceFile) -> Iterator[Violation]:
-    """Each file says what it is for; an ``__init__.py`` may be empty."""
+    """Check that every non-empty file has a module docstring."""
     if source.text.strip() and not ast.get_docstring(source.tree):
         yield source.violation(
-            1, "no module docstring. Its first line says what the file is, and ends with [IO] or [C] if it is one."
+            1, "no module docstring: add one, and end its first line with [IO] or [C] unless the file is pure."
         )
 
 
 def kind_is_spelled_right(source: SourceFile) -> Iterator[Violation]:
-    """A tag in another place or spelling would silently count as pure."""
+    """Check for a misplaced or misspelled kind tag, which would silently make the file count as pure."""
     docstring = ast.get_docstring(source.tree) or ""
     if source.kind is Kind.PURE and re.search(
         r"^\s*\[(io|c)\]|\[(io|c)\]\W*$", docstring, re.IGNORECASE | re.MULTILINE
     ):
         yield source.violation(
-            1, "the kind is the end of the docstring's first line, after a space, exactly [IO] or [C], nothing behind."
+            1, "misplaced kind tag: end the docstring's first line with a space and exactly [IO] or [C]."
         )
 
 
-def fits_the_screen(source: SourceFile) -> Iterator[Violation]:
-    """Functions of at most 70 lines (aim at 40), files of at most 700 (aim at 400)."""
+def fits_size_limits(source: SourceFile) -> Iterator[Violation]:
+    """Check that functions have at most 70 lines and files at most 700. The goals are 40 and 400."""
     lines = source.text.count("\n")
     if lines > MAX_FILE_LINES:
-        yield source.violation(lines, f"{lines} lines, the limit is {MAX_FILE_LINES}: this file has more than one job.")
+        yield source.violation(lines, f"{lines} lines, the limit is {MAX_FILE_LINES}: split the file.")
     for node in ast.walk(source.tree):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             length = (node.end_lineno or node.lineno) - node.lineno + 1
             if length > MAX_FUNCTION_LINES:
                 yield source.violation(
-                    node, f"{node.name} has {length} lines, the limit is {MAX_FUNCTION_LINES}: name its steps."
+                    node, f"{node.name} has {length} lines, the limit is {MAX_FUNCTION_LINES}: split it."
                 )
 
 
-def names_say_something(source: SourceFile) -> Iterator[Violation]:
-    """No ``utils.py``, ``common.py`` or ``*Manager``: names for lack of a word."""
+def no_generic_names(source: SourceFile) -> Iterator[Violation]:
+    """Check for generic names such as ``utils.py``, ``common.py`` and ``*Manager``."""
     stem = source.path.rpartition("/")[2].removesuffix(".py")
     if re.fullmatch(r"(.*_)?(utils?|common|misc|helpers?)", stem):
-        yield source.violation(1, f"{stem}.py says nothing about what is in it: name the file after its one subject.")
+        yield source.violation(1, f"{stem}.py is a generic name: name the file after its subject.")
     for node in ast.walk(source.tree):
         if isinstance(node, ast.ClassDef) and node.name.endswith("Manager"):
-            yield source.violation(node, f"class {node.name}: name it after what it is or keeps, not 'Manager'.")
+            yield source.violation(node, f"class {node.name}: replace 'Manager' with a specific noun.")
 
 
 def no_constant_sleep(source: SourceFile) -> Iterator[Violation]:
-    """In a test, a fixed sleep is slow on a fast machine and wrong on a slow one."""
+    """Check that a test has no fixed sleep, which wastes time on a fast machine and fails on a slow one."""
     for node in ast.walk(source.tree):
         if not (isinstance(node, ast.Call) and node.args and isinstance(node.args[0], ast.Constant)):
             continue
@@ -458,13 +463,13 @@ def no_constant_sleep(source: SourceFile) -> Iterator[Violation]:
         if called == "sleep" and node.args[0].value != 0:
             yield source.violation(
                 node,
-                f"{ast.unparse(node)} in a test: await the event itself, under asyncio.timeout; where nothing can be "
-                "awaited, wait_until polls a condition in bounded time.",
+                f"{ast.unparse(node)} in a test: await the event under asyncio.timeout, or, if it cannot be "
+                "awaited, poll a condition with wait_until.",
             )
 
 
 def no_forbidden_text(path: str, text: str) -> Iterator[Violation]:
-    """Nothing in the repository speaks of the place where it was written."""
+    """Check that the text contains no local path, registry host or reference to a file outside the repository."""
     for number, line in enumerate(text.splitlines(), start=1):
         for word, reason in FORBIDDEN_TEXT.items():
             before, found, _ = line.partition(word)
@@ -473,18 +478,18 @@ def no_forbidden_text(path: str, text: str) -> Iterator[Violation]:
 
 
 def top_level_is_fixed(paths: list[str]) -> Iterator[Violation]:
-    """Who opens the top folder sees the architecture: the packages, tests, scripts, and the usual files."""
+    """Check that the top level has only the entries in ``TOP_LEVEL`` and dotfiles."""
     for entry in sorted({path.partition("/")[0] for path in paths}):
         if entry not in TOP_LEVEL and not entry.startswith("."):
-            yield Violation(entry, 1, "the top level is fixed: put it into the package, tests/ or scripts/.")
+            yield Violation(entry, 1, "unexpected top-level entry: move it into a package, tests/ or scripts/.")
 
 
 Rule = Callable[[SourceFile], Iterator[Violation]]
 
 PACKAGE_RULES: tuple[Rule, ...] = (
-    sides_are_separate,
-    storage_model_stands_alone,
-    process_serves_io_files,
+    packages_are_separate,
+    storage_model_is_self_contained,
+    only_io_imports_process,
     imports_fit_the_kind,
     asyncio_is_for_waiting_only,
     no_coroutines_in_pure_files,
@@ -492,4 +497,4 @@ PACKAGE_RULES: tuple[Rule, ...] = (
     has_module_docstring,
     kind_is_spelled_right,
 )
-EVERYWHERE_RULES: tuple[Rule, ...] = (fits_the_screen, names_say_something, shared_test_code_has_one_home)
+EVERYWHERE_RULES: tuple[Rule, ...] = (fits_size_limits, no_generic_names, no_imports_of_tests_or_demo)

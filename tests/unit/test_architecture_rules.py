@@ -45,7 +45,7 @@ def test_file_kind_is_the_tag_that_ends_the_first_docstring_line(text: str, kind
     ],
 )
 def test_forbidden_cross_package_import_is_reported(path: str, statement: str) -> None:
-    (message,) = messages(rules.sides_are_separate, path, PURE + statement)
+    (message,) = messages(rules.packages_are_separate, path, PURE + statement)
     assert message.startswith(f"{path}:{1 + statement.count(chr(10)) + 1}: ")
     assert "must not import" in message
 
@@ -61,7 +61,7 @@ def test_forbidden_cross_package_import_is_reported(path: str, statement: str) -
     ],
 )
 def test_allowed_cross_package_import_passes(path: str, statement: str) -> None:
-    assert messages(rules.sides_are_separate, path, PURE + statement) == []
+    assert messages(rules.packages_are_separate, path, PURE + statement) == []
 
 
 def test_relative_imports_are_resolved() -> None:
@@ -73,14 +73,14 @@ def test_relative_imports_are_resolved() -> None:
 
 @pytest.mark.parametrize("statement", ["import aiomqtt", "from pyscsi.pyscsi import scsi", "import yaml"])
 def test_third_party_import_in_storage_model_is_reported(statement: str) -> None:
-    (message,) = messages(rules.storage_model_stands_alone, "storage_model/a.py", PURE + statement)
+    (message,) = messages(rules.storage_model_is_self_contained, "storage_model/a.py", PURE + statement)
     assert "imports only the standard library, construct, crc32c" in message
 
 
 def test_allowed_imports_in_storage_model_pass() -> None:
     text = PURE + "import struct, construct, crc32c\nfrom storage_model.standards import pair_cdb\n"
-    assert messages(rules.storage_model_stands_alone, "storage_model/a.py", text) == []
-    assert messages(rules.storage_model_stands_alone, "target/a.py", PURE + "import aiomqtt") == []
+    assert messages(rules.storage_model_is_self_contained, "storage_model/a.py", text) == []
+    assert messages(rules.storage_model_is_self_contained, "target/a.py", PURE + "import aiomqtt") == []
 
 
 @pytest.mark.parametrize(
@@ -92,13 +92,15 @@ def test_allowed_imports_in_storage_model_pass() -> None:
     ],
 )
 def test_storage_model_io_file_outside_the_process_package_is_reported(path: str, head: str) -> None:
-    (message,) = messages(rules.storage_model_stands_alone, path, head)
+    (message,) = messages(rules.storage_model_is_self_contained, path, head)
     assert "storage_model.process" in message
 
 
 def test_process_package_may_import_os_and_aiomqtt_but_not_pyscsi() -> None:
-    assert messages(rules.storage_model_stands_alone, "storage_model/process/a.py", IO + "import os, aiomqtt") == []
-    assert len(messages(rules.storage_model_stands_alone, "storage_model/process/a.py", IO + "import pyscsi")) == 1
+    assert (
+        messages(rules.storage_model_is_self_contained, "storage_model/process/a.py", IO + "import os, aiomqtt") == []
+    )
+    assert len(messages(rules.storage_model_is_self_contained, "storage_model/process/a.py", IO + "import pyscsi")) == 1
 
 
 @pytest.mark.parametrize(
@@ -112,9 +114,9 @@ def test_process_package_may_import_os_and_aiomqtt_but_not_pyscsi() -> None:
 )
 def test_only_io_files_may_import_the_process_package(statement: str) -> None:
     for path, head in (("storage_model/a.py", PURE), ("target/a.py", PURE), ("initiator_shim/a.py", COROUTINE)):
-        assert len(messages(rules.process_serves_io_files, path, head + statement)) == 1
+        assert len(messages(rules.only_io_imports_process, path, head + statement)) == 1
     for path in ("storage_model/process/b.py", "target/a.py", "initiator_shim/a.py"):
-        assert messages(rules.process_serves_io_files, path, IO + statement) == []
+        assert messages(rules.only_io_imports_process, path, IO + statement) == []
 
 
 @pytest.mark.parametrize(
@@ -233,10 +235,10 @@ def test_io_files_and_annotations_may_import_io() -> None:
 def test_import_cycle_is_reported() -> None:
     portal = SourceFile("target/portal.py", "from target.serving import Serving\n")
     guarded = "if TYPE_CHECKING:\n    from target import portal\n"
-    (violation,) = rules.no_import_circle([portal, SourceFile("target/serving.py", guarded)])
+    (violation,) = rules.no_import_cycle([portal, SourceFile("target/serving.py", guarded)])
     assert " imports target.portal" in violation.message
     assert " imports target.serving" in violation.message
-    assert not list(rules.no_import_circle([portal, SourceFile("target/serving.py", "from target import portals\n")]))
+    assert not list(rules.no_import_cycle([portal, SourceFile("target/serving.py", "from target import portals\n")]))
 
 
 PROTOCOL = '''
@@ -301,22 +303,22 @@ def test_correctly_placed_kind_tag_passes(docstring: str) -> None:
 
 def test_overlong_function_or_file_is_reported() -> None:
     function = "def f():\n" + "    x = 1\n" * 69
-    assert messages(rules.fits_the_screen, "target/a.py", function) == []
-    (too_long,) = messages(rules.fits_the_screen, "target/a.py", "async " + function + "    x = 2\n")
+    assert messages(rules.fits_size_limits, "target/a.py", function) == []
+    (too_long,) = messages(rules.fits_size_limits, "target/a.py", "async " + function + "    x = 2\n")
     assert "f has 71 lines, the limit is 70" in too_long
-    assert messages(rules.fits_the_screen, "target/a.py", "x = 1\n" * 700) == []
-    (too_big,) = messages(rules.fits_the_screen, "target/a.py", "x = 1\n" * 701)
+    assert messages(rules.fits_size_limits, "target/a.py", "x = 1\n" * 700) == []
+    (too_big,) = messages(rules.fits_size_limits, "target/a.py", "x = 1\n" * 701)
     assert "701 lines, the limit is 700" in too_big
 
 
 @pytest.mark.parametrize("name", ["utils", "common", "net_utils", "helpers", "misc"])
 def test_vague_file_name_is_reported(name: str) -> None:
-    assert len(messages(rules.names_say_something, f"target/{name}.py", "")) == 1
+    assert len(messages(rules.no_generic_names, f"target/{name}.py", "")) == 1
 
 
 def test_vague_class_name_is_reported() -> None:
-    assert len(messages(rules.names_say_something, "target/a.py", "class PairManager: ...")) == 1
-    assert messages(rules.names_say_something, "target/task_manager.py", "class Pair: ...") == []
+    assert len(messages(rules.no_generic_names, "target/a.py", "class PairManager: ...")) == 1
+    assert messages(rules.no_generic_names, "target/task_manager.py", "class Pair: ...") == []
 
 
 @pytest.mark.parametrize("call", ["time.sleep(0.1)", "asyncio.sleep(2)", "sleep(1)"])
@@ -361,4 +363,4 @@ def test_unexpected_top_level_entry_is_reported() -> None:
     ],
 )
 def test_shared_code_is_imported_only_from_support_and_harness(path: str, statement: str, is_allowed: bool) -> None:
-    assert (not list(rules.shared_test_code_has_one_home(SourceFile(path, statement)))) is is_allowed
+    assert (not list(rules.no_imports_of_tests_or_demo(SourceFile(path, statement)))) is is_allowed

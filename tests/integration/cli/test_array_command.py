@@ -1,4 +1,4 @@
-"""``pairvol-array`` as its user meets it: what it prints, how it ends, and one clear line for every mistake."""
+"""The ``pairvol-array`` command: its output, its shutdown, and its one-line errors for invalid input."""
 
 import asyncio
 import json
@@ -42,16 +42,19 @@ Refused = Callable[[Sequence[str], Sequence[str]], None]
 
 @pytest.fixture
 def refused(capsys: pytest.CaptureFixture[str]) -> Refused:
-    """Like ``assert_user_error``, without the half second that a new process takes; what stays open is a warning."""
+    """Return an in-process version of ``assert_user_error``, which saves the 0.5 s that a new process takes.
 
-    def give_up(*_: object) -> None:
-        raise AssertionError("it is not refused, it serves")
+    A resource that the command leaves open causes a ResourceWarning.
+    """
 
-    def check(words: Sequence[str], parts: Sequence[str]) -> None:
-        before = signal.signal(signal.SIGALRM, give_up)
+    def on_timeout(*_: object) -> None:
+        raise AssertionError("the array started instead of rejecting its arguments")
+
+    def check(arguments: Sequence[str], parts: Sequence[str]) -> None:
+        before = signal.signal(signal.SIGALRM, on_timeout)
         signal.setitimer(signal.ITIMER_REAL, 5)
         try:
-            status = main(list(words))
+            status = main(list(arguments))
         finally:
             signal.setitimer(signal.ITIMER_REAL, 0)
             signal.signal(signal.SIGALRM, before)
@@ -61,13 +64,13 @@ def refused(capsys: pytest.CaptureFixture[str]) -> Refused:
 
 
 async def capacity(session: IscsiSession, lun: int) -> tuple[int, int]:
-    """Blocks and their length, by READ CAPACITY(10)."""
+    """Return the block count and the block length from READ CAPACITY(10)."""
     while (outcome := await session.execute(lun, READ_CAPACITY_10, b"", 8)).status:
         pass  # unit attentions
     return int.from_bytes(outcome.data_in[:4]) + 1, int.from_bytes(outcome.data_in[4:8])
 
 
-# ---------------------------------------------------------------------------------------------------- what it prints
+# Output
 
 
 async def test_zero_configuration_prints_a_url_per_lun_and_ready(tmp_path: Path) -> None:
@@ -83,8 +86,8 @@ async def test_zero_configuration_prints_a_url_per_lun_and_ready(tmp_path: Path)
 
 async def test_each_portal_serves_each_volume(tmp_path: Path) -> None:
     name = "iqn.2026-11.org.example:disks"
-    words = (*ANY, *ANY, "--volume", "8MiB", "--volume", "16MiB", "--iqn", name)
-    async with running_array(tmp_path, *words) as array:
+    arguments = (*ANY, *ANY, "--volume", "8MiB", "--volume", "16MiB", "--iqn", name)
+    async with running_array(tmp_path, *arguments) as array:
         addresses = {url.split("/")[2] for url in array.urls}
         assert len(addresses) == 2 and len(array.urls) == 4
         assert all(f"/{name}/" in url for url in array.urls)
@@ -96,14 +99,14 @@ async def test_each_portal_serves_each_volume(tmp_path: Path) -> None:
 
 async def test_volume_in_a_sparse_file_keeps_its_data(tmp_path: Path) -> None:
     file = tmp_path / "state" / "disk.img"
-    words = (*ANY, "--state-dir", str(tmp_path / "state"), "--volume", "64MiB,name=disk,block=4096")
-    async with running_array(tmp_path, *words) as array:
+    arguments = (*ANY, "--state-dir", str(tmp_path / "state"), "--volume", "64MiB,name=disk,block=4096")
+    async with running_array(tmp_path, *arguments) as array:
         session = await array.connect()
         assert (await session.execute(0, write_cdb(3, 1), b"kept" * 1024)).status == 0
         await session.logout()
     assert file.stat().st_size == 64 << 20 and file.stat().st_blocks * 512 < 1 << 20
     assert file.read_bytes()[3 * 4096 : 4 * 4096] == b"kept" * 1024
-    async with running_array(tmp_path, *words) as array:
+    async with running_array(tmp_path, *arguments) as array:
         session = await array.connect()
         outcome = await session.execute(0, b"\x28\0\0\0\0\x03\0\0\x01\0", b"", 4096)
         assert outcome.data_in == b"kept" * 1024
@@ -128,11 +131,11 @@ def test_help_mentions_every_flag(module: str, flags: str) -> None:
         assert flag in result.stdout
 
 
-# ---------------------------------------------------------------------------------------------------- how it ends
+# Shutdown
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=lambda number: number.name)
-async def test_a_signal_ends_it(number: signal.Signals, tmp_path: Path) -> None:
+async def test_signal_stops_the_array(number: signal.Signals, tmp_path: Path) -> None:
     async with running_array(tmp_path) as array:
         assert await array.end_by(number) < STOP_SECONDS
 
@@ -146,9 +149,9 @@ async def _keep_writing(session: IscsiSession, lba: int, done: list[int]) -> Non
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=lambda number: number.name)
-async def test_a_signal_ends_it_with_sessions_open_and_writes_under_way(number: signal.Signals, tmp_path: Path) -> None:
-    words = (*ANY, "--volume", f"64MiB,file={tmp_path / 'disk.img'}")
-    async with running_array(tmp_path, *words) as array:
+async def test_signal_stops_the_array_with_writes_in_flight(number: signal.Signals, tmp_path: Path) -> None:
+    arguments = (*ANY, "--volume", f"64MiB,file={tmp_path / 'disk.img'}")
+    async with running_array(tmp_path, *arguments) as array:
         sessions = [await array.connect(isid=bytes([0x80, 0, 0, 0, 0, index])) for index in range(4)]
         done: list[int] = []
         writers = [
@@ -156,27 +159,27 @@ async def test_a_signal_ends_it_with_sessions_open_and_writes_under_way(number: 
             for index, session in enumerate(sessions)
             for part in range(4)
         ]
-        await wait_until(lambda: len(done) > 100, what="writes under way")
+        await wait_until(lambda: len(done) > 100, what="writes in flight")
         assert await array.end_by(number) < STOP_SECONDS
         await asyncio.wait_for(asyncio.gather(*writers), 5)
 
 
-async def test_a_signal_ends_it_with_an_initiator_that_takes_no_answers(tmp_path: Path) -> None:
+async def test_signal_stops_the_array_while_an_initiator_is_not_reading(tmp_path: Path) -> None:
     async with running_array(tmp_path) as array, RawInitiator.connection(array.address) as initiator:
         await initiator.log_in(array.iqn)
         read = ScsiCommandPdu(read=True, lun=lun_to_bytes(0), cdb=b"\x28\0\0\0\0\0\0\x20\0\0" + bytes(6))
-        for _ in range(32):  # of 4 MiB each: more than the sockets can hold
+        for _ in range(32):  # 4 MiB each, which exceeds the socket buffers
             initiator.command(read, expected_data_transfer_length=4 << 20)
         await initiator.receive()
         initiator.pause()
         assert await array.end_by(signal.SIGTERM) < STOP_SECONDS
 
 
-# ------------------------------------------------------------------------------------- mistakes: the command line
+# Invalid command lines
 
 
 @pytest.mark.parametrize(
-    ("words", "parts"),
+    ("arguments", "parts"),
     [
         ("", ["--volume"]),
         ("--volume 0", ["--volume 0"]),
@@ -203,11 +206,11 @@ async def test_a_signal_ends_it_with_an_initiator_that_takes_no_answers(tmp_path
         ("--config /", ["/", "directory"]),
     ],
 )
-def test_wrong_words(words: str, parts: list[str], refused: Refused) -> None:
-    refused(words.split(), parts)
+def test_invalid_arguments_are_rejected(arguments: str, parts: list[str], refused: Refused) -> None:
+    refused(arguments.split(), parts)
 
 
-def test_wrong_words_in_a_process_of_its_own() -> None:
+def test_invalid_arguments_are_rejected_in_a_subprocess() -> None:
     assert_user_error(["--volume", "many"], "'many'")
     assert_user_error(["--volume"], "--volume")
 
@@ -218,12 +221,12 @@ def taken_port() -> Iterator[int]:
         yield server.getsockname()[1]
 
 
-def test_port_in_use(taken_port: int) -> None:
+def test_port_in_use_is_a_user_error(taken_port: int) -> None:
     assert_user_error(["--volume", "1MiB", "--portal", f"127.0.0.1:{taken_port}"], f"127.0.0.1:{taken_port}", "in use")
 
 
 @pytest.mark.system  # many containers have no privileged ports
-def test_privileged_port() -> None:
+def test_privileged_port_is_a_user_error() -> None:
     assert_user_error(["--volume", "1MiB", "--portal", "127.0.0.1:1"], "127.0.0.1:1", "ermission")
 
 
@@ -240,49 +243,51 @@ def test_privileged_port() -> None:
     ],
     ids=["directory", "below-a-file", "no-directory", "read-only-file", "read-only-directory", "other-size", "device"],
 )
-def test_volume_file_cannot_be_used(make: Callable[[Path], object], name: str, reason: str, tmp_path: Path) -> None:
+def test_unusable_volume_file_is_a_user_error(
+    make: Callable[[Path], object], name: str, reason: str, tmp_path: Path
+) -> None:
     make(tmp_path / "disk.img")
     assert_user_error([*ANY, "--volume", f"1MiB,file={tmp_path / name}"], str(tmp_path / name), reason)
 
 
-async def test_volume_file_of_another_array(tmp_path: Path) -> None:
-    words = (*ANY, "--volume", f"1MiB,file={tmp_path / 'disk.img'}")
-    async with running_array(tmp_path, *words) as array:
-        assert_user_error(words, "disk.img", "another array")
+async def test_volume_file_in_use_by_another_array_is_rejected(tmp_path: Path) -> None:
+    arguments = (*ANY, "--volume", f"1MiB,file={tmp_path / 'disk.img'}")
+    async with running_array(tmp_path, *arguments) as array:
+        assert_user_error(arguments, "disk.img", "another array")
         await array.assert_serving()
 
 
-def test_state_directory_is_a_file(tmp_path: Path) -> None:
+def test_state_directory_that_is_a_file_is_rejected(tmp_path: Path) -> None:
     state = tmp_path / "state"
     state.touch()
     assert_user_error([*ANY, "--volume", "1MiB", "--state-dir", str(state)], str(state), "not a directory")
 
 
-def test_state_directory_cannot_be_written(tmp_path: Path) -> None:
+def test_read_only_state_directory_is_rejected(tmp_path: Path) -> None:
     state = tmp_path / "state"
     state.mkdir(mode=0o555)
     assert_user_error([*ANY, "--volume", "1MiB", "--state-dir", str(state)], str(state))
 
 
-def test_metadata_is_no_database(tmp_path: Path) -> None:
+def test_corrupt_metadata_database_is_a_user_error(tmp_path: Path) -> None:
     (tmp_path / "metadata.sqlite").write_bytes(b"no database" * 100)
     assert_user_error([*ANY, "--volume", "1MiB", "--state-dir", str(tmp_path)], "metadata.sqlite", "not a database")
 
 
-def test_standard_output_is_full() -> None:
+def test_full_standard_output_is_a_user_error() -> None:
     with open("/dev/full", "w") as full:
-        words = [sys.executable, "-m", "target", *ANY, "--volume", "1MiB"]
-        result = subprocess.run(words, stdout=full, stderr=subprocess.PIPE, text=True, timeout=20)
+        arguments = [sys.executable, "-m", "target", *ANY, "--volume", "1MiB"]
+        result = subprocess.run(arguments, stdout=full, stderr=subprocess.PIPE, text=True, timeout=20)
     assert result.stderr == "pairvol-array: standard output: No space left on device\n"
     assert result.returncode == 2
 
 
-# ---------------------------------------------------------------------------------- mistakes: the configuration file
+# Invalid configuration files
 
 
 @dataclass
 class Site:
-    """A configuration that is right; a test spoils it by replacing text."""
+    """A valid configuration, which a test makes invalid by replacing text."""
 
     directory: Path
 
@@ -315,13 +320,13 @@ volume = "quorum"
 fence = "data"
 """
 
-    def spoiled(self, before: str, after: str) -> list[str]:
-        """The words to run it with one mistake."""
+    def with_replacement(self, before: str, after: str) -> list[str]:
+        """Write the configuration with ``before`` replaced by ``after``, and return the arguments that load it."""
         text = self.text
         assert text.count(before) == 1
-        return self.words(text.replace(before, after))
+        return self.arguments(text.replace(before, after))
 
-    def words(self, text: str) -> list[str]:
+    def arguments(self, text: str) -> list[str]:
         file = self.directory / "site.toml"
         file.write_text(text)
         return ["--config", str(file)]
@@ -332,8 +337,8 @@ def site(tmp_path: Path) -> Site:
     return Site(tmp_path)
 
 
-async def test_the_configuration_is_right_before_it_is_spoiled(site: Site, tmp_path: Path) -> None:
-    async with running_array(tmp_path, *site.words(site.text)) as array:
+async def test_unmodified_test_configuration_is_valid(site: Site, tmp_path: Path) -> None:
+    async with running_array(tmp_path, *site.arguments(site.text)) as array:
         assert [url.rpartition("/")[2] for url in array.urls] == ["0", "1"]
 
 
@@ -372,63 +377,65 @@ async def test_the_configuration_is_right_before_it_is_spoiled(site: Site, tmp_p
         ("[remote_copy]", "[events]", ["events"]),
     ],
 )
-def test_wrong_configuration(before: str, after: str, parts: list[str], site: Site, refused: Refused) -> None:
-    refused(site.spoiled(before, after), parts)
+def test_invalid_configuration_is_rejected(
+    before: str, after: str, parts: list[str], site: Site, refused: Refused
+) -> None:
+    refused(site.with_replacement(before, after), parts)
 
 
-def test_wrong_configuration_in_a_process_of_its_own(site: Site) -> None:
-    assert_user_error(site.spoiled("[array]", "[array"), "site.toml", "not TOML")
+def test_invalid_configuration_is_rejected_in_a_subprocess(site: Site) -> None:
+    assert_user_error(site.with_replacement("[array]", "[array"), "site.toml", "not TOML")
 
 
-def test_pairs_without_the_other_array(site: Site) -> None:
+def test_pairs_without_a_remote_copy_section_are_rejected(site: Site) -> None:
     before, _, after = site.text.partition("[remote_copy]")
-    assert_user_error(site.words(before + "[[volumes]]" + after.partition("[[volumes]]")[2]), "[remote_copy]")
+    assert_user_error(site.arguments(before + "[[volumes]]" + after.partition("[[volumes]]")[2]), "[remote_copy]")
 
 
-def test_pairs_without_a_state_directory(site: Site) -> None:
+def test_pairs_without_a_state_directory_are_rejected(site: Site) -> None:
     text = "\n".join(line for line in site.text.splitlines() if not line.startswith("state_dir"))
-    assert_user_error(site.words(text), "array.state_dir", "missing")
+    assert_user_error(site.arguments(text), "array.state_dir", "missing")
 
 
-def test_volumes_from_both_places(site: Site) -> None:
-    assert_user_error([*site.words(site.text), "--volume", "1MiB"], "--volume", "--config")
+def test_volume_option_with_a_configuration_file_is_rejected(site: Site) -> None:
+    assert_user_error([*site.arguments(site.text), "--volume", "1MiB"], "--volume", "--config")
 
 
-def test_copy_port_in_use(site: Site, taken_port: int) -> None:
-    words = [*site.words(site.text), "--copy-listen", f"127.0.0.1:{taken_port}"]
-    assert_user_error(words, f"127.0.0.1:{taken_port}", "in use")
+def test_replication_port_in_use_is_a_user_error(site: Site, taken_port: int) -> None:
+    arguments = [*site.arguments(site.text), "--copy-listen", f"127.0.0.1:{taken_port}"]
+    assert_user_error(arguments, f"127.0.0.1:{taken_port}", "in use")
 
 
-async def test_state_of_another_array(site: Site, tmp_path: Path) -> None:
-    async with running_array(tmp_path, *site.words(site.text)):
+async def test_state_directory_of_another_serial_is_rejected(site: Site, tmp_path: Path) -> None:
+    async with running_array(tmp_path, *site.arguments(site.text)):
         pass
-    assert_user_error(site.spoiled('serial = "30096"', 'serial = "30097"'), "30096", "30097", "belongs")
+    assert_user_error(site.with_replacement('serial = "30096"', 'serial = "30097"'), "30096", "30097", "belongs")
 
 
-async def test_volume_of_no_pair_yet_may_change_its_size(site: Site, tmp_path: Path) -> None:
-    async with running_array(tmp_path, *site.words(site.text)):
+async def test_volume_may_be_resized_before_its_pair_is_created(site: Site, tmp_path: Path) -> None:
+    async with running_array(tmp_path, *site.arguments(site.text)):
         pass
     (tmp_path / "state" / "quorum.img").write_bytes(b"")
-    words = site.spoiled('size = "4MiB"\nfile = "quorum.img"', 'size = "1GiB"\nfile = "quorum.img"')
-    async with running_array(tmp_path, *words) as array:
+    arguments = site.with_replacement('size = "4MiB"\nfile = "quorum.img"', 'size = "1GiB"\nfile = "quorum.img"')
+    async with running_array(tmp_path, *arguments) as array:
         await array.assert_serving()
 
 
-async def test_two_arrays_side_by_side_are_refused_nothing(tmp_path: Path) -> None:
+async def test_two_arrays_run_side_by_side(tmp_path: Path) -> None:
     async with running_array(tmp_path, name="one") as one, running_array(tmp_path, name="two") as two:
         assert one.address != two.address
         await ArrayProcess.assert_serving(one)
         await two.assert_serving()
 
 
-def test_what_was_meant_is_told() -> None:
+def test_misspelled_option_gets_a_suggestion() -> None:
     assert_user_error(["--protal", "127.0.0.1:0", "--volume", "1M"], ": did you mean --portal?")
     assert_user_error([*ANY, "--volume", "1M,blok=512"], "'blok=512' is not one of ", ": did you mean block?")
     assert_user_error([*ANY, "--volume", "1M", "--access", "initator=x"], ": did you mean initiator?")
 
 
 @pytest.mark.parametrize("name", sorted(find_examples()))
-def test_an_example_is_a_configuration(name: str, tmp_path: Path) -> None:
+def test_every_example_is_a_valid_configuration(name: str, tmp_path: Path) -> None:
     printed = run("--example", name).stdout
     assert printed.startswith("# ")
     assert parse_config(printed, str(tmp_path / "array.toml")).volumes
@@ -439,34 +446,34 @@ def test_version(module: str) -> None:
     assert run("--version", module=module).stdout.endswith(f" {__version__}\n")
 
 
-async def test_faults_out_of_a_file(tmp_path: Path) -> None:
-    """They hold from the start on, and whenever the file changes; what is wrong changes nothing."""
+async def test_fault_file_is_applied_at_startup_and_on_change(tmp_path: Path) -> None:
+    """An invalid fault file is logged and leaves the active faults unchanged."""
     faults = tmp_path / "faults"
-    words = *ANY, "--volume", f"64MiB,faults={faults}"
-    assert_user_error(words, f"fault file {faults}: No such file")
+    arguments = *ANY, "--volume", f"64MiB,faults={faults}"
+    assert_user_error(arguments, f"fault file {faults}: No such file")
     faults.write_text("fail,on=raed")
-    assert_user_error(words, f"{faults}:1: ", "raed")
+    assert_user_error(arguments, f"{faults}:1: ", "raed")
     faults.write_text("fail,on=read,lba=7  # a bad block\n")
-    async with running_array(tmp_path, *words) as array:
+    async with running_array(tmp_path, *arguments) as array:
         session = await array.connect()
 
         async def status() -> int:
             return (await session.execute(0, b"\x28\0\0\0\0\x07\0\0\x01\0", b"", 512)).status
 
-        async def heals() -> bool:
+        async def read_succeeds() -> bool:
             return await status() == ScsiStatus.GOOD
 
         assert await status() == ScsiStatus.CHECK_CONDITION
         faults.write_text("")
-        await wait_until(heals, what="no fault any more")
+        await wait_until(read_succeeds, what="the fault to be cleared")
         faults.write_text("what\n")
-        await wait_until(lambda: f"{faults}:1: invalid fault kind 'what'" in array.log, what="a line about the mistake")
-        assert await heals()
+        await wait_until(lambda: f"{faults}:1: invalid fault kind 'what'" in array.log, what="the error in the log")
+        assert await read_succeeds()
         await session.logout()
 
 
-async def test_faults_that_a_host_asks_for(tmp_path: Path) -> None:
-    """Only where the array allows it, as they harm everybody who uses the volume."""
+async def test_pairctl_fault_requires_allow_faults(tmp_path: Path) -> None:
+    """Injected faults affect every host that uses the volume, so they are disabled by default."""
     async with running_array(tmp_path, *ANY, "--volume", "64MiB") as array:
         refused = await pairctl(array, "fault", "0", "busy")
         assert (refused.returncode, refused.stderr) == (
@@ -485,11 +492,11 @@ async def test_faults_that_a_host_asks_for(tmp_path: Path) -> None:
         await session.logout()
 
 
-async def test_each_host_is_told_of_what_it_may_see(tmp_path: Path) -> None:
-    """Also how much was read and written, by plain commands as by others."""
+async def test_array_report_counts_io_and_respects_lun_masks(tmp_path: Path) -> None:
+    """The counters include commands on the fast path and on the general path."""
     operator = "initiator=iqn.2026-11.org.pairvol:pairctl"
-    words = [*ANY, "--volume", f"64MiB,file={tmp_path}/a", "--volume", "1GiB"]
-    async with running_array(tmp_path, *words) as array:
+    arguments = [*ANY, "--volume", f"64MiB,file={tmp_path}/a", "--volume", "1GiB"]
+    async with running_array(tmp_path, *arguments) as array:
         session = await array.connect()
         before = json.loads((await pairctl(array, "array", "--json")).stdout)
         for flags in (0, 8):
@@ -503,7 +510,7 @@ async def test_each_host_is_told_of_what_it_may_see(tmp_path: Path) -> None:
         )
         assert {each["initiator"] for each in after["sessions"]} == {HOST, "iqn.2026-11.org.pairvol:pairctl"}
         await session.logout()
-    async with running_array(tmp_path, *words, "--access", f"{operator},lun=1", "--access", "lun=0") as array:
+    async with running_array(tmp_path, *arguments, "--access", f"{operator},lun=1", "--access", "lun=0") as array:
         session = await array.connect()
         seen = json.loads((await pairctl(array, "array", "--json")).stdout)
         assert [unit["lun"] for unit in seen["units"]] == [1]
@@ -511,6 +518,6 @@ async def test_each_host_is_told_of_what_it_may_see(tmp_path: Path) -> None:
         await session.logout()
 
 
-async def pairctl(array: ArrayProcess, *words: str) -> "subprocess.CompletedProcess[str]":
+async def pairctl(array: ArrayProcess, *arguments: str) -> "subprocess.CompletedProcess[str]":
     host, port = array.address
-    return await asyncio.to_thread(run, "-a", f"iscsi://{host}:{port}", *words, module="initiator_shim.pairctl")
+    return await asyncio.to_thread(run, "-a", f"iscsi://{host}:{port}", *arguments, module="initiator_shim.pairctl")

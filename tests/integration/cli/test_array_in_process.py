@@ -1,4 +1,4 @@
-"""An array in this process: what holds between its parts, which no host sees from outside."""
+"""Invariants between the components of an array that hosts cannot observe, tested in process."""
 
 import asyncio
 import errno
@@ -50,7 +50,7 @@ def config(directory: Path, *sections: str) -> ArrayConfig:
 
 
 async def test_without_a_state_directory_files_are_beside_the_configuration(tmp_path: Path) -> None:
-    """Not in the working directory: the next start may have another one, and would serve new, empty volumes."""
+    """The working directory may differ at the next start, and the array would then serve new, empty volumes."""
     text = '[array]\nportals = ["127.0.0.1:0"]\n' + VOLUME.format(0)
     array = Array(parse_config(text, str(tmp_path / "array.toml")))
     await array.start()
@@ -58,7 +58,7 @@ async def test_without_a_state_directory_files_are_beside_the_configuration(tmp_
     assert (tmp_path / "v0.img").exists()
 
 
-async def test_arrays_that_nobody_has_named_differ_by_the_portals_of_any_group(tmp_path: Path) -> None:
+async def test_unnamed_arrays_derive_their_iqn_from_the_portals_of_any_group(tmp_path: Path) -> None:
     names = set()
     for _ in range(2):
         text = f'[array]\nportals = []\n[[portal_groups]]\ntag = 2\nportals = ["127.0.0.1:{free_port()}"]\n'
@@ -69,8 +69,8 @@ async def test_arrays_that_nobody_has_named_differ_by_the_portals_of_any_group(t
     assert len(names) == 2
 
 
-async def test_an_encrypted_volume_is_not_served_as_it_lies_there(tmp_path: Path) -> None:
-    """Without the word its hosts would find noise, take it for an empty disk and write over it."""
+async def test_encrypted_volume_is_rejected_without_the_encrypted_option(tmp_path: Path) -> None:
+    """Hosts would read ciphertext, treat the disk as blank and overwrite it."""
     encrypted = config(tmp_path, VOLUME.format(0), "encrypted = true\n")
     array = Array(encrypted)
     await array.start()
@@ -89,7 +89,7 @@ async def test_an_encrypted_volume_is_not_served_as_it_lies_there(tmp_path: Path
     await array.stop()
 
 
-async def test_a_volume_that_comes_back_with_a_reload_has_still_lost_what_it_had(
+async def test_lost_writes_are_remembered_when_a_reload_removes_and_adds_a_volume(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("target.volumes.file_volume.is_on_memory_fs", lambda descriptor: False)
@@ -99,7 +99,7 @@ async def test_a_volume_that_comes_back_with_a_reload_has_still_lost_what_it_had
     try:
         await array.volumes["v1"].write(4096, bytes(4096))
         with monkeypatch.context() as patch:
-            patch.setattr(os, "fdatasync", _no_more_sectors)
+            patch.setattr(os, "fdatasync", _raise_eio)
             with pytest.raises(MediumFailure):
                 await array.volumes["v1"].flush()
         await reload_array(array, config(tmp_path, VOLUME.format(0)))
@@ -113,7 +113,7 @@ async def test_a_volume_that_comes_back_with_a_reload_has_still_lost_what_it_had
 
 
 async def after_a_crash_in_pair(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Array:
-    """Not started yet. Its half is the P-VOL, and some of it is still to be written back."""
+    """Return an array, not yet started, whose P-VOL is in PAIR and has dirty pages in the page cache."""
     monkeypatch.setattr("target.volumes.file_volume.is_on_memory_fs", lambda descriptor: False)
     pair = config(directory, VOLUME.format(0), PAIR)
     array = Array(pair)
@@ -126,7 +126,7 @@ async def after_a_crash_in_pair(directory: Path, monkeypatch: pytest.MonkeyPatch
     return Array(pair)
 
 
-async def test_a_half_that_lost_writes_in_a_crash_is_bad_before_anybody_flushes(
+async def test_writes_lost_in_a_crash_mark_the_disk_failed_at_startup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     array = await after_a_crash_in_pair(tmp_path, monkeypatch)
@@ -134,7 +134,7 @@ async def test_a_half_that_lost_writes_in_a_crash_is_bad_before_anybody_flushes(
 
     def flush(descriptor: int) -> None:
         if os.readlink(f"/proc/self/fd/{descriptor}").endswith("v0.img"):
-            _no_more_sectors(descriptor)
+            _raise_eio(descriptor)
         flush_file(descriptor)
 
     with monkeypatch.context() as patch:
@@ -149,16 +149,16 @@ async def test_a_half_that_lost_writes_in_a_crash_is_bad_before_anybody_flushes(
         await array.stop()
 
 
-async def test_nothing_is_mirrored_before_the_first_flush_after_a_crash_has_ended(
+async def test_replica_is_busy_until_the_first_flush_after_a_crash_completes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A disk that is about to fail takes its time; the array is there meanwhile."""
+    """A failing disk can take long to flush, and must not delay the start of the array."""
     array = await after_a_crash_in_pair(tmp_path, monkeypatch)
-    answers, flush_file = threading.Event(), os.fdatasync
+    release_flush, flush_file = threading.Event(), os.fdatasync
 
     def flush(descriptor: int) -> None:
         if os.readlink(f"/proc/self/fd/{descriptor}").endswith("v0.img"):
-            answers.wait()
+            release_flush.wait()
         flush_file(descriptor)
 
     monkeypatch.setattr(array_module, "START_FLUSH_TIMEOUT_SECONDS", 0.01)
@@ -167,20 +167,20 @@ async def test_nothing_is_mirrored_before_the_first_flush_after_a_crash_has_ende
     try:
         (replica,) = array._replicas()
         assert replica.hooks.is_busy()
-        answers.set()
+        release_flush.set()
         await wait_until(lambda: not replica.hooks.is_busy(), what="the end of the first flush")
         assert not replica.record.disk_failed
     finally:
-        answers.set()
+        release_flush.set()
         await array.stop()
 
 
-def _no_more_sectors(descriptor: int) -> None:
+def _raise_eio(descriptor: int) -> None:
     raise OSError(errno.EIO, os.strerror(errno.EIO))
 
 
 async def sanitize(array: Array, lun: int) -> None:
-    """Begin it; at this pace it takes a minute."""
+    """Start a SANITIZE overwrite, which takes a minute at the configured background rate."""
     data = Overwrite(b"\xaa").encode()
     cdb = bytes((0x48, 0x81, 0, 0, 0, 0, 0, 0, len(data), 0))
     outcome = await array._server.execute(ScsiTask(NEXUS, lun, 1, cdb.ljust(16, b"\0"), data))
@@ -188,10 +188,10 @@ async def sanitize(array: Array, lun: int) -> None:
 
 
 @pytest.mark.parametrize("stopped_in", ["drain", "abort_all", "detach"])
-async def test_an_array_that_stops_while_it_removes_a_volume(
+async def test_stop_during_volume_removal_closes_every_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stopped_in: str
 ) -> None:
-    """Wherever the removal is: the operation of that volume ends before its file is closed, and every file is."""
+    """At each stage of the removal, the volume's background operation must stop before its file is closed."""
     opened: list[FileVolume] = []
     open_file = FileVolume.open
 
@@ -231,7 +231,7 @@ async def test_an_array_that_stops_while_it_removes_a_volume(
             await volume.read(0, 512)
 
 
-async def test_a_pair_knows_what_its_volume_is_busy_with(tmp_path: Path) -> None:
+async def test_replica_is_busy_during_a_running_or_failed_sanitize(tmp_path: Path) -> None:
     array = Array(config(tmp_path, VOLUME.format(0), PAIR))
     await array.start()
     try:
@@ -243,15 +243,15 @@ async def test_a_pair_knows_what_its_volume_is_busy_with(tmp_path: Path) -> None
         assert operation is not None
         await operation.stop()
         operation.operation = operation.operation.as_failed()
-        assert replica.hooks.is_busy(), "what has failed is not done"
+        assert replica.hooks.is_busy(), "a failed sanitize is still incomplete"
         array.units[0].operation = None
         assert not replica.hooks.is_busy()
     finally:
         await array.stop()
 
 
-async def test_reservations_are_kept_for_the_medium_they_were_made_on(tmp_path: Path) -> None:
-    """SPC-4 5.13.5: APTPL keeps them for the logical unit, whatever its name and path; another one has none."""
+async def test_aptpl_registrations_follow_the_backing_store(tmp_path: Path) -> None:
+    """SPC-4 5.13.5: APTPL state belongs to the logical unit, regardless of its name and path."""
     register = b"\x5f\x00\0\0\0\0\0\0\x18".ljust(16, b"\0")
     data = bytes(8) + bytes(7) + b"\x0a" + bytes(4) + b"\x01\0\0\0"
 

@@ -1,4 +1,4 @@
-"""mosquitto with passwords and TLS: array and shim log in, their wills speak for the dead, a refusal is one line."""
+"""Array and shim against mosquitto with passwords and TLS: login, last will, and logging of a rejected login."""
 
 import asyncio
 import json
@@ -25,8 +25,11 @@ ARRAY, SHIM = "pairvol/30095/presence", "pairvol/shim/node/presence"
 
 
 @dataclass
-class GuardedBroker:
-    """Its files are in ``directory``: ``ca.pem``, and ``secret`` with the password of the user ``pairvol``."""
+class SecuredBroker:
+    """A mosquitto broker that requires TLS and a password.
+
+    ``directory`` holds ``ca.pem``, and ``secret`` with the password of the user ``pairvol``.
+    """
 
     directory: Path
     port: int
@@ -78,7 +81,7 @@ class Presence:
 
 
 @pytest.fixture
-async def broker(tmp_path: Path, require_tool: Callable[[str], str]) -> AsyncIterator[GuardedBroker]:
+async def broker(tmp_path: Path, require_tool: Callable[[str], str]) -> AsyncIterator[SecuredBroker]:
     directory = tmp_path / "broker"
     directory.mkdir(mode=0o700)
     Authority(directory, "ca").issue("own", IPv4Address("127.0.0.1"))
@@ -93,14 +96,14 @@ async def broker(tmp_path: Path, require_tool: Callable[[str], str]) -> AsyncIte
         f"user root\nlistener {port} 127.0.0.1\nallow_anonymous false\npassword_file {directory / 'users'}\n"
         f"cafile {directory / 'ca.pem'}\ncertfile {directory / 'own.pem'}\nkeyfile {directory / 'own.key'}\n"
     )
-    guarded = GuardedBroker(directory, port)
+    guarded = SecuredBroker(directory, port)
     await guarded.start()
     yield guarded
     await guarded.kill()
 
 
-def site(directory: Path, broker: GuardedBroker, **changes: str) -> str:
-    """The configuration of an array; files in it are relative to it."""
+def site(directory: Path, broker: SecuredBroker, **changes: str) -> str:
+    """Write an array configuration that uses ``broker`` and return its path. Its file names are relative to it."""
     events = {"broker": broker.url, "password_file": "broker/secret", "ca_file": "broker/ca.pem"} | changes
     text = '[array]\nserial = "30095"\nportals = ["127.0.0.1:0"]\n[[volumes]]\nname = "v"\nsize = "1MiB"\n[events]\n'
     text += "".join(f'{key} = "{value}"\n' for key, value in events.items())
@@ -109,8 +112,8 @@ def site(directory: Path, broker: GuardedBroker, **changes: str) -> str:
     return str(config)
 
 
-async def test_the_array_says_when_it_ends_and_its_will_when_it_was_killed(
-    broker: GuardedBroker, tmp_path: Path
+async def test_array_goes_offline_on_the_broker_after_sigterm_and_sigkill(
+    broker: SecuredBroker, tmp_path: Path
 ) -> None:
     async with broker.watching(ARRAY) as presence:
         async with running_array(tmp_path, "--config", site(tmp_path, broker), name="first") as first:
@@ -123,7 +126,7 @@ async def test_the_array_says_when_it_ends_and_its_will_when_it_was_killed(
         assert SECRET not in first.log + second.log
 
 
-async def test_the_shim_logs_in_too(broker: GuardedBroker, tmp_path: Path) -> None:
+async def test_shim_logs_in_to_the_broker(broker: SecuredBroker, tmp_path: Path) -> None:
     async with broker.watching(SHIM) as presence, plain_array(tmp_path) as array:
         async with shim(tmp_path, array, *broker.options, name="node") as running:
             await presence.until(online=True)
@@ -131,7 +134,7 @@ async def test_the_shim_logs_in_too(broker: GuardedBroker, tmp_path: Path) -> No
         assert SECRET not in running.log
 
 
-async def test_a_broker_that_dies_and_comes_back(broker: GuardedBroker, tmp_path: Path) -> None:
+async def test_array_reconnects_after_a_broker_restart(broker: SecuredBroker, tmp_path: Path) -> None:
     async with running_array(tmp_path, "--config", site(tmp_path, broker)) as array:
         await wait_until(lambda: "connected to the MQTT broker" in array.log, within=20)
         await broker.kill()
@@ -143,7 +146,9 @@ async def test_a_broker_that_dies_and_comes_back(broker: GuardedBroker, tmp_path
 
 
 @pytest.mark.parametrize("side", ["array", "shim"])
-async def test_a_refused_login_is_one_line_and_stops_nothing(side: str, broker: GuardedBroker, tmp_path: Path) -> None:
+async def test_rejected_broker_login_is_logged_once_and_service_continues(
+    side: str, broker: SecuredBroker, tmp_path: Path
+) -> None:
     (broker.directory / "secret").write_text("wrong " + SECRET)
     refused = f"the MQTT broker at 127.0.0.1:{broker.port} rejected the login"
 
@@ -162,7 +167,7 @@ async def test_a_refused_login_is_one_line_and_stops_nothing(side: str, broker: 
             await (await running.host()).logout()
 
 
-async def test_a_certificate_of_somebody_else_gets_no_password(broker: GuardedBroker, tmp_path: Path) -> None:
+async def test_untrusted_broker_certificate_is_rejected(broker: SecuredBroker, tmp_path: Path) -> None:
     Authority(broker.directory, "other")
     async with running_array(tmp_path, "--config", site(tmp_path, broker, ca_file="broker/other.pem")) as array:
         await wait_until(lambda: "certificate verify failed" in array.log, within=20)

@@ -22,13 +22,13 @@ from tests.support.pairctl import pairctl
 
 
 async def changed(port: int, *arguments: str) -> str:
-    """What a change of pairs that is done answers, without the states COPY and PAIR, of which either may be seen."""
+    """Run a pairctl command that must succeed, and return its output without the timing-dependent COPY or PAIR."""
     status, output, error = await pairctl(port, *arguments)
     assert (status, error) == (0, "")
     return re.sub(r" (COPY|PAIR)\b", "", output)
 
 
-async def test_the_life_of_a_pair(tmp_path: Path) -> None:
+async def test_create_split_swap_and_delete_a_pair(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, PairSpec("data0"), PairSpec("data1")) as arrays:
         a, b = arrays.a.port, arrays.b.port
         assert (await changed(a, "create", "data0", "--wait")).startswith("data0: P-VOL\n")
@@ -56,7 +56,7 @@ async def test_the_life_of_a_pair(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_the_words_of_cci(tmp_path: Path) -> None:
+async def test_cci_command_names_options_and_exit_statuses(tmp_path: Path) -> None:
     pairs = (PairSpec("data0", group="g"), PairSpec("data1", group="g"), PairSpec("other"))
     async with pair_of_arrays(tmp_path, *pairs) as arrays:
         a, b = arrays.a.port, arrays.b.port
@@ -82,7 +82,7 @@ async def test_the_words_of_cci(tmp_path: Path) -> None:
         assert (status, [line.split()[:3] for line in output.splitlines()]) == (
             0, [["data0", "P-VOL", "PAIR"], ["data1", "P-VOL", "PAIR"]],
         )  # fmt: skip
-        # One pair of the group is not in a state for it, so that none is changed.
+        # One pair of the group is in the wrong state, so no pair is changed.
         assert (await pairctl(a, "pairsplit", "data1", "-rw"))[0] == 0
         status, _, error = await pairctl(a, "resync", "-g", "g", "-swaps")
         assert (status, error.split(":")[1]) == (228, " resync data1")
@@ -104,7 +104,7 @@ async def test_the_words_of_cci(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_verify(tmp_path: Path) -> None:
+async def test_verify_finds_corruption_and_resync_repairs_it(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, PairSpec("data0", group="g"), PairSpec("data1", group="g")) as arrays:
         a, b = arrays.a.port, arrays.b.port
         await arrays.create(0)
@@ -113,9 +113,9 @@ async def test_verify(tmp_path: Path) -> None:
             228, ["verify data1", "228 invalid state: not a P-VOL in PAIR; no verify was started for the group\n"],
         )  # fmt: skip
         assert await pairctl(a, "verify", "data0", "--wait") == (0, "data0: 4.0 MiB compared, equal\n", "")
-        with (arrays.b.state / "data0.vol").open("r+b") as medium:  # behind the array's back, as a bad disk would
-            medium.seek(1 << 20)
-            medium.write(b"rot")
+        with (arrays.b.state / "data0.vol").open("r+b") as file:  # silent corruption, bypassing the array
+            file.seek(1 << 20)
+            file.write(b"rot")
         status, output, _ = await pairctl(a, "verify", "data0", "--wait")
         assert (status, output.split("; repair with")[0]) == (
             225, "data0: 4.0 MiB compared, 64.0 KiB in regions that differ",
@@ -139,7 +139,7 @@ async def test_verify(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_rate_and_progress(tmp_path: Path) -> None:
+async def test_copy_rate_can_be_changed_and_progress_is_displayed(tmp_path: Path) -> None:
     slow = PairSpec("data0", size="16MiB", copy_rate="64KiB")
     async with pair_of_arrays(tmp_path, slow) as arrays:
         a, b = arrays.a.port, arrays.b.port
@@ -154,7 +154,7 @@ async def test_rate_and_progress(tmp_path: Path) -> None:
         _, output, _ = await pairctl(a, "display", "-v", "data0")
         assert "data0: copy_rate 64.0 KiB/s; " in output and " to copy, " in output and " s remaining\n" in output
         assert await pairctl(a, "rate", "data0", "unlimited") == (0, "", "")
-        await arrays.a.until(0, PairState.PAIR)  # it would have taken four minutes
+        await arrays.a.until(0, PairState.PAIR)  # this would take four minutes at the old rate
         assert await pairctl(b, "rate", "data0", "2MiB") == (
             0, "", "pairctl: rate data0: no effect until a swap; set the rate on the P-VOL's array\n",
         )  # fmt: skip
@@ -172,7 +172,7 @@ async def test_rate_and_progress(tmp_path: Path) -> None:
         await wait_until(reread, within=10, what="the copy_rate of the configuration")
 
 
-async def test_takeover(tmp_path: Path) -> None:
+async def test_takeover_swaps_when_connected_and_needs_force_when_partitioned(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, PairSpec("data0"), PairSpec("data1")) as arrays:
         a, b = arrays.a.port, arrays.b.port
         await arrays.create()
@@ -191,10 +191,10 @@ async def test_takeover(tmp_path: Path) -> None:
         assert (await arrays.b.write(0, 900, b"b" * 512)).status == 0
         await arrays.mend()
 
-        async def outdated() -> bool:
+        async def superseded() -> bool:
             return bool((await arrays.b.status(0)).flags & StatusFlag.SUPERSEDED)
 
-        await wait_until(outdated, what="array B hears of the takeover")
+        await wait_until(superseded, what="array B to be superseded")
         _, output, _ = await pairctl(b, "display", "data0")
         assert (
             "data0: superseded: array 30095 took over without this replica" in output and "data0: SPLIT BRAIN" in output
@@ -208,7 +208,7 @@ async def test_takeover(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_a_group_is_ordered_and_taken_over_as_one(tmp_path: Path) -> None:
+async def test_group_is_changed_and_taken_over_atomically(tmp_path: Path) -> None:
     pairs = (PairSpec("data0", group="g"), PairSpec("data1", group="g"), PairSpec("other"))
     async with pair_of_arrays(tmp_path, *pairs) as arrays:
         a, b = arrays.a.port, arrays.b.port
@@ -225,7 +225,7 @@ async def test_a_group_is_ordered_and_taken_over_as_one(tmp_path: Path) -> None:
         assert (await pairctl(a, "resync", "data0", "-swaps"))[0] == 0
         assert (await pairctl(b, "volchk", "-g", "g"))[0] == 236
         await arrays.a.until(0, PairState.PAIR)
-        assert await changed(b, "resync", "-g", "g") == "data0: S-VOL\ndata1: P-VOL\n", "data0 is there already"
+        assert await changed(b, "resync", "-g", "g") == "data0: S-VOL\ndata1: P-VOL\n", "data0 is already in PAIR"
         await arrays.b.until(1, PairState.PAIR)
         status, _, error = await pairctl(b, "split", "-g", "g")
         assert (status, error) == (
@@ -236,7 +236,7 @@ async def test_a_group_is_ordered_and_taken_over_as_one(tmp_path: Path) -> None:
         assert (await pairctl(b, "takeover", "-g", "g"))[0] == 1
         await arrays.b.until(0, PairState.PAIR)
         await arrays.cut()
-        assert (await arrays.b.write(1, 0, b"b" * 512)).status == 0  # else the pairs would mirror again by themselves
+        assert (await arrays.b.write(1, 0, b"b" * 512)).status == 0  # prevents an automatic resync
         status, output, _ = await pairctl(a, "takeover", "-g", "g", "--force", "--yes-i-know", "g", "--json")
         assert (status, [pair["exit_status"] for pair in json.loads(output)]) == (2, [2, 2])
         assert [pair["role"] for pair in json.loads(output)] == ["P-VOL", "P-VOL"]
@@ -247,7 +247,7 @@ async def test_a_group_is_ordered_and_taken_over_as_one(tmp_path: Path) -> None:
             await arrays.b.until(lun, PairState.PAIR)
 
 
-async def test_watch_until_ctrl_c_and_a_link_by_the_name_of_a_verb(tmp_path: Path) -> None:
+async def test_symlink_name_selects_the_verb_and_watch_follows_until_sigint(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, PairSpec("data0")) as arrays:
         url = f"iscsi://127.0.0.1:{arrays.a.port}"
         link = tmp_path / "pairvolchk"
@@ -274,7 +274,7 @@ async def test_watch_until_ctrl_c_and_a_link_by_the_name_of_a_verb(tmp_path: Pat
 
 
 @pytest.mark.slow
-async def test_what_cannot_be_done(tmp_path: Path) -> None:
+async def test_errors_and_link_loss_are_explained(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, PairSpec("data0")) as arrays:
         assert (await pairctl(arrays.a.port, "split", "nope"))[::2] == (
             2, "pairctl: no pair or group nope at this array (pairs: data0)\n",
@@ -291,38 +291,38 @@ async def test_what_cannot_be_done(tmp_path: Path) -> None:
         assert re.fullmatch(f"{down}, or the pair is not configured there", output.splitlines()[3])
         peer = f"iscsi://127.0.0.1:{arrays.b.port}"
         _, output, _ = await pairctl(arrays.a.port, "status", "--peer", peer)
-        told, cause = output.splitlines()[3:]
+        link_line, cause = output.splitlines()[3:]
         assert cause.startswith("no link to array 30096: ")
-        assert re.fullmatch(down, told)
+        assert re.fullmatch(down, link_line)
         status, output, error = await pairctl(arrays.a.port, "resync", "data0")
         assert (status, output, error.partition("pairctl: no link to array 30096: ")[0]) == (
             228, "",
             "pairctl: resync data0: 228 invalid state: the pair is suspended by an error (PSUE): specify the resync"
             " source (--good p or --good s), once array 30096 is reachable: the link to it is down\n",
         )  # fmt: skip
-        nobody = f"iscsi://127.0.0.1:{free_port()}"
-        _, _, error = await pairctl(arrays.a.port, "status", "--peer", nobody)
-        assert error == f"pairctl: cannot connect to {nobody.removeprefix('iscsi://')}: Connection refused\n"
+        unreachable = f"iscsi://127.0.0.1:{free_port()}"
+        _, _, error = await pairctl(arrays.a.port, "status", "--peer", unreachable)
+        assert error == f"pairctl: cannot connect to {unreachable.removeprefix('iscsi://')}: Connection refused\n"
         assert (await pairctl(arrays.a.port, "delete", "data0", "--force"))[0] == 0
         status, _, error = await pairctl(arrays.a.port, "create", "data0")
         assert status == 221
         assert error.startswith("pairctl: create data0: 221 command rejected: ")
 
 
-async def test_a_pair_that_is_named_otherwise_at_the_other_site(tmp_path: Path) -> None:
+async def test_create_reports_a_pair_name_mismatch_between_sites(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, PairSpec("data0")) as arrays:
         await arrays.b.stop()
         arrays.b.config.write_text(arrays.b.config.read_text().replace("data0", "disk0"))
         await arrays.b.start()
-        await wait_until(lambda: "not configured at the peer" in arrays.a.log, what="that they meet")
+        await wait_until(lambda: "not configured at the peer" in arrays.a.log, what="the handshake")
         status, _, error = await pairctl(arrays.a.port, "create", "data0")
         assert status != 0 and "array 30096 has no pair data0, but has disk0" in error
-        assert PAIRCTL_INITIATOR_NAME not in arrays.a.log, "monitors ask every few seconds"
+        assert PAIRCTL_INITIATOR_NAME not in arrays.a.log, "pairctl logins are not logged: monitors poll"
 
 
-async def test_the_name_that_needs_an_access_rule(tmp_path: Path) -> None:
-    words = "--portal", "127.0.0.1:0", "--volume", "1M", "--access", "initiator=iqn.2026-11.org.example:*"
-    async with running_array(tmp_path, *words) as array:
+async def test_denied_login_reports_the_initiator_name_that_needs_a_rule(tmp_path: Path) -> None:
+    arguments = "--portal", "127.0.0.1:0", "--volume", "1M", "--access", "initiator=iqn.2026-11.org.example:*"
+    async with running_array(tmp_path, *arguments) as array:
         for url in ((), ("-a", array.urls[0].removesuffix("/0"))):
             status, _, error = await pairctl(array.address[1], "array", *url)
             assert status == 2 and f"the array needs an access rule for {PAIRCTL_INITIATOR_NAME}" in error

@@ -1,4 +1,4 @@
-"""SIGHUP: an array process reads its configuration again while hosts use it."""
+"""Configuration reload by SIGHUP while hosts use the array."""
 
 import asyncio
 import json
@@ -34,7 +34,7 @@ async def served(tmp_path: Path) -> AsyncIterator[Served]:
         await session.logout()
 
 
-async def test_a_volume_grows_with_its_size(served: Served, tmp_path: Path) -> None:
+async def test_volume_grows_when_its_configured_size_grows(served: Served, tmp_path: Path) -> None:
     assert await served.sense(0, READ_LAST_OF_2_MIB) == "5 2100"
     assert "configuration reloaded" in await served.reload(VOLUME.format(0, 2), VOLUME.format(1, 1))
     assert (tmp_path / "v0.img").stat().st_size == 2 * MIB
@@ -44,7 +44,7 @@ async def test_a_volume_grows_with_its_size(served: Served, tmp_path: Path) -> N
     assert await served.sense(1) == "" and await served.capacity(1) == MIB
 
 
-async def test_a_volume_grows_with_its_file(served: Served, tmp_path: Path) -> None:
+async def test_volume_without_a_size_grows_with_its_file(served: Served, tmp_path: Path) -> None:
     os.truncate(tmp_path / "v0.img", 2 * MIB)
     assert await served.sense(0, READ_LAST_OF_2_MIB) == "5 2100"
     without_size = VOLUME.format(0, 2).replace('size = "2MiB"\n', "")
@@ -53,7 +53,7 @@ async def test_a_volume_grows_with_its_file(served: Served, tmp_path: Path) -> N
     assert await served.capacity(0) == 2 * MIB
 
 
-async def test_a_volume_is_added(served: Served) -> None:
+async def test_added_volume_raises_unit_attentions_and_is_served(served: Served) -> None:
     assert await served.sense(7) == "5 2500"
     assert "configuration reloaded" in await served.reload(*(VOLUME.format(lun, 1) for lun in (0, 1, 7)))
     assert [await served.sense(lun) for lun in (0, 1, 7)] == ["6 3f0e", "6 3f0e", "6 2900"]
@@ -61,7 +61,7 @@ async def test_a_volume_is_added(served: Served) -> None:
     assert await served.capacity(7) == MIB
 
 
-async def test_a_volume_is_removed_and_comes_back_with_its_data(served: Served) -> None:
+async def test_removed_and_added_volume_keeps_its_data(served: Served) -> None:
     write, read = bytes.fromhex("2a00 00000003 00 0001 00"), bytes.fromhex("2800 00000003 00 0001 00")
     assert (await served.session.execute(1, write, b"k" * 512)).status == 0
     assert "configuration reloaded" in await served.reload(VOLUME.format(0, 1))
@@ -71,7 +71,7 @@ async def test_a_volume_is_removed_and_comes_back_with_its_data(served: Served) 
     assert (await served.session.execute(1, read, data_in_length=512)).data_in == b"k" * 512
 
 
-async def test_a_volume_does_not_come_back_without_its_file(served: Served, tmp_path: Path) -> None:
+async def test_adding_a_known_volume_fails_if_its_file_is_missing(served: Served, tmp_path: Path) -> None:
     stay, mount = (VOLUME.format(0, 1), VOLUME.format(1, 1)), tmp_path / "mount"
     mount.mkdir()
     mounted = VOLUME.format(2, 1).replace("v2.img", "mount/v2.img")
@@ -85,8 +85,7 @@ async def test_a_volume_does_not_come_back_without_its_file(served: Served, tmp_
     assert (mount / "v2.img").stat().st_size == MIB
 
 
-async def test_a_lun_that_has_become_another_volume(served: Served, tmp_path: Path) -> None:
-    """Who used the old one is refused until it has looked anew, whatever it retries."""
+async def test_reassigned_lun_rejects_io_until_the_host_rescans(served: Served, tmp_path: Path) -> None:
     assert (await served.session.execute(1, WRITE, b"a" * 512)).status == 0
     assert "configuration reloaded" in await served.reload(VOLUME.format(0, 1), OTHER)
     assert [await served.sense(0) for _ in range(2)] == ["6 3f0e", ""]
@@ -99,8 +98,8 @@ async def test_a_lun_that_has_become_another_volume(served: Served, tmp_path: Pa
     assert (await served.session.execute(1, WRITE, b"b" * 512)).status == 0
 
 
-async def test_a_new_login_may_use_the_new_volume(served: Served) -> None:
-    """After a logout the host has no disk left that it could take for another one."""
+async def test_reassigned_lun_is_usable_after_a_new_login(served: Served) -> None:
+    """A logout removes the host's disks, so it cannot confuse the new volume with the old one."""
     assert "configuration reloaded" in await served.reload(VOLUME.format(0, 1), OTHER)
     assert await served.sense(1) == "5 2500"
     await served.session.logout()
@@ -109,19 +108,19 @@ async def test_a_new_login_may_use_the_new_volume(served: Served) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
-async def test_a_lun_that_becomes_another_volume_with_a_restart(tmp_path: Path, number: signal.Signals) -> None:
-    """Initiators log in again by themselves, and write on. The state directory remembers what they know."""
+async def test_lun_reassigned_across_a_restart_rejects_io(tmp_path: Path, number: signal.Signals) -> None:
+    """Initiators log in again automatically and keep writing, so each host's LUN mapping is persisted."""
     config = tmp_path / "array.toml"
     config.write_text(ARRAY + VOLUME.format(0, 1) + VOLUME.format(1, 1))
-    words = "--config", str(config), "--state-dir", str(tmp_path)
-    async with running_array(tmp_path, *words) as array:
+    arguments = "--config", str(config), "--state-dir", str(tmp_path)
+    async with running_array(tmp_path, *arguments) as array:
         session = await array.connect()
         assert await session.execute(1, bytes(6))
-        await wait_until(lambda: _disks_known(tmp_path) == 2, what="a note of what the host has found")
+        await wait_until(lambda: _disks_known(tmp_path) == 2, what="the persisted LUN mapping")
         os.kill(array.process.pid, number)
         await wait_until(lambda: not array.process.running, what="the array's end")
     config.write_text(ARRAY + VOLUME.format(0, 1) + OTHER)
-    async with running_array(tmp_path, *words) as array:
+    async with running_array(tmp_path, *arguments) as array:
         session = await array.connect()
         for _ in range(8):
             assert (await session.execute(1, WRITE, b"a" * 512)).sense[12:14] == b"\x25\0"
@@ -142,15 +141,15 @@ def _disks_known(state_dir: Path) -> int:
         'initiator = "iqn.2026-11.org.example:two"\n[[access]]\ninitiator = "{0}"\nluns = [0]\n',
         '# a comment\naddresses = ["127.0.0.0/8", "::1"]\ninitiator = "{0}"\nluns = [0]\n',
     ],
-    ids=["one LUN more", "a wider rule", "a rule for somebody else", "a comment, an address more"],
+    ids=["one LUN more", "a wider rule", "a rule for another host", "a comment, an address more"],
 )
-async def test_what_takes_nothing_from_a_host_ends_nothing(served: Served, rules: str) -> None:
-    """Its session stays, and with it what it has reserved."""
+async def test_access_change_that_revokes_nothing_keeps_the_session(served: Served, rules: str) -> None:
+    """The host keeps its session, and therefore its reservation."""
     volumes = VOLUME.format(0, 1) + VOLUME.format(1, 1)
     first = f'[[access]]\naddresses = ["127.0.0.0/8"]\ninitiator = "{HOST}"\nluns = [0]\n'
     assert "configuration reloaded" in await served.reload(volumes, first)
     async with asyncio.timeout(10):
-        await served.session.ended  # LUN 1 was taken from it
+        await served.session.ended  # access to LUN 1 was revoked
     served.session = await served.array.connect()
     assert (await served.session.execute(0, RESERVE)).status == 0
     assert "configuration reloaded" in await served.reload(volumes, "[[access]]\n" + rules.format(HOST))
@@ -172,8 +171,10 @@ async def test_what_takes_nothing_from_a_host_ends_nothing(served: Served, rules
     ],
     ids=["no TOML", "unknown key", "shrink", "block length", "file", "portals", "secret"],
 )  # fmt: skip
-async def test_an_error_is_one_line_and_changes_nothing(served: Served, sections: list[str], reason: str) -> None:
-    """All of it or nothing: LUN 1, which these files have no more, is still there."""
+async def test_failed_reload_logs_one_line_and_changes_nothing(
+    served: Served, sections: list[str], reason: str
+) -> None:
+    """A reload is atomic: LUN 1 is still served, although the rejected configurations omit it."""
     line = await served.reload(*sections)
     assert (
         " ERROR " in line and "configuration not reloaded (the old one remains in effect): " in line and reason in line
@@ -183,8 +184,8 @@ async def test_an_error_is_one_line_and_changes_nothing(served: Served, sections
     assert "Traceback" not in served.array.log
 
 
-async def test_what_was_opened_for_nothing_is_closed_again(served: Served) -> None:
-    """Or its lock would keep it from ever being served."""
+async def test_failed_reload_closes_the_files_that_it_opened(served: Served) -> None:
+    """A leaked file lock would prevent the volume from ever being served."""
     volumes = [VOLUME.format(lun, 1) for lun in (0, 1, 3)]
     impossible = VOLUME.format(4, 1).replace("v4.img", "missing/v4.img")
     assert "no such directory" in await served.reload(*volumes, impossible)
@@ -192,22 +193,21 @@ async def test_what_was_opened_for_nothing_is_closed_again(served: Served) -> No
     assert [await served.sense(lun) for lun in (0, 3)] == ["6 3f0e", "6 2900"]
 
 
-async def test_a_file_that_is_gone_is_an_error_too(served: Served) -> None:
+async def test_missing_configuration_file_fails_the_reload(served: Served) -> None:
     served.config.rename(served.config.with_suffix(".old"))
     os.kill(served.array.process.pid, signal.SIGHUP)
     await wait_until(lambda: "array.toml: No such file or directory" in served.array.log, what="the error")
     assert await served.sense(0) == ""
 
 
-async def test_access_rules_change(served: Served) -> None:
-    """Who may not stay is told and dropped; the others go on."""
+async def test_session_is_dropped_when_its_access_is_revoked(served: Served) -> None:
     rule = '[[access]]\ninitiator = "iqn.2026-11.org.example:somebody-else"\n'
     assert "configuration reloaded" in await served.reload(VOLUME.format(0, 1), VOLUME.format(1, 1), rule)
     async with asyncio.timeout(10):
         assert "is dropping the connection" in str(await served.session.ended)
 
 
-async def test_a_port_goes_to_standby(served: Served) -> None:
+async def test_reload_changes_the_alua_state_of_a_port_group(served: Served) -> None:
     group = '[[portal_groups]]\ntag = 1\nalua = "standby"\n'
     volumes = VOLUME.format(0, 1), VOLUME.format(1, 1)
     assert "configuration reloaded" in await served.reload(*volumes, group)
@@ -216,7 +216,7 @@ async def test_a_port_goes_to_standby(served: Served) -> None:
     assert [await served.sense(0) for _ in range(2)] == ["6 2a06", ""]
 
 
-async def test_without_a_file_there_is_nothing_to_change(tmp_path: Path) -> None:
+async def test_sighup_without_a_configuration_file_is_harmless(tmp_path: Path) -> None:
     async with running_array(tmp_path) as array:
         os.kill(array.process.pid, signal.SIGHUP)
         await wait_until(lambda: "configuration reloaded" in array.log, what="an answer to SIGHUP")

@@ -1,4 +1,4 @@
-"""Array and shim as services of systemd: they say when they serve, and the journal gets lines of its own kind."""
+"""Array and shim as systemd services: readiness notification, journal log format and unit files."""
 
 import asyncio
 import os
@@ -20,7 +20,7 @@ UNITS = ROOT / "scripts" / "service"
 
 
 @pytest.mark.parametrize("program", ["target", "initiator_shim"])
-async def test_a_service_tells_its_manager_and_writes_for_the_journal(program: str, tmp_path: Path) -> None:
+async def test_service_notifies_systemd_and_logs_in_journal_format(program: str, tmp_path: Path) -> None:
     manager = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     manager.bind(str(tmp_path / "notify"))
     manager.setblocking(False)
@@ -32,11 +32,11 @@ async def test_a_service_tells_its_manager_and_writes_for_the_journal(program: s
     }
     async with running_array(tmp_path, *ANY, "--volume", "1M") as array:
         host, port = array.address
-        words = (
+        arguments = (
             [*ANY, "--volume", "1M"] if program == "target" else ["--listen", f"{host}:0", "--array", f"{host}:{port}"]
         )
         process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", program, *words, stdout=asyncio.subprocess.PIPE, stderr=journal, env=environment
+            sys.executable, "-m", program, *arguments, stdout=asyncio.subprocess.PIPE, stderr=journal, env=environment
         )
         assert process.stdout is not None
         try:
@@ -55,18 +55,18 @@ async def test_a_service_tells_its_manager_and_writes_for_the_journal(program: s
         assert re.match(r"<[2-7]>(INFO|WARNING) [\w.]+: ", line), line
 
 
-def test_the_units_are_valid_and_leave_little_open(require_tool: Callable[[str], str], tmp_path: Path) -> None:
+def test_unit_files_are_valid_and_hardened(require_tool: Callable[[str], str], tmp_path: Path) -> None:
     analyze = require_tool("systemd-analyze")
     for unit in UNITS.glob("*.service"):
         text = unit.read_text().replace("/usr/local/bin/pairvol-", "/bin/true pairvol-")
         copy = tmp_path / unit.name
         copy.write_text(text)
-        for words in (["verify", "--man=no"], ["security", "--offline=true", "--threshold=20"]):  # of 100
-            looked = subprocess.run([analyze, *words, copy], capture_output=True, text=True, timeout=30)
-            assert looked.returncode == 0, looked.stdout + looked.stderr
+        for arguments in (["verify", "--man=no"], ["security", "--offline=true", "--threshold=20"]):  # of 100
+            result = subprocess.run([analyze, *arguments, copy], capture_output=True, text=True, timeout=30)
+            assert result.returncode == 0, result.stdout + result.stderr
 
 
-def test_a_configuration_is_checked_without_being_served(tmp_path: Path) -> None:
+def test_check_validates_a_configuration_without_serving_it(tmp_path: Path) -> None:
     good = tmp_path / "array.toml"
     good.write_text(run("--example", "site-a").stdout)
     assert run("--config", str(good), "--check").stdout == f"{good}: configuration is valid\n"

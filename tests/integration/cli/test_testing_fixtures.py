@@ -1,4 +1,4 @@
-"""``target.testing``: what tests of other projects get from it."""
+"""``target.testing``, the API for the test suites of other projects."""
 
 import json
 import os
@@ -29,12 +29,12 @@ def array() -> Iterator[IscsiArray]:
         yield array
 
 
-def test_volumes(array: IscsiArray) -> None:
+def test_array_serves_the_requested_volumes(array: IscsiArray) -> None:
     assert [url.rpartition("/")[2] for url in array.urls] == ["0", "1"]
     assert SCSI(array.device(lun=1), 4096).readcapacity16().result["block_length"] == 4096
 
 
-def test_a_fault_is_met_by_the_next_command_and_by_none_after_it_has_gone(array: IscsiArray) -> None:
+def test_injecting_and_clearing_a_fault_affect_the_next_command(array: IscsiArray) -> None:
     device = array.device()
     disk = SCSI(device, 512)
     for _ in range(20):
@@ -46,7 +46,7 @@ def test_a_fault_is_met_by_the_next_command_and_by_none_after_it_has_gone(array:
         disk.read10(96, 8)
 
 
-def test_faults_add_up(array: IscsiArray) -> None:
+def test_several_faults_apply_together(array: IscsiArray) -> None:
     device = array.device()
     disk = SCSI(device, 512)
     array.busy(times=1)
@@ -61,7 +61,7 @@ def test_faults_add_up(array: IscsiArray) -> None:
     disk.write10(0, 1, bytes(512))
 
 
-def test_of_one_volume(array: IscsiArray) -> None:
+def test_fault_affects_only_its_lun(array: IscsiArray) -> None:
     array.fault("fail,on=read", lun=1)
     SCSI(array.device(), 512).read10(0, 1)
     device = array.device(lun=1)
@@ -69,7 +69,7 @@ def test_of_one_volume(array: IscsiArray) -> None:
         SCSI(device, 4096).read10(0, 1)
 
 
-def test_what_cannot_be(array: IscsiArray) -> None:
+def test_invalid_arguments_raise_user_error(array: IscsiArray) -> None:
     with pytest.raises(UserError, match="no LUN 2: the array has LUNs 0 to 1"):
         array.fail(lun=2)
     with pytest.raises(UserError, match="read, write or flush"):
@@ -78,14 +78,14 @@ def test_what_cannot_be(array: IscsiArray) -> None:
         start_array(["1 disk"])
 
 
-def test_two_hosts(array: IscsiArray) -> None:
+def test_reservation_of_one_host_conflicts_with_another(array: IscsiArray) -> None:
     array.device(host="a").execute(Reserve6())
     with pytest.raises(ReservationConflict):
         array.device(host="b").execute(Reserve6())
 
 
-async def test_beside_coroutines(array: IscsiArray) -> None:
-    """The array has an event loop of its own, so that a test's may have the initiator."""
+async def test_array_is_usable_from_an_async_test(array: IscsiArray) -> None:
+    """The array runs its own event loop, so the test's loop is free to run the initiator."""
     host, _, port = array.url.split("/")[2].partition(":")
     session = await IscsiSession.connect(host, int(port), array.url.split("/")[3], "iqn.2026-11.org.example:a")
     assert (await session.execute(0, bytes(6))).status in (0, 2)
@@ -95,8 +95,8 @@ async def test_beside_coroutines(array: IscsiArray) -> None:
     session.close()
 
 
-def test_two_sites(tmp_path: Path) -> None:
-    """One host wins the quorum disk; what it writes elsewhere is at both arrays, also after the link was away."""
+def test_array_pair_arbitrates_reserve_and_replicates_writes(tmp_path: Path) -> None:
+    """Only one host wins the quorum disk, and the data volume stays writable during a link loss."""
     with closing(ArrayPair(tmp_path)) as pair:
         pair.a.host().execute(Reserve6())
         with pytest.raises(ReservationConflict):
@@ -110,8 +110,7 @@ def test_two_sites(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_many_one_after_the_other() -> None:
-    """Each of them gives back all that it had."""
+def test_closed_arrays_leak_no_descriptors_or_threads() -> None:
 
     def held() -> tuple[int, int]:
         return len(os.listdir("/proc/self/fd")), threading.active_count()

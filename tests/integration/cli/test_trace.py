@@ -1,4 +1,4 @@
-"""``pairvol-array --trace``: a line that people read for each command, and packets that Wireshark does."""
+"""``pairvol-array --trace``: one log line per command, or a packet capture for Wireshark."""
 
 import re
 import subprocess
@@ -10,8 +10,8 @@ from tests.support.array_command import ANY, assert_user_error
 from tests.support.array_process import HOST, running_array
 
 
-async def test_lines(tmp_path: Path) -> None:
-    """Of plain reads and writes, too, which ordinary connections carry out by themselves."""
+async def test_cdb_trace_logs_one_line_per_command(tmp_path: Path) -> None:
+    """The trace includes reads and writes that would otherwise take the fast path."""
     async with running_array(tmp_path, *ANY, "--volume", f"64MiB,file={tmp_path}/disk", "--trace", "cdb") as array:
         session = await array.connect()
         await session.execute(0, encode_block_cdb(OperationCode.WRITE_10, 8, 8), bytes(4096))
@@ -27,10 +27,10 @@ async def test_lines(tmp_path: Path) -> None:
     ]
 
 
-async def test_packets(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
+async def test_packet_capture_is_decoded_by_tshark(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
     tshark, capture = require_tool("tshark"), tmp_path / "trace.pcapng"
-    words = "--volume", f"64MiB,file={tmp_path}/disk", "--trace", str(capture)
-    async with running_array(tmp_path, "--portal", "127.0.0.1:0", "--portal", "[::1]:0", *words) as array:
+    arguments = "--volume", f"64MiB,file={tmp_path}/disk", "--trace", str(capture)
+    async with running_array(tmp_path, "--portal", "127.0.0.1:0", "--portal", "[::1]:0", *arguments) as array:
         session = await array.connect()
         await session.execute(0, encode_block_cdb(OperationCode.WRITE_10, 8, 2048), bytes(1 << 20))
         data = await session.execute(0, encode_block_cdb(OperationCode.READ_10, 8, 256), b"", 128 << 10)
@@ -42,16 +42,16 @@ async def test_packets(tmp_path: Path, require_tool: Callable[[str], str]) -> No
         return subprocess.run(command, check=True, capture_output=True, text=True, timeout=60).stdout.splitlines()
 
     assert shown("_ws.malformed or tcp.analysis.flags or _ws.expert.severity == error") == []
-    told = "\n".join(shown("iscsi"))
+    decoded = "\n".join(shown("iscsi"))
     for expected in (
         "Login Command",
         "Write(10) LUN: 0x00 (LBA: 0x00000008, Len: 2048)",
         "(Read(10)) (Good)",
         "Logout",
     ):
-        assert expected in told, told
+        assert expected in decoded, decoded
 
 
-def test_a_file_that_cannot_be_written(tmp_path: Path) -> None:
+def test_unwritable_trace_file_is_a_user_error(tmp_path: Path) -> None:
     file = tmp_path / "none" / "trace.pcapng"
     assert_user_error([*ANY, "--volume", "64MiB", "--trace", str(file)], f"--trace {file}: No such file")

@@ -1,4 +1,4 @@
-"""The pages of an array, in a real browser and a real Prometheus."""
+"""The array's web UI and metrics, tested with Chromium and Prometheus."""
 
 import asyncio
 import base64
@@ -33,9 +33,9 @@ HTTP = "--http", "127.0.0.1:0"
 
 
 @asynccontextmanager
-async def shown(directory: Path, *words: str) -> AsyncIterator[tuple[ArrayProcess, str]]:
-    """An array, and the URL of its page."""
-    async with running_array(directory, *ANY, "--volume", "64M,name=disk", *HTTP, *words) as array:
+async def array_with_web_ui(directory: Path, *arguments: str) -> AsyncIterator[tuple[ArrayProcess, str]]:
+    """Run an array with a web UI, and yield the array and the UI's URL."""
+    async with running_array(directory, *ANY, "--volume", "64M,name=disk", *HTTP, *arguments) as array:
         found = re.search(r"web UI: listening at (http://\S+)", array.log)
         assert found is not None, array.log
         yield array, found[1]
@@ -46,13 +46,13 @@ async def get(url: str, **options: Any) -> tuple[int, str]:
         return response.status, await response.text()
 
 
-async def test_status_and_metrics(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
-    async with shown(tmp_path) as (array, url):
+async def test_status_and_metrics_are_served_read_only(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
+    async with array_with_web_ui(tmp_path) as (array, url):
         session = await array.connect()
         _, text = await get(f"{url}status.json")
-        told = json.loads(text)
-        assert [unit["volume"] for unit in told["array"]["units"]] == ["disk"]
-        assert (told["link"], told["pairs"], told["other"]) == (None, [], None)
+        report = json.loads(text)
+        assert [unit["volume"] for unit in report["array"]["units"]] == ["disk"]
+        assert (report["link"], report["pairs"], report["other"]) == (None, [], None)
         _, metrics = await get(f"{url}metrics")
         assert 'pairvol_volume_size_bytes{lun="0",volume="disk"} 6.7108864e+07' in metrics
         command = [require_tool("promtool"), "check", "metrics"]
@@ -60,11 +60,11 @@ async def test_status_and_metrics(tmp_path: Path, require_tool: Callable[[str], 
         assert (checked.returncode, checked.stderr) == (0, "")
         assert (await get(f"{url}passwd"))[0] == 404
         async with aiohttp.ClientSession() as client, client.post(url) as response:
-            assert response.status == 405, "nothing can be changed here"
+            assert response.status == 405, "the web UI is read-only"
         await session.logout()
 
 
-def test_metrics_tell_what_hosts_did_and_how_long_it_took(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
+def test_metrics_report_host_io_latency_and_claims(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
     def scraped(site: Site) -> str:
         return site.thread.call(lambda: metrics_of(build_status(site.array, EventLog()), site.array.units)).decode()
 
@@ -72,7 +72,7 @@ def test_metrics_tell_what_hosts_did_and_how_long_it_took(tmp_path: Path, requir
         for site in (pair.a, pair.b):
             scraped(site)
         disk = SCSI(pair.a.device(1), 512)
-        for blocks in (8, 1, 256):  # in a run, and two ways beside it
+        for blocks in (8, 1, 256):  # one batched write, and two that take other paths
             disk.write10(0, blocks, bytes(blocks * 512))
             disk.read10(0, blocks)
         pair.a.delay(1.1, on="read", lun=1)
@@ -90,49 +90,53 @@ def test_metrics_tell_what_hosts_did_and_how_long_it_took(tmp_path: Path, requir
     ):
         assert line in a, a
     assert 'claims_total{outcome="withdrawn",pair="quorum"} 1.0' in b
-    asked = set(re.findall(r"pairvol_\w+", (WEB / "dashboard.json").read_text() + (WEB / "alerts.yml").read_text()))
-    assert asked <= set(re.findall(r"pairvol_\w+", a))
+    referenced = set(
+        re.findall(r"pairvol_\w+", (WEB / "dashboard.json").read_text() + (WEB / "alerts.yml").read_text())
+    )
+    assert referenced <= set(re.findall(r"pairvol_\w+", a))
     subprocess.run([require_tool("promtool"), "check", "metrics"], input=a, text=True, timeout=30, check=True)
 
 
-async def test_a_password(tmp_path: Path) -> None:
+async def test_token_is_accepted_as_bearer_or_basic_authentication(tmp_path: Path) -> None:
     token = tmp_path / "token"
     token.write_text("a long enough password\n")
     token.chmod(0o600)
-    async with shown(tmp_path, "--http-token-file", str(token)) as (_, url):
+    async with array_with_web_ui(tmp_path, "--http-token-file", str(token)) as (_, url):
         browser = base64.b64encode(b"anybody:a long enough password").decode()
-        for header, answered in (
+        for header, expected_status in (
             (None, 401),
             ("Bearer wrong", 401),
             ("Basic !", 401),
             ("Bearer a long enough password", 200),
             (f"Basic {browser}", 200),
         ):
-            assert (await get(url, headers={"Authorization": header} if header else {}))[0] == answered, header
+            assert (await get(url, headers={"Authorization": header} if header else {}))[0] == expected_status, header
 
 
-def test_where_others_could_look_a_password_is_needed() -> None:
-    words = *ANY, "--volume", "1M"
-    assert_user_error([*words, "--http", "0.0.0.0:0"], "other hosts can reach it", "--http-token-file")
-    assert_user_error([*words, "--http-other", "http://192.0.2.1"], "--http-other requires --http")
+def test_unsafe_or_incomplete_http_options_are_rejected() -> None:
+    arguments = *ANY, "--volume", "1M"
+    assert_user_error([*arguments, "--http", "0.0.0.0:0"], "other hosts can reach it", "--http-token-file")
+    assert_user_error([*arguments, "--http-other", "http://192.0.2.1"], "--http-other requires --http")
 
 
-async def test_rules_and_dashboard_in_a_real_prometheus(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
-    """Each query is answered, and but for what is wrong only now and then, with something."""
+async def test_alert_rules_and_dashboard_queries_run_in_prometheus(
+    tmp_path: Path, require_tool: Callable[[str], str]
+) -> None:
+    """Every query must succeed, and all but the alert, pair and link queries must return data."""
     rules = subprocess.run([require_tool("promtool"), "check", "rules", WEB / "alerts.yml"], timeout=30)
     assert rules.returncode == 0
     panels = json.loads((WEB / "dashboard.json").read_text())["panels"]
     queries = [target["expr"] for panel in panels for target in panel["targets"]]
     alerts = re.findall(r"expr: (.+)", (WEB / "alerts.yml").read_text())
     port = free_port()
-    async with shown(tmp_path) as (_, url):
+    async with array_with_web_ui(tmp_path) as (_, url):
         scraped = {"job_name": "pairvol", "static_configs": [{"targets": [url.split("/")[2]]}]}
         config = {
             "global": {"scrape_interval": "200ms", "scrape_timeout": "200ms"},
             "rule_files": [str(WEB / "alerts.yml")],
             "scrape_configs": [scraped],
         }
-        (tmp_path / "prometheus.yml").write_text(json.dumps(config))  # which is YAML, too
+        (tmp_path / "prometheus.yml").write_text(json.dumps(config))  # JSON is valid YAML
         prometheus = await asyncio.create_subprocess_exec(
             require_tool("prometheus"),
             f"--config.file={tmp_path}/prometheus.yml",
@@ -141,23 +145,23 @@ async def test_rules_and_dashboard_in_a_real_prometheus(tmp_path: Path, require_
             "--log.level=error",
         )
 
-        async def ask(query: str) -> list[Any]:
+        async def run_query(query: str) -> list[Any]:
             status, text = await get(f"http://127.0.0.1:{port}/api/v1/query", params={"query": query})
             assert status == 200, text
             found: list[Any] = json.loads(text)["data"]["result"]
             return found
 
-        async def knows() -> bool:
+        async def has_samples() -> bool:
             try:
                 ready, _ = await get(f"http://127.0.0.1:{port}/-/ready")
             except aiohttp.ClientError:
                 return False
-            return ready == 200 and bool(await ask("rate(pairvol_reads_total[1m])"))
+            return ready == 200 and bool(await run_query("rate(pairvol_reads_total[1m])"))
 
         try:
-            await wait_until(knows, within=20, what="two scrapes")
+            await wait_until(has_samples, within=20, what="two scrapes")
             for query in (*queries, *alerts):
-                found = await ask(query)
+                found = await run_query(query)
                 assert found or "pair_" in query or "link_" in query or query in alerts, query
         finally:
             prometheus.terminate()
@@ -169,31 +173,33 @@ _AXE = """
 <script>
   setTimeout(async () => {{
     const found = await axe.run();
-    const told = found.violations.map(each => [each.id, each.impact, each.nodes.map(node => node.html)]);
-    document.body.setAttribute("data-axe", JSON.stringify(told));
+    const report = found.violations.map(each => [each.id, each.impact, each.nodes.map(node => node.html)]);
+    document.body.setAttribute("data-axe", JSON.stringify(report));
   }}, 2500);
 </script>
 """
 
 
 @pytest.mark.slow
-async def test_the_page_in_a_browser(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
-    """It says how two sites are, in words that anybody can find; axe, which looks at that, has nothing to say."""
+async def test_page_shows_both_sites_and_passes_accessibility_checks(
+    tmp_path: Path, require_tool: Callable[[str], str]
+) -> None:
+    """Chromium renders the page, and axe-core must find no accessibility violation."""
     chromium = require_tool("chromium")
     axe = files("axe_core_python").joinpath("axe.min.js").read_text()
-    told: dict[str, Any] = {}
+    report: dict[str, Any] = {}
 
     async def page(request: web.Request) -> web.Response:
         text = (WEB / "page.html").read_text() + _AXE.format(axe)
         return web.Response(text=text, content_type="text/html")
 
     async def status_json(request: web.Request) -> web.Response:
-        return web.json_response(told)
+        return web.json_response(report)
 
-    async def look(*words: str) -> str:
+    async def render(*arguments: str) -> str:
         command = "--headless", "--no-sandbox", "--disable-gpu", "--virtual-time-budget=6000", "--dump-dom"
         process = await asyncio.create_subprocess_exec(
-            chromium, *command, f"--user-data-dir={tmp_path}/profile", *words, url, stdout=-1, stderr=-3
+            chromium, *command, f"--user-data-dir={tmp_path}/profile", *arguments, url, stdout=-1, stderr=-3
         )
         async with asyncio.timeout(60):
             dom, _ = await process.communicate()
@@ -214,19 +220,19 @@ async def test_the_page_in_a_browser(tmp_path: Path, require_tool: Callable[[str
             pair.a.host().execute(Reserve6())
             pair.wait_until_mirrored()
             a, b = (site.thread.call(partial(build_status, site.array, EventLog())) for site in (pair.a, pair.b))
-            told.update(a, other=b)
-            told["pairs"][0]["in_doubt"] = True  # a vote under way is no trouble
-            text = await look()
-            for words in (
+            report.update(a, other=b)
+            report["pairs"][0]["in_doubt"] = True  # an in-doubt update is not shown as a problem
+            text = await render()
+            for phrase in (
                 "Both arrays are online; 2 of 2 pairs are in sync.",
                 "Array 30095 (local)",
                 "owned by host-30095",
             ):
-                assert words in text, text
+                assert phrase in text, text
             pair.cut_link()
-            told.update(pair.a.thread.call(partial(build_status, pair.a.array, EventLog())), other=None)
-            text = await look("--force-dark-mode", "--window-size=400,900")
-            for words in ("Array 30096 cannot be reached.", "data: suspended (error)", "link is down"):
-                assert words in text, text
+            report.update(pair.a.thread.call(partial(build_status, pair.a.array, EventLog())), other=None)
+            text = await render("--force-dark-mode", "--window-size=400,900")
+            for phrase in ("Array 30096 cannot be reached.", "data: suspended (error)", "link is down"):
+                assert phrase in text, text
     finally:
         await runner.cleanup()

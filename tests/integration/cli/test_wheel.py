@@ -1,4 +1,4 @@
-"""The wheel, installed where no checkout is: it has all that its commands and pages speak of."""
+"""The wheel, installed outside the checkout, contains every file that its commands and documents refer to."""
 
 import re
 import subprocess
@@ -13,33 +13,33 @@ from scripts.harness.processes import ROOT
 pytestmark = pytest.mark.slow
 
 
-def output(*words: str | Path) -> str:
-    done = subprocess.run(words, cwd="/", capture_output=True, text=True, timeout=600)
+def output(*arguments: str | Path) -> str:
+    done = subprocess.run(arguments, cwd="/", capture_output=True, text=True, timeout=600)
     assert done.returncode == 0, done.stderr
     return done.stdout
 
 
 @pytest.fixture(scope="module")
 def prefix(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A new virtual environment with the wheel, and none of its extras."""
+    """Create a virtual environment and install the wheel without extras."""
     prefix = tmp_path_factory.mktemp("installed")
     output(sys.executable, "-m", "venv", "--without-pip", prefix)
     output(sys.executable, "-m", "pip", "--python", prefix / "bin/python", "install", ROOT)
     return prefix
 
 
-def test_it_prints_an_example_that_it_accepts(prefix: Path, tmp_path: Path) -> None:
+def test_printed_example_passes_check(prefix: Path, tmp_path: Path) -> None:
     array, config = prefix / "bin/pairvol-array", tmp_path / "site-a.toml"
     config.write_text(output(array, "--example", "site-a"))
     assert "configuration is valid" in output(array, "--config", config, "--check")
 
 
 @pytest.mark.parametrize(
-    ("command", "words"),
+    ("command", "expected"),
     [("pairvol-array", "write-protected  read-only"), ("pairvol-shim", "--deadline"), ("pairctl", "--yes-i-know")],
 )
-def test_man_finds_a_page(command: str, words: str, prefix: Path, require_tool: Callable[[str], str]) -> None:
-    assert words in output("env", "-i", f"PATH={prefix}/bin:/usr/bin", require_tool("man"), command)
+def test_man_finds_a_page(command: str, expected: str, prefix: Path, require_tool: Callable[[str], str]) -> None:
+    assert expected in output("env", "-i", f"PATH={prefix}/bin:/usr/bin", require_tool("man"), command)
 
 
 def test_bash_completes_a_verb(prefix: Path) -> None:
@@ -47,7 +47,7 @@ def test_bash_completes_a_verb(prefix: Path) -> None:
     assert output("bash", "-c", f"{script}; _shtab_pairctl; echo ${{COMPREPLY[@]}}").split() == ["takeover"]
 
 
-def test_no_link_leads_nowhere(prefix: Path) -> None:
+def test_installed_documents_have_no_broken_links(prefix: Path) -> None:
     pages = [*prefix.glob("share/doc/pairvol/**/*.md"), *prefix.glob("lib/*/site-packages/pairvol-*/METADATA")]
     links = [page.parent / link for page in pages for link in re.findall(r"\]\((?!http)([^)#]+)", page.read_text())]
     assert links and [link for link in links if not link.exists()] == []

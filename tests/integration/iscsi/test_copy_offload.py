@@ -1,4 +1,4 @@
-"""Copy offload as an independent initiator uses it: QEMU's ``convert -C``."""
+"""Copy offload (EXTENDED COPY) with an independent initiator: QEMU's ``convert -C``."""
 
 import re
 from collections.abc import AsyncIterator, Callable
@@ -18,14 +18,15 @@ run = partial(run_tool, seconds=60.0)
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def array(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[ArrayProcess]:
-    volumes = [word for size in ("64MiB", "64MiB", "32MiB,block=4096") for word in ("--volume", size)]
-    words = ("--portal", "127.0.0.1:0", "--log-level", "debug", *volumes)
-    async with running_array(tmp_path_factory.mktemp("array"), *words) as process:
+    volumes = [argument for size in ("64MiB", "64MiB", "32MiB,block=4096") for argument in ("--volume", size)]
+    arguments = ("--portal", "127.0.0.1:0", "--log-level", "debug", *volumes)
+    async with running_array(tmp_path_factory.mktemp("array"), *arguments) as process:
         yield process
 
 
-async def test_qemu_copies_offloaded(array: ArrayProcess, tmp_path: Path, require_tool: Callable[[str], str]) -> None:
-    """``-C`` lets the array copy: the blocks do not come out of it."""
+async def test_qemu_convert_offloads_the_copy_to_the_array(
+    array: ArrayProcess, tmp_path: Path, require_tool: Callable[[str], str]
+) -> None:
     qemu = require_tool("qemu-img")
     image = tmp_path / "image"
     image.write_bytes(b"".join(number.to_bytes(8, "big") for number in range(8 << 20)))

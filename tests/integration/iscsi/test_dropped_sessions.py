@@ -1,6 +1,6 @@
-"""Sessions of a live array dropped in the middle of writes to a file: nothing leaks, nothing acknowledged is lost.
+"""Sessions dropped during writes to a file volume: no socket leaks and no acknowledged write is lost.
 
-Threads write the file, and the array is ended and started again: what the initiators were told must be there.
+Worker threads write the file. The data is checked again after a restart of the array.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ from tests.support.array_process import ArrayProcess, running_array
 from tests.support.raw_initiator import RawInitiator
 
 BLOCK = 512
-BLOCKS_PER_WRITE = 1024  # 512 KiB: an R2T, and a thread for the write
+BLOCKS_PER_WRITE = 1024  # 512 KiB: needs an R2T and a worker thread
 AREAS = 8
 ROUNDS = 60
 LUN = lun_to_bytes(0)
@@ -38,7 +38,10 @@ def write_command(area: int) -> ScsiCommandPdu:
 
 
 async def write(initiator: RawInitiator, area: int, version: int, share: float) -> bool:
-    """All of it and GOOD: True; else so much of the data as ``share`` says, of 0.99 all of it, and no wait for GOOD."""
+    """Write ``version`` to an area, sending only the fraction ``share`` of the data. Return True on GOOD.
+
+    If ``share`` is below 1, return False without waiting for the status. A share of 0.99 sends all the data.
+    """
     itt = initiator.command(write_command(area))
     total = BLOCKS_PER_WRITE * BLOCK
     sent = 0
@@ -57,16 +60,16 @@ async def write(initiator: RawInitiator, area: int, version: int, share: float) 
     return response.status == 0
 
 
-def drop(chance: random.Random, initiator: RawInitiator) -> None:
-    """In one of the ways in which initiators go."""
-    writer, way = initiator._writer, chance.randrange(5)
-    if way == 0:
+def drop(rng: random.Random, initiator: RawInitiator) -> None:
+    """Abort the connection: after a logout, a LUN reset or garbage, with a TCP reset, or without warning."""
+    writer, method = initiator._writer, rng.randrange(5)
+    if method == 0:
         initiator.send(LogoutRequestPdu(True, 0, 99, cmd_sn=initiator.cmd_sn))
-    elif way == 1:
+    elif method == 1:
         initiator.send(TaskManagementRequestPdu(True, 5, LUN, 99, RESERVED_TAG, cmd_sn=initiator.cmd_sn))
-    elif way == 2:
+    elif method == 2:
         initiator.send_bytes(b"\xff" * 100)
-    elif way == 3:
+    elif method == 3:
         writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     writer.transport.abort()
 
@@ -77,7 +80,7 @@ def sockets_of(array: ArrayProcess) -> int:
 
 
 async def versions(array: ArrayProcess) -> list[set[int]]:
-    """For each area, the versions that its blocks have."""
+    """Return the set of versions found in each area."""
     session = await array.connect()
     found = []
     for area in range(AREAS):
@@ -90,34 +93,34 @@ async def versions(array: ArrayProcess) -> list[set[int]]:
     return found
 
 
-async def test_drops_in_the_middle_of_writes(tmp_path: Path) -> None:
-    chance = random.Random(7143)
-    words = ("--portal", "127.0.0.1:0", "--volume", f"8MiB,file={tmp_path / 'disk.img'}")
+async def test_sessions_dropped_during_writes_lose_no_acknowledged_data(tmp_path: Path) -> None:
+    rng = random.Random(7143)
+    arguments = ("--portal", "127.0.0.1:0", "--volume", f"8MiB,file={tmp_path / 'disk.img'}")
     acknowledged, sent = [0] * AREAS, [0] * AREAS
-    async with running_array(tmp_path, *words) as array:
+    async with running_array(tmp_path, *arguments) as array:
         resting = sockets_of(array)
         for _ in range(ROUNDS):
             initiator = RawInitiator(*await asyncio.open_connection(*array.address))
             await initiator.log_in(array.iqn, InitialR2T="Yes", ImmediateData="No")
-            initiator.command(ScsiCommandPdu(lun=LUN))  # the power on
+            initiator.command(ScsiCommandPdu(lun=LUN))  # clears the power-on unit attention
             await initiator.expect(ScsiResponsePdu)
-            for _ in range(chance.randrange(3)):
-                area = chance.randrange(AREAS)
+            for _ in range(rng.randrange(3)):
+                area = rng.randrange(AREAS)
                 sent[area] += 1
                 if await write(initiator, area, sent[area], share=1.0):
                     acknowledged[area] = sent[area]
-            area = chance.randrange(AREAS)
+            area = rng.randrange(AREAS)
             sent[area] += 1
-            await write(initiator, area, sent[area], chance.choice((0.2, 0.7, 0.99)))
-            drop(chance, initiator)
+            await write(initiator, area, sent[area], rng.choice((0.2, 0.7, 0.99)))
+            drop(rng, initiator)
         await wait_until(lambda: sockets_of(array) == resting, what="the sockets of the dropped sessions")
         found = await versions(array)
         await array.assert_serving()
     assert sum(acknowledged) > ROUNDS / 2
     before = [set(there) for there in found]
     for area, there in enumerate(found):
-        # One whole write: the last that was acknowledged, or a later one whose data had all been sent.
+        # No torn write: the area holds the last acknowledged write, or a later one that was sent in full.
         assert len(there) == 1
         assert acknowledged[area] <= there.pop() <= sent[area]
-    async with running_array(tmp_path, *words, name="again") as array:
+    async with running_array(tmp_path, *arguments, name="again") as array:
         assert await versions(array) == before

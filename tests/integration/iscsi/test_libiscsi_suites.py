@@ -1,4 +1,4 @@
-"""libiscsi's own test suite against every kind of volume: nothing fails, and every test runs on at least one kind."""
+"""libiscsi's test suite on every volume type: no test fails, and every test runs on at least one type."""
 
 import subprocess
 import sys
@@ -9,16 +9,16 @@ import pytest
 from scripts.harness.processes import ROOT
 
 SECONDS = 900.0
-"""Two to three minutes on two cores that have nothing else to do."""
+"""Timeout of one run, which takes two to three minutes on two idle cores."""
 
 
-def run_suites(*words: str) -> "subprocess.CompletedProcess[str]":
-    command = [sys.executable, "-m", "scripts.libiscsi_suite", *words]
+def run_suites(*arguments: str) -> "subprocess.CompletedProcess[str]":
+    command = [sys.executable, "-m", "scripts.libiscsi_suite", *arguments]
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=SECONDS, check=False)
 
 
 @pytest.mark.slow
-def test_every_test_on_every_kind_of_volume(require_tool: Callable[[str], str]) -> None:
+def test_libiscsi_suites_pass_on_every_volume_type(require_tool: Callable[[str], str]) -> None:
     require_tool("iscsi-test-cu")
     finished = run_suites()
     verdict = finished.stdout[finished.stdout.find("\nfailed:") :]
@@ -26,7 +26,7 @@ def test_every_test_on_every_kind_of_volume(require_tool: Callable[[str], str]) 
     assert finished.stdout.endswith("tests, 8 kinds: passed\n")
 
 
-def test_a_test_that_runs_nowhere_is_a_failure(require_tool: Callable[[str], str]) -> None:
+def test_libiscsi_test_skipped_on_every_volume_type_fails_the_run(require_tool: Callable[[str], str]) -> None:
     require_tool("iscsi-test-cu")
     finished = run_suites("--kind", "memory", "--suite", "ReadOnly", "--suite", "TestUnitReady")
     lines = finished.stdout.splitlines()
@@ -37,14 +37,14 @@ def test_a_test_that_runs_nowhere_is_a_failure(require_tool: Callable[[str], str
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("arguments", "message"),
     [
         (["--suite", "Reed10"], "--suite Reed10: iscsi-test-cu has no such suite"),
         (["--kind", "tape"], "invalid choice: 'tape'"),
         (["--directory", str(ROOT)], f"--directory {ROOT}: File exists"),
     ],
 )
-def test_wrong_words(words: list[str], said: str, require_tool: Callable[[str], str]) -> None:
+def test_invalid_arguments_are_rejected(arguments: list[str], message: str, require_tool: Callable[[str], str]) -> None:
     require_tool("iscsi-test-cu")
-    finished = run_suites(*words)
-    assert finished.returncode == 2 and said in finished.stderr and "Traceback" not in finished.stderr
+    finished = run_suites(*arguments)
+    assert finished.returncode == 2 and message in finished.stderr and "Traceback" not in finished.stderr

@@ -1,7 +1,7 @@
-"""Initiators that break the protocol, against one live array: each is told, the log has a line, others are served on.
+"""Protocol violations against one live array: each is rejected and logged, and other sessions are unaffected.
 
-RFC 7143 says what an array answers; the history of other targets (CVE-2011-0001, CVE-2013-2850, CVE-2018-14633,
-CVE-2021-28361) says what initiators have tried.
+RFC 7143 defines the responses. The inputs draw on vulnerabilities of other targets: CVE-2011-0001, CVE-2013-2850,
+CVE-2018-14633 and CVE-2021-28361.
 """
 
 import random
@@ -66,7 +66,7 @@ async def array(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Array
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def bystander(array: ArrayProcess) -> AsyncIterator[IscsiSession]:
-    """A session that was there before and is there after each test."""
+    """A well-behaved session that must survive every test."""
     session = await array.connect("iqn.2026-11.org.example:bystander")
     yield session
     await session.logout()
@@ -81,24 +81,24 @@ async def others_are_served(array: ArrayProcess, bystander: IscsiSession) -> Asy
 
 
 @pytest_asyncio.fixture(loop_scope="module")
-async def rude(array: ArrayProcess) -> AsyncIterator[RawInitiator]:
+async def client(array: ArrayProcess) -> AsyncIterator[RawInitiator]:
     """A connection that has not logged in.
 
-    Each has an address of its own: the kernel soon gives a port again, and the log would mix up the two.
+    Each connection has its own source address, because the kernel reuses ports and log lines would be ambiguous.
     """
     async with RawInitiator.connection(array.address, str(next(ADDRESSES))) as initiator:
         yield initiator
 
 
 def assert_logged(array: ArrayProcess, initiator: RawInitiator, *parts: str) -> None:
-    """One line about the connection, with all ``parts``; its regular beginning and end apart."""
+    """Assert that the connection has one log line, apart from login and logout, and that it contains ``parts``."""
     lines = array.log_of(initiator.name)
     assert len(lines) == 1, lines
     for part in parts:
         assert part in lines[0]
 
 
-# ---------------------------------------------------------------------------------------------------- before the login
+# Login phase
 
 
 def _names(array: ArrayProcess) -> dict[str, str]:
@@ -109,17 +109,17 @@ Prelude = Callable[[RawInitiator, dict[str, str]], Sequence[EncodablePdu] | byte
 
 
 def _login(**fields: object) -> Prelude:
-    """One login request, its BHS changed."""
+    """Build one login request with the given BHS fields replaced."""
     return lambda initiator, names: [initiator.login_request(names, **fields)]
 
 
 def _text(text: bytes, **fields: object) -> Prelude:
-    """One login request with this text after the names."""
+    """Build one login request with ``text`` after the initiator and target names."""
     return lambda initiator, names: [initiator.login_request({}, data=format_text(names) + text, **fields)]
 
 
 def _only(text: bytes) -> Prelude:
-    """One login request with this text alone."""
+    """Build one login request that contains only ``text``."""
     return lambda initiator, names: [initiator.login_request({}, data=text)]
 
 
@@ -132,7 +132,10 @@ def _two(first: bytes, second: bytes) -> Prelude:
 
 
 def _endless(text: bytes) -> Prelude:
-    """A text that is always to be continued; no longer than is read, since a reset would overtake the answer."""
+    """Build login requests that all have the C bit set.
+
+    The count is no more than the target reads, because unread data would cause a TCP reset that discards the response.
+    """
     count = 9 if text else 65
     return lambda initiator, names: [initiator.login_request({}, data=text, cont=True, transit=False)] * count
 
@@ -165,7 +168,7 @@ LOGINS: dict[str, tuple[Prelude, LoginStatus | None, str]] = {
     "to stage 2": (_login(nsg=2), INITIATOR_ERROR, "impossible stage"),
     "backwards": (_login(nsg=0), INITIATOR_ERROR, "impossible stage"),
     "transit and continue": (_login(cont=True), INITIATOR_ERROR, "T bit with C bit"),
-    "session of nobody": (_login(tsih=4711), LoginStatus.SESSION_DOES_NOT_EXIST, "TSIH 4711"),
+    "unknown TSIH": (_login(tsih=4711), LoginStatus.SESSION_DOES_NOT_EXIST, "TSIH 4711"),
     "no text": (_only(b""), MISSING, "no InitiatorName"),
     "no initiator name": (_only(b"TargetName=x\0"), MISSING, "no InitiatorName"),
     "no target name": (_only(b"InitiatorName=iqn.2026-11.org.example:x\0"), MISSING, "no TargetName"),
@@ -189,7 +192,7 @@ LOGINS: dict[str, tuple[Prelude, LoginStatus | None, str]] = {
     "2000 keys": (_text(b"".join(b"K%d=\0" % index for index in range(1000))), INITIATOR_ERROR, "keys"),
     "100 keys": (_text(b"".join(b"X-%d=1\0" % index for index in range(100))), INITIATOR_ERROR, "too many keys"),
     "endless text": (_endless(b"A" * 8000), INITIATOR_ERROR, "longer than we allow"),
-    "endless nothing": (_endless(b""), INITIATOR_ERROR, "longer than we allow"),
+    "endless empty PDUs": (_endless(b""), INITIATOR_ERROR, "longer than we allow"),
     "length out of range": (_text(b"MaxRecvDataSegmentLength=1\0"), INITIATOR_ERROR, "MaxRecvDataSegmentLength"),
     "only CHAP": (_text(b"AuthMethod=CHAP\0", csg=0, nsg=1), LoginStatus.AUTHENTICATION_FAILURE, "authentication"),
     "full feature key": (_text(b"SendTargets=All\0"), INITIATOR_ERROR, "SendTargets"),
@@ -202,51 +205,53 @@ LOGINS: dict[str, tuple[Prelude, LoginStatus | None, str]] = {
 
 
 @pytest.mark.parametrize("case", LOGINS)
-async def test_login(case: str, array: ArrayProcess, rude: RawInitiator) -> None:
+async def test_malformed_login_is_rejected(case: str, array: ArrayProcess, client: RawInitiator) -> None:
     make, status, reason = LOGINS[case]
-    sent = make(rude, _names(array))
+    sent = make(client, _names(array))
     if isinstance(sent, bytes):
-        rude.send_bytes(sent)
+        client.send_bytes(sent)
     else:
-        rude.send(*sent)
-    if case == "value of 7 KiB":  # no number: Reject, and the login goes on (§6.2)
-        response = await rude.expect(LoginResponsePdu)
+        client.send(*sent)
+    if case == "value of 7 KiB":  # not a number: the key gets Reject and the login continues (§6.2)
+        response = await client.expect(LoginResponsePdu)
         assert response.status == 0 and b"MaxBurstLength=Reject\0InitialR2T=Reject\0" in bytes(response.data)
         return
-    received = await rude.hung_up()
-    assert_logged(array, rude, reason)
+    received = await client.hung_up()
+    assert_logged(array, client, reason)
     if status is None:
         assert all(isinstance(pdu, LoginResponsePdu) and pdu.status for pdu in received)
     else:
         last = received[-1]
         assert isinstance(last, LoginResponsePdu) and last.status == status and not last.transit
-        assert f"status {status:04X}h" in array.log_of(rude.name)[0]
+        assert f"status {status:04X}h" in array.log_of(client.name)[0]
 
 
-async def test_pdus_before_the_login_is_answered(array: ArrayProcess, rude: RawInitiator) -> None:
+async def test_pdu_before_the_final_login_response_closes_the_connection(
+    array: ArrayProcess, client: RawInitiator
+) -> None:
     """An initiator has to wait for the last Login Response before it sends anything else (§6.3)."""
-    command = replace(TEST_UNIT_READY, itt=7, cmd_sn=rude.cmd_sn)
-    pieces = [*encode_pdu(rude.login_request(_names(array))), *encode_pdu(command)]
-    rude.send_bytes(b"".join(bytes(piece) for piece in pieces))
-    assert await rude.hung_up() == []
-    assert_logged(array, rude, "before the login's last response")
+    command = replace(TEST_UNIT_READY, itt=7, cmd_sn=client.cmd_sn)
+    pieces = [*encode_pdu(client.login_request(_names(array))), *encode_pdu(command)]
+    client.send_bytes(b"".join(bytes(piece) for piece in pieces))
+    assert await client.hung_up() == []
+    assert_logged(array, client, "before the login's last response")
 
 
-async def test_discovery_session_takes_no_commands(array: ArrayProcess, rude: RawInitiator) -> None:
+async def test_discovery_session_rejects_scsi_commands(array: ArrayProcess, client: RawInitiator) -> None:
     names = {"InitiatorName": RUDE, "SessionType": "Discovery"}
-    rude.send(rude.login_request(names))
-    assert (await rude.expect(LoginResponsePdu)).status == 0
-    rude.command(TEST_UNIT_READY)
-    assert (await rude.expect(RejectPdu)).reason == RejectReason.COMMAND_NOT_SUPPORTED
-    assert_logged(array, rude, "discovery session")
+    client.send(client.login_request(names))
+    assert (await client.expect(LoginResponsePdu)).status == 0
+    client.command(TEST_UNIT_READY)
+    assert (await client.expect(RejectPdu)).reason == RejectReason.COMMAND_NOT_SUPPORTED
+    assert_logged(array, client, "discovery session")
 
 
-# ---------------------------------------------------------------------------------------------- full feature phase
+# Full feature phase
 
 
 async def assert_alive(initiator: RawInitiator) -> None:
-    """The session still executes commands."""
-    for _ in range(2):  # the first may be told of the power on
+    """Assert that the session still executes commands."""
+    for _ in range(2):  # the first command may get the power-on unit attention
         itt = initiator.command(TEST_UNIT_READY)
         response = await initiator.expect(ScsiResponsePdu)
         assert response.itt == itt
@@ -288,56 +293,60 @@ REJECTED: dict[str, tuple[Callable[[RawInitiator], EncodablePdu], RejectReason]]
 
 
 @pytest.mark.parametrize("case", REJECTED)
-async def test_rejected(case: str, array: ArrayProcess, rude: RawInitiator) -> None:
-    await rude.log_in(array.iqn)
+async def test_invalid_pdu_gets_a_reject_and_the_session_survives(
+    case: str, array: ArrayProcess, client: RawInitiator
+) -> None:
+    await client.log_in(array.iqn)
     make, reason = REJECTED[case]
-    pdu = make(rude)
-    rude.send(pdu)
-    reject = await rude.expect(RejectPdu)
+    pdu = make(client)
+    client.send(pdu)
+    reject = await client.expect(RejectPdu)
     assert reject.reason == reason
     assert bytes(reject.data)[:48] == pdu.encode_bhs(), "a Reject carries the header (§11.17)"
-    assert_logged(array, rude, f"Reject {reason:02X}h")
-    await assert_alive(rude)
+    assert_logged(array, client, f"Reject {reason:02X}h")
+    await assert_alive(client)
 
 
-async def test_data_segment_too_long(array: ArrayProcess, rude: RawInitiator) -> None:
-    await rude.log_in(array.iqn)
-    rude.send_bytes(b"\0\x80\0\0\0\x04\0\1" + bytes(40))
-    assert await rude.hung_up() == []
-    assert_logged(array, rude, "data segment of 262145 bytes")
+async def test_oversized_data_segment_closes_the_connection(array: ArrayProcess, client: RawInitiator) -> None:
+    await client.log_in(array.iqn)
+    client.send_bytes(b"\0\x80\0\0\0\x04\0\1" + bytes(40))
+    assert await client.hung_up() == []
+    assert_logged(array, client, "data segment of 262145 bytes")
 
 
 @pytest.mark.parametrize(
     "ahs", [bytes(255 * 4), b"\xff" * 255 * 4, b"\0\1\x99\0", b"\0\0\1\0" * 4, b"\0\x11\1\0" + bytes(16)], ids=repr
 )
-async def test_additional_header_segments(ahs: bytes, array: ArrayProcess, rude: RawInitiator) -> None:
-    """An AHS that is nonsense, or that a TEST UNIT READY has no use for, is no reason to fall over (§11.2.2)."""
-    await rude.log_in(array.iqn)
-    itt = rude.command(TEST_UNIT_READY, ahs=ahs)
-    response = await rude.receive()
+async def test_invalid_additional_header_segment_does_not_end_the_session(
+    ahs: bytes, array: ArrayProcess, client: RawInitiator
+) -> None:
+    """RFC 7143 §11.2.2. Each AHS is malformed or does not apply to TEST UNIT READY."""
+    await client.log_in(array.iqn)
+    itt = client.command(TEST_UNIT_READY, ahs=ahs)
+    response = await client.receive()
     assert isinstance(response, RejectPdu) or (isinstance(response, ScsiResponsePdu) and response.itt == itt)
-    await assert_alive(rude)
+    await assert_alive(client)
 
 
-async def test_data_out_without_a_task_is_ignored(array: ArrayProcess, rude: RawInitiator) -> None:
-    """The task may have ended meanwhile (an abort, a reset): that is nobody's fault."""
-    await rude.log_in(array.iqn)
-    rude.send(DataOutPdu(final=True, lun=LUN, itt=0x4711, ttt=3, data=bytes(512)))
-    await assert_alive(rude)
-    assert array.log_of(rude.name) == []
+async def test_data_out_without_a_task_is_ignored(array: ArrayProcess, client: RawInitiator) -> None:
+    """An abort or a reset may have ended the task, so this is not a protocol error."""
+    await client.log_in(array.iqn)
+    client.send(DataOutPdu(final=True, lun=LUN, itt=0x4711, ttt=3, data=bytes(512)))
+    await assert_alive(client)
+    assert array.log_of(client.name) == []
 
 
-async def test_data_out_with_a_wrong_target_transfer_tag(array: ArrayProcess, rude: RawInitiator) -> None:
-    await rude.log_in(array.iqn, InitialR2T="Yes", ImmediateData="No")
-    await assert_alive(rude)
-    itt = rude.command(write(1))
-    r2t = await rude.expect(R2TPdu)
+async def test_data_out_with_a_wrong_target_transfer_tag_is_rejected(array: ArrayProcess, client: RawInitiator) -> None:
+    await client.log_in(array.iqn, InitialR2T="Yes", ImmediateData="No")
+    await assert_alive(client)
+    itt = client.command(write(1))
+    r2t = await client.expect(R2TPdu)
     wrong = DataOutPdu(final=True, lun=LUN, itt=itt, ttt=r2t.ttt + 1, data=bytes(512))
-    rude.send(wrong)
-    assert (await rude.expect(RejectPdu)).reason == RejectReason.PROTOCOL_ERROR
-    assert_logged(array, rude, "TTT")
-    rude.send(replace(wrong, ttt=r2t.ttt))  # the task itself is not harmed
-    assert (await rude.expect(ScsiResponsePdu)).status == 0
+    client.send(wrong)
+    assert (await client.expect(RejectPdu)).reason == RejectReason.PROTOCOL_ERROR
+    assert_logged(array, client, "TTT")
+    client.send(replace(wrong, ttt=r2t.ttt))  # the task is unaffected
+    assert (await client.expect(ScsiResponsePdu)).status == 0
 
 
 @pytest.mark.parametrize(
@@ -351,17 +360,17 @@ async def test_data_out_with_a_wrong_target_transfer_tag(array: ArrayProcess, ru
     ],
     ids=["DataSN", "offset", "too much", "too little", "far away"],
 )
-async def test_data_out_that_does_not_fit(
-    changes: dict[str, object], asc_ascq: int, array: ArrayProcess, rude: RawInitiator
+async def test_data_out_that_does_not_match_the_r2t_fails_the_command(
+    changes: dict[str, object], asc_ascq: int, array: ArrayProcess, client: RawInitiator
 ) -> None:
-    await rude.log_in(array.iqn, InitialR2T="Yes", ImmediateData="No")
-    await assert_alive(rude)
-    itt = rude.command(write(1))
-    r2t = await rude.expect(R2TPdu)
+    await client.log_in(array.iqn, InitialR2T="Yes", ImmediateData="No")
+    await assert_alive(client)
+    itt = client.command(write(1))
+    r2t = await client.expect(R2TPdu)
     right = DataOutPdu(final=True, lun=LUN, itt=itt, ttt=r2t.ttt, data=bytes(512))
-    rude.send(replace(right, **changes))  # type: ignore[arg-type]
-    await expect_sense(rude, itt, asc_ascq)
-    await assert_alive(rude)
+    client.send(replace(right, **changes))  # type: ignore[arg-type]
+    await expect_sense(client, itt, asc_ascq)
+    await assert_alive(client)
 
 
 async def expect_sense(initiator: RawInitiator, itt: int, asc_ascq: int) -> None:
@@ -372,85 +381,93 @@ async def expect_sense(initiator: RawInitiator, itt: int, asc_ascq: int) -> None
 
 
 @pytest.mark.parametrize("length", [4097, 8192, 70_000])
-async def test_immediate_data_beyond_the_first_burst(length: int, array: ArrayProcess, rude: RawInitiator) -> None:
-    await rude.log_in(array.iqn, **FIRST_BURST)
-    await assert_alive(rude)
-    itt = rude.command(write(200), data=bytes(length))
-    await expect_sense(rude, itt, 0x0C0D)
-    await assert_alive(rude)
+async def test_immediate_data_beyond_the_first_burst_fails_the_command(
+    length: int, array: ArrayProcess, client: RawInitiator
+) -> None:
+    await client.log_in(array.iqn, **FIRST_BURST)
+    await assert_alive(client)
+    itt = client.command(write(200), data=bytes(length))
+    await expect_sense(client, itt, 0x0C0D)
+    await assert_alive(client)
 
 
-async def test_immediate_data_that_was_not_agreed(array: ArrayProcess, rude: RawInitiator) -> None:
-    await rude.log_in(array.iqn, ImmediateData="No")
-    await assert_alive(rude)
-    await expect_sense(rude, rude.command(write(1), data=bytes(512)), 0x0C0C)
-    await assert_alive(rude)
+async def test_immediate_data_that_was_not_negotiated_fails_the_command(
+    array: ArrayProcess, client: RawInitiator
+) -> None:
+    await client.log_in(array.iqn, ImmediateData="No")
+    await assert_alive(client)
+    await expect_sense(client, client.command(write(1), data=bytes(512)), 0x0C0C)
+    await assert_alive(client)
 
 
-async def test_unsolicited_data_that_was_not_agreed(array: ArrayProcess, rude: RawInitiator) -> None:
-    await rude.log_in(array.iqn, InitialR2T="Yes", ImmediateData="No")
-    await assert_alive(rude)
-    itt = rude.command(write(1), final=False)
-    rude.send(DataOutPdu(final=True, lun=LUN, itt=itt, data=bytes(512)))
-    await expect_sense(rude, itt, 0x0C0C)
-    await assert_alive(rude)
+async def test_unsolicited_data_that_was_not_negotiated_fails_the_command(
+    array: ArrayProcess, client: RawInitiator
+) -> None:
+    await client.log_in(array.iqn, InitialR2T="Yes", ImmediateData="No")
+    await assert_alive(client)
+    itt = client.command(write(1), final=False)
+    client.send(DataOutPdu(final=True, lun=LUN, itt=itt, data=bytes(512)))
+    await expect_sense(client, itt, 0x0C0C)
+    await assert_alive(client)
 
 
-async def test_a_tag_that_is_in_use(array: ArrayProcess, rude: RawInitiator) -> None:
-    await rude.log_in(array.iqn, InitialR2T="Yes", ImmediateData="No")
-    await assert_alive(rude)
-    itt = rude.command(write(1))
-    r2t = await rude.expect(R2TPdu)
-    rude.itt -= 1
-    assert rude.command(TEST_UNIT_READY) == itt
-    assert (await rude.expect(RejectPdu)).reason == RejectReason.TASK_IN_PROGRESS
-    rude.send(DataOutPdu(final=True, lun=LUN, itt=itt, ttt=r2t.ttt, data=bytes(512)))
-    assert (await rude.expect(ScsiResponsePdu)).status == 0
+async def test_task_tag_in_use_is_rejected(array: ArrayProcess, client: RawInitiator) -> None:
+    await client.log_in(array.iqn, InitialR2T="Yes", ImmediateData="No")
+    await assert_alive(client)
+    itt = client.command(write(1))
+    r2t = await client.expect(R2TPdu)
+    client.itt -= 1
+    assert client.command(TEST_UNIT_READY) == itt
+    assert (await client.expect(RejectPdu)).reason == RejectReason.TASK_IN_PROGRESS
+    client.send(DataOutPdu(final=True, lun=LUN, itt=itt, ttt=r2t.ttt, data=bytes(512)))
+    assert (await client.expect(ScsiResponsePdu)).status == 0
 
 
 @pytest.mark.parametrize("distance", [-1, 1_000, 1 << 31])
 async def test_command_numbers_outside_of_the_window_are_ignored(
-    distance: int, array: ArrayProcess, rude: RawInitiator
+    distance: int, array: ArrayProcess, client: RawInitiator
 ) -> None:
-    """§4.2.2.1; the next one that is inside is executed."""
-    await rude.log_in(array.iqn)
-    await assert_alive(rude)
-    rude.send(replace(TEST_UNIT_READY, itt=0x4711, cmd_sn=rude.cmd_sn + distance & 0xFFFFFFFF))
-    await assert_alive(rude)
+    """RFC 7143 §4.2.2.1. The next command inside the window is executed."""
+    await client.log_in(array.iqn)
+    await assert_alive(client)
+    client.send(replace(TEST_UNIT_READY, itt=0x4711, cmd_sn=client.cmd_sn + distance & 0xFFFFFFFF))
+    await assert_alive(client)
 
 
-async def test_header_digest_that_does_not_match(array: ArrayProcess, rude: RawInitiator) -> None:
-    assert (await rude.log_in(array.iqn, HeaderDigest="CRC32C"))["HeaderDigest"] == "CRC32C"
-    await assert_alive(rude)
-    header = bytes(encode_pdu(replace(TEST_UNIT_READY, itt=9, cmd_sn=rude.cmd_sn), header_digest=True)[0])
-    rude.send_bytes(header[:20] + b"\xee" + header[21:])
-    assert await rude.hung_up() == []
-    assert_logged(array, rude, "header digest")
+async def test_header_digest_error_closes_the_connection(array: ArrayProcess, client: RawInitiator) -> None:
+    assert (await client.log_in(array.iqn, HeaderDigest="CRC32C"))["HeaderDigest"] == "CRC32C"
+    await assert_alive(client)
+    header = bytes(encode_pdu(replace(TEST_UNIT_READY, itt=9, cmd_sn=client.cmd_sn), header_digest=True)[0])
+    client.send_bytes(header[:20] + b"\xee" + header[21:])
+    assert await client.hung_up() == []
+    assert_logged(array, client, "header digest")
 
 
-async def test_data_digest_that_does_not_match(array: ArrayProcess, rude: RawInitiator) -> None:
-    await rude.log_in(array.iqn, DataDigest="CRC32C")
-    await assert_alive(rude)
-    pdu = NopOutPdu(immediate=True, itt=0x4711, cmd_sn=rude.cmd_sn, data=b"ping")
+async def test_data_digest_error_gets_a_reject(array: ArrayProcess, client: RawInitiator) -> None:
+    await client.log_in(array.iqn, DataDigest="CRC32C")
+    await assert_alive(client)
+    pdu = NopOutPdu(immediate=True, itt=0x4711, cmd_sn=client.cmd_sn, data=b"ping")
     header, data, digest = (bytes(part) for part in encode_pdu(pdu, data_digest=True))
-    rude.send_bytes(header + b"pong" + digest)
-    assert (await rude.expect(RejectPdu)).reason == RejectReason.DATA_DIGEST_ERROR
+    client.send_bytes(header + b"pong" + digest)
+    assert (await client.expect(RejectPdu)).reason == RejectReason.DATA_DIGEST_ERROR
     assert data != b"pong"
-    assert_logged(array, rude, "data digest")
-    await assert_alive(rude)
+    assert_logged(array, client, "data digest")
+    await assert_alive(client)
 
 
 @pytest.mark.parametrize("function", [0, 9, 127])
-async def test_task_management_that_does_not_exist(function: int, array: ArrayProcess, rude: RawInitiator) -> None:
-    await rude.log_in(array.iqn)
-    rude.send(TaskManagementRequestPdu(True, function, LUN, 0x4711, cmd_sn=rude.cmd_sn))
-    response = await rude.expect(TaskManagementResponsePdu)
+async def test_unknown_task_management_function_is_not_supported(
+    function: int, array: ArrayProcess, client: RawInitiator
+) -> None:
+    await client.log_in(array.iqn)
+    client.send(TaskManagementRequestPdu(True, function, LUN, 0x4711, cmd_sn=client.cmd_sn))
+    response = await client.expect(TaskManagementResponsePdu)
     assert (response.itt, response.response) == (0x4711, 5)
-    await assert_alive(rude)
+    await assert_alive(client)
 
 
-async def test_hang_up_in_the_middle_of_everything(array: ArrayProcess) -> None:
-    """After any number of bytes of a login, a write and a read."""
+async def test_array_survives_a_disconnect_in_the_middle_of_a_pdu(array: ArrayProcess) -> None:
+    """The connection closes at every 97th byte of a stream with a login, a write and a read."""
     async with RawInitiator.connection(array.address) as whole:
         pdus: list[EncodablePdu] = [
             whole.login_request(_names(array)),
@@ -464,10 +481,10 @@ async def test_hang_up_in_the_middle_of_everything(array: ArrayProcess) -> None:
             await initiator.finish()
 
 
-async def test_damaged_sessions(array: ArrayProcess) -> None:
-    """A proper session with some bytes changed: seeded, so that a failure comes again."""
+async def test_array_survives_randomly_corrupted_sessions(array: ArrayProcess) -> None:
+    """One to four bytes of a valid session are changed. Fixed seeds make failures reproducible."""
     for seed in range(400):
-        chance = random.Random(seed)
+        rng = random.Random(seed)
         async with RawInitiator.connection(array.address) as initiator:
             pdus: list[EncodablePdu] = [
                 initiator.login_request(_names(array)),
@@ -480,11 +497,11 @@ async def test_damaged_sessions(array: ArrayProcess) -> None:
                 NopOutPdu(itt=6, cmd_sn=5, data=b"ping"),
                 LogoutRequestPdu(itt=7, cmd_sn=6),
             ]
-            first = 1 if seed % 3 else 0  # two of three damage only what comes after the login
+            first = 1 if seed % 3 else 0  # two seeds in three leave the login intact
             parts = [b"".join(bytes(part) for part in encode_pdu(pdu)) for pdu in pdus]
             stream = bytearray(b"".join(parts))
-            for _ in range(chance.randint(1, 4)):
-                stream[chance.randrange(len(parts[0]) * first, len(stream))] = chance.randrange(256)
+            for _ in range(rng.randint(1, 4)):
+                stream[rng.randrange(len(parts[0]) * first, len(stream))] = rng.randrange(256)
             cut = len(parts[0]) if first else 0
             initiator.send_bytes(bytes(stream[:cut]))
             if first:

@@ -1,4 +1,4 @@
-"""Persistent reservations of a real array process: libiscsi's suites, several paths, kill -9 and a restart."""
+"""Persistent reservations in an array process: libiscsi's suites, multiple paths, SIGKILL and restart."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -50,7 +50,7 @@ def two_groups(tmp_path: Path) -> Path:
 
 @pytest.mark.slow
 async def test_libiscsi_suites(tmp_path: Path, two_groups: Path, require_tool: Callable[[str], str]) -> None:
-    """Each alone, and with a second URL through the other target port."""
+    """Each suite runs with one path, then with a second path through the other target port."""
     tool = require_tool("iscsi-test-cu")
     async with running_array(tmp_path, "--config", str(two_groups)) as array:
         assert len(array.urls) == 2 and array.urls[0] != array.urls[1]
@@ -61,13 +61,13 @@ async def test_libiscsi_suites(tmp_path: Path, two_groups: Path, require_tool: C
 
 
 async def out(session: IscsiSession, action: int, data: bytes, kind: int = 0) -> int:
-    """Status of a PERSISTENT RESERVE OUT."""
+    """Send PERSISTENT RESERVE OUT and return its status."""
     cdb = bytes((0x5F, action, kind, 0, 0)) + len(data).to_bytes(4, "big") + b"\0"
     return int((await session.execute(0, cdb, data)).status)
 
 
 async def full_status(session: IscsiSession) -> tuple[int, list[FullStatus]]:
-    """PRGENERATION and the descriptors."""
+    """Return PRGENERATION and the descriptors of READ FULL STATUS."""
     outcome = await session.execute(0, bytes((0x5E, 3, 0, 0, 0, 0, 0, 0xFF, 0xFF, 0)), data_in_length=0xFFFF)
     assert outcome.status == 0
     data = bytes(outcome.data_in)
@@ -79,28 +79,28 @@ async def write(session: IscsiSession, data: bytes = b"w" * BLOCK) -> int:
 
 
 @pytest.mark.parametrize("aptpl", [True, False])
-async def test_kill_9(tmp_path: Path, aptpl: bool) -> None:
-    """With APTPL the reservation is enforced by the next process, from its first command on; without it is gone."""
-    words = ("--portal", "127.0.0.1:0", "--state-dir", str(tmp_path / "state"), "--volume", "64MiB,name=data0")
-    array = await ArrayProcess(tmp_path, *words).start()
+async def test_reservation_survives_sigkill_only_with_aptpl(tmp_path: Path, aptpl: bool) -> None:
+    """The restarted array must enforce the reservation from its first command."""
+    arguments = ("--portal", "127.0.0.1:0", "--state-dir", str(tmp_path / "state"), "--volume", "64MiB,name=data0")
+    array = await ArrayProcess(tmp_path, *arguments).start()
     try:
         holder = await array.connect()
         assert await out(holder, REGISTER, BasicParameters(0, 0xA, aptpl=aptpl).encode()) == 0
         assert await out(holder, RESERVE, BasicParameters(0xA).encode(), EXCLUSIVE_ACCESS) == 0
     finally:
         await array.process.kill()
-    async with running_array(tmp_path, *words, name="again") as array:
+    async with running_array(tmp_path, *arguments, name="again") as array:
         other = await array.connect(OTHER, OTHER_ISID)
         assert await write(other) == (ScsiStatus.RESERVATION_CONFLICT if aptpl else 0)
         generation, descriptors = await full_status(other)
         assert generation == 0
         holder = await array.connect()
-        kept = FullStatus(0xA, TransportId(HOST, DEFAULT_ISID), 1, holder=True, type_code=EXCLUSIVE_ACCESS)
-        assert descriptors == ([kept] if aptpl else [])
+        expected = FullStatus(0xA, TransportId(HOST, DEFAULT_ISID), 1, holder=True, type_code=EXCLUSIVE_ACCESS)
+        assert descriptors == ([expected] if aptpl else [])
         if not aptpl:
             return
         assert await write(holder) == 0
-        # The same host under a new ISID is another nexus, and the log tells its administrator.
+        # The same host with a new ISID is a different I_T nexus, and the log explains this.
         changed = await array.connect(isid=OTHER_ISID)
         assert await write(changed) == ScsiStatus.RESERVATION_CONFLICT
         assert "the changed ISID makes it a different I_T nexus" in array.log
@@ -108,19 +108,19 @@ async def test_kill_9(tmp_path: Path, aptpl: bool) -> None:
         assert await write(changed) == 0
 
 
-async def test_cleared_stays_cleared(tmp_path: Path) -> None:
-    words = ("--portal", "127.0.0.1:0", "--state-dir", str(tmp_path / "state"), "--volume", "64MiB")
-    async with running_array(tmp_path, *words) as array:
+async def test_cleared_reservation_stays_cleared_after_a_restart(tmp_path: Path) -> None:
+    arguments = ("--portal", "127.0.0.1:0", "--state-dir", str(tmp_path / "state"), "--volume", "64MiB")
+    async with running_array(tmp_path, *arguments) as array:
         holder = await array.connect()
         assert await out(holder, REGISTER, BasicParameters(0, 0xA, aptpl=True).encode()) == 0
         assert await out(holder, RESERVE, BasicParameters(0xA).encode(), EXCLUSIVE_ACCESS) == 0
         assert await out(holder, CLEAR, BasicParameters(0xA).encode()) == 0
-    async with running_array(tmp_path, *words, name="again") as array:
+    async with running_array(tmp_path, *arguments, name="again") as array:
         assert await write(await array.connect(OTHER, OTHER_ISID)) == 0
 
 
-async def test_another_path_is_another_nexus(tmp_path: Path, two_groups: Path) -> None:
-    """ALL_TG_PT registers an initiator port at every target port, and REGISTER AND MOVE goes from one to another."""
+async def test_each_target_port_is_a_separate_nexus(tmp_path: Path, two_groups: Path) -> None:
+    """ALL_TG_PT registers at every target port, and REGISTER AND MOVE moves a reservation between ports."""
     async with running_array(tmp_path, "--config", str(two_groups)) as array:
         second = array.urls[1].removeprefix("iscsi://").split("/")[0].rpartition(":")
         address = second[0], int(second[2])
@@ -143,12 +143,12 @@ async def test_another_path_is_another_nexus(tmp_path: Path, two_groups: Path) -
         assert shared.all_target_ports
 
 
-async def test_preempt_and_abort_of_a_write_that_waits_for_its_data(tmp_path: Path) -> None:
-    """The write was not in the task set yet. Its data come after the answer, and are never written."""
+async def test_preempt_and_abort_aborts_a_write_that_waits_for_data(tmp_path: Path) -> None:
+    """The write is not yet in the task set. Its data arrives after the preemption and must not be written."""
     async with running_array(tmp_path) as array, RawInitiator.connection(array.address) as victim:
         winner = await array.connect(OTHER, OTHER_ISID)
         await victim.log_in(array.iqn, InitialR2T="Yes", ImmediateData="Yes")
-        victim.command(ScsiCommandPdu(cdb=bytes(16)))  # hears of the power on
+        victim.command(ScsiCommandPdu(cdb=bytes(16)))  # clears the power-on unit attention
         await victim.expect(ScsiResponsePdu)
         register = BasicParameters(0, 0xA).encode()
         cdb = bytes((0x5F, REGISTER, 0, 0, 0, 0, 0, 0, len(register))) + bytes(7)
@@ -162,7 +162,7 @@ async def test_preempt_and_abort_of_a_write_that_waits_for_its_data(tmp_path: Pa
         wanted = await victim.expect(R2TPdu)
         assert await out(winner, PREEMPT_AND_ABORT, BasicParameters(0xB, 0xA).encode()) == 0
         victim.send(DataOutPdu(itt=itt, ttt=wanted.ttt, data=b"l" * BLOCK))
-        victim.command(ScsiCommandPdu(cdb=bytes(16)))  # is answered after the Data-Out was taken in
+        victim.command(ScsiCommandPdu(cdb=bytes(16)))  # completes after the Data-Out has been processed
         response = await victim.expect(ScsiResponsePdu)
         assert response.itt != itt and decode_sense(bytes(response.data[2:])).asc_ascq == 0x2A05
         assert bytes((await winner.execute(0, READ, data_in_length=BLOCK)).data_in) == b"k" * BLOCK

@@ -1,4 +1,4 @@
-"""The portal and access: masks reach the SCSI side, resets stop at them, new rules end sessions that they refuse."""
+"""Access rules at the portal: LUN masks limit commands and resets, and revoking access ends a session."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -39,7 +39,7 @@ WRITE = ScsiCommandPdu(
     cdb=b"\x2a\0\0\0\0\0\0\0\x08\0" + bytes(6),
     expected_data_transfer_length=4096,
 )
-"""Eight blocks, none of them immediate: the target asks for them."""
+"""A write of eight blocks without immediate data, so that the target sends an R2T."""
 LogIn = Callable[[str], Awaitable[RawInitiator]]
 
 
@@ -68,14 +68,14 @@ async def log_in(portal: IscsiPortal) -> AsyncIterator[LogIn]:
             initiator.send(initiator.login_request({"InitiatorName": name, "TargetName": IQN}))
             assert (await initiator.expect(LoginResponsePdu)).status == 0
             for lun in (0, 1):
-                await status(initiator, lun)  # told of the power on
+                await status(initiator, lun)  # clears the power-on unit attention
             return initiator
 
         yield log_in
 
 
 async def status(initiator: RawInitiator, lun: int) -> int:
-    """The status that TEST UNIT READY ends with."""
+    """Send TEST UNIT READY and return its status."""
     initiator.command(ScsiCommandPdu(lun=lun_to_bytes(lun), cdb=bytes(16)))
     return (await initiator.expect(ScsiResponsePdu)).status
 
@@ -86,7 +86,7 @@ async def manage(initiator: RawInitiator, function: int, lun: int = 0) -> TaskFu
     return TaskFunctionResponse((await initiator.expect(TaskManagementResponsePdu)).response)
 
 
-async def test_the_mask_of_the_rule_holds_for_the_session(log_in: LogIn) -> None:
+async def test_lun_mask_of_the_rule_applies_to_the_session(log_in: LogIn) -> None:
     masked, other = await log_in(MASKED), await log_in(ALL)
     assert [await status(masked, lun) for lun in (0, 1)] == [2, 0]
     assert [await status(other, lun) for lun in (0, 1)] == [0, 0]
@@ -102,7 +102,7 @@ async def test_the_mask_of_the_rule_holds_for_the_session(log_in: LogIn) -> None
     ],
     ids=["CLEAR TASK SET", "LOGICAL UNIT RESET", "TARGET WARM RESET", "TARGET COLD RESET"],
 )
-async def test_a_write_that_waits_for_data_outlives_a_reset_by_who_cannot_see_its_unit(
+async def test_pending_write_survives_a_reset_by_a_host_that_cannot_see_its_lun(
     function: int, response: TaskFunctionResponse, log_in: LogIn
 ) -> None:
     masked, other = await log_in(MASKED), await log_in(ALL)
@@ -112,29 +112,29 @@ async def test_a_write_that_waits_for_data_outlives_a_reset_by_who_cannot_see_it
     other.send(_data_out(r2t))
     written = await other.expect(ScsiResponsePdu)
     assert (written.itt, written.status) == (itt, 0)
-    assert await status(masked, 1) in (0, 2)  # its session goes on; a reset of its own unit it is told of
+    assert await status(masked, 1) in (0, 2)  # the session survives; a reset of LUN 1 gives a unit attention
 
 
-async def test_a_write_that_waits_for_data_ends_by_a_reset_of_who_sees_its_unit(log_in: LogIn) -> None:
-    """The test above can fail."""
+async def test_pending_write_is_aborted_by_a_reset_from_a_host_that_sees_its_lun(log_in: LogIn) -> None:
+    """Control for the previous test: it shows that a reset can abort the write."""
     resetter, other = await log_in(ALL), await log_in(MASKED)
     write = replace(WRITE, lun=lun_to_bytes(1))
     other.command(write)
     r2t = await other.expect(R2TPdu)
     assert await manage(resetter, 6) is TaskFunctionResponse.COMPLETE
     other.send(_data_out(r2t))
-    assert await status(other, 1) == 2  # the reset's unit attention, and no answer to the write before it
+    assert await status(other, 1) == 2  # the reset's unit attention; the write gets no response
 
 
 def _data_out(r2t: R2TPdu) -> DataOutPdu:
     return DataOutPdu(final=True, lun=r2t.lun, itt=r2t.itt, ttt=r2t.ttt, data=bytes(r2t.desired_data_transfer_length))
 
 
-# --------------------------------------------------------------------------------------------------------- other rules
+# Rule changes
 
 
 async def dropped(initiator: RawInitiator) -> bool:
-    """It was told so, and the connection is closed."""
+    """Wait for the connection to close, and return True if only Async Message PDUs arrived."""
     pdus = await initiator.hung_up()
     return all(isinstance(pdu, AsyncMessagePdu) for pdu in pdus)
 
@@ -152,10 +152,9 @@ ACCOUNT = ChapAccount("joe", Secret(b"correct horse battery"))
     ],
     ids=["no rule any more", "other units", "read-only", "CHAP"],
 )
-async def test_a_session_whose_access_has_changed_ends(
+async def test_session_is_dropped_when_access_is_revoked(
     rules: tuple[AccessRule, ...], log_in: LogIn, portal: IscsiPortal, access: AccessControl
 ) -> None:
-    """Something was taken from it."""
     masked, other = await log_in(MASKED), await log_in(ALL)
     access.rules = rules
     portal.recheck_access((0, 1))
@@ -172,7 +171,7 @@ async def test_a_session_whose_access_has_changed_ends(
     ],
     ids=["the same", "one more", "written in another way"],
 )
-async def test_a_session_whose_access_is_the_same_goes_on(
+async def test_session_survives_a_rule_change_that_keeps_its_access(
     rules: tuple[AccessRule, ...], log_in: LogIn, portal: IscsiPortal, access: AccessControl
 ) -> None:
     masked, other = await log_in(MASKED), await log_in(ALL)
@@ -184,10 +183,10 @@ async def test_a_session_whose_access_is_the_same_goes_on(
 @pytest.mark.parametrize(
     "rules", [(), (AccessRule(),), (AccessRule(MASKED, mask=LunMask(frozenset({0, 1}))), AccessRule(ALL))]
 )
-async def test_a_session_that_gains_a_unit_goes_on(
+async def test_session_survives_gaining_a_lun(
     rules: tuple[AccessRule, ...], log_in: LogIn, portal: IscsiPortal, access: AccessControl
 ) -> None:
-    """It hears REPORTED LUNS DATA HAS CHANGED where it was, and of the power on at the new unit."""
+    """The old LUN reports REPORTED LUNS DATA HAS CHANGED, and the new LUN reports power on."""
     masked, other = await log_in(MASKED), await log_in(ALL)
     access.rules = rules
     portal.recheck_access((0, 1))
@@ -195,7 +194,9 @@ async def test_a_session_that_gains_a_unit_goes_on(
     assert [await status(other, lun) for lun in (0, 1)] == [0, 0]
 
 
-async def test_a_session_may_write_from_now_on(log_in: LogIn, portal: IscsiPortal, access: AccessControl) -> None:
+async def test_session_gains_write_access_without_a_new_login(
+    log_in: LogIn, portal: IscsiPortal, access: AccessControl
+) -> None:
     access.rules = (AccessRule(mask=LunMask(None, read_only=True)),)
     session = await log_in(ALL)
     access.rules = ()
@@ -205,25 +206,26 @@ async def test_a_session_may_write_from_now_on(log_in: LogIn, portal: IscsiPorta
     assert (await session.expect(ScsiResponsePdu)).status == 0
 
 
-async def test_a_unit_that_is_gone_for_everybody_is_not_taken_from_one(
+async def test_session_survives_when_a_removed_lun_leaves_its_mask(
     log_in: LogIn, portal: IscsiPortal, access: AccessControl
 ) -> None:
-    """Its LUN leaves the rules with it, and may be another's by now."""
+    """Removing a volume also removes its LUN from the rules, and the LUN may since have been reassigned."""
     session = await log_in(ALL)
     access.rules = (AccessRule(mask=LunMask(frozenset({0}))),)
     portal.recheck_access((0,))
     assert [await status(session, lun) for lun in (0, 1)] == [0, 2]
 
 
-def test_a_new_secret_counts_from_the_next_login_on() -> None:
+def test_changed_secret_does_not_revoke_access_but_a_changed_user_does() -> None:
     old = AccessRule(chap=ACCOUNT)
     assert not AccessRule(chap=ChapAccount("joe", Secret(b"another secret of 24 B"))).revokes_access(old, (0,))
     assert not AccessRule().revokes_access(old, (0,))
     assert AccessRule(chap=ChapAccount("jim", ACCOUNT.secret)).revokes_access(old, (0,))
 
 
-async def test_a_login_under_way_does_not_slip_through(portal: IscsiPortal, access: AccessControl) -> None:
-    """It was begun under a rule that is gone."""
+async def test_login_in_progress_is_dropped_when_its_rule_is_removed(
+    portal: IscsiPortal, access: AccessControl
+) -> None:
     host, _, port = portal.addresses[0].rpartition(":")
     async with RawInitiator.connection((host, int(port))) as initiator:
         initiator.send(initiator.login_request({"InitiatorName": ALL, "TargetName": IQN}, transit=False, nsg=0))
@@ -233,7 +235,7 @@ async def test_a_login_under_way_does_not_slip_through(portal: IscsiPortal, acce
         assert await dropped(initiator)
 
 
-async def test_new_logins_are_under_the_new_rules(log_in: LogIn, access: AccessControl) -> None:
+async def test_new_logins_use_the_new_rules(log_in: LogIn, access: AccessControl) -> None:
     access.rules = (AccessRule(MASKED),)
     masked = await log_in(MASKED)
     assert [await status(masked, lun) for lun in (0, 1)] == [0, 0]

@@ -1,4 +1,4 @@
-"""Several portal groups of one array, seen by real clients and by our own initiator."""
+"""An array with several portal groups, accessed by third-party clients and by pairvol's initiator."""
 
 import re
 from collections.abc import Callable
@@ -15,7 +15,7 @@ from tests.support.array_process import HOST, ArrayProcess, running_array
 from tests.support.client_tools import run_tool
 
 RequireTool = Callable[[str], str]
-WORDS = ("--portal", "127.0.0.1:0", "--portal", "127.0.0.1:0,5", "--volume", "1MiB", "--volume", "2MiB")
+ARGUMENTS = ("--portal", "127.0.0.1:0", "--portal", "127.0.0.1:0,5", "--volume", "1MiB", "--volume", "2MiB")
 ISID = bytes.fromhex("00023d000042")
 REPORT = bytes.fromhex("a30a 00000000 00001000 0000")
 NOT_ACCESSIBLE = b"\x04\x0b"
@@ -26,7 +26,7 @@ def addresses(array: ArrayProcess) -> list[str]:
 
 
 async def log_in(address: str, isid: bytes = ISID) -> IscsiSession:
-    """A session that has heard of the power on of both units."""
+    """Log in and clear the power-on unit attention of both logical units."""
     host, _, port = address.rpartition(":")
     session = await IscsiSession.connect(host, int(port), initiator_name=HOST, isid=isid)
     for lun in (0, 1):
@@ -35,7 +35,7 @@ async def log_in(address: str, isid: bytes = ISID) -> IscsiSession:
 
 
 async def test_iscsi_ls_shows_every_portal_with_its_units(tmp_path: Path, require_tool: RequireTool) -> None:
-    async with running_array(tmp_path, *WORDS) as array:
+    async with running_array(tmp_path, *ARGUMENTS) as array:
         one, five = addresses(array)
         output = await run_tool(require_tool("iscsi-ls"), "-s", f"iscsi://{one}")
         for portal in (f"{one},1", f"{five},5"):
@@ -44,9 +44,9 @@ async def test_iscsi_ls_shows_every_portal_with_its_units(tmp_path: Path, requir
         assert await discover(*array.address) == [(array.iqn, [f"{one},1", f"{five},5"])]
 
 
-async def test_one_initiator_on_two_ports(tmp_path: Path) -> None:
-    """One name and ISID on two ports is two nexuses, with one reservation between them."""
-    async with running_array(tmp_path, *WORDS) as array:
+async def test_one_initiator_on_two_ports_is_two_nexuses(tmp_path: Path) -> None:
+    """The name and the ISID are equal, but only one of the two sessions can hold the reservation."""
+    async with running_array(tmp_path, *ARGUMENTS) as array:
         one, five = [await log_in(address) for address in addresses(array)]
         for session, number in ((one, 1), (five, 5)):
             page = (await session.execute(0, bytes.fromhex("12 01 83 ffff 00"), data_in_length=0xFFFF)).data_in
@@ -60,7 +60,7 @@ async def test_one_initiator_on_two_ports(tmp_path: Path) -> None:
 
 
 async def test_a_port_is_put_into_standby_and_back(tmp_path: Path) -> None:
-    async with running_array(tmp_path, *WORDS) as array:
+    async with running_array(tmp_path, *ARGUMENTS) as array:
         one, five = [await log_in(address) for address in addresses(array)]
         groups = decode_target_port_groups((await one.execute(0, REPORT, data_in_length=4096)).data_in)
         assert [(group.group, group.state, group.relative_target_ports) for group in groups] == [
@@ -72,7 +72,7 @@ async def test_a_port_is_put_into_standby_and_back(tmp_path: Path) -> None:
             cdb = bytes.fromhex("a40a 00000000") + len(parameters).to_bytes(4) + bytes(2)
             assert (await one.execute(0, cdb, parameters)).status == 0
             assert (await one.execute(0, bytes(6))).status == 0
-            for lun in (0, 1):  # the state is the port's, and every unit of it tells the change first
+            for lun in (0, 1):  # the state applies to every LUN; each first reports a unit attention
                 assert (await five.execute(lun, bytes(6))).sense[12:14] == b"\x2a\x06"
                 outcome = await five.execute(lun, bytes.fromhex("2800 00000000 00 0001 00"), data_in_length=512)
                 assert (outcome.sense[12:14] if outcome.status else None) == sense

@@ -1,4 +1,4 @@
-"""A portal group moves to another array: its hosts are asked to log out, and sent there when they log in again."""
+"""Moving a portal group to another array: hosts get a logout request, and their next login is redirected."""
 
 import asyncio
 import os
@@ -26,14 +26,14 @@ READ_0 = bytes.fromhex("2800 00000000 00 0001 00")
 
 
 async def end_of(session: IscsiSession) -> str:
-    """Why it ended, or will in a moment."""
+    """Wait for the session to end and return the reason."""
     async with asyncio.timeout(END_SECONDS):
         return str(await session.ended)
 
 
 @dataclass
 class Site:
-    """Two arrays with one name, which a host cannot tell apart; ``move`` sends the hosts of the first to the second."""
+    """Two arrays with the same IQN. ``move`` redirects the hosts of ``here`` to ``there``."""
 
     here: ArrayProcess
     there: ArrayProcess
@@ -53,15 +53,15 @@ class Site:
 async def site(tmp_path: Path) -> AsyncIterator[Site]:
     config = tmp_path / "here.toml"
     config.write_text(CONFIG)
-    words = ("--portal", "127.0.0.1:0", "--volume", "4MiB", "--iqn", IQN)
+    arguments = ("--portal", "127.0.0.1:0", "--volume", "4MiB", "--iqn", IQN)
     async with (
         running_array(tmp_path, "--config", str(config), name="here") as here,
-        running_array(tmp_path, *words, name="there") as there,
+        running_array(tmp_path, *arguments, name="there") as there,
     ):
         yield Site(here, there, config)
 
 
-async def test_our_initiator_logs_out_and_follows(site: Site) -> None:
+async def test_initiator_logs_out_on_request_and_follows_the_redirect(site: Site) -> None:
     session = await site.here.connect()
     await site.move()
     assert "logged out at the target's request" in await end_of(session)
@@ -73,7 +73,7 @@ async def test_our_initiator_logs_out_and_follows(site: Site) -> None:
     assert "WARNING" not in site.here.log
 
 
-async def test_iscsi_ls_and_iscsi_inq_follow(site: Site, require_tool: RequireTool) -> None:
+async def test_iscsi_ls_and_iscsi_inq_follow_the_redirect(site: Site, require_tool: RequireTool) -> None:
     await site.move()
     host, port = site.here.address
     output = await run_tool(require_tool("iscsi-ls"), f"iscsi://{host}:{port}")
@@ -82,11 +82,11 @@ async def test_iscsi_ls_and_iscsi_inq_follow(site: Site, require_tool: RequireTo
     assert "libiscsi:iscsi-inq,i," in site.there.log
 
 
-async def test_qemu_moves_in_the_middle_of_its_work(site: Site, require_tool: RequireTool) -> None:
+async def test_qemu_follows_the_redirect_during_io(site: Site, require_tool: RequireTool) -> None:
     """libiscsi honours the request, is redirected at its new login, and QEMU sees no error."""
     commands = ("write -P 1 0 64k", "sleep 1500", "write -P 2 0 64k", "read -P 2 0 64k")
-    words = [word for command in commands for word in ("-c", command)]
-    qemu = asyncio.create_task(run_tool(require_tool("qemu-io"), "-f", "raw", *words, site.here.urls[0]))
+    arguments = [argument for command in commands for argument in ("-c", command)]
+    qemu = asyncio.create_task(run_tool(require_tool("qemu-io"), "-f", "raw", *arguments, site.here.urls[0]))
     try:
         await wait_until(lambda: "logged in as" in site.here.log, what="QEMU's login")
         await site.move()
@@ -102,27 +102,27 @@ async def test_qemu_moves_in_the_middle_of_its_work(site: Site, require_tool: Re
     assert "no logout" not in site.here.log
 
 
-async def test_a_terminated_array_asks_its_hosts_to_log_out(site: Site) -> None:
+async def test_sigterm_requests_a_logout_from_hosts(site: Site) -> None:
     session = await site.there.connect()
     assert await site.there.end_by(signal.SIGTERM) < STOP_SECONDS
     assert "logged out at the target's request" in await end_of(session)
 
 
-async def test_an_interrupted_array_does_not_wait_for_anybody(site: Site) -> None:
+async def test_sigint_drops_sessions_without_waiting(site: Site) -> None:
     session = await site.there.connect()
     assert await site.there.end_by(signal.SIGINT) < STOP_SECONDS
     assert "the target is dropping the connection" in await end_of(session)
 
 
-async def test_a_host_that_does_not_listen_delays_the_end_by_a_second(site: Site) -> None:
-    async with RawInitiator.connection(site.there.address) as deaf:
-        await deaf.log_in(site.there.iqn)
+async def test_host_that_ignores_the_logout_request_delays_shutdown_by_one_second(site: Site) -> None:
+    async with RawInitiator.connection(site.there.address) as unresponsive:
+        await unresponsive.log_in(site.there.iqn)
         assert 0.9 < await site.there.end_by(signal.SIGTERM) < STOP_SECONDS
-        request, *_ = [pdu for pdu in await deaf.hung_up() if isinstance(pdu, AsyncMessagePdu)]
+        request, *_ = [pdu for pdu in await unresponsive.hung_up() if isinstance(pdu, AsyncMessagePdu)]
         assert (request.async_event, request.parameter3) == (AsyncEvent.LOGOUT_REQUESTED, 1)
 
 
-async def test_moved_back(site: Site) -> None:
+async def test_removing_the_redirect_restores_local_logins(site: Site) -> None:
     await site.move()
     site.config.write_text(CONFIG)
     os.kill(site.here.process.pid, signal.SIGHUP)
@@ -132,12 +132,12 @@ async def test_moved_back(site: Site) -> None:
     await session.logout()
 
 
-async def test_through_a_shim_a_host_follows_and_the_log_says_so(site: Site, tmp_path: Path) -> None:
+async def test_shim_relays_and_logs_a_redirect(site: Site, tmp_path: Path) -> None:
     async with shim(tmp_path, site.here.address[1]) as running:
         await site.move()
         host = await running.host()
         assert "logged in as" in site.there.log
-        sent_on = "login redirected to another address"  # either may hang up first
-        await wait_until(lambda: sent_on in running.log, what="the reason in the shim's log")
+        redirected = "login redirected to another address"  # either side may disconnect first
+        await wait_until(lambda: redirected in running.log, what="the reason in the shim's log")
         assert "login rejected" not in running.log
         await host.logout()

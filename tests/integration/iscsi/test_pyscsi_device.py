@@ -1,4 +1,4 @@
-"""pyscsi scripts on our device: the same against an array and through a shim, and sense data arrives."""
+"""pyscsi scripts on ``PyscsiDevice``: they get sense data, and behave the same with and without a shim."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -36,7 +36,7 @@ async def unit_url(directory: Path, through_shim: bool) -> AsyncIterator[str]:
 
 
 def script(url: str) -> None:
-    """What a user would write: nothing here knows whether a shim is in the way."""
+    """Run a typical user script, which does not know whether ``url`` is an array or a shim."""
     with PyscsiDevice(url) as device, PyscsiDevice(url) as other:
         s = SCSI(device, 512)
         assert bytes(s.inquiry().result["t10_vendor_identification"]).strip() == b"PAIRVOL"
@@ -72,7 +72,7 @@ async def test_a_script_runs_unchanged(tmp_path: Path, through_shim: bool) -> No
 
 
 def newest_pyscsi(url: str) -> None:
-    """What the devices of python-scsi's source offer beyond release 2.1 (May 2026); TrueNAS' tests use it."""
+    """Use the device features that python-scsi added after release 2.1 (May 2026). TrueNAS's tests need them."""
     with PyscsiDevice(url) as device, PyscsiDevice(url) as other:
         beyond = Read10(sbc.READ_10, 512, (8 << 20) // 512, 1)
         with pytest.raises(device.CheckCondition):
@@ -86,7 +86,7 @@ def newest_pyscsi(url: str) -> None:
         other.execute(Inquiry(sbc.INQUIRY))
 
 
-async def test_what_the_newest_pyscsi_asks_of_a_device(tmp_path: Path) -> None:
+async def test_device_supports_the_unreleased_pyscsi_interface(tmp_path: Path) -> None:
     async with unit_url(tmp_path, False) as url:
         await asyncio.to_thread(newest_pyscsi, url)
 
@@ -97,6 +97,6 @@ def test_an_incomplete_url_is_refused(url: str) -> None:
         PyscsiDevice(url)
 
 
-def test_nobody_at_home() -> None:
+def test_unreachable_portal_raises_session_lost() -> None:
     with pytest.raises(SessionLost, match="cannot connect"):
         PyscsiDevice("iscsi://127.0.0.1:1/iqn.2026-11.org.example:t/0")

@@ -1,4 +1,4 @@
-"""Programs that others wrote, against a zero-configuration array: libiscsi's tools, QEMU, pyscsi with cython-iscsi."""
+"""Third-party clients against a zero-configuration array: libiscsi's tools, QEMU, pyscsi with cython-iscsi."""
 
 import asyncio
 import json
@@ -20,7 +20,7 @@ RequireTool = Callable[[str], str]
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def array(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[ArrayProcess]:
-    """LUN 0 of 512-byte blocks in memory, LUN 1 of 4096-byte blocks in a file."""
+    """An array with LUN 0 in memory (512-byte blocks) and LUN 1 in a file (4096-byte blocks)."""
     directory = tmp_path_factory.mktemp("array")
     volumes = ("--volume", "64MiB", "--volume", f"64MiB,block=4096,file={directory / 'disk.img'}")
     async with running_array(directory, "--portal", "127.0.0.1:0", *volumes) as process:
@@ -42,8 +42,8 @@ async def test_iscsi_inq(array: ArrayProcess, require_tool: RequireTool) -> None
     assert "Vendor:PAIRVOL" in output and "Peripheral Device Type:DIRECT_ACCESS" in output
 
 
-async def test_the_url_of_a_lun_above_255(require_tool: RequireTool, tmp_path: Path) -> None:
-    """libiscsi puts the number into the LUN field as it is; what REPORT LUNS answers (flat space) it shows as 16684."""
+async def test_lun_above_255_is_reachable_in_both_encodings(require_tool: RequireTool, tmp_path: Path) -> None:
+    """libiscsi copies the number into the LUN field, and shows REPORT LUNS' flat-space form of 300 as 16684."""
     (tmp_path / "far.toml").write_text(
         '[array]\nportals = ["127.0.0.1:0"]\n[[volumes]]\nname = "far"\nlun = 300\nsize = "8MiB"\n'
     )
@@ -86,7 +86,7 @@ async def test_qemu_img_info(lun: int, array: ArrayProcess, require_tool: Requir
 
 
 @pytest.mark.parametrize("lun", [0, 1])
-async def test_qemu_img_convert_there_and_back(
+async def test_qemu_img_convert_round_trip_preserves_the_data(
     lun: int, array: ArrayProcess, require_tool: RequireTool, tmp_path: Path
 ) -> None:
     tool, image, back = require_tool("qemu-img"), tmp_path / "image", tmp_path / "back"
@@ -114,23 +114,23 @@ async def test_qemu_io(lun: int, array: ArrayProcess, require_tool: RequireTool)
         "read -P 0x11 63M 1M",
         "read -P 0x22 1M 4k",
     ]
-    words = [word for command in commands for word in ("-c", command)]
-    output = await run_tool(require_tool("qemu-io"), "-f", "raw", *words, array.urls[lun])
+    arguments = [argument for command in commands for argument in ("-c", command)]
+    output = await run_tool(require_tool("qemu-io"), "-f", "raw", *arguments, array.urls[lun])
     assert output.count("wrote ") == 5 and "Pattern verification failed" not in output
 
 
 async def test_qemu_io_notices_a_wrong_pattern(array: ArrayProcess, require_tool: RequireTool) -> None:
-    """The test above can fail."""
-    words = ("-f", "raw", "-c", "write -P 1 0 4k", "-c", "read -P 2 0 4k", array.urls[0])
+    """Control for the previous test: it shows that pattern verification can fail."""
+    arguments = ("-f", "raw", "-c", "write -P 1 0 4k", "-c", "read -P 2 0 4k", array.urls[0])
     with pytest.raises(AssertionError, match="Pattern verification failed"):
-        await run_tool(require_tool("qemu-io"), *words)
+        await run_tool(require_tool("qemu-io"), *arguments)
 
 
-# ------------------------------------------------------------------------------------------- pyscsi and cython-iscsi
+# pyscsi and cython-iscsi
 
 
 def _with_pyscsi(url: str) -> None:
-    """Use pyscsi's own device class, as its examples do; it blocks, so it has a thread."""
+    """Use pyscsi's own device class, as its examples do. It blocks, so call this in a thread."""
     from pyscsi.pyiscsi.iscsi_device import ISCSIDevice
     from pyscsi.pyscsi.scsi import SCSI
 
@@ -149,7 +149,7 @@ def _with_pyscsi(url: str) -> None:
             write(17, 4, data)
             assert read(17, 4).datain == data
             assert read(18, 1).datain == data[512:1024]
-        # It passes on no sense data, and its CheckCondition falls over that.
+        # ISCSIDevice passes no sense data to CheckCondition, which then raises TypeError.
         with pytest.raises((ISCSIDevice.CheckCondition, TypeError)):
             scsi.read10(SIZE // 512, 1)
         assert scsi.reportluns().result["luns"] is not None
@@ -159,7 +159,7 @@ async def test_pyscsi(
     array: ArrayProcess, require_module: Callable[[str], ModuleType], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     iscsi = require_module("iscsi")
-    # The newest pyscsi (2.1.0) knows the constants under the names that they had before cython-iscsi 1.0.
+    # pyscsi 2.1.0 uses the constant names from before cython-iscsi 1.0.
     for enumeration in (iscsi.iscsi_session_type, iscsi.iscsi_header_digest, iscsi.scsi_xfer_dir):
         for name, value in vars(enumeration).items():
             if name.isupper():

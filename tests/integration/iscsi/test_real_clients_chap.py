@@ -1,6 +1,6 @@
-"""Programs that others wrote, against an array that asks for CHAP: libiscsi's tools, QEMU, pyscsi with cython-iscsi.
+"""Third-party clients against an array that requires CHAP: libiscsi's tools, QEMU, pyscsi with cython-iscsi.
 
-Each one way and mutual, with and without header digests (libiscsi has no data digest). QEMU cannot do mutual CHAP.
+Logins are one-way or mutual, with or without header digests. libiscsi has no data digest and QEMU no mutual CHAP.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ RULES = (
     f"initiator={CLIENT}*,address=127.0.0.0/8,"
     f"chap-user={USER},chap-secret-file=host.secret,mutual-user={TARGET_USER},mutual-secret-file=array.secret",
     f"initiator={MASKED},lun=1,read-only,chap-user={USER},chap-secret-file=host.secret",
-    # What libiscsi's Python binding and QEMU call themselves, and the shim.
+    # The initiator names of libiscsi's Python binding and QEMU, and of the shim.
     f"initiator=iscsi:*,chap-user={USER},chap-secret-file=host.secret,"
     f"mutual-user={TARGET_USER},mutual-secret-file=array.secret",
     f"initiator=*pairvol-shim,chap-user={USER},chap-secret-file=host.secret",
@@ -46,13 +46,13 @@ async def array(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[ChapA
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def through_shim(array: ChapArray, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[tuple[str, int]]:
-    """The address of a shim that logs in to the array with CHAP itself, and relays the logins of others."""
+    """The address of a shim that uses CHAP for its own sessions and relays the logins of hosts."""
     directory = tmp_path_factory.mktemp("shim")
     secret = directory / "secret"
     secret.write_bytes(SECRET)
     secret.chmod(0o600)
-    words = ("--chap-user", USER, "--chap-secret-file", str(secret))
-    async with shim(directory, array.process.address[1], *words) as front:
+    arguments = ("--chap-user", USER, "--chap-secret-file", str(secret))
+    async with shim(directory, array.process.address[1], *arguments) as front:
         yield "127.0.0.1", front.port
 
 
@@ -78,7 +78,7 @@ def url(
     target_secret: bytes | None = None,
     digest: bool = False,
 ) -> str:
-    """Write a URL for libiscsi: user and secret before the address, the target's among the arguments."""
+    """Build a libiscsi URL, with the initiator's credentials before the address and the target's in the query."""
     arguments = []
     if target_secret is not None:
         arguments += [f"target_user={TARGET_USER}", f"target_password={target_secret.decode()}"]
@@ -92,12 +92,12 @@ def unit(array: ChapArray, lun: int = 0) -> str:
     return f"/{array.process.iqn}/{lun}"
 
 
-# ------------------------------------------------------------------------------------------------- libiscsi's programs
+# libiscsi's tools
 
 
 @pytest.mark.parametrize("mutual", [False, True])
 async def test_iscsi_ls(mutual: bool, array: ChapArray, address: tuple[str, int], require_tool: RequireTool) -> None:
-    """Discovery, and a session for each unit."""
+    """iscsi-ls runs discovery, then logs in to list the logical units."""
     target_secret = TARGET_SECRET if mutual else None
     output = await run_tool(require_tool("iscsi-ls"), "-i", CLIENT, "-s", url(address, target_secret=target_secret))
     assert f"Target:{array.process.iqn} Portal:{address[0]}:{address[1]},1" in output
@@ -129,7 +129,7 @@ async def test_iscsi_swp_changes_the_page(array: ChapArray, require_tool: Requir
         assert after in await run_tool(tool, "-i", CLIENT, where)
 
 
-async def test_secrets_by_the_environment(
+async def test_libiscsi_logs_in_with_secrets_from_the_environment(
     array: ChapArray, address: tuple[str, int], require_tool: RequireTool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _environment(monkeypatch)
@@ -145,30 +145,32 @@ def _environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LIBISCSI_CHAP_TARGET_PASSWORD", TARGET_SECRET.decode())
 
 
-# ------------------------------------------------------------------------------------------------------ what is refused
+# Rejected logins
 
 
-async def test_wrong_secret(array: ChapArray, address: tuple[str, int], require_tool: RequireTool) -> None:
+async def test_wrong_secret_fails_authentication(
+    array: ChapArray, address: tuple[str, int], require_tool: RequireTool
+) -> None:
     where = url(address, unit(array), secret=b"some other secret")
     output = await run_tool(require_tool("iscsi-inq"), "-i", CLIENT, where, status=10)
     assert "Authentication failure(513)" in output
 
 
-async def test_no_secret(array: ChapArray, address: tuple[str, int], require_tool: RequireTool) -> None:
+async def test_missing_secret_fails_authentication(
+    array: ChapArray, address: tuple[str, int], require_tool: RequireTool
+) -> None:
     where = f"iscsi://{address[0]}:{address[1]}{unit(array)}"
     output = await run_tool(require_tool("iscsi-inq"), "-i", CLIENT, where, status=10)
     assert "Authentication failure(513)" in output
 
 
-async def test_discovery_without_a_secret(
-    array: ChapArray, address: tuple[str, int], require_tool: RequireTool
-) -> None:
-    """Many clients have none for it."""
+async def test_discovery_needs_no_secret(array: ChapArray, address: tuple[str, int], require_tool: RequireTool) -> None:
+    """Many clients have no secret configured for discovery."""
     output = await run_tool(require_tool("iscsi-ls"), "-i", CLIENT, f"iscsi://{address[0]}:{address[1]}")
     assert f"Target:{array.process.iqn} Portal:{address[0]}:{address[1]},1" in output
 
 
-async def test_a_client_notices_a_target_without_the_mutual_secret(
+async def test_client_rejects_a_target_with_the_wrong_mutual_secret(
     array: ChapArray, address: tuple[str, int], require_tool: RequireTool
 ) -> None:
     where = url(address, unit(array), target_secret=b"some other secret")
@@ -176,14 +178,18 @@ async def test_a_client_notices_a_target_without_the_mutual_secret(
     assert "Invalid CHAP_R response from the target" in output
 
 
-async def test_a_stranger(array: ChapArray, address: tuple[str, int], require_tool: RequireTool) -> None:
-    """The right secret under a name that no rule has."""
+async def test_initiator_without_a_rule_fails_authorization(
+    array: ChapArray, address: tuple[str, int], require_tool: RequireTool
+) -> None:
+    """The secret is correct, but no rule matches the initiator name."""
     where = url(address, unit(array))
     output = await run_tool(require_tool("iscsi-inq"), "-i", "iqn.2026-11.org.example:x", where, status=10)
     assert "Authorization failure(514)" in output
 
 
-async def test_masked_units(array: ChapArray, address: tuple[str, int], require_tool: RequireTool) -> None:
+async def test_masked_lun_is_neither_listed_nor_accessible(
+    array: ChapArray, address: tuple[str, int], require_tool: RequireTool
+) -> None:
     output = await run_tool(require_tool("iscsi-ls"), "-i", MASKED, "-s", url(address))
     assert [line.split()[0] for line in output.splitlines() if "Lun:" in line] == ["Lun:1"]
     await run_tool(require_tool("iscsi-inq"), "-i", MASKED, url(address, unit(array, 1)))
@@ -191,11 +197,11 @@ async def test_masked_units(array: ChapArray, address: tuple[str, int], require_
     assert "LOGICAL_UNIT_NOT_SUPPORTED" in output
 
 
-# ---------------------------------------------------------------------------------------------------------------- QEMU
+# QEMU
 
 
-def _qemu_words(array: ChapArray, address: tuple[str, int], digest: bool, secret: Path) -> list[str]:
-    """The secret in a file, as QEMU wants it."""
+def _qemu_arguments(array: ChapArray, address: tuple[str, int], digest: bool, secret: Path) -> list[str]:
+    """Return QEMU's arguments for LUN 0. QEMU reads the CHAP secret from the file ``secret``."""
     host, port = address
     options = {
         "driver": "iscsi",
@@ -208,8 +214,8 @@ def _qemu_words(array: ChapArray, address: tuple[str, int], digest: bool, secret
         "initiator-name": CLIENT + "-qemu",
         "header-digest": "crc32c" if digest else "none",
     }
-    words = ",".join(f"{key}={value}" for key, value in options.items())
-    return ["--object", f"secret,id=chap,file={secret}", "--image-opts", words]
+    arguments = ",".join(f"{key}={value}" for key, value in options.items())
+    return ["--object", f"secret,id=chap,file={secret}", "--image-opts", arguments]
 
 
 @pytest.fixture
@@ -230,7 +236,7 @@ async def test_qemu_img(
 ) -> None:
     tool, image, back = require_tool("qemu-img"), tmp_path / "image", tmp_path / "back"
     image.write_bytes(patterned(SIZE))
-    disk = _qemu_words(array, address, digest, qemu_secret)
+    disk = _qemu_arguments(array, address, digest, qemu_secret)
     output = await run_tool(tool, "info", *disk[:2], "--output=json", *disk[2:])
     assert json.loads(output)["virtual-size"] == SIZE
     await run_tool(tool, "convert", *disk[:2], "-n", "-f", "raw", "--target-image-opts", str(image), disk[3])
@@ -243,24 +249,24 @@ async def test_qemu_io(
     digest: bool, array: ChapArray, address: tuple[str, int], qemu_secret: Path, require_tool: RequireTool
 ) -> None:
     commands = ("write -P 0x5a 0 64k", "flush", "read -P 0x5a 0 64k", "write -z 8k 4k", "read -P 0 8k 4k")
-    words = [word for command in commands for word in ("-c", command)]
-    output = await run_tool(require_tool("qemu-io"), *_qemu_words(array, address, digest, qemu_secret), *words)
+    arguments = [argument for command in commands for argument in ("-c", command)]
+    output = await run_tool(require_tool("qemu-io"), *_qemu_arguments(array, address, digest, qemu_secret), *arguments)
     assert output.count("wrote ") == 2 and "Pattern verification failed" not in output
 
 
-async def test_qemu_with_a_wrong_secret(
+async def test_qemu_with_a_wrong_secret_fails_authentication(
     array: ChapArray, address: tuple[str, int], qemu_secret: Path, require_tool: RequireTool
 ) -> None:
     qemu_secret.write_bytes(b"some other secret")
-    words = _qemu_words(array, address, False, qemu_secret)
-    assert "Authentication failure" in await run_tool(require_tool("qemu-io"), *words, "-c", "quit", status=1)
+    arguments = _qemu_arguments(array, address, False, qemu_secret)
+    assert "Authentication failure" in await run_tool(require_tool("qemu-io"), *arguments, "-c", "quit", status=1)
 
 
-# ------------------------------------------------------------------------------------------- pyscsi and cython-iscsi
+# pyscsi and cython-iscsi
 
 
 def _with_pyscsi(url: str) -> None:
-    """With pyscsi's own device class; it blocks, so it has a thread."""
+    """Use pyscsi's own device class. It blocks, so call this in a thread."""
     from pyscsi.pyiscsi.iscsi_device import ISCSIDevice
     from pyscsi.pyscsi.scsi import SCSI
 
@@ -278,7 +284,7 @@ async def test_pyscsi(
     require_module: Callable[[str], ModuleType],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """By the environment: this device makes its URL its initiator name, so that a secret in it would be sent."""
+    """The secrets are in the environment, because the device sends its URL as the initiator name."""
     iscsi = require_module("iscsi")
     for enumeration in (iscsi.iscsi_session_type, iscsi.iscsi_header_digest, iscsi.scsi_xfer_dir):
         for name, value in vars(enumeration).items():

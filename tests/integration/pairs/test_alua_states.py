@@ -1,4 +1,4 @@
-"""REPORT TARGET PORT GROUPS at the two arrays of a pair, and the unit attention that sends hosts there."""
+"""ALUA states that the two arrays of a pair report, and the unit attention that announces a change."""
 
 from pathlib import Path
 
@@ -26,7 +26,7 @@ async def reported(array: ArrayUnderTest) -> dict[int, AccessState]:
 
 
 async def both_report(arrays: PairOfArrays, at_a: AccessState, at_b: AccessState) -> None:
-    """Soon: what one array does, it tells the other."""
+    """Wait until both arrays report ``at_a`` for array A's port group and ``at_b`` for array B's."""
 
     async def alike() -> bool:
         return [await reported(array) for array in (arrays.a, arrays.b)] == [{1: at_a, 2: at_b}] * 2
@@ -34,7 +34,7 @@ async def both_report(arrays: PairOfArrays, at_a: AccessState, at_b: AccessState
     await wait_until(alike, what=f"{at_a} at A, {at_b} at B")
 
 
-async def test_hosts_hear_at_either_array_which_one_is_active(tmp_path: Path) -> None:
+async def test_both_arrays_report_which_port_group_is_optimized(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
         await arrays.create()
         assert (await reported(arrays.a), await reported(arrays.b)) == ({1: OPTIMIZED}, {1: NON_OPTIMIZED})
@@ -65,8 +65,8 @@ async def test_hosts_hear_at_either_array_which_one_is_active(tmp_path: Path) ->
         await both_report(arrays, NON_OPTIMIZED, STANDBY)
 
 
-async def test_the_s_vol_is_not_ready_when_the_array_of_the_p_vol_is_lost(tmp_path: Path) -> None:
-    """Else multipath software would take its path for one that works, for ever. A takeover makes it ready."""
+async def test_s_vol_is_not_ready_between_loss_of_the_peer_and_takeover(tmp_path: Path) -> None:
+    """Otherwise multipath software would treat the path to the S-VOL as usable indefinitely."""
     async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
         await arrays.create()
         await arrays.b.until(0, PairState.PAIR)

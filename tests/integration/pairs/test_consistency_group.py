@@ -1,4 +1,4 @@
-"""A consistency group of 16 pairs: created, taken over and deleted as one, whoever is killed, and suspended as one."""
+"""Consistency groups of up to 16 pairs: create, takeover, delete and suspend are atomic, also under SIGKILL."""
 
 import asyncio
 import random
@@ -45,7 +45,7 @@ async def mirroring(arrays: PairOfArrays) -> None:
 
 
 async def settled(arrays: PairOfArrays) -> PairRole:
-    """The role of all of A's volumes, when nothing is in doubt any more and the arrays agree."""
+    """Wait until the arrays agree and no change is in doubt, then return the common role of array A's volumes."""
 
     async def agree() -> bool:
         both = [await statuses(arrays.a), await statuses(arrays.b)]
@@ -63,21 +63,21 @@ async def settled(arrays: PairOfArrays) -> PairRole:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("killed", ["a", "b"])
-async def test_kill_9_in_a_takeover_leaves_all_pairs_at_one_side(tmp_path: Path, killed: str) -> None:
-    chance = random.Random(int(killed, 16))
+async def test_sigkill_during_takeover_leaves_all_p_vols_on_one_array(tmp_path: Path, killed: str) -> None:
+    rng = random.Random(int(killed, 16))
     ends = []
     async with pair_of_arrays(tmp_path, *sixteen()) as arrays:
         await create(arrays)
-        taken = 0.1  # seconds; what the takeovers need here is found out as they go
+        duration = 0.1  # seconds; updated with each measured takeover
         for _ in range(5):
             s_vol = arrays.b if (await arrays.b.status(0)).role is PairRole.S_VOL else arrays.a
             victim = {"a": arrays.a, "b": arrays.b}[killed]
             before = await settled(arrays)
             began = time.monotonic()
             takeover = asyncio.create_task(s_vol.control(0, PairOut.SWAP_RESYNC, GROUP))
-            await asyncio.wait([takeover], timeout=chance.uniform(0, 1.2 * taken))
+            await asyncio.wait([takeover], timeout=rng.uniform(0, 1.2 * duration))
             if takeover.done():
-                taken = time.monotonic() - began
+                duration = time.monotonic() - began
             await victim.kill()
             try:
                 await takeover
@@ -86,7 +86,7 @@ async def test_kill_9_in_a_takeover_leaves_all_pairs_at_one_side(tmp_path: Path,
                 good = False
             await victim.start()
             moved = await settled(arrays) is not before
-            assert moved or not good, "GOOD is decided"
+            assert moved or not good, "GOOD implies that the change is committed"
             ends.append((good, moved))
             await mirroring(arrays)
         assert all(arrays.equal(lun) for lun in range(PAIRS))
@@ -95,19 +95,19 @@ async def test_kill_9_in_a_takeover_leaves_all_pairs_at_one_side(tmp_path: Path,
 
 @pytest.mark.slow
 @pytest.mark.parametrize("killed", ["a", "b"])
-async def test_kill_9_in_a_creation_or_deletion_leaves_all_pairs_or_none(tmp_path: Path, killed: str) -> None:
-    chance = random.Random(int(killed, 16))
+async def test_sigkill_during_create_or_delete_leaves_all_pairs_or_none(tmp_path: Path, killed: str) -> None:
+    rng = random.Random(int(killed, 16))
     ends = []
     async with pair_of_arrays(tmp_path, *sixteen()) as arrays:
-        taken = 0.1  # seconds; what the changes need here is found out as they go
+        duration = 0.1  # seconds; updated with each measured change
         for turn in range(8):
             paired = await settled(arrays) is not PairRole.SMPL
-            asked = (arrays.a, arrays.b)[turn % 2]
+            requester = (arrays.a, arrays.b)[turn % 2]
             began = time.monotonic()
-            change = asyncio.create_task(asked.control(0, PairOut.DELETE if paired else PairOut.CREATE, GROUP))
-            await asyncio.wait([change], timeout=chance.uniform(0, 1.2 * taken))
+            change = asyncio.create_task(requester.control(0, PairOut.DELETE if paired else PairOut.CREATE, GROUP))
+            await asyncio.wait([change], timeout=rng.uniform(0, 1.2 * duration))
             if change.done():
-                taken = time.monotonic() - began
+                duration = time.monotonic() - began
             victim = {"a": arrays.a, "b": arrays.b}[killed]
             await victim.kill()
             try:
@@ -117,7 +117,7 @@ async def test_kill_9_in_a_creation_or_deletion_leaves_all_pairs_or_none(tmp_pat
                 good = False
             await victim.start()
             changed = (await settled(arrays) is not PairRole.SMPL) is not paired
-            assert changed or not good, "GOOD is decided"
+            assert changed or not good, "GOOD implies that the change is committed"
             ends.append((good, changed))
         if await settled(arrays) is PairRole.SMPL:
             await create(arrays)
@@ -126,7 +126,7 @@ async def test_kill_9_in_a_creation_or_deletion_leaves_all_pairs_or_none(tmp_pat
     print(f"\nkilled {killed}: (GOOD, changed) {ends}")
 
 
-async def test_created_and_deleted_as_one(tmp_path: Path) -> None:
+async def test_group_is_created_and_deleted_atomically(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, *sixteen()) as arrays:
         await arrays.b.control(3, PairOut.CREATE)
         with pytest.raises(PairRefused) as refused:
@@ -150,12 +150,12 @@ async def test_created_and_deleted_as_one(tmp_path: Path) -> None:
             await arrays.a.until(lun, PairState.SMPL)
 
 
-async def test_one_volume_of_another_size_keeps_all_from_being_created(tmp_path: Path) -> None:
+async def test_size_mismatch_of_one_volume_prevents_creating_the_group(tmp_path: Path) -> None:
     pairs = sixteen()[:3]
     async with pair_of_arrays(tmp_path, *pairs) as arrays:
         await arrays.b.stop()
-        before, _, behind = arrays.b.config.read_text().partition("lun = 1\n")
-        arrays.b.config.write_text(f"{before}lun = 1\n{behind.replace('1MiB', '2MiB', 1)}")
+        before, _, after = arrays.b.config.read_text().partition("lun = 1\n")
+        arrays.b.config.write_text(f"{before}lun = 1\n{after.replace('1MiB', '2MiB', 1)}")
         (arrays.b.state / "data01.vol").unlink()
         await arrays.b.start()
         await arrays.linked()
@@ -168,8 +168,8 @@ async def test_one_volume_of_another_size_keeps_all_from_being_created(tmp_path:
             assert {(await array.status(lun)).role for lun in range(3)} == {PairRole.SMPL}
 
 
-async def test_s_vols_are_of_one_moment_when_the_link_is_lost(tmp_path: Path) -> None:
-    """Every write is ordered behind the one before it, on the next volume: the other site has a prefix of them."""
+async def test_s_vols_are_crash_consistent_after_link_loss(tmp_path: Path) -> None:
+    """Dependent writes go to the volumes in turn, so the S-VOLs must hold a prefix of the sequence."""
     async with pair_of_arrays(tmp_path, *sixteen()) as arrays:
         await create(arrays)
         for turn, seconds in enumerate((0.05, 0.1, 0.2)):
@@ -181,9 +181,9 @@ async def test_s_vols_are_of_one_moment_when_the_link_is_lost(tmp_path: Path) ->
                 outcome = await arrays.a.write(number % PAIRS, number // PAIRS % 2048, block)
                 assert outcome.status == 0
                 if number % PAIRS == PAIRS - 1:
-                    told = [status.state for status in await statuses(arrays.a)]  # one after the other
-                    assert told == sorted(told), "all at once: no PAIR is told after a PSUE"
-                    states = set(told)
+                    reported = [status.state for status in await statuses(arrays.a)]  # queried sequentially
+                    assert reported == sorted(reported), "suspension is atomic: no PAIR after a PSUE"
+                    states = set(reported)
                 number += 1
             files = [arrays.b.file(f"data{lun:02}") for lun in range(PAIRS)]
             arrived = []
@@ -196,7 +196,7 @@ async def test_s_vols_are_of_one_moment_when_the_link_is_lost(tmp_path: Path) ->
 
 
 async def test_reserve_of_the_quorum_volume_takes_the_group_over(tmp_path: Path) -> None:
-    """Figure 12 with a group: what the shim asks after its RESERVE (115 of Figure 5) moves the data as well."""
+    """Figure 12 with a group: the shim's swap resync after RESERVE (115 in Figure 5) also swaps the data pairs."""
     quorum = PairSpec("quorum0", "1MiB", quorum=True, group="db")
     async with pair_of_arrays(tmp_path, quorum, *(replace(pair, group="db") for pair in sixteen()[1:4])) as arrays:
         for lun in range(4):
@@ -215,7 +215,7 @@ async def test_reserve_of_the_quorum_volume_takes_the_group_over(tmp_path: Path)
 
 
 @pytest.mark.slow
-async def test_takeover_of_16_pairs_is_one_decision(tmp_path: Path) -> None:
+async def test_takeover_of_16_pairs_is_one_commit(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, *sixteen()) as arrays:
         await create(arrays)
         seconds = []
@@ -224,7 +224,7 @@ async def test_takeover_of_16_pairs_is_one_decision(tmp_path: Path) -> None:
             began = time.monotonic()
             await array.control(0, PairOut.SWAP_RESYNC, GROUP)
             seconds.append(time.monotonic() - began)
-            assert {status.role for status in await statuses(array)} == {PairRole.P_VOL}, "all, when one is told GOOD"
+            assert {status.role for status in await statuses(array)} == {PairRole.P_VOL}, "GOOD implies all pairs"
             await mirroring(arrays)
         assert arrays.a.log.count("group db: committed atomically") == 11
         milliseconds = sorted(1000 * each for each in seconds)
@@ -232,8 +232,8 @@ async def test_takeover_of_16_pairs_is_one_decision(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_deletion_by_force_of_a_group_of_which_one_pair_is_a_split_brain(tmp_path: Path) -> None:
-    """Each pair is deleted as it would be alone, and how is told of each."""
+async def test_forced_delete_of_a_group_with_one_split_brain_reports_each_pair(tmp_path: Path) -> None:
+    """Each pair is deleted as it would be outside a group."""
     pairs = [PairSpec(name, fence="data", group="g") for name in ("data0", "data1")]
     async with pair_of_arrays(tmp_path, *pairs) as arrays:
         a, b = arrays.a, arrays.b

@@ -1,5 +1,6 @@
-"""kill -9 of either array during replicated writes, and its restart: the pair mirrors again by itself, no acknowledged
-write is lost, every block is checked.
+"""SIGKILL and restart of either array during replicated writes.
+
+The pair must resync automatically and lose no acknowledged write. Every block is checked.
 """
 
 import asyncio
@@ -29,20 +30,20 @@ def record(lba: int, sequence: int) -> bytes:
 
 @dataclass
 class Writer:
-    """Writes numbered records all over the volume, several at a time, and remembers what was acknowledged."""
+    """Concurrent writer of numbered records across the volume, which tracks the acknowledged ones."""
 
     acknowledged: dict[int, int] = field(default_factory=dict)
     attempted: dict[int, int] = field(default_factory=dict)
     count: int = 0
 
     async def run(self, session: IscsiSession) -> None:
-        """Until the session breaks, or a write is refused."""
+        """Write until the session fails or a write is rejected."""
         await asyncio.gather(*(self._work(session, worker) for worker in range(WORKERS)))
 
     async def _work(self, session: IscsiSession, worker: int) -> None:
         step = 0
         while True:
-            # Steps of 37: neighbouring records fall into different regions, and come round again.
+            # A stride of 37 spreads consecutive records over regions and revisits each block.
             lba = worker * BLOCKS_EACH + step * 37 % BLOCKS_EACH
             step += 1
             sequence = self.attempted.get(lba, 0) + 1
@@ -57,7 +58,7 @@ class Writer:
             self.count += 1
 
     def check(self, content: bytes) -> int:
-        """Each acknowledged record is there, or a later one of the same block; the number of blocks checked."""
+        """Assert that each block holds its last acknowledged record or a later one. Return the number of blocks."""
         for lba, acknowledged in self.acknowledged.items():
             magic, at, sequence = RECORD.unpack_from(content, lba * BLOCK)
             assert (magic, at) == (b"pairvol!", lba), f"block {lba}: acknowledged record {acknowledged} is gone"
@@ -73,7 +74,7 @@ async def read_all(array: ArrayUnderTest) -> bytes:
 
 
 async def one_crash(arrays: PairOfArrays, victim: ArrayUnderTest, writer: Writer) -> None:
-    """Kill the victim while records are on their way, bring it back, check every block at both when they are equal."""
+    """Kill ``victim`` with writes in flight, restart it, and check every block on both arrays."""
     session = await arrays.a.connect("iqn.2026-11.org.pairvol:writer")
     await session.execute(0, bytes(6))
     goal = writer.count + 300
@@ -81,7 +82,7 @@ async def one_crash(arrays: PairOfArrays, victim: ArrayUnderTest, writer: Writer
     await wait_until(lambda: writer.count >= goal, within=30, what="300 records acknowledged")
     await victim.kill()
     if victim is arrays.b:
-        more = writer.count + 100  # fence level never: the P-VOL goes on alone
+        more = writer.count + 100  # fence level never: the P-VOL keeps accepting writes
         await wait_until(lambda: writer.count >= more, within=30, what="100 more records without the other array")
     session.close()
     await writing
@@ -104,8 +105,8 @@ async def test_no_acknowledged_write_is_lost(tmp_path: Path, victim: str) -> Non
 
 
 @pytest.mark.slow
-async def test_acknowledged_writes_are_at_the_survivor_of_the_p_vols_array(tmp_path: Path) -> None:
-    """Mirrored and acknowledged means there: the S-VOL's file has every record at the moment of the crash."""
+async def test_s_vol_has_every_acknowledged_write_when_the_p_vol_array_is_killed(tmp_path: Path) -> None:
+    """Replication is synchronous, so the S-VOL's file is checked without any resync."""
     async with pair_of_arrays(tmp_path, PairSpec("data", size="2MiB", fence="data")) as arrays:
         await arrays.create()
         writer = Writer()
@@ -119,8 +120,8 @@ async def test_acknowledged_writes_are_at_the_survivor_of_the_p_vols_array(tmp_p
 
 
 @pytest.mark.slow
-async def test_a_copy_that_broke_off_goes_on_where_it_was(tmp_path: Path) -> None:
-    """kill -9 of the S-VOL's array in the initial copy: PSUE, and when it is back the rest is copied."""
+async def test_interrupted_initial_copy_resumes(tmp_path: Path) -> None:
+    """Killing the S-VOL's array during the initial copy gives PSUE. The rest is copied after its restart."""
     async with pair_of_arrays(tmp_path, PairSpec("data", size="64MiB")) as arrays:
         for lba in range(0, 64 << 11, 2048):
             await arrays.a.write(0, lba, lba.to_bytes(4, "big") * (1 << 18))
@@ -136,11 +137,11 @@ async def test_a_copy_that_broke_off_goes_on_where_it_was(tmp_path: Path) -> Non
 
 @pytest.mark.slow
 @pytest.mark.parametrize("victim", ["P-VOL's array", "S-VOL's array"])
-async def test_a_crash_in_mid_resync_repeats_only_what_was_left(tmp_path: Path, victim: str) -> None:
-    """kill -9 after two seconds of three: what was copied before the checkpoint of the first does not travel again."""
+async def test_crash_during_resync_resumes_from_the_last_checkpoint(tmp_path: Path, victim: str) -> None:
+    """The array is killed 2 s into a 3 s resync. Regions copied before the checkpoint at 1 s are not sent again."""
     regions = 192 * 16
     async with pair_of_arrays(tmp_path, PairSpec("data", size="192MiB", copy_rate="64MiB")) as arrays:
-        await arrays.create()  # of a hole: it takes no time
+        await arrays.create()  # instant, because the volume is sparse
         await arrays.a.control(0, PairOut.SPLIT)
         for lba in range(0, 192 << 11, 2048):
             await arrays.a.write(0, lba, lba.to_bytes(4, "big") * (1 << 18))

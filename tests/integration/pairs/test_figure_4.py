@@ -1,6 +1,6 @@
-"""Figure 4 through real CDBs: nine rows of role and state, pair resync and pair swap resync, each at its own array.
+"""Figure 4 of the patent, tested with CDBs: pair resync and pair swap resync in nine combinations of role and state.
 
-The expected answers are written from the figure: *normal* in exactly two of the eighteen cells, 130 and 131.
+The expected results are copied from the figure: exactly two of the 18 cells, 130 and 131, end normally.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays, pair_of_a
 RESYNC, SWAP = PairOut.RESYNC, PairOut.SWAP_RESYNC
 NORMAL = None
 FIGURE_4 = [
-    # own volume, state, command, answer: normal, or the sense key and ASC/ASCQ of the abnormal end
+    # local role, state, command, result: NORMAL, or sense key and ASC/ASCQ
     ("SMPL", "SMPL", RESYNC, (0x5, 0x8001)),
     ("P-VOL", "COPY", RESYNC, (0x5, 0x8004)),
     ("P-VOL", "PAIR", RESYNC, (0x5, 0x8005)),
@@ -46,7 +46,7 @@ FIGURE_4 = [
 
 @asynccontextmanager
 async def pair_in_state(directory: Path, role: str, state: str) -> AsyncIterator[ArrayUnderTest]:
-    """The array whose own volume has that role, in a pair in that state."""
+    """Yield the array whose volume has ``role`` in a pair that is in ``state``."""
     async with pair_of_arrays(directory, PairSpec("pair", size="16MiB")) as arrays:
         if state == "COPY":
             await hold_in_copy(arrays)
@@ -56,7 +56,7 @@ async def pair_in_state(directory: Path, role: str, state: str) -> AsyncIterator
             await arrays.a.control(0, PairOut.SPLIT)
         own = arrays.b if role == "S-VOL" else arrays.a
         if state == "PSUE":
-            await arrays.cut()  # and so it stays: the pair would mirror again by itself
+            await arrays.cut()  # the link stays down, to prevent an automatic resync
             await own.until(0, PairState.PSUE)
         status = await own.status(0)
         assert (status.role.label, status.state.name) == (role, state)
@@ -64,7 +64,7 @@ async def pair_in_state(directory: Path, role: str, state: str) -> AsyncIterator
 
 
 async def hold_in_copy(arrays: PairOfArrays) -> None:
-    """The initial copy has data to send, and the cable goes dead under it: COPY until silence is taken for a fault."""
+    """Start an initial copy and silently cut the link, so that the pair stays in COPY until the link times out."""
     for lba in range(0, 16 << 11, 2048):
         await arrays.a.write(0, lba, bytes([lba >> 11 | 1]) * (1 << 20))
     await arrays.a.control(0, PairOut.CREATE)
@@ -73,7 +73,7 @@ async def hold_in_copy(arrays: PairOfArrays) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("role", "state", "command", "answer"), FIGURE_4)
-async def test_figure_4(
+async def test_resync_and_swap_resync_end_as_in_figure_4(
     tmp_path: Path, role: str, state: str, command: PairOut, answer: tuple[int, int] | None
 ) -> None:
     async with pair_in_state(tmp_path, role, state) as own:
@@ -93,7 +93,7 @@ async def test_figure_4(
 
 @pytest.mark.parametrize("first", ["P-VOL", "S-VOL", "both at once"])
 async def test_race_out_of_psus_has_one_winner(tmp_path: Path, first: str) -> None:
-    """¶38: whoever comes second meets a pair that is not suspended any more, and ends abnormally."""
+    """¶38: the second command finds that the pair is no longer suspended, and fails."""
     async with pair_of_arrays(tmp_path, PairSpec("quorum", quorum=True)) as arrays:
         await arrays.create()
         await arrays.a.control(0, PairOut.SPLIT)

@@ -1,4 +1,4 @@
-"""What comes while a reload gives a volume a pair, or another size: in this process, so that it can be held up."""
+"""Commands that arrive while a reload pairs or resizes a volume. The array runs in process, so it can be paused."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -46,7 +46,7 @@ def config(directory: Path, size: int, *sections: str) -> ArrayConfig:
 
 
 async def register(array: Array, key: int = 5) -> int:
-    """Whatever key was registered before; 0: none is any more."""
+    """Send REGISTER AND IGNORE EXISTING KEY, retrying unit attentions, and return the status. Key 0 unregisters."""
     keys = bytes(8) + key.to_bytes(8, "big") + bytes(8)
     while True:
         outcome = await array._server.execute(ScsiTask(NEXUS, 0, 1, REGISTER, keys, 0))
@@ -56,7 +56,7 @@ async def register(array: Array, key: int = 5) -> int:
 
 @pytest.fixture
 async def array(tmp_path: Path) -> AsyncIterator[Array]:
-    """It serves one volume, without a pair."""
+    """An array that serves one unpaired volume."""
     array = Array(config(tmp_path, 2))
     await array.start()
     array._server.nexus_established(NEXUS)
@@ -64,34 +64,34 @@ async def array(tmp_path: Path) -> AsyncIterator[Array]:
     await array.stop()
 
 
-async def test_what_hosts_ask_of_the_volume_meanwhile_they_ask_again(
+async def test_command_gets_task_set_full_while_a_reload_adds_the_pair(
     array: Array, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The pair begins without reservations: one that was acknowledged meanwhile would be lost without a word."""
-    growing, go_on, grow = asyncio.Event(), asyncio.Event(), FileVolume.grow
+    """A new pair starts without reservations, so a registration accepted during the reload would be lost."""
+    growing, resume, grow = asyncio.Event(), asyncio.Event(), FileVolume.grow
 
     async def slowly(volume: FileVolume, size_bytes: int) -> None:
         growing.set()
-        await go_on.wait()
+        await resume.wait()
         await grow(volume, size_bytes)
 
     monkeypatch.setattr(FileVolume, "grow", slowly)
     reload = asyncio.create_task(reload_array(array, config(tmp_path, 4, PAIR)))
     await growing.wait()
-    meanwhile = await register(array)
-    go_on.set()
+    status_during_reload = await register(array)
+    resume.set()
     await reload
-    assert meanwhile == ScsiStatus.TASK_SET_FULL
+    assert status_during_reload == ScsiStatus.TASK_SET_FULL
     await reload_array(array, config(tmp_path, 4))
     assert await register(array) == ScsiStatus.GOOD
     with pytest.raises(UserError, match="pair p cannot change while hosts have reserved volume v0 or are registered"):
         await reload_array(array, config(tmp_path, 4, PAIR))
 
 
-async def test_a_volume_gets_its_pair_when_older_writes_have_ended(
+async def test_pair_is_added_only_after_in_flight_writes_complete(
     array: Array, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They pass the pair by: what they write would be missing in the copy."""
+    """Those writes bypass the pair, so their data would be missing from the S-VOL."""
     ended, write = asyncio.Event(), FileVolume.write
 
     async def slowly(volume: FileVolume, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
@@ -101,11 +101,11 @@ async def test_a_volume_gets_its_pair_when_older_writes_have_ended(
     monkeypatch.setattr(FileVolume, "write", slowly)
     monkeypatch.setattr(FileVolume, "can_write_now", lambda *_: False)
     monkeypatch.setattr(array_module, "DRAIN_TIMEOUT_SECONDS", 0.05)
-    await register(array)  # which clears the unit attention
+    await register(array)  # clears the unit attention
     await register(array, key=0)
     unit = array.units[0]
     writing = asyncio.create_task(array._server.execute(ScsiTask(NEXUS, 0, 2, WRITE, bytes(512), 0)))
-    await wait_until(lambda: bool(unit.tasks.all()), what="the write under way")
+    await wait_until(lambda: bool(unit.tasks.all()), what="the write in flight")
     try:
         with pytest.raises(UserError, match="LUN 0: timed out waiting for commands in flight"):
             await reload_array(array, config(tmp_path, 2, PAIR))
@@ -117,7 +117,7 @@ async def test_a_volume_gets_its_pair_when_older_writes_have_ended(
     assert unit.pair is not None
 
 
-async def test_a_pair_that_cannot_be_had_back_comes_with_the_next_reload(array: Array, tmp_path: Path) -> None:
+async def test_pair_that_fails_to_reopen_is_restored_by_the_next_reload(array: Array, tmp_path: Path) -> None:
     await reload_array(array, config(tmp_path, 2, PAIR))
     bitmap = tmp_path / "p.bitmap"
     bitmap.unlink()
@@ -131,7 +131,7 @@ async def test_a_pair_that_cannot_be_had_back_comes_with_the_next_reload(array: 
     assert replica.volume.size_bytes == 4 << 20
 
 
-async def test_the_broker_forgets_a_pair_that_is_gone(tmp_path: Path) -> None:
+async def test_removed_pair_is_cleared_from_the_broker(tmp_path: Path) -> None:
     broker, port = await start_broker(tmp_path, 60)
     events = f'[events]\nbroker = "mqtt://127.0.0.1:{port}"\n'
     array = Array(config(tmp_path, 2, PAIR, events))
@@ -139,17 +139,17 @@ async def test_the_broker_forgets_a_pair_that_is_gone(tmp_path: Path) -> None:
         async with asyncio.timeout(20), aiomqtt.Client("127.0.0.1", port) as client:
             await client.subscribe("pairvol/30095/pair/#")
             await array.start()
-            assert b'"SMPL"' in await heard(client)
+            assert b'"SMPL"' in await next_payload(client)
             await reload_array(array, config(tmp_path, 2, events))
-            assert await heard(client) == b""
+            assert await next_payload(client) == b""
             await reload_array(array, config(tmp_path, 2, PAIR, events))
-            assert b'"SMPL"' in await heard(client)
+            assert b'"SMPL"' in await next_payload(client)
     finally:
         await array.stop()
         await broker.end()
 
 
-async def heard(client: aiomqtt.Client) -> bytes:
+async def next_payload(client: aiomqtt.Client) -> bytes:
     message = await anext(aiter(client.messages))
     assert str(message.topic) == "pairvol/30095/pair/p" and isinstance(message.payload, bytes)
     return message.payload

@@ -1,4 +1,4 @@
-"""Two arrays with a key and certificates mirror a pair; with another key they do not, and both say why."""
+"""The replication link with a shared key and TLS: a pair mirrors, and both arrays report a key mismatch."""
 
 from pathlib import Path
 
@@ -19,7 +19,7 @@ PAIR = PairSpec("data", fence="never")
 
 
 def secured(site: str, directory: Path, port: int, section: str) -> ArrayUnderTest:
-    """Array A dials, array B listens at the port."""
+    """Return an array with ``section`` added to [remote_copy]. Array A connects to ``port`` and array B listens."""
     addresses = (f"127.0.0.1:{port}", "127.0.0.1:1")
     listen, peer = addresses if site == "b" else (f"127.0.0.1:{free_port()}", addresses[0])
     array = ArrayUnderTest(site, directory, [PAIR], listen, peer)
@@ -34,11 +34,11 @@ def key_file(directory: Path, name: str, text: str) -> str:
     return f'key_file = "{path.name}"\n'
 
 
-@pytest.mark.parametrize("words", ["key", "tls", "key tls"])
-async def test_a_pair_over_a_secured_link(words: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("security", ["key", "tls", "key tls"])
+async def test_pair_mirrors_over_a_secured_link(security: str, tmp_path: Path) -> None:
     authority, port = Authority(tmp_path), free_port()
-    sections = {site: key_file(tmp_path, "key", "0123456789 abcdef") if "key" in words else "" for site in "ab"}
-    if "tls" in words:
+    sections = {site: key_file(tmp_path, "key", "0123456789 abcdef") if "key" in security else "" for site in "ab"}
+    if "tls" in security:
         sections = {site: sections[site] + authority.issue(site, SERIALS[site]).toml() for site in "ab"}
     a, b = (secured(site, tmp_path, port, sections[site]) for site in "ab")
     try:
@@ -50,7 +50,7 @@ async def test_a_pair_over_a_secured_link(words: str, tmp_path: Path) -> None:
         data = bytes(range(256)) * 256
         assert (await a.write(0, 8, data)).status == 0
         assert a.file("data") == b.file("data") and data in b.file("data")
-        await b.kill()  # and it comes back by itself
+        await b.kill()  # the link must reconnect automatically
         await wait_until(lambda: "is down" in a.log, what="the link down")
         await b.start()
         await a.until_linked()
@@ -62,24 +62,24 @@ async def test_a_pair_over_a_secured_link(words: str, tmp_path: Path) -> None:
         await b.stop()
 
 
-async def test_another_key_is_told_by_both_arrays(tmp_path: Path) -> None:
+async def test_key_mismatch_is_reported_by_both_arrays(tmp_path: Path) -> None:
     port = free_port()
     a = secured("a", tmp_path, port, key_file(tmp_path, "key-a", "0123456789 abcdef"))
     b = secured("b", tmp_path, port, key_file(tmp_path, "key-b", "fedcba 9876543210"))
-    told = "array 30095 does not prove that it has the key of array 30096"
+    reason = "array 30095 does not prove that it has the key of array 30096"
     try:
         await b.start()
         await a.start()
         await wait_until(
-            lambda: f"link to array 30095 refused: {told}" in b.log, what="the reason at the array that listens"
+            lambda: f"link to array 30095 refused: {reason}" in b.log, what="the reason at the array that listens"
         )
-        refused = f"link to array 30096 refused: the other array refuses the link: {told}"
+        refused = f"link to array 30096 refused: the other array refuses the link: {reason}"
         await wait_until(lambda: refused in a.log, what="the reason at the array that dials")
         for array in (a, b):
             assert StatusFlag.LINK_UP not in (await array.status(0)).flags
             assert array.log.count("refused: ") == 1 and "Traceback" not in array.log
-            assert told in (await pairctl(array.port, "status"))[1]
-        assert told in (await pairctl(a.port, "create", "data"))[2]
+            assert reason in (await pairctl(array.port, "status"))[1]
+        assert reason in (await pairctl(a.port, "create", "data"))[2]
     finally:
         await a.stop()
         await b.stop()

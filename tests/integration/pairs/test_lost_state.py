@@ -1,4 +1,4 @@
-"""An array that lost what it should remember takes no part in its pairs: its votes are gone, and its data."""
+"""An array that has lost its state directory, a volume file or a bitmap must not be trusted as a replica."""
 
 import shutil
 from pathlib import Path
@@ -17,7 +17,7 @@ DATA = PairSpec("data", size="2MiB")
 RECORD = b"precious".ljust(BLOCK, b".")
 
 
-async def test_array_without_its_state_directory_is_refused_until_the_pair_is_given_up(tmp_path: Path) -> None:
+async def test_array_without_its_state_directory_is_rejected_until_the_pair_is_deleted(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, DATA) as arrays:
         await arrays.create()
         await arrays.a.write(0, 7, RECORD)
@@ -39,7 +39,7 @@ async def test_array_without_its_state_directory_is_refused_until_the_pair_is_gi
         assert arrays.equal()
 
 
-async def test_missing_volume_file_of_a_pair_is_not_made_anew(tmp_path: Path) -> None:
+async def test_missing_volume_file_of_a_pair_is_not_recreated(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, DATA) as arrays:
         await arrays.create()
         await arrays.a.stop()
@@ -48,7 +48,7 @@ async def test_missing_volume_file_of_a_pair_is_not_made_anew(tmp_path: Path) ->
             await arrays.a.start()
 
 
-async def test_missing_bitmap_counts_every_region_as_different(tmp_path: Path) -> None:
+async def test_missing_bitmap_marks_every_region_dirty(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, DATA) as arrays:
         await arrays.create()
         await arrays.a.control(0, PairOut.SPLIT)

@@ -1,4 +1,4 @@
-"""A pair's life through real CDBs, between two array processes: Figure 3."""
+"""The pair state transitions of Figure 3, driven by CDBs between two array processes."""
 
 from pathlib import Path
 
@@ -39,7 +39,7 @@ async def test_s_vol_refuses_writes(tmp_path: Path) -> None:
         assert sense_of(await arrays.b.write(0, 0, block("no"))) == WRITE_PROTECTED
 
 
-async def test_split_remembers_and_resync_copies_only_what_changed(tmp_path: Path) -> None:
+async def test_resync_copies_only_the_regions_written_during_the_split(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, DATA) as arrays:
         await arrays.create()
         await arrays.b.control(0, PairOut.SPLIT)  # either array accepts the command (¶31)
@@ -59,7 +59,7 @@ async def test_swap_resync_keeps_what_the_old_p_vol_acknowledged(tmp_path: Path)
         await arrays.a.control(0, PairOut.SPLIT)
         await arrays.a.write(0, 77, block("acknowledged by A"))
         await arrays.b.control(0, PairOut.SWAP_RESYNC)
-        # At once, whether the region has been fetched yet or not: never stale.
+        # The read is never stale, whether or not the region has been copied yet.
         assert (await arrays.b.read(0, 77)).data_in == block("acknowledged by A")
         status = await arrays.b.until(0, PairState.PAIR)
         assert status.role is PairRole.P_VOL
@@ -86,7 +86,7 @@ async def test_swap_refused_when_both_sides_were_written(tmp_path: Path) -> None
         assert (await arrays.a.read(0, 1)).data_in == bytes(BLOCK)
 
 
-async def test_delete_makes_two_volumes_again(tmp_path: Path) -> None:
+async def test_delete_leaves_two_independent_volumes(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, DATA) as arrays:
         await arrays.create()
         before = (await arrays.a.status(0)).epoch
@@ -112,7 +112,7 @@ async def test_expected_epoch_makes_a_verb_conditional(tmp_path: Path) -> None:
         assert (await arrays.a.status(0)).state is PairState.PSUS
 
 
-async def test_lost_link_suspends_by_error_and_the_pair_mirrors_again_when_it_is_back(tmp_path: Path) -> None:
+async def test_link_loss_gives_psue_and_reconnection_resyncs(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, DATA) as arrays:
         await arrays.create()
         await arrays.cut()
@@ -130,7 +130,7 @@ async def test_lost_link_suspends_by_error_and_the_pair_mirrors_again_when_it_is
 
 @pytest.mark.parametrize("fence", ["data", "status"])
 async def test_fence_level_stops_a_write_that_cannot_be_mirrored(tmp_path: Path, fence: str) -> None:
-    """Hosts retry it for a while, and it succeeds if the link is back by then."""
+    """The write fails with a retryable status, and succeeds once the link is back."""
     async with pair_of_arrays(tmp_path, PairSpec("data", fence=fence)) as arrays:
         await arrays.create()
         await arrays.cut()
@@ -142,7 +142,7 @@ async def test_fence_level_stops_a_write_that_cannot_be_mirrored(tmp_path: Path,
 
 
 @pytest.mark.slow
-async def test_fence_level_fails_the_write_when_the_link_stays_away(tmp_path: Path) -> None:
+async def test_fence_level_fails_the_write_when_the_link_stays_down(tmp_path: Path) -> None:
     pairs = PairSpec("data", fence="data"), PairSpec("status", fence="status")
     async with pair_of_arrays(tmp_path, *pairs) as arrays:
         for lun in range(2):
@@ -171,4 +171,4 @@ async def test_pair_state_survives_a_restart(tmp_path: Path) -> None:
         await arrays.mirroring(1)
         for array in (arrays.a, arrays.b):
             status = await array.status(0)
-            assert (status.state, status.epoch) == (PairState.PSUS, epoch), "split on purpose, and so it stays"
+            assert (status.state, status.epoch) == (PairState.PSUS, epoch), "a deliberate split is not resynced"

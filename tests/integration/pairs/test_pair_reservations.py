@@ -1,4 +1,4 @@
-"""Persistent reservations of a pair of real arrays: one table, over loss of the link, kill -9 and libiscsi's suites."""
+"""Persistent reservations replicated between two array processes: link loss, SIGKILL and libiscsi's suites."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -38,7 +38,7 @@ UNIT_ATTENTION, NOT_READY = 6, 2
 
 @dataclass
 class Host:
-    """A host at one array, with a key of its own."""
+    """A host that is connected to one array and has its own reservation key."""
 
     array: ArrayUnderTest
     name: str
@@ -52,7 +52,7 @@ class Host:
         await self.session.execute(0, bytes(6))
 
     async def run(self, cdb: bytes, data_out: bytes = b"", data_in_length: int = 0) -> tuple[int, bytes]:
-        """Status and sense; a unit attention is heard and the command repeated."""
+        """Execute a command, retrying unit attentions. Return the status and the sense data or data-in."""
         assert self.session is not None
         while True:
             outcome = await self.session.execute(0, cdb, data_out, data_in_length, timeout=15)
@@ -60,7 +60,7 @@ class Host:
                 return int(outcome.status), bytes(outcome.sense or outcome.data_in)
 
     async def out(self, action: int, action_key: int = 0, kind: int = 0, *, key: int | None = None) -> int:
-        """Counts what PRGENERATION counts."""
+        """Send PERSISTENT RESERVE OUT, count it if it increments PRGENERATION, and return the status."""
         data = BasicParameters(self.key if key is None else key, action_key).encode()
         counts = action != RESERVE
         self.attempts += counts
@@ -90,21 +90,21 @@ async def two_hosts(arrays: PairOfArrays) -> tuple[Host, Host]:
     return hosts
 
 
-async def test_reserved_at_one_array_and_enforced_at_both(arrays: PairOfArrays) -> None:
+async def test_reservation_made_at_one_array_is_enforced_at_both(arrays: PairOfArrays) -> None:
     a, b = await two_hosts(arrays)
     assert await a.out(RESERVE, kind=EXCLUSIVE_ACCESS) == GOOD
     assert [await a.reads(), await b.reads()] == [GOOD, CONFLICT]
     assert await equal_tables(arrays) == (2, {(0xA, True), (0xB, False)})
     _, descriptors = await full_status(arrays.b)
-    assert [status.relative_target_port for status in descriptors] == [0x8001, 1]  # B's own is as its INQUIRY says
+    assert [status.relative_target_port for status in descriptors] == [0x8001, 1]  # B's port matches its INQUIRY data
     assert await b.out(PREEMPT_AND_ABORT, 0xA, EXCLUSIVE_ACCESS) == GOOD
     assert [await a.reads(), await b.reads()] == [CONFLICT, GOOD]
     assert await a.writes() == CONFLICT
     assert await equal_tables(arrays) == (3, {(0xB, True)})
 
 
-async def test_split_swap_and_restart_keep_it(arrays: PairOfArrays) -> None:
-    """Also what no initiator asked to be kept with APTPL: the pair is not without power while it is somewhere."""
+async def test_reservation_survives_split_swap_and_restart(arrays: PairOfArrays) -> None:
+    """This holds even without APTPL, because the loss of an array is not a power loss of the pair."""
     a, b = await two_hosts(arrays)
     assert await a.out(RESERVE, kind=WRITE_EXCLUSIVE_REGISTRANTS_ONLY) == GOOD
     before = await equal_tables(arrays)
@@ -124,12 +124,12 @@ async def test_split_swap_and_restart_keep_it(arrays: PairOfArrays) -> None:
     await a.connect()
     await b.connect()
     assert await b.writes() == GOOD
-    stranger = Host(arrays.b, "stranger", 0xC)
-    await stranger.connect()
-    assert await stranger.writes() == CONFLICT
+    unregistered = Host(arrays.b, "stranger", 0xC)
+    await unregistered.connect()
+    assert await unregistered.writes() == CONFLICT
 
 
-async def test_a_group_takes_its_tables_along(tmp_path: Path) -> None:
+async def test_reservation_survives_a_group_takeover(tmp_path: Path) -> None:
     data, quorum = PairSpec("data0", "1MiB", group="db"), PairSpec("quorum0", "1MiB", quorum=True, group="db")
     async with pair_of_arrays(tmp_path, data, quorum) as arrays:
         for lun in range(2):
@@ -151,15 +151,15 @@ async def test_a_group_takes_its_tables_along(tmp_path: Path) -> None:
         await arrays.b.control(1, PairOut.SPLIT)
         await arrays.a.until(1, PairState.PSUS)
         claimant = ITNexus("iqn.2026-11.org.pairvol:host-c", bytes.fromhex("00023d00000c"), 1)
-        await arrays.a.control(1, PairOut.SWAP_RESYNC, claim=claimant)  # takes data0 along
+        await arrays.a.control(1, PairOut.SWAP_RESYNC, claim=claimant)  # also swaps data0
         assert [(await arrays.a.status(lun)).role for lun in range(2)] == [PairRole.P_VOL] * 2
         assert await equal_tables(arrays) == before
         assert await b.out(PREEMPT, 0xA, EXCLUSIVE_ACCESS) == GOOD
         assert await equal_tables(arrays) == (3, {(0xB, True)})
 
 
-async def test_without_the_link_the_p_vols_array_decides_alone(arrays: PairOfArrays) -> None:
-    """A cluster has to fence the lost site's node there; the other site can fence nobody."""
+async def test_only_the_p_vol_array_changes_reservations_during_link_loss(arrays: PairOfArrays) -> None:
+    """A cluster must be able to fence the lost site's node at the P-VOL. The S-VOL's site must not fence any node."""
     a, b = await two_hosts(arrays)
     assert await a.out(RESERVE, kind=EXCLUSIVE_ACCESS) == GOOD
     await arrays.cut()
@@ -178,11 +178,11 @@ async def test_without_the_link_the_p_vols_array_decides_alone(arrays: PairOfArr
 
 
 async def stream(mine: Host, other: Host) -> None:
-    """Preempt the other host for ever; register anew when it has preempted this one. Until its array is gone."""
+    """Preempt the other host in a loop, registering again when preempted, until the session fails."""
     try:
         while True:
             status = await mine.out(PREEMPT, other.key, EXCLUSIVE_ACCESS)
-            if status == CONFLICT:  # not registered, or nothing is there to be preempted
+            if status == CONFLICT:  # not registered, or there is no key to preempt
                 await mine.out(REGISTER_AND_IGNORE, mine.key)
                 await mine.out(RESERVE, kind=EXCLUSIVE_ACCESS)
     except SessionError:
@@ -191,8 +191,8 @@ async def stream(mine: Host, other: Host) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("victims", ["a", "b", "ab"])
-async def test_kill_9_in_a_stream_of_preempts(arrays: PairOfArrays, victims: str) -> None:
-    """Both tables are equal afterwards, no GOOD is missing in PRGENERATION, and nothing was done twice."""
+async def test_sigkill_during_preempts_leaves_equal_reservation_state(arrays: PairOfArrays, victims: str) -> None:
+    """PRGENERATION must count every command that returned GOOD, and no command twice."""
     a, b = await two_hosts(arrays)
     for name in victims:
         goal = a.good + b.good + 60
@@ -205,7 +205,7 @@ async def test_kill_9_in_a_stream_of_preempts(arrays: PairOfArrays, victims: str
         for task in streams:
             task.cancel()
         await asyncio.gather(*streams, return_exceptions=True)
-        # A command that was cancelled here may still be under way there: the streams' sessions end with it.
+        # A cancelled command may still be in flight at the array. Closing its session ends it.
         for each in (a, b):
             assert each.session is not None
             each.session.close()
@@ -220,15 +220,17 @@ async def test_kill_9_in_a_stream_of_preempts(arrays: PairOfArrays, victims: str
 
 
 async def settled(arrays: PairOfArrays) -> bool:
-    """True if two looks at both arrays find the same: nothing is under way any more."""
+    """Return True if two consecutive polls of both arrays give the same reservation state."""
     before = [await full_status(array) for array in (arrays.a, arrays.b)]
     return before == [await full_status(array) for array in (arrays.a, arrays.b)]
 
 
 @pytest.mark.slow
 async def test_libiscsi_suites(arrays: PairOfArrays, require_tool: Callable[[str], str]) -> None:
-    """One URL at each array. Split for reading and writing at both, since the suites write through either: the table is
-    that of the pair all the same."""
+    """The suites get one URL per array and write through both, so the pair is split with a writable S-VOL.
+
+    The reservation state is still replicated.
+    """
     tool = require_tool("iscsi-test-cu")
     await arrays.a.control(0, PairOut.SPLIT, PairOption.S_VOL_WRITABLE)
     await arrays.b.until(0, PairState.PSUS)

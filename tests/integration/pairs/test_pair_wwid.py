@@ -1,4 +1,4 @@
-"""Which disk the halves of a pair are to hosts: one while they are a pair, and never one when they are not."""
+"""The two volumes of a pair share one WWID while they are paired, and at no other time."""
 
 import shutil
 import signal
@@ -23,7 +23,7 @@ READ_KEYS = bytes((0x5E, 0, 0, 0, 0, 0, 0, 0, 64, 0))
 
 
 async def disk(array: ArrayUnderTest, lun: int = 0) -> tuple[object, ...]:
-    """The disk's identity as a host finds it that looks for the first time."""
+    """Return the identity of the logical unit as a new session sees it."""
     session = await array.connect(HOST)
     found = await identity(session, lun)
     await session.logout()
@@ -31,7 +31,7 @@ async def disk(array: ArrayUnderTest, lun: int = 0) -> tuple[object, ...]:
 
 
 async def write(session: IscsiSession) -> tuple[int, int] | None:
-    """Sense key and additional sense code, after unit attentions; None: GOOD."""
+    """Write one block, retrying unit attentions. Return the sense key and ASC/ASCQ, or None for GOOD."""
     while True:
         outcome = await session.execute(0, write_cdb(0, 1), DATA)
         if outcome.status == 0:
@@ -40,18 +40,18 @@ async def write(session: IscsiSession) -> tuple[int, int] | None:
             return sense_of(outcome)
 
 
-async def test_two_volumes_are_one_disk_while_they_are_a_pair(tmp_path: Path) -> None:
+async def test_volumes_share_a_wwid_only_while_paired(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
         first, second = await disk(arrays.a), await disk(arrays.b)
         assert first != second
         await arrays.create()
-        assert await disk(arrays.a) == await disk(arrays.b) == first, "that of the P-VOL"
+        assert await disk(arrays.a) == await disk(arrays.b) == first, "the P-VOL's WWID"
         await arrays.a.control(0, PairOut.DELETE)
         assert await disk(arrays.a) == first and await disk(arrays.b) == second
 
 
-async def test_who_has_used_a_half_by_itself_looks_again_before_it_writes(tmp_path: Path) -> None:
-    """Its file system is not the one that lies there since."""
+async def test_host_must_rescan_before_writing_to_a_volume_whose_wwid_changed(tmp_path: Path) -> None:
+    """The volume no longer holds the file system that the host has mounted."""
     async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
         at_a, at_b = await arrays.a.connect(HOST), await arrays.b.connect(HOST)
         assert await write(at_a) is await write(at_b) is None
@@ -62,7 +62,7 @@ async def test_who_has_used_a_half_by_itself_looks_again_before_it_writes(tmp_pa
         assert (await arrays.b.status(0)).stale_lun_sessions == 1
         await identity(at_b, 0)
         assert (await arrays.b.status(0)).stale_lun_sessions == 0
-        assert await write(at_b) != NOT_SUPPORTED, "what the S-VOL says while the pair mirrors"
+        assert await write(at_b) != NOT_SUPPORTED, "the S-VOL's usual rejection"
         await arrays.a.control(0, PairOut.DELETE)
         assert await write(at_a) is None
         assert await write(at_b) == NOT_SUPPORTED
@@ -71,9 +71,9 @@ async def test_who_has_used_a_half_by_itself_looks_again_before_it_writes(tmp_pa
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("also", ["the state alone", "the volume, too"])
-async def test_an_array_that_knows_of_no_pair_any_more_serves_another_disk(tmp_path: Path, also: str) -> None:
-    """Multipath software would join what it has, old or empty, to the disk that the other array serves."""
+@pytest.mark.parametrize("also", ["state lost", "state and volume lost"])
+async def test_array_that_lost_its_state_serves_a_different_wwid(tmp_path: Path, also: str) -> None:
+    """Otherwise multipath software would merge its stale or empty volume with the peer's disk."""
     async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
         await arrays.create()
         good = await disk(arrays.a)
@@ -82,7 +82,7 @@ async def test_an_array_that_knows_of_no_pair_any_more_serves_another_disk(tmp_p
         kept = arrays.b.state / "data.vol"
         shutil.copy2(kept, tmp_path / "kept")
         shutil.rmtree(arrays.b.state)
-        if also == "the state alone":
+        if also == "state lost":
             arrays.b.state.mkdir(mode=0o700)
             shutil.copy2(tmp_path / "kept", kept)
         await arrays.b.start()
@@ -90,7 +90,7 @@ async def test_an_array_that_knows_of_no_pair_any_more_serves_another_disk(tmp_p
 
 
 async def swap_and_delete(arrays: PairOfArrays) -> tuple[object, ...]:
-    """The P-VOL moves to array B, and stays there alone; returns the disk that hosts know since the beginning."""
+    """Create the pair, swap the P-VOL to array B and delete the pair. Return the identity that hosts know."""
     await arrays.create()
     known = await disk(arrays.a)
     await arrays.b.control(0, PairOut.SPLIT)
@@ -117,8 +117,8 @@ async def reload(array: ArrayUnderTest, text: str) -> None:
 
 
 @pytest.mark.slow
-async def test_the_volumes_of_a_deleted_pair_stay_the_disks_that_they_are(tmp_path: Path) -> None:
-    """Also without its section: else the known disk would be the former P-VOL's volume again, with old data."""
+async def test_volumes_of_a_deleted_pair_keep_their_wwids(tmp_path: Path) -> None:
+    """This also holds without the [[pairs]] section. Otherwise the former P-VOL would serve stale data as the disk."""
     async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
         known = await swap_and_delete(arrays)
         left = await disk(arrays.a)
@@ -149,8 +149,8 @@ async def test_the_volumes_of_a_deleted_pair_stay_the_disks_that_they_are(tmp_pa
         assert (await disk(arrays.a), await disk(arrays.b)) == (left, known)
 
 
-async def test_another_volume_in_the_place_of_a_deleted_pairs_is_another_disk(tmp_path: Path) -> None:
-    """The one that was there goes on beside it: multipath software would join the two."""
+async def test_volume_that_replaces_one_of_a_deleted_pair_gets_a_new_wwid(tmp_path: Path) -> None:
+    """The original volume is still served at another LUN, and multipath software would merge the two."""
     async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
         known = await swap_and_delete(arrays)
         left = await disk(arrays.a)

@@ -1,4 +1,4 @@
-"""Who owns a quorum volume, as the array sees it: RESERVE and claims of two hosts, without a shim."""
+"""Ownership of a quorum volume at the array: RESERVE and claims from two hosts, without a shim."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -24,7 +24,7 @@ RESERVE, RELEASE = bytes([0x16, 0, 0, 0, 0, 0]), bytes([0x17, 0, 0, 0, 0, 0])
 
 @dataclass
 class Host:
-    """A host's session with its array, and the nexus that it is."""
+    """A host's session with its array, and its I_T nexus."""
 
     array: ArrayUnderTest
     session: IscsiSession
@@ -34,7 +34,7 @@ class Host:
     async def join(cls, array: ArrayUnderTest, name: str) -> "Host":
         name = f"iqn.2026-11.org.pairvol:{name}"
         session = await array.connect(name, ISID)
-        await session.execute(0, bytes(6))  # the unit attention of the power on
+        await session.execute(0, bytes(6))  # clears the power-on unit attention
         return cls(array, session, ITNexus(name, ISID))
 
     async def command(self, cdb: bytes, data_out: bytes = b"") -> int:
@@ -44,7 +44,7 @@ class Host:
         return await self.command(write_cdb(lba, 1), bytes(BLOCK))
 
     async def claim(self) -> None:
-        """114 or 115 of Figure 5, by role."""
+        """Claim the pair: resync at the P-VOL (114 in Figure 5) or swap resync at the S-VOL (115)."""
         status = await self.array.status(0)
         verb = PairOut.RESYNC if status.role.name == "P_VOL" else PairOut.SWAP_RESYNC
         await self.array.control(0, verb, epoch=status.epoch, claim=self.nexus)
@@ -100,7 +100,7 @@ async def test_stale_owner_is_refused(tmp_path: Path) -> None:
         assert await host_a.write() == CONFLICT
 
 
-async def test_operator_may_not_delete_an_owned_quorum_pair_unless_he_insists(tmp_path: Path) -> None:
+async def test_deleting_an_owned_quorum_pair_requires_force(tmp_path: Path) -> None:
     async with armed_quorum(tmp_path) as (arrays, host_a, _):
         await host_a.claim()
         await arrays.a.until(0, PairState.PAIR)
@@ -123,7 +123,7 @@ async def test_operator_may_not_swap_an_owned_quorum_volume(tmp_path: Path) -> N
 
 @pytest.mark.parametrize("armed", [True, False])
 async def test_release_by_the_owner_lets_the_other_site_win(tmp_path: Path, armed: bool) -> None:
-    """Also out of PAIR, where Figure 4 would refuse everybody for ever."""
+    """This also holds in PAIR, where Figure 4 would otherwise reject every claim forever."""
     async with armed_quorum(tmp_path) as (arrays, host_a, host_b):
         assert await host_a.command(RESERVE) == 0
         await host_a.claim()
@@ -143,7 +143,7 @@ async def test_release_by_another_nexus_changes_nothing(tmp_path: Path) -> None:
         assert (await arrays.b.status(0)).owner == host_a.nexus
 
 
-async def test_without_the_link_the_owner_keeps_it_and_nobody_else_wins(tmp_path: Path) -> None:
+async def test_owner_keeps_the_volume_during_link_loss(tmp_path: Path) -> None:
     async with armed_quorum(tmp_path) as (arrays, host_a, host_b):
         await host_a.claim()
         await arrays.a.until(0, PairState.PAIR)
@@ -155,7 +155,7 @@ async def test_without_the_link_the_owner_keeps_it_and_nobody_else_wins(tmp_path
         await host_a.claim()  # no exception: the owner keeps it
         assert await host_a.write() == 0
         await arrays.mend()
-        # What the owner was told while the link was down is decided now: the pair is not armed any more.
+        # The claim granted during the link loss is now committed, so the pair is no longer armed.
         for array in (arrays.a, arrays.b):
             assert (await array.until(0, PairState.PAIR)).owner == host_a.nexus
         with pytest.raises(PairRefused):
@@ -163,7 +163,7 @@ async def test_without_the_link_the_owner_keeps_it_and_nobody_else_wins(tmp_path
         assert arrays.equal()
 
 
-async def test_without_the_link_nobody_new_wins(tmp_path: Path) -> None:
+async def test_unowned_volume_cannot_be_claimed_during_link_loss(tmp_path: Path) -> None:
     async with armed_quorum(tmp_path) as (arrays, host_a, host_b):
         await arrays.cut()
         for host in (host_a, host_b):
@@ -176,7 +176,7 @@ async def test_without_the_link_nobody_new_wins(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("killed", ["a", "b"])
-async def test_decided_owner_survives_kill_9(tmp_path: Path, killed: str) -> None:
+async def test_committed_owner_survives_sigkill(tmp_path: Path, killed: str) -> None:
     async with armed_quorum(tmp_path) as (arrays, host_a, _):
         await host_a.claim()
         await arrays.a.until(0, PairState.PAIR)
@@ -185,7 +185,7 @@ async def test_decided_owner_survives_kill_9(tmp_path: Path, killed: str) -> Non
         await array.start()
         assert (await array.status(0)).owner == host_a.nexus
         await arrays.linked()
-        for each in (arrays.a, arrays.b):  # they mirror again by themselves
+        for each in (arrays.a, arrays.b):  # automatic resync
             assert (await each.until(0, PairState.PAIR)).owner == host_a.nexus
 
 
@@ -198,7 +198,7 @@ async def test_lu_reset_clears_the_reservation_and_moves_no_ownership(tmp_path: 
         assert await arrays.a.session.task_management(5, 0) == 0  # type: ignore[union-attr]
         assert sense_of(await host_a.session.execute(0, bytes(6)))[0] == 6
         other = await Host.join(arrays.a, "host-a2")
-        assert await other.command(RESERVE) == 0  # free again, for SCSI-2
+        assert await other.command(RESERVE) == 0  # the SCSI-2 reservation was cleared
         with pytest.raises(PairRefused):
             await other.claim()
         assert await other.write() == CONFLICT
@@ -206,7 +206,7 @@ async def test_lu_reset_clears_the_reservation_and_moves_no_ownership(tmp_path: 
         await other.session.logout()
 
 
-async def test_withdraw_gives_back_the_losers_reservation(tmp_path: Path) -> None:
+async def test_withdraw_releases_the_losers_reservation(tmp_path: Path) -> None:
     async with armed_quorum(tmp_path) as (arrays, host_a, host_b):
         assert await host_b.command(RESERVE) == 0
         await host_a.claim()
@@ -217,12 +217,12 @@ async def test_withdraw_gives_back_the_losers_reservation(tmp_path: Path) -> Non
         await other.session.logout()
 
 
-async def test_claim_holds_the_unit_although_an_older_withdraw_came_after_its_reserve(tmp_path: Path) -> None:
-    """Told GOOD, the host must find the unit reserved: so the explorer's scope "failure" found it lost."""
+async def test_claim_restores_a_reservation_released_by_a_late_withdraw(tmp_path: Path) -> None:
+    """A host that gets GOOD must hold the reservation. The model checker found a violation in scope ``failure``."""
     async with armed_quorum(tmp_path) as (arrays, host_a, _):
         other = await Host.join(arrays.a, "host-a2")
         assert await host_a.command(RESERVE) == 0
-        await arrays.a.control(0, PairOut.WITHDRAW, claim=host_a.nexus)  # of a RESERVE before this one
+        await arrays.a.control(0, PairOut.WITHDRAW, claim=host_a.nexus)  # belongs to an earlier RESERVE
         await host_a.claim()
         assert await other.command(RESERVE) == CONFLICT
         await other.session.logout()

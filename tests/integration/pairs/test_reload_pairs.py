@@ -1,4 +1,4 @@
-"""SIGHUP at both arrays: pairs come, go and grow while hosts write to the others, and to the volumes themselves."""
+"""Adding, removing and growing pairs by SIGHUP, while hosts write to the affected volumes and to others."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -16,13 +16,13 @@ from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pa
 from tests.support.pair_reload import PAIR, VOLUME, both_linked, reload, write
 
 SERIAL_NUMBER = bytes.fromhex("1201 80 00ff 00")
-"""What hosts know the disk by."""
+"""INQUIRY for the Unit Serial Number VPD page, by which hosts identify the disk."""
 CAPACITY = b"\x25" + bytes(9)
 
 
 @pytest.fixture
 async def arrays(tmp_path: Path) -> AsyncIterator[PairOfArrays]:
-    """With a pair that mirrors, and a volume at array A that has none yet."""
+    """Two arrays with one pair in PAIR, and an unpaired volume at array A."""
     async with pair_of_arrays(tmp_path, PairSpec("first")) as arrays:
         await arrays.create()
         assert "configuration reloaded" in await reload(arrays.a, VOLUME.format(2))
@@ -31,13 +31,13 @@ async def arrays(tmp_path: Path) -> AsyncIterator[PairOfArrays]:
 
 
 @pytest.mark.parametrize("a_first", [True, False])
-async def test_a_volume_that_is_served_gets_a_pair(arrays: PairOfArrays, *, a_first: bool) -> None:
+async def test_reload_adds_a_pair_to_a_volume_in_use(arrays: PairOfArrays, *, a_first: bool) -> None:
     a, b = arrays.a, arrays.b
     disk = (await a.execute(7, SERIAL_NUMBER, b"", 255)).data_in
     stop = asyncio.Event()
 
-    async def write_on() -> int:
-        """To the pair that stays, and to the volume that gets one."""
+    async def keep_writing() -> int:
+        """Write to the existing pair and to the volume that is being paired. Return the number of rounds."""
         count = 0
         while not stop.is_set():
             for lun, lba in ((0, count % 64), (7, 64 + count % 64)):
@@ -45,7 +45,7 @@ async def test_a_volume_that_is_served_gets_a_pair(arrays: PairOfArrays, *, a_fi
             count += 1
         return count
 
-    writing = asyncio.create_task(write_on())
+    writing = asyncio.create_task(keep_writing())
     for array in (a, b) if a_first else (b, a):
         assert "configuration reloaded" in await reload(array, VOLUME.format(2), PAIR)
     await both_linked(arrays)
@@ -60,7 +60,7 @@ async def test_a_volume_that_is_served_gets_a_pair(arrays: PairOfArrays, *, a_fi
     assert (await a.status(0)).state is PairState.PAIR and "is suspended" not in a.log + b.log
 
 
-async def test_a_pair_goes_once_it_is_deleted(arrays: PairOfArrays) -> None:
+async def test_reload_removes_a_pair_only_after_it_is_deleted(arrays: PairOfArrays) -> None:
     a, b = arrays.a, arrays.b
     for array in (a, b):
         await reload(array, VOLUME.format(2), PAIR)
@@ -94,7 +94,7 @@ async def test_a_pair_goes_once_it_is_deleted(arrays: PairOfArrays) -> None:
 @pytest.mark.parametrize("fence", ["never", "data"])
 @pytest.mark.parametrize("a_first", [True, False])
 async def test_a_mirrored_volume_grows_while_it_is_written(arrays: PairOfArrays, *, a_first: bool, fence: str) -> None:
-    """No write fails, and what was written between the two reloads is copied, with what is new."""
+    """No write fails. The resync copies the added space and the writes made between the two reloads."""
     a, b = arrays.a, arrays.b
     pair = f'{PAIR}fence = "{fence}"\n'
     for array in (a, b):
@@ -104,16 +104,16 @@ async def test_a_mirrored_volume_grows_while_it_is_written(arrays: PairOfArrays,
     await b.until(7, PairState.PAIR)
     stop = asyncio.Event()
 
-    async def write_on() -> None:
+    async def keep_writing() -> None:
         count = 0
         while not stop.is_set():
             await write(a, 7, 8 * (count % 256), b"%08d" % count * 64)
             count += 1
 
-    writing = asyncio.create_task(write_on())
+    writing = asyncio.create_task(keep_writing())
     first, second = (a, b) if a_first else (b, a)
     assert "configuration reloaded" in await reload(first, VOLUME.format(4), pair)
-    await a.until(7, PairState.PSUE)  # hosts write on with halves of two sizes
+    await a.until(7, PairState.PSUE)  # writes continue while the replicas differ in size
     assert "configuration reloaded" in await reload(second, VOLUME.format(4), pair)
     for array in (a, b):
         await array.until(7, PairState.PAIR)
@@ -135,10 +135,10 @@ async def test_a_reload_that_fails_leaves_the_pairs_as_they_were(arrays: PairOfA
     assert "new.bitmap: Is a directory" in await reload(a, VOLUME.format(4), PAIR, new)
     assert (await a.execute(8, bytes(6))).status == 2
     await both_linked(arrays)
-    with pytest.raises(PairRefused, match="differ in size"):  # it had grown already
+    with pytest.raises(PairRefused, match="differ in size"):  # array A's volume has already grown
         await a.control(7, PairOut.CREATE)
     assert "configuration reloaded" in await reload(b, VOLUME.format(4), PAIR)
-    await wait_until(lambda: linked(b), what="the pair met anew")
+    await wait_until(lambda: linked(b), what="the pair to reconnect")
     await a.control(7, PairOut.CREATE)
     await b.until(7, PairState.PAIR)
 
@@ -147,8 +147,7 @@ async def linked(array: ArrayUnderTest) -> bool:
     return StatusFlag.LINK_UP in (await array.status(7)).flags
 
 
-async def test_an_array_that_dies_behind_its_growth(arrays: PairOfArrays) -> None:
-    """Its half is the larger one then, and still knows what differs."""
+async def test_dirty_regions_survive_a_crash_after_one_replica_has_grown(arrays: PairOfArrays) -> None:
     a, b = arrays.a, arrays.b
     for array in (a, b):
         await reload(array, VOLUME.format(2), PAIR)
@@ -157,7 +156,7 @@ async def test_an_array_that_dies_behind_its_growth(arrays: PairOfArrays) -> Non
     await b.until(7, PairState.PAIR)
     await reload(a, VOLUME.format(4), PAIR)
     assert (await a.write(7, 5000, b"n" * BLOCK)).status == 0
-    with pytest.raises(PairRefused, match="peer is reachable"):  # though the halves are apart for now
+    with pytest.raises(PairRefused, match="peer is reachable"):  # although the pair is disconnected
         await b.control(7, PairOut.TAKEOVER)
     await a.kill()
     await a.start()
@@ -168,8 +167,7 @@ async def test_an_array_that_dies_behind_its_growth(arrays: PairOfArrays) -> Non
     assert a.file("later") == b.file("later")
 
 
-async def test_one_volume_of_a_group_grows(tmp_path: Path) -> None:
-    """The group stands still as one, and mirrors again as one."""
+async def test_group_suspends_and_resyncs_when_one_volume_grows(tmp_path: Path) -> None:
     specs = [PairSpec(name, group="db") for name in ("log", "data")]
     async with pair_of_arrays(tmp_path, *specs) as arrays:
         await arrays.a.control(0, PairOut.CREATE, PairOption.GROUP)

@@ -1,4 +1,4 @@
-"""A pair remembers what it was made with, and how far the other array was: nobody's mistake makes two copies of it."""
+"""Detection of restored backups, replaced or truncated volume files, and edited pair configuration."""
 
 import asyncio
 import os
@@ -25,24 +25,26 @@ MANUAL_INTERVENTION_REQUIRED = (0x2, 0x0403)
 SYNCHRONIZE_CACHE = bytes([0x35, *bytes(9)])
 
 
-def counted(state: Path, whose: str) -> int:
-    """The state count of the array itself, or what it has heard of its peer's."""
+def stored_generation(state: Path, whose: str) -> int:
+    """Return the stored generation number of the array itself (``whose`` is "array") or of its peer ("peer")."""
     with closing(sqlite3.connect(state / "metadata.sqlite")) as metadata:
         return int(metadata.execute(f"SELECT state_count FROM {whose}").fetchone()[0])  # noqa: S608
 
 
-async def turn_back(arrays: PairOfArrays, array: ArrayUnderTest) -> None:
-    """Its state directory of a moment ago comes back, after a write that both arrays have and no mark tells of."""
+async def roll_back(arrays: PairOfArrays, array: ArrayUnderTest) -> None:
+    """Restore the array's state directory from a backup that lacks one replicated write with no dirty bit."""
     backup = array.directory / "backup"
-    shutil.copytree(array.state, backup)  # while it runs, as a snapshot of its machine is taken
+    shutil.copytree(array.state, backup)  # copied while the array runs, like a VM snapshot
     assert (await arrays.a.write(0, 8, NEW)).status == 0
     assert (await arrays.a.execute(0, SYNCHRONIZE_CACHE)).status == 0
     await arrays.a.control(0, PairOut.SPLIT)
     await arrays.a.control(0, PairOut.RESYNC)
     await arrays.mirroring()
     other = arrays.b if array is arrays.a else arrays.a
-    told = counted(backup, "array")
-    await wait_until(lambda: counted(other.state, "peer") > told, what="the other array has heard of a later state")
+    backup_generation = stored_generation(backup, "array")
+    await wait_until(
+        lambda: stored_generation(other.state, "peer") > backup_generation, what="a later generation at the peer"
+    )
     await array.kill()
     shutil.rmtree(array.state)
     shutil.copytree(backup, array.state)
@@ -50,10 +52,10 @@ async def turn_back(arrays: PairOfArrays, array: ArrayUnderTest) -> None:
     await arrays.linked()
 
 
-async def test_s_vol_from_a_backup_is_copied_as_a_whole(tmp_path: Path) -> None:
+async def test_s_vol_restored_from_a_backup_gets_a_full_resync(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
         await arrays.create()
-        await turn_back(arrays, arrays.b)
+        await roll_back(arrays, arrays.b)
         status = await arrays.a.status(0)
         assert StatusFlag.PEER_ROLLED_BACK in status.flags and status.differing_bytes == status.size_bytes
         assert not arrays.equal() and "rollback detected: its state is older" in arrays.a.log
@@ -62,10 +64,10 @@ async def test_s_vol_from_a_backup_is_copied_as_a_whole(tmp_path: Path) -> None:
         assert arrays.equal() and arrays.b.file("data")[8 * BLOCK : 9 * BLOCK] == NEW
 
 
-async def test_p_vol_from_a_backup_serves_nobody_and_gets_back_what_was_acknowledged(tmp_path: Path) -> None:
+async def test_p_vol_restored_from_a_backup_rejects_io_until_resynced_from_the_s_vol(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
         await arrays.create()
-        await turn_back(arrays, arrays.a)
+        await roll_back(arrays, arrays.a)
         assert sense_of(await arrays.a.read(0, 8)) == MANUAL_INTERVENTION_REQUIRED
         assert sense_of(await arrays.a.write(0, 8, OLD)) == MANUAL_INTERVENTION_REQUIRED
         with pytest.raises(PairRefused) as refused:
@@ -77,7 +79,7 @@ async def test_p_vol_from_a_backup_serves_nobody_and_gets_back_what_was_acknowle
 
 
 def refused_start(array: ArrayUnderTest) -> str:
-    """The one line that it ends with."""
+    """Start the array, which must exit with status 2, and return its one error line."""
     command = [sys.executable, "-m", "target", "--config", str(array.config)]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=60)
     lines = [line for line in ended.stderr.splitlines() if line.startswith("pairvol-array: ")]
@@ -94,26 +96,26 @@ async def test_edited_configuration_is_refused_at_the_start(tmp_path: Path) -> N
         await array.stop()
         text = array.config.read_text()
         exchanged = text.replace("q.vol", "x").replace("data.vol", "q.vol").replace('"x"', '"data.vol"')
-        for edited, words in (
+        for edited, message in (
             (text.replace("quorum = true", "quorum = false"), "volumes[0].quorum = false, but pair q"),
             (text[: text.index("[[pairs]]")] + text[text.rindex("[[volumes]]") :], "[[pairs]] has no q"),
             (exchanged, 'volumes[0].file = "data.vol" is the replica of pair data, not of q'),
         ):
             array.config.write_text(edited)
-            assert words in await asyncio.to_thread(refused_start, array)
+            assert message in await asyncio.to_thread(refused_start, array)
         array.config.write_text(text)
         await array.start()
         await arrays.linked()
 
 
-async def test_restored_copy_of_a_volume_alone_is_not_believed(tmp_path: Path) -> None:
+async def test_replaced_volume_file_is_marked_rolled_back(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
         await arrays.create()
         await arrays.b.stop()
         volume = arrays.b.state / "data.vol"
         data = volume.read_bytes()
         volume.unlink()
-        volume.write_bytes(data)  # another medium, by its identity
+        volume.write_bytes(data)  # a new file, without the identity attribute
         await arrays.b.start()
         await arrays.linked()
         assert StatusFlag.ROLLED_BACK in (await arrays.b.status(0)).flags
@@ -123,18 +125,18 @@ async def test_restored_copy_of_a_volume_alone_is_not_believed(tmp_path: Path) -
 
 @pytest.mark.slow
 @pytest.mark.parametrize("in_place", [False, True])
-async def test_a_volume_from_a_backup_is_not_believed_though_it_has_its_identity(
+async def test_restored_volume_file_with_the_same_identity_is_marked_rolled_back(
     tmp_path: Path, in_place: bool
 ) -> None:
-    """The state directory is current, and no mark tells of what the backup lacks."""
+    """The state directory is current, so no dirty bit covers the write that the backup lacks."""
     async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
         await arrays.create()
         volume, backup = arrays.b.state / "data.vol", tmp_path / "backup"
         await arrays.b.stop()
-        shutil.copy2(volume, backup)  # with the attribute that is its identity
+        shutil.copy2(volume, backup)  # also copies the identity attribute
         await arrays.b.start()
         await arrays.linked()
-        assert StatusFlag.ROLLED_BACK not in (await arrays.b.status(0)).flags, "nobody has touched it"
+        assert StatusFlag.ROLLED_BACK not in (await arrays.b.status(0)).flags, "the file is unmodified"
         await arrays.mirroring()
         assert (await arrays.a.write(0, 8, NEW)).status == 0
         await arrays.b.stop()
@@ -153,10 +155,8 @@ async def test_a_volume_from_a_backup_is_not_believed_though_it_has_its_identity
 
 @pytest.mark.slow
 @pytest.mark.parametrize("killed", [False, True])
-async def test_a_volume_that_was_cut_short_does_not_pass_for_the_copy_when_it_is_longer_again(
-    tmp_path: Path, killed: bool
-) -> None:
-    """It would serve zeros, and a resync would copy them over the good half."""
+async def test_truncated_and_extended_volume_is_marked_rolled_back(tmp_path: Path, killed: bool) -> None:
+    """Otherwise it would serve zeros, and a resync would copy them over the good replica."""
     async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
         await arrays.create()
         assert (await arrays.a.write(0, 8000, NEW)).status == 0
@@ -165,8 +165,8 @@ async def test_a_volume_that_was_cut_short_does_not_pass_for_the_copy_when_it_is
         os.truncate(volume, 1 << 20)
         line = await asyncio.to_thread(refused_start, arrays.a)
         assert "it has 1048576 bytes, but pair data was created with 4194304: the rest of its data is lost" in line
-        (mend,) = re.findall("truncate -s [0-9]+ [^ ;]+", line)
-        subprocess.run(mend.split(), check=True)
+        (repair_command,) = re.findall("truncate -s [0-9]+ [^ ;]+", line)
+        subprocess.run(repair_command.split(), check=True)
         await arrays.a.start()
         await arrays.linked()
         assert sense_of(await arrays.a.read(0, 8000)) == MANUAL_INTERVENTION_REQUIRED
@@ -178,8 +178,8 @@ async def test_a_volume_that_was_cut_short_does_not_pass_for_the_copy_when_it_is
         assert (await arrays.a.read(0, 8000)).data_in == NEW and arrays.equal()
 
 
-async def test_a_volume_that_is_whole_again_is_believed(tmp_path: Path) -> None:
-    """A start came before all of it had been moved to its new place."""
+async def test_volume_is_trusted_again_when_the_original_file_is_back(tmp_path: Path) -> None:
+    """The array was started while the file was only partly copied to a new location."""
     async with pair_of_arrays(tmp_path, PairSpec("data"), PairSpec("more")) as arrays:
         for lun in (0, 1):
             await arrays.create(lun)
@@ -190,14 +190,14 @@ async def test_a_volume_that_is_whole_again_is_believed(tmp_path: Path) -> None:
         os.truncate(volume, 1 << 20)
         assert "the rest of its data is lost" in await asyncio.to_thread(refused_start, arrays.b)
         whole.rename(volume)
-        (arrays.b.state / "more.vol").write_bytes(bytes(4 << 20))  # the refused start has not looked at it
+        (arrays.b.state / "more.vol").write_bytes(bytes(4 << 20))  # the failed start did not examine this file
         await arrays.b.start()
         await arrays.linked()
         assert StatusFlag.ROLLED_BACK not in (await arrays.b.status(0)).flags
         assert StatusFlag.ROLLED_BACK in (await arrays.b.status(1)).flags
 
 
-async def test_fence_level_does_not_depend_on_the_array_that_is_asked(tmp_path: Path) -> None:
+async def test_create_is_rejected_at_both_arrays_if_fence_levels_differ(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, PairSpec("data", fence="data")) as arrays:
         await arrays.b.stop()
         arrays.b.config.write_text(arrays.b.config.read_text().replace('fence = "data"', 'fence = "never"'))

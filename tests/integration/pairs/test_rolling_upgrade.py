@@ -1,8 +1,8 @@
-"""Sites are upgraded one at a time: an array opens the state of the version before it, and mirrors with it.
+"""Rolling upgrade: an array opens the state of the previous version and replicates with that version.
 
-That version is the latest release behind this checkout: a tag ``v*`` in the repository. While there is none it is the
-commit that is checked out. The arrays then run the same code twice, which proves only that the test works; and a change
-of formats, which is allowed before the first release, fails here until it is committed.
+The previous version is the latest ``v*`` tag before HEAD, or HEAD itself if there is none. In that case both arrays run
+the same code, which checks only the test itself, and a format change (allowed before the first release) fails here
+until it is committed.
 """
 
 import subprocess
@@ -26,10 +26,10 @@ def run(*command: str, cwd: Path = ROOT, stdin: bytes = b"") -> bytes:
 
 @pytest.fixture(scope="module")
 def before(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The packages of the version before, in a folder of their own."""
+    """A directory with the packages of the previous version."""
     assert (ROOT / ".git").exists(), "this test needs a git clone, to find the previous version"
-    words = "tag --list v* --merged HEAD --no-contains HEAD --sort=-version:refname"
-    releases = run("git", *words.split()).decode().split()
+    arguments = "tag --list v* --merged HEAD --no-contains HEAD --sort=-version:refname"
+    releases = run("git", *arguments.split()).decode().split()
     folder = tmp_path_factory.mktemp("before")
     run("tar", "-x", cwd=folder, stdin=run("git", "archive", *(releases[:1] or ["HEAD"]), *PACKAGES))
     found = run(sys.executable, "-c", "import target.array; print(target.array.__file__)", cwd=folder).decode()
@@ -42,7 +42,7 @@ def block(text: str) -> bytes:
 
 
 async def upgrade(arrays: PairOfArrays, array: ArrayUnderTest) -> None:
-    """Stopped, and started with the code of this checkout and the state that it has."""
+    """Restart the array with the code of this checkout and its existing state."""
     await array.stop()
     array.root = ROOT
     await array.start()
@@ -50,7 +50,7 @@ async def upgrade(arrays: PairOfArrays, array: ArrayUnderTest) -> None:
 
 
 async def swap(arrays: PairOfArrays, lun: int, to: ArrayUnderTest) -> None:
-    """What the P-VOL has taken since a split is there when the other array has the P-VOL."""
+    """Split the pair, write to the P-VOL and swap it to the array ``to``. Assert that the write survives."""
     old = arrays.b if to is arrays.a else arrays.a
     await old.control(lun, PairOut.SPLIT)
     assert (await old.write(lun, 7, block(f"by {old.site}"))).status == 0
@@ -64,7 +64,7 @@ async def swap(arrays: PairOfArrays, lun: int, to: ArrayUnderTest) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("first", ["a", "b"])
 async def test_one_site_is_upgraded_after_the_other(tmp_path: Path, before: Path, first: str) -> None:
-    """One pair is made by two arrays of the version before, the other one by arrays of two versions."""
+    """The pair ``old`` is created by two old arrays, and ``mixed`` by one old and one upgraded array."""
     async with pair_of_arrays(tmp_path, PairSpec("old"), PairSpec("mixed", quorum=True), root=before) as arrays:
         await arrays.create(0)
         assert (await arrays.a.write(0, 0, block("before"))).status == 0

@@ -1,4 +1,4 @@
-"""The remote-copy port meets somebody who is not the other array: refused, with the reason in the log."""
+"""Clients of the replication port other than the configured peer are rejected, and the reason is logged."""
 
 import asyncio
 import json
@@ -29,11 +29,11 @@ from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, pair_of_arrays
 
 ANSWER_SECONDS = 8.0
 PAIR = PairSpec("data", fence="never")
-OFFER = [AdvertisedPair("data", 1, 4 << 20, 512, False).to_json()]
+ADVERTISED_PAIRS = [AdvertisedPair("data", 1, 4 << 20, 512, False).to_json()]
 
 
-class Stranger:
-    """Somebody at the array's remote-copy port."""
+class LinkClient:
+    """A raw client of the array's replication port."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.writer = writer
@@ -44,13 +44,13 @@ class Stranger:
     @classmethod
     @asynccontextmanager
     async def connection(cls, port: int) -> AsyncIterator[Self]:
-        stranger = cls(*await asyncio.open_connection("127.0.0.1", port))
+        client = cls(*await asyncio.open_connection("127.0.0.1", port))
         try:
-            yield stranger
+            yield client
         finally:
-            stranger.writer.transport.abort()
+            client.writer.transport.abort()
             with suppress(OSError):
-                await stranger.writer.wait_closed()
+                await client.writer.wait_closed()
 
     def send(self, *frames: Frame) -> None:
         for frame in frames:
@@ -65,7 +65,7 @@ class Stranger:
         return self.frames.pop(0)
 
     async def hung_up(self) -> list[Frame]:
-        """What came before the array hung up; fails when it does not."""
+        """Wait for the array to close the connection and return the frames received. Raise TimeoutError otherwise."""
         with suppress(ConnectionError):
             async with asyncio.timeout(ANSWER_SECONDS):
                 while data := await self._reader.read(1 << 16):
@@ -73,14 +73,14 @@ class Stranger:
         return self.frames
 
     async def refusal(self) -> str:
-        """The reason of the REFUSED frame before the array hung up."""
+        """Wait for the array to close the connection and return the reason in its REFUSED frame."""
         (frame,) = [frame for frame in await self.hung_up() if frame.type is FrameType.REFUSED]
         return bytes(frame.payload).decode()
 
 
 @asynccontextmanager
 async def listening_array(directory: Path) -> AsyncIterator[tuple[ArrayUnderTest, int]]:
-    """Array B, which listens, without array A; and its remote-copy port."""
+    """Run array B, the listening side, without array A. Yield it and its replication port."""
     port = free_port()
     array = ArrayUnderTest("b", directory, [PAIR], f"127.0.0.1:{port}", "127.0.0.1:1")
     try:
@@ -98,7 +98,7 @@ async def assert_serving(array: ArrayUnderTest) -> None:
 
 
 def hello_of(**changes: Any) -> Frame:
-    """The HELLO that array A would send, changed."""
+    """Return array A's HELLO frame with the given JSON fields replaced."""
     document = json.loads(bytes(Hello(SERIALS["a"], SERIALS["b"], (), identity="a stranger").to_frame().payload))
     return Frame(FrameType.HELLO, payload=json.dumps({**document, **changes}).encode())
 
@@ -108,7 +108,7 @@ def hello_text(text: str) -> Frame:
 
 
 def frame_with_length(payload_length: int, kind: int = FrameType.HELLO) -> bytes:
-    """Only a header, whose CRC is right."""
+    """Return a frame header with a valid CRC and no payload."""
     header = struct.pack("!BBHIIQIII", kind, 0, 0, 0, 0, 0, 0, payload_length, 0)
     return header + crc32c.crc32c(header).to_bytes(4, "big")
 
@@ -118,7 +118,7 @@ def damaged_payload() -> bytes:
     return bytes(header) + bytes(payload)[:-1] + b"!"
 
 
-STRANGERS: dict[str, tuple[Callable[[], bytes | Frame], str]] = {
+INVALID_HANDSHAKES: dict[str, tuple[Callable[[], bytes | Frame], str]] = {
     "zeros": (lambda: bytes(4096), "not a remote-copy frame"),
     "another array": (lambda: hello_of(serial="31000"), "array 31000 is at the other end, but array 30095 is the"),
     "expects another": (lambda: hello_of(peer="31000"), "array 30095 expects array 31000"),
@@ -145,23 +145,23 @@ STRANGERS: dict[str, tuple[Callable[[], bytes | Frame], str]] = {
 }
 
 
-async def test_strangers_are_refused(tmp_path: Path) -> None:
+async def test_invalid_handshakes_are_rejected_and_logged(tmp_path: Path) -> None:
     async with listening_array(tmp_path) as (array, port):
-        for name, (make, reason) in STRANGERS.items():
+        for name, (make, reason) in INVALID_HANDSHAKES.items():
             known = len(array.log)
-            async with Stranger.connection(port) as stranger:
+            async with LinkClient.connection(port) as client:
                 sent = make()
-                stranger.writer.write(sent) if isinstance(sent, bytes) else stranger.send(sent)
-                assert reason in await stranger.refusal(), name
+                client.writer.write(sent) if isinstance(sent, bytes) else client.send(sent)
+                assert reason in await client.refusal(), name
             lines = array.log[known:].splitlines()
             assert len(lines) == 1 and f"link to array 30095 refused: {reason}" in lines[0], (name, lines)
             assert len(lines[0]) < 500
 
 
-async def test_whoever_says_nothing_is_hung_up_on(tmp_path: Path) -> None:
-    """Nothing at all, or so little at a time that a HELLO would take for ever."""
+async def test_silent_or_slow_client_is_disconnected(tmp_path: Path) -> None:
+    """One client sends no data. The other sends its HELLO one byte at a time."""
     async with listening_array(tmp_path) as (array, port):
-        async with Stranger.connection(port) as silent, Stranger.connection(port) as dripping:
+        async with LinkClient.connection(port) as silent, LinkClient.connection(port) as dripping:
             dripping.writer.write(frame_with_length(MAX_HELLO_LENGTH))
             refusals = asyncio.gather(silent.refusal(), dripping.refusal())
 
@@ -171,10 +171,10 @@ async def test_whoever_says_nothing_is_hung_up_on(tmp_path: Path) -> None:
 
             await wait_until(drip, what="both refused")
             assert set(await refusals) == {"no HELLO from the other end for 3 s"}
-        assert array.log.count("link to array 30095 refused: no HELLO") == 1  # told once, not again and again
+        assert array.log.count("link to array 30095 refused: no HELLO") == 1  # repeats are not logged
 
 
-async def test_many_connections_are_not_kept(tmp_path: Path) -> None:
+async def test_excess_connections_are_rejected_and_the_peer_can_connect_afterwards(tmp_path: Path) -> None:
     async with listening_array(tmp_path) as (array, port):
         crowd = [await asyncio.open_connection("127.0.0.1", port) for _ in range(40)]
         await wait_until(lambda: "too many connections" in array.log, what="a refusal in the log")
@@ -183,15 +183,15 @@ async def test_many_connections_are_not_kept(tmp_path: Path) -> None:
             writer.transport.abort()
 
         async def linked() -> bool:
-            async with Stranger.connection(port) as peer:
-                peer.send(hello_of(pairs=OFFER))
+            async with LinkClient.connection(port) as peer:
+                peer.send(hello_of(pairs=ADVERTISED_PAIRS))
                 return [(await peer.receive()).type for _ in range(2)] == [FrameType.HELLO, FrameType.PAIR_STATUS]
 
-        await wait_until(linked, what="room for the other array")
+        await wait_until(linked, what="a free connection for the peer")
 
 
-async def test_nonsense_behind_a_proper_hello(tmp_path: Path) -> None:
-    nonsense = [
+async def test_malformed_frame_after_a_valid_hello_closes_the_link(tmp_path: Path) -> None:
+    malformed = [
         Frame(FrameType.PAIR_STATUS, 1, length_bytes=77, payload=encode_parts(PairEpoch().encode().encode(), b"", b"")),
         Frame(FrameType.PAIR_STATUS, 1, payload=b"\xff" * 20),
         Frame(FrameType.PAIR_STATUS, 1, payload=encode_parts(b"[]", b"", b"")),
@@ -203,22 +203,22 @@ async def test_nonsense_behind_a_proper_hello(tmp_path: Path) -> None:
         Frame(FrameType.HELLO),
     ]
     async with listening_array(tmp_path) as (array, port):
-        for frame in nonsense:
-            async with Stranger.connection(port) as peer:
-                peer.send(hello_of(pairs=OFFER), frame)
+        for frame in malformed:
+            async with LinkClient.connection(port) as peer:
+                peer.send(hello_of(pairs=ADVERTISED_PAIRS), frame)
                 assert await peer.refusal(), frame
             await wait_until(lambda: array.log.count("is up") == array.log.count("is down"), what="the link down")
 
 
-async def test_frames_for_what_is_not_there_are_answered_so(tmp_path: Path) -> None:
+async def test_requests_for_an_unknown_pair_epoch_or_range_get_error_replies(tmp_path: Path) -> None:
     frames = [
-        Frame(FrameType.WRITE, 1, 1, 5, 0, 512, payload=bytes(512)),  # of an epoch that never was
+        Frame(FrameType.WRITE, 1, 1, 5, 0, 512, payload=bytes(512)),  # unknown epoch
         Frame(FrameType.READ, 1, 2, 0, 1 << 60, 1 << 31),
-        Frame(FrameType.WRITE, 99, 3, 0, 0, 512, payload=bytes(512)),  # of no pair
+        Frame(FrameType.WRITE, 99, 3, 0, 0, 512, payload=bytes(512)),  # unknown pair
         Frame(FrameType.STATE, 1, 4, 0, length_bytes=77),
     ]
-    async with listening_array(tmp_path) as (_, port), Stranger.connection(port) as peer:
-        peer.send(hello_of(pairs=OFFER), Frame(FrameType.ANSWER, request=4711), *frames)
+    async with listening_array(tmp_path) as (_, port), LinkClient.connection(port) as peer:
+        peer.send(hello_of(pairs=ADVERTISED_PAIRS), Frame(FrameType.ANSWER, request=4711), *frames)
         answers: dict[int, int] = {}
         while len(answers) < len(frames):
             frame = await peer.receive()
@@ -227,24 +227,24 @@ async def test_frames_for_what_is_not_there_are_answered_so(tmp_path: Path) -> N
         assert set(answers) == {1, 2, 3, 4} and 0 not in answers.values()
 
 
-async def test_a_new_connection_of_the_peer_takes_the_place_of_the_old_one(tmp_path: Path) -> None:
-    """A power failure at the other site leaves the old connection half open: nobody ever closes it."""
-    offer = AdvertisedPair("data", 1, 4 << 20, 512, False)
+async def test_new_peer_connection_replaces_the_old_one(tmp_path: Path) -> None:
+    """A power failure at the peer leaves the old connection half open."""
+    advertised = AdvertisedPair("data", 1, 4 << 20, 512, False)
     status = Frame(FrameType.PAIR_STATUS, 1, payload=encode_parts(PairEpoch().encode().encode(), b"", b""))
-    hello = Hello(SERIALS["a"], SERIALS["b"], (offer,)).to_frame()
-    async with listening_array(tmp_path) as (array, port), Stranger.connection(port) as old:
+    hello = Hello(SERIALS["a"], SERIALS["b"], (advertised,)).to_frame()
+    async with listening_array(tmp_path) as (array, port), LinkClient.connection(port) as old:
         old.send(hello, status)
         await array.until_linked()
-        give_up_at = asyncio.get_running_loop().time() + 8
-        while True:  # the array may have to tell its pairs of the loss first, and then wants to be dialled again
-            async with Stranger.connection(port) as new:
+        deadline = asyncio.get_running_loop().time() + 8
+        while True:  # the array may reject attempts until its pairs have processed the link loss
+            async with LinkClient.connection(port) as new:
                 new.send(hello, status)
                 frames = [await new.receive(), await new.receive()]
                 if frames[1].type is FrameType.PAIR_STATUS:
                     await old.hung_up()
                     await array.until_linked()
                     return
-            assert asyncio.get_running_loop().time() < give_up_at
+            assert asyncio.get_running_loop().time() < deadline
 
 
 IN_PROCESS = """
@@ -269,15 +269,15 @@ volume = "v"
 
 
 @pytest.mark.parametrize("ends", ["saved", "failed", "link lost"])
-async def test_whom_it_meets_is_durable_before_it_tells_what_it_knows(
+async def test_peer_identity_is_persisted_before_pair_status_is_sent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ends: str
 ) -> None:
-    saving, go_on = asyncio.Event(), asyncio.Event()
+    saving, resume = asyncio.Event(), asyncio.Event()
     save_peer = MetadataStore.save_peer_identity
 
     async def slowly(store: MetadataStore, serial: str, identity: str) -> None:
         saving.set()
-        await go_on.wait()
+        await resume.wait()
         if ends == "failed" and not store.load_peer_identity("tried"):
             await save_peer(store, "tried", "once")
             raise MediumFailure("the metadata cannot be written")
@@ -290,36 +290,36 @@ async def test_whom_it_meets_is_durable_before_it_tells_what_it_knows(
     (replica,) = array._replicas()
     status = Frame(FrameType.PAIR_STATUS, 1, payload=encode_parts(PairEpoch().encode().encode(), b"", b""))
     try:
-        async with Stranger.connection(port) as peer:
-            peer.send(hello_of(pairs=OFFER), status)
+        async with LinkClient.connection(port) as peer:
+            peer.send(hello_of(pairs=ADVERTISED_PAIRS), status)
             assert (await peer.receive()).type is FrameType.HELLO
             await saving.wait()
             assert not replica.is_connected and not peer.frames
             if ends != "link lost":
-                go_on.set()
+                resume.set()
             if ends == "saved":
                 assert (await peer.receive()).type is FrameType.PAIR_STATUS
                 await wait_until(lambda: replica.is_connected, what="the pair connected")
             if ends == "failed":
                 assert "a medium of the other array failed" in await peer.refusal()
-        go_on.set()
+        resume.set()
         await wait_until(lambda: not replica.link.is_up and not replica.is_connected, what="the link down")
 
-        async def met() -> bool:
-            async with Stranger.connection(port) as again:
-                again.send(hello_of(pairs=OFFER), status)
+        async def reconnected() -> bool:
+            async with LinkClient.connection(port) as again:
+                again.send(hello_of(pairs=ADVERTISED_PAIRS), status)
                 return [(await again.receive()).type for _ in range(2)] == [FrameType.HELLO, FrameType.PAIR_STATUS]
 
-        await wait_until(met, what="the other array met")
+        await wait_until(reconnected, what="the peer to reconnect")
     finally:
-        go_on.set()
+        resume.set()
         await array.stop()
 
 
-# -------------------------------------------------------------------------------------------------- two real arrays
+# Two array processes
 
 
-async def test_wrong_serial_in_the_configuration_is_told_by_both_arrays(tmp_path: Path) -> None:
+async def test_wrong_peer_serial_is_logged_by_both_arrays(tmp_path: Path) -> None:
     port = free_port()
     listening = ArrayUnderTest("b", tmp_path, [PAIR], f"127.0.0.1:{port}", "127.0.0.1:1")
     dialling = ArrayUnderTest("a", tmp_path, [PAIR], f"127.0.0.1:{free_port()}", f"127.0.0.1:{port}")
@@ -327,27 +327,27 @@ async def test_wrong_serial_in_the_configuration_is_told_by_both_arrays(tmp_path
     try:
         await listening.start()
         await dialling.start()
-        told = "link to array 30098 refused: array 30096 is at the other end, but array 30098 is the configured peer"
-        await wait_until(lambda: told in dialling.log, within=20, what="the reason at the array that dials")
-        told = "link to array 30095 refused: "
-        await wait_until(lambda: told in listening.log, what="the reason at the array that listens")
+        message = "link to array 30098 refused: array 30096 is at the other end, but array 30098 is the configured peer"
+        await wait_until(lambda: message in dialling.log, within=20, what="the reason at the array that dials")
+        message = "link to array 30095 refused: "
+        await wait_until(lambda: message in listening.log, what="the reason at the array that listens")
         for array in (listening, dialling):
             await assert_serving(array)
             assert StatusFlag.LINK_UP not in (await array.status(0)).flags
             assert "Traceback" not in array.log
-            assert array.log.count("refused: ") <= 3  # it is dialled again and again, and told once
+            assert array.log.count("refused: ") <= 3  # despite repeated connection attempts
     finally:
         await dialling.stop()
         await listening.stop()
 
 
-async def test_a_stranger_does_not_disturb_a_pair(tmp_path: Path) -> None:
+async def test_rejected_client_does_not_disturb_a_pair(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, PAIR) as arrays:
         await arrays.create()
         assert arrays.cable.target is not None
-        async with Stranger.connection(arrays.cable.target[1]) as stranger:
-            stranger.send(hello_of(serial="31000"))
-            assert "array 31000" in await stranger.refusal()
+        async with LinkClient.connection(arrays.cable.target[1]) as client:
+            client.send(hello_of(serial="31000"))
+            assert "array 31000" in await client.refusal()
         assert (await arrays.a.write(0, 0, b"mirrored" * 64)).status == 0
         assert (await arrays.b.status(0)).state is PairState.PAIR
         assert arrays.equal()
@@ -355,7 +355,7 @@ async def test_a_stranger_does_not_disturb_a_pair(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("answer", [b"SSH-2.0-OpenSSH_9.2p1 Debian-2\r\n" * 4, b""], ids=["another service", "nothing"])
-async def test_the_configured_peer_address_is_some_other_service(answer: bytes, tmp_path: Path) -> None:
+async def test_array_keeps_serving_if_the_peer_address_is_another_service(answer: bytes, tmp_path: Path) -> None:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(answer)
         writer.close()

@@ -1,10 +1,7 @@
-"""Figures 7-13 as readable transcripts: what the drill's real processes did, without what differs from run to run.
+"""Figures 7-13 as golden transcripts of the failover drill, with run-dependent details removed.
 
-One host gets a head start, so that who wins is known. After an intended change:
-
-    PAIRVOL_REWRITE=1 pytest tests/integration/scenarios
-
-writes the transcripts anew; review them as a diff.
+One host gets a head start, so the winner is deterministic. After an intended change, regenerate the transcripts with
+``PAIRVOL_REWRITE=1 pytest tests/integration/scenarios`` and review the diff.
 """
 
 import json
@@ -23,19 +20,19 @@ TRANSCRIPTS = Path(__file__).with_name("transcripts")
 REWRITE = os.environ.get("PAIRVOL_REWRITE") == "1"
 DEADLINE = 120.0
 
-# What depends on the machine: durations, and how many records an application got written in the meantime.
+# Machine-dependent text: durations, and the number of records that an application wrote.
 VARYING = (
     (re.compile(r"after [\d.]+ ms"), "after … ms"),
     (re.compile(r"no heartbeat for [\d.]+ s"), "no heartbeat for … s"),
     (re.compile(r"(at|from|of|last) record \d+"), r"\1 record …"),
     (re.compile(r"^wrote \d+ records"), "wrote … records"),
-    # Whether a loser is told to stop before its writes are refused is a matter of milliseconds, and so are the words in
-    # which a lost connection shows.
+    # Timing decides whether the loser is stopped before its writes are rejected, and which error
+    # a lost connection produces.
     (re.compile(r"application on (\w+) (failed:|stopped at) .*"), r"application on \1 ended"),
     (re.compile(r"unreachable: .*"), "unreachable"),
     (re.compile(r"rejected: .*"), "rejected"),
 )
-# A moment after the start the copy may still be under way, or done.
+# Just after the start, the initial copy may or may not be complete.
 COPY_OR_PAIR = "COPY or PAIR"
 
 CASES = [
@@ -67,7 +64,7 @@ def run_drill(failure: str, first: str, transcript: Path) -> dict[str, Any]:
 def replica(array: int, status: dict[str, Any] | None, figure: str) -> str:
     if status is None:
         return f"array {array} down"
-    if figure == "Failure":  # whose survivor may have won the next epoch before anybody could look
+    if figure == "Failure":  # the survivor may have won the next epoch before the status was read
         return f"array {array} up"
     state = COPY_OR_PAIR if figure == "Start" and status["state"] in ("COPY", "PAIR") else status["state"]
     return f"array {array} {status['role']} {state} epoch {status['epoch']}"
@@ -83,11 +80,11 @@ def readable(transcript: dict[str, Any]) -> str:
             lines.append(f"  {name}: " + ", ".join(replicas))
         if number != "Failure":
             lines.append(f"  owner: {figure['owner'] or 'none'}")
-        # Hosts act side by side; what each of them did is in order.
-        for who, text in sorted(figure["told"], key=lambda told: str(told[0])):
+        # Hosts run concurrently, so only the order per host is deterministic.
+        for host, text in sorted(figure["told"], key=lambda told: str(told[0])):
             for pattern, replacement in VARYING:
                 text = pattern.sub(replacement, text)
-            lines.append(f"  {who}: {text}")
+            lines.append(f"  {host}: {text}")
     lines += ["", "Checks"]
     lines += [f"  {'ok' if check['held'] else 'FAILED'} {check['name']}" for check in transcript["checks"]]
     return "\n".join(lines) + "\n"
@@ -95,7 +92,7 @@ def readable(transcript: dict[str, Any]) -> str:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("failure", "first"), CASES)
-def test_the_drill_goes_as_the_transcript_says(failure: str, first: str, tmp_path: Path) -> None:
+def test_drill_matches_the_golden_transcript(failure: str, first: str, tmp_path: Path) -> None:
     text = readable(run_drill(failure, first, tmp_path / "transcript.json"))
     golden = TRANSCRIPTS / f"{failure}-first-{first}.txt"
     if REWRITE:

@@ -32,12 +32,12 @@ async def test_one_host_wins_each_race(tmp_path: Path) -> None:
             assert (await winner.execute(QUORUM, RESERVE_6)).status == GOOD
             assert (await winner.execute(QUORUM, write_cdb(0, 1), bytes(BLOCK))).status == GOOD
             assert (await loser.execute(QUORUM, write_cdb(0, 1), bytes(BLOCK))).status == RESERVATION_CONFLICT
-            assert (await winner.execute(QUORUM, RELEASE_6)).status == GOOD  # and the pair is free for the next race
+            assert (await winner.execute(QUORUM, RELEASE_6)).status == GOOD  # frees the pair for the next race
             for array in (c.arrays.a, c.arrays.b):
                 assert (await array.until(QUORUM, PairState.PSUS)).owner is None
 
 
-async def test_the_reset_before_the_reserve_does_not_disturb_it(tmp_path: Path) -> None:
+async def test_lun_reset_before_reserve_does_not_affect_arbitration(tmp_path: Path) -> None:
     async with cluster(tmp_path) as c:
         for host in (c.host_a, c.host_b):
             assert await host.task_management(TaskFunction.LOGICAL_UNIT_RESET, QUORUM) == 0
@@ -53,7 +53,7 @@ async def test_other_volumes_are_not_arbitrated(tmp_path: Path) -> None:
         assert await c.arrays.a.status(DATA) == before
 
 
-async def test_without_the_other_arrays_vote_nobody_wins(tmp_path: Path) -> None:
+async def test_no_host_wins_during_link_loss(tmp_path: Path) -> None:
     async with cluster(tmp_path) as c:
         await c.arrays.cut()
         assert await c.race() == (RESERVATION_CONFLICT, RESERVATION_CONFLICT)
@@ -61,43 +61,43 @@ async def test_without_the_other_arrays_vote_nobody_wins(tmp_path: Path) -> None
         assert sorted(await c.race()) == [GOOD, RESERVATION_CONFLICT]
 
 
-async def test_the_deadline_bounds_a_silent_link(tmp_path: Path) -> None:
+async def test_reserve_fails_by_the_deadline_on_a_silent_link(tmp_path: Path) -> None:
     async with cluster(tmp_path) as c:
         c.arrays.cable.cut(CutMode.SILENT)
         started = time.monotonic()
         assert (await c.host_b.execute(QUORUM, RESERVE_6)).status == RESERVATION_CONFLICT
-        assert time.monotonic() - started < DEADLINE + 1.0 + 1.0  # and the time to give back
+        assert time.monotonic() - started < DEADLINE + 1.0 + 1.0  # plus the time to withdraw the reservation
         c.arrays.cable.restore()
 
 
-async def test_a_host_that_leaves_while_it_is_arbitrated_owns_nothing(tmp_path: Path) -> None:
+async def test_host_that_disconnects_during_arbitration_loses_its_reservation(tmp_path: Path) -> None:
     async with cluster(tmp_path) as c:
         other = await c.shim_b.host("b2")
         c.arrays.cable.cut(CutMode.SILENT)
         reserve = asyncio.create_task(c.host_b.execute(QUORUM, RESERVE_6))
 
-        async def under_way() -> bool:
-            """The provisional reservation shows: another host of the site cannot have it."""
+        async def is_reserve_in_flight() -> bool:
+            """Return True once the provisional reservation causes a conflict for another host at the site."""
             assert not reserve.done()
             return (await other.execute(QUORUM, bytes(6))).status == RESERVATION_CONFLICT
 
-        await wait_until(under_way, what="RESERVE at the array")
+        await wait_until(is_reserve_in_flight, what="RESERVE at the array")
         c.host_b.close()
         with pytest.raises(SessionError):
             await reserve
         c.arrays.cable.restore()
         await c.arrays.linked()
 
-        async def given_back() -> bool:
+        async def is_released() -> bool:
             return (await other.execute(QUORUM, RESERVE_6)).status == GOOD
 
-        await wait_until(given_back, what="the reservation of the host that left is given back")
+        await wait_until(is_released, what="release of the disconnected host's reservation")
         status = await c.arrays.b.until(QUORUM, PairState.PAIR)
         assert status.owner is not None and status.owner.initiator_name.endswith(":b2")
         other.close()
 
 
-async def test_the_shim_outlives_its_array(tmp_path: Path) -> None:
+async def test_shim_survives_a_restart_of_its_array(tmp_path: Path) -> None:
     async with cluster(tmp_path) as c:
         await c.arrays.b.kill()
         with pytest.raises(SessionError):

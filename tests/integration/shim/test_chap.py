@@ -1,4 +1,4 @@
-"""CHAP on the host's side: the shim's own sessions, those it relays, pairctl and the pyscsi device."""
+"""CHAP on the host side: the shim's own sessions, relayed sessions, pairctl and the pyscsi device."""
 
 import asyncio
 import sys
@@ -22,10 +22,10 @@ pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 HOST, ISID = "iqn.2026-11.org.example:host", bytes.fromhex("80cafe000007")
 SHIM_SECRET = b"the shim has its own"
-MUTUAL_WORDS = f"mutual-user={TARGET_USER},mutual-secret-file=array.secret"
+MUTUAL_OPTIONS = f"mutual-user={TARGET_USER},mutual-secret-file=array.secret"
 RULES = (
-    f"initiator=*.pairvol-shim,chap-user=shim,chap-secret-env=SHIM_SECRET,{MUTUAL_WORDS}",
-    f"chap-user={USER},chap-secret-file=host.secret,{MUTUAL_WORDS}",
+    f"initiator=*.pairvol-shim,chap-user=shim,chap-secret-env=SHIM_SECRET,{MUTUAL_OPTIONS}",
+    f"chap-user={USER},chap-secret-file=host.secret,{MUTUAL_OPTIONS}",
 )
 ONE_WAY = ChapCredentials(USER, Secret(SECRET))
 
@@ -45,7 +45,7 @@ async def array(directory: Path) -> AsyncIterator[ChapArray]:
             yield array
 
 
-def shim_words(directory: Path, own: str = "shim.secret", mutual: str = "array.secret") -> list[str]:
+def shim_arguments(directory: Path, own: str = "shim.secret", mutual: str = "array.secret") -> list[str]:
     return [
         *("--chap-user", "shim", "--chap-secret-file", str(directory / own)),
         *("--mutual-user", TARGET_USER, "--mutual-secret-file", str(directory / mutual)),
@@ -54,8 +54,8 @@ def shim_words(directory: Path, own: str = "shim.secret", mutual: str = "array.s
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def front(array: ChapArray, directory: Path) -> AsyncIterator[ShimUnderTest]:
-    """A shim that proves itself to the array, and has the array do so."""
-    async with shim(directory, array.process.address[1], *shim_words(directory)) as front:
+    """A shim that uses mutual CHAP with the array."""
+    async with shim(directory, array.process.address[1], *shim_arguments(directory)) as front:
         yield front
 
 
@@ -63,13 +63,13 @@ async def host_session(front: ShimUnderTest, chap: ChapCredentials | None, diges
     return await IscsiSession.connect("127.0.0.1", front.port, front.iqn, HOST, ISID, chap=chap, digests=digests)
 
 
-# ------------------------------------------------------------------------------------------------ logins passed through
+# Relayed logins
 
 
 @pytest.mark.parametrize("digests", [False, True])
 @pytest.mark.parametrize("chap", [ONE_WAY, CREDENTIALS], ids=["one way", "mutual"])
-async def test_a_relayed_login(chap: ChapCredentials, digests: bool, front: ShimUnderTest) -> None:
-    """The exchange is the host's and the array's: the shim does not know the host's secret."""
+async def test_chap_login_is_relayed(chap: ChapCredentials, digests: bool, front: ShimUnderTest) -> None:
+    """The host authenticates directly with the array. The shim does not know the host's secret."""
     session = await host_session(front, chap, digests)
     for lun in (0, 1):
         while (await session.execute(lun, TEST_UNIT_READY)).status != GOOD:
@@ -79,7 +79,7 @@ async def test_a_relayed_login(chap: ChapCredentials, digests: bool, front: Shim
     await session.logout()
 
 
-async def test_a_relayed_discovery(front: ShimUnderTest) -> None:
+async def test_discovery_with_chap_is_relayed(front: ShimUnderTest) -> None:
     found = await discover("127.0.0.1", front.port, HOST, chap=CREDENTIALS)
     assert found == [(front.iqn, [f"127.0.0.1:{front.port},1"])]
 
@@ -90,12 +90,12 @@ async def test_a_relayed_login_is_refused_by_the_array(chap: ChapCredentials | N
         await host_session(front, chap)
 
 
-async def test_a_host_notices_through_the_shim_that_the_array_is_another(front: ShimUnderTest) -> None:
+async def test_host_rejects_a_wrong_mutual_secret_through_the_shim(front: ShimUnderTest) -> None:
     with pytest.raises(TargetNotTrusted):
         await host_session(front, ChapCredentials(USER, Secret(SECRET), TARGET_USER, Secret(b"some other secret")))
 
 
-# ------------------------------------------------------------------------------------------------ the shim's own logins
+# The shim's own logins
 
 
 @pytest.mark.parametrize(
@@ -104,40 +104,39 @@ async def test_a_host_notices_through_the_shim_that_the_array_is_another(front: 
         ("host.secret", "array.secret", "authentication failure (status 0201h)"),
         ("shim.secret", "host.secret", "mutual CHAP failed"),
     ],
-    ids=["wrong secret", "the array has another"],
+    ids=["wrong secret", "wrong mutual secret"],
 )
-async def test_a_shim_that_cannot_log_in(
+async def test_shim_with_a_wrong_secret_exits_with_one_line(
     secret: str, mutual: str, message: str, array: ChapArray, directory: Path
 ) -> None:
-    words = [*_where(array), *shim_words(directory, secret, mutual)]
-    status, line = await run(sys.executable, "-m", "initiator_shim", *words)
+    arguments = [*_address_arguments(array), *shim_arguments(directory, secret, mutual)]
+    status, line = await run(sys.executable, "-m", "initiator_shim", *arguments)
     assert status == 2 and message in line and line.count("\n") == 1
 
 
-async def test_a_shim_without_a_secret(array: ChapArray) -> None:
-    status, line = await run(sys.executable, "-m", "initiator_shim", *_where(array))
+async def test_shim_without_a_secret_exits_with_one_line(array: ChapArray) -> None:
+    status, line = await run(sys.executable, "-m", "initiator_shim", *_address_arguments(array))
     assert status == 2 and "authentication failure (status 0201h)" in line and line.count("\n") == 1
 
 
-def _where(array: ChapArray) -> list[str]:
+def _address_arguments(array: ChapArray) -> list[str]:
     return ["--listen", "127.0.0.1:0", "--array", f"127.0.0.1:{array.process.address[1]}"]
 
 
-# ------------------------------------------------------------------------------------------------- pairctl and pyscsi
+# pairctl and pyscsi
 
 
-async def test_pairctl(array: ChapArray, directory: Path) -> None:
-    """Its options may come before the verb or behind it."""
+async def test_pairctl_accepts_chap_options_before_or_after_the_verb(array: ChapArray, directory: Path) -> None:
     options = ["--chap-user", USER, "--chap-secret-file", str(directory / "host.secret")]
     where = ["-a", f"iscsi://127.0.0.1:{array.process.address[1]}"]
-    for words in ([*where, *options, "status"], [*where, "status", *options]):
-        status, output = await run(sys.executable, "-m", "initiator_shim.pairctl", *words)
+    for arguments in ([*where, *options, "status"], [*where, "status", *options]):
+        status, output = await run(sys.executable, "-m", "initiator_shim.pairctl", *arguments)
         assert status == 0 and "authentication" not in output
     status, output = await run(sys.executable, "-m", "initiator_shim.pairctl", *where, "status")
     assert status == 2 and "authentication failure (status 0201h)" in output
 
 
-async def test_pyscsi_device(array: ChapArray) -> None:
+async def test_pyscsi_device_logs_in_with_chap(array: ChapArray) -> None:
     host, port = array.process.address
     url = f"iscsi://{host}:{port}/{array.process.iqn}/0"
 

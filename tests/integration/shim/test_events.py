@@ -1,4 +1,4 @@
-"""The shim's heartbeat and events on a broker."""
+"""The heartbeats and events that the shim publishes to an MQTT broker."""
 
 import asyncio
 import json
@@ -22,7 +22,7 @@ async def presence(client: aiomqtt.Client) -> dict[str, object]:
     raise AssertionError("the broker went away")
 
 
-async def test_heartbeat_events_and_goodbye(tmp_path: Path) -> None:
+async def test_shim_publishes_heartbeats_events_and_offline_presence(tmp_path: Path) -> None:
     broker, port = await start_broker(tmp_path, 60)
     try:
         async with asyncio.timeout(20), aiomqtt.Client("127.0.0.1", port) as client:
@@ -52,7 +52,7 @@ async def test_heartbeat_events_and_goodbye(tmp_path: Path) -> None:
         await broker.end()
 
 
-async def test_the_will_speaks_for_a_shim_that_was_killed(tmp_path: Path) -> None:
+async def test_last_will_marks_a_killed_shim_offline(tmp_path: Path) -> None:
     broker, port = await start_broker(tmp_path, 60)
     try:
         async with asyncio.timeout(30), aiomqtt.Client("127.0.0.1", port) as client, plain_array(tmp_path) as array:
@@ -70,7 +70,7 @@ async def test_the_will_speaks_for_a_shim_that_was_killed(tmp_path: Path) -> Non
         await broker.end()
 
 
-async def test_without_a_broker_it_goes_on_trying(tmp_path: Path) -> None:
+async def test_unreachable_broker_is_retried_and_the_event_queue_is_bounded(tmp_path: Path) -> None:
     bus = EventBus(Broker("127.0.0.1", 1), "node")
     for number in range(200):
         bus.publish({"event": number}, number)

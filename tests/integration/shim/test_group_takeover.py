@@ -1,4 +1,4 @@
-"""Two sites with shims, and a quorum pair with two data pairs in one group: one site's array is lost (Figure 13)."""
+"""Loss of one array (Figure 13), with two shims and a group of one quorum pair and two data pairs."""
 
 import asyncio
 import random
@@ -30,11 +30,11 @@ from tests.support.shims import CHECK_CONDITION, GOOD, RESERVATION_CONFLICT, RES
 
 DATA, LOG = 1, 2
 KEY_A, KEY_B = 0xA, 0xB
-ALL_HERE, ALL_THERE = [PairRole.P_VOL] * 3, [PairRole.S_VOL] * 3
+ALL_P_VOLS, ALL_S_VOLS = [PairRole.P_VOL] * 3, [PairRole.S_VOL] * 3
 
 
 async def status_of(session: IscsiSession, lun: int, cdb: bytes, data: bytes = b"") -> int:
-    """Unit attentions are heard first."""
+    """Execute a command, retrying unit attentions, and return its status."""
     while True:
         outcome = await session.execute(lun, cdb, data, timeout=15)
         if outcome.status != CHECK_CONDITION or outcome.sense[2] & 0xF != UNIT_ATTENTION:
@@ -51,7 +51,7 @@ async def _reserve_out(session: IscsiSession, action: int, parameters: BasicPara
 
 
 async def reserve(session: IscsiSession) -> int:
-    """RESERVE of the quorum volume, as the cluster software does it."""
+    """Send RESERVE(6) to the quorum volume, as cluster software does, and return the status."""
     return await status_of(session, QUORUM, RESERVE_6)
 
 
@@ -69,7 +69,7 @@ async def owner(array: ArrayUnderTest) -> str:
 
 
 async def settled(c: Cluster) -> None:
-    """Nothing is in doubt, and both arrays agree. I9: the pairs are at one side."""
+    """Wait until the arrays agree and no change is in doubt. Assert invariant I9: one array has all P-VOLs."""
 
     async def agree() -> bool:
         both = [[await array.status(lun) for lun in range(3)] for array in (c.arrays.a, c.arrays.b)]
@@ -78,15 +78,15 @@ async def settled(c: Cluster) -> None:
         return linked and [status.epoch for status in both[0]] == [status.epoch for status in both[1]]
 
     await wait_until(agree, within=20, what="the arrays agree")
-    assert [await roles(c.arrays.a), await roles(c.arrays.b)] in ([ALL_HERE, ALL_THERE], [ALL_THERE, ALL_HERE])
+    assert [await roles(c.arrays.a), await roles(c.arrays.b)] in ([ALL_P_VOLS, ALL_S_VOLS], [ALL_S_VOLS, ALL_P_VOLS])
 
 
 async def mirror(c: Cluster) -> None:
-    """The pairs do by themselves; then the quorum pair is armed for the next failure (Figure 10)."""
-    p_vols = c.arrays.a if await roles(c.arrays.a) == ALL_HERE else c.arrays.b
+    """Wait for the automatic resync, then arm the quorum pair for the next failure (Figure 10)."""
+    p_vols = c.arrays.a if await roles(c.arrays.a) == ALL_P_VOLS else c.arrays.b
 
     async def armed() -> bool:
-        """Refused while an array has yet to notice that the other one was away."""
+        """Split the quorum pair and return True once it is armed. The split fails until the arrays reconnect."""
         states = [(await p_vols.status(lun)).state for lun in range(3)]
         try:
             if states == [PairState.PAIR] * 3:
@@ -101,7 +101,10 @@ async def mirror(c: Cluster) -> None:
 
 @asynccontextmanager
 async def owned_by_a(directory: Path) -> AsyncIterator[Cluster]:
-    """Host A owns; its data volume is reserved persistently, for both hosts. The quorum pair is armed."""
+    """Yield a cluster whose armed quorum pair is owned by host A.
+
+    Host A holds a Write Exclusive, Registrants Only reservation on the data volume, and both hosts are registered.
+    """
     data = (PairSpec("data0", "1MiB", group="db"), PairSpec("log0", "1MiB", group="db"))
     async with cluster(directory, *data, group="db") as c:
         assert await reserve(c.host_a) == GOOD
@@ -115,16 +118,16 @@ async def owned_by_a(directory: Path) -> AsyncIterator[Cluster]:
         yield c
 
 
-async def test_the_array_of_the_owner_is_lost(tmp_path: Path) -> None:
+async def test_forced_takeover_moves_the_group_after_loss_of_the_owners_array(tmp_path: Path) -> None:
     async with owned_by_a(tmp_path) as c:
         table = await equal_tables(c.arrays, DATA)
         await c.arrays.a.kill()
         c.host_a.close()
-        assert await reserve(c.host_b) == RESERVATION_CONFLICT, "nobody new without the other array's vote"
-        assert await roles(c.arrays.b) == ALL_THERE and await owner(c.arrays.b) == "a"
+        assert await reserve(c.host_b) == RESERVATION_CONFLICT, "a new owner needs the peer's vote"
+        assert await roles(c.arrays.b) == ALL_S_VOLS and await owner(c.arrays.b) == "a"
         host_b = ITNexus("iqn.2026-11.org.example:b", b"\x80" + (1).to_bytes(5), 1)
-        await c.arrays.b.control(QUORUM, PairOut.TAKEOVER, PairOption.GROUP, claim=host_b)  # the operator insists
-        assert await roles(c.arrays.b) == ALL_HERE and await owner(c.arrays.b) == "b"
+        await c.arrays.b.control(QUORUM, PairOut.TAKEOVER, PairOption.GROUP, claim=host_b)  # forced takeover
+        assert await roles(c.arrays.b) == ALL_P_VOLS and await owner(c.arrays.b) == "b"
         assert await reserve(c.host_b) == GOOD
         assert [await write(c.host_b, lun) for lun in range(3)] == [GOOD] * 3
         assert (await c.arrays.b.write(DATA, 7, bytes(BLOCK))).status == RESERVATION_CONFLICT  # not registered
@@ -134,7 +137,7 @@ async def test_the_array_of_the_owner_is_lost(tmp_path: Path) -> None:
         c.host_a = await c.shim_a.host("a")
         assert await reserve(c.host_a) == RESERVATION_CONFLICT
         assert await owner(c.arrays.a) == await owner(c.arrays.b) == "b"
-        assert await equal_tables(c.arrays, DATA) == table, "what is reserved persistently was taken along"
+        assert await equal_tables(c.arrays, DATA) == table, "persistent reservations survive the takeover"
         await mirror(c)
         assert sorted([await reserve(c.host_a), await reserve(c.host_b)]) == [GOOD, RESERVATION_CONFLICT]
         await settled(c)
@@ -142,31 +145,31 @@ async def test_the_array_of_the_owner_is_lost(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_the_array_of_the_owner_is_lost_while_the_other_host_reserves(tmp_path: Path) -> None:
-    """GOOD: all have moved, and it owns them. RESERVATION CONFLICT: it owns nothing, now or later."""
-    chance = random.Random(4)
+async def test_loss_of_the_owners_array_during_reserve_leaves_consistent_ownership(tmp_path: Path) -> None:
+    """After GOOD, all pairs have moved and host B owns them. After RESERVATION CONFLICT, it never owns any."""
+    rng = random.Random(4)
     ends = []
     async with owned_by_a(tmp_path) as c:
-        table, taken = await equal_tables(c.arrays, DATA), 0.1
+        table, duration = await equal_tables(c.arrays, DATA), 0.1
         for _ in range(6):
             began = time.monotonic()
             reserving = asyncio.create_task(reserve(c.host_b))
-            await asyncio.wait([reserving], timeout=chance.uniform(0.4, 1.2) * taken)
+            await asyncio.wait([reserving], timeout=rng.uniform(0.4, 1.2) * duration)
             if reserving.done():
-                taken = time.monotonic() - began
+                duration = time.monotonic() - began
             await c.arrays.a.kill()
             c.host_a.close()
             status = await reserving
             await c.arrays.a.start()
             await c.arrays.linked()
             await settled(c)
-            moved = await roles(c.arrays.b) == ALL_HERE
+            moved = await roles(c.arrays.b) == ALL_P_VOLS
             ends.append((status, moved))
             assert moved or status == RESERVATION_CONFLICT
             name = "b" if status == GOOD else "" if moved else "a"
 
             async def owned(name: str = name) -> bool:
-                """A claim that was given up is released as soon as it is decided."""
+                """Return True if both arrays report the owner ``name``. An abandoned claim is released on commit."""
                 return await owner(c.arrays.a) == await owner(c.arrays.b) == name
 
             await wait_until(owned, what=f"owned by {name or 'nobody'}")
@@ -177,7 +180,7 @@ async def test_the_array_of_the_owner_is_lost_while_the_other_host_reserves(tmp_
             assert sorted(statuses) == [GOOD, RESERVATION_CONFLICT], "exactly one winner"
             await settled(c)
             await mirror(c)
-            if await roles(c.arrays.a) != ALL_HERE:  # back to where the round begins
+            if await roles(c.arrays.a) != ALL_P_VOLS:  # restore the starting state
                 assert await reserve(c.host_a) == GOOD
                 await settled(c)
                 await mirror(c)

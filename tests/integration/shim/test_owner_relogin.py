@@ -1,4 +1,4 @@
-"""The owner of the quorum volume logs out and in through its shim, as open-iscsi does: with another ISID each time."""
+"""The owner of the quorum volume logs in again through its shim with a new ISID, as open-iscsi does."""
 
 from pathlib import Path
 
@@ -18,7 +18,7 @@ async def reserve(host: IscsiSession) -> int:
     return (await host.execute(0, RESERVE_6)).status
 
 
-async def test_the_owner_is_its_name_and_not_the_number_of_its_login(tmp_path: Path) -> None:
+async def test_ownership_follows_the_initiator_name_across_isids(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, PairSpec("quorum0", quorum=True, fence="never")) as arrays:
         await arrays.create()
         await arrays.b.control(0, PairOut.SPLIT)
@@ -29,7 +29,7 @@ async def test_the_owner_is_its_name_and_not_the_number_of_its_login(tmp_path: P
             await host.logout()
             host = await first_shim.host("owner", 2)
             assert (await write(host), await reserve(host)) == (GOOD, GOOD)
-            # A second session of that name is nobody while the first is there, nor is anybody else.
+            # While the owner is logged in, a second session with its name conflicts like any other host.
             for other in (await first_shim.host("owner", 3), await first_shim.host("third")):
                 assert (await reserve(other), await write(other)) == (RESERVATION_CONFLICT, RESERVATION_CONFLICT)
                 other.close()

@@ -1,4 +1,4 @@
-"""QEMU writes to a P-VOL through the shim; the S-VOL's file becomes the same, and takes no writes of its own."""
+"""QEMU through the shim: writes to the P-VOL reach the S-VOL, and writes to the S-VOL are rejected."""
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -18,7 +18,7 @@ RequireTool = Callable[[str], str]
 
 @asynccontextmanager
 async def two_sites(directory: Path) -> AsyncIterator[tuple[PairOfArrays, ShimUnderTest, ShimUnderTest]]:
-    """A pair in PAIR, its P-VOL at site A, and a shim in front of either array."""
+    """Yield a pair in PAIR with its P-VOL at site A, and a shim in front of each array."""
     async with (
         pair_of_arrays(directory, DATA) as arrays,
         shim(directory, arrays.a.port, name="shim-a") as at_a,
@@ -31,8 +31,8 @@ async def two_sites(directory: Path) -> AsyncIterator[tuple[PairOfArrays, ShimUn
 
 
 async def qemu_io(tool: str, url: str, *commands: str, status: int = 0) -> str:
-    words = [word for command in commands for word in ("-c", command)]
-    return await run_tool(tool, "-f", "raw", *words, url, status=status)
+    arguments = [argument for command in commands for argument in ("-c", command)]
+    return await run_tool(tool, "-f", "raw", *arguments, url, status=status)
 
 
 async def test_an_image_converted_to_the_p_vol_is_on_both_sides(tmp_path: Path, require_tool: RequireTool) -> None:
@@ -43,7 +43,7 @@ async def test_an_image_converted_to_the_p_vol_is_on_both_sides(tmp_path: Path, 
         assert arrays.a.file("data") == image.read_bytes()
         assert arrays.b.file("data") == image.read_bytes()
         assert (await arrays.a.status(0)).state is PairState.PAIR
-        # Both hosts read the same, each through its own shim.
+        # Both hosts read the same data, each through its own shim.
         await run_tool(tool, "compare", "-f", "raw", "-F", "raw", at_a.urls[0], at_b.urls[0])
 
 
@@ -72,7 +72,7 @@ async def test_writes_of_all_kinds_are_on_both_sides(tmp_path: Path, require_too
         assert (await arrays.b.status(0)).state is PairState.PAIR
 
 
-async def test_the_s_vol_takes_no_writes(tmp_path: Path, require_tool: RequireTool) -> None:
+async def test_write_to_the_s_vol_is_rejected(tmp_path: Path, require_tool: RequireTool) -> None:
     tool = require_tool("qemu-io")
     async with two_sites(tmp_path) as (arrays, at_a, at_b):
         await qemu_io(tool, at_a.urls[0], "write -P 0x5a 0 64k")
@@ -85,8 +85,7 @@ async def test_the_s_vol_takes_no_writes(tmp_path: Path, require_tool: RequireTo
         assert arrays.equal() and b"\xff" * 512 not in arrays.b.file("data")
 
 
-async def test_split_and_resync_under_qemu(tmp_path: Path, require_tool: RequireTool) -> None:
-    """While the pair is split the sides differ; the resync brings over what was written meanwhile."""
+async def test_resync_copies_what_qemu_wrote_during_a_split(tmp_path: Path, require_tool: RequireTool) -> None:
     tool = require_tool("qemu-io")
     async with two_sites(tmp_path) as (arrays, at_a, _):
         await qemu_io(tool, at_a.urls[0], "write -P 1 0 256k")
@@ -100,7 +99,7 @@ async def test_split_and_resync_under_qemu(tmp_path: Path, require_tool: Require
         assert arrays.equal()
 
 
-async def test_both_sides_show_one_volume(tmp_path: Path, require_tool: RequireTool) -> None:
+async def test_both_sites_report_the_same_volume_identity(tmp_path: Path, require_tool: RequireTool) -> None:
     """Size, name and designators are the same at both sites (claim 5)."""
     inquiry = (require_tool("iscsi-inq"),)
     async with two_sites(tmp_path) as (_, at_a, at_b):

@@ -1,4 +1,4 @@
-"""The shim as a filter that nobody notices (Figure 6), and as a command."""
+"""The shim as a transparent relay (Figure 6), and its command line."""
 
 import asyncio
 import signal
@@ -28,14 +28,14 @@ async def plain_shim(directory: Path) -> AsyncIterator[ShimUnderTest]:
         yield running
 
 
-async def test_discovery_leads_to_the_shim(tmp_path: Path) -> None:
+async def test_discovery_returns_the_shims_address(tmp_path: Path) -> None:
     async with plain_shim(tmp_path) as running:
         assert running.urls == [f"iscsi://127.0.0.1:{running.port}/{TARGET}/{lun}" for lun in (0, 1)]
         assert await discover("127.0.0.1", running.port) == [(TARGET, [f"127.0.0.1:{running.port},1"])]
 
 
 @pytest.mark.parametrize("digests", [False, True])
-async def test_data_in_both_directions(tmp_path: Path, digests: bool) -> None:
+async def test_reads_writes_resets_and_pings_are_relayed(tmp_path: Path, digests: bool) -> None:
     data = bytes(range(256)) * 4096
     async with plain_shim(tmp_path) as running:
         host = await running.host(digests=digests)
@@ -52,7 +52,7 @@ async def test_data_in_both_directions(tmp_path: Path, digests: bool) -> None:
         await host.logout()
 
 
-async def test_a_reserve_of_an_ordinary_volume_passes(tmp_path: Path) -> None:
+async def test_reserve_of_a_non_quorum_volume_is_relayed(tmp_path: Path) -> None:
     async with plain_shim(tmp_path) as running:
         host, other = await running.host("one"), await running.host("two")
         assert (await host.execute(0, RESERVE_6)).status == GOOD
@@ -61,18 +61,18 @@ async def test_a_reserve_of_an_ordinary_volume_passes(tmp_path: Path) -> None:
         other.close()
 
 
-def told_of(running: ShimUnderTest, host: str) -> list[str]:
-    """What the log says of a host, behind its name and address."""
-    told = (line.partition(f"iqn.2026-11.org.example:{host} at 127.0.0.1:")[2] for line in running.log.splitlines())
-    return [line.partition(": ")[2] for line in told if line and line.partition(": ")[0].isdecimal()]
+def log_messages_of(running: ShimUnderTest, host: str) -> list[str]:
+    """Return the shim's log messages about a host, without the host's name and address."""
+    rests = (line.partition(f"iqn.2026-11.org.example:{host} at 127.0.0.1:")[2] for line in running.log.splitlines())
+    return [line.partition(": ")[2] for line in rests if line and line.partition(": ")[0].isdecimal()]
 
 
-async def test_the_log_tells_logins_logouts_and_losses_apart(tmp_path: Path) -> None:
+async def test_log_distinguishes_logins_logouts_and_lost_connections(tmp_path: Path) -> None:
     async with plain_array(tmp_path) as port, shim(tmp_path, port) as running:
         polite, gone, kept = [await running.host(name) for name in ("polite", "gone", "kept")]
         await polite.logout()
         gone.close()
-        async with RawInitiator.connection(("127.0.0.1", running.port)) as wrong:  # it stays: the array closes
+        async with RawInitiator.connection(("127.0.0.1", running.port)) as wrong:  # stays open, so the array closes it
             names = {"InitiatorName": "iqn.2026-11.org.example:wrong", "TargetName": f"{TARGET}-not"}
             wrong.send(wrong.login_request(names))
             await wrong.hung_up()
@@ -86,19 +86,23 @@ async def test_the_log_tells_logins_logouts_and_losses_apart(tmp_path: Path) -> 
             "wrong": [f"connection closed by the array: {refused}"],
             "curious": ["logged in for discovery", "logged out"],
         }
-        await wait_until(lambda: {host: told_of(running, host) for host in expected} == expected, what="the log")
+        await wait_until(
+            lambda: {host: log_messages_of(running, host) for host in expected} == expected, what="the log"
+        )
         running.process._process.send_signal(signal.SIGTERM)
         await kept.ended
         lines = [login, "connection closed by the shim: shutting down"]
-        await wait_until(lambda: told_of(running, "kept") == lines, what="who ended it")
+        await wait_until(lambda: log_messages_of(running, "kept") == lines, what="the shutdown in the log")
 
 
-async def test_an_array_that_dies_is_named_as_who_closed(tmp_path: Path) -> None:
+async def test_log_names_the_array_when_its_crash_closes_a_connection(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, PairSpec("data0")) as arrays, shim(tmp_path, arrays.a.port) as running:
         host = await running.host()
         await arrays.a.kill()
         await host.ended
-        await wait_until(lambda: "closed by the array: " in told_of(running, "host")[-1], what="who closed")
+        await wait_until(
+            lambda: "closed by the array: " in log_messages_of(running, "host")[-1], what="the close in the log"
+        )
 
 
 async def test_qemu_through_the_shim(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
@@ -121,7 +125,7 @@ async def test_libiscsi_through_the_shim(tmp_path: Path, require_tool: Callable[
         assert "DIRECT_ACCESS" in output
 
 
-async def test_a_signal_ends_it_cleanly(tmp_path: Path) -> None:
+async def test_signal_stops_the_shim_cleanly(tmp_path: Path) -> None:
     for number in (signal.SIGINT, signal.SIGTERM):
         async with plain_array(tmp_path) as port, shim(tmp_path, port) as running:
             host = await running.host()
@@ -133,33 +137,35 @@ async def test_a_signal_ends_it_cleanly(tmp_path: Path) -> None:
             assert "Traceback" not in running.log
 
 
-async def test_wrong_arguments_are_one_line_each(tmp_path: Path) -> None:
+async def test_invalid_arguments_give_a_one_line_error(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "initiator_shim"]
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
-        nobody = taken.getsockname()[1]
+        unused_port = taken.getsockname()[1]
         async with plain_array(tmp_path) as port:
             taken.listen()
-            in_use = ["--array", f"127.0.0.1:{port}", "--listen", f"127.0.0.1:{nobody}"]
+            in_use = ["--array", f"127.0.0.1:{port}", "--listen", f"127.0.0.1:{unused_port}"]
             assert await run(*command, *in_use) == (
                 2,
-                f"pairvol-shim: --listen 127.0.0.1:{nobody}: Address already in use\n",
+                f"pairvol-shim: --listen 127.0.0.1:{unused_port}: Address already in use\n",
             )
-    status, output = await run(*command, "--array", f"127.0.0.1:{nobody}", "--listen", "127.0.0.1:0")
+    status, output = await run(*command, "--array", f"127.0.0.1:{unused_port}", "--listen", "127.0.0.1:0")
     assert status == 2
-    assert output.startswith(f"pairvol-shim: --array 127.0.0.1:{nobody}: cannot connect") and output.count("\n") == 1
+    assert (
+        output.startswith(f"pairvol-shim: --array 127.0.0.1:{unused_port}: cannot connect") and output.count("\n") == 1
+    )
     for wrong in (["--array", "somewhere"], ["--deadline", "0"], ["--broker", "http://h"], ["--name", "a/b"]):
         status, output = await run(*command, *wrong)
         assert status == 2
         assert output.startswith(f"pairvol-shim: {wrong[0]}") and output.count("\n") == 1
 
 
-async def test_a_host_that_speaks_nonsense_harms_nobody(tmp_path: Path) -> None:
+async def test_garbage_from_one_client_does_not_affect_other_sessions(tmp_path: Path) -> None:
     async with plain_shim(tmp_path) as running:
         host = await running.host()
-        for nonsense in (b"GET / HTTP/1.1\r\n\r\n" * 10, bytes(200), b"\xff" * 4096, b"\x43"):
+        for garbage in (b"GET / HTTP/1.1\r\n\r\n" * 10, bytes(200), b"\xff" * 4096, b"\x43"):
             reader, writer = await asyncio.open_connection("127.0.0.1", running.port)
-            writer.write(nonsense)
+            writer.write(garbage)
             writer.write_eof()
             async with asyncio.timeout(10):
                 await reader.read()
@@ -170,10 +176,10 @@ async def test_a_host_that_speaks_nonsense_harms_nobody(tmp_path: Path) -> None:
         host.close()
 
 
-async def test_discovery_behind_address_translation(tmp_path: Path) -> None:
-    """Hosts are told what each side advertises, and through the shim never the array's address, or they go past it."""
-    told = ("--portal", "127.0.0.1:0", "--volume", "1MiB", "--advertise", "203.0.113.5:3260")
-    async with running_array(tmp_path, *told) as array:
+async def test_discovery_returns_the_advertised_address_behind_nat(tmp_path: Path) -> None:
+    """The shim must never return the array's address, because hosts would then bypass it."""
+    arguments = ("--portal", "127.0.0.1:0", "--volume", "1MiB", "--advertise", "203.0.113.5:3260")
+    async with running_array(tmp_path, *arguments) as array:
         assert await discover(*array.address) == [(array.iqn, ["203.0.113.5:3260,1"])]
         port = array.address[1]
         async with shim(tmp_path, port) as plain, shim(tmp_path, port, "--advertise", "[2001:db8::5]:3261") as inside:

@@ -1,4 +1,4 @@
-"""Two arrays that were given different witnesses: neither may go on by the word of its own."""
+"""Two arrays that are configured with different witnesses must not use them for a tiebreak."""
 
 from pathlib import Path
 
@@ -9,11 +9,11 @@ from storage_model.pair.states import Arbiter
 from tests.support.pair_of_arrays import BLOCK, PairOfArrays
 
 
-async def test_each_has_its_own(tmp_path: Path) -> None:
-    places = tmp_path / "one", tmp_path / "other"
-    for place in places:
-        place.mkdir()
-    one, other = witnesses = [WitnessProcess(place) for place in places]
+async def test_different_witnesses_make_the_p_vol_the_arbiter(tmp_path: Path) -> None:
+    directories = tmp_path / "one", tmp_path / "other"
+    for directory in directories:
+        directory.mkdir()
+    one, other = witnesses = [WitnessProcess(directory) for directory in directories]
     for witness in witnesses:
         await witness.start()
     arrays = PairOfArrays(tmp_path, (PairSpec("data0", stretched=True),), witnesses=(one.urls[0], other.urls[1]))
@@ -21,10 +21,10 @@ async def test_each_has_its_own(tmp_path: Path) -> None:
         await arrays.start()
         await arrays.create()
 
-        async def without() -> bool:
+        async def is_p_vol_arbiter() -> bool:
             return (await arrays.a.status(0)).arbiter is Arbiter.P_VOL
 
-        await wait_until(without, within=30, what="the P-VOL's array as its own arbiter")
+        await wait_until(is_p_vol_arbiter, within=30, what="the P-VOL's array as its own arbiter")
         await arrays.cut()
         assert (await arrays.a.write(0, 1, b"a" * BLOCK)).status == 0
         assert (await arrays.b.write(0, 1, b"b" * BLOCK)).status != 0

@@ -1,4 +1,4 @@
-"""SIGHUP at both arrays of a stretched pair while hosts write at them: it comes, goes, and begins or ends to be one."""
+"""Adding, removing and converting a stretched pair by SIGHUP at both arrays while hosts write."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -20,7 +20,7 @@ STRETCHED = "stretched = true\n"
 
 @pytest.fixture
 async def arrays(tmp_path: Path) -> AsyncIterator[PairOfArrays]:
-    """With a witness, and a pair that has nothing to do with it."""
+    """Two arrays with a witness and one pair that is not stretched."""
     witness = WitnessProcess(tmp_path)
     await witness.start()
     arrays = PairOfArrays(tmp_path, (PairSpec("first"),), witnesses=witness.urls)
@@ -33,12 +33,12 @@ async def arrays(tmp_path: Path) -> AsyncIterator[PairOfArrays]:
         await witness.stop()
 
 
-async def both(arrays: PairOfArrays, *sections: str) -> None:
+async def reload_both(arrays: PairOfArrays, *sections: str) -> None:
     for array in (arrays.a, arrays.b):
         assert "configuration reloaded" in await reload(array, *sections)
 
 
-async def armed(arrays: PairOfArrays) -> None:
+async def until_failover_ready(arrays: PairOfArrays) -> None:
     async def agreed() -> bool:
         return all([(await array.status(7)).arbiter is Arbiter.WITNESS for array in (arrays.a, arrays.b)])
 
@@ -47,16 +47,16 @@ async def armed(arrays: PairOfArrays) -> None:
 
 @asynccontextmanager
 async def hosts_write(*arrays: ArrayUnderTest) -> AsyncIterator[None]:
-    """At each of these arrays, without an error, and for as long as the block lasts."""
+    """Write continuously at each of the arrays for the duration of the block. Every write must succeed."""
     stop = asyncio.Event()
 
-    async def write_on(array: ArrayUnderTest, first: int) -> None:
+    async def keep_writing(array: ArrayUnderTest, first: int) -> None:
         lba = first
         while not stop.is_set():
             await write(array, 7, lba, b"%08d" % lba * 64)
             lba = first + (lba + 1 - first) % 64
 
-    tasks = [asyncio.create_task(write_on(array, 100 * number)) for number, array in enumerate(arrays)]
+    tasks = [asyncio.create_task(keep_writing(array, 100 * number)) for number, array in enumerate(arrays)]
     try:
         yield
     finally:
@@ -64,29 +64,29 @@ async def hosts_write(*arrays: ArrayUnderTest) -> AsyncIterator[None]:
         await asyncio.gather(*tasks)
 
 
-async def test_a_stretched_pair_comes_and_goes(arrays: PairOfArrays) -> None:
+async def test_reload_adds_and_removes_a_stretched_pair(arrays: PairOfArrays) -> None:
     a, b = arrays.a, arrays.b
-    await both(arrays, VOLUME.format(2))
+    await reload_both(arrays, VOLUME.format(2))
     async with hosts_write(a):
-        await both(arrays, VOLUME.format(2), PAIR, STRETCHED)
+        await reload_both(arrays, VOLUME.format(2), PAIR, STRETCHED)
         await both_linked(arrays)
         await a.control(7, PairOut.CREATE)
-        await armed(arrays)
+        await until_failover_ready(arrays)
     async with hosts_write(a, b):
         assert (await b.write(7, 500, b"b" * BLOCK)).status == 0
     assert bytes((await a.read(7, 500)).data_in) == b"b" * BLOCK
     assert a.file("later") == b.file("later")
     await a.control(7, PairOut.DELETE)
-    await both(arrays, VOLUME.format(2))
+    await reload_both(arrays, VOLUME.format(2))
     assert (await a.write(7, 1, b"a" * BLOCK)).status == 0
     assert "Traceback" not in a.log + b.log
 
 
 @pytest.mark.slow
-async def test_a_pair_begins_to_be_stretched_and_ends(arrays: PairOfArrays) -> None:
-    """Not while it is there: the arrays hear of it one after the other, and the halves would not match meanwhile."""
+async def test_stretched_setting_changes_only_while_the_pair_is_deleted(arrays: PairOfArrays) -> None:
+    """The arrays reload one after the other, so the replicas of an existing pair would disagree in between."""
     a, b = arrays.a, arrays.b
-    await both(arrays, VOLUME.format(2), PAIR)
+    await reload_both(arrays, VOLUME.format(2), PAIR)
     await both_linked(arrays)
     async with hosts_write(a):
         await a.control(7, PairOut.CREATE)
@@ -96,16 +96,16 @@ async def test_a_pair_begins_to_be_stretched_and_ends(arrays: PairOfArrays) -> N
         )
         for sections, arbiter in (((STRETCHED,), Arbiter.WITNESS), ((), Arbiter.NONE)):
             await a.control(7, PairOut.DELETE)
-            await both(arrays, VOLUME.format(2), PAIR, *sections)
+            await reload_both(arrays, VOLUME.format(2), PAIR, *sections)
             await both_linked(arrays)
             await a.control(7, PairOut.CREATE)
             await b.until(7, PairState.PAIR)
-            await (armed(arrays) if sections else a.until(7, PairState.PAIR))
+            await (until_failover_ready(arrays) if sections else a.until(7, PairState.PAIR))
             assert (await b.status(7)).arbiter is arbiter
     assert "Traceback" not in a.log + b.log
 
 
-async def test_another_witness_wants_a_restart_and_is_told_so(arrays: PairOfArrays) -> None:
+async def test_changing_the_witness_is_rejected_by_reload(arrays: PairOfArrays) -> None:
     config = arrays.a.config
     config.write_text(
         config.read_text().replace('endpoints = ["http://', 'endpoints = ["http://127.0.0.1:1", "http://')

@@ -1,4 +1,4 @@
-"""A file system is frozen under one half of a stretched pair: hosts at both arrays go on with the other one."""
+"""A frozen file system under one replica of a stretched pair: host I/O continues on the other replica."""
 
 import asyncio
 import time
@@ -16,28 +16,28 @@ from tests.support.frozen_disk import PAGE, freezable_disk, frozen  # noqa: F401
 from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays, sense_of
 
 WITHIN_SECONDS = 12.0
-"""The arrays take 6 to 7; other processes may have the processor."""
+"""Limit for the failover, which takes 6 to 7 s. The margin allows for a busy CPU."""
 
 
 _FAR = 512
-"""A page in a region that nobody has written before: its mark has to be saved first."""
+"""A page in a region that was never written, so its dirty bit must be persisted first."""
 
 
-async def written(array: ArrayUnderTest, page: int, text: bytes) -> float:
-    """As Linux does with a port whose access state changes; how long it took."""
+async def timed_write(array: ArrayUnderTest, page: int, text: bytes) -> float:
+    """Write a page, retrying BUSY and ALUA transition as Linux does. Return the elapsed seconds."""
     begun = time.monotonic()
 
-    async def kept() -> bool:
+    async def is_written() -> bool:
         outcome = await array.write(0, 8 * page, text.ljust(len(PAGE), b"."))
         assert outcome.status in (ScsiStatus.GOOD, ScsiStatus.BUSY) or sense_of(outcome) == (2, 0x040A)
         return outcome.status == 0
 
-    await wait_until(kept, within=60, what=f"page {page} written at array {array.site}")
+    await wait_until(is_written, within=60, what=f"page {page} written at array {array.site}")
     return time.monotonic() - begun
 
 
 @pytest.mark.parametrize("hung", ["a", "b"])
-async def test_the_disk_of_one_half_hangs(
+async def test_stalled_volume_disk_fails_over_to_the_other_replica(
     hung: str,
     disk: Path,
     tmp_path: Path,
@@ -52,20 +52,20 @@ async def test_the_disk_of_one_half_hangs(
         await arrays.start()
         await arrays.create()
 
-        async def armed() -> bool:
+        async def has_arbiter() -> bool:
             return (await arrays.b.status(0)).arbiter is not Arbiter.NONE
 
-        await wait_until(armed, within=20, what="an arbiter")
-        assert await written(arrays.a, 0, b"before") < 1
+        await wait_until(has_arbiter, within=20, what="an arbiter")
+        assert await timed_write(arrays.a, 0, b"before") < 1
         good = arrays.b if hung == "a" else arrays.a
         with frozen(require_tool("fsfreeze"), disk):
             waits = await asyncio.gather(
-                *(written(arrays.a, page, b"late") for page in (1, 2)), written(arrays.b, 3, b"late")
+                *(timed_write(arrays.a, page, b"late") for page in (1, 2)), timed_write(arrays.b, 3, b"late")
             )
             assert max(waits) < WITHIN_SECONDS
             assert (await good.status(0)).role is PairRole.P_VOL
             for page, array in ((1, arrays.b), (3, arrays.a)):
-                assert await written(array, page, b"new") < 1
+                assert await timed_write(array, page, b"new") < 1
                 assert bytes((await array.read(0, 8 * page)).data_in).startswith(b"new")
         await arrays.mirroring()
         assert arrays.equal() and good.file("data0")[len(PAGE) :].startswith(b"new")
@@ -75,7 +75,7 @@ async def test_the_disk_of_one_half_hangs(
 
 
 @pytest.mark.parametrize(("hung", "volumes", "within"), [("a", True, 12), ("b", True, 12), ("a", False, 20)])
-async def test_the_disk_of_one_arrays_state_hangs(
+async def test_stalled_state_directory_fails_over_to_the_peer(
     hung: str,
     volumes: bool,
     within: float,
@@ -83,7 +83,10 @@ async def test_the_disk_of_one_arrays_state_hangs(
     tmp_path: Path,
     require_tool: Callable[[str], str],
 ) -> None:
-    """With that of its ``volumes``, or alone: it can agree to nothing, and the other one asks the witness."""
+    """The stalled array cannot commit any change, so its peer uses the witness.
+
+    If ``volumes`` is true, the volume file is on the stalled disk as well.
+    """
     (tmp_path / f"state-{hung}").symlink_to(disk)
     if not volumes:
         (tmp_path / "data0").write_bytes(bytes(4 << 20))
@@ -95,20 +98,20 @@ async def test_the_disk_of_one_arrays_state_hangs(
             await arrays.start()
             await arrays.create()
 
-            async def armed() -> bool:
+            async def has_arbiter() -> bool:
                 return (await arrays.b.status(0)).arbiter is Arbiter.WITNESS
 
-            await wait_until(armed, within=20, what="an arbiter")
+            await wait_until(has_arbiter, within=20, what="an arbiter")
             good, other = (arrays.b, arrays.a) if hung == "a" else (arrays.a, arrays.b)
-            assert await written(good, 0, b"before") < 1
+            assert await timed_write(good, 0, b"before") < 1
             with frozen(require_tool("fsfreeze"), disk):
                 late = asyncio.create_task(other.write(0, 8, b"late".ljust(len(PAGE))))
-                assert await written(good, _FAR, b"new") < within
+                assert await timed_write(good, _FAR, b"new") < within
                 assert (await good.status(0)).role is PairRole.P_VOL
-                assert await written(good, _FAR + 1, b"new") < 1
-            await late  # however it ends: its host has another path
+                assert await timed_write(good, _FAR + 1, b"new") < 1
+            await late  # the result does not matter: the host has another path
             await arrays.mirroring()
-            assert await written(other, 1, b"again") < 1
+            assert await timed_write(other, 1, b"again") < 1
             assert arrays.equal() and good.file("data0")[_FAR * len(PAGE) :].startswith(b"new")
         finally:
             await arrays.stop()

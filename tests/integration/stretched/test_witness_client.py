@@ -22,19 +22,19 @@ def _endpoint(process: EtcdProcess, *, tls: bool = False) -> Endpoint:
 
 async def _use(store: Etcd) -> None:
     assert await store.read("mark") is None
-    assert await store.compare_and_swap("mark", "1", "2") is None  # refused: there is none
+    assert await store.compare_and_swap("mark", "1", "2") is None  # rejected: the key does not exist
     assert [await store.compare_and_swap("mark", None, text) for text in ("1", "2")] == ["1", "1"]
     assert await store.compare_and_swap("mark", "1", "2") == "2"
-    assert await store.create_guarded("r", "a", "mark", "1") == GuardedResult("2", None)  # refused: it has another mark
+    assert await store.create_guarded("r", "a", "mark", "1") == GuardedResult("2", None)  # rejected: guard differs
     assert [await store.create_guarded("r", name, "mark", "2") for name in "ab"] == [GuardedResult("2", "a")] * 2
 
 
-async def test_by_https_and_with_a_login(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
+async def test_client_uses_https_and_a_login(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
     require_tool("etcd")
     authority = Authority(tmp_path)
     files = authority.issue("etcd", IPv4Address("127.0.0.1"))
-    words = f"--cert-file={files.certificate}", f"--key-file={files.private_key}"
-    async with EtcdProcess(tmp_path, *words, tls=True) as process:
+    arguments = f"--cert-file={files.certificate}", f"--key-file={files.private_key}"
+    async with EtcdProcess(tmp_path, *arguments, tls=True) as process:
         context = ssl.create_default_context(cafile=files.ca)
         endpoint = _endpoint(process, tls=True)
         administrator = Etcd([endpoint], context)
@@ -53,7 +53,7 @@ async def test_by_https_and_with_a_login(tmp_path: Path, require_tool: Callable[
         await _use(Etcd([endpoint], context, "root", Secret(b"secret")))
 
 
-async def test_whoever_answers_anything_else(unused_tcp_port_factory: Callable[[], int]) -> None:
+async def test_invalid_responses_raise_store_unreachable(unused_tcp_port_factory: Callable[[], int]) -> None:
     answers = iter(
         (b"", b"SSH-2.0-x\r\n", b"HTTP/1.0 200 OK\r\n\r\n[]", b'HTTP/1.0 200 OK\r\n\r\n{"kvs": 1}', b"x" * (1 << 20))
     )

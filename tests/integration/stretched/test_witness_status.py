@@ -1,4 +1,4 @@
-"""What an operator is told of the witness: its vote, and why it does not count. Hosts go on as without it then."""
+"""Witness status as shown to an operator: the tiebreak result, and the reason why a witness is unusable."""
 
 import socket
 from collections.abc import AsyncIterator
@@ -20,7 +20,7 @@ from target.witness.registers import NoWitness
 from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays
 from tests.support.pairctl import pairctl
 
-BY_FORCE = "takeover", "data0", "--force", "--yes-i-know", "data0"
+FORCED_TAKEOVER = "takeover", "data0", "--force", "--yes-i-know", "data0"
 
 
 @asynccontextmanager
@@ -39,40 +39,42 @@ async def stretched(directory: Path, witnesses: tuple[str, str], arbiter: Arbite
         await arrays.stop()
 
 
-async def says(array: ArrayUnderTest, words: str) -> None:
-    async def said() -> bool:
-        return words in (await pairctl(array.port, "status"))[1]
+async def until_status_contains(array: ArrayUnderTest, text: str) -> None:
+    async def is_shown() -> bool:
+        return text in (await pairctl(array.port, "status"))[1]
 
-    await wait_until(said, within=30, what=words)
+    await wait_until(is_shown, within=30, what=text)
 
 
 @pytest.mark.slow
-async def test_both_arrays_tell_its_vote(tmp_path: Path) -> None:
+async def test_both_arrays_report_the_tiebreak_result(tmp_path: Path) -> None:
     async with WitnessProcess(tmp_path) as witness, stretched(tmp_path, witness.urls, Arbiter.WITNESS) as arrays:
         await arrays.a.kill()
-        await says(arrays.b, "data0: this array is standalone: it won the tiebreak at the witness")
+        await until_status_contains(arrays.b, "data0: this array is standalone: it won the tiebreak at the witness")
         await arrays.b.kill()
         await witness.kill()
         await arrays.a.start()
-        await says(arrays.a, "data0: host I/O is held until")
+        await until_status_contains(arrays.a, "data0: host I/O is held until")
         await witness.start()
-        await says(arrays.a, "data0: array 30096 won the tiebreak at the witness")
-        assert "--incomplete" in (await pairctl(arrays.a.port, *BY_FORCE))[2], "B may have acknowledged writes"
-        assert (await pairctl(arrays.a.port, *BY_FORCE, "--incomplete"))[0] == TakeoverResult.PVOL_PSUE
+        await until_status_contains(arrays.a, "data0: array 30096 won the tiebreak at the witness")
+        assert "--incomplete" in (await pairctl(arrays.a.port, *FORCED_TAKEOVER))[2], "B may have acknowledged writes"
+        assert (await pairctl(arrays.a.port, *FORCED_TAKEOVER, "--incomplete"))[0] == TakeoverResult.PVOL_PSUE
         assert "voted" not in (await pairctl(arrays.a.port, "status"))[1]
 
 
-async def test_an_operator_ends_the_wait_for_it(tmp_path: Path) -> None:
+async def test_forced_takeover_ends_the_wait_for_the_witness(tmp_path: Path) -> None:
     async with WitnessProcess(tmp_path) as witness, stretched(tmp_path, witness.urls, Arbiter.WITNESS) as arrays:
         await witness.kill()
         await arrays.b.kill()
-        await says(arrays.a, "data0: host I/O is held until")
-        assert (await pairctl(arrays.a.port, *BY_FORCE))[0] == TakeoverResult.PVOL_PSUE
+        await until_status_contains(arrays.a, "data0: host I/O is held until")
+        assert (await pairctl(arrays.a.port, *FORCED_TAKEOVER))[0] == TakeoverResult.PVOL_PSUE
         assert (await arrays.a.write(0, 0, bytes(512))).status == ScsiStatus.GOOD
 
 
 @pytest.mark.parametrize("why", ["has no [witness]", pytest.param("space exceeded", marks=pytest.mark.system)])
-async def test_one_that_is_of_no_use_costs_a_line(why: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+async def test_unusable_witness_is_logged_once_and_io_continues(
+    why: str, tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
     full = "space" in why
     if full:
         request.getfixturevalue("require_tool")("etcd")
@@ -80,8 +82,8 @@ async def test_one_that_is_of_no_use_costs_a_line(why: str, tmp_path: Path, requ
         EtcdProcess(tmp_path, "--quota-backend-bytes=1") if full else WitnessProcess(tmp_path) as witness,
         stretched(tmp_path, (witness.urls[0] * full, witness.urls[1]), Arbiter.P_VOL) as arrays,
     ):
-        await says(arrays.a, why)
-        await says(arrays.b, why if full else "array 30095 cannot use the witness")
+        await until_status_contains(arrays.a, why)
+        await until_status_contains(arrays.b, why if full else "array 30095 cannot use the witness")
         assert (await arrays.b.write(0, 0, bytes(512))).status == ScsiStatus.GOOD
         await arrays.b.kill()
         assert (await arrays.a.write(0, 0, bytes(512))).status == ScsiStatus.GOOD
@@ -97,7 +99,7 @@ async def test_one_that_is_of_no_use_costs_a_line(why: str, tmp_path: Path, requ
         (["here", "there", "third"], "there", True, False),
     ],
 )
-def test_one_on_the_machine_of_an_array(
+def test_witness_on_the_arrays_own_machine_is_ignored_or_warned_about(
     members: list[str],
     other_array: str,
     counts: bool,

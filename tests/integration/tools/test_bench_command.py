@@ -1,4 +1,4 @@
-"""``scripts/bench`` as a user runs it, with runs too short to say anything about speed; and our own client."""
+"""``scripts/bench`` and its built-in iSCSI client. The runs are too short to measure speed."""
 
 import contextlib
 import json
@@ -28,36 +28,36 @@ VOLUME_BYTES = 16 << 20
 SYSTEM_PATH = ":/usr/sbin:/sbin"
 
 
-def command(*words: str) -> list[str]:
-    return [sys.executable, "-m", "scripts.benchmark", *words]
+def command(*arguments: str) -> list[str]:
+    return [sys.executable, "-m", "scripts.benchmark", *arguments]
 
 
-def bench(*words: str) -> "subprocess.CompletedProcess[str]":
-    """Debian keeps tgtd where only root looks."""
+def bench(*arguments: str) -> "subprocess.CompletedProcess[str]":
+    """Run the benchmark with the sbin directories on PATH, because Debian installs tgtd there."""
     environment = {**os.environ, "PATH": os.environ["PATH"] + SYSTEM_PATH}
     return subprocess.run(
-        command(*words), cwd=ROOT, env=environment, capture_output=True, text=True, timeout=SECONDS, check=False
+        command(*arguments), cwd=ROOT, env=environment, capture_output=True, text=True, timeout=SECONDS, check=False
     )
 
 
 def children_of(directory: Path) -> list[str]:
-    """The command lines of processes that say this directory's name."""
+    """Return the command lines of the processes that refer to ``directory``."""
     found = []
     for entry in Path("/proc").glob("[0-9]*/cmdline"):
         with contextlib.suppress(OSError):
-            words = entry.read_bytes().replace(b"\0", b" ").decode(errors="replace")
-            if f"{directory}/" in words:
-                found.append(words)
+            command_line = entry.read_bytes().replace(b"\0", b" ").decode(errors="replace")
+            if f"{directory}/" in command_line:
+                found.append(command_line)
     return found
 
 
-def test_beside_tgt_and_nbdkit(require_tool: Callable[[str], str], tmp_path: Path) -> None:
+def test_comparison_with_tgt_and_nbdkit_writes_json_and_svg(require_tool: Callable[[str], str], tmp_path: Path) -> None:
     for tool in ("tgtd", "nbdkit", "qemu-img"):
         require_tool(tool)
     figures, plot = tmp_path / "bench.json", tmp_path / "bench.svg"
-    words = ("--only", "read-4k-qd32-vs-tgt", "--only", "read-256k-qd16-vs-nbdkit", "--only", "shim-read-4k-qd32")
-    kept = ("--json", str(figures), "--svg", str(plot), "--directory", str(tmp_path))
-    finished = bench("--quick", *SHORT, *words, *kept)
+    arguments = ("--only", "read-4k-qd32-vs-tgt", "--only", "read-256k-qd16-vs-nbdkit", "--only", "shim-read-4k-qd32")
+    outputs = ("--json", str(figures), "--svg", str(plot), "--directory", str(tmp_path))
+    finished = bench("--quick", *SHORT, *arguments, *outputs)
     assert finished.returncode == 0, finished.stdout + finished.stderr
     assert "| 4 KiB read IOPS, QD 32, vs tgt " in finished.stdout
     found = json.loads(figures.read_text())
@@ -73,7 +73,7 @@ def test_beside_tgt_and_nbdkit(require_tool: Callable[[str], str], tmp_path: Pat
 
 
 @pytest.mark.slow
-def test_the_array_alone(tmp_path: Path) -> None:
+def test_login_storm_and_idle_sessions_are_measured(tmp_path: Path) -> None:
     figures = tmp_path / "bench.json"
     finished = bench("--pairs", "1", "--only", "login-storm", "--only", "idle-sessions", "--json", str(figures))
     assert finished.returncode == 0, finished.stdout + finished.stderr
@@ -83,11 +83,11 @@ def test_the_array_alone(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_pair_beside_a_volume_without_one(tmp_path: Path) -> None:
-    """Two arrays; the one that has the S-VOL is busy only with what is mirrored."""
+def test_paired_volume_is_compared_with_an_unpaired_one(tmp_path: Path) -> None:
+    """The S-VOL's array uses CPU time only for the replicated writes."""
     figures, name = tmp_path / "bench.json", "pair-write-4k-qd32"
-    words = ("--only", name, "--json", str(figures), "--directory", str(tmp_path))
-    finished = bench("--quick", "--pairs", "1", "--seconds", "0.1", *words)
+    arguments = ("--only", name, "--json", str(figures), "--directory", str(tmp_path))
+    finished = bench("--quick", "--pairs", "1", "--seconds", "0.1", *arguments)
     assert finished.returncode == 0, finished.stdout + finished.stderr
     assert "| 4 KiB write IOPS, QD 32, PAIR vs SMPL " in finished.stdout
     (pair,) = json.loads(figures.read_text())["comparisons"][name]["pairs"]
@@ -96,11 +96,11 @@ def test_a_pair_beside_a_volume_without_one(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_mirrored_writes_of_two_checkouts(tmp_path: Path) -> None:
-    """Here both are this one: each side has a pair of arrays of its own."""
+def test_mirrored_writes_are_compared_between_two_checkouts(tmp_path: Path) -> None:
+    """Both checkouts are this one. Each side runs its own two arrays."""
     figures = tmp_path / "bench.json"
-    words = ("--against", str(ROOT), "--only", "pair-write", "--json", str(figures), "--directory", str(tmp_path))
-    finished = bench("--quick", "--pairs", "1", "--seconds", "0.1", *words)
+    arguments = ("--against", str(ROOT), "--only", "pair-write", "--json", str(figures), "--directory", str(tmp_path))
+    finished = bench("--quick", "--pairs", "1", "--seconds", "0.1", *arguments)
     assert finished.returncode == 0, finished.stdout + finished.stderr
     found = json.loads(figures.read_text())["comparisons"]
     assert set(found) == {f"pair-write-{size}-qd{depth}-vs-other" for size in ("4k", "256k") for depth in (1, 32)}
@@ -110,8 +110,8 @@ def test_mirrored_writes_of_two_checkouts(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_floor_that_is_not_held(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """In this process, since the floors must be others: one that nobody can hold and one that everybody holds."""
+def test_check_fails_only_if_a_floor_is_missed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """Runs in process, to substitute one floor that is always met and one that is never met."""
     measure = "digests-read-4k-qd32"
     for number, status in ((1e-3, 0), (1e3, 1)):
         floor = bars.Bar("digests", measure, Quantity.RATE, "≥", number)
@@ -120,11 +120,10 @@ def test_a_floor_that_is_not_held(monkeypatch: pytest.MonkeyPatch, tmp_path: Pat
 
 
 @pytest.mark.slow
-def test_interrupted(tmp_path: Path) -> None:
-    """Whatever was measured is told; no process and no file is left."""
-    words = ("--only", "digests", "--pairs", "2", "--seconds", "0.5", "--directory", str(tmp_path))
+def test_sigint_prints_partial_results_and_cleans_up(tmp_path: Path) -> None:
+    arguments = ("--only", "digests", "--pairs", "2", "--seconds", "0.5", "--directory", str(tmp_path))
     process = subprocess.Popen(
-        command(*words),
+        command(*arguments),
         cwd=ROOT,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
@@ -137,18 +136,18 @@ def test_interrupted(tmp_path: Path) -> None:
         assert first.startswith("[1/4] digests-"), first
         assert children_of(tmp_path)
         process.send_signal(signal.SIGINT)
-        output, said = process.communicate(timeout=SECONDS)
+        output, errors = process.communicate(timeout=SECONDS)
     finally:
         if process.poll() is None:
             process.kill()
             process.wait()
-    assert process.returncode == 130 and "Traceback" not in said
+    assert process.returncode == 130 and "Traceback" not in errors
     assert "| digests-read-4k-qd32 " in output
     assert list(tmp_path.iterdir()) == [] and children_of(tmp_path) == []
 
 
 @pytest.mark.parametrize(
-    ("words", "told"),
+    ("arguments", "message"),
     [
         (("--only", "no-such-measure"), "no such measure"),
         (("--pairs", "0"), "--pairs must be at least 1"),
@@ -157,19 +156,18 @@ def test_interrupted(tmp_path: Path) -> None:
         (("--only", "start", "--directory", "/nowhere"), "--directory /nowhere: No such file"),
     ],
 )
-def test_wrong_arguments(words: tuple[str, ...], told: str) -> None:
-    finished = bench(*words)
-    assert finished.returncode == 2 and told in finished.stderr and "Traceback" not in finished.stderr
+def test_invalid_arguments_are_rejected(arguments: tuple[str, ...], message: str) -> None:
+    finished = bench(*arguments)
+    assert finished.returncode == 2 and message in finished.stderr and "Traceback" not in finished.stderr
 
 
-def test_missing_tools(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Only what the chosen measures need is missed."""
+def test_only_tools_needed_by_the_selected_measures_are_reported_missing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys.modules[__name__], "SYSTEM_PATH", "")
     monkeypatch.setenv("PATH", "/nowhere")
     finished = bench("--only", "read-4k-qd32-vs-tgt")
     assert finished.returncode == 2
     packages = set(finished.stderr.partition("apt-get install")[2].split())
-    assert packages - {"qemu-block-extra"} == {"qemu-utils", "tgt"}  # that one is found by its file, not on PATH
+    assert packages - {"qemu-block-extra"} == {"qemu-utils", "tgt"}  # detected by its file, not on PATH
 
 
 @pytest.mark.parametrize(
@@ -179,7 +177,7 @@ def test_missing_tools(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_missing_copier_is_a_failed_measure(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, name: str, packages: str
 ) -> None:
-    """The other measures go on without it."""
+    """A missing copy tool fails only the measure that needs it."""
     monkeypatch.setattr(sys.modules[__name__], "SYSTEM_PATH", "")
     monkeypatch.setenv("PATH", "/nowhere")
     finished = bench("--only", name, "--directory", str(tmp_path))
@@ -201,8 +199,8 @@ def running_array(tmp_path: Path) -> Iterator[Server]:
 @pytest.mark.slow
 @pytest.mark.parametrize("digests", [False, True])
 @pytest.mark.parametrize("length", [4096, 262144])
-def test_our_own_client_writes_what_it_says(server: Server, tmp_path: Path, length: int, digests: bool) -> None:
-    """From end to end of both units, 64 commands of 256 KiB each, with R2Ts, or 4 KiB in immediate data."""
+def test_builtin_client_writes_the_expected_data(server: Server, tmp_path: Path, length: int, digests: bool) -> None:
+    """Both logical units are filled, with 256 KiB writes that use R2Ts or 4 KiB writes that use immediate data."""
     count = 2 * VOLUME_BYTES // length
     load = Load(length, 32, write=True, sessions=1, digests=digests, units=2, client=Client.OWN)
     assert run(server, load, count, 1).operations == count
@@ -212,21 +210,21 @@ def test_our_own_client_writes_what_it_says(server: Server, tmp_path: Path, leng
     assert done.operations == 400 and done.seconds > 0 and done.server_seconds > 0
 
 
-def test_our_own_client_tells_of_a_server_that_is_gone(server: Server) -> None:
+def test_builtin_client_reports_an_unreachable_server(server: Server) -> None:
     gone = Server("gone", server.pid, tuple(url.replace("127.0.0.1", "127.0.0.2") for url in server.urls))
     with pytest.raises(BenchmarkError, match="Connection refused"):
         run(gone, Load(4096, 1, client=Client.OWN), 10, 1)
 
 
-def test_a_storm_leaves_as_many_sessions_as_it_may_hold(server: Server) -> None:
+def test_login_storm_keeps_the_requested_number_of_sessions(server: Server) -> None:
     seconds, held = storm(Unit.of(server.urls[0]), 40, hold=8)
     assert seconds > 0 and len(held) == 8
     for connection in held:
         connection.close()
 
 
-def test_cpu_time_and_memory_of_another_process() -> None:
-    """A process that is stopped where it says how long it has been busy, by its own clock."""
+def test_cpu_time_and_memory_of_another_process_are_measured() -> None:
+    """The child prints its own CPU time and then blocks, which gives a reference value."""
     program = "import time\nwhile time.process_time() < 0.2: pass\nprint(time.process_time(), flush=True)\ninput()"
     with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None

@@ -1,4 +1,4 @@
-"""The failover drill as a newcomer runs it, in its short forms: every failure, a few races, every way to end."""
+"""The failover drill (``scripts/demo``) in its short forms: each failure, a few races, and each way to stop it."""
 
 import json
 import os
@@ -32,7 +32,7 @@ def test_every_failure_ends_as_expected(failure: Failure, tmp_path: Path) -> Non
     transcript_path = tmp_path / "transcript.json"
     result = drill("--fail", failure, "--quorum-only", "--json", str(transcript_path))
     assert result.returncode == 0, result.stdout + result.stderr
-    assert "\x1b" not in result.stdout, "no colours where nobody sees them"
+    assert "\x1b" not in result.stdout, "no colours unless the output is a terminal"
     headings = [line.split("  ")[0].strip() for line in result.stdout.splitlines()]
     assert [heading for heading in FIGURES if heading not in headings] == []
     transcript = json.loads(transcript_path.read_text())
@@ -130,8 +130,8 @@ def test_a_few_races_have_one_winner_each(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_without_the_shims_both_hosts_win_and_the_drill_says_so(tmp_path: Path) -> None:
-    """¶16-¶17: each array grants its own half; a proof that could not fail would prove nothing."""
+def test_without_shims_both_hosts_win_and_the_drill_fails(tmp_path: Path) -> None:
+    """¶16-¶17: each array grants RESERVE on its own replica. This shows that the drill's check can fail."""
     result = drill("--without-shims", "--directory", str(tmp_path / "drill"))
     assert result.returncode == 1
     assert "FAILED  start: exactly one host won" in result.stdout
@@ -140,7 +140,7 @@ def test_without_the_shims_both_hosts_win_and_the_drill_says_so(tmp_path: Path) 
 
 @pytest.mark.slow
 def test_script_runs_the_demo_without_apt(tmp_path: Path) -> None:
-    """In the environment that scripts/test has created, so that the script has nothing to install."""
+    """Uses the environment that scripts/test created, so that the script has nothing to install."""
     (tmp_path / "apt-get").write_text(f"#!/bin/sh\ntouch {tmp_path}/apt-was-run\n")
     (tmp_path / "apt-get").chmod(0o755)
     environment = {**os.environ, "PAIRVOL_VENV": sys.prefix, "PATH": f"{tmp_path}:{os.environ['PATH']}"}
@@ -151,7 +151,7 @@ def test_script_runs_the_demo_without_apt(tmp_path: Path) -> None:
 
 
 def children_of(pid: int) -> set[int]:
-    """All processes below ``pid``, by the parents that /proc names."""
+    """Return the pids of all descendants of ``pid``, from /proc."""
     parents: dict[int, int] = {}
     for entry in Path("/proc").iterdir():
         if entry.name.isdecimal():
@@ -163,7 +163,7 @@ def children_of(pid: int) -> set[int]:
     return found.union(*(children_of(child) for child in found))
 
 
-def lives(pid: int) -> bool:
+def is_alive(pid: int) -> bool:
     try:
         return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] != "Z"
     except (FileNotFoundError, ProcessLookupError):
@@ -172,7 +172,7 @@ def lives(pid: int) -> bool:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
-async def test_however_it_is_ended_no_process_stays(number: signal.Signals, tmp_path: Path) -> None:
+async def test_no_child_process_survives_a_signal_to_the_demo(number: signal.Signals, tmp_path: Path) -> None:
     output = tmp_path / "output"
     with background_demo("--races", "100000", "--directory", str(tmp_path / "drill"), output=output) as conductor:
         # broker, two arrays, two shims, two nodes
@@ -182,14 +182,14 @@ async def test_however_it_is_ended_no_process_stays(number: signal.Signals, tmp_
         conductor.wait(DEADLINE)
     errors = output.read_text()
     assert conductor.returncode == (-signal.SIGKILL if number == signal.SIGKILL else 130)
-    await wait_until(lambda: not any(map(lives, children)), within=DEADLINE, what="all children are gone")
+    await wait_until(lambda: not any(map(is_alive, children)), within=DEADLINE, what="all children are gone")
     if number != signal.SIGKILL:
         assert "interrupted" in errors
         assert "Traceback" not in errors
 
 
 @pytest.mark.parametrize(
-    ("arguments", "words"),
+    ("arguments", "message"),
     [
         (["--fail", "everything"], "invalid choice: 'everything' (choose from "),
         (["--broker", "none"], "invalid choice: 'none' (choose from "),
@@ -201,12 +201,12 @@ async def test_however_it_is_ended_no_process_stays(number: signal.Signals, tmp_
         (["--watch", "nan"], "a number from 0 to 30"),
     ],
 )
-def test_wrong_usage_is_one_clear_line(arguments: list[str], words: str) -> None:
+def test_invalid_arguments_are_rejected(arguments: list[str], message: str) -> None:
     result = drill(*arguments)
     assert result.returncode == 2
-    assert words in result.stderr
+    assert message in result.stderr
     assert "Traceback" not in result.stderr
-    assert "<" not in result.stderr, "values, not what Python calls them"
+    assert "<" not in result.stderr, "no Python repr in the message"
 
 
 def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:
@@ -216,7 +216,7 @@ def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["nowhere/transcript.json", "."])
-def test_a_transcript_that_cannot_be_written_is_told_before_the_drill(name: str, tmp_path: Path) -> None:
+def test_unwritable_transcript_is_reported_before_the_drill_starts(name: str, tmp_path: Path) -> None:
     result = drill("--json", str(tmp_path / name), "--directory", str(tmp_path / "drill"))
     assert (result.returncode, result.stdout) == (2, "")
     assert result.stderr.startswith(f"scripts/demo: --json {tmp_path / name}: ") and result.stderr.count("\n") == 1
@@ -233,8 +233,11 @@ def test_the_transcript_may_go_to_standard_output() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("last", ["pairvol demo", "Figure 7"])
-async def test_a_reader_that_goes_away_ends_the_drill_quietly(last: str, tmp_path: Path) -> None:
-    """``scripts/demo | head`` closes the pipe at once, or with everything running: nothing is left behind."""
+async def test_closed_output_pipe_ends_the_drill_quietly(last: str, tmp_path: Path) -> None:
+    """As in ``scripts/demo
+
+    head``, the pipe closes at startup or mid-run. No process or file may remain.
+    """
     command = [sys.executable, "-m", "scripts.failover_drill", "--races", "100000"]
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
     with subprocess.Popen(
@@ -251,4 +254,4 @@ async def test_a_reader_that_goes_away_ends_the_drill_quietly(last: str, tmp_pat
             conductor.kill()
     assert (conductor.returncode, errors) == (141, "")
     assert list(tmp_path.iterdir()) == []
-    await wait_until(lambda: not any(map(lives, children)), within=DEADLINE, what="all children are gone")
+    await wait_until(lambda: not any(map(is_alive, children)), within=DEADLINE, what="all children are gone")

@@ -1,4 +1,4 @@
-"""What ``scripts/pair-cost`` and ``scripts/bench`` measure of pairs: counts and roles, never the speed."""
+"""The pair measurements of ``scripts/pair-cost`` and ``scripts/bench``: counts and roles are checked, not speed."""
 
 from pathlib import Path
 
@@ -15,7 +15,7 @@ REGIONS = SIZE_BYTES // REGION_BYTES
 
 
 @pytest.mark.slow
-def test_a_delta_resync_sends_what_has_changed(tmp_path: Path) -> None:
+def test_delta_resync_sends_only_the_changed_regions(tmp_path: Path) -> None:
     one, tenth, every = delta_resyncs(tmp_path, ROOT, SIZE_BYTES, (0.001, 0.1, 1.0))
     for done, regions in ((one, 1), (tenth, REGIONS // 10), (every, REGIONS)):
         assert done.copied.regions == regions and done.changed_bytes == regions * REGION_BYTES
@@ -26,7 +26,7 @@ def test_a_delta_resync_sends_what_has_changed(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("onto_data", [False, True])
 def test_an_initial_copy_sends_every_byte_of_a_full_volume(tmp_path: Path, onto_data: bool) -> None:
-    """The other copier has the same file, and a target like ours."""
+    """The reference copier gets the same source file and an equivalent target."""
     files = []
 
     def rate(source: Path, target: Path) -> float:
@@ -47,7 +47,7 @@ def _regions(data: bytes) -> list[bytes]:
 
 
 @pytest.mark.slow
-def test_writes_beside_a_resync(tmp_path: Path) -> None:
+def test_writes_during_a_resync_are_measured(tmp_path: Path) -> None:
     pairs, longer = writes_during_resync(tmp_path, ROOT, SIZE_BYTES, 1, 64)
     assert [pair.ours.operations for pair in pairs] == [pair.other.operations for pair in pairs] == [64]
     assert longer in (0, 1)
@@ -57,19 +57,21 @@ def test_writes_beside_a_resync(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_half_of_the_reserves_exchange_the_roles(tmp_path: Path) -> None:
     times = reserve_times(tmp_path, ROOT, 4)
-    assert {way: len(figures) for way, figures in times.items()} == {RESYNC: 2, SWAP_RESYNC: 2}
+    assert {verb: len(figures) for verb, figures in times.items()} == {RESYNC: 2, SWAP_RESYNC: 2}
     assert all(figure > 0 for figures in times.values() for figure in figures)
     assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.parametrize(
-    ("words", "told"),
+    ("arguments", "message"),
     [
         (("speed",), "speed: no such measure (choose from write, copy, load, resync, reserve)"),
         (("--copy-size", "0"), "--copy-size 0 is out of range"),
         (("reserve", "--directory", "/nowhere"), "/nowhere"),
     ],
 )
-def test_wrong_arguments(words: tuple[str, ...], told: str, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(words) == 2
-    assert told in capsys.readouterr().err
+def test_invalid_arguments_are_rejected(
+    arguments: tuple[str, ...], message: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(arguments) == 2
+    assert message in capsys.readouterr().err

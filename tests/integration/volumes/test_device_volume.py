@@ -12,7 +12,7 @@ from tests.support.loop_device import LOOP_BYTES, AttachLoop
 from tests.support.pair_of_arrays import write_cdb
 
 BLOCKS = 512
-"""One read has so many blocks: more than the kernel's page cache is asked for in one piece."""
+"""Blocks per command: more than the array reads from the page cache in one piece."""
 UNMAP_BLOCK_8 = bytes.fromhex("0016 0010 00000000 0000000000000008 00000008 00000000")
 
 

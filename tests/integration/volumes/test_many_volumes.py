@@ -1,4 +1,4 @@
-"""An array with many volumes, as a process: it starts under the limits that a shell gives, and ends in time."""
+"""An array process with many volumes starts under a shell's resource limits and stops promptly."""
 
 import signal
 import subprocess
@@ -20,8 +20,8 @@ def _configuration(directory: Path) -> Path:
     return path
 
 
-async def test_more_volumes_than_the_usual_limit_of_open_files(tmp_path: Path) -> None:
-    """The soft limit is a default, not a decision: the array raises it to the hard one."""
+async def test_array_serves_more_volumes_than_the_soft_open_file_limit(tmp_path: Path) -> None:
+    """The array raises the soft limit to the hard limit."""
     limited = ["sh", "-c", f'ulimit -Sn {VOLUMES // 3} && exec "$@"', "sh"]
     array = await ArrayProcess(tmp_path, "--config", str(_configuration(tmp_path)), wrapper=limited).start()
     try:
@@ -33,7 +33,7 @@ async def test_more_volumes_than_the_usual_limit_of_open_files(tmp_path: Path) -
     assert all((tmp_path / "state" / f"v{number}.img").stat().st_size == 1 << 20 for number in range(VOLUMES))
 
 
-def test_the_library_of_the_broker_is_not_loaded_without_a_broker() -> None:
-    """It would take a sixth of the time in which an array starts."""
+def test_aiomqtt_is_not_imported_without_a_broker() -> None:
+    """The import would account for a sixth of the array's startup time."""
     program = "import sys, target.__main__; sys.exit('aiomqtt' in sys.modules or 'target.array' not in sys.modules)"
     assert subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=False, timeout=60).returncode == 0

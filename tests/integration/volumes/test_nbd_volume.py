@@ -1,4 +1,4 @@
-"""A volume on a real NBD server, which dies with what it has not flushed."""
+"""A volume on a real NBD server, which loses its unflushed writes when it is killed."""
 
 import asyncio
 import os
@@ -19,7 +19,7 @@ X, Y = b"x" * 4096, b"y" * 4096
 
 
 class Server:
-    """One after the other at the same socket."""
+    """An NBD server process that can be restarted on the same socket."""
 
     def __init__(self, directory: Path) -> None:
         self.file, self.socket = directory / "disk", directory / "s"
@@ -28,7 +28,7 @@ class Server:
         self.file.touch()
         os.truncate(self.file, 64 << 20)
 
-    async def start(self, program: str, *words: object) -> None:
+    async def start(self, program: str, *arguments: object) -> None:
         await self.kill()
         ready = self.file.with_name("pid")
         for left in (self.socket, ready):
@@ -36,11 +36,11 @@ class Server:
         own = (
             ["-f", "-U", self.socket, "-P", ready] if program == "nbdkit" else ["-tk", self.socket, "--pid-file", ready]
         )
-        self.process = await ChildProcess.start("server", list(map(str, [program, *own, *words])), self.file.parent)
+        self.process = await ChildProcess.start("server", list(map(str, [program, *own, *arguments])), self.file.parent)
         await wait_until(ready.exists, within=20, what="the server")
 
-    async def forgetful(self) -> None:
-        """One that writes nothing to the file before a flush."""
+    async def start_with_writeback_cache(self) -> None:
+        """Start nbdkit with a write-back cache, which writes to the file only on a flush."""
         await self.start("nbdkit", "--filter=cache", "file", self.file, "cache=writeback")
 
     async def kill(self) -> None:
@@ -59,7 +59,9 @@ async def server(tmp_path_factory: pytest.TempPathFactory, require_tool: Callabl
     await server.kill()
 
 
-async def test_qcow2_through_an_array(server: Server, tmp_path: Path, require_tool: Callable[[str], str]) -> None:
+async def test_qcow2_volume_survives_a_restart_of_qemu_nbd(
+    server: Server, tmp_path: Path, require_tool: Callable[[str], str]
+) -> None:
     making = await asyncio.create_subprocess_exec(require_tool("qemu-img"), "create", "-fqcow2", server.file, "8G")
     await making.wait()
     await server.start("qemu-nbd", "-fqcow2", server.file)
@@ -77,11 +79,11 @@ async def test_qcow2_through_an_array(server: Server, tmp_path: Path, require_to
 
 
 async def test_no_acknowledged_write_is_lost_however_often_the_server_dies(server: Server) -> None:
-    await server.forgetful()
-    volume, expected, going = await server.volume(), bytearray(8 << 20), True
+    await server.start_with_writeback_cache()
+    volume, expected, is_running = await server.volume(), bytearray(8 << 20), True
 
     async def write(part: int) -> None:
-        while going:
+        while is_running:
             data = os.urandom(4096)
             at = (part << 20) + data[0] * 4096
             await volume.write(at, data, fua=data[1] == 0)
@@ -91,22 +93,22 @@ async def test_no_acknowledged_write_is_lost_however_often_the_server_dies(serve
     for _ in range(5):
         for _ in range(50):
             await volume.read(0, 512)
-        await server.forgetful()
-    going = False
+        await server.start_with_writeback_cache()
+    is_running = False
     await writers
     await volume.close()
     assert server.file.read_bytes().startswith(expected)
 
 
-async def test_what_is_kept_has_a_limit(server: Server) -> None:
-    await server.forgetful()
+async def test_unflushed_data_is_limited(server: Server) -> None:
+    await server.start_with_writeback_cache()
     volume = await server.volume()
     await volume.write(0, b"x" * (MAX_UNFLUSHED_BYTES + 4096))
     assert server.file.read_bytes().rstrip(b"\0") == b"x" * MAX_UNFLUSHED_BYTES
     await volume.close()
 
 
-async def test_a_write_that_was_given_up_lands_before_the_next_begins(server: Server) -> None:
+async def test_timed_out_write_completes_before_the_next_request(server: Server) -> None:
     await server.start("nbdkit", "--filter=delay", "file", server.file, "delay-write=1")
     volume = await server.volume()
     volume.timeout_seconds = 0.05
@@ -120,7 +122,7 @@ async def test_a_write_that_was_given_up_lands_before_the_next_begins(server: Se
 
 
 @pytest.mark.parametrize(("error", "raised"), [("ENOSPC", SpaceExhausted), ("EIO", MediumFailure)])
-async def test_errors_of_the_server(error: str, raised: type[Exception], server: Server) -> None:
+async def test_server_errors_map_to_volume_exceptions(error: str, raised: type[Exception], server: Server) -> None:
     await server.start("nbdkit", "--filter=error", "memory", "1M", f"error-pwrite={error}", "error-pwrite-rate=1")
     volume = await server.volume()
     with pytest.raises(raised):
@@ -128,13 +130,15 @@ async def test_errors_of_the_server(error: str, raised: type[Exception], server:
     await volume.close()
 
 
-async def test_exports_that_do_not_fit(server: Server, caplog: pytest.LogCaptureFixture) -> None:
+async def test_missing_read_only_or_shrunken_export_is_rejected(
+    server: Server, caplog: pytest.LogCaptureFixture
+) -> None:
     with pytest.raises(UserError, match="No such file"):
         await server.volume()
     await server.start("nbdkit", "-r", "memory", "1M")
     with pytest.raises(UserError, match="make the volume write-protected"):
         await server.volume()
-    await server.forgetful()
+    await server.start_with_writeback_cache()
     volume = await server.volume()
     await server.start("nbdkit", "memory", "1M")
     await wait_until(lambda: "fewer than the 67108864 of the volume" in caplog.text, what="the reason")

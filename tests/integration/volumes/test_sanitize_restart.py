@@ -1,4 +1,4 @@
-"""SANITIZE in a real array: other LUNs are served meanwhile, and a crash or a stop in the middle only delays it."""
+"""SANITIZE in an array process: other LUNs stay available, and it resumes after a crash or a stop."""
 
 import signal
 from pathlib import Path
@@ -14,8 +14,8 @@ from tests.support.array_process import ArrayProcess
 
 MIB = 1 << 20
 SIZE = 16 * MIB
-# One pass takes two seconds: the array is killed in the second one, of which it has to repeat nothing but the rest.
-WORDS = (
+# One pass takes 2 s. The array is stopped in the second pass and must not repeat the first.
+ARGUMENTS = (
     *("--portal", "127.0.0.1:0", "--background-rate", "8MiB"),
     *("--volume", "16MiB,name=sanitized", "--volume", "16MiB,name=other"),
 )
@@ -23,7 +23,7 @@ PATTERN = b"\x5a\xa5"
 
 
 async def started(directory: Path, name: str) -> ArrayProcess:
-    return await ArrayProcess(directory, *WORDS, "--state-dir", str(directory / "state"), name=name).start()
+    return await ArrayProcess(directory, *ARGUMENTS, "--state-dir", str(directory / "state"), name=name).start()
 
 
 async def sense_of(session: IscsiSession) -> SenseData:
@@ -40,9 +40,9 @@ async def start_sanitizing(session: IscsiSession) -> None:
 
 
 async def is_half_done(session: IscsiSession) -> bool:
-    told = await sense_of(session)
-    assert str(told) == "2h 04h/1Bh" and told.progress is not None
-    return told.progress > 0x8800
+    sense = await sense_of(session)
+    assert str(sense) == "2h 04h/1Bh" and sense.progress is not None
+    return sense.progress > 0x8800
 
 
 async def read(session: IscsiSession, lun: int, lba: int, blocks: int) -> ScsiOutcome:
@@ -52,12 +52,12 @@ async def read(session: IscsiSession, lun: int, lba: int, blocks: int) -> ScsiOu
 
 @pytest.mark.slow
 @pytest.mark.parametrize("end", [signal.SIGKILL, signal.SIGTERM])
-async def test_it_goes_on_after_a_restart(tmp_path: Path, end: signal.Signals) -> None:
+async def test_sanitize_resumes_after_a_restart(tmp_path: Path, end: signal.Signals) -> None:
     array = await started(tmp_path, "array")
     try:
         session = await array.connect()
         await start_sanitizing(session)
-        await wait_until(lambda: is_half_done(session), within=20, what="more than half of it")
+        await wait_until(lambda: is_half_done(session), within=20, what="more than 50 % progress")
         await session.execute(1, bytes(6))
         assert (await read(session, 1, 0, 8)).data_in == bytes(4096), "the other unit is served"
         assert decode_sense((await read(session, 0, 0, 8)).sense).progress
@@ -71,7 +71,7 @@ async def test_it_goes_on_after_a_restart(tmp_path: Path, end: signal.Signals) -
         session = await array.connect()
         assert ((await sense_of(session)).progress or 0) >= 0x8000, "not from the beginning"
         assert str(decode_sense((await read(session, 0, 0, 8)).sense)) == "2h 04h/1Bh"
-        await wait_until(lambda: "overwriting completed" in array.log, within=20, what="its end")
+        await wait_until(lambda: "overwriting completed" in array.log, within=20, what="the end of the sanitize")
         assert (await read(session, 0, 0, 256)).data_in == PATTERN * (256 * 256)
         assert (tmp_path / "state" / "sanitized.img").read_bytes() == PATTERN * (SIZE // 2)
         session.close()

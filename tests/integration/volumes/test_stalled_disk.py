@@ -1,4 +1,4 @@
-"""A file system that is frozen under one volume: whoever uses another one does not notice."""
+"""A frozen file system under one volume does not delay I/O to other volumes."""
 
 import asyncio
 import os
@@ -23,11 +23,11 @@ from tests.support.pair_of_arrays import PairOfArrays, pair_of_arrays, write_cdb
 
 PORTAL = "--portal", "127.0.0.1:0"
 SLOWEST_SECONDS = 0.25
-"""With a wide margin, as other processes may have the processor: alone it is 0.01."""
+"""Latency limit, with a wide margin for a busy CPU. An idle machine gives 0.01 s."""
 READ = b"\x28" + bytes(7) + b"\x08\0"
 FUA = 0x08
 HUNG = {
-    "runs of writes": [(write_cdb(lba, 8), PAGE) for lba in range(0, 64, 8)],
+    "batched writes": [(write_cdb(lba, 8), PAGE) for lba in range(0, 64, 8)],
     "a long write": [(write_cdb(0, 512), bytes(256 << 10))],
     "a write into a page": [(write_cdb(1, 1), bytes(512))],
     "a durable write": [(bytes((0x2A, FUA)) + write_cdb(0, 8)[2:], PAGE)],
@@ -35,11 +35,11 @@ HUNG = {
         (bytes((0x42, *bytes(6), 0, 24, 0)), bytes((0, 22, 0, 16, *bytes(4), *bytes(8), *bytes(3), 8, *bytes(4)))),
     ],
 }
-"""Commands for the volume whose disk hangs, each with its data."""
+"""Commands for the stalled volume, each with its data."""
 
 
 async def slowest(session: IscsiSession, lun: int, seconds: float) -> float:
-    """Of the reads and writes that go on for so long."""
+    """Write and read for ``seconds``, and return the longest time that one write plus one read took."""
     longest, end = 0.0, time.monotonic() + seconds
     while (begun := time.monotonic()) < end:
         assert (await session.execute(lun, write_cdb(0, 8), PAGE)).status == 0
@@ -49,12 +49,12 @@ async def slowest(session: IscsiSession, lun: int, seconds: float) -> float:
 
 
 @pytest.mark.parametrize("kind", HUNG)
-async def test_a_hung_disk_holds_up_its_own_volume_alone(
+async def test_stalled_disk_delays_only_its_own_volume(
     kind: str, disk: Path, tmp_path: Path, require_tool: Callable[[str], str]
 ) -> None:
     volumes = [f"4MiB,file={disk / 'hung.img'}", f"4MiB,file={tmp_path / 'good.img'}", "4MiB"]
     async with running_array(
-        tmp_path, *PORTAL, *(word for volume in volumes for word in ("--volume", volume))
+        tmp_path, *PORTAL, *(argument for volume in volumes for argument in ("--volume", volume))
     ) as array:
         session, other = await array.connect(), await array.connect(isid=bytes.fromhex("00023d0000bb"))
         for each in (session, other):
@@ -77,7 +77,7 @@ async def test_a_hung_disk_holds_up_its_own_volume_alone(
 
 @asynccontextmanager
 async def pairs_with_an_s_vol_on(disk: Path, directory: Path) -> AsyncIterator[tuple[PairOfArrays, IscsiSession]]:
-    """LUN 0 has its S-VOL there, LUN 1 elsewhere; with a session at the P-VOLs' array."""
+    """Yield two arrays and a session with the P-VOLs' array. Only the S-VOL of LUN 0 is on ``disk``."""
     state = directory / "state-b"
     state.mkdir()
     (disk / "hung.img").write_bytes(bytes(4 << 20))
@@ -90,7 +90,7 @@ async def pairs_with_an_s_vol_on(disk: Path, directory: Path) -> AsyncIterator[t
         yield arrays, arrays.a.session
 
 
-async def test_the_hung_disk_of_an_s_vol_breaks_off_its_own_pair_alone(
+async def test_stalled_s_vol_disk_suspends_only_its_own_pair(
     disk: Path, tmp_path: Path, require_tool: Callable[[str], str]
 ) -> None:
     async with pairs_with_an_s_vol_on(disk, tmp_path) as (arrays, session):
@@ -105,18 +105,18 @@ async def test_the_hung_disk_of_an_s_vol_breaks_off_its_own_pair_alone(
                 await arrays.a.control(0, PairOut.RESYNC, PairOption.GOOD_P_VOL)
             assert (await session.execute(0, write_cdb(16, 8), b"more" * 1024)).status == 0
             assert (await arrays.a.status(1)).state is PairState.PAIR
-        await arrays.mirroring(0)  # by itself
+        await arrays.mirroring(0)  # automatic resync
         assert arrays.equal(0) and "link to array" not in arrays.a.log.rpartition("is up")[2]
 
 
-async def test_a_link_that_blinks_finds_the_hung_disk_of_an_s_vol(
+async def test_link_flap_does_not_resync_a_pair_with_a_stalled_s_vol_disk(
     disk: Path, tmp_path: Path, require_tool: Callable[[str], str]
 ) -> None:
-    """Its pair is not resynced, for which the other array would wait in vain, and with it all pairs."""
+    """That resync would block the peer, and with it all other pairs."""
     async with pairs_with_an_s_vol_on(disk, tmp_path) as (arrays, session):
         with frozen(require_tool("fsfreeze"), disk):
             late = asyncio.create_task(session.execute(0, write_cdb(8, 8), b"late" * 1024))
-            assert await slowest(session, 1, 0.2) < SLOWEST_SECONDS  # by then it is there
+            assert await slowest(session, 1, 0.2) < SLOWEST_SECONDS  # gives the write time to reach the S-VOL
             await arrays.cut()
             await arrays.mend()
             assert (await late).status == 0
@@ -129,7 +129,7 @@ async def test_a_link_that_blinks_finds_the_hung_disk_of_an_s_vol(
         assert arrays.equal(0) and arrays.equal(1)
 
 
-async def test_a_signal_ends_the_array_but_for_the_disk_that_hangs(
+async def test_sigterm_closes_sessions_and_waits_for_the_stalled_disk(
     disk: Path, tmp_path: Path, require_tool: Callable[[str], str]
 ) -> None:
     volumes = "--volume", f"4MiB,file={disk / 'hung.img'}", "--volume", "4MiB"
@@ -140,7 +140,7 @@ async def test_a_signal_ends_the_array_but_for_the_disk_that_hangs(
             hung = asyncio.create_task(session.execute(0, write_cdb(0, 8), PAGE))
             assert await slowest(session, 1, 0.1) < SLOWEST_SECONDS
             os.kill(array.process.pid, signal.SIGTERM)
-            await wait_until(lambda: "waiting for the disk of volume volume0" in array.log, what="it says so")
+            await wait_until(lambda: "waiting for the disk of volume volume0" in array.log, what="the shutdown message")
             with pytest.raises(SessionLost):
                 await hung
             with pytest.raises(SessionLost):
@@ -149,7 +149,7 @@ async def test_a_signal_ends_the_array_but_for_the_disk_that_hangs(
         assert array.process.exit_status == 0
 
 
-async def test_the_hung_disk_of_an_arrays_own_state_harms_neither_volumes_nor_the_link(
+async def test_stalled_state_directory_affects_neither_io_nor_the_link(
     disk: Path, tmp_path: Path, require_tool: Callable[[str], str]
 ) -> None:
     (tmp_path / "state-a").symlink_to(disk)
@@ -157,10 +157,10 @@ async def test_the_hung_disk_of_an_arrays_own_state_harms_neither_volumes_nor_th
     (disk / "good.vol").symlink_to(tmp_path / "good.img")
     async with pair_of_arrays(tmp_path, PairSpec("good")) as arrays:
         await arrays.create()
-        assert (await arrays.a.write(0, 0, PAGE)).status == 0  # its region is marked
+        assert (await arrays.a.write(0, 0, PAGE)).status == 0  # persists the region's dirty bit
         session = arrays.a.session
         assert session is not None
         with frozen(require_tool("fsfreeze"), disk):
-            assert await slowest(session, 0, 4.0) < SLOWEST_SECONDS  # longer than a silent link is borne
+            assert await slowest(session, 0, 4.0) < SLOWEST_SECONDS  # longer than the link timeout
             assert (await arrays.b.status(0)).state is PairState.PAIR
         assert arrays.equal()

@@ -1,4 +1,4 @@
-"""Kinds of volumes, from the words of the command line and from the file to what a host meets."""
+"""Volume options on the command line and in the configuration file, and their effect as hosts see it."""
 
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -16,11 +16,11 @@ UNMAP_FIRST = bytes.fromhex("4200 00000000 00 0018 00")
 EJECT, LOAD = bytes.fromhex("1b0000000200"), bytes.fromhex("1b0000000300")
 
 
-async def test_full_takes_its_space_and_thin_gives_it_back(tmp_path: Path) -> None:
+async def test_full_volume_allocates_space_and_thin_volume_frees_it(tmp_path: Path) -> None:
     thin, full = tmp_path / "thin.img", tmp_path / "full.img"
-    words = ("--volume", f"1MiB,file={thin}", "--volume", f"1MiB,file={full},full")
+    arguments = ("--volume", f"1MiB,file={thin}", "--volume", f"1MiB,file={full},full")
     parameters = unmap_parameter_list([(0, 8)])
-    async with running_array(tmp_path, *ANY, *words) as array:
+    async with running_array(tmp_path, *ANY, *arguments) as array:
         assert (thin.stat().st_blocks, full.stat().st_blocks * 512 >= MIB) == (0, True)
         session = await array.connect()
         await session.execute(1, bytes(6))
@@ -43,8 +43,8 @@ async def test_a_write_protected_file_is_served_by_several_arrays(tmp_path: Path
     image.chmod(0o444)
     async with AsyncExitStack() as stack:
         for name in ("one", "two"):
-            words = (*ANY, "--volume", f"file={image},write-protected,removable")
-            array = await stack.enter_async_context(running_array(tmp_path, *words, name=name))
+            arguments = (*ANY, "--volume", f"file={image},write-protected,removable")
+            array = await stack.enter_async_context(running_array(tmp_path, *arguments, name=name))
             session = await array.connect()
             assert (await session.execute(0, bytes.fromhex("120000006000"), b"", 96)).data_in[1] == 0x80
             assert (await session.execute(0, READ_FIRST, b"", 4096)).data_in == b"i" * 4096
@@ -58,7 +58,7 @@ async def test_a_write_protected_file_is_served_by_several_arrays(tmp_path: Path
     assert image.read_bytes() == b"i" * MIB
 
 
-async def test_kinds_of_a_configuration_file(tmp_path: Path) -> None:
+async def test_volume_options_in_a_configuration_file_take_effect(tmp_path: Path) -> None:
     (tmp_path / "array.toml").write_text(
         """
 [array]
@@ -78,8 +78,8 @@ write_protected = true
 memory = true
 """
     )
-    words = ("--config", str(tmp_path / "array.toml"), "--state-dir", str(tmp_path / "state"))
-    async with running_array(tmp_path, *words) as array:
+    arguments = ("--config", str(tmp_path / "array.toml"), "--state-dir", str(tmp_path / "state"))
+    async with running_array(tmp_path, *arguments) as array:
         session = await array.connect()
         await session.execute(1, bytes(6))
         capacity = (await session.execute(0, READ_CAPACITY_16, b"", 32)).data_in
