@@ -1,13 +1,13 @@
-"""Payloads of FORWARD and CONFIRM: what the S-VOL's array of a stretched pair has the P-VOL's do for its hosts.
+"""Payloads of FORWARD, FORWARD_WRITES and CONFIRM, which the S-VOL's array of a stretched pair sends to its peer.
 
-FORWARD: the CDB (16 bytes), the number of the sender's table of reservations (8), the Data-Out. Its answer: the status
-(1), the length of the sense data (1), what the CDB alone would have moved (4), the sense data, the Data-In.
+Sizes are in bytes. FORWARD: CDB (16), version of the sender's reservation state (8), Data-Out. Its answer: SCSI status
+(1), sense data length (1), transfer length implied by the CDB (4), sense data, Data-In.
 
-CONFIRM: offset (8) and length (4) in bytes of volume of what has been read. Where the answer is REFUSED, as the arrays
-do not mirror, its ``offset`` is the number of the table there.
+CONFIRM: byte offset (8) and length (4) of each extent that was read. If the arrays are not mirroring, the answer is
+REFUSED and carries ``Frame.reservation_seq``.
 
-FORWARD_WRITES: number (4), offset (8) and length (4) of each write, then their data. Its answer has an ``Answer`` of
-one byte for each, or nothing if all are DONE.
+FORWARD_WRITES: number (4), byte offset (8) and length (4) of each write, then all their data. Its answer has a one-byte
+``Answer`` code per write, or no payload if all are DONE.
 """
 
 import struct
@@ -24,12 +24,12 @@ _OUTCOME = struct.Struct("!BBI")
 _EXTENT = struct.Struct("!QI")
 _WRITE = struct.Struct("!IQI")
 MAX_CONFIRM_EXTENTS = 256
-"""No CONFIRM has more extents."""
+"""The maximum number of extents in a CONFIRM frame."""
 
 
 @dataclass(frozen=True, slots=True)
 class ForwardedCommand:
-    """A command that its array has let through, by the ``table`` of reservations with that number."""
+    """A forwarded host command, which the sender admitted under reservation state ``reservation_version``."""
 
     cdb: bytes
     data_out: Buffer = field(default=b"", repr=False)
@@ -42,7 +42,7 @@ class ForwardedCommand:
 
     @classmethod
     def decode(cls, payload: Buffer, data_in_length: int) -> "ForwardedCommand":
-        """Raises RemoteProtocolError."""
+        """Decode a FORWARD payload. Raises RemoteProtocolError."""
         if len(payload) < _COMMAND.size:
             raise RemoteProtocolError(f"FORWARD with a payload of {len(payload)} bytes", 0)
         cdb, table = _COMMAND.unpack_from(payload)
@@ -51,7 +51,7 @@ class ForwardedCommand:
 
 @dataclass(frozen=True, slots=True)
 class ForwardedOutcome:
-    """How it ended."""
+    """The result of a forwarded command: SCSI status, sense data, Data-In and transfer length."""
 
     status: ScsiStatus
     sense: bytes = b""
@@ -65,7 +65,7 @@ class ForwardedOutcome:
 
     @classmethod
     def decode(cls, payload: Buffer) -> "ForwardedOutcome":
-        """Raises RemoteProtocolError."""
+        """Decode the payload of the answer to FORWARD. Raises RemoteProtocolError."""
         try:
             status, sense_length, transferred = _OUTCOME.unpack_from(payload)
             data = memoryview(payload)[_OUTCOME.size :]
@@ -75,7 +75,7 @@ class ForwardedOutcome:
 
 
 class ForwardedWrite(NamedTuple):
-    """``number`` names it until it is answered."""
+    """One write in a FORWARD_WRITES frame. ``number`` identifies the write until it is answered."""
 
     number: int
     offset_bytes: int
@@ -89,7 +89,7 @@ def encode_forwarded_writes(writes: Sequence[ForwardedWrite]) -> bytes:
 
 
 def decode_forwarded_writes(payload: Buffer, count: int) -> list[ForwardedWrite]:
-    """The reverse of :func:`encode_forwarded_writes`; raises RemoteProtocolError."""
+    """Decode a FORWARD_WRITES payload with ``count`` writes. Raises RemoteProtocolError."""
     position = count * _WRITE.size
     view = memoryview(payload)
     if not 0 < position <= len(view):
@@ -109,7 +109,7 @@ def encode_extents(extents: Sequence[tuple[int, int]]) -> bytes:
 
 
 def decode_extents(payload: Buffer) -> list[tuple[int, int]]:
-    """The reverse of :func:`encode_extents`; raises RemoteProtocolError."""
+    """Decode a CONFIRM payload into (byte offset, length) extents. Raises RemoteProtocolError."""
     if len(payload) % _EXTENT.size or len(payload) > MAX_CONFIRM_EXTENTS * _EXTENT.size:
         raise RemoteProtocolError(f"CONFIRM with a payload of {len(payload)} bytes", 0)
     return [(offset, length) for offset, length in _EXTENT.iter_unpack(payload)]

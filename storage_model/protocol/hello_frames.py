@@ -1,7 +1,7 @@
-"""What an array says of itself and its pairs: HELLO, the first frame either way, and PAIRS, when they change.
+"""The JSON payloads of HELLO, the first frame in each direction, and of PAIRS, which announces changed pairs.
 
-Both are in JSON. The highest version that both arrays have holds. A field that the receiver does not know is ignored;
-what it must know is named in ``required``.
+The link uses the highest protocol version that both arrays support. The receiver ignores unknown fields. Features that
+it must support are listed in ``required``.
 """
 
 import json
@@ -16,23 +16,23 @@ from storage_model.protocol.link_frames import Frame, FrameType, decode_json
 from storage_model.volume import Buffer
 
 VERSIONS = (1,)
-"""That this array speaks. From one release to the next they overlap: the sites of a pair are upgraded one at a time."""
+"""The supported protocol versions. Consecutive releases must overlap, because sites are upgraded one at a time."""
 MAX_HELLO_LENGTH = 1 << 20
-"""Bounds what a stranger can make this side hold; 4096 pairs take less."""
+"""The HELLO size limit, which bounds the memory an unauthenticated client can tie up. 4096 pairs fit."""
 KEY_FEATURE = "key"
-"""In ``required``: a proof of the common key, by both."""
+"""Required feature: both arrays must authenticate with the shared key."""
 STRETCHED_FEATURE = "stretched"
-"""In ``required``: frames of stretched pairs."""
+"""Required feature: support for the frames of stretched pairs."""
 FEATURES = frozenset({KEY_FEATURE, STRETCHED_FEATURE})
 
 
 @dataclass(frozen=True, slots=True)
 class AdvertisedPair:
-    """One pair in HELLO or PAIRS: what the two halves must have in common, and the LDEV by which frames name it.
+    """A pair as advertised in HELLO or PAIRS: the settings that both replicas must share, and its LDEV at the sender.
 
-    ``group`` is its consistency group, "" if it is alone. ``fence`` is the level that a new pair gets. ``medium`` is
-    the identity of the volume by itself. ``stretched``: hosts write at both arrays.
-    ``leased``: either reads without asking the other one.
+    ``group`` is the consistency group, or "" for none. ``fence`` is the fence level for a newly created pair.
+    ``volume_id`` is the volume's own identity, outside the pair. ``stretched`` means active/active: hosts write at both
+    arrays. ``leased`` means that reads are served under a lease, without confirmation from the peer.
     """
 
     name: str
@@ -47,7 +47,7 @@ class AdvertisedPair:
     leased: bool = False
 
     def to_json(self) -> dict[str, object]:
-        """Encode the offer as the frames have it, in JSON."""
+        """Return the JSON object that represents this pair in HELLO and PAIRS."""
         return {
             "name": self.name,
             "ldev": self.ldev,
@@ -63,7 +63,7 @@ class AdvertisedPair:
 
     @classmethod
     def from_json(cls, document: dict[str, Any]) -> "AdvertisedPair":
-        """Raises KeyError, TypeError, ValueError or OverflowError."""
+        """Decode the result of :meth:`to_json`. Raises KeyError, TypeError, ValueError or OverflowError."""
         return cls(
             str(document["name"]),
             int(document["ldev"]),
@@ -80,10 +80,11 @@ class AdvertisedPair:
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """The first frame: who is there, for whom, and with which pairs.
+    """The first frame of a connection: the sender's serial number, its expected peer, and its pairs.
 
-    ``identity`` is drawn once for an array's metadata: an array that lost them, or a second one with the same serial
-    number, has another. ``nonce``: 32 random bytes in hexadecimal digits, with a common key.
+    ``identity`` is generated randomly when an array's metadata is created. It therefore differs for an array that lost
+    its metadata, or for a second array with the same serial number. ``nonce`` is 32 random bytes in hexadecimal if a
+    shared key is configured.
     """
 
     serial: str
@@ -111,7 +112,7 @@ class Hello:
 
     @classmethod
     def decode(cls, payload: Buffer) -> "Hello":
-        """From a HELLO's payload; raises RemoteProtocolError."""
+        """Decode a HELLO payload. Raises RemoteProtocolError."""
         document = decode_json(payload)
         try:
             own, peer = document["counts"]
@@ -125,18 +126,19 @@ class Hello:
                 tuple(str(feature) for feature in document["required"]),
                 Generation(int(own), int(peer)),
             )
-        except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:  # JSON here has Infinity
+        # OverflowError: JSON Infinity.
+        except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
             raise RemoteProtocolError(f"HELLO cannot be read: {error!r}", 0) from None
 
 
 def pairs_frame(offers: Iterable[AdvertisedPair], changed: Iterable[str]) -> Frame:
-    """PAIRS: all that the array has now, as in its HELLO, and the names of those that have come, gone or changed."""
+    """Build a PAIRS frame with all current pairs and the names of those that were added, removed or modified."""
     document = {"pairs": [offer.to_json() for offer in offers], "changed": list(changed)}
     return Frame(FrameType.PAIRS, payload=json.dumps(document).encode())
 
 
 def decode_pairs(payload: Buffer) -> tuple[list[AdvertisedPair], frozenset[str]]:
-    """From the payload of PAIRS; raises RemoteProtocolError."""
+    """Decode a PAIRS payload into (all pairs, names of the changed pairs). Raises RemoteProtocolError."""
     document = decode_json(payload)
     try:
         return [AdvertisedPair.from_json(offer) for offer in document["pairs"]], frozenset(

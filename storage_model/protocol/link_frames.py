@@ -1,14 +1,14 @@
-"""The remote-copy link's wire format, version 1.
+"""Wire format of the replication link, version 1.
 
-Every frame is a 36-byte header and a payload. Header, big-endian: type, flags (1 byte each), pair (2: the receiver's
-LDEV number), request (4: names a request and its answer), epoch (4), offset (8) and length (4) in bytes of volume,
-payload length (4), CRC32C of the payload (4), CRC32C of the header before it (4).
+A frame is a 36-byte header and a payload. The big-endian header fields, with sizes in bytes, are: type (1), flags (1),
+pair (2, the receiver's LDEV number), request ID (4), epoch (4), volume byte offset (8), volume byte length (4), payload
+length (4), payload CRC32C (4), and CRC32C of the preceding header bytes (4).
 
-The first frame either way is HELLO (see ``hello_frames``). Where the arrays share a key each side's second frame is
-AUTHENTICATE, of the array that dials first; without TLS, every frame behind it ends with a tag (:class:`FrameMac`).
+The first frame in each direction is HELLO (``hello_frames``). With a shared key, the second is AUTHENTICATE, which the
+connecting array sends first. With a key but without TLS, every later frame ends with a MAC tag (:class:`FrameMac`).
 
-After that frames flow both ways; requests are answered out of order. A peer that sends anything else is cut off, and
-the reason goes to the log of both.
+After the handshake both arrays send requests, which may be answered out of order. A protocol violation closes the
+connection, and both arrays log the reason.
 """
 
 import hmac
@@ -30,102 +30,116 @@ _CRC_LENGTH = 4
 _EXTENT = struct.Struct("!QI")
 HEADER_LENGTH = _HEADER.size + _CRC_LENGTH
 MAX_PAYLOAD_LENGTH = (32 << 20) + 4096
-"""Bounds what a peer can make this side hold: the largest host write, and what is said of it; a vote and a 4 TiB
-volume's bitmap take less."""
+"""The payload limit, which bounds the memory a peer can tie up: the largest host write plus its metadata.
+
+A proposal with the dirty bitmap of a 4 TiB volume is smaller.
+"""
 MAX_READ_LENGTH = 1 << 20
-"""No READ asks for more."""
+"""The maximum length of a READ request, in bytes."""
 TAG_LENGTH = 16
 MAX_WRITES_PER_FRAME = 256
-"""No WRITES has more."""
+"""The maximum number of writes in a WRITES frame."""
 _LARGE_PAYLOAD_BYTES = 16 << 10
-"""So much of a frame has not come yet: the rest of its payload is worth a receive of its own."""
+"""If at least this many bytes of a frame are missing, its payload gets a buffer of its own."""
 _MIN_DIRECT_RECEIVE_BYTES = 4096
-"""Less than this of a payload is received together with what follows it."""
+"""A payload remainder shorter than this is received into the shared buffer, together with the following frames."""
 
 
 class FrameType(IntEnum):
-    """What a frame asks or answers."""
+    """The type of a link frame. Names in double backquotes are header fields or ``Frame`` properties."""
 
     HELLO = 1
     PING = 2
-    """Tells that the sender lives. Over a slow link ``request`` is the one that it is receiving, and ``length`` how
-    much of it has come: neither that nor what is behind it can have been answered. Both 0: nothing is coming."""
+    """Keepalive. On a slow link, ``request`` and ``received_bytes`` report a partially received request, so that its
+    sender does not time out that request or later ones. Both are 0 otherwise.
+    """
     REFUSED = 3
-    """The last frame before the sender hangs up; the payload is its reason."""
+    """The last frame before the sender disconnects. The payload is the reason."""
     AUTHENTICATE = 4
-    """The payload proves that the sender has the common key."""
+    """Proof, in the payload, that the sender has the shared key."""
     WRITE = 16
     READ = 17
-    """With :attr:`WriteFlag.ZEROS` a hole may be answered by no payload."""
+    """Read a byte range. With :attr:`WriteFlag.ZEROS`, an unmapped range may be answered without a payload."""
     FLUSH = 18
     REQUEST = 19
-    """A pair-control request for one pair, or for those of its group, to the array that serialises them; ``pair`` is
-    the one that it was addressed to. Payload: see ``ballot_frames``."""
+    """A pair-control request for one pair or its consistency group, sent to the array that serialises such requests.
+    ``pair`` is the pair that the request addressed. Payload: ``proposal_frames``.
+    """
     PROPOSE = 20
-    """The next epochs of one or several pairs, as one; ``pair`` is any of them. Payload: see ``ballot_frames``."""
+    """The prepare message of a two-phase commit of the next epochs of one or more pairs. ``pair`` is any of them.
+    Payload: ``proposal_frames``.
+    """
     STATE = 21
-    """The P-VOL's array tells the state of the pair inside the epoch (``length`` is the PairState); ``flags``:
-    :class:`StateFlag`."""
+    """A change of ``pair_state`` within an epoch, sent by the P-VOL's array. ``flags``: :class:`StateFlag`."""
     PAIR_STATUS = 22
-    """Either array tells what it knows of the pair when the link comes up; payload: the epoch decided, the differing
-    regions, and the ReservationEntry in force; ``flags``: :class:`PeerStatusFlag`."""
+    """The sender's view of a pair, sent by both arrays when the link comes up. Payload: the committed epoch, the dirty
+    bitmap and the reservation state. ``flags``: :class:`PeerStatusFlag`.
+    """
     READY = 23
-    """May the receiver's volume become half of a pair? Asked before the vote, which cannot be taken back; ``flags``:
-    :class:`ReadyFlag`."""
+    """Check whether the receiver's volume can join a pair. Sent before the vote, because a vote is irrevocable.
+    ``flags``: :class:`ReadyFlag`.
+    """
     DIGEST = 24
-    """Asks for the BLAKE2b digests of a range, 16 bytes for each of its regions."""
+    """Request the BLAKE2b digests of a byte range, 16 bytes per region."""
     RESERVE_OUT = 27
-    """A PERSISTENT RESERVE OUT, or a RESERVE, for the array that serialises the pair; payload: ReservationOrder."""
+    """A PERSISTENT RESERVE OUT or RESERVE, sent to the array that serialises the pair. Payload: PrOutRequest."""
     RESERVATION = 28
-    """Asks for a vote; payload: ReservationProposal."""
+    """Request a vote on a reservation update. Payload: ReservationProposal."""
     ABORTED = 29
-    """Answered when the commands that RESERVATION frames aborted have ended."""
+    """A barrier that is answered once the commands aborted by earlier RESERVATION frames have ended."""
     WRITES = 30
-    """Several at once: ``length`` says how many; the payload has offset and length of each (8 and 4 bytes), then the
-    data."""
+    """A batch of ``write_count`` writes. Payload: offset (8 bytes) and length (4) of each, then all their data."""
     PORT_GROUPS = 31
-    """A notice of the array, not of a pair: its target port groups, as REPORT TARGET PORT GROUPS tells them (SPC-4
-    6.37)."""
+    """Array-level notification of the sender's target port groups, in REPORT TARGET PORT GROUPS format (SPC-4 6.37)."""
     ANSWER = 32
-    """``flags`` is an :class:`Answer`; READ answers with data, PROPOSE with the voter's differing regions."""
+    """The reply to a request. ``flags`` is an :class:`Answer`. The payload is the data for READ, and the voter's dirty
+    bitmaps for PROPOSE.
+    """
     ANSWERS = 33
-    """The requests whose numbers the payload has, 4 bytes each, are DONE, with nothing else to say of them."""
+    """A combined DONE answer. The payload lists the request IDs, 4 bytes each."""
     GENERATION = 34
-    """A notice of the array: ``epoch`` is its new state count (``storage_model.pair.generation``); with flag 1 it asks the
-    receiver to count on as well."""
+    """Array-level notification that the sender's generation number (``storage_model.pair.generation``) is now
+    ``epoch``. If ``flags`` is 1, the receiver should advance its own number too.
+    """
     PAIRS = 35
-    """A notice of the array: its pairs are others than its HELLO had, or the PAIRS before. Payload: see
-    :func:`pairs_frame`."""
+    """Array-level notification that the sender's pairs have changed since its last HELLO or PAIRS. Payload:
+    :func:`pairs_frame`.
+    """
     UNIT_CHANGE = 36
-    """A host has reset the logical unit or set its parameters; answered when the receiver has followed."""
+    """A host has reset the logical unit or changed its parameters. Answered once the receiver has applied that."""
     UNIT_STATE = 37
-    """A notice: the unit's parameters as they are at the sender, when the halves meet."""
+    """Notification of the logical unit's parameters at the sender, sent when the replicas connect."""
     FORWARD = 38
-    """A host's command, for the P-VOL's array of a stretched pair; ``offset`` is the newest beat that was heard from
-    there, ``length`` how much Data-In the host accepts. Payload, and that of its answer: ``forward_frames``."""
+    """A host command forwarded to the P-VOL's array of a stretched pair, with ``heartbeat_ack`` and ``data_in_length``.
+    Payload and answer: ``forward_frames``.
+    """
     CONFIRM = 39
-    """Does the receiver still count on the sender, and has the S-VOL what was read there? Payload: see there."""
+    """Check that the receiver is still mirroring to the sender and that the S-VOL is up to date for the ranges just
+    read. Payload: ``forward_frames``.
+    """
     FORWARD_WRITES = 41
-    """Plain writes of hosts at the S-VOL's array of a stretched pair; ``offset`` as for FORWARD, ``length`` says how
-    many. Payload, and that of the answer: ``forward_frames``."""
+    """A batch of ``write_count`` host writes forwarded by the S-VOL's array of a stretched pair, with
+    ``heartbeat_ack``. Payload and answer: ``forward_frames``.
+    """
     FORWARDED = 42
-    """Like WRITES, of what the receiver has forwarded: the payload numbers it (4 bytes each), the data are there."""
+    """Like WRITES, for writes that the receiver forwarded and still holds. Payload: their numbers, 4 bytes each."""
     HEARTBEAT = 40
-    """A notice of the array, twice a second: ``epoch`` is the number of this beat, ``offset`` the newest that it has
-    heard, ``length`` its mark at the witness (see ``target.witness.registers``); ``flags``: :class:`HeartbeatFlag`."""
+    """Array-level heartbeat, sent twice a second. ``epoch`` is its sequence number. It also carries ``heartbeat_ack``
+    and ``witness_generation`` (``target.witness.registers``). ``flags``: :class:`HeartbeatFlag`.
+    """
 
 
 _TYPES = {int(each): each for each in FrameType}
 
 
 class HeartbeatFlag(IntFlag):
-    """Flags of WITNESS."""
+    """Flags of HEARTBEAT."""
 
     NONE = 0
     WITNESS_REACHABLE = 1
-    """The sender reaches the witness."""
+    """The sender can reach the witness."""
     SHUTTING_DOWN = 2
-    """It stops, and its hosts read nothing there any more."""
+    """The sender is shutting down and no longer serves reads."""
 
 
 class WriteFlag(IntFlag):
@@ -134,7 +148,7 @@ class WriteFlag(IntFlag):
     NONE = 0
     FUA = 1
     ZEROS = 2
-    """The range becomes a hole; there is no payload."""
+    """Unmap the range. The frame has no payload."""
 
 
 class StateFlag(IntFlag):
@@ -142,7 +156,7 @@ class StateFlag(IntFlag):
 
     NONE = 0
     STALE = 1
-    """The receiver's half lacks writes from here on that are acknowledged."""
+    """The receiver's replica is stale from now on: writes are acknowledged to hosts without being mirrored to it."""
 
 
 class PeerStatusFlag(IntFlag):
@@ -150,21 +164,20 @@ class PeerStatusFlag(IntFlag):
 
     NONE = 0
     WRITTEN = 1
-    """The sender's half has acknowledged writes that the receiver's was not sent."""
+    """The sender's replica has acknowledged writes that were not sent to the receiver."""
     NOTHING_PREPARED = 2
-    """The sender has voted for nothing that it does not know to be decided, and will not vote for what it was asked for
-    over an earlier connection."""
+    """The sender has no vote in doubt, and will not vote on a proposal from an earlier connection."""
     SENDER_ROLLED_BACK = 4
-    """The sender's half has an earlier state again (``storage_model.pair.generation``)."""
+    """The sender's replica has been rolled back to an earlier state (``storage_model.pair.generation``)."""
     RECEIVER_ROLLED_BACK = 8
     WAS_IN_SYNC = 16
-    """The halves have been equal since the epoch began."""
+    """The replicas have been in sync at some time since the epoch began."""
     DISK_FAILED = 32
-    """The sender's disk could not keep acknowledged writes of this epoch."""
+    """The sender's disk has lost acknowledged writes of this epoch."""
     PEER_DISK_FAILED = 64
-    """The receiver's could not."""
+    """The receiver's disk has lost acknowledged writes of this epoch."""
     DISK_RECOVERED = 128
-    """The sender's disk had lost some, and all of that has been written anew: its half is good again."""
+    """The sender's disk had lost writes, but all affected regions have since been rewritten."""
 
 
 class ReadyFlag(IntFlag):
@@ -172,22 +185,24 @@ class ReadyFlag(IntFlag):
 
     NONE = 0
     IS_SOURCE = 1
-    """The pair begins with the receiver's data."""
+    """The receiver's volume is the source of the initial copy."""
 
 
 class Answer(IntEnum):
-    """How a request ended at the peer."""
+    """The result code of a request, carried in the ``flags`` of its ANSWER."""
 
     DONE = 0
     STALE_EPOCH = 1
     MEDIUM_FAILURE = 2
     SPACE_EXHAUSTED = 3
     REFUSED = 4
-    """REQUEST, READY: the payload names the Refusal, and of the first tells whether the vote is free
-    (:attr:`PeerStatusFlag.NOTHING_PREPARED`). PROPOSE: no vote. RESERVE_OUT, RESERVATION: in JSON, why."""
+    """The request was rejected. For REQUEST and READY, the payload names the Refusal; for REQUEST it also reports
+    :attr:`PeerStatusFlag.NOTHING_PREPARED`. For PROPOSE, the peer did not vote. For RESERVE_OUT and RESERVATION, the
+    payload is the reason in JSON.
+    """
     NO_SUCH_PAIR = 5
     DISK_STALLED = 6
-    """The medium has not answered for a while, and may yet do what was asked for."""
+    """The peer's disk I/O is stalled. The request may still take effect later."""
 
 
 _ANSWER_CODES = frozenset(map(int, Answer))
@@ -248,12 +263,14 @@ class Frame:
 
     @property
     def answer_name(self) -> str:
-        """What an ANSWER says, in a word; a later version may have one that is not known here."""
+        """The name of an ANSWER's result code, or "code N" for an unknown code from a later version."""
         return Answer(self.flags).name if self.flags in _ANSWER_CODES else f"code {self.flags}"
 
     def encode(self) -> list[Buffer]:
-        """Header and payload. A payload that is not ``bytes``, nor a part of them, is copied: its owner may change it
-        under the CRC.
+        """Return the encoded header and the payload, if any.
+
+        A payload that is not backed by immutable ``bytes`` is copied, so that it cannot change after its CRC is
+        computed.
         """
         payload = self.payload
         if type(payload) is not bytes and (type(payload) is not memoryview or type(payload.obj) is not bytes):
@@ -275,10 +292,10 @@ class Frame:
 
 
 class FrameMac:
-    """Authenticates the frames of one direction of one connection.
+    """The message authentication code for the frames of one direction of a connection.
 
-    The number of the frame is in its tag though not on the wire: one that is replayed, left out or moved has a wrong
-    tag. HMAC-SHA-256 takes 0.1 ms for 64 KiB where the processor has instructions for SHA, keyed BLAKE2b 0.16 ms.
+    Each tag covers an implicit sequence number, so a replayed, dropped or reordered frame fails verification. For 64
+    KiB, HMAC-SHA-256 takes 0.1 ms on a CPU with SHA instructions, and keyed BLAKE2b takes 0.16 ms.
     """
 
     def __init__(self, key: bytes) -> None:
@@ -286,7 +303,7 @@ class FrameMac:
         self._sequence = 0
 
     def next_tag(self, header: Buffer, payload: Buffer) -> bytes:
-        """The tag of the next frame."""
+        """Return the tag of the next frame and advance the sequence number."""
         mac = self._mac.copy()
         mac.update(self._sequence.to_bytes(8, "big") + header)
         mac.update(payload)
@@ -295,7 +312,7 @@ class FrameMac:
 
 
 class _LargeFrame:
-    """A frame in the making whose payload has a buffer of its own; nobody else has it before it is whole."""
+    """A partially received frame whose payload has a private, preallocated buffer."""
 
     def __init__(self, frame: Frame, header: bytes, payload_length: int, crc: int, tag_length: int) -> None:
         self.frame = frame
@@ -312,7 +329,7 @@ class _LargeFrame:
         return self.filled == len(self.payload) and len(self.tag) == self.tag_length
 
     def feed(self, view: memoryview) -> int:
-        """Goes on with the payload and the tag; answers how much of ``view`` belongs to them."""
+        """Copy the next payload and tag bytes from ``view``. Return the number of bytes consumed."""
         count = min(len(view), len(self.payload) - self.filled)
         self.payload[self.filled : self.filled + count] = view[:count]
         self.advance(count)
@@ -321,37 +338,37 @@ class _LargeFrame:
         return end
 
     def advance(self, count: int) -> None:
-        """So much more of the payload is in its place. The CRC follows while the processor's cache has it."""
+        """Account for ``count`` more payload bytes, updating the CRC while they are still in the CPU cache."""
         start, self.filled = self.filled, self.filled + count
         self.crc = crc32c.crc32c(self.payload[start : self.filled], self.crc)
 
 
 class FrameStream:
-    """Bytes to whole frames; holds at most one frame in the making.
+    """An incremental frame parser that buffers at most one incomplete frame.
 
-    ``max_payload_length`` and ``tag`` (None: frames have none) hold from the next frame on. Frames do not refer to what
-    was passed in, so that the caller may use its buffer again.
+    Changes to ``max_payload_length`` and ``mac`` (None: frames have no tag) apply from the next frame. Frames keep no
+    reference to the input, so the caller may reuse its buffer.
 
-    With ``ahead``, a long payload gets all of its memory when its header has come: :meth:`space` says where the rest of
-    it can be received, so that it need not be copied. Without, the memory grows with what has come.
+    With ``can_preallocate``, a large payload is allocated as soon as its header arrives, and the rest can be received
+    into :meth:`payload_buffer` without copying. Otherwise memory grows only with the bytes received.
     """
 
     def __init__(self, max_payload_length: int = MAX_PAYLOAD_LENGTH, *, ahead: bool = True) -> None:
         self.max_payload_length = max_payload_length
         self.mac: FrameMac | None = None
         self.can_preallocate = ahead
-        self._partial = bytearray()  # of a frame that is not whole yet, and not long
-        self._needed_bytes = 0  # with so much of it, there is more to say about it
+        self._partial = bytearray()  # an incomplete frame that has no buffer of its own
+        self._needed_bytes = 0  # length of _partial at which parsing can continue
         self._large: _LargeFrame | None = None
 
     def receive_data(self, data: Buffer) -> list[Frame]:
-        """All frames that are complete now; raises RemoteProtocolError (reason 0) on a frame that cannot be right."""
+        """Return all frames that ``data`` completes. Raises RemoteProtocolError (reason 0) for an invalid frame."""
         return list(self.frames(data))
 
     def frames(self, data: Buffer) -> Iterator[Frame]:
-        """Yield each frame as soon as it is whole: it may change how the next one is read.
+        """Yield frames lazily, so that the caller can change ``mac`` or the length limit between them.
 
-        Raises like :meth:`receive_data`.
+        Raises RemoteProtocolError for an invalid frame.
         """
         view, position, end = memoryview(data), 0, len(data)
         while position < end:
@@ -371,7 +388,7 @@ class FrameStream:
                 yield frame
 
     def partial_frame(self) -> tuple[FrameType | None, int, int]:
-        """Type and request of the frame in the making, and how much of it there is; None and 0 if there is none yet."""
+        """Return (type, request ID, bytes received) of the incomplete frame, or (None, 0, 0) if there is none."""
         if self._large is not None:
             return self._large.frame.type, self._large.frame.request, self._large.filled
         kind, _, _, request = (
@@ -380,16 +397,16 @@ class FrameStream:
         return _TYPES.get(kind), request, len(self._partial) if kind else 0
 
     def payload_buffer(self) -> memoryview | None:
-        """Where the rest of a long payload belongs; tell :meth:`filled` how much of it was received there."""
+        """Return the buffer for the rest of a large payload, or None. Fill it and call :meth:`payload_received`."""
         long = self._large
         if long is None or len(long.payload) - long.filled < _MIN_DIRECT_RECEIVE_BYTES:
             return None
         return long.payload[long.filled :]
 
     def payload_received(self, count: int) -> Iterator[Frame]:
-        """``count`` bytes were received into what :meth:`space` has just answered: the frame, if it is whole now.
+        """Account for ``count`` bytes received into :meth:`payload_buffer`, and yield the frame if it is complete.
 
-        As with :meth:`frames`, nothing happens before the first one is asked for.
+        Like :meth:`frames`, this is a generator and has no effect until it is iterated.
         """
         long = self._large
         assert long is not None
@@ -404,7 +421,7 @@ class FrameStream:
             yield long.frame
 
     def _continue_partial(self, view: memoryview, position: int) -> tuple[int, Frame | None]:
-        """With a frame that began in an earlier receive, by no more than belongs to it; answers where that ends."""
+        """Append the bytes that the incomplete frame needs. Return the new position and the frame, if complete."""
         begun = self._partial
         stop = position + self._needed_bytes - len(begun)
         begun += view[position:stop]
@@ -416,8 +433,10 @@ class FrameStream:
         return stop, frame
 
     def _parse_frame(self, view: memoryview, start: int) -> tuple[Frame | None, int]:
-        """The frame at ``start``, and its length. None when it is not whole: with how much of it there is more to say,
-        unless it is long; then it has been begun.
+        """Parse the frame at ``start`` and return (frame, length).
+
+        If the frame is incomplete, return None and the length needed to continue. A large incomplete frame is moved to
+        ``_large``.
         """
         if len(view) - start < HEADER_LENGTH:
             return None, HEADER_LENGTH
@@ -465,7 +484,7 @@ class FrameStream:
 
 
 def writes_frame(pair: int, epoch: int, extents: Sequence[tuple[int, int]], parts: Sequence[Buffer]) -> Frame:
-    """WRITES of ``parts``, which are joined, to extents (offset and length in bytes); WRITE to a single one."""
+    """Build a WRITES frame from ``extents`` (byte offset, length) and their data; a WRITE frame for one extent."""
     if len(extents) == 1:
         ((offset, length),) = extents
         data = parts[0] if len(parts) == 1 else b"".join(parts)
@@ -475,7 +494,7 @@ def writes_frame(pair: int, epoch: int, extents: Sequence[tuple[int, int]], part
 
 
 def decode_writes(frame: Frame) -> list[tuple[int, memoryview]]:
-    """Offset and data of each of WRITES; raises RemoteProtocolError."""
+    """Return (byte offset, data) of each write in a WRITES frame. Raises RemoteProtocolError."""
     payload, start = memoryview(frame.payload), frame.write_count * _EXTENT.size
     writes = []
     if frame.write_count > MAX_WRITES_PER_FRAME:
@@ -517,19 +536,19 @@ def confirm_refusal_frame(reservation_seq: int) -> Frame:
 
 
 def answers_frame(requests: list[int]) -> Frame:
-    """ANSWERS for these requests; ANSWER for a single one."""
+    """Build an ANSWERS frame that answers ``requests`` with DONE; an ANSWER frame for a single request."""
     if len(requests) == 1:
         return Frame(FrameType.ANSWER, request=requests[0])
     return Frame(FrameType.ANSWERS, payload=encode_numbers(requests))
 
 
 def encode_numbers(numbers: Sequence[int]) -> bytes:
-    """Encode the payload of ANSWERS (requests) or FORWARDED (writes): 4 bytes each."""
+    """Encode the payload of ANSWERS (request IDs) or FORWARDED (write numbers), 4 bytes per number."""
     return struct.pack(f"!{len(numbers)}I", *numbers)
 
 
 def decode_numbers(frame: Frame) -> tuple[int, ...]:
-    """The reverse of :func:`encode_numbers`; raises RemoteProtocolError."""
+    """Decode the 4-byte numbers in an ANSWERS or FORWARDED payload. Raises RemoteProtocolError."""
     payload = frame.payload
     if len(payload) % 4:
         raise RemoteProtocolError(f"{frame.type.name} with a payload of {len(payload)} bytes", 0)
@@ -537,12 +556,12 @@ def decode_numbers(frame: Frame) -> tuple[int, ...]:
 
 
 def encode_parts(*parts: bytes) -> bytes:
-    """Several byte strings in one payload, each after its 4-byte length."""
+    """Join byte strings into one payload, each prefixed with its 4-byte length."""
     return b"".join(len(part).to_bytes(4, "big") + part for part in parts)
 
 
 def decode_parts(payload: Buffer, count: int | None) -> list[bytes]:
-    """The reverse of :func:`encode_parts`, for ``count`` or, with None, all parts; raises RemoteProtocolError."""
+    """Split a payload into exactly ``count`` length-prefixed parts, or all if None. Raises RemoteProtocolError."""
     data, parts, start = bytes(payload), list[bytes](), 0
     while start < len(data) if count is None else len(parts) < count:
         length = int.from_bytes(data[start : start + 4], "big")
@@ -554,10 +573,10 @@ def decode_parts(payload: Buffer, count: int | None) -> list[bytes]:
 
 
 def decode_json(payload: Buffer) -> dict[str, Any]:
-    """A JSON object in a payload; raises RemoteProtocolError."""
+    """Decode a payload that holds a JSON object. Raises RemoteProtocolError."""
     try:
         document = json.loads(bytes(payload))
-    except (ValueError, RecursionError) as error:  # RecursionError: thousands of brackets
+    except (ValueError, RecursionError) as error:  # RecursionError: deeply nested JSON
         raise RemoteProtocolError(f"payload is not JSON: {error}", 0) from None
     if not isinstance(document, dict):
         raise RemoteProtocolError("payload is not a JSON object", 0)

@@ -1,8 +1,9 @@
-"""Payloads of REQUEST and PROPOSE, for one pair or several (``storage_model.pair.agreement``).
+"""Payloads of REQUEST and PROPOSE, for the two-phase commit of pair epochs (``storage_model.pair.agreement``).
 
-PROPOSE: a JSON object of name -> [value, decided before it], then each pair's differing regions, by name. Its answer:
-the voter's differing regions, by name. REQUEST: the PairRequest, then a JSON list of the pairs whose S-VOL took writes
-of its own.
+PROPOSE: a JSON object of pair name -> [proposed epoch, preceding committed epoch], then each pair's dirty bitmap in
+name order. Its answer: the voter's dirty bitmaps in name order.
+
+REQUEST: the PairRequest, then a JSON list of the pairs whose S-VOL has accepted writes of its own.
 """
 
 import json
@@ -19,7 +20,7 @@ from storage_model.volume import Buffer
 
 @dataclass(frozen=True, slots=True)
 class Proposal:
-    """By pair name: the next epochs, the decided ones before them, and the proposer's packed differing regions."""
+    """A PROPOSE payload. By pair name: proposed epochs, preceding committed epochs, and packed dirty bitmaps."""
 
     epochs: EpochsByPair
     previous: EpochsByPair
@@ -33,7 +34,7 @@ class Proposal:
 
     @classmethod
     def decode(cls, payload: Buffer) -> "Proposal":
-        """Raises RemoteProtocolError."""
+        """Decode a PROPOSE payload. Raises RemoteProtocolError."""
         document, *marks = decode_parts(payload, None) or [b""]
         fields = decode_json(document)
         names = lock_order(fields)
@@ -49,22 +50,22 @@ class Proposal:
 
 
 def encode_dirty_bitmaps(marks: Mapping[str, bytes]) -> bytes:
-    """The voter's answer."""
+    """Encode the voter's dirty bitmaps, keyed by pair name, as the answer to PROPOSE."""
     return encode_parts(*(marks[name] for name in lock_order(marks)))
 
 
 def decode_dirty_bitmaps(payload: Buffer, names: Collection[str]) -> dict[str, bytes]:
-    """Raises RemoteProtocolError."""
+    """Decode the answer to PROPOSE into a dirty bitmap for each of ``names``. Raises RemoteProtocolError."""
     return dict(zip(lock_order(names), decode_parts(payload, len(names)), strict=True))
 
 
 def encode_request(request: PairRequest, written: Collection[str]) -> bytes:
-    """A request, and the pairs whose S-VOL took writes of its own."""
+    """Encode a REQUEST payload. ``written`` names the pairs whose S-VOL has accepted writes of its own."""
     return encode_parts(request.encode().encode(), json.dumps(lock_order(written)).encode())
 
 
 def decode_request(payload: Buffer) -> tuple[PairRequest, frozenset[str]]:
-    """Raises RemoteProtocolError."""
+    """Decode a REQUEST payload into the arguments of :func:`encode_request`. Raises RemoteProtocolError."""
     request, written = decode_parts(payload, 2)
     try:
         return PairRequest.decode(request.decode()), frozenset(map(str, json.loads(written)))

@@ -1,8 +1,8 @@
-"""Payloads of UNIT_CHANGE and UNIT_STATE: what hosts have set of the logical unit that a pair is.
+"""Payloads of UNIT_CHANGE and UNIT_STATE, which replicate the host-settable parameters of a pair's logical unit.
 
-A JSON object. ``pages``: mode pages in hexadecimal digits, by page and subpage code. ``started``: by START STOP UNIT.
-``reset``: the additional sense code of its unit attention. ``is_current``: see :class:`UnitState`. What is missing stays
-as it is.
+Each is a JSON object. ``pages`` holds mode pages in hexadecimal, keyed by page and subpage code. ``started`` is the
+START STOP UNIT state. ``reset`` is the additional sense code of a reset's unit attention. ``current`` is
+``UnitState.is_current``. The receiver leaves omitted settings unchanged.
 """
 
 import json
@@ -17,7 +17,7 @@ from storage_model.volume import Buffer
 
 @dataclass(frozen=True, slots=True)
 class UnitParameters:
-    """Mode pages by page and subpage code, header included; ``started`` None: as it is."""
+    """Mode pages (with headers) by page and subpage code, and the START STOP UNIT state (None: unchanged)."""
 
     pages: Mapping[int, bytes] = field(default_factory=dict)
     is_started: bool | None = None
@@ -25,7 +25,7 @@ class UnitParameters:
 
 @dataclass(frozen=True, slots=True)
 class UnitChange:
-    """A host's doing at one array: a reset, if ``reset`` is there, then new parameters."""
+    """A change that a host made at one array: an optional reset, followed by new parameters."""
 
     parameters: UnitParameters = UnitParameters()
     reset: AscAscq | None = None
@@ -36,7 +36,7 @@ class UnitChange:
 
     @classmethod
     def decode(cls, payload: Buffer) -> "UnitChange":
-        """Raises RemoteProtocolError."""
+        """Decode a UNIT_CHANGE payload. Raises RemoteProtocolError."""
         document = decode_json(payload)
         try:
             reset = document.get("reset")
@@ -47,7 +47,10 @@ class UnitChange:
 
 @dataclass(frozen=True, slots=True)
 class UnitState:
-    """All parameters, as they are at one array. Not ``is_current``: it has been started since, and nobody has set any."""
+    """All parameters of the logical unit at one array.
+
+    ``is_current`` is False if the array has restarted and no parameters have been set since.
+    """
 
     parameters: UnitParameters
     is_current: bool
@@ -58,7 +61,7 @@ class UnitState:
 
     @classmethod
     def decode(cls, payload: Buffer) -> "UnitState":
-        """Raises RemoteProtocolError."""
+        """Decode a UNIT_STATE payload. Raises RemoteProtocolError."""
         document = decode_json(payload)
         try:
             return cls(_parse_parameters(document), bool(document["current"]))

@@ -1,7 +1,7 @@
-"""Who may log in, from where, with which secret, and what it sees then.
+"""Access control: the permitted initiators and source addresses, with their CHAP accounts and LUN masks.
 
-The first rule whose initiator pattern AND address both match decides; without a match there is no access, and without
-any rule everybody has it.
+The first rule that matches both the initiator name and its address applies. If no rule matches, login is denied. If
+there are no rules at all, every initiator has access.
 """
 
 from collections.abc import Collection, Sequence
@@ -19,7 +19,11 @@ Network = IPv4Network | IPv6Network
 
 @dataclass(frozen=True, slots=True)
 class AccessRule:
-    """``initiator`` is an iSCSI name or a shell pattern; ``addresses`` empty: any; ``mask`` None: every LUN."""
+    """One access rule. ``initiator`` is an iSCSI name or a shell pattern.
+
+    Empty ``addresses`` match any address, and a ``mask`` of None grants all LUNs. ``chap`` authenticates the initiator
+    and ``mutual`` the target.
+    """
 
     initiator: str = "*"
     addresses: tuple[Network, ...] = ()
@@ -33,9 +37,9 @@ class AccessRule:
         return fnmatchcase(normalise_name(name), normalise_name(self.initiator))
 
     def revokes_access(self, old: "AccessRule", luns: Collection[int]) -> bool:
-        """Whether who was let in by the ``old`` rule loses something: one of ``luns``, writing, or its account.
+        """Return whether replacing ``old`` with this rule revokes one of ``luns``, write access or the CHAP user.
 
-        A new secret counts from the next login on, as on other targets: it can be changed while hosts work.
+        As on other targets, a new secret applies only from the next login, so it can be changed while hosts are active.
         """
         if self.chap is not None and (old.chap is None or self.chap.user != old.chap.user):
             return True
@@ -46,10 +50,10 @@ ALLOW_ALL = AccessRule()
 
 
 class AccessControl:
-    """The rules of a target, which may be replaced while it serves, and its CHAP challenges.
+    """A target's access rules, which may be replaced at run time, and its CHAP challenges.
 
-    Of the rule ``discovery`` only the accounts count: how who may log in proves itself for a discovery session.
-    ``random_bytes`` is the OS's random source; needed where a rule wants CHAP.
+    Only the CHAP accounts of the ``discovery`` rule are used; they authenticate discovery sessions. ``random_bytes`` is
+    the OS random source, required if any rule uses CHAP.
     """
 
     def __init__(self, rules: Sequence[AccessRule] = (), random_bytes: RandomBytes | None = None) -> None:
@@ -58,7 +62,7 @@ class AccessControl:
         self.challenges = Challenges(random_bytes or _no_random_source)
 
     def find_rule(self, name: str, host: str) -> AccessRule | None:
-        """What holds for an initiator of that name at that address; None: it may not log in."""
+        """Return the first rule that matches the initiator's name and address, or None if it may not log in."""
         if not self.rules:
             return ALLOW_ALL
         address = peer_address(host)

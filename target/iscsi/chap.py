@@ -1,6 +1,7 @@
-"""The target's half of CHAP, one way or mutual (RFC 7143 §12.1.3, §9.2.1; RFC 1994): text in, text out.
+"""The target side of one-way and mutual CHAP (RFC 7143 §12.1.3, §9.2.1; RFC 1994).
 
-Whatever goes wrong has one answer, Login status 0201h: who is no user here learns no more than who has a wrong secret.
+Every authentication failure returns the same Login status, 0201h, so that an initiator cannot distinguish an unknown
+user from a wrong secret.
 """
 
 import hmac
@@ -30,17 +31,17 @@ _MUTUAL_KEYS = {"CHAP_I", "CHAP_C"}
 
 @dataclass(frozen=True, slots=True)
 class ChapAccount:
-    """A name and what proves it."""
+    """A CHAP user name and its secret."""
 
     user: str
     secret: Secret
 
 
 class Challenges:
-    """The challenges of all connections of a target: from the OS's random source, none of them twice.
+    """The source of unique random CHAP challenges for all connections of a target.
 
-    ``random_bytes`` gives that many bytes. Each challenge is remembered as long as its login lasts, and the latest
-    RECENT_CHALLENGES beyond.
+    ``random_bytes(n)`` returns n random bytes. A challenge is remembered while its login lasts, and after that while it
+    is among the latest ``MAX_RECENT_CHALLENGES``.
     """
 
     def __init__(self, random_bytes: RandomBytes) -> None:
@@ -49,14 +50,14 @@ class Challenges:
         self._recent: dict[bytes, None] = {}
 
     def new_identifier(self) -> int:
-        """CHAP_I, 0 to 255."""
+        """Return a random CHAP_I value, 0 to 255."""
         return self._random_bytes(1)[0]
 
     def issue(self, length: int) -> bytes:
-        """A challenge that was not there before; give it back with :meth:`close` when its login is over.
+        """Return a new challenge of ``length`` bytes. Call :meth:`release` when its login ends.
 
-        Raises RemoteProtocolError (TARGET_ERROR) when the random source repeats itself: a predictable challenge is as
-        good as none (CVE-2024-45751).
+        Raises RemoteProtocolError (TARGET_ERROR) if the random source repeats itself, because a predictable challenge
+        allows replay attacks (CVE-2024-45751).
         """
         for _ in range(_MAX_CHALLENGE_ATTEMPTS):
             challenge = self._random_bytes(length)
@@ -71,7 +72,7 @@ class Challenges:
         return challenge
 
     def was_issued(self, challenge: bytes) -> bool:
-        """True when it is ours, on whatever connection: the peer reflects it (RFC 7143 §9.2.1)."""
+        """Return whether this target issued ``challenge`` on any connection, to detect reflection (RFC 7143 §9.2.1)."""
         return challenge in self._outstanding or challenge in self._recent
 
     def release(self, challenge: bytes) -> None:
@@ -79,9 +80,10 @@ class Challenges:
 
 
 class TargetChap:
-    """One login's exchange: CHAP_A; then CHAP_N and CHAP_R, with CHAP_I and CHAP_C when the target is to prove itself.
+    """The CHAP exchange of one login: CHAP_A, then CHAP_N and CHAP_R, plus CHAP_I and CHAP_C for mutual CHAP.
 
-    ``receive`` raises RemoteProtocolError (AUTHENTICATION_FAILURE); ``done`` once the initiator has proved itself.
+    ``receive`` raises RemoteProtocolError (AUTHENTICATION_FAILURE). ``is_authenticated`` is set once the initiator's
+    response has been verified.
     """
 
     def __init__(self, account: ChapAccount, mutual: ChapAccount | None, challenges: Challenges) -> None:
@@ -94,7 +96,7 @@ class TargetChap:
         self._challenge = b""
 
     def receive(self, pairs: Mapping[str, str]) -> list[tuple[str, str]]:
-        """``pairs`` are the CHAP keys of one request; the answer's."""
+        """Process the CHAP keys of one Login Request and return the keys for the response."""
         keys = set(pairs)
         if self._algorithm is None and keys == {"CHAP_A"}:
             return self._begin(pairs["CHAP_A"])
@@ -109,7 +111,7 @@ class TargetChap:
         return self._answer_challenge(self._algorithm, pairs) if "CHAP_C" in keys else []
 
     def close(self) -> None:
-        """The login is over, whatever its end."""
+        """Release the challenge when the login ends, whether or not it succeeded."""
         self._challenges.release(self._challenge)
 
     def _begin(self, offered: str) -> list[tuple[str, str]]:
@@ -125,7 +127,7 @@ class TargetChap:
         ]
 
     def _verify(self, algorithm: ChapAlgorithm, name: str, response: bytes) -> None:
-        """Both comparisons are always made, in constant time: neither says which of the two was wrong."""
+        """Check the user name and response. Both are always compared, in constant time, to hide which one is wrong."""
         account = self._account
         expected = chap_response(algorithm, self._identifier, account.secret, self._challenge)
         right_name = hmac.compare_digest(name.encode(), account.user.encode())

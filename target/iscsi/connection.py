@@ -1,8 +1,8 @@
-"""One iSCSI connection of the target, which is also its session's only one: bytes in, events and bytes out.
+"""Sans-IO state machine of one iSCSI connection. Each session has exactly one connection.
 
-The portal hands in what arrives and what it knows of time, does what the events say, reports results back with the
-methods named there, and after each of these calls runs :meth:`Connection.next_events` until it answers nothing and
-writes :meth:`Connection.data_to_send`.
+The caller passes in received bytes and the current time, handles the returned events, and reports each result through
+the method that the event's docstring names. After each such call it runs :meth:`Connection.next_events` until the list
+is empty, and writes :meth:`Connection.data_to_send` to the socket.
 """
 
 from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
@@ -62,10 +62,10 @@ from target.scsi.unit.task import ScsiTask, TaskOutcome, TaskResult
 Event: TypeAlias = Command | TaskManagementReceived | LoginCompleted | LogoutReceived | ConnectionEnded | PduRejected
 """An event of a connection. For a :class:`Command`, execute its task and then call :meth:`Connection.complete`."""
 BeginTask: TypeAlias = Callable[[ScsiTask], TaskResult]
-"""Begins a SCSI task: the type of ``ScsiTarget.begin``."""
+"""The type of ``ScsiTarget.begin``, which starts a SCSI task."""
 T = TypeVar("T")
 LOGIN_DATA_SEGMENT_LENGTH = 8192  # MaxRecvDataSegmentLength before it is declared (§13.12)
-# The requests that take a CmdSN (§4.2.2.1).
+# Requests that consume a CmdSN unless they are immediate (§4.2.2.1).
 _CMD_SN_OPCODES = frozenset(
     {
         Opcode.SCSI_COMMAND,
@@ -82,8 +82,10 @@ _REJECT_REASONS: dict[int, RejectReason] = {
 
 
 class Phase(Enum):
+    """The phase of an iSCSI connection, in order of occurrence."""
+
     LOGIN = auto()
-    ESTABLISHING = auto()  # login is agreed, the portal makes room for the session
+    ESTABLISHING = auto()  # negotiation is complete; the portal is admitting the session
     FULL_FEATURE = auto()
     LOGGING_OUT = auto()
     ENDED = auto()
@@ -94,9 +96,12 @@ _FULL_FEATURE: Final = Phase.FULL_FEATURE
 
 
 class Connection:
-    """``local_address`` is the ``host:port`` that the initiator reached, ``peer_host`` its own address without a port,
-    by which ``access`` knows it; ``now`` is monotonic seconds. ``buffer_usage`` is what all connections of a portal share;
-    with ``lends``, :meth:`data_to_send` may answer ranges of files besides buffers.
+    """The target side of one iSCSI connection, from login to logout.
+
+    ``local_address`` is the ``host:port`` to which the initiator connected. ``peer_host`` is the initiator's address
+    without a port, matched against the ``access`` rules. ``now`` is monotonic time in seconds. All connections of a
+    portal share ``buffer_usage``. With ``can_zero_copy``, :meth:`data_to_send` may return file ranges as well as
+    buffers.
     """
 
     def __init__(
@@ -126,12 +131,12 @@ class Connection:
         self._can_zero_copy = lends
         self.fast_path: FastPath | DigestFastPath | None = None
         self.current_command: Command | None = None
-        """The one that :meth:`run_commands` begins at this moment, and a disk may hold up."""
+        """The command that :meth:`run_commands` is starting right now, which may block on disk I/O."""
         self._text: TextPhase | None = None
         self._task_management = TaskManagementRequests(self._window, self._limits.task_management_requests)
         self._logout_itt = RESERVED_TAG
-        self._has_session_ended = False  # by a logout that is not answered yet
-        self._logout_deadline: float | None = None  # of the logout that we asked for
+        self._has_session_ended = False  # by a logout whose response is still pending
+        self._logout_deadline: float | None = None  # set when the target has requested a logout
         self._login_deadline = now + self._limits.login_timeout
         self._last_received = now
         self._pinged_at: float | None = None
@@ -139,16 +144,14 @@ class Connection:
         self._ping_ttt = 0
         self._is_probe_requested = False
 
-    # ------------------------------------------------------------------ what the portal sees
-
     @property
     def initiator_name(self) -> str:
-        """Empty until the login has said it."""
+        """The InitiatorName from the login, or "" until it has been received."""
         return self._login.initiator_name
 
     @property
     def chap_user(self) -> str:
-        """The CHAP user that the initiator has proved to be, once it has logged in; "" where it need not."""
+        """The CHAP user that the initiator authenticated as, or "" if CHAP is not required. Valid after login."""
         chap = self._login.rule.chap
         return "" if chap is None else chap.user
 
@@ -158,21 +161,24 @@ class Connection:
 
     @property
     def mask(self) -> LunMask | None:
-        """What the initiator may see and write."""
+        """The initiator's LUN mask, or None if it has full access to all LUNs."""
         return self._login.rule.mask
 
     def recheck_access(self, luns: Collection[int]) -> bool:
-        """Put the initiator under the rules of this moment; False when they take something away that it had."""
+        """Apply the current access rules. Return False if they revoke access that the initiator had."""
         return self._login.recheck_access(luns)
 
     def receive_data(self, data: Buffer, now: float) -> list[Event]:
-        """What the bytes bring about. Never raises for what a peer sends; a hopeless peer gives ConnectionEnded."""
+        """Process received bytes and return the resulting events.
+
+        Never raises for bad input. A fatal protocol error produces a ``ConnectionEnded`` event.
+        """
         return self._receive(self._stream.receive_data, data, now)
 
     def run_fast_path(self, received: memoryview, now: float) -> tuple[int, Sequence[Buffer]]:
-        """Carries out the plain commands that ``received`` begins with, before :meth:`receive_data` gets the rest.
+        """Execute the fast-path commands at the start of ``received``; pass the rest to :meth:`receive_data`.
 
-        See :meth:`FastPath.run`.
+        Return the number of bytes consumed and the responses to send, like :meth:`FastPath.process`.
         """
         tasks, lane = self._tasks, self.fast_path
         if lane is None:
@@ -190,30 +196,30 @@ class Connection:
         return lane.process(received, now)
 
     def record_activity(self, now: float) -> None:
-        """Something has come, and there is nothing to do about it yet."""
+        """Restart the idle timer because bytes arrived that do not complete a PDU yet."""
         self._last_received = now
 
     def add_batch(self, tags: Sequence[int]) -> None:
-        """See :class:`PendingWrites`."""
+        """Register the Initiator Task Tags of a fast-path write batch as outstanding."""
         assert self._tasks is not None
         self._tasks.add_batch(tags)
 
     def split_batch(self, tags: Sequence[int], headers: bytes) -> list[Command]:
-        """The commands of a run, each to be completed by itself."""
+        """Convert a write batch into ``Command`` objects, which must then be completed individually."""
         assert self._tasks is not None
         return self._tasks.split_batch(tags, headers)
 
     def complete_batch(self, tags: Sequence[int], *, silently: bool) -> None:
-        """The commands of a run have ended, all with GOOD, or were none."""
+        """Release the tags of a write batch and, unless ``silently``, send GOOD status for each write."""
         assert self._tasks is not None
         self._tasks.complete_batch(tags, silently=silently or self.phase is not _FULL_FEATURE)
 
     def segment_buffer(self) -> memoryview | None:
-        """Where the next bytes belong when they are the rest of a long data segment: then :meth:`received_there`."""
+        """Return the buffer for the rest of a long data segment, or None. Fill it and call :meth:`receive_in_place`."""
         return self._stream.segment_buffer() if self.phase is not Phase.ENDED else None
 
     def receive_in_place(self, count: int, now: float) -> list[Event]:
-        """Process ``count`` bytes that were received into what :meth:`receive_space` has just answered."""
+        """Process ``count`` bytes that were received into the buffer from :meth:`segment_buffer`."""
         return self._receive(self._stream.receive_in_place, count, now)
 
     def _receive(self, cut: Callable[[T], list[RawPdu]], received: T, now: float) -> list[Event]:
@@ -228,7 +234,7 @@ class Connection:
         return self.next_events()
 
     def next_events(self) -> list[Event]:
-        """What can be done now, commands included for which there is room by now."""
+        """Return the pending events, including queued commands for which buffer space is now available."""
         events, self._events = self._events, []
         if self._tasks is not None and self.phase is Phase.FULL_FEATURE:
             events.extend(self._tasks.next_commands())
@@ -240,10 +246,10 @@ class Connection:
         begin: BeginTask,
         ended: Callable[[Command, TaskOutcome | Exception], None],
     ) -> "tuple[Event | None, Coroutine[Any, Any, TaskOutcome] | None]":
-        """Runs the commands that come first; ``ended`` is told of those that end later.
+        """Start the commands at the front of ``events``, stopping at the first event that the caller must handle.
 
-        Answers the first event that is not done with, taken out of ``events``, and what has to be awaited for it if it
-        is a command.
+        Return that event, already consumed from ``events``, and if it is a command, the coroutine to await. Return
+        (None, None) when ``events`` is exhausted. ``on_command_done`` is called for commands that complete by callback.
         """
         for event in events:
             if type(event) is not Command:
@@ -263,12 +269,12 @@ class Connection:
         return self._outgoing.take()
 
     def pause_writing(self, paused: bool) -> None:
-        """While the peer does not take our answers, no further command starts."""
+        """Stop or resume starting commands, as backpressure while the initiator is not reading responses."""
         if self._tasks is not None:
             self._tasks.is_writing_paused = paused
 
     def end(self, reason: str, *, expected: bool = False) -> None:
-        """The connection is over; ``reason`` empty for an orderly end, ``expected`` when nobody did anything wrong."""
+        """End the connection. ``reason`` is empty for an orderly close; ``expected`` means that it is not an error."""
         if self.phase is not Phase.ENDED:
             self.phase = Phase.ENDED
             self.fast_path = None
@@ -281,14 +287,15 @@ class Connection:
         self.end(ended.reason, expected=ended.is_expected)
 
     def drop(self, reason: str, event: AsyncEvent) -> None:
-        """We end the connection, and say so first where it can be said (§11.9.1, events 2 and 3)."""
+        """End the connection, first sending an Async Message if in full feature phase (§11.9.1, events 2 and 3)."""
         if self.phase is Phase.FULL_FEATURE:
-            # Time2Wait and Time2Retain 0, as negotiated: come back at once, nothing is kept (ErrorRecoveryLevel 0).
+            # Time2Wait = Time2Retain = 0, as negotiated: reconnect at once, no state is retained (ErrorRecoveryLevel
+            # 0).
             self._send_async(event, parameter1=self._login.cid if event is AsyncEvent.CONNECTION_DROPPED else 0)
         self.end(reason)
 
     def request_logout(self, seconds: int, now: float) -> None:
-        """Asks the initiator to log out within that time (§11.9.1, event 1); a login that is under way ends."""
+        """Request a logout within ``seconds`` (§11.9.1, event 1). If login is still in progress, end the connection."""
         if self.phase is Phase.FULL_FEATURE:
             if self._logout_deadline is None:
                 self._send_async(AsyncEvent.LOGOUT_REQUESTED, parameter3=seconds)
@@ -310,6 +317,7 @@ class Connection:
         )
 
     def next_deadline(self) -> float | None:
+        """Return the monotonic time at which :meth:`handle_deadline` is due, or None once the connection has ended."""
         if self.phase is Phase.ENDED:
             return None
         if self.phase is not Phase.FULL_FEATURE:
@@ -322,7 +330,7 @@ class Connection:
         return silence if self._logout_deadline is None else min(silence, self._logout_deadline)
 
     def handle_deadline(self, now: float) -> None:
-        """To be called when ``next_deadline`` has come; earlier does no harm."""
+        """Send a NOP-In ping, or time out a login, logout or ping. Has no effect before :meth:`next_deadline`."""
         deadline = self.next_deadline()
         if deadline is None or now < deadline:
             return
@@ -343,13 +351,11 @@ class Connection:
             )
 
     def request_probe(self) -> None:
-        """The session keeps another one of its own host out, whose machine may have lost its power: ping it soon."""
+        """Ping the initiator soon: this session blocks a newer one of the same host, which may have lost power."""
         self._is_probe_requested = True
 
-    # ------------------------------------------------------------------ results from the portal
-
     def accept_login(self, tsih: int) -> None:
-        """The session exists: the last Login Response may go out, and the full feature phase begins."""
+        """Send the final Login Response with the new session's TSIH and enter the full feature phase."""
         if self.phase is not Phase.ESTABLISHING:
             return
         self._login_phase.accept(tsih)
@@ -364,7 +370,8 @@ class Connection:
             self._tasks = OutstandingCommands(
                 nexus, parameters, self._outgoing, self._limits, self._buffer_usage, self._can_zero_copy
             )
-            self._stream.find_buffer = self._tasks.find_data_out_buffer  # not of our own: see _HANDLERS
+            # Not a method of self, which would create a reference cycle.
+            self._stream.find_buffer = self._tasks.find_data_out_buffer
         self.phase = Phase.FULL_FEATURE
 
     def open_fast_path(
@@ -375,9 +382,9 @@ class Connection:
         answered: Callable[[], None],
         again: Callable[[Sequence[Command]], None],
     ) -> None:
-        """From now on :meth:`run_fast_path` has something to do, if the session is one that has commands.
+        """Create the fast path that :meth:`run_fast_path` uses. Has no effect in a discovery session.
 
-        ``ended``, ``answered`` and ``retry_individually`` hear of those that end later: see :class:`PendingWrites`.
+        The three callbacks report on writes that complete asynchronously; :class:`PendingWrites` describes them.
         """
         parameters, tasks = self._login.parameters, self._tasks
         if tasks is not None:
@@ -395,12 +402,12 @@ class Connection:
             self.fast_path = DigestFastPath(lane, *digests) if any(digests) else lane
 
     def reject_login(self, status: int, reason: str) -> None:
-        """The session cannot be; ``status`` is a LoginStatus."""
+        """Fail a fully negotiated login with ``status`` (a LoginStatus) and end the connection."""
         if self.phase is Phase.ESTABLISHING:
             self._end_with(self._login_phase.reject(status, reason))
 
     def complete(self, command: Command, outcome: TaskOutcome) -> None:
-        """The command has ended; an aborted one gets no SCSI Response (§4.2.3.3)."""
+        """Send the command's data and status. An aborted command gets no SCSI Response (§4.2.3.3)."""
         assert self._tasks is not None
         if command.task.is_aborted or self.phase is not _FULL_FEATURE:
             self._tasks.drop(command)
@@ -413,7 +420,7 @@ class Connection:
         return not self._tasks
 
     def abort_queued(self, luns: Collection[int]) -> None:
-        """What a function of another nexus means for our commands that the SCSI side has not seen."""
+        """Abort commands for ``luns`` that have not reached the device server, on behalf of another I_T nexus."""
         if self._tasks is not None:
             self._tasks.abort_queued(lambda command: command.lun in luns)
 
@@ -421,7 +428,7 @@ class Connection:
         self._task_management.complete(itt)
         if self._tasks is not None:
             self._tasks.drop_aborted()
-        if self.phase in (Phase.FULL_FEATURE, Phase.LOGGING_OUT):  # a logout is answered after it
+        if self.phase in (Phase.FULL_FEATURE, Phase.LOGGING_OUT):  # a pending Logout Response follows this one
             self._outgoing.send(
                 TaskManagementResponsePdu(response, itt, self._outgoing.take_stat_sn(), *self._cmd_sn_window)
             )
@@ -429,13 +436,11 @@ class Connection:
             self.complete_logout()
 
     def complete_logout(self) -> None:
-        """The session is over. What was asked of task management before is answered before, however long it takes."""
+        """Send the Logout Response and end the connection, once all earlier task management requests are answered."""
         self._has_session_ended = True
         if self.phase is Phase.LOGGING_OUT and not self._task_management:
             self._send_logout_response(LogoutResponse.SUCCESS, self._logout_itt)
             self.end("")
-
-    # ------------------------------------------------------------------ PDUs
 
     @property
     def _cmd_sn_window(self) -> tuple[int, int]:
@@ -448,7 +453,7 @@ class Connection:
             and not raw.data_digest_failed
             and self._tasks is not None
             and self._window.try_accept(int.from_bytes(raw.bhs[24:28]))
-        ):  # the data path: what is below would come to the same
+        ):  # shortcut for the data path, equivalent to the branches below
             try:
                 self._tasks.begin(raw)
             except RemoteProtocolError as error:
@@ -493,7 +498,7 @@ class Connection:
         self._outgoing.send(RejectPdu(error.reason, RESERVED_TAG, stat_sn, *self._cmd_sn_window, data=raw.bhs))
 
     def _on_data_digest_error(self, raw: RawPdu) -> None:
-        """The data segment is not what was sent: Reject, and the command that owns the data fails (§7.8)."""
+        """Reject a PDU whose data digest is wrong. If it is a Data-Out, also fail its command (§7.8)."""
         self._reject(raw, RemoteProtocolError("data digest does not match", RejectReason.DATA_DIGEST_ERROR))
         if raw.opcode == Opcode.DATA_OUT and self._tasks is not None:
             self._tasks.receive_data_out(DataOutPdu.decode(raw.bhs, b"", raw.data), damaged=True)
@@ -511,7 +516,7 @@ class Connection:
 
     def _on_nop_out(self, raw: RawPdu) -> None:
         pdu = NopOutPdu.decode(raw.bhs, b"", raw.data)
-        if pdu.itt == RESERVED_TAG:  # it answers our ping, or only acknowledges
+        if pdu.itt == RESERVED_TAG:  # a reply to our ping, or only an acknowledgement
             return
         data = pdu.data[: self.parameters.initiator_max_recv_data_segment_length]
         stat_sn = self._outgoing.take_stat_sn()
@@ -549,11 +554,11 @@ class Connection:
         if isinstance(result, TaskFunctionResponse):
             self.complete_task_management(pdu.itt, result)
         else:
-            self._events.extend(tasks.next_commands())  # what came before it starts before it
+            self._events.extend(tasks.next_commands())  # commands received before the request start first
             self._events.append(result)
 
 
-# Not an attribute: a connection that refers to itself would keep its buffers until the garbage collector comes by.
+# Not an instance attribute: bound methods would form a reference cycle and keep buffers alive until the next GC run.
 _HANDLERS: dict[int, Callable[[Connection, RawPdu], None]] = {
     Opcode.SCSI_COMMAND: Connection._on_scsi_command,
     Opcode.DATA_OUT: Connection._on_data_out,

@@ -1,4 +1,4 @@
-"""What a Connection tells the portal, what the portal asks of the SCSI side, and the limits that hold everywhere."""
+"""Events from a ``Connection`` to the portal, the interface to the device server, and resource limits."""
 
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
@@ -16,11 +16,11 @@ from target.scsi.unit.task import ScsiTask, TaskResult
 
 @dataclass(frozen=True, slots=True)
 class TargetDescription:
-    """The target node as an initiator sees it through one of its portal groups.
+    """The target node as an initiator sees it through one portal group.
 
-    ``tpgt`` is the group's tag, and the relative identifier of the SCSI target port that the group is. ``portals`` has
-    (``host:port``, tag) of each portal to report in SendTargets; empty: only the one that was asked. ``redirect``: the
-    ``host:port`` where logins are sent; empty: they are served here.
+    ``tpgt`` is the portal group tag, which is also the relative target port identifier. ``portals`` lists
+    (``host:port``, tag) for SendTargets; if empty, only the portal that received the request is reported. ``redirect``
+    is the ``host:port`` to which logins are redirected, or empty to serve them here.
     """
 
     iqn: str
@@ -31,7 +31,7 @@ class TargetDescription:
 
 
 class LoginRedirected(RemoteProtocolError):
-    """The login ends here and shall be tried at another address (RFC 7143 §11.13.5, class 1)."""
+    """A login redirection: the initiator must retry at ``address`` (RFC 7143 §11.13.5, status class 1)."""
 
     def __init__(self, address: str) -> None:
         super().__init__(f"redirected to {address}", LoginStatus.TARGET_MOVED_TEMPORARILY)
@@ -40,86 +40,87 @@ class LoginRedirected(RemoteProtocolError):
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """A bound for everything that a peer can make grow. Times in seconds, sizes in bytes."""
+    """Limits on every resource that an initiator can consume. Times are in seconds, sizes in bytes."""
 
     login_timeout: float = 15.0
-    nop_interval: float = 60.0  # silence after which we ping; tools in one thread do not answer while they sleep
-    nop_timeout: float = 15.0  # and how long we wait for the answer
-    probe_idle_time: float = 2.0  # both, of a session that keeps out another one of its own host
+    nop_interval: float = 60.0  # idle time before a NOP-In ping; single-threaded tools cannot reply while sleeping
+    nop_timeout: float = 15.0  # time allowed for the reply to a ping
+    probe_idle_time: float = 2.0  # replace the two above for a session that blocks a newer one of the same host
     probe_timeout: float = 5.0
-    logout_timeout: int = 10  # what an initiator has for the logout that we ask for
-    connections: int = 2048  # sessions with commands; see SessionPlaces for how many of them a client may have
-    # Logged in for discovery, of all addresses and of one: then the oldest make room. Initiators stay for milliseconds;
-    # these are for a site where all hosts start at once.
+    logout_timeout: int = 10  # time allowed for a logout that the target requested
+    connections: int = 2048  # normal sessions; ConnectionLimits also limits each client's share
+    # Discovery sessions, in total and per address; the oldest are evicted beyond that. They normally last milliseconds,
+    # so these limits are sized for a site whose hosts all boot at once.
     discovery_sessions: int = 256
     discovery_sessions_per_address: int = 64
-    login_connections: int = 512  # not logged in yet, of all addresses and of one: then the oldest such ones make room
+    login_connections: int = 512  # connections not yet logged in, in total and per address; the oldest are evicted
     login_connections_per_address: int = 128
     queue_depth: int = 128  # CmdSN window
-    first_burst_length: int = 262144  # times the CmdSN window, this bounds what may come unasked on one connection
+    first_burst_length: int = 262144  # times the CmdSN window, this bounds unsolicited data per connection
     immediate_commands: int = 16
     task_management_requests: int = 16
     data_out_bytes_per_command: int = 64 << 20
-    data_out_bytes: int = 64 << 20  # of one connection; the first command always fits
-    data_in_bytes: int = 16 << 20  # asked for by running commands or waiting to be sent, of one connection
-    total_data_bytes: int = 2 << 30  # both, of all connections; one command of each always fits
+    data_out_bytes: int = 64 << 20  # per connection; the first command is always admitted
+    data_in_bytes: int = 16 << 20  # per connection: reserved by running commands or waiting to be sent
+    total_data_bytes: int = 2 << 30  # Data-In plus Data-Out of all connections; each may always run one command
     login_bytes: int = 64 << 10
     login_requests: int = 64
-    login_keys: int = 64  # so that the longest answer, NotUnderstood to each, fits one Login Response
+    login_keys: int = 64  # so that the longest reply, NotUnderstood for every key, fits one Login Response
     text_bytes: int = 16 << 10
-    text_requests: int = 64  # that one text may be cut into
+    text_requests: int = 64  # Text Request PDUs that one text may span
 
 
 class ScsiTarget(Protocol):
-    """The SCSI target port (SAM-5 4.6); implemented by the device server.
+    """The SCSI target port (SAM-5 4.6), implemented by the device server.
 
-    ``begin`` executes a command, whatever the CDB is. It answers the outcome when that is there without waiting, else a
-    coroutine for it, which is stepped once outside of any asyncio Task and becomes one only when it waits: it must not
-    need a current Task (``asyncio.timeout``, ``TaskGroup``) before its first wait.
+    ``begin`` starts a command with any CDB. It returns the outcome if no waiting is needed, otherwise a ``Completion``
+    or a coroutine. The coroutine's first step runs outside any asyncio Task, so it must not use ``asyncio.timeout`` or
+    ``TaskGroup`` before it first suspends.
     """
 
     def begin(self, task: ScsiTask) -> TaskResult: ...
 
     def fast_path_unit(self, nexus: ITNexus, lun: int) -> FastPathUnit | None:
-        """See :class:`target.iscsi.fast_path.FastPathProvider`."""
+        """Return the logical unit's fast-path view, or None if this nexus must use the general path."""
         ...
 
     def register_stalled(self, tasks: Sequence[ScsiTask]) -> Callable[[], None]:
-        """A disk holds up what is done at once for these tasks of one unit, and others go on.
+        """Register tasks of one logical unit that are blocked in synchronous disk I/O while other commands proceed.
 
-        That ends with :meth:`begin`, or for what the transport carries out itself when it calls what is answered.
+        The registration ends when :meth:`begin` returns or, for fast-path commands, when the caller invokes the
+        returned function.
         """
         ...
 
     async def manage_tasks(
         self, nexus: ITNexus, function: TaskFunction, lun: int, referenced_tag: int
     ) -> TaskFunctionResponse:
-        """Does the function; returns only after the affected tasks have ended."""
+        """Execute a task management function. Return only after the affected tasks have ended."""
         ...
 
     def nexus_established(self, nexus: ITNexus, mask: LunMask | None = None) -> None:
-        """``mask`` says which units the nexus may see; None: all."""
+        """Register a new I_T nexus. ``mask`` is its LUN mask; None grants access to all LUNs."""
         ...
 
     def set_lun_mask(self, nexus: ITNexus, mask: LunMask | None) -> None:
-        """Another ``mask`` holds for an established nexus."""
+        """Replace the LUN mask of an established I_T nexus."""
         ...
 
     def affected_luns(self, nexus: ITNexus, function: TaskFunction, lun: int) -> Collection[int]:
-        """The units where ``manage`` would abort commands of every nexus: those of them that ``nexus`` sees."""
+        """Return the LUNs visible to ``nexus`` on which ``function`` aborts the commands of all nexuses."""
         ...
 
     async def nexus_lost(self, nexus: ITNexus, *, logged_out: bool = False) -> None:
-        """Aborts the nexus's tasks, waits for their end, drops its SCSI-2 reservations.
+        """Abort the nexus's tasks, wait for them to end, and release its SCSI-2 reservations.
 
-        ``logged_out``: the initiator wanted it so, and has given up the disks that it had found.
+        ``logged_out`` means that the initiator logged out on its own initiative and has discarded its devices.
         """
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class TaskManagementReceived:
-    """Do it, then ``Connection.task_management_done(itt, response)``."""
+    """A task management request. Execute it, then call ``Connection.complete_task_management``."""
 
     itt: int
     function: TaskFunction
@@ -129,10 +130,10 @@ class TaskManagementReceived:
 
 @dataclass(frozen=True, slots=True)
 class LoginCompleted:
-    """Answer with ``Connection.accept_login(tsih)`` or ``refuse_login(status)``.
+    """The end of login negotiation. Respond with ``Connection.accept_login`` or ``Connection.reject_login``.
 
-    ``nexus`` is None for a discovery session. An older session of the same nexus must be over first (§6.3.5).
-    ``rule`` is what let the initiator in.
+    ``nexus`` is None for a discovery session. An older session of the same nexus must be ended first (session
+    reinstatement, §6.3.5). ``rule`` is the access rule that admitted the initiator.
     """
 
     initiator_name: str
@@ -144,9 +145,9 @@ class LoginCompleted:
 
 @dataclass(frozen=True, slots=True)
 class LogoutReceived:
-    """End the session's nexus, then ``Connection.logout_done()``.
+    """A Logout Request. End the session's I_T nexus, then call ``Connection.complete_logout``.
 
-    ``is_requested``: by us, so that the initiator keeps its disks and logs in again by itself.
+    ``is_requested`` means that the target requested the logout, so the initiator keeps its devices and logs in again.
     """
 
     is_requested: bool = False
@@ -154,9 +155,10 @@ class LogoutReceived:
 
 @dataclass(frozen=True, slots=True)
 class ConnectionEnded:
-    """Write out what is left, then close. ``reason`` is empty for an orderly end; else one line in protocol terms.
+    """The end of the connection. Send the remaining data, then close the socket.
 
-    ``expected``: nobody did anything wrong.
+    ``reason`` is a one-line cause for the log, or empty for an orderly close. ``is_expected`` means that the cause is
+    not an error.
     """
 
     reason: str
@@ -165,7 +167,7 @@ class ConnectionEnded:
 
 @dataclass(frozen=True, slots=True)
 class PduRejected:
-    """A Reject went out; only to be told to whoever looks for the reason. ``reason`` is a RejectReason."""
+    """Notice, for logging only, that a Reject PDU was sent. ``reason`` is a RejectReason."""
 
     opcode: int
     reason: int

@@ -1,9 +1,9 @@
-"""Runs of plain READs and WRITEs, each run answered in one go: what most of an array's commands are. [C]
+"""Fast path that executes batches of ordinary READ and WRITE commands, which make up most of the load. [C]
 
-A command is plain when nothing about it is special: it is the next in order, simple, has all its data with it, and its
-unit is in its ordinary state for this nexus. Neighbours become one operation of the volume, and all answers leave
-together. The first command that is not plain ends the run, and goes the long way with all that follows; so does
-whatever a volume cannot do at once.
+A command is eligible if it is next in CmdSN order, has the SIMPLE attribute, carries all its data as immediate data,
+and addresses a logical unit with no special condition for this I_T nexus. Contiguous commands are merged into one
+vectored volume operation, and all responses are sent together. The batch ends at the first command that is ineligible
+or that the volume cannot execute immediately. That command and the following ones take the general path.
 """
 
 from collections.abc import Callable, Container, Sequence
@@ -23,8 +23,8 @@ from target.iscsi.outstanding_commands import MIN_ZERO_COPY_BYTES, decode_lun
 from target.iscsi.pending_writes import PendingWrites
 from target.scsi.unit.fast_path_unit import FastPathUnit
 
-# Of the BHS: opcode, flags, lengths, LUN, ITT, Expected Data Transfer Length, CmdSN, ExpStatSN (§11.3). Of the CDB:
-# operation code, options, LBA, group number, transfer length, control.
+# BHS fields: opcode, flags, lengths, LUN, ITT, Expected Data Transfer Length, CmdSN, ExpStatSN (§11.3). CDB fields:
+# operation code, options, LBA, group number and transfer length (swapped in 16-byte CDBs), control.
 _unpack_command_10: Final = Struct(">BB2xI8s4IBBIBHB6x").unpack_from
 _unpack_command_16: Final = Struct(">BB2xI8s4IBBQIBB").unpack_from
 _CDB_OFFSET: Final = 32
@@ -35,35 +35,37 @@ _READ: Final = FINAL | READ | int(TaskAttribute.SIMPLE)
 _WRITE: Final = FINAL | WRITE | int(TaskAttribute.SIMPLE)
 _DATA_IN, _RESPONSE, _WITH_STATUS = int(Opcode.DATA_IN), int(Opcode.SCSI_RESPONSE), FINAL | STATUS_PRESENT
 _READ_OPCODES: Final = (int(OperationCode.READ_10), int(OperationCode.READ_16))
-_MIRRORED: Final = 1  # a way like _READ and _WRITE
+_MIRRORED: Final = 1  # a third operation kind, besides _READ and _WRITE
 _NO_HEADERS: Final[list[memoryview]] = []
 _SN_MASK: Final = 0xFFFFFFFF
 _PAGE_OFFSET_MASK: Final = 4095
 _pack_response: Final = HEADER.pack_into
 
 _MAX_BATCHED_WRITE_BYTES: Final = 32 << 10
-"""A longer write is mirrored alone, and from where it was received, which nobody else may use until then."""
+"""Longest replicated write that is batched. Longer ones are replicated singly, from a buffer of their own."""
 _MAX_BATCH_WRITES: Final = 16
-"""So many writes are mirrored as one: the other array works on them while this one makes the next."""
+"""Maximum writes per replicated batch, so that the peer applies one batch while this array prepares the next."""
 
 _Cursor: TypeAlias = tuple[int, int, int, int]
-"""In what was received, in the answers, in the numbers of commands (ExpCmdSN) and of answers (StatSN)."""
+"""A position in a batch: (offset in the received bytes, offset in the response buffer, ExpCmdSN, StatSN)."""
 _Operation: TypeAlias = tuple[FastPathUnit, int, int, list[memoryview], list[memoryview], _Cursor]
-"""Of which unit, which way, from which byte on, with which parts; the headers, if it is mirrored; and where its first
-command begins."""
+"""One volume operation: (unit, kind, byte offset, data buffers, BHSs if replicated, cursor of its first command)."""
 _UNIT_AND_KIND: Final = itemgetter(0, 1)
 
 
 class FastPathProvider(Protocol):
-    """What a lane asks the device server."""
+    """The part of the device server that the fast path needs."""
 
     def fast_path_unit(self, nexus: ITNexus, lun: int) -> FastPathUnit | None:
-        """The unit as long as nothing else is done with it; None: it has more to say to this nexus than data."""
+        """Return the logical unit's fast-path view, valid for one batch, or None if the general path is required."""
         ...
 
 
 class FastPath:
-    """Of one connection; see :class:`DigestFastPath` for digests. ``answers`` is where it makes those of a run."""
+    """The fast path of one connection. :class:`DigestFastPath` wraps it if digests were negotiated.
+
+    Responses, including read data, are built in ``response_buffer``.
+    """
 
     def __init__(
         self,
@@ -80,29 +82,34 @@ class FastPath:
         self._nexus = nexus
         self._outstanding = outstanding
         self._outgoing = outgoing
-        self._max_read_bytes = min(read_max, MIN_ZERO_COPY_BYTES - 1)  # longer ones leave from where they lie
+        self._max_read_bytes = min(read_max, MIN_ZERO_COPY_BYTES - 1)  # longer reads are sent zero-copy
         self._max_write_bytes = write_max
         self._response_buffer = answers
         self._new_pending_writes = write_run
-        self._starting_writes: PendingWrites | None = None  # that is being begun
+        self._starting_writes: PendingWrites | None = None  # the batch being passed to mirror_batch right now
         self._operations: list[_Operation] = []
         self._end_cursor: _Cursor = (0, 0, 0, 0)
-        self._write_cursor = self._end_cursor  # of the operation that a disk may hold up
+        self._write_cursor = self._end_cursor  # start of the write operation that may block on the disk
         self.on_written: Callable[[bool], None] | None = None
-        """Called, once the lane was left behind, with whether the volume has what it was given."""
+        """Set after :meth:`detach`. Called with whether the stalled write succeeded."""
         self.command_count = 0
-        """How many the last run had."""
+        """The number of commands in the last batch."""
         self.partial_pdu_bytes = 0
-        """What the last run has left begins with a part of a plain command, of so many bytes: it is to be offered again
-        when they are there."""
+        """The full length of the incomplete PDU that follows the last batch, if it may be eligible; otherwise 0.
+
+        The caller should pass that PDU in again once it is complete.
+        """
         self.deferred_read_bytes = 0
-        """It begins with so many bytes of reads that have to wait for the disk: what follows may be offered again, when
-        these have gone the long way."""
+        """The length of the READ PDUs that follow the last batch and cannot complete immediately; otherwise 0.
+
+        The caller sends them down the general path and may then pass in the remaining bytes again.
+        """
 
     def process(self, received: memoryview, now: float) -> tuple[int, Sequence[Buffer]]:
-        """How many bytes of ``received`` are done with, and what has to leave before anything else does.
+        """Execute the eligible commands at the start of ``received``; return (bytes consumed, responses).
 
-        When the lane is left behind meanwhile (:meth:`detach`) nothing is left for it to do.
+        The responses must be sent before any later PDU. If :meth:`detach` is called during a stalled write, all bytes
+        count as consumed and no responses are returned.
         """
         self.deferred_read_bytes = 0
         self._operations, self._end_cursor = self._parse_eligible(received)
@@ -120,7 +127,7 @@ class FastPath:
                     else self._begin_mirrored(unit, start, parts, headers)
                 )
                 if self.on_written is not None:
-                    if not headers or not done:  # else it ends when the other array has it
+                    if not headers or not done:  # otherwise the write completes when the peer acknowledges it
                         self.on_written(done)
                     return len(received), ()
             if not done:
@@ -129,7 +136,7 @@ class FastPath:
                 if way == _READ:
                     self.deferred_read_bytes = self._cursor_after(before, reads=not unit.is_readable)[0] - position
                 break
-            if unit.io_stats is not None and not headers:  # what is mirrored counts when it ends
+            if unit.io_stats is not None and not headers:  # replicated writes are counted on completion
                 counted.append(operation)
         if counted:
             _record_statistics(counted, now)
@@ -141,7 +148,7 @@ class FastPath:
     def _begin_mirrored(
         self, unit: FastPathUnit, start: int, parts: list[memoryview], headers: list[memoryview]
     ) -> bool:
-        """Begin it; it ends later."""
+        """Start a batch of replicated writes, which completes asynchronously. Return False if it was not started."""
         assert unit.mirror_batch is not None
         data = b"".join(parts)
         self._starting_writes = run = self._new_pending_writes(b"".join(headers), data)
@@ -153,14 +160,14 @@ class FastPath:
 
     @property
     def is_running(self) -> bool:
-        """True in the middle of :meth:`run`."""
+        """Whether :meth:`process` is executing volume operations right now."""
         return bool(self._operations)
 
     def detach(self, received: memoryview) -> tuple[Sequence[Buffer], PendingWrites, int]:
-        """A disk holds up a run: its connection goes on with another lane, and says what :attr:`written` is.
+        """Abandon a batch whose write is stalled on the disk, so that the connection can continue.
 
-        Answers what has to leave of the run, the commands that the disk has, and where they end in what was received:
-        what follows has not been looked at.
+        Return the responses of the commands before the stalled write, the stalled commands, and the offset in
+        ``received`` at which unprocessed data begins. The caller must set :attr:`on_written` and open a new fast path.
         """
         begin, end = self._write_cursor, self._cursor_after(self._write_cursor)
         self._outgoing.window.exp_cmd_sn, self._outgoing.stat_sn = end[2], begin[3]
@@ -168,7 +175,7 @@ class FastPath:
         return (self._response_buffer[: begin[1]],), run, end[0]
 
     def _cursor_after(self, before: _Cursor, *, reads: bool = False) -> _Cursor:
-        """Where the operation ends that begins there; with ``reads``, all of them that follow it."""
+        """Return the cursor after the operation at ``before``; with ``reads``, also skip the reads that follow it."""
         befores = [before for *_, before in self._operations] + [self._end_cursor]
         after = befores.index(before) + 1
         while reads and after < len(self._operations) and self._operations[after][1] == _READ:
@@ -176,7 +183,7 @@ class FastPath:
         return befores[after]
 
     def _parse_eligible(self, received: memoryview) -> tuple[list[_Operation], _Cursor]:
-        """What they ask of the volumes, and where the first begins that is not plain. Their answers are made."""
+        """Parse eligible commands and build their responses. Return the volume operations and the cursor after them."""
         answers, stat_sn, exp_cmd_sn = self._response_buffer, self._outgoing.stat_sn, self._outgoing.window.exp_cmd_sn
         ahead = (self._outgoing.window.max_cmd_sn - exp_cmd_sn) & _SN_MASK
         position = place = way = follows = 0
@@ -248,14 +255,14 @@ class FastPath:
 
 
 def _record_statistics(operations: list[_Operation], since: float) -> None:
-    """Each command of a run takes as long as the whole. Those of one kind are counted at once."""
+    """Add the operations to their units' I/O statistics. Each command is charged the latency of the whole batch."""
     for (unit, way), alike in groupby(operations, _UNIT_AND_KIND):
         parts = [part for operation in alike for part in operation[3]]
         unit.io_stats.add(len(parts), sum(map(len, parts)), way != _READ, since)
 
 
 def _extract_headers(pdus: memoryview) -> bytes:
-    """The BHSs of commands."""
+    """Return the concatenated BHSs of a sequence of SCSI Command PDUs, without their data segments."""
     headers, position = [], 0
     while position < len(pdus):
         headers.append(pdus[position : position + BHS_LENGTH])

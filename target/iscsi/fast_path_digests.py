@@ -1,4 +1,4 @@
-"""Runs of plain commands in a session with digests: taken off what comes, and put on what leaves. [C]"""
+"""Fast path for sessions with digests: verifies and strips incoming digests, and adds them to responses. [C]"""
 
 from collections.abc import Callable, Sequence
 from struct import Struct
@@ -14,20 +14,20 @@ from target.iscsi.pending_writes import PendingWrites
 
 _COMMAND: Final = int(Opcode.SCSI_COMMAND)
 _MAX_COPY_BYTES: Final = 32 << 10
-"""A longer data segment costs more to copy than its command does the long way."""
+"""Longest data segment that is copied to strip its digest. For longer ones, the general path is cheaper."""
 _unpack_lengths: Final = Struct(">4xI").unpack_from  # TotalAHSLength and DataSegmentLength (§11.2.1.4)
 _unpack_digest: Final = Struct("<I").unpack_from
 
 
 class DigestFastPath:
-    """Like :class:`FastPath`, of a connection that has ``header`` or ``data`` digests, or both (§13.1)."""
+    """A :class:`FastPath` wrapper for a connection with header digests, data digests or both (§13.1)."""
 
     def __init__(self, lane: FastPath, header: bool, data: bool) -> None:
         self._fast_path = lane
         self._header_digest_bytes = DIGEST_LENGTH if header else 0
         self._data_digest_bytes = DIGEST_LENGTH if data else 0
         self._stripped = memoryview(b"")
-        self._wire_offsets: dict[int, int] = {}  # of PDUs: there, and in what was received
+        self._wire_offsets: dict[int, int] = {}  # PDU boundaries: offset in _stripped -> offset in the received bytes
         self.partial_pdu_bytes = 0
         self.deferred_read_bytes = 0
 
@@ -48,7 +48,7 @@ class DigestFastPath:
         self._fast_path.on_written = written
 
     def process(self, received: memoryview, now: float) -> tuple[int, Sequence[Buffer]]:
-        """See :meth:`FastPath.run`."""
+        """Run :meth:`FastPath.process` without digests. Return (received bytes consumed, responses with digests)."""
         self._stripped = self._strip_digests(received)
         done, answers = self._fast_path.process(self._stripped, now)
         if self._fast_path.on_written is not None:
@@ -61,12 +61,12 @@ class DigestFastPath:
         return self._wire_offsets[done], self._add_digests(answers)
 
     def detach(self, received: memoryview) -> tuple[Sequence[Buffer], PendingWrites, int]:
-        """See :meth:`FastPath.detach`."""
+        """Abandon a stalled batch like :meth:`FastPath.detach`, adding digests and translating the offset."""
         answers, run, end = self._fast_path.detach(self._stripped)
         return self._add_digests(answers), run, self._wire_offsets[end]
 
     def _strip_digests(self, received: memoryview) -> memoryview:
-        """The commands that are there as a whole and undamaged, without their digests."""
+        """Return a copy, without digests, of the leading SCSI Command PDUs that are complete and undamaged."""
         parts: list[memoryview] = []
         position = there = self.partial_pdu_bytes = 0
         end, header_length = len(received), BHS_LENGTH + self._header_digest_bytes
@@ -78,8 +78,8 @@ class DigestFastPath:
                 break
             header = received[position : position + BHS_LENGTH]
             if self._header_digest_bytes and crc32c(header) != _unpack_digest(received, position + BHS_LENGTH)[0]:
-                break  # nothing in it can be believed
-            (length,) = _unpack_lengths(header)  # more than any data segment if there is an AHS
+                break  # no field of a damaged header can be trusted
+            (length,) = _unpack_lengths(header)  # exceeds any data segment length if there is an AHS
             after = data + length + (self._data_digest_bytes if length else 0)
             if received[position] != _COMMAND or length > _MAX_COPY_BYTES or length & 3:
                 break

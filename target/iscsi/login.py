@@ -1,8 +1,8 @@
-"""What one login negotiates (RFC 7143 §6.3, §13): one request in, one response out.
+"""Login negotiation (RFC 7143 §6.3, §13): turns each Login Request into a Login Response.
 
-Who the initiator is and where it comes from decide whether it may log in at all, and whether it has to prove itself
-with CHAP. Where it need not, AuthMethod is None, and one that insists on authentication is refused. Discovery is for
-those who may log in, too, but has an account of its own, or none.
+The initiator's name and address determine whether it may log in and whether it must authenticate with CHAP. If CHAP is
+not configured, AuthMethod is None, and an initiator that insists on authentication is rejected. Discovery is limited to
+the same initiators, but uses a separate, optional CHAP account.
 """
 
 from collections.abc import Callable, Collection
@@ -34,9 +34,9 @@ from target.iscsi.session import SessionParameters
 MAX_RECV_DATA_SEGMENT_LENGTH = 262144
 _NEXT_STAGES = (Stage.LOGIN_OPERATIONAL_NEGOTIATION, Stage.FULL_FEATURE_PHASE)
 
-# What we answer with; the outcome is made of this and the initiator's offer by the key's rule.
+# The target's values. Each key's result function combines its value with the initiator's offer.
 TARGET_VALUES = {
-    "AuthMethod": NONE,  # CHAP where the access rule has an account
+    "AuthMethod": NONE,  # CHAP instead if the access rule has an account
     "HeaderDigest": "CRC32C,None",
     "DataDigest": "CRC32C,None",
     "MaxConnections": "1",
@@ -44,7 +44,7 @@ TARGET_VALUES = {
     "ImmediateData": "Yes",
     "MaxBurstLength": "1048576",
     "DefaultTime2Wait": "0",
-    "DefaultTime2Retain": "0",  # ErrorRecoveryLevel 0: a lost connection is a lost nexus, at once
+    "DefaultTime2Retain": "0",  # ErrorRecoveryLevel 0: connection loss is immediate I_T nexus loss
     "MaxOutstandingR2T": "8",
     "DataPDUInOrder": "Yes",
     "DataSequenceInOrder": "Yes",
@@ -64,7 +64,7 @@ def _is_yes(value: str) -> bool:
     return value == "Yes"
 
 
-# Which outcome becomes which session parameter.
+# Negotiated key -> (SessionParameters attribute, conversion).
 _PARAMETERS_BY_KEY: dict[str, tuple[str, Callable[[str], Any]]] = {
     "HeaderDigest": ("header_digest", _is_crc32c),
     "DataDigest": ("data_digest", _is_crc32c),
@@ -77,20 +77,22 @@ _PARAMETERS_BY_KEY: dict[str, tuple[str, Callable[[str], Any]]] = {
 
 
 _NAMING_KEYS = frozenset({"InitiatorName", "TargetName", "SessionType"})
-"""Once is enough (§6.3.1), but libiscsi says them again after a security stage without authentication."""
+"""Keys that may be repeated with the same value. §6.3.1 needs them only once, but libiscsi resends them after a
+security stage without authentication.
+"""
 
-# As sets: asking a Flag or an Enum takes longer than all the rest that a key takes.
+# Precomputed sets, because a Flag or Enum test costs more than the rest of a key's processing.
 _LOGIN_KEYS = frozenset(key for key, rule in KEYS.items() if Use.LOGIN in rule.use)
 _DECLARATIVE_KEYS = frozenset(key for key, rule in KEYS.items() if rule.kind is Kind.DECLARATIVE)
 _OBSOLETE_KEYS = frozenset(key for key, rule in KEYS.items() if rule.kind is Kind.OBSOLETE)
 
 
 class LoginNegotiation:
-    """Follows one login from its first request to the response that ends it.
+    """The state of one login, from the first request to the final response.
 
-    ``receive`` raises RemoteProtocolError, its reason a :class:`LoginStatus`, when the login fails. After ``complete``
-    the attributes say what was agreed; until the first whole text has come they are empty. ``peer_host`` is the
-    initiator's address. ``close`` must be called when the login is over, whatever its end.
+    ``receive`` raises RemoteProtocolError with a :class:`LoginStatus` if the login fails. The attributes hold the
+    negotiated values once ``is_complete`` is true. ``peer_host`` is the initiator's address. Call ``close`` when the
+    login ends, whether or not it succeeded.
     """
 
     def __init__(
@@ -106,7 +108,7 @@ class LoginNegotiation:
         self.rule = ALLOW_ALL
         self._access = access or AccessControl()
         self._peer_host = peer_host
-        self._chap: TargetChap | None = None  # from the choice of AuthMethod on
+        self._chap: TargetChap | None = None  # set once AuthMethod=CHAP is negotiated
         self._target = target
         self._limits = limits
         self._stage: Stage | None = None
@@ -118,7 +120,7 @@ class LoginNegotiation:
         self._has_declared_length = False
 
     def receive(self, request: LoginRequestPdu) -> LoginResponsePdu:
-        """The response, without its sequence numbers and, when it completes the login, without the new TSIH."""
+        """Process a Login Request and return the response. The caller adds sequence numbers and any new TSIH."""
         self._check_limits(request)
         self._check_header(request)
         stage = Stage(request.csg)
@@ -159,8 +161,10 @@ class LoginNegotiation:
         return None if self.is_discovery else ITNexus(self.initiator_name, self.isid, self._target.tpgt)
 
     def _redirect(self, stage: Stage) -> None:
-        """A redirection may come before authentication, but must be accepted only after it (§11.13.5): so that is when
-        it comes, where authentication is required; else in the first response. Discovery is served here all the same.
+        """Raise LoginRedirected if the redirection is due. Discovery sessions are never redirected.
+
+        An initiator need only accept a redirection after authentication (§11.13.5). So it is sent after CHAP if CHAP is
+        required, and otherwise in the first response.
         """
         if not self.is_discovery and (
             self.rule.chap is None or self.is_complete or stage is not Stage.SECURITY_NEGOTIATION
@@ -168,31 +172,31 @@ class LoginNegotiation:
             raise LoginRedirected(self._target.redirect)
 
     def close(self) -> None:
-        """The login has ended, or the connection with it. A session keeps none of what only the login needed."""
+        """Release the CHAP challenge and the negotiation text, which are not needed after the login."""
         if self._chap is not None:
             self._chap.close()
         self._text, self._seen = b"", {}
 
     def recheck_access(self, luns: Collection[int]) -> bool:
-        """Put the initiator under the rules of this moment; False when they take something away that it had.
+        """Apply the current access rules. Return False if they revoke access that the initiator had.
 
-        A login under way was begun under its rule, and ends with it.
+        If the login is still in progress, any change to its rule counts as a revocation.
         """
         if not self.initiator_name:
             return True
         rule = self._find_rule()
         if rule is None or (rule != self.rule and not self.is_complete) or rule.revokes_access(self.rule, luns):
             return False
-        self.rule = replace(rule, chap=self.rule.chap)  # the account that it has proved itself with
+        self.rule = replace(rule, chap=self.rule.chap)  # keep the account that the initiator authenticated with
         return True
 
     def _find_rule(self) -> AccessRule | None:
-        """What holds for this initiator; None: it may not log in."""
+        """Return the access rule for this initiator and session type, or None if it may not log in."""
         rule = self._access.find_rule(self.initiator_name, self._peer_host)
         return self._access.discovery if self.is_discovery and rule is not None else rule
 
     def is_target_visible(self) -> bool:
-        """Whether the target exists for this initiator, by the rules of this moment."""
+        """Return whether the current access rules let this initiator see the target."""
         return self._access.find_rule(self.initiator_name, self._peer_host) is not None
 
     def _check_limits(self, request: LoginRequestPdu) -> None:
@@ -218,13 +222,13 @@ class LoginNegotiation:
                 raise RemoteProtocolError("T bit with C bit or to an impossible stage", LoginStatus.INITIATOR_ERROR)
 
     def _build_declarations(self, stage: Stage, pairs: dict[str, str]) -> list[tuple[str, str]]:
-        """What we say without being asked: who we are, once, and our MaxRecvDataSegmentLength, in its stage."""
+        """Return the target's declarations: portal group tag and alias first, MaxRecvDataSegmentLength in its stage."""
         declarations: list[tuple[str, str]] = []
         if not self._is_identified:
             self._identify(pairs)
             self._is_identified = True
             if not self.is_discovery:
-                # The leading response names the portal group (§13.9).
+                # The first response must carry the portal group tag (§13.9).
                 declarations.append(("TargetPortalGroupTag", str(self._target.tpgt)))
                 if self._target.alias:
                     declarations.append(("TargetAlias", self._target.alias))
@@ -235,7 +239,10 @@ class LoginNegotiation:
         return declarations
 
     def _identify(self, pairs: dict[str, str]) -> None:
-        """InitiatorName, SessionType and TargetName must be in the first request (§6.3.1, §13.4, §13.5, §13.21)."""
+        """Validate InitiatorName, SessionType and TargetName of the first request and look up the access rule.
+
+        See §6.3.1, §13.4, §13.5 and §13.21.
+        """
         name = pairs.get("InitiatorName", "")
         if not name:
             raise RemoteProtocolError("no InitiatorName", LoginStatus.MISSING_PARAMETER)
@@ -258,16 +265,16 @@ class LoginNegotiation:
 
     @property
     def _is_authenticated(self) -> bool:
-        """The initiator has done what its access rule asks for."""
+        """Whether the initiator has passed CHAP, or its access rule requires no authentication."""
         return self.rule.chap is None or (self._chap is not None and self._chap.is_authenticated)
 
     def _check_stage(self, stage: Stage) -> None:
-        """Past the security stage, or around it, only who needs no proof or has given it (§6.3.2)."""
+        """Reject an initiator that leaves or skips the security stage without required authentication (§6.3.2)."""
         if stage is not Stage.SECURITY_NEGOTIATION and not self._is_authenticated:
             raise RemoteProtocolError("initiator leaves out authentication", LoginStatus.AUTHENTICATION_FAILURE)
 
     def _can_transit(self) -> bool:
-        """The T bit is an offer: in the middle of CHAP it is not taken up, and without any AuthMethod it is the end."""
+        """Return whether to accept the T bit (not during CHAP). Raises if CHAP is required but was not offered."""
         if self._is_authenticated:
             return True
         if self._chap is None:
@@ -280,9 +287,9 @@ class LoginNegotiation:
         return self._chap.receive(proof)
 
     def _negotiate_auth_method(self, offered: str) -> str:
-        """What the access rule asks for must be among the offers (§12.1)."""
+        """Select the AuthMethod that the access rule requires. Raises if the initiator does not offer it (§12.1)."""
         if self.is_discovery and self.rule.chap is None and offered.split(",")[0] != NONE:
-            # It would rather prove itself, though nobody asks it to: then with the account of its normal sessions.
+            # Discovery needs no authentication, but the initiator prefers it. Use the account of its normal sessions.
             self.rule = self._access.find_rule(self.initiator_name, self._peer_host) or self.rule
         account = self.rule.chap
         answer = negotiate("AuthMethod", offered, TARGET_VALUES["AuthMethod"] if account is None else "CHAP")
@@ -294,7 +301,7 @@ class LoginNegotiation:
         return answer
 
     def _negotiate_key(self, key: str, value: str) -> str | None:
-        """Our answer to one key, or None where none is due. The outcome goes into ``parameters``."""
+        """Return the reply to one key, or None if it needs none. Store the result in ``parameters``."""
         if key in _NAMING_KEYS and self._seen.get(key) == value:
             return None
         if key in self._seen or len(self._seen) >= self._limits.login_keys:
@@ -326,5 +333,5 @@ class LoginNegotiation:
             self.parameters.initiator_max_recv_data_segment_length = length
 
     def _clamp_first_burst(self) -> None:
-        """FirstBurstLength must not exceed MaxBurstLength (§13.14); where the offers say so, the smaller rules."""
+        """Reduce FirstBurstLength to MaxBurstLength if it is larger (§13.14)."""
         self.parameters.first_burst_length = min(self.parameters.first_burst_length, self.parameters.max_burst_length)

@@ -1,4 +1,4 @@
-"""The login phase of one connection (RFC 7143 §6.3): answers each request, and tells as an event how it ended."""
+"""The login phase of one connection (RFC 7143 §6.3): sends Login Responses and reports the result as an event."""
 
 from dataclasses import replace
 
@@ -12,7 +12,7 @@ from target.iscsi.outgoing import SendQueue
 
 
 class LoginPhase:
-    """Carries one negotiation until the session exists or cannot be; the last response waits for its TSIH."""
+    """The PDU exchange of one login. The final response is held back until the portal assigns a TSIH or rejects it."""
 
     def __init__(self, negotiation: LoginNegotiation, outgoing: SendQueue) -> None:
         self._negotiation = negotiation
@@ -21,14 +21,14 @@ class LoginPhase:
         self._last_response: LoginResponsePdu | None = None
 
     def receive(self, raw: RawPdu) -> LoginCompleted | ConnectionEnded | None:
-        """None while the negotiation goes on. Raises RemoteProtocolError for what is not a Login Request at all."""
+        """Process one PDU. Return the event that ends the login, or None while negotiation continues."""
         if raw.opcode != Opcode.LOGIN_REQUEST:
             error = RemoteProtocolError("PDU other than Login during login", LoginStatus.INVALID_DURING_LOGIN)
             return self._fail(LoginResponsePdu(itt=raw.itt), error)
         request = LoginRequestPdu.decode(raw.bhs, raw.ahs, raw.data)
         if self._is_first_request:
             self._is_first_request = False
-            # Login is immediate: the first command has the same number (§11.12.8).
+            # Login is an immediate command, so the first SCSI command has the same CmdSN (§11.12.8).
             self._outgoing.window.exp_cmd_sn = request.cmd_sn
         login = self._negotiation
         try:
@@ -43,20 +43,20 @@ class LoginPhase:
         return LoginCompleted(login.initiator_name, login.isid, login.tsih, login.nexus, login.rule)
 
     def accept(self, tsih: int) -> None:
-        """The session exists: the last response goes out."""
+        """Send the final Login Response with the new session's TSIH."""
         assert self._last_response is not None
         self._send(self._last_response, tsih)
         self._last_response = None
 
     def reject(self, status: int, reason: str) -> ConnectionEnded:
-        """The session cannot be; ``status`` is a LoginStatus."""
+        """Fail a fully negotiated login with ``status`` (a LoginStatus) and return the resulting event."""
         assert self._last_response is not None
         return self._fail(self._last_response, RemoteProtocolError(reason, status))
 
     def _send(self, response: LoginResponsePdu, tsih: int | None = None) -> None:
         window = self._outgoing.window
         self._outgoing.send(
-            LoginResponsePdu(  # in full: ``replace`` takes longer than the rest of this
+            LoginResponsePdu(  # ``dataclasses.replace`` would cost more than the rest of this method
                 transit=response.transit,
                 csg=response.csg,
                 nsg=response.nsg,
@@ -73,7 +73,7 @@ class LoginPhase:
 
     def _fail(self, response: LoginResponsePdu, error: RemoteProtocolError) -> ConnectionEnded:
         moved_to = error.address if isinstance(error, LoginRedirected) else ""
-        # Without a portal group tag, which belongs to SendTargets' answers only (§13.8).
+        # No portal group tag here, because TargetAddress carries one only in SendTargets responses (§13.8).
         data = format_text({"TargetAddress": moved_to}) if moved_to else b""
         self._send(replace(response, transit=False, nsg=0, status=error.reason, data=data))
         reason = f"login {error}" if moved_to else f"login refused with status {error.reason:04X}h: {error}"

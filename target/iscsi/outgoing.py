@@ -1,4 +1,4 @@
-"""PDUs on their way out of one connection: StatSN, digests, and how much waits to be written."""
+"""The send queue of one connection, which also assigns StatSN and adds digests."""
 
 from storage_model.standards.iscsi_stream import PADS, EncodablePdu, RawPdu, crc32c, encode_pdu
 from storage_model.volume import FileRange
@@ -7,7 +7,7 @@ from target.runtime.sendable import Sendable
 
 
 class SendQueue:
-    """Collects the buffers of one batch. ``queued_bytes`` is about what :meth:`take` would hand out."""
+    """Encoded PDUs waiting to be written. ``queued_bytes`` is their approximate total size."""
 
     def __init__(self, window: CommandWindow[RawPdu]) -> None:
         self.window = window
@@ -18,7 +18,7 @@ class SendQueue:
         self._buffers: list[Sendable] = []
 
     def take_stat_sn(self) -> int:
-        """The StatSN of a PDU that carries status; the next one gets the next (RFC 7143 §4.2.2.2)."""
+        """Return the StatSN for a PDU that carries status, and increment it (RFC 7143 §4.2.2.2)."""
         stat_sn = self.stat_sn
         self.stat_sn = (stat_sn + 1) & 0xFFFFFFFF
         return stat_sn
@@ -29,14 +29,14 @@ class SendQueue:
             self.queued_bytes += len(buffer)
 
     def send_raw(self, bhs: bytes, data: Sendable = b"") -> None:
-        """A PDU that has no AHS, as its BHS and its data segment: what most answers are."""
+        """Queue a PDU without an AHS, given as an encoded BHS and a data segment. Adds padding and digests."""
         if self.header_digest:
             bhs += crc32c(bhs)
         self._buffers.append(bhs)
         if data:
             self._buffers.append(data)
             if self.data_digest:
-                assert not isinstance(data, FileRange)  # its bytes would have to be known
+                assert not isinstance(data, FileRange)  # a digest needs the data in memory
                 pad = PADS[len(data) & 3]
                 self._buffers.append(pad + crc32c(data, pad))
             elif len(data) & 3:

@@ -1,7 +1,7 @@
-"""The commands of one connection, from SCSI Command PDU to status (RFC 7143 §4.2.5, §11.3, §11.4, §11.7).
+"""The outstanding commands of one connection, from SCSI Command PDU to status (RFC 7143 §4.2.5, §11.3, §11.4, §11.7).
 
-This is the data path: fields are taken from the BHS and put into one without a PDU object between, which would cost
-more than all that is done with it.
+This is the data path. It packs and unpacks BHS fields directly, because creating a PDU object would cost more than the
+rest of the processing.
 """
 
 from collections import deque
@@ -46,7 +46,7 @@ from target.scsi.unit.task import ScsiTask, TaskOutcome
 
 _EXTENDED_CDB: Final = 1  # AHSType (§11.2.2.1)
 _ATTRIBUTES: Final = (*TaskAttribute, *[TaskAttribute.SIMPLE] * (ATTRIBUTE + 1 - len(TaskAttribute)))
-"""By the Attr field; those that do not exist are simple."""
+"""Task attributes indexed by the ATTR field. Reserved values map to SIMPLE."""
 _SIMPLE: Final = TaskAttribute.SIMPLE
 _GOOD: Final = ScsiStatus.GOOD
 _BIDIRECTIONAL: Final = READ | WRITE
@@ -54,16 +54,16 @@ _WRONG_DIRECTION_SENSE: Final = encode_sense(
     SenseData(SenseKey.ILLEGAL_REQUEST, AscAscq.INVALID_FIELD_IN_COMMAND_INFORMATION_UNIT)
 )
 MIN_ZERO_COPY_BYTES: Final = 64 << 10
-"""Data-In is sent from where it lies if it and its segments have so many bytes: copying less costs less."""
+"""Minimum length of a read, and of its data segments, for zero-copy send. Below this, copying is cheaper."""
 _MAX_BATCH_BYTES: Final = 512 << 10
-"""Data-In is written as soon as there is so much: the initiator has something to do while we read on."""
-decode_lun: Final = lru_cache(256)(lun_from_bytes)  # a session uses a few fields over and over
+"""Data-In bytes after which responses are flushed, so that the initiator can process them while more are read."""
+decode_lun: Final = lru_cache(256)(lun_from_bytes)  # a session uses the same few LUN fields repeatedly
 
 
 class Command:
-    """One command that has no status yet, by the names of §11.3; as an event: execute ``task``, then complete it.
+    """An outstanding SCSI command, with the field names of §11.3. As an event: execute ``task``, then complete it.
 
-    ``transfer`` is there when it needs Data-Out besides the immediate data; until that is done, ``task`` has no data.
+    ``transfer`` is set if the command needs Data-Out PDUs. ``task`` has no data until that transfer is done.
     """
 
     __slots__ = (
@@ -86,7 +86,8 @@ class Command:
         self.flags: int = flags
         self.expected_length: int = expected_length
         self.immediate = bool(byte0 & IMMEDIATE)
-        # Of Data-In, while it runs. With W as well the length is that of the Data-Out (§11.3.4): no command has both.
+        # Data-In bytes reserved while the command runs. If the W bit is also set, the length refers to Data-Out
+        # (§11.3.4); no supported command is bidirectional.
         self.reserved_bytes: int = expected_length if flags & _BIDIRECTIONAL == READ else 0
         self.task = ScsiTask(
             nexus,
@@ -107,7 +108,7 @@ class Command:
 
 
 def _assemble_cdb(cdb: bytes, ahs: bytes) -> bytes:
-    """The 16 bytes of the BHS, and those of an Extended CDB AHS after them (§11.2.2.3)."""
+    """Return the 16 CDB bytes of the BHS, followed by those of an Extended CDB AHS if present (§11.2.2.3)."""
     while len(ahs) >= 4:
         length = int.from_bytes(ahs[:2])
         if ahs[2] == _EXTENDED_CDB and 1 <= length <= len(ahs) - 3:
@@ -117,14 +118,14 @@ def _assemble_cdb(cdb: bytes, ahs: bytes) -> bytes:
 
 
 def compute_residual(expected: int, transfer: int) -> tuple[int, int]:
-    """OVERFLOW, UNDERFLOW or 0, and the count: what the command would move against what is expected (§11.4.5)."""
+    """Return the residual flag (OVERFLOW, UNDERFLOW or 0) and count for a transfer of ``transfer`` bytes (§11.4.5)."""
     if transfer > expected:
         return OVERFLOW, min(transfer - expected, 0xFFFFFFFF)
     return (UNDERFLOW if transfer < expected else 0), expected - transfer
 
 
 class BufferUsage:
-    """What the commands of all connections of a portal hold: bytes of Data-In and of Data-Out."""
+    """The total Data-In and Data-Out bytes reserved by the commands of all connections of a portal."""
 
     __slots__ = ("used_bytes",)
 
@@ -133,12 +134,12 @@ class BufferUsage:
 
 
 class OutstandingCommands:
-    """Commands by Initiator Task Tag.
+    """The outstanding commands of one connection, keyed by Initiator Task Tag.
 
-    A command collects its Data-Out, then waits for room, then runs. Room: the Data-In that running commands may
-    produce and what waits to be written stay under ``limits.data_in``, the Data-Out buffers under
-    ``limits.data_out``, both of all connections that share ``buffer_usage`` under ``limits.total_data_bytes``; one command always
-    may. So nobody has to be told when others give room back.
+    A command collects its Data-Out, waits for buffer space, and then runs. Reserved and unsent Data-In is limited by
+    ``limits.data_in_bytes``, Data-Out buffers by ``limits.data_out_bytes``, and the total of all connections that share
+    ``buffer_usage`` by ``limits.total_data_bytes``. Each connection may always run one command, so it needs no wake-up
+    when another connection frees space.
     """
 
     def __init__(
@@ -157,22 +158,22 @@ class OutstandingCommands:
         self._outgoing = outgoing
         self._limits = limits
         self._commands: dict[int, Command] = {}
-        self._batched_tags: set[int] = set()  # the tags of those that are no Commands: see WriteRun
+        self._batched_tags: set[int] = set()  # tags of fast-path writes that have no Command object (PendingWrites)
         self._immediate_count = 0
         self._ready: deque[Command] = deque()
-        self._soliciting: dict[int, Command] = {}  # those that may still want an R2T, oldest first
+        self._soliciting: dict[int, Command] = {}  # commands that may still need an R2T, oldest first
         self._data_in_reserved = 0
         self._data_out_reserved = 0
         self._last_ttt = 0
-        # Data-In may be lent: until the initiator has it, the file may change. Whether a read that is not over comes
-        # before or after a write that is not over either is open, unless the initiator has asked for an order.
+        # With zero-copy send, the file may change until the initiator has received the data. That is allowed because
+        # concurrent reads and writes are unordered, unless the initiator uses a task attribute other than SIMPLE.
         self._can_zero_copy = (
             lends
             and not parameters.data_digest
             and parameters.initiator_max_recv_data_segment_length >= MIN_ZERO_COPY_BYTES
         )
         self._last_zero_copy_stat_sn: int | None = None
-        # Immediate data that is all a write needs, up to this much: no transfer has to be kept for it.
+        # A write up to this size that arrives entirely as immediate data needs no WriteTransfer.
         self.max_immediate_bytes = min(
             parameters.first_burst_length, parameters.max_burst_length, limits.data_out_bytes_per_command
         )
@@ -184,14 +185,14 @@ class OutstandingCommands:
 
     @property
     def has_backlog(self) -> bool:
-        """True while a command waits for room, or all of them for the peer to take our answers."""
+        """Whether commands are queued for buffer space, or paused because the initiator is not reading responses."""
         return self.is_writing_paused or bool(self._ready)
 
     def __contains__(self, itt: object) -> bool:
         return itt in self._commands or itt in self._batched_tags
 
     def begin(self, raw: RawPdu) -> None:
-        """Takes in a SCSI Command that is next in order. Raises RemoteProtocolError (a RejectReason)."""
+        """Accept the next SCSI Command PDU in CmdSN order. Raises RemoteProtocolError with a RejectReason."""
         command = Command(raw, self.nexus)
         itt, flags, length = command.itt, command.flags, len(raw.data)
         if itt in self:
@@ -220,12 +221,12 @@ class OutstandingCommands:
             self._begin_transfer(command)
 
     def add_batch(self, tags: Sequence[int]) -> None:
-        """Takes in writes that somebody carries out already, all of them together."""
+        """Register the tags of a write batch that the fast path is executing."""
         self._batched_tags.update(tags)
         self._outgoing.window.active += len(tags)
 
     def split_batch(self, tags: Sequence[int], headers: bytes) -> list[Command]:
-        """They are to be completed like all others, each by itself."""
+        """Convert a write batch into running ``Command`` objects, which must then be completed individually."""
         self._batched_tags.difference_update(tags)
         commands = [
             Command(RawPdu(headers[at : at + BHS_LENGTH]), self.nexus) for at in range(0, len(headers), BHS_LENGTH)
@@ -236,7 +237,7 @@ class OutstandingCommands:
         return commands
 
     def complete_batch(self, tags: Sequence[int], *, silently: bool) -> None:
-        """They are written."""
+        """Release the tags of a write batch and, unless ``silently``, send GOOD status for each write."""
         self._batched_tags.difference_update(tags)
         outgoing, window = self._outgoing, self._outgoing.window
         window.active -= len(tags)
@@ -248,9 +249,10 @@ class OutstandingCommands:
             outgoing.send_raw(answer)
 
     def _disable_zero_copy(self, raw: RawPdu) -> bool:
-        """From the first command on that asks for an order (SAM-5 8.6): whether that one has to come again.
+        """Disable zero-copy send for this connection at its first non-SIMPLE command (SAM-5 8.6).
 
-        That is so when the initiator does not have yet what was lent before, as its ExpStatSN tells.
+        Return True if that command must be retried, because its ExpStatSN shows that the initiator has not yet received
+        all earlier zero-copy data.
         """
         self._can_zero_copy = False
         for command in self._commands.values():
@@ -281,12 +283,12 @@ class OutstandingCommands:
         self._buffer_usage.used_bytes += transfer.expected_length
 
     def close(self) -> None:
-        """The connection is over: what its commands hold does not count any more, whenever they may end."""
+        """Return this connection's reservations to the shared buffer budget, even if its commands are still running."""
         self._buffer_usage.used_bytes -= self._data_in_reserved + self._data_out_reserved
         self._buffer_usage = BufferUsage()
 
     def find_data_out_buffer(self, bhs: bytes, length: int) -> memoryview | None:
-        """Where the data segment of a Data-Out belongs, when it is what its command waits for; for any other: None."""
+        """Return the buffer into which an expected Data-Out PDU's data can be received; None for any other PDU."""
         if bhs[0] & 0x3F != Opcode.DATA_OUT:
             return None
         pdu = DataOutPdu.decode(bhs, b"", b"")
@@ -296,7 +298,7 @@ class OutstandingCommands:
         return command.transfer.find_buffer(pdu.ttt, pdu.data_sn, pdu.buffer_offset, length)
 
     def receive_data_out(self, pdu: DataOutPdu, damaged: bool = False) -> None:
-        """Raises RemoteProtocolError (a RejectReason); Data-Out for a task that is no more is ignored."""
+        """Process a Data-Out PDU, ignoring it if its task has ended. Raises RemoteProtocolError with a RejectReason."""
         command = self._commands.get(pdu.itt)
         if command is None or command.has_ended:
             return
@@ -311,7 +313,7 @@ class OutstandingCommands:
             self._send_r2ts()
 
     def _send_r2ts(self) -> None:
-        """Sends the R2Ts that may go out now, oldest command first."""
+        """Send all R2Ts that the buffer limits allow, oldest command first."""
         limit = self._limits.data_out_bytes
         for itt, command in self._soliciting.items():
             transfer = command.transfer
@@ -347,7 +349,7 @@ class OutstandingCommands:
         self.complete(command, TaskOutcome(ScsiStatus.CHECK_CONDITION, sense=sense))
 
     def next_commands(self) -> list[Command]:
-        """The commands to execute now; no more at a time than what is worth writing to the initiator meanwhile."""
+        """Dequeue the commands that may start now, stopping once they reserve ``_MAX_BATCH_BYTES`` of Data-In."""
         started: list[Command] = []
         ready, limits, room, batch = self._ready, self._limits, self._buffer_usage, 0
         while ready and batch < _MAX_BATCH_BYTES and not self.is_writing_paused:
@@ -371,7 +373,7 @@ class OutstandingCommands:
         return started
 
     def complete(self, command: Command, outcome: TaskOutcome) -> None:
-        """Answers the command, unless it was aborted, and gives its place back."""
+        """Send the command's Data-In and status, unless it has already ended, and free its resources."""
         if not self._end(command):
             return
         outgoing, status = self._outgoing, outcome.status
@@ -389,12 +391,13 @@ class OutstandingCommands:
                 data = slice_sendable(data, 0, expected)
             data_pdus = self._send_data_in(command, data, collapsed, residual_flag, count)
             if outcome.file_range is not None:
-                self._last_zero_copy_stat_sn = (outgoing.stat_sn - 1) & 0xFFFFFFFF  # the status goes with the data
+                # The last Data-In carries the status.
+                self._last_zero_copy_stat_sn = (outgoing.stat_sn - 1) & 0xFFFFFFFF
             if collapsed:
                 return
         elif (available or not flags & WRITE) and transfer and expected and status is _GOOD:
-            # R and W say otherwise than the CDB (§11.3.1): nothing was moved of what is expected, and the residual says
-            # so. libiscsi's suite wants GOOD for such a read; for a write it would pass for one that was made.
+            # The R and W bits contradict the CDB (§11.3.1), so the residual reports that no data was transferred.
+            # libiscsi's test suite expects GOOD for such a read. A write must fail, or it would look successful.
             residual_flag, count = compute_residual(expected, 0)
             if not available:
                 status, sense = ScsiStatus.CHECK_CONDITION, _WRONG_DIRECTION_SENSE
@@ -410,9 +413,10 @@ class OutstandingCommands:
     def _send_data_in(
         self, command: Command, data: Sendable, with_status: bool, residual_flag: int, residual_count: int
     ) -> int:
-        """Data-In PDUs under the initiator's MaxRecvDataSegmentLength, in sequences under MaxBurstLength; how many.
+        """Send ``data`` as Data-In PDUs and return their number.
 
-        GOOD status travels in the last one (§11.7.3).
+        PDUs are limited by the initiator's MaxRecvDataSegmentLength and sequences by MaxBurstLength. With
+        ``with_status``, the last PDU carries GOOD status (§11.7.3).
         """
         outgoing, itt, lun = self._outgoing, command.itt, command.lun_field
         exp_cmd_sn, max_cmd_sn = outgoing.window.exp_cmd_sn, outgoing.window.max_cmd_sn
@@ -435,7 +439,7 @@ class OutstandingCommands:
         return data_sn
 
     def _end(self, command: Command) -> bool:
-        """Frees what the command held; False when it had been aborted or ended before."""
+        """Free the command's tag, window slot and buffers. Return False if it had already ended or been aborted."""
         itt = command.itt
         if self._commands.get(itt) is not command:
             return False
@@ -458,19 +462,19 @@ class OutstandingCommands:
         return True
 
     def drop(self, command: Command) -> None:
-        """The command was aborted: no status (SAM-5 5.3.1, RFC 7143 §11.5.1)."""
+        """End an aborted command without sending status (SAM-5 5.3.1, RFC 7143 §11.5.1)."""
         self._end(command)
 
     def drop_aborted(self) -> None:
-        """Task management is over: the ITTs of what it aborted may be used again as soon as its response is read."""
+        """Free the ITTs of aborted tasks, which the initiator may reuse once it has the task management response."""
         for command in [command for command in self._commands.values() if command.task.is_aborted]:
             self._end(command)
 
     def abort_queued(self, matches: Callable[[Command], bool]) -> int:
-        """Drops the commands that the SCSI side has not seen yet and that match; how many."""
+        """Drop the matching commands that have not reached the device server. Return their number."""
         doomed = [command for command in self._commands.values() if not command.is_running and matches(command)]
         for command in doomed:
             self._end(command)
-        if doomed:  # they must not pile up behind a command that waits for room
+        if doomed:  # so that they do not pile up behind a command that is waiting for buffer space
             self._ready = deque(command for command in self._ready if not command.has_ended)
         return len(doomed)

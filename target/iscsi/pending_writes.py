@@ -1,4 +1,4 @@
-"""Writes that a lane has begun together and that end later: one thing, as long as nobody asks for one of them. [C]"""
+"""A batch of fast-path writes that completes asynchronously, tracked without per-command objects. [C]"""
 
 from collections.abc import Callable, Sequence
 from struct import Struct
@@ -21,10 +21,11 @@ class BatchOwner(Protocol):
 
 
 class PendingWrites:
-    """Implements ``TaskBatch``. ``headers`` are the BHSs of its commands, one after the other, ``data`` what they write.
+    """A ``TaskBatch`` of writes, which is split into individual commands only if :attr:`tasks` is accessed.
 
-    When all are answered together, ``answered`` is called; ``ended`` for each that was asked for; ``retry_individually`` with those
-    that shall be carried out by themselves.
+    ``headers`` holds the concatenated BHSs and ``data`` the concatenated write data. ``on_batch_done`` is called when
+    an unsplit batch completes, and ``on_command_done`` for each command of a split batch. ``on_retry`` receives
+    commands that must be executed again individually.
     """
 
     __slots__ = (
@@ -65,7 +66,7 @@ class PendingWrites:
         return self._commands is not None
 
     def cancel(self) -> None:
-        """None of them was begun."""
+        """Release the batch's tags without sending responses, because none of its writes was started."""
         self._connection.complete_batch(self._tags, silently=True)
 
     @property

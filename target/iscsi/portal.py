@@ -1,4 +1,4 @@
-"""The network portal: listens, admits connections, and keeps the sessions of the target. [IO]"""
+"""The network portal: listens for TCP connections, admits them, and holds the target's session table. [IO]"""
 
 import asyncio
 import errno
@@ -30,21 +30,20 @@ log = logging.getLogger("pairvol.iscsi")
 
 RESPONSE_BUFFER_BYTES = 1 << 20
 _SOLE_SENDER_RECEIVES = 64
-"""Who has received so often in a row is taken for the only one."""
-# FirstBurstLength by the connections that there are, times their CmdSN windows 4 GiB each time: the more, the less may
-# come unasked. Up to the first number a write of 256 KiB comes whole, without the round trip of an R2T.
+"""A connection with more consecutive receives than this is assumed to be the only active one."""
+# (Maximum connections, FirstBurstLength). Each product times the CmdSN window is 4 GiB, which bounds unsolicited data.
+# With up to 128 connections, a 256 KiB write needs no R2T round trip.
 FIRST_BURST_BY_CONNECTIONS = ((128, 262144), (512, 65536), (4096, 8192))
-# Seconds for what still runs when the portal stops; a signal has to end the array within 2. The first is for initiators
-# that were asked to log out, the second for their commands, the third for what hangs even when its connection is cut.
+# Shutdown waits in seconds: for requested logouts, for running commands, and for tasks that hang even after their
+# connection is aborted. The array must exit within 2 s of a signal.
 GRACEFUL_STOP_SECONDS, IMMEDIATE_STOP_SECONDS = (1.0, 0.4, 0.2), (0.0, 1.0, 0.5)
 
 
 class IscsiPortal:
-    """Serves one target node on one or more addresses, each in one of its portal groups.
+    """The server for one iSCSI target node, listening on one or more addresses, each in a portal group.
 
-    ``await start("127.0.0.1:0")`` listens and answers the bound ``host:port``; it may be called again for further
-    addresses. ``await stop()`` ends every session and returns when all nexus are gone. ``trace`` has the words of
-    ``traced_serving.Trace``.
+    ``await start("127.0.0.1:0")`` listens and returns the bound ``host:port``; call it again for further addresses.
+    ``await stop()`` ends all sessions. ``trace`` lists the trace destinations for ``tracing.Trace``.
     """
 
     def __init__(
@@ -62,43 +61,43 @@ class IscsiPortal:
         self.access = access or AccessControl()
         self.receive_buffers = ReceiveBuffers()
         self.response_buffer = memoryview(bytearray(RESPONSE_BUFFER_BYTES))
-        """Where the answers of a run are made: one for all, since they leave at once."""
+        """The buffer for fast-path responses. All connections share it because responses are sent immediately."""
         self.buffer_usage = BufferUsage()
         self.groups: dict[int, PortalGroup] = {}
         self.sessions: SessionTable[PortalConnection] = SessionTable()
         self._servers: list[asyncio.Server] = []
         self._connections: set[PortalConnection] = set()
         self.logged_in: set[PortalConnection] = set()
-        """Sessions, those for discovery included."""
+        """The connections that have logged in, including discovery sessions."""
         self._unauthenticated_log = RateLimitedLog(log, *PRE_LOGIN_LOG_BURSTS)
         self._session_log = RateLimitedLog(log, *SESSION_LOG_BURSTS)
         self._connection_limits: ConnectionLimits[PortalConnection] = ConnectionLimits(
             _to_connection_limits(self.limits), lambda serving: serving.is_unidentified, _evict
         )
         self._tasks: set[asyncio.Task[None]] = set()
-        self._last_sender: PortalConnection | None = None  # that has received something, for so many times
+        self._last_sender: PortalConnection | None = None  # the connection that most recently received data
         self._consecutive_receives = 0
         self._is_stopping = False
         self._heap_trimmer = MallocTrimmer()
 
     def is_sole_sender(self, serving: PortalConnection) -> bool:
-        """It has received something; True when nobody else has for a while."""
+        """Record a receive on ``connection``. Return True if no other connection has received data for a while."""
         if serving is not self._last_sender:
             self._last_sender, self._consecutive_receives = serving, 0
         self._consecutive_receives += 1
         return self._consecutive_receives > _SOLE_SENDER_RECEIVES
 
     def reset_sole_sender(self) -> None:
-        """It may be, but does not behave like it."""
+        """Restart the count of consecutive receives, because busy-polling found no further command."""
         self._consecutive_receives = 0
 
     @property
     def addresses(self) -> list[str]:
-        """``host:port`` of every portal, as bound."""
+        """The bound ``host:port`` of every portal."""
         return [address for group in self.groups.values() for address in group.addresses]
 
     async def start(self, address: str, tag: int = 1) -> str:
-        """Listen for the portal group ``tag``; raises UserError when the address is malformed or taken."""
+        """Listen on ``address`` in portal group ``tag``; return the bound ``host:port``. Raises UserError."""
         try:
             host, port = split_address(address)
         except ValueError:
@@ -107,7 +106,7 @@ class IscsiPortal:
             serving = PortalConnection if self._trace is None else self._trace.create_connection
             server = await listen(lambda: serving(self, tag), host, port)
         except OSError as error:
-            # asyncio wraps the system's words in its own, with the address once more; the resolver's are below 0.
+            # asyncio's message repeats the address, so use the plain OS message. Resolver errors have a negative errno.
             number = error.errno or 0
             reason = os.strerror(number) if number > 0 else error.strerror or str(error)
             hint = f" (port 0: any that is free, as --portal {host}:0)" if number == errno.EADDRINUSE else ""
@@ -118,7 +117,7 @@ class IscsiPortal:
         return bound[0]
 
     def redirect(self, tag: int, address: str) -> None:
-        """Send the logins of a group to ``host:port``, and ask the sessions it has to log out; "": serve them again."""
+        """Redirect a portal group's logins to ``host:port`` and request logout of its sessions; "" ends redirection."""
         group = self.groups.setdefault(tag, PortalGroup(tag))
         if group.redirect == address:
             return
@@ -130,25 +129,25 @@ class IscsiPortal:
                     serving.request_logout(self.limits.logout_timeout)
 
     def advertise(self, tag: int, addresses: tuple[str, ...]) -> None:
-        """Tell initiators these ``host:port`` instead of where the group listens; empty: the truth."""
+        """Set the ``host:port`` list that SendTargets reports for a group. If empty, report the bound addresses."""
         self.groups.setdefault(tag, PortalGroup(tag)).advertised = addresses
 
     def describe_target(self, tag: int, reached: str) -> TargetDescription:
-        """The target as it is seen through a portal group, by who has reached the address."""
+        """Describe the target for an initiator that connected to ``local_address`` in portal group ``tag``."""
         portals = target_addresses(self.groups.values(), tag, reached)
         return replace(self.target, tpgt=tag, portals=portals, redirect=self.groups[tag].redirect)
 
     def new_connection_limits(self) -> Limits:
-        """For a connection that comes now."""
+        """Return the limits for a new connection, with FirstBurstLength reduced if there are many connections."""
         first_burst = next(length for most, length in FIRST_BURST_BY_CONNECTIONS if len(self._connections) <= most)
         if first_burst >= self.limits.first_burst_length:
             return self.limits
         return replace(self.limits, first_burst_length=first_burst)
 
     async def stop(self, *, gracefully: bool = False) -> None:
-        """Stops listening, drops the connections, waits for their commands to end.
+        """Stop listening, drop all connections, and wait a bounded time for their commands to end.
 
-        ``gracefully``: initiators are asked to log out first, and have a second for it.
+        With ``gracefully``, first request a logout from each initiator and allow one second for it.
         """
         self._is_stopping = True
         for server in self._servers:
@@ -174,9 +173,8 @@ class IscsiPortal:
         if waiting:
             await asyncio.wait(waiting, timeout=seconds)
 
-    # ------------------------------------------------------------------ used by Serving
-
     def admit(self, serving: PortalConnection) -> bool:
+        """Register a new TCP connection, which may evict an older one. Return False if the portal is stopping."""
         if self._is_stopping:
             return False
         self._connections.add(serving)
@@ -184,7 +182,7 @@ class IscsiPortal:
         return True
 
     def log_in(self, serving: PortalConnection, nexus: ITNexus | None, account: str) -> str:
-        """Takes the session in and answers "", or says why there is no place for it. ``nexus`` None: for discovery."""
+        """Admit a session and return "", or return the reason for rejecting it. ``nexus`` is None for discovery."""
         refusal = self._connection_limits.admit_session(
             serving.host, serving, account, None if nexus is None else nexus.initiator_name
         )
@@ -193,22 +191,25 @@ class IscsiPortal:
         return refusal
 
     def can_log(self, serving: PortalConnection) -> bool:
-        """Whether a line about the connection goes into the log: they are rationed, those of strangers more so."""
+        """Return whether the rate limit allows a log line for the connection. The limit is stricter before login."""
         rationed = self._session_log if serving in self.logged_in else self._unauthenticated_log
         return rationed.should_log(serving.host)
 
     def recheck_access(self, luns: Collection[int]) -> None:
-        """The access rules were replaced: sessions that lose something by them are ended, the others hear what they
-        have gained. ``luns`` are the units that were there before, and still are."""
+        """Apply new access rules: end sessions that lose access, and update the LUN masks of the others.
+
+        ``luns`` are the LUNs that exist both before and after the change.
+        """
         for serving in list(self._connections):
             serving.recheck_access(luns)
 
     def track_task(self, task: "asyncio.Task[None]") -> None:
-        """Holds a reference while the task runs; asyncio itself has only a weak one."""
+        """Keep a strong reference to ``task`` until it finishes, because asyncio holds only a weak one."""
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
     def remove_connection(self, serving: PortalConnection) -> None:
+        """Unregister a closed connection and release its share of the connection limits."""
         if serving is self._last_sender:
             self._last_sender = None
         self._connections.discard(serving)
@@ -218,28 +219,30 @@ class IscsiPortal:
         self._connection_limits.release(serving.host, serving)
 
     def abort_queued_on_others(self, requester: PortalConnection, luns: Collection[int]) -> None:
+        """Abort other connections' commands for ``luns`` that have not reached the device server."""
         for serving in self._connections - {requester}:
             serving.abort_queued(luns)
 
     def abort_queued(self, nexuses: Collection[ITNexus], lun: int) -> None:
-        """A PREEMPT AND ABORT: what these nexuses have begun to send for the unit will not be executed later."""
+        """For PREEMPT AND ABORT, drop these nexuses' commands for ``lun`` that have not reached the device server."""
         for serving in list(self._connections):
             if serving.nexus in nexuses:
                 serving.abort_queued((lun,))
 
     def probe_nexus(self, nexus: ITNexus) -> None:
-        """A host that has come back as another nexus is refused for the sake of this one."""
+        """Check by NOP-In whether ``nexus`` is alive, because it blocks a newer nexus of the same host."""
         serving = self.sessions.get(SessionKey(nexus.initiator_name, nexus.isid, nexus.target_port))
         if serving is not None:
             serving.request_probe()
 
     def drop_all(self, reason: str) -> None:
+        """End every connection, with ``reason`` for the log."""
         for serving in list(self._connections):
             serving.end(reason)
 
 
 def _open_trace(words: Sequence[str]) -> "Trace":
-    from target.iscsi.tracing import Trace  # few want one
+    from target.iscsi.tracing import Trace  # imported lazily because tracing is rarely enabled
 
     return Trace(words)
 

@@ -1,4 +1,4 @@
-"""The portal groups of one target node, and the addresses that SendTargets tells of them (RFC 7143 §4.1, App. C)."""
+"""The portal groups of a target node, and the addresses that SendTargets reports (RFC 7143 §4.1, Appendix C)."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -9,11 +9,11 @@ from storage_model.options.address import format_address, is_wildcard_address, s
 
 @dataclass(slots=True)
 class PortalGroup:
-    """One portal group: one SCSI target port, whose relative identifier is the tag.
+    """A portal group, which is one SCSI target port. Its tag is the relative target port identifier.
 
-    ``addresses``: ``host:port`` as bound, possibly of any local address. ``redirect``: ``host:port`` of another target
-    where this group's logins are sent; empty: they are served here. ``advertised``: what initiators are told instead of
-    the addresses, which they do not reach through address translation; empty: the addresses.
+    ``addresses`` are the bound ``host:port`` addresses, possibly wildcards. ``redirect`` is the ``host:port`` to which
+    logins are redirected, or empty. ``advertised``, if not empty, replaces ``addresses`` in SendTargets, for use behind
+    NAT.
     """
 
     tag: int
@@ -23,10 +23,10 @@ class PortalGroup:
 
 
 def target_addresses(groups: Iterable[PortalGroup], reached_tag: int, reached: str) -> tuple[tuple[str, int], ...]:
-    """(address, tag) of every portal, none twice: the one that was reached, the rest of its group, the other groups.
+    """Return (address, tag) of each portal once: first the connected one, then its group, then the other groups.
 
-    A group whose logins are sent elsewhere is told by that address, so that an initiator need not be sent. ``reached``
-    is the local end of the connection that asks: a portal on any address is told as that host, which can be dialled.
+    ``local_address`` is the local end of the requesting connection; its host replaces wildcard hosts. A redirected
+    group is reported with its redirect address, which saves the initiator a redirection.
     """
     found: dict[str, int] = {}
     for group in sorted(groups, key=lambda group: (group.tag != reached_tag, group.tag)):
@@ -39,9 +39,9 @@ def target_addresses(groups: Iterable[PortalGroup], reached_tag: int, reached: s
     return tuple(found.items())
 
 
-@lru_cache(maxsize=1024)  # the same for every connection that reaches the same portal
+@lru_cache(maxsize=1024)  # the result is the same for every connection to the same portal
 def _resolve_wildcard(address: str, reached: str) -> str | None:
-    """The address, with a host that can be dialled from where ``reached`` was; None when there is none."""
+    """Replace a wildcard host with the host of ``local_address``. Return None if their address families differ."""
     host, port = split_address(address)
     if not is_wildcard_address(host):
         return address

@@ -1,7 +1,7 @@
-"""Where connections receive: in one buffer, which all share, since most of what arrives is dealt with at once. [C]
+"""Receive buffers. All connections share one, because most received data is processed immediately. [C]
 
-Of a plain command that is not whole yet the beginning is kept: a short one is copied, and goes before what comes next;
-the rest of a long one comes to where its beginning is, and others get another buffer meanwhile.
+Only an incomplete fast-path command must be retained. A short one is copied aside and prepended to the next receive. A
+long one gets a private buffer, into which its remainder is received.
 """
 
 from typing import Final
@@ -9,32 +9,32 @@ from typing import Final
 from storage_model.standards.iscsi_codes import BHS_LENGTH
 
 BUFFER_BYTES: Final = BHS_LENGTH + (256 << 10)
-"""A write of FirstBurstLength. With digests only shorter ones are awaited."""
+"""The size of a write PDU with FirstBurstLength bytes of data. With digests, only shorter PDUs are retained."""
 _MAX_SHORT_PDU_BYTES: Final = 8 << 10
 _RECEIVE_BYTES: Final = 128 << 10
-"""What is asked for at a time; where long writes come, as many whole ones as fit in, and one at least."""
+"""The default receive size. For long writes it is rounded down to whole PDUs, but to at least one."""
 _MAX_SPARE_BUFFERS: Final = 4
 
 
 class ReceiveBuffers:
-    """Of one portal. A connection that never logs in costs none."""
+    """The receive buffer pool of one portal. A connection that never logs in takes no buffer from it."""
 
     def __init__(self) -> None:
         self._spare: list[memoryview] = []
         self.shared = _new_buffer()
 
     def take(self) -> memoryview:
-        """The shared one; there is another from now on."""
+        """Take the shared buffer for private use and replace it with another."""
         taken, self.shared = self.shared, self._spare.pop() if self._spare else _new_buffer()
         return taken
 
     def release(self, buffer: memoryview) -> None:
-        """What is in it may still be looked at in this callback."""
+        """Return a buffer to the pool. Its contents stay valid until the current event-loop callback returns."""
         if len(buffer) == BUFFER_BYTES and len(self._spare) < _MAX_SPARE_BUFFERS:
             self._spare.append(buffer)
 
     def replace_all(self) -> None:
-        """A disk holds up a callback, which may still look at any of them."""
+        """Replace all buffers, because a callback that is stalled on disk I/O may still read the old ones."""
         self._spare.clear()
         self.shared = _new_buffer()
 
@@ -44,17 +44,17 @@ def _new_buffer() -> memoryview:
 
 
 class ConnectionBuffer:
-    """Of one connection."""
+    """One connection's receive state: the incomplete PDU, if any, and the size of the next receive."""
 
     def __init__(self, buffers: ReceiveBuffers) -> None:
         self._buffers = buffers
         self._receive_bytes = _RECEIVE_BYTES
-        self._short_partial = b""  # the beginning of a short command
-        self._long_partial: memoryview | None = None  # where a long one is, of which so much has come, and so much will
+        self._short_partial = b""  # the start of an incomplete short PDU
+        self._long_partial: memoryview | None = None  # private buffer of an incomplete long PDU
         self._filled_bytes = self._pdu_bytes = 0
 
     def get_buffer(self) -> memoryview:
-        """For the next bytes."""
+        """Return the buffer into which the next bytes must be received."""
         if self._long_partial is not None:
             return self._long_partial[self._filled_bytes : self._pdu_bytes]
         buffer, kept = self._buffers.shared[: self._receive_bytes], self._short_partial
@@ -64,7 +64,7 @@ class ConnectionBuffer:
         return buffer[len(kept) :]
 
     def commit(self, count: int) -> memoryview | None:
-        """What there is to be looked at, after so many bytes have come; None: the rest of a long write is missing."""
+        """Record ``count`` received bytes and return the data to process, or None if a long PDU is still incomplete."""
         if self._long_partial is None:
             kept, self._short_partial = self._short_partial, b""
             return self._buffers.shared[: len(kept) + count]
@@ -76,7 +76,7 @@ class ConnectionBuffer:
         return own[: self._pdu_bytes]
 
     def save_partial(self, beginning: memoryview, whole: int) -> None:
-        """Of a command that has ``whole`` bytes; the last of what :meth:`received` has answered."""
+        """Retain the start of an incomplete PDU of ``pdu_bytes`` in total, from the end of :meth:`commit`'s result."""
         if whole <= _MAX_SHORT_PDU_BYTES:
             self._short_partial, self._receive_bytes = bytes(beginning), _RECEIVE_BYTES
             return

@@ -1,4 +1,4 @@
-"""A session: its negotiated parameters, its CmdSN window, and the table of all sessions (RFC 7143 §4.2)."""
+"""Session state: negotiated parameters, the CmdSN window, and the session table (RFC 7143 §4.2)."""
 
 from dataclasses import dataclass
 from typing import Generic, TypeVar
@@ -11,9 +11,9 @@ MAX_TSIH = 0xFFFF
 
 @dataclass(slots=True)
 class SessionParameters:
-    """Negotiated values, here with the standard's defaults (§13). Lengths in bytes.
+    """Negotiated session parameters, initialised to the RFC defaults (§13). Lengths are in bytes.
 
-    ``max_recv_data_segment_length`` is ours, ``initiator_max_recv_data_segment_length`` the peer's.
+    ``max_recv_data_segment_length`` is the target's own value.
     """
 
     header_digest: bool = False
@@ -30,8 +30,8 @@ class SessionParameters:
 class CommandWindow(Generic[T]):
     """CmdSN ordering and flow control (§4.2.2.1).
 
-    ``active`` counts commands that were delivered and are not answered yet: each keeps one place of the window, so
-    MaxCmdSN never goes back. At most ``size`` items wait for a hole to be filled.
+    ``active`` counts commands that were delivered but not completed. Each occupies one slot of the window, so MaxCmdSN
+    never decreases. At most ``size`` items wait for a gap in CmdSN to be filled.
     """
 
     def __init__(self, first_cmd_sn: int, size: int) -> None:
@@ -46,24 +46,24 @@ class CommandWindow(Generic[T]):
 
     @property
     def can_accept_next(self) -> bool:
-        """True if nothing waits for a hole to be filled, and there is a place for one more."""
+        """Whether the window has a free slot and no item is waiting for a CmdSN gap to be filled."""
         return not self._out_of_order and self.active < self._size
 
     def try_accept(self, cmd_sn: int) -> bool:
-        """True when that number is the next and nothing waits: it counts as received. Else :meth:`receive` decides."""
+        """Consume ``cmd_sn`` and return True if it is next and deliverable now. Otherwise use :meth:`receive`."""
         if cmd_sn != self.exp_cmd_sn or self._out_of_order or self.active >= self._size:
             return False
         self.exp_cmd_sn = (cmd_sn + 1) & 0xFFFFFFFF
         return True
 
     def is_in_window(self, cmd_sn: int) -> bool:
-        """True when a command of that number would be taken in."""
+        """Return whether ``cmd_sn`` lies between ExpCmdSN and MaxCmdSN, inclusive."""
         return in_window(cmd_sn, self.exp_cmd_sn, self.max_cmd_sn)
 
     def receive(self, cmd_sn: int, item: T) -> list[T]:
-        """The items that can now be delivered, in order.
+        """Accept ``item`` and return the items that can now be delivered, in CmdSN order.
 
-        A number outside of the window, or one that came already, is ignored silently, as the standard demands.
+        A duplicate CmdSN or one outside the window is silently ignored, as the RFC requires.
         """
         if self.try_accept(cmd_sn):
             return [item]
@@ -73,7 +73,7 @@ class CommandWindow(Generic[T]):
         return self._deliver()
 
     def cancel(self, cmd_sn: int) -> list[T]:
-        """The number counts as received, its item will not be delivered; the items that this lets through."""
+        """Mark ``cmd_sn`` as received but never deliver its item. Return the items that this unblocks."""
         if self.is_in_window(cmd_sn):
             self._out_of_order[cmd_sn] = None
         return self._deliver()
@@ -90,7 +90,7 @@ class CommandWindow(Generic[T]):
 
 @dataclass(frozen=True, slots=True)
 class SessionKey:
-    """One session per initiator port and target portal group (§4.4.3): a second login reinstates."""
+    """The identity of a session: initiator port and portal group (§4.4.3). A second login reinstates the session."""
 
     initiator_name: str
     isid: bytes
@@ -98,11 +98,11 @@ class SessionKey:
 
 
 class SessionTable(Generic[T]):
-    """Sessions by initiator port, with their TSIHs. ``T`` is what the portal keeps for one session."""
+    """The active sessions and their TSIHs, by ``SessionKey``. ``T`` is the portal's per-session object."""
 
     def __init__(self) -> None:
         self._sessions: dict[SessionKey, tuple[int, T]] = {}
-        self._tsihs: set[int] = set()  # of the sessions above, so that a login does not look at all of them
+        self._tsihs: set[int] = set()  # TSIHs in use, so that a login need not scan all sessions
         self._last_tsih = 0
 
     def __len__(self) -> int:
@@ -113,7 +113,7 @@ class SessionTable(Generic[T]):
         return entry[1] if entry else None
 
     def new_tsih(self) -> int:
-        """Never 0, never that of a living session. The number of sessions is far below 2**16."""
+        """Return a non-zero TSIH that no session in the table uses. There are always far fewer than 2**16 sessions."""
         assert len(self._tsihs) < MAX_TSIH - 1
         tsih = self._last_tsih % MAX_TSIH + 1
         while tsih in self._tsihs:
@@ -122,7 +122,7 @@ class SessionTable(Generic[T]):
         return tsih
 
     def add(self, key: SessionKey, session: T) -> int:
-        """Its new TSIH."""
+        """Add a session and return its newly assigned TSIH."""
         assert key not in self._sessions, "a session must end before it is reinstated"
         tsih = self.new_tsih()
         self._sessions[key] = (tsih, session)
@@ -130,7 +130,7 @@ class SessionTable(Generic[T]):
         return tsih
 
     def remove(self, key: SessionKey, session: T) -> None:
-        """Takes the session out, unless it is not in (any more)."""
+        """Remove ``session`` if it is still the one registered under ``key``."""
         if self.get(key) is session:
             self._tsihs.discard(self._sessions.pop(key)[0])
 

@@ -1,4 +1,4 @@
-"""Task management requests of one session: what the connection answers itself, what it hands on (RFC 7143 §11.5)."""
+"""Task management requests of one session: answered locally or passed to the device server (RFC 7143 §11.5)."""
 
 from collections.abc import Callable
 
@@ -17,7 +17,7 @@ _FUNCTIONS = frozenset(TaskFunction)
 
 
 class TaskManagementRequests:
-    """Those that are not answered yet, by ITT; at most ``limit``."""
+    """The pending task management requests of a session, by ITT. At most ``limit`` may be pending."""
 
     def __init__(self, window: CommandWindow[RawPdu], limit: int) -> None:
         self._window = window
@@ -33,9 +33,10 @@ class TaskManagementRequests:
     def receive(
         self, pdu: TaskManagementRequestPdu, tasks: OutstandingCommands, deliver: Callable[[RawPdu], None]
     ) -> TaskManagementReceived | TaskFunctionResponse:
-        """What the SCSI side has to do, or the response where it has nothing to do with it.
+        """Accept a request. Return an event for the device server, or the response if the request is handled here.
 
-        ``deliver`` takes what an aborted number held up. Raises RemoteProtocolError (a RejectReason).
+        ``deliver`` receives the PDUs that aborting a missing CmdSN unblocks. Raises RemoteProtocolError with a
+        RejectReason.
         """
         if pdu.itt == RESERVED_TAG or pdu.itt in self._itts or pdu.itt in tasks:
             raise RemoteProtocolError("ITT is in use", RejectReason.TASK_IN_PROGRESS)
@@ -50,18 +51,18 @@ class TaskManagementRequests:
         if function is TaskFunction.ABORT_TASK and self._abort_queued_task(pdu, lun, tasks, deliver):
             return TaskFunctionResponse.COMPLETE
         if function in _LUN_WIDE_FUNCTIONS or function in TARGET_RESETS:
-            # Now, since what comes after this request in the same receive is not affected.
+            # Abort now, so that commands that follow this request in the same receive are not affected.
             tasks.abort_queued(lambda command: function in TARGET_RESETS or command.lun == lun)
         return TaskManagementReceived(pdu.itt, function, lun, pdu.referenced_task_tag)
 
     def _abort_queued_task(
         self, pdu: TaskManagementRequestPdu, lun: int, tasks: OutstandingCommands, deliver: Callable[[RawPdu], None]
     ) -> bool:
-        """ABORT TASK of a command that the SCSI side has not seen (§11.5.1, §11.6.1)."""
+        """Handle ABORT TASK for a command that has not reached the device server; True if so (§11.5.1, §11.6.1)."""
         itt = pdu.referenced_task_tag
         if tasks.abort_queued(lambda command: command.itt == itt and command.lun == lun):
             return True
-        # On its way, or waiting for a hole to be filled: its number counts as received, the command will not run.
+        # The command is in transit or behind a CmdSN gap. Mark its CmdSN as received so that it never runs.
         if itt in tasks or not serial_lt(pdu.ref_cmd_sn, pdu.cmd_sn) or not self._window.is_in_window(pdu.ref_cmd_sn):
             return False
         for ready in self._window.cancel(pdu.ref_cmd_sn):

@@ -1,4 +1,4 @@
-"""Text requests in the full feature phase: SendTargets and the few keys that may be negotiated then (§6.4, App. C)."""
+"""Text requests in the full feature phase: SendTargets and the few renegotiable keys (RFC 7143 §6.4, Appendix C)."""
 
 from collections.abc import Callable
 
@@ -20,10 +20,10 @@ from target.iscsi.session import SessionParameters
 
 
 class TextPhase:
-    """One text negotiation at a time: requests continued with the C bit, answers cut to what the initiator takes.
+    """The text negotiation of one connection, which joins continued (C bit) requests and splits long responses.
 
-    What is agreed holds when the negotiation has ended, with the F bit of both sides; until then it may be given up by
-    beginning another one, and nothing of it has ever been (§6.4).
+    Results take effect only when both sides have set the F bit. Starting a new negotiation before that discards the
+    current one (§6.4).
     """
 
     def __init__(
@@ -46,16 +46,16 @@ class TextPhase:
         self._request_count = 0
         self._response = b""
         self._is_responding = False
-        self._seen: set[str] = set()  # keys of the whole negotiation
+        self._seen: set[str] = set()  # all keys of the current negotiation
         self._declared_length: int | None = None
         self._last_ttt = 0
 
     def receive(self, request: TextRequestPdu) -> tuple[bool, bool, int, bytes]:
-        """F bit, C bit, Target Transfer Tag and data of the Text Response.
+        """Process a Text Request and return the response's F bit, C bit, Target Transfer Tag and data.
 
-        Raises RemoteProtocolError (a RejectReason).
+        Raises RemoteProtocolError with a RejectReason.
         """
-        if request.itt == RESERVED_TAG:  # it stands for "no negotiation" here
+        if request.itt == RESERVED_TAG:  # reserved here for "no negotiation in progress"
             raise RemoteProtocolError("Text Request with a reserved ITT", RejectReason.INVALID_PDU_FIELD)
         if request.ttt == RESERVED_TAG or request.itt != self._itt:
             if request.ttt != RESERVED_TAG:
@@ -70,7 +70,7 @@ class TextPhase:
                 raise self._abort_negotiation("Text Request with text before all of the answer was fetched (§6.2)")
         else:
             self._text += bytes(request.data)
-            self._request_count += 1  # an empty one counts, too
+            self._request_count += 1  # empty requests count too
             if len(self._text) > self._limits.text_bytes or self._request_count > self._limits.text_requests:
                 raise self._abort_negotiation("text is longer than we allow")
             if request.cont:
@@ -80,12 +80,12 @@ class TextPhase:
         return self._next_segment(request.final)
 
     def _begin(self, itt: int) -> None:
-        """A negotiation, or none with the reserved tag; the one before leaves nothing behind."""
+        """Discard the current negotiation and start one with ``itt``, or none if ``itt`` is the reserved tag."""
         self._itt, self._text, self._request_count, self._response, self._is_responding = itt, b"", 0, b"", False
         self._seen, self._declared_length = set(), None
 
     def _abort_negotiation(self, reason: str) -> RemoteProtocolError:
-        """The negotiation is over: a Reject resets it (§6.4)."""
+        """Reset the negotiation, as a Reject requires (§6.4), and return the error to raise."""
         self._begin(RESERVED_TAG)
         return RemoteProtocolError(reason, RejectReason.PROTOCOL_ERROR)
 
@@ -135,9 +135,9 @@ class TextPhase:
         return []
 
     def _send_targets(self, value: str) -> list[tuple[str, str]]:
-        """All: only in a discovery session; a name: that target; nothing: the one of this session (Appendix C).
+        """Return the SendTargets reply (Appendix C), omitting a target that the initiator may not log in to.
 
-        A target that the initiator may not log in to does not exist for it.
+        ``value`` is "All" (discovery sessions only), a target name, or empty for the target of this normal session.
         """
         if (value == "All") != self._is_discovery and value in ("All", ""):
             return [("SendTargets", REJECT)]

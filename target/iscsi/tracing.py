@@ -1,6 +1,6 @@
-"""Connections that are traced: each SCSI command as a line of the log, or all that was sent in a packet capture. [IO]
+"""Connection tracing: one log line per SCSI command, a pcapng capture of all traffic, or both. [IO]
 
-Every command goes the long way here, so that none is missed. Connections that are not traced know nothing of it.
+Command logging disables the fast path so that no command is missed. Untraced connections run none of this code.
 """
 
 import asyncio
@@ -27,23 +27,23 @@ from target.scsi.unit.task import ScsiTask, TaskOutcome, TaskResult
 log = logging.getLogger("pairvol.trace")
 
 TRACE_CDB = "cdb"
-"""The word for a line per command; any other is a file for packets."""
+"""The trace destination that logs one line per command. Any other destination is the path of a capture file."""
 
 
 class Trace:
-    """Where it goes to: the log, files, or both."""
+    """The destinations of a trace: the log, capture files, or both."""
 
     def __init__(self, words: Iterable[str]) -> None:
-        """Raises UserError."""
+        """Create the capture files. Raises UserError if one cannot be written."""
         self.logs_commands = TRACE_CDB in words
         self.files = [_new_capture(Path(word)) for word in words if word != TRACE_CDB]
 
     def create_connection(self, portal: ConnectionOwner, portal_group_tag: int) -> PortalConnection:
-        """In the place of an ordinary one."""
+        """Create a traced connection, in place of an ordinary ``PortalConnection``."""
         return TracedConnection(portal, portal_group_tag, self)
 
     def write(self, packets: Iterable[bytes]) -> None:
-        """Packets of this moment; each can be read in the file at once."""
+        """Append packets with the current time to each capture file. Writes are unbuffered."""
         now = time.time()
         blocks = b"".join(packet_block(packet, now) for packet in packets)
         for file in self.files:
@@ -64,7 +64,7 @@ def _new_capture(path: Path) -> BinaryIO:
 
 
 class TracedConnection(PortalConnection):
-    """See the module."""
+    """A portal connection that captures its traffic, logs its SCSI commands, or both."""
 
     def __init__(self, portal: ConnectionOwner, portal_group_tag: int, trace: Trace) -> None:
         super().__init__(portal, portal_group_tag)
@@ -74,12 +74,10 @@ class TracedConnection(PortalConnection):
         if trace.logs_commands:
             self._begin = self._begin_traced
 
-    # ----------------------------------------------------------------------------------------------------- packets
-
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         client, server = transport.get_extra_info("peername"), transport.get_extra_info("sockname")
         if self._trace.files and client and server:
-            self._tcp_stream = TcpConversation(client[:2], (server[0], ISCSI_PORT))  # by which Wireshark knows iSCSI
+            self._tcp_stream = TcpConversation(client[:2], (server[0], ISCSI_PORT))  # Wireshark detects iSCSI by port
             self._trace.write(self._tcp_stream.handshake())
         super().connection_made(transport)
 
@@ -101,7 +99,7 @@ class TracedConnection(PortalConnection):
             try:
                 data = b"".join(read_ranges(buffers))
             except FileRangeUnreadable:
-                pass  # it is dealt with below
+                pass  # the base class handles the error
             else:
                 self._capture(data, by_server=True)
                 buffers = [data]
@@ -115,8 +113,6 @@ class TracedConnection(PortalConnection):
         super().connection_lost(exc)
         if self._tcp_stream is not None:
             self._trace.write([self._tcp_stream.end(by_server=False), self._tcp_stream.end(by_server=True)])
-
-    # ------------------------------------------------------------------------------------------------------- lines
 
     def _open_fast_path(self, connection: Connection) -> None:
         if not self._trace.logs_commands:
@@ -148,7 +144,7 @@ class TracedConnection(PortalConnection):
 
 
 def _format_command(task: ScsiTask) -> str:
-    """Its name, where it reads or writes, and the CDB."""
+    """Format the command's name, its LBA and block count if any, and the CDB in hexadecimal."""
     cdb = task.cdb
     entry = ROWS_BY_OPCODE[cdb[0]]
     row = entry if isinstance(entry, CommandRow) or entry is None else entry.get(cdb[1] & 0x1F)

@@ -1,4 +1,4 @@
-"""One TCP connection of the portal, and the session on it: transport callbacks in, its events carried out. [IO]"""
+"""The asyncio side of one iSCSI connection: socket I/O, timers, and handling of ``Connection`` events. [IO]"""
 
 import asyncio
 import logging
@@ -42,24 +42,27 @@ from target.scsi.unit.task import TaskOutcome
 log = logging.getLogger("pairvol.iscsi")
 
 MAX_UNSENT_BYTES = 4 << 20
-"""Above so many bytes that the socket did not take, nothing is read. While there are any, no command starts."""
+"""Unsent bytes above which reading from the socket pauses. No command starts while any bytes are unsent."""
 _MAX_RECEIVES_PER_CALLBACK = 8
 _MAX_BATCHES_PER_RECEIVE = 8
-"""As often a run may go on behind a read that waits for the disk. Each time all that follows is looked at again."""
+"""Maximum fast-path passes per receive. Each deferred read starts a new pass, which parses the rest again."""
 _LARGE_COMMAND_BYTES = 32 << 10
-"""Who sends so much in one command sends another one soon."""
-LINGER_SECONDS = 5.0  # seconds for the last answers of a connection to leave
+"""An initiator that sends a command larger than this is likely to send another one soon."""
+LINGER_SECONDS = 5.0  # time allowed for sending the last responses before the socket is aborted
 _RETRY_OUTCOME = TaskOutcome(
     ScsiStatus.CHECK_CONDITION, sense=encode_sense(SenseData(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE))
 )
-"""For a write that failed after it was held up: newer ones may have been made. Repeated, it hears what is wrong."""
+"""The outcome of a stalled write that then failed. Newer writes may have run since, so the initiator must retry.
+
+The retried command reports the actual error.
+"""
 MULTI_NEXUS_FUNCTIONS = (TaskFunction.CLEAR_TASK_SET, TaskFunction.LOGICAL_UNIT_RESET, *TARGET_RESETS)
 
 T = TypeVar("T")
 
 
 def socket_address(name: Any) -> str:
-    """``host:port`` of a socket's name, which may say more than these two."""
+    """Format a socket address tuple as ``host:port``, ignoring any further (IPv6) fields."""
     return format_address((name[0], name[1]))
 
 
@@ -87,7 +90,7 @@ class ConnectionOwner(Protocol):
 
 
 class PortalConnection(asyncio.BufferedProtocol):
-    """Made by the portal for each connection that it accepts."""
+    """The asyncio protocol for one accepted TCP connection and its iSCSI session."""
 
     def __init__(self, portal: ConnectionOwner, portal_group_tag: int) -> None:
         self.portal_group_tag = portal_group_tag
@@ -96,16 +99,14 @@ class PortalConnection(asyncio.BufferedProtocol):
         self._begin = portal.scsi_target.begin
         self._loop = loop = asyncio.get_running_loop()
         self._handoff_loop = loop if isinstance(loop, HandoffLoop) else None
-        self._connection: Connection | None = None  # None until made, and for good when not admitted
+        self._connection: Connection | None = None  # None before connection_made, and if not admitted
         self._buffer = ConnectionBuffer(portal.receive_buffers)
         self._received = memoryview(b"")
-        self._segment_buffer: memoryview | None = (
-            None  # where the transport receives instead, when it is a long data segment
-        )
+        self._segment_buffer: memoryview | None = None  # receives the rest of a long data segment instead of _buffer
         self.host = self.peer = ""
-        """Where it comes from, without a port and with one."""
+        """The initiator's address, without and with the TCP port."""
         self.login_time = 0.0
-        """When it has logged in, in seconds since 1970."""
+        """The time of login, in seconds since the Unix epoch."""
         self._timer: asyncio.TimerHandle | None = None
         self._linger_timer: asyncio.TimerHandle | None = None
         self._is_pumping = False
@@ -114,8 +115,6 @@ class PortalConnection(asyncio.BufferedProtocol):
         self._session: tuple[SessionKey, ITNexus] | None = None
         self._end_session_lock = asyncio.Lock()
 
-    # ------------------------------------------------------------------ transport callbacks
-
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         peer = transport.get_extra_info("peername")
@@ -123,7 +122,7 @@ class PortalConnection(asyncio.BufferedProtocol):
         self.peer = socket_address(peer) if peer else "?"
         self.host = str(peer[0]) if peer else ""
         if not local or not peer or not self._portal.admit(self):
-            self._transport.abort()  # it is gone already, or we are about to be
+            self._transport.abort()  # the socket is already closed, or the portal is stopping
             return
         self._transport.set_write_buffer_limits(0)
         self._socket: TransportSocket = transport.get_extra_info("socket")
@@ -153,7 +152,7 @@ class PortalConnection(asyncio.BufferedProtocol):
             self._busy_poll(self._connection)
 
     def _receive(self, connection: Connection, nbytes: int) -> bool:
-        """What was received into the space, if there is one, or into the buffer. False: that was all, most likely."""
+        """Process ``nbytes`` received into the buffer from :meth:`get_buffer`. Return True if more data is likely."""
         now = self._loop.time()
         if self._segment_buffer is not None:
             events = connection.receive_in_place(nbytes, now)
@@ -176,10 +175,10 @@ class PortalConnection(asyncio.BufferedProtocol):
                     break
                 self._pump(connection.receive_data(received[: lane.deferred_read_bytes], now))
                 received = received[lane.deferred_read_bytes :]
-            # One copy per receive; after that every data segment is a view of it.
+            # One copy per receive; every data segment is then a view of that copy.
             events = connection.receive_data(received, now)
         while not events and (space := connection.segment_buffer()) is not None:
-            nbytes = self._receive_into(space)  # most of a long segment is here as a rule
+            nbytes = self._receive_into(space)  # most of a long segment has usually arrived already
             if not nbytes:
                 break
             events = connection.receive_in_place(nbytes, now)
@@ -187,14 +186,14 @@ class PortalConnection(asyncio.BufferedProtocol):
         return len(events) != 1
 
     def _run_fast_path(self, connection: Connection, received: memoryview, now: float) -> int:
-        """How many of the bytes are done with."""
+        """Run the fast path on ``received``, send its responses, and return the number of bytes consumed."""
         if self._handoff_loop is not None:
             self._received, self._handoff_loop.on_handoff = received, self._detach_fast_path
         try:
             done, answers = connection.run_fast_path(received, now)
-            if answers:  # after what was put off, whose StatSN come before theirs
+            if answers:  # queued PDUs go first because they have lower StatSNs
                 self._write([*connection.data_to_send(), *answers])
-        except Exception as error:  # a bug of ours: see _pump
+        except Exception as error:  # a bug ends only this session
             self._on_internal_error(error)
             return len(received)
         finally:
@@ -203,19 +202,19 @@ class PortalConnection(asyncio.BufferedProtocol):
         return done
 
     def _detach_fast_path(self) -> None:
-        """A disk holds up a run of plain commands: from now on they are outstanding ones, and all others go on."""
+        """Convert a fast-path write that is stalled on the disk to outstanding commands, and process the rest."""
         connection, portal, received = self._connection, self._portal, self._received
         lane = connection.fast_path if connection is not None else None
         if connection is None or lane is None or not lane.is_running:
             return
-        portal.receive_buffers.replace_all()  # the disk still has one
+        portal.receive_buffers.replace_all()  # the stalled write still uses one of them
         try:
             answers, run, end = lane.detach(received)
             lane.on_written = partial(self._on_stalled_writes_done, run, portal.scsi_target.register_stalled(run.tasks))
             self._write([*connection.data_to_send(), *answers])
             self._open_fast_path(connection)
             self._pump(connection.receive_data(received[end:], self._loop.time()))
-        except Exception as error:  # a bug of ours: see _pump
+        except Exception as error:  # a bug ends only this session
             self._on_internal_error(error)
 
     def _on_stalled_writes_done(self, run: PendingWrites, let_go: Callable[[], None], done: bool) -> None:
@@ -232,10 +231,10 @@ class PortalConnection(asyncio.BufferedProtocol):
         )
 
     def _receive_more(self, connection: Connection) -> None:
-        """What has come meanwhile, without a way through the event loop, which costs as much as a command or two.
+        """Read more data directly, saving an event-loop iteration, which costs as much as one or two commands.
 
-        Not for ever, since others are served as well. After a single command there is nothing as a rule, and to learn
-        that costs more than it saves.
+        The number of reads is limited so that other connections are served. This is not called after a single small
+        command, when an extra read would usually find no data.
         """
         for _ in range(_MAX_RECEIVES_PER_CALLBACK - 1):
             if not self._can_receive():
@@ -246,8 +245,11 @@ class PortalConnection(asyncio.BufferedProtocol):
             self._receive(connection, nbytes)
 
     def _busy_poll(self, connection: Connection) -> None:
-        """Of a host that sends one command at a time, while nobody else sends any: the way through the event loop would
-        be a sixth of what it waits for each answer. Others that come wait for a few commands at most."""
+        """Busy-poll the socket of the only active initiator while it runs at queue depth 1.
+
+        An event-loop iteration would account for a sixth of each command's latency. Other connections are delayed by a
+        few commands at most.
+        """
         for _ in range(_MAX_RECEIVES_PER_CALLBACK):
             if not self._can_receive():
                 return
@@ -256,7 +258,7 @@ class PortalConnection(asyncio.BufferedProtocol):
                 if nbytes := self._receive_into(self.get_buffer(-1)):
                     break
                 if monotonic() - begun > BUSY_POLL_SECONDS:
-                    self._portal.reset_sole_sender()  # or it has gone
+                    self._portal.reset_sole_sender()  # the initiator is idle or has disconnected
                     return
                 os.sched_yield()
             else:
@@ -266,19 +268,19 @@ class PortalConnection(asyncio.BufferedProtocol):
                 return
 
     def _can_receive(self) -> bool:
-        """False while the socket does not take all our answers, and at the end."""
+        """Return whether a direct read is allowed: the socket is open, reading is not paused, and no data is unsent."""
         transport = self._transport
         return not transport.is_closing() and transport.is_reading() and not transport.get_write_buffer_size()
 
     def _receive_into(self, buffer: memoryview) -> int:
-        """0 when there is nothing, and when the connection is over: then the transport will tell."""
+        """Read from the socket and return the byte count. Return 0 if no data, or on errors, which asyncio reports."""
         try:
             return os.readv(self._descriptor, (buffer,))
         except OSError:
             return 0
 
     def eof_received(self) -> None:
-        """The peer sends nothing more: the end, as if it had hung up. It may not take what is still to be written."""
+        """Treat a half-close as a disconnect, because the initiator may never read the remaining responses."""
         if self._connection is not None:
             self._connection.end("")
             self._pump([])
@@ -289,7 +291,7 @@ class PortalConnection(asyncio.BufferedProtocol):
                 timer.cancel()
         if self._connection is not None:
             self._connection.end("")
-            self._pump([])  # it is told in the log
+            self._pump([])  # logs the end of the connection
             self._start(self._clean_up(), lambda _: None)
 
     def pause_writing(self) -> None:
@@ -297,7 +299,7 @@ class PortalConnection(asyncio.BufferedProtocol):
             self._connection.pause_writing(True)
 
     def resume_writing(self) -> None:
-        self._loop.call_soon(self._resume_after_drain)  # not in here: an error now would end the transport twice
+        self._loop.call_soon(self._resume_after_drain)  # deferred: an error here would close the transport twice
 
     def _resume_after_drain(self) -> None:
         if self._transport.is_closing() or self._transport.get_write_buffer_size():
@@ -307,10 +309,8 @@ class PortalConnection(asyncio.BufferedProtocol):
             self._connection.pause_writing(False)
             self._resume()
 
-    # ------------------------------------------------------------------ the loop
-
     def _pump(self, events: Iterable[Event]) -> None:
-        """Does what the events say until there is nothing left to do now, writing once per round."""
+        """Handle ``events`` and all events that follow from them, writing to the socket once per round."""
         connection = self._connection
         assert connection is not None
         self._is_pumping = True
@@ -336,7 +336,7 @@ class PortalConnection(asyncio.BufferedProtocol):
                     break
             if connection.phase is Phase.ENDED:
                 self._close_transport()
-        except Exception as error:  # a bug of ours must not take the array down: this session only
+        except Exception as error:  # a bug must end only this session, not the array
             self._on_internal_error(error)
         finally:
             self._is_pumping = False
@@ -344,14 +344,14 @@ class PortalConnection(asyncio.BufferedProtocol):
                 self._handoff_loop.on_handoff = rest_of_another
 
     def _pump_after_handoff(self) -> None:
-        """A disk holds up :meth:`_pump`, which has taken out of the events what it was about to do."""
+        """Handle the remaining events after an event-loop handoff, while :meth:`_pump` is stalled on the disk."""
         command = self._connection.current_command if self._connection is not None else None
         if command is not None:
             self._portal.scsi_target.register_stalled([command.task])
         self._pump(self._pending_events)
 
     def _write(self, buffers: list[Sendable]) -> None:
-        """Straight from where they are into the socket, as far as it takes them; a transport would join them first."""
+        """Write ``buffers`` directly to the socket without joining them, and queue any remainder in the transport."""
         transport = self._transport
         if transport.is_closing():
             return
@@ -360,13 +360,13 @@ class PortalConnection(asyncio.BufferedProtocol):
                 rest = read_ranges(buffers)
             else:
                 rest = send_now(self._socket, self._descriptor, buffers)
-        except FileRangeUnreadable as error:  # half a PDU may have left
+        except FileRangeUnreadable as error:  # part of a PDU may already have been sent
             log.error("%s: connection dropped in the middle of a read: %s", self._name, error)
             self.abort()
             return
         if not rest:
             return
-        transport.write(b"".join(rest))  # writelines of Python 3.12.0 to 3.12.8 pauses nobody, so that none is resumed
+        transport.write(b"".join(rest))  # not writelines, which skips flow control in Python 3.12.0 to 3.12.8
         if transport.get_write_buffer_size() > MAX_UNSENT_BYTES:
             transport.pause_reading()
 
@@ -389,7 +389,7 @@ class PortalConnection(asyncio.BufferedProtocol):
         self.abort()
 
     def _resume(self) -> None:
-        """After a result was reported to the connection; inside of :meth:`_pump` its loop goes on by itself."""
+        """Process the consequences of a result reported to the connection, unless :meth:`_pump` is already running."""
         if not self._is_pumping:
             self._pump([])
 
@@ -406,7 +406,7 @@ class PortalConnection(asyncio.BufferedProtocol):
         self._set_timer()
 
     def _close_transport(self) -> None:
-        """Lets the last answers leave, but does not wait for ever for a peer that takes none."""
+        """Close the transport, allowing at most ``LINGER_SECONDS`` for the remaining responses to be sent."""
         if not self._transport.is_closing():
             self._transport.close()
             self._linger_timer = self._loop.call_later(LINGER_SECONDS, self._transport.abort)
@@ -416,15 +416,13 @@ class PortalConnection(asyncio.BufferedProtocol):
         initiator = self._connection.initiator_name if self._connection is not None else ""
         return f"{self.peer} ({initiator})" if initiator else self.peer
 
-    # ------------------------------------------------------------------ what the portal asks
-
     def end(self, reason: str) -> None:
         if self._connection is not None:
             self._connection.end(reason)
             self._resume()
 
     def drop(self, reason: str) -> None:
-        """End it by our own decision, which the initiator is told."""
+        """End the connection, first notifying the initiator with an Async Message."""
         if self._connection is not None:
             self._connection.drop(reason, AsyncEvent.ALL_CONNECTIONS_DROPPED)
             self._resume()
@@ -445,7 +443,7 @@ class PortalConnection(asyncio.BufferedProtocol):
 
     @property
     def is_unidentified(self) -> bool:
-        """It has not told its name."""
+        """Whether the initiator has not sent its InitiatorName yet."""
         return self._connection is None or not self._connection.initiator_name
 
     @property
@@ -453,8 +451,7 @@ class PortalConnection(asyncio.BufferedProtocol):
         return None if self._session is None else self._session[1]
 
     def recheck_access(self, luns: Collection[int]) -> None:
-        """The access rules were replaced: a session goes on under the new ones, unless they take one of ``luns``, or
-        anything else, from it."""
+        """Apply new access rules. Drop the session if they revoke access, such as to one of ``luns``."""
         connection = self._connection
         if connection is None:
             return
@@ -468,10 +465,8 @@ class PortalConnection(asyncio.BufferedProtocol):
         if self._connection is not None:
             self._connection.abort_queued(luns)
 
-    # ------------------------------------------------------------------ events
-
     def _step_command(self, connection: Connection, command: Command, begun: Coroutine[Any, Any, TaskOutcome]) -> None:
-        """Most never wait: they are done in one step, without a Task, and answered with the others of this round."""
+        """Run the first step of a command's coroutine. Create a Task only if it suspends, which most never do."""
         try:
             waits_for = begun.send(None)
         except StopIteration as end:
@@ -484,7 +479,7 @@ class PortalConnection(asyncio.BufferedProtocol):
             if isinstance(outcome, Exception):
                 raise outcome
             self._complete_command(command, outcome)
-        except Exception as error:  # a bug of ours: see _pump
+        except Exception as error:  # a bug ends only this session
             self._on_internal_error(error)
 
     def _complete_command(self, command: Command, outcome: TaskOutcome) -> None:
@@ -494,9 +489,9 @@ class PortalConnection(asyncio.BufferedProtocol):
 
     def _schedule_resume(self) -> None:
         assert self._connection is not None
-        if self._connection.is_idle:  # the initiator waits for nothing else
+        if self._connection.is_idle:  # no other response could share the socket write
             self._resume()
-        elif not self._is_resume_scheduled:  # others may be done in this turn of the loop: one write for all of them
+        elif not self._is_resume_scheduled:  # send all responses of this event-loop iteration in one write
             self._is_resume_scheduled = True
             self._loop.call_soon(self._run_scheduled_resume)
 
@@ -519,15 +514,15 @@ class PortalConnection(asyncio.BufferedProtocol):
         self._connection.complete_task_management(event.itt, response)
         self._resume()
         if event.function is TaskFunction.TARGET_COLD_RESET and response is TaskFunctionResponse.COMPLETE:
-            # A cold reset also ends all sessions (RFC 7143 §11.5.1), now: a command that follows the response at once
-            # would be taken in by the old session, and the UNIT ATTENTION of the new one would strike out of season.
+            # A cold reset also ends all sessions (RFC 7143 §11.5.1). End them now: otherwise the old session would
+            # accept a command sent right after the response, and the new session's UNIT ATTENTION would come too late.
             self._portal.drop_all("TARGET COLD RESET")
 
     def _on_login_completed(self, event: LoginCompleted) -> None:
         self._start(self._establish(event), lambda _: self._resume())
 
     async def _establish(self, event: LoginCompleted) -> None:
-        """Makes the session, after the end of an older one of the same nexus (§6.3.5)."""
+        """Create the session, after ending any older session of the same I_T nexus (reinstatement, §6.3.5)."""
         connection, sessions = self._connection, self._portal.sessions
         assert connection is not None
         key = SessionKey(normalise_name(event.initiator_name), event.isid, self.portal_group_tag)
@@ -562,7 +557,7 @@ class PortalConnection(asyncio.BufferedProtocol):
         self._set_timer()
 
     def _should_log_session(self) -> bool:
-        """Whether the log tells that it comes and goes. Monitors run pairctl every few seconds."""
+        """Return whether to log this login or close. pairctl sessions, frequent under monitoring, need DEBUG level."""
         routine = self._connection is not None and self._connection.initiator_name == PAIRCTL_INITIATOR_NAME
         return (not routine or log.isEnabledFor(logging.DEBUG)) and self._portal.can_log(self)
 
@@ -586,7 +581,7 @@ class PortalConnection(asyncio.BufferedProtocol):
         self._resume()
 
     async def _end_session(self, *, logged_out: bool = False) -> None:
-        """The nexus is lost; waits for the end of its tasks. Later calls wait for the first."""
+        """Report I_T nexus loss to the device server and wait for the nexus's tasks. Later calls wait for the first."""
         async with self._end_session_lock:
             if self._session is not None:
                 key, nexus = self._session

@@ -1,7 +1,7 @@
-"""Data-Out of one command: immediate, unsolicited and solicited (RFC 7143 §4.2.5, §11.7, §11.8).
+"""The Data-Out transfer of one command: immediate, unsolicited and solicited data (RFC 7143 §4.2.5, §11.7, §11.8).
 
-Nothing that the initiator sends wrongly here ends the connection: the transfer is marked failed, goes on to the Final
-bits that are owed (§7.8 wants the status only after them), and then the command ends with the sense code of §11.4.7.2.
+Initiator errors here never end the connection. The transfer is marked as failed and waits for the Final bit of each
+open sequence, as §7.8 requires. The command then fails with the sense code from §11.4.7.2.
 """
 
 from collections import deque
@@ -21,7 +21,7 @@ TRANSFER_TOO_LONG = (SenseKey.ILLEGAL_REQUEST, AscAscq.INVALID_FIELD_IN_CDB)
 
 @dataclass(slots=True)
 class _Burst:
-    """One sequence of Data-Out PDUs, ended by the Final bit. Offsets into the command's data, in bytes."""
+    """One sequence of Data-Out PDUs, ended by the Final bit. Positions are byte offsets into the command's data."""
 
     ttt: int
     position: int
@@ -30,10 +30,10 @@ class _Burst:
 
 
 class WriteTransfer:
-    """Collects ``expected_length`` bytes.
+    """The reassembly of one command's ``expected_length`` bytes of write data.
 
-    ``failure`` is (sense key, ASC/ASCQ) once something went wrong. ``granted`` is set by the owner when there is memory
-    for the whole command; no R2T is made before.
+    ``failure`` is (sense key, ASC/ASCQ) after the first error. The owner sets ``is_buffer_reserved`` once memory for
+    the whole command is reserved, and sends no R2T before that.
     """
 
     __slots__ = (
@@ -84,13 +84,13 @@ class WriteTransfer:
         return self._data
 
     def receive(self, pdu: DataOutPdu, damaged: bool = False) -> None:
-        """Takes one Data-Out PDU; ``damaged`` when its data digest did not match.
+        """Process one Data-Out PDU. ``damaged`` means that its data digest did not match.
 
-        Raises RemoteProtocolError (a RejectReason) when no sequence with that Target Transfer Tag is open.
+        Raises RemoteProtocolError with a RejectReason if its Target Transfer Tag is not that of the current sequence.
         """
         burst = self._find_open_burst(pdu.ttt)
         if burst is None:
-            # DataSequenceInOrder=Yes: R2Ts are answered in the order in which they went out (§13.19).
+            # DataSequenceInOrder=Yes: the initiator must serve R2Ts in the order they were sent (§13.19).
             raise RemoteProtocolError("Data-Out with a TTT that is not next", RejectReason.PROTOCOL_ERROR)
         if damaged or pdu.data_sn != burst.data_sn:
             # A gap in DataSN means that data was lost to a digest error (§7.9).
@@ -109,9 +109,9 @@ class WriteTransfer:
         return burst if burst is not None and burst.ttt == ttt else None
 
     def find_buffer(self, ttt: int, data_sn: int, offset: int, length: int) -> memoryview | None:
-        """Where the data of such a Data-Out belongs, so that it can be received there; None: it is not as it should be.
+        """Return the buffer into which a Data-Out PDU's data can be received, or None if the PDU is unexpected.
 
-        :meth:`receive` has to be next.
+        The caller must pass that PDU to :meth:`receive` next.
         """
         burst = self._find_open_burst(ttt)
         if burst is None or self.failure is not None or data_sn != burst.data_sn:
@@ -123,7 +123,7 @@ class WriteTransfer:
     def _ensure_buffer(self, end: int) -> bytearray:
         buffer = self._data
         if not isinstance(buffer, bytearray) or len(buffer) < end:
-            # Unsolicited data may come before there is room for the whole command: it gets room for its own burst.
+            # Unsolicited data may arrive before the whole buffer is reserved. Allocate only the first burst then.
             whole, first = self.expected_length, self._parameters.first_burst_length
             buffer = bytearray(whole if self.is_buffer_reserved else min(whole, first))
             buffer[: len(self._data)] = self._data
@@ -131,14 +131,14 @@ class WriteTransfer:
         return buffer
 
     def _store(self, offset: int, data: Buffer) -> None:
-        if not isinstance(data, memoryview) or data.obj is not self._data:  # else it was received where it belongs
+        if not isinstance(data, memoryview) or data.obj is not self._data:  # otherwise it was received in place
             self._ensure_buffer(offset + len(data))[offset : offset + len(data)] = data
         self._received += len(data)
 
     def _close(self, burst: _Burst) -> None:
         if burst is self._unsolicited:
             self._unsolicited = None
-            # Too little is an error only where FirstBurstLength bounds it (§11.4.7.2); else we ask for the rest.
+            # A short burst is an error only if FirstBurstLength limits it (§11.4.7.2). Otherwise R2Ts request the rest.
             if burst.position != burst.end and self.expected_length > self._parameters.first_burst_length:
                 self._fail(INCORRECT_AMOUNT_OF_DATA)
             self._next_r2t_offset = burst.position
@@ -161,7 +161,7 @@ class WriteTransfer:
         )
 
     def next_r2t(self, ttt: int, itt: int, lun: bytes, stat_sn: int, exp_cmd_sn: int, max_cmd_sn: int) -> R2TPdu:
-        """The next R2T; only when ``needs_r2t``. It carries StatSN without using it up (§11.8)."""
+        """Build the next R2T; requires ``needs_r2t``. An R2T carries StatSN without incrementing it (§11.8)."""
         assert self.needs_r2t
         offset = self._next_r2t_offset
         length = min(self._parameters.max_burst_length, self.expected_length - offset)

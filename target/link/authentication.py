@@ -1,9 +1,9 @@
-"""How two arrays prove to each other that they have the same key, and what keys a connection has.
+"""Key derivation for mutual authentication of two arrays with a pre-shared key.
 
-Both proofs and both frame keys come from the common key and the whole handshake: the two HELLOs, with their nonces,
-serial numbers and versions, the version in use, and the encrypted channel below, if there is one. So a recorded proof
-is worth nothing in another connection, nobody can change a HELLO on its way, and each direction has keys of its own,
-so that what an array has sent cannot be sent back to it. The derivation is HKDF's (RFC 5869), with HMAC-SHA-256.
+Both proofs and both frame keys are derived with HKDF (RFC 5869, HMAC-SHA-256) from the shared key and the handshake
+transcript: both HELLOs (nonces, serial numbers, versions), the negotiated version, and the TLS channel binding if any.
+This prevents replaying a proof on another connection and tampering with a HELLO. Each direction has its own keys, which
+prevents reflection.
 """
 
 import hmac
@@ -13,12 +13,12 @@ from hashlib import sha256
 from storage_model.options.secret import Secret
 
 MIN_KEY_BYTES = 16
-"""Whoever has heard a handshake can try keys at home; a short one would be found."""
+"""Minimum length of the shared key. An eavesdropper could brute-force a shorter one offline from a handshake."""
 
 
 @dataclass(frozen=True, slots=True)
 class ConnectionKeys:
-    """The proofs and frame keys of one connection, for what one of its ends sends and what it receives."""
+    """The authentication proofs and frame MAC keys of one connection, from the viewpoint of one end."""
 
     proof: bytes = field(repr=False)
     expected_proof: bytes = field(repr=False)
@@ -29,7 +29,7 @@ class ConnectionKeys:
 def derive_connection_keys(
     key: Secret, mine: bytes, theirs: bytes, *, dials: bool, version: int, binding: bytes
 ) -> ConnectionKeys:
-    """``mine`` and ``theirs`` are the payloads of the HELLOs; ``is_dialer``: this is the array that connects."""
+    """Derive one connection's keys from both HELLO payloads. ``is_dialer`` is true on the array that connects."""
     hellos = (mine, theirs) if dials else (theirs, mine)
     parts = (version.to_bytes(4, "big"), binding, *hellos)
     transcript = sha256(b"".join(len(part).to_bytes(8, "big") + part for part in parts)).digest()

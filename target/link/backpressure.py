@@ -1,7 +1,8 @@
-"""How many bytes of answers wait for a peer that does not read them.
+"""Accounting of answers that are queued for a peer that is not reading them.
 
-A peer bounds what it asks for at once (:data:`MAX_INFLIGHT_READS`), so one that reads never has so many waiting.
-To read nothing from it instead would end in two arrays that both wait for the other one to read.
+A correct peer limits its requests in flight (:data:`MAX_INFLIGHT_READS`), so it never reaches the backlog limit. A peer
+that exceeds the limit is disconnected. Pausing reads instead could deadlock, with each array waiting for the other to
+read.
 """
 
 from collections import deque
@@ -10,13 +11,13 @@ from storage_model.protocol.link_frames import HEADER_LENGTH, MAX_READ_LENGTH, F
 
 MAX_INFLIGHT_READS = 32
 MAX_BACKLOG_BYTES = 2 * MAX_INFLIGHT_READS * MAX_READ_LENGTH
-"""Twice of what a peer reads at once: it asks for more than volumes' data."""
+"""Twice the data of a peer's in-flight READs, to leave a margin for its other requests."""
 _OVERHEAD_BYTES = 256
-"""An answer's objects take so much memory; most answers have no payload."""
+"""Approximate memory used by the Python objects of one answer. Most answers have no payload."""
 
 
 class AnswerBacklog:
-    """Counts by what was queued in the same stream before; while everything leaves at once, nothing counts."""
+    """The memory held by unsent answers, tracked by stream offset. Only used while the socket is congested."""
 
     def __init__(self) -> None:
         self._stream_offset = 0
@@ -25,21 +26,21 @@ class AnswerBacklog:
 
     @property
     def is_over_limit(self) -> bool:
-        """True for a peer that asks, and does not read."""
+        """Whether the unsent answers exceed ``MAX_BACKLOG_BYTES``."""
         return self._bytes > MAX_BACKLOG_BYTES
 
     def add(self, frame: Frame) -> None:
-        """An answer, or a notice, goes to the end of the queue."""
+        """Record an answer or notification at the end of the send queue."""
         size = HEADER_LENGTH + len(frame.payload) + _OVERHEAD_BYTES
         self._answers.append((self._stream_offset, size))
         self._bytes += size
 
     def on_queued(self, length_bytes: int) -> None:
-        """Bytes of any kind were added to the queue."""
+        """Advance the stream offset by ``length_bytes`` of any data added to the send queue."""
         self._stream_offset += length_bytes
 
     def set_unsent_bytes(self, length_bytes: int) -> None:
-        """The queue is so long now: what was in front of that has left."""
+        """Discard the answers that have been sent, given that ``length_bytes`` remain in the send queue."""
         left = self._stream_offset - length_bytes
         while self._answers and (not length_bytes or self._answers[0][0] < left):
             self._bytes -= self._answers.popleft()[1]

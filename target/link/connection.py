@@ -1,4 +1,4 @@
-"""One TCP connection of the remote-copy link: bytes and timers around the ``LinkProtocol`` machine. [IO]"""
+"""One TCP connection of the replication link: socket I/O, TLS and timers around ``LinkProtocol``. [IO]"""
 
 import asyncio
 import itertools
@@ -24,21 +24,21 @@ from target.runtime.socket_writing import send_now
 
 RECEIVE_BUFFER_BYTES = 256 << 10
 _MAX_HANDLERS = 1024
-"""Frames of the peer in the making; beyond that the connection is not read."""
+"""Number of running frame handlers above which reading from the connection pauses."""
 _MAX_HANDLER_BYTES = 64 << 20
-"""The connection is not read while handlers hold more payload than this: one may hold MAX_PAYLOAD_LENGTH."""
+"""Payload bytes held by handlers above which reading pauses. One handler may hold up to MAX_PAYLOAD_LENGTH."""
 _MAX_READS_PER_WAKEUP = 8
 _MAX_FRAMES_PER_SEND = 8
-"""So many leave together at most: the other array works on them while this one goes on."""
+"""Queued frames that trigger a flush. Small batches let the peer start work while this array prepares more."""
 _LARGE_PAYLOAD_BYTES = 64 << 10
-"""A payload that is worth a write of its own."""
-# An operation on an enumeration costs more than the rest of its line.
+"""A request with a larger payload than this is sent immediately instead of being batched."""
+# Module-level aliases, because an enum attribute lookup costs more than the rest of the line that uses it.
 _ANSWER, _PING = FrameType.ANSWER, FrameType.PING
 _WRITE_FRAMES = (FrameType.WRITE, FrameType.WRITES, FrameType.FORWARDED)
 _HOST_COMMAND_FRAMES = (FrameType.FORWARD, FrameType.FORWARD_WRITES, FrameType.CONFIRM)
-"""They wait for whatever a host's command would wait for at the other array: that is no sign of its health."""
+"""Requests without a timeout. They can wait as long as any host command, so a delay does not mean peer failure."""
 _TRANSPORT_CHUNK_BYTES = 64 << 10
-"""The transport gets so much of what the socket does not take. It copies that, and waits for the socket."""
+"""Maximum bytes passed to the asyncio transport at once when the socket is full. The transport copies them."""
 
 
 class ConnectionOwner(Protocol):
@@ -69,25 +69,25 @@ class ConnectionOwner(Protocol):
 
 
 class LinkConnection(asyncio.BufferedProtocol):
-    """With TLS or without."""
+    """The asyncio protocol for one replication link connection, with or without TLS."""
 
     def __init__(self, owner: ConnectionOwner) -> None:
         self._owner = owner
-        self._loop = asyncio.get_running_loop()  # asked for each time, it costs a system call
+        self._loop = asyncio.get_running_loop()  # cached because each lookup costs a system call
         self._transport: asyncio.Transport | None = None
-        self._socket: TransportSocket | None = None  # None with TLS: then the transport is in between
+        self._socket: TransportSocket | None = None  # None with TLS, which must go through the transport
         self._descriptor = -1
-        self._unsent: list[Buffer] = []  # what follows when the transport has nothing left
+        self._unsent: list[Buffer] = []  # data to send once the transport's buffer has drained
         self._backlog = AnswerBacklog()
-        self._payload_buffer: memoryview | None = None  # where the next receive belongs, when it is of a long payload
+        self._payload_buffer: memoryview | None = None  # receives the rest of a large payload
         self._expects_large = (
-            False  # the last receive was of a long payload: likely the next one, too, of which a header tells
+            False  # the last receive was part of a large payload, so the next frame is probably large too
         )
         self.hello = owner.make_hello()
         self._link = LinkProtocol(self.hello, time.monotonic(), owner.get_peer_identity(), owner.key)
         self._tls = owner.tls
         self._tls_task: asyncio.Task[None] | None = None
-        self._early_data = bytearray()  # decrypted in the turn of the loop that ended the handshake
+        self._early_data = bytearray()  # decrypted in the loop iteration that completed the TLS handshake
         self._has_started_tls = False
         self._has_received = False
         self._timer: asyncio.TimerHandle | None = None
@@ -95,22 +95,20 @@ class LinkConnection(asyncio.BufferedProtocol):
         self._is_flush_pending = False
         self._pending_events: Iterator[LinkEvent] = iter(())
         self._current_write: Frame | None = None
-        self._stalled_requests: dict[
-            int, int
-        ] = {}  # requests that a disk holds up, with the number that the owner gave them
+        self._stalled_requests: dict[int, int] = {}  # writes stalled on the disk: the peer's request ID -> local ID
         self._queued_frames = 0
         self._request_ids = itertools.count()
         self._in_flight: dict[int, tuple[Callable[[Frame | LinkDown], None], float]] = {}
         self._request_progress = self._answer_progress = (
             0,
             0,
-        )  # there and here: of which request, and how much, at the last look
+        )  # (request ID, bytes received) at the last check, of a request at the peer and of an answer here
         self._close_reason = "the other array hung up"
         self.is_established = False
         self.is_congested = False
-        """True while more waits for the peer to read than the socket takes."""
+        """Whether data is queued because the socket's send buffer is full."""
         self.closed: asyncio.Future[bool] = self._loop.create_future()
-        """Done when the connection is; True if the handshake had succeeded."""
+        """Resolved when the connection closes, with whether the handshake had succeeded."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
@@ -118,7 +116,7 @@ class LinkConnection(asyncio.BufferedProtocol):
         address = transport.get_extra_info("peername")
         self._owner.admit(self, str(address[0]) if address else "")
         if self._tls is not None:
-            # Only now, so that a connection counts before it is encrypted; its time runs already, too.
+            # Start TLS only now, so that the connection limit and handshake timeout also cover the TLS handshake.
             self._tls_task = asyncio.create_task(self._start_tls(transport, self._tls))
         else:
             transport.set_write_buffer_limits(0)
@@ -127,7 +125,7 @@ class LinkConnection(asyncio.BufferedProtocol):
         self._flush()
 
     async def _start_tls(self, transport: asyncio.Transport, tls: LinkTls) -> None:
-        self._has_started_tls = True  # from here on, bytes come through TLS
+        self._has_started_tls = True  # from here on, received bytes come through TLS
         loop = asyncio.get_running_loop()
         dials = self._owner.is_dialer
         try:
@@ -163,7 +161,7 @@ class LinkConnection(asyncio.BufferedProtocol):
         return self._shared_buffer() if self._payload_buffer is None else self._payload_buffer
 
     def _shared_buffer(self) -> memoryview:
-        """Where a long payload is likely, give room for its header alone: the rest would be copied from here."""
+        """Return the shared receive buffer, cut to one header if a large payload is likely, to avoid copying it."""
         buffer = self._owner.receive_buffer
         return buffer[: TAG_LENGTH + HEADER_LENGTH] if self._expects_large else buffer
 
@@ -178,7 +176,7 @@ class LinkConnection(asyncio.BufferedProtocol):
             self._drain_socket()
 
     def _process_bytes(self, nbytes: int) -> int:
-        """Into the space, if there is one, and what is more than that into the buffer. Answers how many events."""
+        """Process ``nbytes`` received into the payload buffer, if any, then the shared one. Return the event count."""
         now = time.monotonic()
         space = self._payload_buffer
         self._expects_large = space is not None
@@ -189,11 +187,11 @@ class LinkConnection(asyncio.BufferedProtocol):
             if nbytes > len(space):
                 events += self._link.receive_data(self._owner.receive_buffer[: nbytes - len(space)], now)
         self._process_events(events)
-        self._payload_buffer = self._link.payload_buffer()  # now, and not when somebody waits for what comes next
+        self._payload_buffer = self._link.payload_buffer()  # prepared now, to keep it off the next receive's latency
         return len(events)
 
     def _process_events(self, events: list[LinkEvent]) -> None:
-        self._is_flush_pending = True  # what is answered at once leaves together, right here
+        self._is_flush_pending = True  # immediate answers are sent together by _handle_pending
         self._pending_events = iter(events)
         self._handle_pending()
 
@@ -204,24 +202,24 @@ class LinkConnection(asyncio.BufferedProtocol):
         self._flush()
 
     def _resume_after_handoff(self) -> None:
-        """A disk holds up a frame: the others go on."""
-        if self._current_write is not None:  # if it lasts too long, somebody has to say so
+        """Continue with the remaining frames after an event-loop handoff, while one frame is stalled on the disk."""
+        if self._current_write is not None:  # track the write so that time_out_stalled can answer it
             self._stalled_requests[self._current_write.request] = self._owner.track_request(self, self._current_write)
             self._current_write = None
         self._payload_buffer = self._link.payload_buffer()
         self._handle_pending()
 
     def _drain_socket(self) -> None:
-        """What has come meanwhile, without a way through the event loop. Not for ever: others are served as well.
+        """Read more data directly, saving an event-loop iteration. The number of reads is limited for fairness.
 
-        After a single frame there is nothing as a rule, and to learn that costs more than it saves.
+        This is not called after a single frame, when an extra read would usually find no data.
         """
         transport, buffer = self._transport, self._owner.receive_buffer
         assert transport is not None
         for _ in range(_MAX_READS_PER_WAKEUP - 1):
             if transport.is_closing() or not transport.is_reading():
                 return
-            # Behind a long payload the next header as well, but not what follows: that may be the next long payload.
+            # After a large payload, read only the next header, because another large payload may follow it.
             places = (
                 (self._shared_buffer(),)
                 if self._payload_buffer is None
@@ -229,7 +227,7 @@ class LinkConnection(asyncio.BufferedProtocol):
             )
             try:
                 nbytes = os.readv(self._descriptor, places)
-            except OSError:  # there is nothing, or the connection is over: then the transport will tell
+            except OSError:  # no data, or a socket error that the transport will report
                 return
             if not nbytes:
                 return
@@ -239,7 +237,7 @@ class LinkConnection(asyncio.BufferedProtocol):
         if error is not None:
             self._close_reason = _describe_tls_error(error) if isinstance(error, ssl.SSLError) else str(error)
         elif self._owner.tls is not None and not self._has_received:
-            # TLS 1.3 judges the dialling end's certificate last, and not every Python sends the alert about it.
+            # TLS 1.3 verifies the client certificate last, and some Python versions do not send the resulting alert.
             self._close_reason = "TLS: the other array hung up; if it does not accept the certificate, its log says why"
         if self._owner.is_dialer and self._owner.tls is None and not self._has_received:
             self._close_reason += ", without a word: is remote_copy.peer what remote_copy.listen is there?"
@@ -278,7 +276,7 @@ class LinkConnection(asyncio.BufferedProtocol):
         if frame.type is _PING:
             self._on_progress_ping(frame)
             return
-        self._current_write = None  # from here on the owner knows of it
+        self._current_write = None  # from here on the owner tracks the request
         if frame.request:
             frame.request = self._owner.track_request(self, frame)
         owner = self._owner
@@ -294,14 +292,14 @@ class LinkConnection(asyncio.BufferedProtocol):
                 waiting[0](frame)
 
     def _on_progress_ping(self, ping: Frame) -> None:
-        """Over a slow link, a request that is being transmitted is no silent peer; nor is what waits behind it."""
+        """Restart request timeouts if a PING shows that the peer is still receiving a request over a slow link."""
         arriving, before = (ping.request, ping.received_bytes), self._request_progress
         self._request_progress = arriving
         if arriving != before and ping.request in self._in_flight:
             self._restart_timeouts(ping.request)
 
     def _restart_timeouts(self, first: int) -> None:
-        """The time for an answer begins now, for this request and all later ones."""
+        """Restart the timeout of request ``first`` and of all later requests."""
         now, later = time.monotonic(), False
         for request, (heard, since) in self._in_flight.items():
             later = later or request == first
@@ -312,25 +310,23 @@ class LinkConnection(asyncio.BufferedProtocol):
         coming, before = self._link.answer_progress(), self._answer_progress
         self._answer_progress = coming
         if coming[0] and coming[0] == before[0] and coming[1] > before[1]:
-            self._restart_timeouts(
-                next(iter(self._in_flight), 0)
-            )  # a long answer over a slow link keeps all others waiting
+            self._restart_timeouts(next(iter(self._in_flight), 0))  # a long answer on a slow link delays all others
         if now - min((since for _, since in self._in_flight.values()), default=now) > LINK_REQUEST_TIMEOUT_SECONDS:
             self.disconnect(f"a request was not answered for {LINK_REQUEST_TIMEOUT_SECONDS:g} s")
 
     def send_request(self, frame: Frame, heard: Callable[[Frame | LinkDown], None], *, at_once: bool = False) -> None:
-        """Send a request; ``heard`` is called with what comes of it."""
-        frame.request = next(self._request_ids) % 0xFFFFFFFF + 1  # 0 is for what wants no answer
+        """Send a request and assign its ID. ``on_reply`` is called with the ANSWER or with LinkDown."""
+        frame.request = next(self._request_ids) % 0xFFFFFFFF + 1  # 0 marks frames that need no answer
         alone = not self._in_flight
-        self._link.send(frame)  # first: what cannot be sent is not waited for
+        self._link.send(frame)  # first, so that a request that fails to encode is not left in flight
         self._in_flight[frame.request] = heard, inf if frame.type in _HOST_COMMAND_FRAMES else time.monotonic()
         if at_once or alone or len(frame.payload) > _LARGE_PAYLOAD_BYTES:
-            self._flush()  # the other array works on it while this one does its own part
+            self._flush()  # let the peer work in parallel with the local I/O
         else:
             self._schedule_flush()
 
     def next_request_id(self) -> int:
-        """Take a number as a request would: one more than the number before, if no request was sent in between."""
+        """Consume a request ID. Two calls return consecutive IDs only if no request was sent in between."""
         return next(self._request_ids)
 
     def send(self, frame: Frame) -> None:
@@ -338,7 +334,7 @@ class LinkConnection(asyncio.BufferedProtocol):
         self._schedule_flush()
 
     def _schedule_flush(self) -> None:
-        """One write for what this turn of the loop sends, but in its course where that is much."""
+        """Flush at the end of this event-loop iteration, or immediately once ``_MAX_FRAMES_PER_SEND`` are queued."""
         self._queued_frames += 1
         if self._queued_frames >= _MAX_FRAMES_PER_SEND:
             self._flush()
@@ -357,7 +353,7 @@ class LinkConnection(asyncio.BufferedProtocol):
         self._schedule_timer()
 
     def maybe_resume_reading(self) -> None:
-        """A handler has ended: if there were too many, there may be few enough now."""
+        """Resume reading if the handler count and their payload bytes have fallen below half of their limits."""
         transport, owner = self._transport, self._owner
         if self._tls is not None or transport is None or transport.is_reading() or transport.is_closing():
             return
@@ -365,7 +361,7 @@ class LinkConnection(asyncio.BufferedProtocol):
             transport.resume_reading()
 
     def _send(self, transport: asyncio.Transport, data: list[Buffer]) -> None:
-        """Straight from where it is into the socket; a transport would copy all that the socket does not take."""
+        """Write ``data`` directly to the socket if possible, because the transport would copy all unsent bytes."""
         if self._socket is None:
             transport.writelines(data)
             self._backlog.on_queued(sum(map(len, data)))
@@ -376,7 +372,7 @@ class LinkConnection(asyncio.BufferedProtocol):
             return
         rest = send_now(self._socket, self._descriptor, data)
         while rest and not transport.is_closing():
-            transport.write(b"".join(_pop_chunk(rest)))  # writelines of Python 3.12.0 to 3.12.8 pauses nobody
+            transport.write(b"".join(_pop_chunk(rest)))  # writelines skips flow control in Python 3.12.0 to 3.12.8
             if transport.get_write_buffer_size():
                 self._unsent = rest
                 return
@@ -386,7 +382,7 @@ class LinkConnection(asyncio.BufferedProtocol):
         self.is_congested = True
 
     def resume_writing(self) -> None:
-        self._loop.call_soon(self._send_unsent)  # not in here: an error now would end the transport twice
+        self._loop.call_soon(self._send_unsent)  # deferred: an error here would close the transport twice
 
     def _send_unsent(self) -> None:
         self.is_congested = False
@@ -400,13 +396,13 @@ class LinkConnection(asyncio.BufferedProtocol):
         return sum(map(len, self._unsent)) + self._transport.get_write_buffer_size()
 
     def add_to_backlog(self, frame: Frame) -> None:
-        """An answer will have to wait until the peer reads; to too many, there is no end but this one's."""
+        """Count a frame that is queued behind a full socket. Disconnect if the peer leaves too many answers unread."""
         self._backlog.add(frame)
         if not self._backlog.is_over_limit or self.closed.done():
             return
         self._backlog.set_unsent_bytes(self._unsent_bytes())
         if self._backlog.is_over_limit and self._transport is not None:
-            self._transport.abort()  # it would not read the reason either
+            self._transport.abort()  # the peer would not read a REFUSED frame either
             self.disconnect("it asks, and does not read the answers")
 
     def _schedule_timer(self) -> None:
@@ -414,7 +410,7 @@ class LinkConnection(asyncio.BufferedProtocol):
         if deadline is None or (self._timer is not None and self._timer_deadline <= deadline):
             return
         if self._timer is not None:
-            self._timer.cancel()  # opened now, the link pings long before the time for a HELLO is up
+            self._timer.cancel()  # once the link is open, the first PING is due before the handshake timeout
         self._timer_deadline = deadline
         delay = max(0.0, deadline - time.monotonic())
         self._timer = self._loop.call_later(delay, self._on_timer)
@@ -428,19 +424,19 @@ class LinkConnection(asyncio.BufferedProtocol):
         self._flush()
 
     def reject(self, reason: str) -> None:
-        """Hang up, and tell the other end why."""
+        """Send ``reason`` to the peer in a REFUSED frame and disconnect."""
         self._link.reject(reason)
         self.disconnect(reason)
 
     def disconnect(self, reason: str) -> None:
-        """Send what is queued and close; the link is down from now on."""
+        """Send the queued data and close the connection. Requests in flight fail with LinkDown."""
         self._close_reason = reason
         if self._transport is not None and not self._transport.is_closing():
             if self._tls is None:
                 unsent, self._unsent = self._unsent, []
                 self._transport.write(b"".join(unsent + self._link.data_to_send(time.monotonic())))
             self._transport.close()
-            if self._transport.get_write_buffer_size():  # a peer that does not read could have it kept for ever
+            if self._transport.get_write_buffer_size():  # otherwise a peer that never reads keeps the socket open
                 self._loop.call_later(PEER_TIMEOUT_SECONDS, self._transport.abort)
         self._on_closed()
 
@@ -454,7 +450,7 @@ class LinkConnection(asyncio.BufferedProtocol):
         if self._timer is not None:
             self._timer.cancel()
         waiting, self._in_flight = self._in_flight, {}
-        for heard, _ in waiting.values():  # not in here: whoever ends it is in the middle of something
+        for heard, _ in waiting.values():  # deferred, to avoid re-entering the code that closed the connection
             self._loop.call_soon(heard, LinkDown(self._close_reason))
         if not self.is_established:
             self._owner.on_handshake_failed(self._close_reason)
@@ -462,7 +458,7 @@ class LinkConnection(asyncio.BufferedProtocol):
 
 
 def _pop_chunk(buffers: list[Buffer]) -> list[Buffer]:
-    """The first ``_TRANSPORT_CHUNK_BYTES`` of them, which they lose."""
+    """Remove and return up to ``_TRANSPORT_CHUNK_BYTES`` bytes from the front of ``buffers``."""
     left, taken = _TRANSPORT_CHUNK_BYTES, list[Buffer]()
     while buffers and left:
         first = buffers.pop(0)
@@ -476,7 +472,7 @@ def _pop_chunk(buffers: list[Buffer]) -> list[Buffer]:
 
 
 def _describe_tls_error(error: Exception) -> str:
-    """A sentence out of what OpenSSL and asyncio say."""
+    """Format an OpenSSL or asyncio error as one line for the log."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"TLS: the certificate at the other end is not accepted: {error.verify_message}"
     if isinstance(error, ssl.SSLError) and error.reason:

@@ -1,7 +1,8 @@
-"""What the two arrays tell each other of their state counts (``storage_model.pair.generation``). [C]
+"""Exchange of generation numbers between the arrays, to detect rollback (``storage_model.pair.generation``). [C]
 
-While one of them sends requests, each may come to rely on what the other has made durable. So the sender counts on, and
-has the other one do so, a few times a second: not with every flush, which would cost as much again.
+While requests flow, each array may come to depend on data that its peer has persisted. The sender of the requests
+therefore increments its generation number a few times per second and has the peer do the same. Incrementing on every
+flush would double the cost of a flush.
 """
 
 import logging
@@ -20,31 +21,34 @@ log = logging.getLogger("pairvol.pair")
 
 
 class GenerationStore(Protocol):
-    """Keeps the counts that an array shares with another one."""
+    """Persistent storage for the generation numbers that an array shares with a peer."""
 
     def load_generation(self, peer_serial: str) -> Generation:
-        """Before the array serves."""
+        """Load the stored generation numbers. Called at startup, before the array serves I/O."""
         ...
 
     async def save_generation(self, peer_serial: str, counts: Generation) -> None:
-        """Durable on return; raises MediumFailure."""
+        """Store the generation numbers durably before returning. Raises MediumFailure."""
         ...
 
 
 class GenerationLink(Protocol):
-    """The way to the other array."""
+    """The part of the replication link that ``GenerationExchange`` needs."""
 
     def next_request_id(self) -> int:
-        """One more than the number before, if no request was sent in between."""
+        """Consume a request ID. Two calls return consecutive IDs only if no request was sent in between."""
         ...
 
     def send(self, frame: Frame) -> None:
-        """See ``ReplicationLink``."""
+        """Send a notification to the peer, or drop it if the link is down."""
         ...
 
 
 class GenerationExchange:
-    """``counts`` are durable; ``sleep`` waits for so many seconds."""
+    """The task that advances, persists and announces generation numbers while the link is up.
+
+    ``generation`` holds the persisted numbers. ``serials`` is (local, peer), and ``sleep`` takes seconds.
+    """
 
     def __init__(
         self,
@@ -59,33 +63,33 @@ class GenerationExchange:
         self._sleep = sleep
         self._tasks = BackgroundTasks("state counts")
         self._save_lock = Lock()
-        self._peer_at_connect: Generation | None = None  # as it was when the link opened; None: no link
+        self._peer_at_connect: Generation | None = None  # from the peer's HELLO; None while the link is down
         self._peer_latest = 0
         self.generation = store.load_generation(self._peer_serial)
         self.pending_save: Generation | None = None
-        """What is being made durable at this moment; an array that is at work counts on four times a second."""
+        """The numbers being saved right now, or None. A busy array saves them four times per second."""
 
     def detect_rollback(self, hello: Hello) -> frozenset[str]:
-        """The serial numbers of the arrays that have an earlier state than they had."""
+        """Return the serial numbers of the arrays whose state has been rolled back, judging by the peer's HELLO."""
         own, other = self.generation.detect_rollback(hello.generation)
         return frozenset(({self._serial} if own else set()) | ({self._peer_serial} if other else set()))
 
     def reset_peer(self) -> None:
-        """It is another array than the one that was met before: what that one has told means nothing."""
+        """Discard the peer's generation number, because the peer was replaced by a different array."""
         self.generation, self._peer_latest = Generation(self.generation.own), 0
 
     def on_link_up(self, hello: Hello) -> None:
-        """The pairs meet: from here on both arrays rely on each other."""
+        """Start advancing the generation number, because the arrays depend on each other's state from now on."""
         self._peer_at_connect = hello.generation
         self._peer_latest = hello.generation.own
         self._tasks.add(create_task(self._advance_while_active(hello.generation)))
 
     def on_link_down(self) -> None:
-        """Nothing is relied on any more."""
+        """Stop advancing the generation number until the link is up again."""
         self._peer_at_connect = None
 
     async def stop(self) -> None:
-        """End what is under way."""
+        """Stop the background task."""
         await self._tasks.stop()
 
     async def _advance_while_active(self, other: Generation) -> None:
@@ -94,27 +98,27 @@ class GenerationExchange:
             if relied:
                 relied = not await self._advance(asks=True)
             elif self._peer_latest > self.generation.peer:
-                async with self._save_lock:  # else a count that was told meanwhile would be taken back
+                async with self._save_lock:  # otherwise this could overwrite a newer number that was already announced
                     await self._save(Generation(self.generation.own, self._peer_latest))
             before = self._link.next_request_id()
             await self._sleep(GENERATION_INTERVAL_SECONDS)
             relied |= self._link.next_request_id() != before + 1
 
     async def receive(self, frame: Frame) -> None:
-        """The other array has counted on."""
+        """Record the peer's GENERATION frame, and advance the local number too if the frame requests it."""
         self._peer_latest = max(self._peer_latest, frame.epoch)
         if frame.flags and not self._save_lock.locked():
             await self._advance(asks=False)
 
     async def _advance(self, *, asks: bool) -> bool:
-        """False if it has to be tried again."""
+        """Increment, persist and announce the local generation number. Return False if saving failed."""
         async with self._save_lock:
             other = self._peer_at_connect
             if other is None:
                 return True
             counts = Generation(self.generation.own, max(self.generation.peer, self._peer_latest)).advance(other)
             saved = await self._save(counts)
-            if saved:  # not before: a count that was told must not be lost
+            if saved:  # announce only after saving, because an announced number must survive a crash
                 self._link.send(Frame(FrameType.GENERATION, epoch=counts.own, flags=int(asks)))
             return saved
 
@@ -123,7 +127,7 @@ class GenerationExchange:
         try:
             await self._store.save_generation(self._peer_serial, counts)
         except VolumeError as error:
-            log.debug("%s", error)  # it is tried again, and whatever needs the same medium says more
+            log.debug("%s", error)  # the save is retried, and other users of the state directory report the failure
             return False
         finally:
             self.pending_save = None

@@ -1,11 +1,11 @@
-"""How much of one kind may be under way at a time; the rest waits, in the order it came. [C]"""
+"""A FIFO semaphore that limits both the number and the total size of requests in flight. [C]"""
 
 from asyncio import Event
 from collections import deque
 
 
 class InflightLimit:
-    """For ``requests`` at a time, which together hold ``size_bytes``; a larger one goes alone."""
+    """A limit of ``requests`` in flight with ``size_bytes`` in total. A larger request takes the whole byte budget."""
 
     def __init__(self, requests: int, size_bytes: int) -> None:
         self._free_requests = requests
@@ -13,7 +13,7 @@ class InflightLimit:
         self._waiters: deque[tuple[int, Event]] = deque()
 
     def try_acquire(self, size_bytes: int) -> int | None:
-        """As :meth:`take`; None: it would have to wait."""
+        """Acquire like :meth:`acquire`, but return None instead of waiting."""
         size = min(size_bytes, self._max_bytes)
         if not self._free_requests or size > self._free_bytes or self._waiters:
             return None
@@ -21,7 +21,7 @@ class InflightLimit:
         return size
 
     async def acquire(self, size_bytes: int) -> int:
-        """One more is under way on return; gives what to :meth:`give_back`."""
+        """Wait for a slot and ``size_bytes`` of budget. Return the size to pass to :meth:`release`."""
         if (taken := self.try_acquire(size_bytes)) is not None:
             return taken
         size = min(size_bytes, self._max_bytes)
@@ -39,7 +39,7 @@ class InflightLimit:
         return size
 
     def release(self, size: int) -> None:
-        """It has ended."""
+        """Release a slot and the ``size`` that :meth:`acquire` returned, and wake the waiters that now fit."""
         self._free_requests, self._free_bytes = self._free_requests + 1, self._free_bytes + size
         self._wake_waiters()
 

@@ -1,4 +1,4 @@
-"""The CopyLink port: how one half of a pair speaks to the other array."""
+"""The interface through which a replica sends frames to the peer array."""
 
 from collections.abc import Awaitable, Callable
 from typing import Protocol
@@ -7,35 +7,35 @@ from storage_model.protocol.link_frames import Frame
 
 
 class LinkDown(Exception):
-    """The link is down, or went down before the answer came: whether the peer acted on the request is unknown."""
+    """The link is down, or failed before the answer arrived. The peer may or may not have executed the request."""
 
 
 class ReplicationLink(Protocol):
-    """Frames to the other array. While the link is up a request is answered, or the link goes down, in bounded time."""
+    """The channel to the peer array. Each request is eventually answered, or fails because the link goes down."""
 
     @property
     def is_up(self) -> bool:
-        """True between the peer's accepted HELLO and the link's failure."""
+        """Whether a connection has completed the handshake and has not failed since."""
         ...
 
     def request(self, frame: Frame) -> Awaitable[Frame]:
-        """Send at once, in the order of calls; awaiting gives the ANSWER or raises LinkDown.
+        """Send a request immediately, in call order. Awaiting the result returns the ANSWER or raises LinkDown.
 
-        A READ or FORWARD may have to wait for others before it is sent.
+        READ and forwarded requests may first wait for an in-flight limit.
         """
         ...
 
     def send_request(self, frame: Frame, heard: Callable[[Frame | LinkDown], None]) -> None:
-        """Send a request like :meth:`request`, for writes that have been collected and wait for no others.
+        """Send a request like :meth:`request`, but without further batching delay. Used for write batches.
 
-        ``heard`` is told what comes of it, once, in a callback of the event loop.
+        ``on_reply`` is called exactly once, from an event-loop callback, with the ANSWER or with LinkDown.
         """
         ...
 
     def call_soon(self, call: Callable[[], None]) -> None:
-        """Call it when this turn of the event loop is over: what it brings to be sent has been collected then."""
+        """Run ``call`` after the current event-loop iteration, once its writes have been collected."""
         ...
 
     def send(self, frame: Frame) -> None:
-        """Send an answer or a notice; lost without a word if the link is down."""
+        """Send an answer or notification. It is silently dropped if the link is down."""
         ...

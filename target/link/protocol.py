@@ -1,8 +1,7 @@
-"""The remote-copy link as a sans-IO machine, the same at both ends.
+"""Sans-IO state machine of the replication link, identical at both ends.
 
-Frames in, events out. The machine knows the handshake (who is at the other end, which version, which pairs, and the
-proof of a common key), keeps the link alive and says when it is dead; what a frame means for a pair is not its
-business.
+It performs the handshake (peer identity, protocol version, advertised pairs, shared-key authentication), sends
+keepalive PINGs and detects a dead peer. It passes pair-related frames on without interpreting them.
 """
 
 import hmac
@@ -38,35 +37,35 @@ _NONCE = re.compile("[0-9a-f]{64}")
 
 @dataclass(frozen=True, slots=True)
 class LinkOpened:
-    """The peer is the one we were told to expect; its offers are in ``hello``."""
+    """Event: the handshake with the configured peer succeeded. ``hello`` is the peer's HELLO."""
 
     hello: Hello
 
 
-@dataclass(slots=True)  # not frozen, which would cost more than the rest of an event
+@dataclass(slots=True)  # not frozen, which would more than double the cost of an event
 class RequestsDone:
-    """These are answered with DONE, which is all."""
+    """Event: the peer answered all of ``requests`` with DONE and no payload."""
 
     requests: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class LinkFailed:
-    """The link is of no use any more; ``reason`` is a sentence for the log. Send what is left, then hang up."""
+    """Event: the link has failed. Send the remaining data, then close. ``reason`` is one line for the log."""
 
     reason: str
 
 
 LinkEvent = LinkOpened | Frame | RequestsDone | LinkFailed
-"""A frame is one for a pair, or the answer to a request."""
+"""An event from ``LinkProtocol``. A ``Frame`` is a request, answer or notification for the caller to handle."""
 
 
 class LinkProtocol:
-    """One connection's life; ``hello`` is what this side says of itself, ``now`` the time of the connection.
+    """The protocol state of one connection. ``hello`` is the local HELLO and ``now`` the connect time in seconds.
 
-    ``get_peer_identity`` is the identity of the array that this one shares pairs with; None while there are none. With a
-    ``key``, ``hello`` needs a nonce, and the peer must have the same key. ``channel_binding`` names the encrypted channel below
-    to both ends; with one (set it before the first byte comes in), frames need no tags of their own.
+    ``peer_identity`` is the identity that the peer must present, or None if no pairs are shared yet. With a ``key``,
+    ``hello`` needs a nonce and the peer must have the same key. With TLS, set ``channel_binding`` before the first byte
+    is received; frames then need no MAC tags.
     """
 
     def __init__(self, hello: Hello, now: float, known_peer: str | None = None, key: Secret | None = None) -> None:
@@ -83,7 +82,7 @@ class LinkProtocol:
         first = hello.to_frame()
         self._hello_payload = bytes(first.payload)
         self._outgoing: list[Buffer] = first.encode()
-        self._pending_acks: list[int] = []  # requests of the peer, whose answers leave together, behind what is queued
+        self._pending_acks: list[int] = []  # IDs of peer requests to answer with DONE in one frame
         self._has_sent_hello = False
         self._is_established = False
         self._has_failed = False
@@ -103,15 +102,15 @@ class LinkProtocol:
         return self._hello.serial < self._hello.peer_serial
 
     def receive_data(self, data: Buffer, now: float) -> list[LinkEvent]:
-        """Bytes have come in; nothing that comes of them refers to ``data``."""
+        """Process received bytes and return the resulting events, which keep no reference to ``data``."""
         return self._receive(self._stream.frames(data), now)
 
     def payload_buffer(self) -> memoryview | None:
-        """Where the rest of a long payload belongs, if there is one; tell :meth:`received_there` what has come."""
+        """Return the buffer for the rest of a large payload, or None. Fill it and call :meth:`payload_received`."""
         return None if self._has_failed else self._stream.payload_buffer()
 
     def payload_received(self, count: int, now: float) -> list[LinkEvent]:
-        """``count`` bytes were received into what :meth:`receive_space` has just answered."""
+        """Process ``count`` bytes that were received into the buffer from :meth:`payload_buffer`."""
         return self._receive(self._stream.payload_received(count), now)
 
     def _receive(self, frames: Iterable[Frame], now: float) -> list[LinkEvent]:
@@ -129,7 +128,7 @@ class LinkProtocol:
         except RemoteProtocolError as error:
             return [self._fail(str(error))]
         if self._is_established:
-            self._last_received = now  # before that the time runs on: whoever drips bytes keeps no connection
+            self._last_received = now  # not during the handshake, which a slow sender must not be able to prolong
         return events
 
     def _receive_frame(self, frame: Frame) -> list[LinkEvent]:
@@ -160,7 +159,7 @@ class LinkProtocol:
         self._keys = derive_connection_keys(
             self._key, *payloads, dials=self._is_dialer, version=self.version, binding=self.channel_binding
         )
-        if self._is_dialer:  # first: who has not proved itself learns nothing about the key from the array that listens
+        if self._is_dialer:  # the dialer goes first, so the listener reveals no proof to unauthenticated clients
             self._send_authenticate(self._keys)
         return []
 
@@ -176,7 +175,7 @@ class LinkProtocol:
                 0,
             )
         if self._peer_identity not in (None, peer.identity):
-            # Its votes are gone, or were never its own: with it, an epoch could be decided twice.
+            # This peer lacks the votes that the original one persisted, so an epoch could be committed twice.
             raise RemoteProtocolError(
                 f"array {peer.serial} is not the one that array {self._hello.serial} shares pairs with: its state"
                 " directory was lost or replaced, or a second array has its serial number. If it was lost, delete the"
@@ -221,11 +220,11 @@ class LinkProtocol:
     def _open(self, peer: Hello) -> LinkOpened:
         self._is_established = True
         self._stream.max_payload_length = MAX_PAYLOAD_LENGTH
-        self._stream.can_preallocate = True  # a stranger gets no memory for what it only announces
+        self._stream.can_preallocate = True  # before the handshake, an announced length allocates no memory
         return LinkOpened(peer)
 
     def send(self, frame: Frame) -> None:
-        """Queue a frame; it leaves with the next :meth:`data_to_send`."""
+        """Queue a frame for the next :meth:`data_to_send`."""
         if self._pending_acks:
             self._flush_acks()
         parts = frame.encode()
@@ -234,7 +233,7 @@ class LinkProtocol:
         self._outgoing += parts
 
     def acknowledge(self, request: int) -> None:
-        """Queue the answer DONE, with nothing else to say, to a request."""
+        """Queue a DONE answer without payload. Consecutive ones are combined into one ANSWERS frame."""
         self._pending_acks.append(request)
 
     def _flush_acks(self) -> None:
@@ -242,13 +241,13 @@ class LinkProtocol:
         self.send(answers_frame(done))
 
     def reject(self, reason: str) -> None:
-        """Queue the reason as the last frame. To a HELLO before it, the peer would open the link, only to lose it."""
+        """Queue a REFUSED frame. Discard an unsent HELLO, which would make the peer open the link only to lose it."""
         if not self._has_sent_hello:
             self._outgoing.clear()
         self.send(Frame(FrameType.REFUSED, payload=_sanitize_reason(reason).encode()))
 
     def data_to_send(self, now: float) -> list[Buffer]:
-        """Everything queued, in order."""
+        """Remove and return all queued buffers, in order."""
         if self._pending_acks:
             self._flush_acks()
         outgoing, self._outgoing = self._outgoing, []
@@ -258,14 +257,14 @@ class LinkProtocol:
         return outgoing
 
     def next_deadline(self) -> float | None:
-        """When :meth:`handle_deadline` wants to be called."""
+        """Return the time at which :meth:`handle_deadline` is due, or None if the link has failed."""
         if self._has_failed:
             return None
         silence = self._last_received + self._peer_timeout
         return min(self._last_sent + self._ping_interval, silence) if self._is_established else silence
 
     def handle_deadline(self, now: float) -> list[LinkEvent]:
-        """Time has passed: ping, or give the peer up."""
+        """Fail the link if the peer has timed out. Otherwise send a keepalive or progress PING if one is due."""
         if self._has_failed:
             return []
         limit = self._peer_timeout
@@ -282,7 +281,7 @@ class LinkProtocol:
         return []
 
     def answer_progress(self) -> tuple[int, int]:
-        """The request whose answer is being received, and how much of that has come; 0 and 0 if none is."""
+        """Return (request ID, bytes received) of a partially received ANSWER, or (0, 0) if there is none."""
         kind, request, length = self._stream.partial_frame()
         return (request, length) if kind is FrameType.ANSWER else (0, 0)
 
@@ -293,5 +292,5 @@ class LinkProtocol:
 
 
 def _sanitize_reason(reason: str) -> str:
-    """One line of bounded length, whatever of it the peer has chosen."""
+    """Truncate ``reason`` and replace unprintable characters, because it may contain text from the peer."""
     return "".join(char if char.isprintable() else "?" for char in reason[:_MAX_REASON_LENGTH])

@@ -1,4 +1,4 @@
-"""A network cable for drills and tests, which can be cut, held and slowed: a TCP proxy on loopback. [IO]"""
+"""A loopback TCP proxy for tests and drills that simulates network partitions, stalls and delay. [IO]"""
 
 import asyncio
 import contextlib
@@ -11,23 +11,23 @@ Address = tuple[str, int]
 
 
 class CutMode(Enum):
-    """How the cable fails."""
+    """The way in which a simulated network partition appears to the endpoints."""
 
     SILENT = "bytes vanish, as on a cut fibre: only a timeout tells"
     RESET = "connections are reset and new ones refused, as when a router says so"
 
 
 class Direction(Enum):
-    """One of the two ways through a cable."""
+    """A direction of traffic through the proxy."""
 
     TO_TARGET = "from who dials to the target"
     FROM_TARGET = "from the target to who dialled"
 
 
 class LinkProxy:
-    """Passes TCP connections on to ``target`` until it is cut. ``target`` may be set after the proxy listens.
+    """A TCP proxy to ``target`` with fault injection. ``target`` may be set after :meth:`listen`.
 
-    Each piece of data waits for ``delay`` seconds, and those behind it as well.
+    Each chunk of data is delayed by ``delay`` seconds, which also delays the chunks behind it.
     """
 
     def __init__(self, target: Address | None = None) -> None:
@@ -54,32 +54,32 @@ class LinkProxy:
 
     @property
     def connections(self) -> int:
-        """How many connections pass through, or hang in a silent cut."""
+        """The number of proxied connections, including those stalled by a silent cut."""
         return len(self._relays)
 
     def cut(self, how: CutMode) -> None:
-        """Cut the cable; a second cut changes the way it fails."""
+        """Start a network partition, or change the mode of the current one."""
         self._cut_mode = how
         self.hold(*Direction)
         if how is CutMode.RESET:
             self._drop_all()
 
     def hold(self, *directions: Direction) -> None:
-        """Nothing arrives in these directions, and nobody is told: with one of them the connection is half open.
+        """Silently stall traffic in ``directions``. Stalling only one direction simulates a half-open connection.
 
-        No new connection comes about, as that needs both. What was sent meanwhile arrives late, after :meth:`release`.
+        New connections stall too, because they need both directions. Held data is delivered after :meth:`release`.
         """
         self._accepting.clear()
         for direction in directions:
             self._forwarding[direction].clear()
 
     def release(self) -> None:
-        """The end of :meth:`hold`: TCP sends again what was lost, and those who were patient go on."""
+        """End :meth:`hold` and deliver the held data on the surviving connections, as TCP retransmission would."""
         self._cut_mode = None
         self._resume_all()
 
     def restore(self) -> None:
-        """Mend the cable. Connections that hung in a silent cut are dropped: their peers have moved on."""
+        """End the partition. Connections stalled by a silent cut are dropped, as their endpoints have timed out."""
         if self._cut_mode is CutMode.SILENT:
             self._drop_all()
         self.release()
@@ -117,7 +117,7 @@ class LinkProxy:
             far_reader, far_writer = await asyncio.open_connection(*self.target)
             await self._pump_both(near_reader, near_writer, far_reader, far_writer)
         except OSError:
-            pass  # the far side is down: the near side sees its connection dropped, below
+            pass  # the target is down; the client's connection is aborted below
         finally:
             near_writer.transport.abort()
             if far_writer is not None:
@@ -130,7 +130,7 @@ class LinkProxy:
         far_reader: asyncio.StreamReader,
         far_writer: asyncio.StreamWriter,
     ) -> None:
-        """Until either side ends; then what is still to be sent to the other goes out before both are closed."""
+        """Relay data until either side closes. Then flush the remaining data and close both sides."""
         pumps = {
             asyncio.create_task(self._pump(near_reader, far_writer, Direction.TO_TARGET)),
             asyncio.create_task(self._pump(far_reader, near_writer, Direction.FROM_TARGET)),

@@ -1,7 +1,7 @@
-"""TLS 1.3 for the remote-copy link: both arrays show a certificate of the same authority. [IO]
+"""Mutual TLS 1.3 for the replication link. Both arrays present a certificate from the same CA. [IO]
 
-A certificate speaks for an array when its subjectAltName has the URI ``urn:pairvol:array:SERIAL``. Host names play no
-part: a serial number is what the other array is configured by, and an address may change.
+A certificate identifies an array by the subjectAltName URI ``urn:pairvol:array:SERIAL``. Host names are not checked,
+because the peer is configured by serial number and its address may change.
 """
 
 import ssl
@@ -15,7 +15,7 @@ _ARRAY_URI_PREFIX = "urn:pairvol:array:"
 
 @dataclass(frozen=True, slots=True)
 class LinkTls:
-    """One context per role; ``certificate`` is the array's own, in DER."""
+    """The client and server TLS contexts of an array, and its own ``certificate`` in DER format."""
 
     client_context: ssl.SSLContext
     server_context: ssl.SSLContext
@@ -23,7 +23,7 @@ class LinkTls:
 
     @classmethod
     def from_files(cls, certificate_file: str, private_key_file: str, ca_file: str) -> "LinkTls":
-        """PEM; raises ssl.SSLError, ValueError or OSError."""
+        """Load the certificate, private key and CA from PEM files. Raises ssl.SSLError, ValueError or OSError."""
         contexts = []
         for protocol in (ssl.PROTOCOL_TLS_CLIENT, ssl.PROTOCOL_TLS_SERVER):
             context = ssl.SSLContext(protocol)
@@ -34,7 +34,7 @@ class LinkTls:
             context.load_cert_chain(certificate_file, private_key_file)
             context.load_verify_locations(ca_file)
             contexts.append(context)
-        contexts[1].num_tickets = 0  # no resumption: every connection proves itself anew
+        contexts[1].num_tickets = 0  # no session resumption: every connection is fully authenticated
         begin, end = "-----BEGIN CERTIFICATE-----", "-----END CERTIFICATE-----"
         first = (
             Path(certificate_file).read_text(encoding="ascii", errors="replace").partition(begin)[2].partition(end)[0]
@@ -42,18 +42,18 @@ class LinkTls:
         return cls(contexts[0], contexts[1], ssl.PEM_cert_to_DER_cert(begin + first + end))
 
     def context(self, *, dials: bool) -> ssl.SSLContext:
-        """For one connection."""
+        """Return the client context for the connecting array, or the server context for the listening one."""
         return self.client_context if dials else self.server_context
 
     def channel_binding(self, peer: ssl.SSLObject, *, dials: bool) -> bytes:
-        """Names the channel to both ends: who takes part in it, by certificate."""
+        """Return a channel ID that is equal at both ends: the SHA-256 of the client and of the server certificate."""
         theirs = sha256(peer.getpeercert(binary_form=True) or b"").digest()
         mine = sha256(self.certificate).digest()
         return mine + theirs if dials else theirs + mine
 
 
 def certificate_mismatch(peer: ssl.SSLObject, serial: str) -> str | None:
-    """Why the peer's certificate, which the authority has signed, does not speak for this array; None if it does."""
+    """Return why the peer's CA-verified certificate does not identify array ``serial``, or None if it does."""
     certificate: Any = peer.getpeercert() or {}
     names = [value for kind, value in certificate.get("subjectAltName", ()) if kind == "URI"]
     if _ARRAY_URI_PREFIX + serial in names:

@@ -1,7 +1,7 @@
-"""The remote-copy link on TCP: connects or listens, reconnects by itself, matches answers to requests. [IO]
+"""The replication link over TCP: connects or listens, reconnects automatically, and routes answers. [IO]
 
-The array with the lower serial number dials, the other one listens, so that there is one connection. A new connection
-that has logged in replaces an older one: the peer would not dial while it thought the old one alive.
+The array with the lower serial number connects and its peer listens, so there is only one connection. A newly
+established connection replaces an older one, because the peer reconnects only if it considers the old one dead.
 """
 
 import asyncio
@@ -42,13 +42,15 @@ from target.runtime import eager
 log = logging.getLogger("pairvol.link")
 
 _MAX_UNAUTHENTICATED = 16
-"""That have yet to log in, which the link machine gives them a few seconds for; one too many, and an old one goes."""
+"""Maximum number of connections in the handshake at once. Beyond this, an old one is evicted."""
 _REJECT_LOG_BURST = 64
 _REJECT_LOG_INTERVAL_SECONDS = 10.0
-"""What strangers can make the log grow by: so many lines, and then one in so many seconds."""
+"""Token bucket for handshake failure warnings: a burst of ``_REJECT_LOG_BURST``, then one per interval."""
 _FORWARD_INFLIGHT_LIMITS = 512, 32 << 20
-"""Commands of hosts at a time that the other array does for this one, and bytes of their data. It reads nothing more
-when it has twice as much to do, nor the answers that it waits for itself."""
+"""Limits on forwarded host commands in flight: (count, bytes).
+
+They are half of the peer's handler limits, above which it stops reading, including the answers that it is waiting for.
+"""
 _DISK_IO_FRAMES = frozenset(
     (
         FrameType.WRITE,
@@ -62,7 +64,7 @@ _DISK_IO_FRAMES = frozenset(
 
 
 class _PeerRequest(NamedTuple):
-    """A request of the other array: where it came from, its number there, and the pair, if it is for a medium."""
+    """An unanswered request from the peer. ``request`` is the peer's ID; ``pair`` is the LDEV, for disk I/O only."""
 
     connection: LinkConnection
     request: int
@@ -72,13 +74,16 @@ class _PeerRequest(NamedTuple):
 
 
 class LinkTransport:
-    """Implements ``copy_link.ReplicationLink`` over at most one live connection.
+    """The ``ReplicationLink`` implementation, with at most one established connection.
 
-    ``opened`` is called with the peer's HELLO, ``lost`` with the reason, ``received`` with each frame that is no
-    answer, after ``write_now`` with each WRITE: True if it is DONE. ``late`` is told of whose pair a medium keeps the
-    other array waiting, sooner where it ``is_stretched``. ``get_peer_identity`` answers which identity the peer must have,
-    ``state_counts`` and ``pairs`` what a HELLO shows of them. Without ``key`` and ``tls``, whoever reaches the port and
-    knows the serial numbers can take the peer's place.
+    ``on_connected`` receives the peer's HELLO and ``on_disconnected`` the reason. ``write_now`` may apply a write frame
+    synchronously and return True to acknowledge it; ``on_frame`` receives all other requests and notifications.
+    ``on_disk_stall`` receives the LDEV of a pair whose disk delays a peer request for too long; the timeout is shorter
+    if ``is_stretched``. ``get_peer_identity`` returns the identity that the peer must have, if known.
+    ``get_generation`` and ``get_pairs`` supply the contents of HELLO.
+
+    Without ``key`` or ``tls``, any client that can reach the port and knows the serial numbers can impersonate the
+    peer.
     """
 
     def __init__(
@@ -115,13 +120,13 @@ class LinkTransport:
         self._disconnect_task: asyncio.Task[None] | None = None
         self._last_rejection = ""
         self.down_reason = ""
-        """The latest that has ended a connection, or kept one from beginning."""
+        """The most recent reason why a connection ended or could not be established."""
         self._reject_log_tokens = float(_REJECT_LOG_BURST)
         self._rejected_at = time.monotonic()
-        self._disabled_reason = ""  # why there is to be no link
-        self._enabled = asyncio.Event()  # set while there is to be one
+        self._disabled_reason = ""  # why the link is held offline; empty if it is enabled
+        self._enabled = asyncio.Event()  # set while the link is enabled
         self._enabled.set()
-        self._peer_requests: dict[int, _PeerRequest] = {}  # by our number
+        self._peer_requests: dict[int, _PeerRequest] = {}  # by local request ID
         self._local_ids = itertools.count(1)
         forwarded = InflightLimit(*_FORWARD_INFLIGHT_LIMITS)
         self._limits = {
@@ -129,39 +134,40 @@ class LinkTransport:
             FrameType.FORWARD: forwarded,
             FrameType.FORWARD_WRITES: forwarded,
         }
-        self._queued_requests: set[asyncio.Task[None]] = set()  # no handlers: what they wait for has yet to be read
-        self.connections: dict[LinkConnection, str] = {}  # the oldest first, with the address at the other end
+        # Not counted as handlers, because they need reading to continue.
+        self._queued_requests: set[asyncio.Task[None]] = set()
+        self.connections: dict[LinkConnection, str] = {}  # connection -> remote address, oldest first
         self.tasks: dict[asyncio.Task[None], int] = {}
-        """The handlers under way, each with the bytes of payload that it holds."""
+        """The running frame handlers, each with the number of payload bytes that it holds."""
         self.handler_bytes = 0
-        """All handlers together hold so much payload, in bytes."""
+        """The total payload bytes held by running handlers."""
         self.receive_buffer = memoryview(bytearray(RECEIVE_BUFFER_BYTES))
-        """Every connection receives here: what is in it is dealt with before the next one receives."""
+        """The receive buffer shared by all connections. Its contents are processed before the next receive."""
 
     @property
     def is_up(self) -> bool:
-        """True between the peer's accepted HELLO and the link's failure."""
+        """Whether a connection has completed the handshake and has not failed since."""
         return self._connection is not None
 
     @property
     def is_dialer(self) -> bool:
-        """True if it is for this array to connect."""
+        """Whether this array initiates the connection, which it does if it has the lower serial number."""
         return self.hello.serial < self.hello.peer_serial
 
     @property
     def listen_address(self) -> tuple[str, int]:
-        """Host and port, of the array that does not dial."""
+        """The bound host and port. Valid only on the listening array, after :meth:`start`."""
         assert self._server is not None
         host, port = self._server.sockets[0].getsockname()[:2]
         return host, port
 
     def advertise_pairs(self, changed: Iterable[str]) -> None:
-        """These pairs have come, gone or changed: the other array hears so, if the link is up."""
+        """Send the current pair list, and the names of the added, removed or modified pairs, if the link is up."""
         if self._connection is not None:
             self._connection.send(pairs_frame(self._get_pairs(), changed))
 
     async def start(self, listen: tuple[str, int], peer: tuple[str, int]) -> None:
-        """Listen at one address, or dial the other and go on dialling; raises UserError if the address is taken."""
+        """Start listening on ``listen`` or connecting to ``peer``. Raises UserError if listening fails."""
         host = peer[0] if self.is_dialer else listen[0]
         if self.key is None and self.tls is None and host != "localhost" and not is_loopback(host):
             log.warning(
@@ -188,7 +194,7 @@ class LinkTransport:
             raise UserError(f"remote_copy.listen {listen[0]}:{listen[1]}: {error.strerror}") from None
 
     def set_offline(self, reason: str) -> None:
-        """Hang up, and connect no more before this is called with an empty reason."""
+        """Close all connections and keep the link down for ``reason``. An empty reason enables the link again."""
         self._disabled_reason = reason
         if reason:
             self._enabled.clear()
@@ -198,7 +204,7 @@ class LinkTransport:
             connection.reject(reason)
 
     async def stop(self) -> None:
-        """Hang up and stop connecting."""
+        """Close all connections, stop listening and reconnecting, and wait for the running handlers."""
         if self._dialer is not None:
             self._dialer.cancel()
             await asyncio.gather(self._dialer, return_exceptions=True)
@@ -209,7 +215,7 @@ class LinkTransport:
         await asyncio.gather(*self.tasks, *self._queued_requests, return_exceptions=True)
 
     def request(self, frame: Frame) -> Awaitable[Frame]:
-        """See ``ReplicationLink``."""
+        """Send a request, subject to its in-flight limit. Awaiting the result returns the ANSWER or raises LinkDown."""
         connection = self._connection
         if connection is None:
             refused: asyncio.Future[Frame] = asyncio.get_running_loop().create_future()
@@ -219,7 +225,7 @@ class LinkTransport:
         return _request_future(connection, frame) if limit is None else self._request_limited(limit, connection, frame)
 
     def send_request(self, frame: Frame, heard: Callable[[Frame | LinkDown], None]) -> None:
-        """See ``ReplicationLink``."""
+        """Send a request, subject to its in-flight limit. ``on_reply`` is called once with the ANSWER or LinkDown."""
         connection, limit = self._connection, self._limits.get(frame.type)
         if connection is None:
             asyncio.get_running_loop().call_soon(heard, _link_down_error())
@@ -235,7 +241,7 @@ class LinkTransport:
             turn.add_done_callback(self._queued_requests.discard)
 
     def call_soon(self, call: Callable[[], None]) -> None:
-        """See ``ReplicationLink``."""
+        """Schedule ``call`` to run after the current event-loop iteration."""
         asyncio.get_running_loop().call_soon(call)
 
     async def _request_limited(self, limit: InflightLimit, connection: LinkConnection, frame: Frame) -> Frame:
@@ -260,12 +266,12 @@ class LinkTransport:
             heard(error)
 
     def send(self, frame: Frame) -> None:
-        """See ``ReplicationLink``."""
+        """Send an answer or notification. Drop it if the link is down or the request came on an earlier connection."""
         connection = self._connection
         if frame.type is FrameType.ANSWER:
             asked = self._peer_requests.pop(frame.request, None)
             if asked is None or asked.connection is not connection:
-                return  # on another connection it would answer whichever request has that number there
+                return  # on another connection, the same ID could belong to a different request
             frame.request = asked.request
         if connection is not None:
             if connection.is_congested:
@@ -273,7 +279,7 @@ class LinkTransport:
             connection.send(frame)
 
     def track_request(self, connection: LinkConnection, frame: Frame) -> int:
-        """The number by which :meth:`send` finds the connection that a request came from."""
+        """Record a peer request and return a local ID, which :meth:`send` maps back to its connection and peer ID."""
         ours = next(self._local_ids)
         pair = frame.pair if frame.type in _DISK_IO_FRAMES else None
         self._peer_requests[ours] = _PeerRequest(
@@ -282,11 +288,11 @@ class LinkTransport:
         return ours
 
     def untrack_request(self, number: int) -> None:
-        """What :meth:`asked` has given a number is answered without it."""
+        """Discard the record from :meth:`track_request` for a request that is answered without :meth:`send`."""
         self._peer_requests.pop(number, None)
 
     def time_out_stalled(self, connection: LinkConnection, now: float) -> None:
-        """Say of what waits for a medium for too long that it does. Its own answer, if one comes, is not sent."""
+        """Answer DISK_STALLED to peer requests whose disk I/O has timed out. Their eventual answers are dropped."""
         for ours, asked in list(self._peer_requests.items()):
             waits = now - asked.received_at
             if waits < STRETCHED_PEER_REQUEST_STALL_SECONDS:
@@ -305,13 +311,13 @@ class LinkTransport:
                 # Not wait_for, which may swallow the cancellation by stop().
                 async with asyncio.timeout(LINK_CONNECT_TIMEOUT_SECONDS):
                     _, connection = await self._connect(peer)
-                if await asyncio.shield(connection.closed):  # not cancelled with the dialler: it has yet to end
+                if await asyncio.shield(connection.closed):  # shielded: it must outlive a cancelled _dial
                     attempt = 0
             except (OSError, TimeoutError) as error:
                 self.down_reason = f"{format_address(peer)} cannot be reached: {str(error) or 'timeout'}"
                 if not attempt:
                     log.warning("array %s at %s", self.hello.peer_serial, self.down_reason)
-            # Spread, so that many arrays do not come back in step after a failure of the network.
+            # Add jitter so that many arrays do not reconnect in lockstep after a network failure.
             pause = LINK_RECONNECT_BACKOFF_SECONDS[min(attempt, len(LINK_RECONNECT_BACKOFF_SECONDS) - 1)]
             await asyncio.sleep(pause * random.uniform(0.75, 1.25))  # noqa: S311 - it is no secret
             if self._disconnect_task is not None:
@@ -324,7 +330,8 @@ class LinkTransport:
         if not is_loopback(peer[0]):
             return await loop.create_connection(lambda: LinkConnection(self), *peer)
         family = socket.AF_INET6 if ":" in peer[0] else socket.AF_INET
-        sock = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)  # or asyncio takes it for none of TCP's
+        # Asyncio needs the explicit protocol to treat the socket as TCP.
+        sock = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
         try:
             sock.setblocking(False)
             disable_tcp_pacing(sock)
@@ -335,7 +342,7 @@ class LinkTransport:
             raise
 
     def admit(self, connection: LinkConnection, address: str) -> None:
-        """A connection has come in. Of too many strangers the oldest goes, of the address that has most of them."""
+        """Register a new connection. If too many are in the handshake, evict the oldest from the busiest address."""
         self.connections[connection] = address
         if self._disabled_reason:
             asyncio.get_running_loop().call_soon(connection.reject, self._disabled_reason)
@@ -345,7 +352,7 @@ class LinkTransport:
             next(one for one, where in waiting.items() if where == crowded).reject("too many connections")
 
     def make_hello(self) -> Hello:
-        """For one connection: with the counts and pairs of now, and a nonce of its own, if there is a key."""
+        """Build a connection's HELLO with the current generation numbers and pairs, and a new nonce if a key is set."""
         hello = replace(self.hello, generation=self._get_generation(), pairs=self._get_pairs())
         if any(pair.stretched for pair in hello.pairs):
             hello = replace(hello, required=(STRETCHED_FEATURE,))
@@ -354,26 +361,26 @@ class LinkTransport:
         return replace(hello, nonce=os.urandom(32).hex(), required=(KEY_FEATURE, *hello.required))
 
     def next_request_id(self) -> int:
-        """See ``state_exchange.GenerationLink``."""
+        """Consume a request ID, so that ``GenerationExchange`` can detect activity. Return 0 if the link is down."""
         return 0 if self._connection is None else self._connection.next_request_id()
 
     def on_established(self, connection: LinkConnection, hello: Hello) -> None:
-        """The handshake of a connection succeeded."""
+        """Make a connection the active one after its handshake, replacing any previous connection."""
         if self._connection is not None:
             self._connection.disconnect("the other array connected anew")
         if self._disconnect_task is not None and not self._disconnect_task.done():
-            # Told of the new link before they have dealt with the loss of the old one, pairs would take both for lost.
+            # Pairs must finish handling the old link's loss first, or they would treat the new link as lost too.
             connection.reject("the loss of the connection before is being dealt with, dial again")
             return
         self._connection = connection
         self.down_reason = self._last_rejection = ""
         log.info("link to array %s is up", hello.serial)
-        if changed := {*connection.hello.pairs} ^ {*self._get_pairs()}:  # during the handshake
+        if changed := {*connection.hello.pairs} ^ {*self._get_pairs()}:  # pairs changed during the handshake
             self.advertise_pairs({offer.name for offer in changed})
         self.on_connected(hello)
 
     def on_closed(self, connection: LinkConnection, reason: str) -> None:
-        """A connection ended."""
+        """Discard a closed connection's peer requests and, if it was the active one, report link loss."""
         unanswered = [asked.pair for asked in self._peer_requests.values() if asked.connection is connection]
         self._peer_requests = {
             ours: asked for ours, asked in self._peer_requests.items() if asked.connection is not connection
@@ -384,10 +391,10 @@ class LinkTransport:
             self._disconnect_task = self._start_handler(self.on_disconnected(reason), connection)
         for pair in unanswered:
             if pair is not None:
-                self.on_disk_stall(pair)  # it may wait for the medium still when there is a link again
+                self.on_disk_stall(pair)  # the disk I/O may still be pending when the link comes back
 
     def on_handshake_failed(self, reason: str) -> None:
-        """A connection ended before its handshake; dialled again and again, it is told once."""
+        """Log a failed handshake. Repeats of the same reason, and failures over the rate limit, are logged at DEBUG."""
         now = time.monotonic()
         self._reject_log_tokens += (now - self._rejected_at) / _REJECT_LOG_INTERVAL_SECONDS
         self._reject_log_tokens = min(self._reject_log_tokens, _REJECT_LOG_BURST)
@@ -399,8 +406,7 @@ class LinkTransport:
         self.down_reason = self._last_rejection = reason
 
     def spawn(self, coroutine: Awaitable[None], connection: LinkConnection, held: int, *, at_once: bool) -> None:
-        """Run the handler of a frame with ``held`` bytes of payload to its end; ``at_once``: it hardly ever waits, and
-        then needs no task."""
+        """Run a frame handler that holds ``payload_bytes``. With ``at_once``, create a Task only if it suspends."""
         run = self._run_handler(coroutine, connection)
         if not at_once:
             _ = self._track_handler(asyncio.create_task(run), held)
@@ -426,7 +432,7 @@ class LinkTransport:
             await coroutine
         except RemoteProtocolError as error:
             connection.reject(str(error))
-        # The peer waits for an answer that will not come: better a link that is down than a pair that hangs.
+        # The peer will never get its answer. Drop the link rather than let the pair hang.
         except VolumeError as error:
             log.error("a frame of array %s could not be carried out: %s", self.hello.peer_serial, error)
             connection.reject("a medium of the other array failed, see its log")
@@ -459,7 +465,7 @@ def _resolve_future(future: "asyncio.Future[Frame]", reply: Frame | LinkDown) ->
         future.set_result(reply)
     else:
         future.set_exception(reply)
-        future.exception()  # retrieved: whoever waits may have failed for a reason of its own
+        future.exception()  # mark it as retrieved, because the caller may have failed before awaiting it
 
 
 def _ignore_result(result: None) -> None:
