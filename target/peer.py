@@ -59,10 +59,10 @@ class Peer:
             self._on_frame,
             self._expected_identity,
             write_now=self._try_apply_write,
-            late=self._on_write_stalled,
+            on_disk_stall=self._on_write_stalled,
             is_stretched=lambda ldev: ldev in self._by_ldev and self._by_ldev[ldev].replica.identity.is_stretched,
-            state_counts=lambda: self._generations.generation,
-            pairs=lambda: tuple(map(_describe_pair, self.controls.values())),
+            get_generation=lambda: self._generations.generation,
+            get_pairs=lambda: tuple(map(_describe_pair, self.controls.values())),
             key=security.key,
             tls=security.tls,
         )

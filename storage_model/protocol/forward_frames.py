@@ -67,9 +67,9 @@ class ForwardedOutcome:
     def decode(cls, payload: Buffer) -> "ForwardedOutcome":
         """Decode the payload of the answer to FORWARD. Raises RemoteProtocolError."""
         try:
-            status, sense_length, transferred = _OUTCOME.unpack_from(payload)
+            status, sense_length, transfer_length = _OUTCOME.unpack_from(payload)
             data = memoryview(payload)[_OUTCOME.size :]
-            return cls(ScsiStatus(status), bytes(data[:sense_length]), data[sense_length:], transferred)
+            return cls(ScsiStatus(status), bytes(data[:sense_length]), data[sense_length:], transfer_length)
         except (struct.error, ValueError) as error:
             raise RemoteProtocolError(f"the answer to a FORWARD cannot be read: {error}", 0) from None
 

@@ -131,9 +131,9 @@ class Hello:
             raise RemoteProtocolError(f"HELLO cannot be read: {error!r}", 0) from None
 
 
-def pairs_frame(offers: Iterable[AdvertisedPair], changed: Iterable[str]) -> Frame:
+def pairs_frame(pairs: Iterable[AdvertisedPair], changed: Iterable[str]) -> Frame:
     """Build a PAIRS frame with all current pairs and the names of those that were added, removed or modified."""
-    document = {"pairs": [offer.to_json() for offer in offers], "changed": list(changed)}
+    document = {"pairs": [pair.to_json() for pair in pairs], "changed": list(changed)}
     return Frame(FrameType.PAIRS, payload=json.dumps(document).encode())
 
 
@@ -141,8 +141,7 @@ def decode_pairs(payload: Buffer) -> tuple[list[AdvertisedPair], frozenset[str]]
     """Decode a PAIRS payload into (all pairs, names of the changed pairs). Raises RemoteProtocolError."""
     document = decode_json(payload)
     try:
-        return [AdvertisedPair.from_json(offer) for offer in document["pairs"]], frozenset(
-            map(str, document["changed"])
-        )
+        pairs = [AdvertisedPair.from_json(pair) for pair in document["pairs"]]
+        return pairs, frozenset(map(str, document["changed"]))
     except (KeyError, TypeError, ValueError, OverflowError) as error:
         raise RemoteProtocolError(f"PAIRS cannot be read: {error!r}", 0) from None

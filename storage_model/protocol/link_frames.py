@@ -353,10 +353,10 @@ class FrameStream:
     into :meth:`payload_buffer` without copying. Otherwise memory grows only with the bytes received.
     """
 
-    def __init__(self, max_payload_length: int = MAX_PAYLOAD_LENGTH, *, ahead: bool = True) -> None:
+    def __init__(self, max_payload_length: int = MAX_PAYLOAD_LENGTH, *, can_preallocate: bool = True) -> None:
         self.max_payload_length = max_payload_length
         self.mac: FrameMac | None = None
-        self.can_preallocate = ahead
+        self.can_preallocate = can_preallocate
         self._partial = bytearray()  # an incomplete frame that has no buffer of its own
         self._needed_bytes = 0  # length of _partial at which parsing can continue
         self._large: _LargeFrame | None = None
@@ -398,36 +398,36 @@ class FrameStream:
 
     def payload_buffer(self) -> memoryview | None:
         """Return the buffer for the rest of a large payload, or None. Fill it and call :meth:`payload_received`."""
-        long = self._large
-        if long is None or len(long.payload) - long.filled < _MIN_DIRECT_RECEIVE_BYTES:
+        large = self._large
+        if large is None or len(large.payload) - large.filled < _MIN_DIRECT_RECEIVE_BYTES:
             return None
-        return long.payload[long.filled :]
+        return large.payload[large.filled :]
 
     def payload_received(self, count: int) -> Iterator[Frame]:
         """Account for ``count`` bytes received into :meth:`payload_buffer`, and yield the frame if it is complete.
 
         Like :meth:`frames`, this is a generator and has no effect until it is iterated.
         """
-        long = self._large
-        assert long is not None
+        large = self._large
+        assert large is not None
         if count:
-            long.advance(count)
-        if long.is_complete:
+            large.advance(count)
+        if large.is_complete:
             self._large = None
-            long.frame.payload = long.payload.toreadonly()
-            self._check_crc(long.frame, long.crc == long.expected_crc)
+            large.frame.payload = large.payload.toreadonly()
+            self._check_crc(large.frame, large.crc == large.expected_crc)
             if self.mac is not None:
-                self._check_tag(long.frame, long.header, long.tag)
-            yield long.frame
+                self._check_tag(large.frame, large.header, large.tag)
+            yield large.frame
 
     def _continue_partial(self, view: memoryview, position: int) -> tuple[int, Frame | None]:
         """Append the bytes that the incomplete frame needs. Return the new position and the frame, if complete."""
-        begun = self._partial
-        stop = position + self._needed_bytes - len(begun)
-        begun += view[position:stop]
-        if len(begun) < self._needed_bytes:
+        partial = self._partial
+        stop = position + self._needed_bytes - len(partial)
+        partial += view[position:stop]
+        if len(partial) < self._needed_bytes:
             return len(view), None
-        frame, self._needed_bytes = self._parse_frame(memoryview(begun), 0)
+        frame, self._needed_bytes = self._parse_frame(memoryview(partial), 0)
         if frame is not None or self._large is not None:
             self._partial = bytearray()
         return stop, frame

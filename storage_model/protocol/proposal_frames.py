@@ -35,23 +35,23 @@ class Proposal:
     @classmethod
     def decode(cls, payload: Buffer) -> "Proposal":
         """Decode a PROPOSE payload. Raises RemoteProtocolError."""
-        document, *marks = decode_parts(payload, None) or [b""]
+        document, *bitmaps = decode_parts(payload, None) or [b""]
         fields = decode_json(document)
         names = lock_order(fields)
-        if not 0 < len(names) == len(marks) <= MAX_GROUP_PAIRS:
-            raise RemoteProtocolError(f"{len(names)} pairs proposed, with the regions of {len(marks)}", 0)
+        if not 0 < len(names) == len(bitmaps) <= MAX_GROUP_PAIRS:
+            raise RemoteProtocolError(f"{len(names)} pairs proposed, with the regions of {len(bitmaps)}", 0)
         try:
             pairs = {name: tuple(PairEpoch.decode(text) for text in fields[name]) for name in names}
             values = {name: value for name, (value, _) in pairs.items()}
-            follows = {name: before for name, (_, before) in pairs.items()}
+            previous = {name: before for name, (_, before) in pairs.items()}
         except (ValueError, TypeError) as error:
             raise RemoteProtocolError(f"a proposal cannot be read: {error}", 0) from None
-        return cls(values, follows, dict(zip(names, marks, strict=True)))
+        return cls(values, previous, dict(zip(names, bitmaps, strict=True)))
 
 
-def encode_dirty_bitmaps(marks: Mapping[str, bytes]) -> bytes:
+def encode_dirty_bitmaps(bitmaps: Mapping[str, bytes]) -> bytes:
     """Encode the voter's dirty bitmaps, keyed by pair name, as the answer to PROPOSE."""
-    return encode_parts(*(marks[name] for name in lock_order(marks)))
+    return encode_parts(*(bitmaps[name] for name in lock_order(bitmaps)))
 
 
 def decode_dirty_bitmaps(payload: Buffer, names: Collection[str]) -> dict[str, bytes]:

@@ -113,8 +113,8 @@ class Connection:
         limits: Limits | None = None,
         access: AccessControl | None = None,
         peer_host: str = "",
-        room: BufferUsage | None = None,
-        lends: bool = False,
+        buffer_usage: BufferUsage | None = None,
+        can_zero_copy: bool = False,
     ) -> None:
         self.phase = Phase.LOGIN
         self._target = target
@@ -127,8 +127,8 @@ class Connection:
         self._login_phase = LoginPhase(self._login, self._outgoing)
         self._events: list[Event] = []
         self._tasks: OutstandingCommands | None = None
-        self._buffer_usage = room
-        self._can_zero_copy = lends
+        self._buffer_usage = buffer_usage
+        self._can_zero_copy = can_zero_copy
         self.fast_path: FastPath | DigestFastPath | None = None
         self.current_command: Command | None = None
         """The command that :meth:`run_commands` is starting right now, which may block on disk I/O."""
@@ -180,10 +180,10 @@ class Connection:
 
         Return the number of bytes consumed and the responses to send, like :meth:`FastPath.process`.
         """
-        tasks, lane = self._tasks, self.fast_path
-        if lane is None:
+        tasks, fast_path = self._tasks, self.fast_path
+        if fast_path is None:
             return 0, ()
-        lane.partial_pdu_bytes = lane.deferred_read_bytes = 0
+        fast_path.partial_pdu_bytes = fast_path.deferred_read_bytes = 0
         if (
             tasks is None
             or tasks.has_backlog
@@ -193,7 +193,7 @@ class Connection:
         ):
             return 0, ()
         self._last_received = now
-        return lane.process(received, now)
+        return fast_path.process(received, now)
 
     def record_activity(self, now: float) -> None:
         """Restart the idle timer because bytes arrived that do not complete a PDU yet."""
@@ -222,12 +222,12 @@ class Connection:
         """Process ``count`` bytes that were received into the buffer from :meth:`segment_buffer`."""
         return self._receive(self._stream.receive_in_place, count, now)
 
-    def _receive(self, cut: Callable[[T], list[RawPdu]], received: T, now: float) -> list[Event]:
+    def _receive(self, parse: Callable[[T], list[RawPdu]], received: T, now: float) -> list[Event]:
         self._last_received = now
         if self.phase is Phase.ENDED:
             return []
         try:
-            for raw in cut(received):
+            for raw in parse(received):
                 self._receive_pdu(raw)
         except RemoteProtocolError as error:
             self.end(str(error))
@@ -244,7 +244,7 @@ class Connection:
         self,
         events: Iterator[Event],
         begin: BeginTask,
-        ended: Callable[[Command, TaskOutcome | Exception], None],
+        on_command_done: Callable[[Command, TaskOutcome | Exception], None],
     ) -> "tuple[Event | None, Coroutine[Any, Any, TaskOutcome] | None]":
         """Start the commands at the front of ``events``, stopping at the first event that the caller must handle.
 
@@ -255,14 +255,14 @@ class Connection:
             if type(event) is not Command:
                 return event, None
             self.current_command = event
-            begun = begin(event.task)
+            result = begin(event.task)
             self.current_command = None
-            if isinstance(begun, TaskOutcome):
-                self.complete(event, begun)
-            elif isinstance(begun, Completion):
-                begun.callback = partial(ended, event)
+            if isinstance(result, TaskOutcome):
+                self.complete(event, result)
+            elif isinstance(result, Completion):
+                result.callback = partial(on_command_done, event)
             else:
-                return event, begun
+                return event, result
         return None, None
 
     def data_to_send(self) -> list[Sendable]:
@@ -283,8 +283,8 @@ class Connection:
                 self._tasks.close()
             self._events.append(ConnectionEnded(reason, expected))
 
-    def _end_with(self, ended: ConnectionEnded) -> None:
-        self.end(ended.reason, expected=ended.is_expected)
+    def _end_with(self, on_command_done: ConnectionEnded) -> None:
+        self.end(on_command_done.reason, expected=on_command_done.is_expected)
 
     def drop(self, reason: str, event: AsyncEvent) -> None:
         """End the connection, first sending an Async Message if in full feature phase (§11.9.1, events 2 and 3)."""
@@ -322,12 +322,12 @@ class Connection:
             return None
         if self.phase is not Phase.FULL_FEATURE:
             return self._login_deadline
-        silence = self._last_received + (
+        idle_deadline = self._last_received + (
             self._limits.probe_idle_time if self._is_probe_requested else self._limits.nop_interval
         )
         if self._pinged_at is not None and self._last_received <= self._pinged_at:
-            silence = self._pinged_at + self._ping_timeout
-        return silence if self._logout_deadline is None else min(silence, self._logout_deadline)
+            idle_deadline = self._pinged_at + self._ping_timeout
+        return idle_deadline if self._logout_deadline is None else min(idle_deadline, self._logout_deadline)
 
     def handle_deadline(self, now: float) -> None:
         """Send a NOP-In ping, or time out a login, logout or ping. Has no effect before :meth:`next_deadline`."""
@@ -335,8 +335,8 @@ class Connection:
         if deadline is None or now < deadline:
             return
         if self.phase is not Phase.FULL_FEATURE:
-            what = "logout" if self.phase is Phase.LOGGING_OUT else "login"
-            self.end(f"{what} not finished within {self._limits.login_timeout:g} s")
+            step = "logout" if self.phase is Phase.LOGGING_OUT else "login"
+            self.end(f"{step} not finished within {self._limits.login_timeout:g} s")
         elif self._logout_deadline is not None and now >= self._logout_deadline:
             self.drop("no logout, though we asked for one", AsyncEvent.CONNECTION_DROPPED)
         elif self._pinged_at is not None and self._last_received <= self._pinged_at:
@@ -377,10 +377,10 @@ class Connection:
     def open_fast_path(
         self,
         units: FastPathProvider,
-        answers: memoryview,
-        ended: CommandCallback,
-        answered: Callable[[], None],
-        again: Callable[[Sequence[Command]], None],
+        response_buffer: memoryview,
+        on_command_done: CommandCallback,
+        on_batch_done: Callable[[], None],
+        on_retry: Callable[[Sequence[Command]], None],
     ) -> None:
         """Create the fast path that :meth:`run_fast_path` uses. Has no effect in a discovery session.
 
@@ -388,18 +388,18 @@ class Connection:
         """
         parameters, tasks = self._login.parameters, self._tasks
         if tasks is not None:
-            lane = FastPath(
+            fast_path = FastPath(
                 units,
                 tasks.nexus,
                 self._outgoing,
                 tasks,
                 min(parameters.initiator_max_recv_data_segment_length, parameters.max_burst_length),
                 tasks.max_immediate_bytes,
-                answers,
-                lambda headers, data: PendingWrites(self, headers, data, ended, answered, again),
+                response_buffer,
+                lambda headers, data: PendingWrites(self, headers, data, on_command_done, on_batch_done, on_retry),
             )
             digests = parameters.header_digest, parameters.data_digest
-            self.fast_path = DigestFastPath(lane, *digests) if any(digests) else lane
+            self.fast_path = DigestFastPath(fast_path, *digests) if any(digests) else fast_path
 
     def reject_login(self, status: int, reason: str) -> None:
         """Fail a fully negotiated login with ``status`` (a LoginStatus) and end the connection."""

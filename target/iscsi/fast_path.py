@@ -39,7 +39,7 @@ _MIRRORED: Final = 1  # a third operation kind, besides _READ and _WRITE
 _NO_HEADERS: Final[list[memoryview]] = []
 _SN_MASK: Final = 0xFFFFFFFF
 _PAGE_OFFSET_MASK: Final = 4095
-_pack_response: Final = HEADER.pack_into
+_pack_bhs: Final = HEADER.pack_into
 
 _MAX_BATCHED_WRITE_BYTES: Final = 32 << 10
 """Longest replicated write that is batched. Longer ones are replicated singly, from a buffer of their own."""
@@ -73,19 +73,19 @@ class FastPath:
         nexus: ITNexus,
         outgoing: SendQueue,
         outstanding: Container[int],
-        read_max: int,
-        write_max: int,
-        answers: memoryview,
-        write_run: Callable[[bytes, bytes], PendingWrites],
+        max_read_bytes: int,
+        max_write_bytes: int,
+        response_buffer: memoryview,
+        new_pending_writes: Callable[[bytes, bytes], PendingWrites],
     ) -> None:
         self._units = units
         self._nexus = nexus
         self._outstanding = outstanding
         self._outgoing = outgoing
-        self._max_read_bytes = min(read_max, MIN_ZERO_COPY_BYTES - 1)  # longer reads are sent zero-copy
-        self._max_write_bytes = write_max
-        self._response_buffer = answers
-        self._new_pending_writes = write_run
+        self._max_read_bytes = min(max_read_bytes, MIN_ZERO_COPY_BYTES - 1)  # longer reads are sent zero-copy
+        self._max_write_bytes = max_write_bytes
+        self._response_buffer = response_buffer
+        self._new_pending_writes = new_pending_writes
         self._starting_writes: PendingWrites | None = None  # the batch being passed to mirror_batch right now
         self._operations: list[_Operation] = []
         self._end_cursor: _Cursor = (0, 0, 0, 0)
@@ -113,11 +113,11 @@ class FastPath:
         """
         self.deferred_read_bytes = 0
         self._operations, self._end_cursor = self._parse_eligible(received)
-        position, place, exp_cmd_sn, stat_sn = self._end_cursor
+        in_pos, out_pos, exp_cmd_sn, stat_sn = self._end_cursor
         counted: list[_Operation] = []
         for operation in self._operations:
-            unit, way, start, parts, headers, before = operation
-            if way == _READ:
+            unit, kind, start, parts, headers, before = operation
+            if kind == _READ:
                 done = unit.is_readable and unit.volume.readv_now(start, parts)
             else:
                 self._write_cursor = before
@@ -131,10 +131,10 @@ class FastPath:
                         self.on_written(done)
                     return len(received), ()
             if not done:
-                position, place, exp_cmd_sn, stat_sn = before
+                in_pos, out_pos, exp_cmd_sn, stat_sn = before
                 self.partial_pdu_bytes = 0
-                if way == _READ:
-                    self.deferred_read_bytes = self._cursor_after(before, reads=not unit.is_readable)[0] - position
+                if kind == _READ:
+                    self.deferred_read_bytes = self._cursor_after(before, reads=not unit.is_readable)[0] - in_pos
                 break
             if unit.io_stats is not None and not headers:  # replicated writes are counted on completion
                 counted.append(operation)
@@ -143,7 +143,7 @@ class FastPath:
         self._operations = []
         self.command_count = (exp_cmd_sn - self._outgoing.window.exp_cmd_sn) & _SN_MASK
         self._outgoing.window.exp_cmd_sn, self._outgoing.stat_sn = exp_cmd_sn, stat_sn
-        return position, (self._response_buffer[:place],) if place else ()
+        return in_pos, (self._response_buffer[:out_pos],) if out_pos else ()
 
     def _begin_mirrored(
         self, unit: FastPathUnit, start: int, parts: list[memoryview], headers: list[memoryview]
@@ -151,12 +151,12 @@ class FastPath:
         """Start a batch of replicated writes, which completes asynchronously. Return False if it was not started."""
         assert unit.mirror_batch is not None
         data = b"".join(parts)
-        self._starting_writes = run = self._new_pending_writes(b"".join(headers), data)
-        begun = unit.mirror_batch(start, data, run, len(self._operations) > 1)
+        self._starting_writes = batch = self._new_pending_writes(b"".join(headers), data)
+        started = unit.mirror_batch(start, data, batch, len(self._operations) > 1)
         self._starting_writes = None
-        if not begun and self.on_written is None:
-            run.cancel()
-        return begun
+        if not started and self.on_written is None:
+            batch.cancel()
+        return started
 
     @property
     def is_running(self) -> bool:
@@ -171,100 +171,99 @@ class FastPath:
         """
         begin, end = self._write_cursor, self._cursor_after(self._write_cursor)
         self._outgoing.window.exp_cmd_sn, self._outgoing.stat_sn = end[2], begin[3]
-        run = self._starting_writes or self._new_pending_writes(_extract_headers(received[begin[0] : end[0]]), b"")
-        return (self._response_buffer[: begin[1]],), run, end[0]
+        batch = self._starting_writes or self._new_pending_writes(_extract_headers(received[begin[0] : end[0]]), b"")
+        return (self._response_buffer[: begin[1]],), batch, end[0]
 
     def _cursor_after(self, before: _Cursor, *, reads: bool = False) -> _Cursor:
         """Return the cursor after the operation at ``before``; with ``reads``, also skip the reads that follow it."""
-        befores = [before for *_, before in self._operations] + [self._end_cursor]
-        after = befores.index(before) + 1
+        cursors = [before for *_, before in self._operations] + [self._end_cursor]
+        after = cursors.index(before) + 1
         while reads and after < len(self._operations) and self._operations[after][1] == _READ:
             after += 1
-        return befores[after]
+        return cursors[after]
 
     def _parse_eligible(self, received: memoryview) -> tuple[list[_Operation], _Cursor]:
         """Parse eligible commands and build their responses. Return the volume operations and the cursor after them."""
-        answers, stat_sn, exp_cmd_sn = self._response_buffer, self._outgoing.stat_sn, self._outgoing.window.exp_cmd_sn
-        ahead = (self._outgoing.window.max_cmd_sn - exp_cmd_sn) & _SN_MASK
-        position = place = way = follows = 0
-        end, room, taken, seen = len(received), len(answers), self._outstanding, {RESERVED_TAG}
-        known, unit = b"", None
+        responses, stat_sn, exp_cmd_sn = self._response_buffer, self._outgoing.stat_sn, self._outgoing.window.exp_cmd_sn
+        credit = (self._outgoing.window.max_cmd_sn - exp_cmd_sn) & _SN_MASK
+        in_pos = out_pos = kind = next_offset = self.partial_pdu_bytes = 0
+        in_end, out_end, outstanding, seen = len(received), len(responses), self._outstanding, {RESERVED_TAG}
+        last_lun, unit = b"", None
         parts, headers, operations = list[memoryview](), list[memoryview](), list[_Operation]()
-        self.partial_pdu_bytes = 0
-        while end - position >= BHS_LENGTH:
-            code = received[position + _CDB_OFFSET]
-            if code in _OPCODES_10:
-                opcode, flags, lengths, lun, itt, expected, cmd_sn, _, _, options, lba, group, count, control = (
-                    _unpack_command_10(received, position)
+        while in_end - in_pos >= BHS_LENGTH:
+            scsi_opcode = received[in_pos + _CDB_OFFSET]
+            if scsi_opcode in _OPCODES_10:
+                opcode, flags, lengths, lun, itt, expected, cmd_sn, _, _, options, lba, group, blocks, control = (
+                    _unpack_command_10(received, in_pos)
                 )
-            elif code in _OPCODES_16:
-                opcode, flags, lengths, lun, itt, expected, cmd_sn, _, _, options, lba, count, group, control = (
-                    _unpack_command_16(received, position)
+            elif scsi_opcode in _OPCODES_16:
+                opcode, flags, lengths, lun, itt, expected, cmd_sn, _, _, options, lba, blocks, group, control = (
+                    _unpack_command_16(received, in_pos)
                 )
             else:
                 break
-            if lun != known:
-                known, unit, way = lun, self._units.fast_path_unit(self._nexus, decode_lun(lun)), 0
+            if lun != last_lun:
+                last_lun, unit, kind = lun, self._units.fast_path_unit(self._nexus, decode_lun(lun)), 0
             if unit is None or opcode != _COMMAND or cmd_sn != exp_cmd_sn or options or group or control:
                 break
-            length, offset, data = count * unit.block_length, lba * unit.block_length, position + BHS_LENGTH
-            if length != expected or not count or lba + count > unit.block_count or itt in taken or itt in seen:
+            length, offset, data_pos = blocks * unit.block_length, lba * unit.block_length, in_pos + BHS_LENGTH
+            if length != expected or not blocks or lba + blocks > unit.block_count or itt in outstanding or itt in seen:
                 break
             seen.add(itt)
-            numbers = stat_sn, (exp_cmd_sn + 1) & _SN_MASK, (exp_cmd_sn + 1 + ahead) & _SN_MASK
-            before = position, place, exp_cmd_sn, stat_sn
-            if flags == _READ and code in _READ_OPCODES:
-                after = place + BHS_LENGTH + length
-                if lengths or length > self._max_read_bytes or after > room:
+            seq_nums = stat_sn, (exp_cmd_sn + 1) & _SN_MASK, (exp_cmd_sn + 1 + credit) & _SN_MASK
+            cursor = in_pos, out_pos, exp_cmd_sn, stat_sn
+            if flags == _READ and scsi_opcode in _READ_OPCODES:
+                response_end = out_pos + BHS_LENGTH + length
+                if lengths or length > self._max_read_bytes or response_end > out_end:
                     break
-                _pack_response(
-                    answers, place, _DATA_IN, _WITH_STATUS, 0, 0, length, lun, itt, RESERVED_TAG, *numbers, 0, 0, 0
+                _pack_bhs(
+                    responses, out_pos, _DATA_IN, _WITH_STATUS, 0, 0, length, lun, itt, RESERVED_TAG, *seq_nums, 0, 0, 0
                 )
-                part, position, place = answers[place + BHS_LENGTH : after], data, after
-            elif flags == _WRITE and code not in _READ_OPCODES:
-                if lengths != length or length > self._max_write_bytes or place + BHS_LENGTH > room:
+                part, in_pos, out_pos = responses[out_pos + BHS_LENGTH : response_end], data_pos, response_end
+            elif flags == _WRITE and scsi_opcode not in _READ_OPCODES:
+                if lengths != length or length > self._max_write_bytes or out_pos + BHS_LENGTH > out_end:
                     break
                 if not unit.is_writable or (offset | length) & _PAGE_OFFSET_MASK:  # a partial page may need a read
                     break
-                if data + length > end:
+                if (pdu_end := data_pos + length) > in_end:
                     if unit.mirror_batch is None or length <= _MAX_BATCHED_WRITE_BYTES:
                         self.partial_pdu_bytes = BHS_LENGTH + length
                     break
                 if unit.mirror_batch is not None:
-                    if ahead < 0 or length > _MAX_BATCHED_WRITE_BYTES:
+                    if credit < 0 or length > _MAX_BATCHED_WRITE_BYTES:
                         break
-                    if offset != follows or way != _MIRRORED or len(headers) == _MAX_BATCH_WRITES:
-                        way, parts, headers = _MIRRORED, [], []
-                        operations.append((unit, way, offset, parts, headers, before))
-                    headers.append(received[position:data])
-                    parts.append(received[data : data + length])
-                    position, exp_cmd_sn, follows, ahead = data + length, numbers[1], offset + length, ahead - 1
+                    if offset != next_offset or kind != _MIRRORED or len(headers) == _MAX_BATCH_WRITES:
+                        kind, parts, headers = _MIRRORED, [], []
+                        operations.append((unit, kind, offset, parts, headers, cursor))
+                    headers.append(received[in_pos:data_pos])
+                    parts.append(received[data_pos:pdu_end])
+                    in_pos, exp_cmd_sn, next_offset, credit = pdu_end, seq_nums[1], offset + length, credit - 1
                     continue
-                _pack_response(answers, place, _RESPONSE, FINAL, 0, 0, 0, NO_LUN, itt, 0, *numbers, 0, 0, 0)
-                part, position, place = received[data : data + length], data + length, place + BHS_LENGTH
+                _pack_bhs(responses, out_pos, _RESPONSE, FINAL, 0, 0, 0, NO_LUN, itt, 0, *seq_nums, 0, 0, 0)
+                part, in_pos, out_pos = received[data_pos:pdu_end], pdu_end, out_pos + BHS_LENGTH
             else:
                 break
-            if offset != follows or flags != way:
-                way, parts = flags, []
-                operations.append((unit, way, offset, parts, _NO_HEADERS, before))
+            if offset != next_offset or flags != kind:
+                kind, parts = flags, []
+                operations.append((unit, kind, offset, parts, _NO_HEADERS, cursor))
             parts.append(part)
-            follows, exp_cmd_sn, stat_sn = offset + length, numbers[1], (stat_sn + 1) & _SN_MASK
+            next_offset, exp_cmd_sn, stat_sn = offset + length, seq_nums[1], (stat_sn + 1) & _SN_MASK
         else:
-            self.partial_pdu_bytes = BHS_LENGTH if position < end else 0
-        return operations, (position, place, exp_cmd_sn, stat_sn)
+            self.partial_pdu_bytes = BHS_LENGTH if in_pos < in_end else 0
+        return operations, (in_pos, out_pos, exp_cmd_sn, stat_sn)
 
 
-def _record_statistics(operations: list[_Operation], since: float) -> None:
+def _record_statistics(operations: list[_Operation], started_at: float) -> None:
     """Add the operations to their units' I/O statistics. Each command is charged the latency of the whole batch."""
-    for (unit, way), alike in groupby(operations, _UNIT_AND_KIND):
-        parts = [part for operation in alike for part in operation[3]]
-        unit.io_stats.add(len(parts), sum(map(len, parts)), way != _READ, since)
+    for (unit, kind), same_kind in groupby(operations, _UNIT_AND_KIND):
+        parts = [part for operation in same_kind for part in operation[3]]
+        unit.io_stats.add(len(parts), sum(map(len, parts)), kind != _READ, started_at)
 
 
 def _extract_headers(pdus: memoryview) -> bytes:
     """Return the concatenated BHSs of a sequence of SCSI Command PDUs, without their data segments."""
-    headers, position = [], 0
-    while position < len(pdus):
-        headers.append(pdus[position : position + BHS_LENGTH])
-        position += BHS_LENGTH + int.from_bytes(pdus[position + 5 : position + 8])
+    headers, in_pos = [], 0
+    while in_pos < len(pdus):
+        headers.append(pdus[in_pos : in_pos + BHS_LENGTH])
+        in_pos += BHS_LENGTH + int.from_bytes(pdus[in_pos + 5 : in_pos + 8])
     return b"".join(headers)

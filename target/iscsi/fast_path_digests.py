@@ -22,8 +22,8 @@ _unpack_digest: Final = Struct("<I").unpack_from
 class DigestFastPath:
     """A :class:`FastPath` wrapper for a connection with header digests, data digests or both (§13.1)."""
 
-    def __init__(self, lane: FastPath, header: bool, data: bool) -> None:
-        self._fast_path = lane
+    def __init__(self, fast_path: FastPath, header: bool, data: bool) -> None:
+        self._fast_path = fast_path
         self._header_digest_bytes = DIGEST_LENGTH if header else 0
         self._data_digest_bytes = DIGEST_LENGTH if data else 0
         self._stripped = memoryview(b"")
@@ -44,33 +44,33 @@ class DigestFastPath:
         return self._fast_path.on_written
 
     @on_written.setter
-    def on_written(self, written: Callable[[bool], None]) -> None:
-        self._fast_path.on_written = written
+    def on_written(self, callback: Callable[[bool], None]) -> None:
+        self._fast_path.on_written = callback
 
     def process(self, received: memoryview, now: float) -> tuple[int, Sequence[Buffer]]:
         """Run :meth:`FastPath.process` without digests. Return (received bytes consumed, responses with digests)."""
         self._stripped = self._strip_digests(received)
-        done, answers = self._fast_path.process(self._stripped, now)
+        consumed, responses = self._fast_path.process(self._stripped, now)
         if self._fast_path.on_written is not None:
             return len(received), ()
-        if done < len(self._stripped):
+        if consumed < len(self._stripped):
             self.partial_pdu_bytes = 0
         self.deferred_read_bytes = (
-            self._wire_offsets[done + self._fast_path.deferred_read_bytes] - self._wire_offsets[done]
+            self._wire_offsets[consumed + self._fast_path.deferred_read_bytes] - self._wire_offsets[consumed]
         )
-        return self._wire_offsets[done], self._add_digests(answers)
+        return self._wire_offsets[consumed], self._add_digests(responses)
 
     def detach(self, received: memoryview) -> tuple[Sequence[Buffer], PendingWrites, int]:
         """Abandon a stalled batch like :meth:`FastPath.detach`, adding digests and translating the offset."""
-        answers, run, end = self._fast_path.detach(self._stripped)
-        return self._add_digests(answers), run, self._wire_offsets[end]
+        responses, batch, end = self._fast_path.detach(self._stripped)
+        return self._add_digests(responses), batch, self._wire_offsets[end]
 
     def _strip_digests(self, received: memoryview) -> memoryview:
         """Return a copy, without digests, of the leading SCSI Command PDUs that are complete and undamaged."""
         parts: list[memoryview] = []
-        position = there = self.partial_pdu_bytes = 0
+        position = stripped_bytes = self.partial_pdu_bytes = 0
         end, header_length = len(received), BHS_LENGTH + self._header_digest_bytes
-        self._wire_offsets = ends = {0: 0}
+        self._wire_offsets = wire_offsets = {0: 0}
         while position < end:
             data = position + header_length
             if data > end:
@@ -80,11 +80,11 @@ class DigestFastPath:
             if self._header_digest_bytes and crc32c(header) != _unpack_digest(received, position + BHS_LENGTH)[0]:
                 break  # no field of a damaged header can be trusted
             (length,) = _unpack_lengths(header)  # exceeds any data segment length if there is an AHS
-            after = data + length + (self._data_digest_bytes if length else 0)
+            pdu_end = data + length + (self._data_digest_bytes if length else 0)
             if received[position] != _COMMAND or length > _MAX_COPY_BYTES or length & 3:
                 break
-            if after > end:
-                self.partial_pdu_bytes = after - position
+            if pdu_end > end:
+                self.partial_pdu_bytes = pdu_end - position
                 break
             parts.append(header)
             if length:
@@ -92,13 +92,13 @@ class DigestFastPath:
                 if self._data_digest_bytes and crc32c(segment) != _unpack_digest(received, data + length)[0]:
                     break
                 parts.append(segment)
-            position, there = after, there + BHS_LENGTH + length
-            ends[there] = position
-        return memoryview(b"".join(parts))[:there]
+            position, stripped_bytes = pdu_end, stripped_bytes + BHS_LENGTH + length
+            wire_offsets[stripped_bytes] = position
+        return memoryview(b"".join(parts))[:stripped_bytes]
 
-    def _add_digests(self, answers: Sequence[Buffer]) -> Sequence[Buffer]:
+    def _add_digests(self, responses: Sequence[Buffer]) -> Sequence[Buffer]:
         buffers: list[Buffer] = []
-        for pdus in answers:
+        for pdus in responses:
             position, pdus = 0, memoryview(pdus)
             while position < len(pdus):
                 (length,) = _unpack_lengths(pdus, position)

@@ -130,13 +130,13 @@ class LoginNegotiation:
         pairs, self._text = parse_text(self._text), b""
         answers = self._build_declarations(stage, pairs)
         self._check_stage(stage)
-        proof = {key: pairs.pop(key) for key in CHAP_KEYS if key in pairs}
+        chap_keys = {key: pairs.pop(key) for key in CHAP_KEYS if key in pairs}
         for key, value in pairs.items():
             answer = self._negotiate_key(key, value)
             if answer is not None:
                 answers.append((key, answer))
-        if proof:
-            answers += self._authenticate(proof)
+        if chap_keys:
+            answers += self._authenticate(chap_keys)
         transit = request.transit and self._can_transit()
         if transit:
             self._stage = Stage(request.nsg)
@@ -281,10 +281,10 @@ class LoginNegotiation:
             raise RemoteProtocolError("initiator offers no authentication", LoginStatus.AUTHENTICATION_FAILURE)
         return False
 
-    def _authenticate(self, proof: dict[str, str]) -> list[tuple[str, str]]:
+    def _authenticate(self, chap_keys: dict[str, str]) -> list[tuple[str, str]]:
         if self._chap is None or self._stage is not Stage.SECURITY_NEGOTIATION:
             raise RemoteProtocolError("CHAP keys, but CHAP was not agreed upon", LoginStatus.INITIATOR_ERROR)
-        return self._chap.receive(proof)
+        return self._chap.receive(chap_keys)
 
     def _negotiate_auth_method(self, offered: str) -> str:
         """Select the AuthMethod that the access rule requires. Raises if the initiator does not offer it (§12.1)."""

@@ -148,11 +148,11 @@ class OutstandingCommands:
         parameters: SessionParameters,
         outgoing: SendQueue,
         limits: Limits,
-        room: BufferUsage | None = None,
-        lends: bool = False,
+        buffer_usage: BufferUsage | None = None,
+        can_zero_copy: bool = False,
     ) -> None:
         self.is_writing_paused = False
-        self._buffer_usage = room or BufferUsage()
+        self._buffer_usage = buffer_usage or BufferUsage()
         self.nexus = nexus
         self._parameters = parameters
         self._outgoing = outgoing
@@ -168,7 +168,7 @@ class OutstandingCommands:
         # With zero-copy send, the file may change until the initiator has received the data. That is allowed because
         # concurrent reads and writes are unordered, unless the initiator uses a task attribute other than SIMPLE.
         self._can_zero_copy = (
-            lends
+            can_zero_copy
             and not parameters.data_digest
             and parameters.initiator_max_recv_data_segment_length >= MIN_ZERO_COPY_BYTES
         )
@@ -244,9 +244,9 @@ class OutstandingCommands:
         if silently:
             return
         numbers = window.exp_cmd_sn, window.max_cmd_sn, 0, 0
-        answers = [scsi_response_bhs(FINAL, 0, 0, tag, outgoing.take_stat_sn(), *numbers) for tag in tags]
-        for answer in answers if outgoing.header_digest else (b"".join(answers),):
-            outgoing.send_raw(answer)
+        responses = [scsi_response_bhs(FINAL, 0, 0, tag, outgoing.take_stat_sn(), *numbers) for tag in tags]
+        for response in responses if outgoing.header_digest else (b"".join(responses),):
+            outgoing.send_raw(response)
 
     def _disable_zero_copy(self, raw: RawPdu) -> bool:
         """Disable zero-copy send for this connection at its first non-SIMPLE command (SAM-5 8.6).
@@ -351,14 +351,14 @@ class OutstandingCommands:
     def next_commands(self) -> list[Command]:
         """Dequeue the commands that may start now, stopping once they reserve ``_MAX_BATCH_BYTES`` of Data-In."""
         started: list[Command] = []
-        ready, limits, room, batch = self._ready, self._limits, self._buffer_usage, 0
+        ready, limits, usage, batch = self._ready, self._limits, self._buffer_usage, 0
         while ready and batch < _MAX_BATCH_BYTES and not self.is_writing_paused:
             command = ready[0]
             length = command.reserved_bytes
             if length:
                 in_use = self._data_in_reserved + self._outgoing.queued_bytes
                 if in_use and (
-                    in_use + length > limits.data_in_bytes or room.used_bytes + length > limits.total_data_bytes
+                    in_use + length > limits.data_in_bytes or usage.used_bytes + length > limits.total_data_bytes
                 ):
                     break
             ready.popleft()
@@ -366,7 +366,7 @@ class OutstandingCommands:
                 continue
             if length:
                 self._data_in_reserved += length
-                room.used_bytes += length
+                usage.used_bytes += length
                 batch += length
             command.is_running = True
             started.append(command)
@@ -472,9 +472,9 @@ class OutstandingCommands:
 
     def abort_queued(self, matches: Callable[[Command], bool]) -> int:
         """Drop the matching commands that have not reached the device server. Return their number."""
-        doomed = [command for command in self._commands.values() if not command.is_running and matches(command)]
-        for command in doomed:
+        aborted = [command for command in self._commands.values() if not command.is_running and matches(command)]
+        for command in aborted:
             self._end(command)
-        if doomed:  # so that they do not pile up behind a command that is waiting for buffer space
+        if aborted:  # so that they do not pile up behind a command that is waiting for buffer space
             self._ready = deque(command for command in self._ready if not command.has_ended)
-        return len(doomed)
+        return len(aborted)

@@ -44,17 +44,17 @@ class PendingWrites:
         connection: BatchOwner,
         headers: bytes,
         data: bytes,
-        ended: CommandCallback,
-        answered: Callable[[], None],
-        again: Callable[[Sequence[Command]], None],
+        on_command_done: CommandCallback,
+        on_batch_done: Callable[[], None],
+        on_retry: Callable[[Sequence[Command]], None],
     ) -> None:
         self._connection = connection
         self._headers = headers
         self._data = data
         self._tags = [tag for (tag,) in _unpack_tags(headers)]
-        self._on_command_done = ended
-        self._on_batch_done = answered
-        self._on_retry = again
+        self._on_command_done = on_command_done
+        self._on_batch_done = on_batch_done
+        self._on_retry = on_retry
         self._commands: list[Command] | None = None
         connection.add_batch(self._tags)
 

@@ -49,14 +49,14 @@ class IscsiPortal:
     def __init__(
         self,
         target: TargetDescription,
-        scsi_port: ScsiTarget,
+        scsi_target: ScsiTarget,
         limits: Limits | None = None,
         access: AccessControl | None = None,
         trace: Sequence[str] = (),
     ) -> None:
         self._trace = _open_trace(trace) if trace else None
         self.target = target
-        self.scsi_target = scsi_port
+        self.scsi_target = scsi_target
         self.limits = limits or Limits()
         self.access = access or AccessControl()
         self.receive_buffers = ReceiveBuffers()
@@ -72,7 +72,7 @@ class IscsiPortal:
         self._unauthenticated_log = RateLimitedLog(log, *PRE_LOGIN_LOG_BURSTS)
         self._session_log = RateLimitedLog(log, *SESSION_LOG_BURSTS)
         self._connection_limits: ConnectionLimits[PortalConnection] = ConnectionLimits(
-            _to_connection_limits(self.limits), lambda serving: serving.is_unidentified, _evict
+            _to_connection_limits(self.limits), lambda connection: connection.is_unidentified, _evict
         )
         self._tasks: set[asyncio.Task[None]] = set()
         self._last_sender: PortalConnection | None = None  # the connection that most recently received data
@@ -80,10 +80,10 @@ class IscsiPortal:
         self._is_stopping = False
         self._heap_trimmer = MallocTrimmer()
 
-    def is_sole_sender(self, serving: PortalConnection) -> bool:
+    def is_sole_sender(self, connection: PortalConnection) -> bool:
         """Record a receive on ``connection``. Return True if no other connection has received data for a while."""
-        if serving is not self._last_sender:
-            self._last_sender, self._consecutive_receives = serving, 0
+        if connection is not self._last_sender:
+            self._last_sender, self._consecutive_receives = connection, 0
         self._consecutive_receives += 1
         return self._consecutive_receives > _SOLE_SENDER_RECEIVES
 
@@ -103,8 +103,8 @@ class IscsiPortal:
         except ValueError:
             raise UserError(f"portal {address}: not host:port") from None
         try:
-            serving = PortalConnection if self._trace is None else self._trace.create_connection
-            server = await listen(lambda: serving(self, tag), host, port)
+            factory = PortalConnection if self._trace is None else self._trace.create_connection
+            server = await listen(lambda: factory(self, tag), host, port)
         except OSError as error:
             # asyncio's message repeats the address, so use the plain OS message. Resolver errors have a negative errno.
             number = error.errno or 0
@@ -124,22 +124,22 @@ class IscsiPortal:
         group.redirect = address
         log.info("portal group %d: %s", tag, f"logins go to {address}" if address else "logins are served here")
         if address:
-            for serving in list(self._connections):
-                if serving.portal_group_tag == tag:
-                    serving.request_logout(self.limits.logout_timeout)
+            for connection in list(self._connections):
+                if connection.portal_group_tag == tag:
+                    connection.request_logout(self.limits.logout_timeout)
 
     def advertise(self, tag: int, addresses: tuple[str, ...]) -> None:
         """Set the ``host:port`` list that SendTargets reports for a group. If empty, report the bound addresses."""
         self.groups.setdefault(tag, PortalGroup(tag)).advertised = addresses
 
-    def describe_target(self, tag: int, reached: str) -> TargetDescription:
+    def describe_target(self, tag: int, local_address: str) -> TargetDescription:
         """Describe the target for an initiator that connected to ``local_address`` in portal group ``tag``."""
-        portals = target_addresses(self.groups.values(), tag, reached)
+        portals = target_addresses(self.groups.values(), tag, local_address)
         return replace(self.target, tpgt=tag, portals=portals, redirect=self.groups[tag].redirect)
 
     def new_connection_limits(self) -> Limits:
         """Return the limits for a new connection, with FirstBurstLength reduced if there are many connections."""
-        first_burst = next(length for most, length in FIRST_BURST_BY_CONNECTIONS if len(self._connections) <= most)
+        first_burst = next(length for limit, length in FIRST_BURST_BY_CONNECTIONS if len(self._connections) <= limit)
         if first_burst >= self.limits.first_burst_length:
             return self.limits
         return replace(self.limits, first_burst_length=first_burst)
@@ -152,99 +152,99 @@ class IscsiPortal:
         self._is_stopping = True
         for server in self._servers:
             server.close()
-        for_logouts, for_commands, for_the_rest = GRACEFUL_STOP_SECONDS if gracefully else IMMEDIATE_STOP_SECONDS
+        logout_seconds, command_seconds, abort_seconds = GRACEFUL_STOP_SECONDS if gracefully else IMMEDIATE_STOP_SECONDS
         if gracefully:
-            for serving in list(self._connections):
-                serving.request_logout(round(for_logouts))
-            await self._wait_closed(for_logouts)
-        for serving in list(self._connections):
-            serving.drop("")
-        await self._wait_closed(for_commands)
-        for serving in list(self._connections):
-            serving.abort()
-        await self._wait_closed(for_the_rest)
+            for connection in list(self._connections):
+                connection.request_logout(round(logout_seconds))
+            await self._wait_closed(logout_seconds)
+        for connection in list(self._connections):
+            connection.drop("")
+        await self._wait_closed(command_seconds)
+        for connection in list(self._connections):
+            connection.abort()
+        await self._wait_closed(abort_seconds)
         self._servers.clear()
         self._heap_trimmer.stop()
         if self._trace is not None:
             self._trace.close()
 
     async def _wait_closed(self, seconds: float) -> None:
-        waiting = {asyncio.ensure_future(serving.closed.wait()) for serving in self._connections} | self._tasks
+        waiting = {asyncio.ensure_future(connection.closed.wait()) for connection in self._connections} | self._tasks
         if waiting:
             await asyncio.wait(waiting, timeout=seconds)
 
-    def admit(self, serving: PortalConnection) -> bool:
+    def admit(self, connection: PortalConnection) -> bool:
         """Register a new TCP connection, which may evict an older one. Return False if the portal is stopping."""
         if self._is_stopping:
             return False
-        self._connections.add(serving)
-        self._connection_limits.admit(serving.host, serving)
+        self._connections.add(connection)
+        self._connection_limits.admit(connection.host, connection)
         return True
 
-    def log_in(self, serving: PortalConnection, nexus: ITNexus | None, account: str) -> str:
+    def log_in(self, connection: PortalConnection, nexus: ITNexus | None, account: str) -> str:
         """Admit a session and return "", or return the reason for rejecting it. ``nexus`` is None for discovery."""
         refusal = self._connection_limits.admit_session(
-            serving.host, serving, account, None if nexus is None else nexus.initiator_name
+            connection.host, connection, account, None if nexus is None else nexus.initiator_name
         )
         if not refusal:
-            self.logged_in.add(serving)
+            self.logged_in.add(connection)
         return refusal
 
-    def can_log(self, serving: PortalConnection) -> bool:
+    def can_log(self, connection: PortalConnection) -> bool:
         """Return whether the rate limit allows a log line for the connection. The limit is stricter before login."""
-        rationed = self._session_log if serving in self.logged_in else self._unauthenticated_log
-        return rationed.should_log(serving.host)
+        rate_limit = self._session_log if connection in self.logged_in else self._unauthenticated_log
+        return rate_limit.should_log(connection.host)
 
     def recheck_access(self, luns: Collection[int]) -> None:
         """Apply new access rules: end sessions that lose access, and update the LUN masks of the others.
 
         ``luns`` are the LUNs that exist both before and after the change.
         """
-        for serving in list(self._connections):
-            serving.recheck_access(luns)
+        for connection in list(self._connections):
+            connection.recheck_access(luns)
 
     def track_task(self, task: "asyncio.Task[None]") -> None:
         """Keep a strong reference to ``task`` until it finishes, because asyncio holds only a weak one."""
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    def remove_connection(self, serving: PortalConnection) -> None:
+    def remove_connection(self, connection: PortalConnection) -> None:
         """Unregister a closed connection and release its share of the connection limits."""
-        if serving is self._last_sender:
+        if connection is self._last_sender:
             self._last_sender = None
-        self._connections.discard(serving)
-        if serving in self.logged_in:
-            self.logged_in.discard(serving)
+        self._connections.discard(connection)
+        if connection in self.logged_in:
+            self.logged_in.discard(connection)
             self._heap_trimmer.schedule_trim()
-        self._connection_limits.release(serving.host, serving)
+        self._connection_limits.release(connection.host, connection)
 
     def abort_queued_on_others(self, requester: PortalConnection, luns: Collection[int]) -> None:
         """Abort other connections' commands for ``luns`` that have not reached the device server."""
-        for serving in self._connections - {requester}:
-            serving.abort_queued(luns)
+        for connection in self._connections - {requester}:
+            connection.abort_queued(luns)
 
     def abort_queued(self, nexuses: Collection[ITNexus], lun: int) -> None:
         """For PREEMPT AND ABORT, drop these nexuses' commands for ``lun`` that have not reached the device server."""
-        for serving in list(self._connections):
-            if serving.nexus in nexuses:
-                serving.abort_queued((lun,))
+        for connection in list(self._connections):
+            if connection.nexus in nexuses:
+                connection.abort_queued((lun,))
 
     def probe_nexus(self, nexus: ITNexus) -> None:
         """Check by NOP-In whether ``nexus`` is alive, because it blocks a newer nexus of the same host."""
-        serving = self.sessions.get(SessionKey(nexus.initiator_name, nexus.isid, nexus.target_port))
-        if serving is not None:
-            serving.request_probe()
+        connection = self.sessions.get(SessionKey(nexus.initiator_name, nexus.isid, nexus.target_port))
+        if connection is not None:
+            connection.request_probe()
 
     def drop_all(self, reason: str) -> None:
         """End every connection, with ``reason`` for the log."""
-        for serving in list(self._connections):
-            serving.end(reason)
+        for connection in list(self._connections):
+            connection.end(reason)
 
 
-def _open_trace(words: Sequence[str]) -> "Trace":
+def _open_trace(destinations: Sequence[str]) -> "Trace":
     from target.iscsi.tracing import Trace  # imported lazily because tracing is rarely enabled
 
-    return Trace(words)
+    return Trace(destinations)
 
 
 def _to_connection_limits(limits: Limits) -> PortalLimits:
@@ -255,6 +255,6 @@ def _to_connection_limits(limits: Limits) -> PortalLimits:
     )
 
 
-def _evict(serving: PortalConnection, reason: str) -> None:
-    serving.end(reason)
-    serving.abort()
+def _evict(connection: PortalConnection, reason: str) -> None:
+    connection.end(reason)
+    connection.abort()

@@ -22,17 +22,19 @@ class PortalGroup:
     advertised: tuple[str, ...] = ()
 
 
-def target_addresses(groups: Iterable[PortalGroup], reached_tag: int, reached: str) -> tuple[tuple[str, int], ...]:
+def target_addresses(groups: Iterable[PortalGroup], local_tag: int, local_address: str) -> tuple[tuple[str, int], ...]:
     """Return (address, tag) of each portal once: first the connected one, then its group, then the other groups.
 
     ``local_address`` is the local end of the requesting connection; its host replaces wildcard hosts. A redirected
     group is reported with its redirect address, which saves the initiator a redirection.
     """
     found: dict[str, int] = {}
-    for group in sorted(groups, key=lambda group: (group.tag != reached_tag, group.tag)):
-        addresses = [reached] if group.tag == reached_tag else []
+    for group in sorted(groups, key=lambda group: (group.tag != local_tag, group.tag)):
+        addresses = [local_address] if group.tag == local_tag else []
         addresses += [
-            known for address in group.addresses if (known := _resolve_wildcard(address, reached)) is not None
+            resolved
+            for address in group.addresses
+            if (resolved := _resolve_wildcard(address, local_address)) is not None
         ]
         for address in [group.redirect] if group.redirect else group.advertised or addresses:
             found.setdefault(address, group.tag)
@@ -40,11 +42,11 @@ def target_addresses(groups: Iterable[PortalGroup], reached_tag: int, reached: s
 
 
 @lru_cache(maxsize=1024)  # the result is the same for every connection to the same portal
-def _resolve_wildcard(address: str, reached: str) -> str | None:
+def _resolve_wildcard(address: str, local_address: str) -> str | None:
     """Replace a wildcard host with the host of ``local_address``. Return None if their address families differ."""
     host, port = split_address(address)
     if not is_wildcard_address(host):
         return address
-    reached_host = split_address(reached).host
-    same_family = (":" in host) == (":" in reached_host)
-    return format_address((reached_host, port)) if same_family else None
+    local_host = split_address(local_address).host
+    same_family = (":" in host) == (":" in local_host)
+    return format_address((local_host, port)) if same_family else None

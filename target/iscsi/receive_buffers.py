@@ -57,30 +57,30 @@ class ConnectionBuffer:
         """Return the buffer into which the next bytes must be received."""
         if self._long_partial is not None:
             return self._long_partial[self._filled_bytes : self._pdu_bytes]
-        buffer, kept = self._buffers.shared[: self._receive_bytes], self._short_partial
-        if not kept:
+        buffer, partial = self._buffers.shared[: self._receive_bytes], self._short_partial
+        if not partial:
             return buffer
-        buffer[: len(kept)] = kept
-        return buffer[len(kept) :]
+        buffer[: len(partial)] = partial
+        return buffer[len(partial) :]
 
     def commit(self, count: int) -> memoryview | None:
         """Record ``count`` received bytes and return the data to process, or None if a long PDU is still incomplete."""
         if self._long_partial is None:
-            kept, self._short_partial = self._short_partial, b""
-            return self._buffers.shared[: len(kept) + count]
+            partial, self._short_partial = self._short_partial, b""
+            return self._buffers.shared[: len(partial) + count]
         self._filled_bytes += count
         if self._filled_bytes < self._pdu_bytes:
             return None
-        own, self._long_partial = self._long_partial, None
-        self._buffers.release(own)
-        return own[: self._pdu_bytes]
+        private, self._long_partial = self._long_partial, None
+        self._buffers.release(private)
+        return private[: self._pdu_bytes]
 
-    def save_partial(self, beginning: memoryview, whole: int) -> None:
+    def save_partial(self, beginning: memoryview, pdu_bytes: int) -> None:
         """Retain the start of an incomplete PDU of ``pdu_bytes`` in total, from the end of :meth:`commit`'s result."""
-        if whole <= _MAX_SHORT_PDU_BYTES:
+        if pdu_bytes <= _MAX_SHORT_PDU_BYTES:
             self._short_partial, self._receive_bytes = bytes(beginning), _RECEIVE_BYTES
             return
-        own = self._buffers.take() if whole > BUFFER_BYTES // 2 else memoryview(bytearray(whole))
-        self._long_partial, self._filled_bytes, self._pdu_bytes = own, len(beginning), whole
+        private = self._buffers.take() if pdu_bytes > BUFFER_BYTES // 2 else memoryview(bytearray(pdu_bytes))
+        self._long_partial, self._filled_bytes, self._pdu_bytes = private, len(beginning), pdu_bytes
         self._long_partial[: self._filled_bytes] = beginning
-        self._receive_bytes = max(_RECEIVE_BYTES // whole, 1) * whole
+        self._receive_bytes = max(_RECEIVE_BYTES // pdu_bytes, 1) * pdu_bytes

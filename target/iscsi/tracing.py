@@ -33,10 +33,10 @@ TRACE_CDB = "cdb"
 class Trace:
     """The destinations of a trace: the log, capture files, or both."""
 
-    def __init__(self, words: Iterable[str]) -> None:
+    def __init__(self, destinations: Iterable[str]) -> None:
         """Create the capture files. Raises UserError if one cannot be written."""
-        self.logs_commands = TRACE_CDB in words
-        self.files = [_new_capture(Path(word)) for word in words if word != TRACE_CDB]
+        self.logs_commands = TRACE_CDB in destinations
+        self.files = [_new_capture(Path(destination)) for destination in destinations if destination != TRACE_CDB]
 
     def create_connection(self, portal: ConnectionOwner, portal_group_tag: int) -> PortalConnection:
         """Create a traced connection, in place of an ordinary ``PortalConnection``."""
@@ -119,20 +119,20 @@ class TracedConnection(PortalConnection):
             super()._open_fast_path(connection)
 
     def _begin_traced(self, task: ScsiTask) -> TaskResult:
-        begun, since = self._portal.scsi_target.begin(task), self._loop.time()
-        if isinstance(begun, TaskOutcome):
-            self._log_command(task, begun, since)
-            return begun
+        result, started_at = self._portal.scsi_target.begin(task), self._loop.time()
+        if isinstance(result, TaskOutcome):
+            self._log_command(task, result, started_at)
+            return result
 
         async def finish() -> TaskOutcome:
-            outcome = await begun
-            self._log_command(task, outcome, since)
+            outcome = await result
+            self._log_command(task, outcome, started_at)
             return outcome
 
         return finish()
 
-    def _log_command(self, task: ScsiTask, outcome: TaskOutcome, since: float) -> None:
-        milliseconds = (self._loop.time() - since) * 1e3
+    def _log_command(self, task: ScsiTask, outcome: TaskOutcome, started_at: float) -> None:
+        milliseconds = (self._loop.time() - started_at) * 1e3
         log.info(
             "%s LUN %d %s: %s in %.1f ms",
             self._name,
@@ -148,11 +148,11 @@ def _format_command(task: ScsiTask) -> str:
     cdb = task.cdb
     entry = ROWS_BY_OPCODE[cdb[0]]
     row = entry if isinstance(entry, CommandRow) or entry is None else entry.get(cdb[1] & 0x1F)
-    words = ["unknown command" if row is None else row.name.replace("_", " ")]
+    parts = ["unknown command" if row is None else row.name.replace("_", " ")]
     if row is not None and row.touches_medium and row.service_action is None:
         _, lba, blocks = decode_block_cdb(cdb)
-        words.append(f"LBA {lba}, {blocks} blocks")
-    return " ".join([*words, f"[{cdb[: cdb_length(cdb[0])].hex(' ')}]"])
+        parts.append(f"LBA {lba}, {blocks} blocks")
+    return " ".join([*parts, f"[{cdb[: cdb_length(cdb[0])].hex(' ')}]"])
 
 
 def _format_outcome(outcome: TaskOutcome) -> str:

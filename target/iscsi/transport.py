@@ -134,8 +134,8 @@ class PortalConnection(asyncio.BufferedProtocol):
             limits=self._portal.new_connection_limits(),
             access=self._portal.access,
             peer_host=self.host,
-            room=self._portal.buffer_usage,
-            lends=True,
+            buffer_usage=self._portal.buffer_usage,
+            can_zero_copy=True,
         )
         self._set_timer()
 
@@ -163,22 +163,22 @@ class PortalConnection(asyncio.BufferedProtocol):
                 return True
             for _ in range(_MAX_BATCHES_PER_RECEIVE):
                 done = self._run_fast_path(connection, received, now)
-                lane = connection.fast_path
+                fast_path = connection.fast_path
                 if done == len(received):
-                    return lane is None or lane.command_count != 1 or done > _LARGE_COMMAND_BYTES
+                    return fast_path is None or fast_path.command_count != 1 or done > _LARGE_COMMAND_BYTES
                 if done:
                     received = received[done:]
-                if lane is not None and lane.partial_pdu_bytes:
-                    self._buffer.save_partial(received, lane.partial_pdu_bytes)
+                if fast_path is not None and fast_path.partial_pdu_bytes:
+                    self._buffer.save_partial(received, fast_path.partial_pdu_bytes)
                     return True
-                if lane is None or not lane.deferred_read_bytes:
+                if fast_path is None or not fast_path.deferred_read_bytes:
                     break
-                self._pump(connection.receive_data(received[: lane.deferred_read_bytes], now))
-                received = received[lane.deferred_read_bytes :]
+                self._pump(connection.receive_data(received[: fast_path.deferred_read_bytes], now))
+                received = received[fast_path.deferred_read_bytes :]
             # One copy per receive; every data segment is then a view of that copy.
             events = connection.receive_data(received, now)
-        while not events and (space := connection.segment_buffer()) is not None:
-            nbytes = self._receive_into(space)  # most of a long segment has usually arrived already
+        while not events and (segment := connection.segment_buffer()) is not None:
+            nbytes = self._receive_into(segment)  # most of a long segment has usually arrived already
             if not nbytes:
                 break
             events = connection.receive_in_place(nbytes, now)
@@ -190,9 +190,9 @@ class PortalConnection(asyncio.BufferedProtocol):
         if self._handoff_loop is not None:
             self._received, self._handoff_loop.on_handoff = received, self._detach_fast_path
         try:
-            done, answers = connection.run_fast_path(received, now)
-            if answers:  # queued PDUs go first because they have lower StatSNs
-                self._write([*connection.data_to_send(), *answers])
+            done, responses = connection.run_fast_path(received, now)
+            if responses:  # queued PDUs go first because they have lower StatSNs
+                self._write([*connection.data_to_send(), *responses])
         except Exception as error:  # a bug ends only this session
             self._on_internal_error(error)
             return len(received)
@@ -204,22 +204,24 @@ class PortalConnection(asyncio.BufferedProtocol):
     def _detach_fast_path(self) -> None:
         """Convert a fast-path write that is stalled on the disk to outstanding commands, and process the rest."""
         connection, portal, received = self._connection, self._portal, self._received
-        lane = connection.fast_path if connection is not None else None
-        if connection is None or lane is None or not lane.is_running:
+        fast_path = connection.fast_path if connection is not None else None
+        if connection is None or fast_path is None or not fast_path.is_running:
             return
         portal.receive_buffers.replace_all()  # the stalled write still uses one of them
         try:
-            answers, run, end = lane.detach(received)
-            lane.on_written = partial(self._on_stalled_writes_done, run, portal.scsi_target.register_stalled(run.tasks))
-            self._write([*connection.data_to_send(), *answers])
+            responses, batch, end = fast_path.detach(received)
+            fast_path.on_written = partial(
+                self._on_stalled_writes_done, batch, portal.scsi_target.register_stalled(batch.tasks)
+            )
+            self._write([*connection.data_to_send(), *responses])
             self._open_fast_path(connection)
             self._pump(connection.receive_data(received[end:], self._loop.time()))
         except Exception as error:  # a bug ends only this session
             self._on_internal_error(error)
 
-    def _on_stalled_writes_done(self, run: PendingWrites, let_go: Callable[[], None], done: bool) -> None:
-        let_go()
-        run.complete_each([None if done else _RETRY_OUTCOME] * len(run))
+    def _on_stalled_writes_done(self, batch: PendingWrites, unregister: Callable[[], None], done: bool) -> None:
+        unregister()
+        batch.complete_each([None if done else _RETRY_OUTCOME] * len(batch))
 
     def _open_fast_path(self, connection: Connection) -> None:
         connection.open_fast_path(
@@ -314,7 +316,7 @@ class PortalConnection(asyncio.BufferedProtocol):
         connection = self._connection
         assert connection is not None
         self._is_pumping = True
-        rest_of_another = None if self._handoff_loop is None else self._handoff_loop.on_handoff
+        outer_on_handoff = None if self._handoff_loop is None else self._handoff_loop.on_handoff
         try:
             while True:
                 self._pending_events = todo = iter(events)
@@ -340,8 +342,8 @@ class PortalConnection(asyncio.BufferedProtocol):
             self._on_internal_error(error)
         finally:
             self._is_pumping = False
-            if self._handoff_loop is not None and rest_of_another is not None:
-                self._handoff_loop.on_handoff = rest_of_another
+            if self._handoff_loop is not None and outer_on_handoff is not None:
+                self._handoff_loop.on_handoff = outer_on_handoff
 
     def _pump_after_handoff(self) -> None:
         """Handle the remaining events after an event-loop handoff, while :meth:`_pump` is stalled on the disk."""
@@ -558,8 +560,8 @@ class PortalConnection(asyncio.BufferedProtocol):
 
     def _should_log_session(self) -> bool:
         """Return whether to log this login or close. pairctl sessions, frequent under monitoring, need DEBUG level."""
-        routine = self._connection is not None and self._connection.initiator_name == PAIRCTL_INITIATOR_NAME
-        return (not routine or log.isEnabledFor(logging.DEBUG)) and self._portal.can_log(self)
+        is_pairctl = self._connection is not None and self._connection.initiator_name == PAIRCTL_INITIATOR_NAME
+        return (not is_pairctl or log.isEnabledFor(logging.DEBUG)) and self._portal.can_log(self)
 
     def _log_login(self, connection: Connection, nexus: ITNexus) -> None:
         used = {"header": connection.parameters.header_digest, "data": connection.parameters.data_digest}

@@ -27,10 +27,10 @@ class ConnectionKeys:
 
 
 def derive_connection_keys(
-    key: Secret, mine: bytes, theirs: bytes, *, dials: bool, version: int, binding: bytes
+    key: Secret, local_hello: bytes, peer_hello: bytes, *, is_dialer: bool, version: int, binding: bytes
 ) -> ConnectionKeys:
     """Derive one connection's keys from both HELLO payloads. ``is_dialer`` is true on the array that connects."""
-    hellos = (mine, theirs) if dials else (theirs, mine)
+    hellos = (local_hello, peer_hello) if is_dialer else (peer_hello, local_hello)
     parts = (version.to_bytes(4, "big"), binding, *hellos)
     transcript = sha256(b"".join(len(part).to_bytes(8, "big") + part for part in parts)).digest()
     extracted = hmac.digest(b"pairvol remote-copy link key", key.value, "sha256")
@@ -38,7 +38,7 @@ def derive_connection_keys(
     def expand(role: bytes, purpose: bytes) -> bytes:
         return hmac.digest(extracted, b"pairvol link, " + role + purpose + transcript + b"\x01", "sha256")
 
-    own, other = (b"dials: ", b"listens: ") if dials else (b"listens: ", b"dials: ")
+    own, other = (b"dials: ", b"listens: ") if is_dialer else (b"listens: ", b"dials: ")
     return ConnectionKeys(
         proof=expand(own, b"proof"),
         expected_proof=expand(other, b"proof"),

@@ -65,7 +65,9 @@ class ConnectionOwner(Protocol):
     def track_request(self, connection: "LinkConnection", frame: Frame) -> int: ...
     def untrack_request(self, number: int) -> None: ...
     def time_out_stalled(self, connection: "LinkConnection", now: float) -> None: ...
-    def spawn(self, coroutine: Awaitable[None], connection: "LinkConnection", held: int, *, at_once: bool) -> None: ...
+    def spawn(
+        self, coroutine: Awaitable[None], connection: "LinkConnection", payload_bytes: int, *, at_once: bool
+    ) -> None: ...
 
 
 class LinkConnection(asyncio.BufferedProtocol):
@@ -80,9 +82,7 @@ class LinkConnection(asyncio.BufferedProtocol):
         self._unsent: list[Buffer] = []  # data to send once the transport's buffer has drained
         self._backlog = AnswerBacklog()
         self._payload_buffer: memoryview | None = None  # receives the rest of a large payload
-        self._expects_large = (
-            False  # the last receive was part of a large payload, so the next frame is probably large too
-        )
+        self._expects_large = False  # the last payload was large, so the next one probably is too
         self.hello = owner.make_hello()
         self._link = LinkProtocol(self.hello, time.monotonic(), owner.get_peer_identity(), owner.key)
         self._tls = owner.tls
@@ -99,10 +99,8 @@ class LinkConnection(asyncio.BufferedProtocol):
         self._queued_frames = 0
         self._request_ids = itertools.count()
         self._in_flight: dict[int, tuple[Callable[[Frame | LinkDown], None], float]] = {}
-        self._request_progress = self._answer_progress = (
-            0,
-            0,
-        )  # (request ID, bytes received) at the last check, of a request at the peer and of an answer here
+        # (request ID, bytes received) at the last check: of a request at the peer, and of an answer at this array.
+        self._request_progress = self._answer_progress = (0, 0)
         self._close_reason = "the other array hung up"
         self.is_established = False
         self.is_congested = False
@@ -127,13 +125,13 @@ class LinkConnection(asyncio.BufferedProtocol):
     async def _start_tls(self, transport: asyncio.Transport, tls: LinkTls) -> None:
         self._has_started_tls = True  # from here on, received bytes come through TLS
         loop = asyncio.get_running_loop()
-        dials = self._owner.is_dialer
+        is_dialer = self._owner.is_dialer
         try:
             secured = await loop.start_tls(
                 transport,
                 self,
-                tls.context(dials=dials),
-                server_side=not dials,
+                tls.context(is_dialer=is_dialer),
+                server_side=not is_dialer,
                 ssl_handshake_timeout=PEER_TIMEOUT_SECONDS,
                 ssl_shutdown_timeout=1.0,
             )
@@ -148,11 +146,11 @@ class LinkConnection(asyncio.BufferedProtocol):
         self._transport = secured
         self._tls = None
         peer = secured.get_extra_info("ssl_object")
-        fault = certificate_mismatch(peer, self._owner.hello.peer_serial)
-        if fault is not None:
-            self.reject(fault)
+        mismatch = certificate_mismatch(peer, self._owner.hello.peer_serial)
+        if mismatch is not None:
+            self.reject(mismatch)
             return
-        self._link.channel_binding = tls.channel_binding(peer, dials=dials)
+        self._link.channel_binding = tls.channel_binding(peer, is_dialer=is_dialer)
         early, self._early_data = self._early_data, bytearray()
         self._has_received = self._has_received or bool(early)
         self._process_events(self._link.receive_data(early, time.monotonic()))
@@ -178,14 +176,14 @@ class LinkConnection(asyncio.BufferedProtocol):
     def _process_bytes(self, nbytes: int) -> int:
         """Process ``nbytes`` received into the payload buffer, if any, then the shared one. Return the event count."""
         now = time.monotonic()
-        space = self._payload_buffer
-        self._expects_large = space is not None
-        if space is None:
+        payload_buffer = self._payload_buffer
+        self._expects_large = payload_buffer is not None
+        if payload_buffer is None:
             events = self._link.receive_data(self._owner.receive_buffer[:nbytes], now)
         else:
-            events = self._link.payload_received(min(nbytes, len(space)), now)
-            if nbytes > len(space):
-                events += self._link.receive_data(self._owner.receive_buffer[: nbytes - len(space)], now)
+            events = self._link.payload_received(min(nbytes, len(payload_buffer)), now)
+            if nbytes > len(payload_buffer):
+                events += self._link.receive_data(self._owner.receive_buffer[: nbytes - len(payload_buffer)], now)
         self._process_events(events)
         self._payload_buffer = self._link.payload_buffer()  # prepared now, to keep it off the next receive's latency
         return len(events)
@@ -220,13 +218,13 @@ class LinkConnection(asyncio.BufferedProtocol):
             if transport.is_closing() or not transport.is_reading():
                 return
             # After a large payload, read only the next header, because another large payload may follow it.
-            places = (
+            buffers = (
                 (self._shared_buffer(),)
                 if self._payload_buffer is None
                 else (self._payload_buffer, buffer[: TAG_LENGTH + HEADER_LENGTH])
             )
             try:
-                nbytes = os.readv(self._descriptor, places)
+                nbytes = os.readv(self._descriptor, buffers)
             except OSError:  # no data, or a socket error that the transport will report
                 return
             if not nbytes:
@@ -281,8 +279,8 @@ class LinkConnection(asyncio.BufferedProtocol):
             frame.request = self._owner.track_request(self, frame)
         owner = self._owner
         owner.spawn(owner.on_frame(frame), self, len(frame.payload), at_once=at_once)
-        crowded = len(owner.tasks) > _MAX_HANDLERS or owner.handler_bytes > _MAX_HANDLER_BYTES
-        if crowded and self._transport is not None:
+        is_overloaded = len(owner.tasks) > _MAX_HANDLERS or owner.handler_bytes > _MAX_HANDLER_BYTES
+        if is_overloaded and self._transport is not None:
             self._transport.pause_reading()
 
     def _complete_requests(self, requests: tuple[int, ...], frame: Frame) -> None:
@@ -301,26 +299,28 @@ class LinkConnection(asyncio.BufferedProtocol):
     def _restart_timeouts(self, first: int) -> None:
         """Restart the timeout of request ``first`` and of all later requests."""
         now, later = time.monotonic(), False
-        for request, (heard, since) in self._in_flight.items():
+        for request, (on_reply, sent_at) in self._in_flight.items():
             later = later or request == first
             if later:
-                self._in_flight[request] = heard, max(since, now)
+                self._in_flight[request] = on_reply, max(sent_at, now)
 
     def _check_timeouts(self, now: float) -> None:
-        coming, before = self._link.answer_progress(), self._answer_progress
-        self._answer_progress = coming
-        if coming[0] and coming[0] == before[0] and coming[1] > before[1]:
+        progress, before = self._link.answer_progress(), self._answer_progress
+        self._answer_progress = progress
+        if progress[0] and progress[0] == before[0] and progress[1] > before[1]:
             self._restart_timeouts(next(iter(self._in_flight), 0))  # a long answer on a slow link delays all others
-        if now - min((since for _, since in self._in_flight.values()), default=now) > LINK_REQUEST_TIMEOUT_SECONDS:
+        if now - min((sent_at for _, sent_at in self._in_flight.values()), default=now) > LINK_REQUEST_TIMEOUT_SECONDS:
             self.disconnect(f"a request was not answered for {LINK_REQUEST_TIMEOUT_SECONDS:g} s")
 
-    def send_request(self, frame: Frame, heard: Callable[[Frame | LinkDown], None], *, at_once: bool = False) -> None:
+    def send_request(
+        self, frame: Frame, on_reply: Callable[[Frame | LinkDown], None], *, at_once: bool = False
+    ) -> None:
         """Send a request and assign its ID. ``on_reply`` is called with the ANSWER or with LinkDown."""
         frame.request = next(self._request_ids) % 0xFFFFFFFF + 1  # 0 marks frames that need no answer
-        alone = not self._in_flight
+        is_only_request = not self._in_flight
         self._link.send(frame)  # first, so that a request that fails to encode is not left in flight
-        self._in_flight[frame.request] = heard, inf if frame.type in _HOST_COMMAND_FRAMES else time.monotonic()
-        if at_once or alone or len(frame.payload) > _LARGE_PAYLOAD_BYTES:
+        self._in_flight[frame.request] = on_reply, inf if frame.type in _HOST_COMMAND_FRAMES else time.monotonic()
+        if at_once or is_only_request or len(frame.payload) > _LARGE_PAYLOAD_BYTES:
             self._flush()  # let the peer work in parallel with the local I/O
         else:
             self._schedule_flush()
@@ -450,8 +450,8 @@ class LinkConnection(asyncio.BufferedProtocol):
         if self._timer is not None:
             self._timer.cancel()
         waiting, self._in_flight = self._in_flight, {}
-        for heard, _ in waiting.values():  # deferred, to avoid re-entering the code that closed the connection
-            self._loop.call_soon(heard, LinkDown(self._close_reason))
+        for on_reply, _ in waiting.values():  # deferred, to avoid re-entering the code that closed the connection
+            self._loop.call_soon(on_reply, LinkDown(self._close_reason))
         if not self.is_established:
             self._owner.on_handshake_failed(self._close_reason)
         self._owner.on_closed(self, self._close_reason)

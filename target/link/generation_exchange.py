@@ -27,7 +27,7 @@ class GenerationStore(Protocol):
         """Load the stored generation numbers. Called at startup, before the array serves I/O."""
         ...
 
-    async def save_generation(self, peer_serial: str, counts: Generation) -> None:
+    async def save_generation(self, peer_serial: str, generation: Generation) -> None:
         """Store the generation numbers durably before returning. Raises MediumFailure."""
         ...
 
@@ -61,7 +61,7 @@ class GenerationExchange:
         self._serial, self._peer_serial = serials
         self._link = link
         self._sleep = sleep
-        self._tasks = BackgroundTasks("state counts")
+        self._tasks = BackgroundTasks("generation numbers")
         self._save_lock = Lock()
         self._peer_at_connect: Generation | None = None  # from the peer's HELLO; None while the link is down
         self._peer_latest = 0
@@ -71,8 +71,8 @@ class GenerationExchange:
 
     def detect_rollback(self, hello: Hello) -> frozenset[str]:
         """Return the serial numbers of the arrays whose state has been rolled back, judging by the peer's HELLO."""
-        own, other = self.generation.detect_rollback(hello.generation)
-        return frozenset(({self._serial} if own else set()) | ({self._peer_serial} if other else set()))
+        own, peer = self.generation.detect_rollback(hello.generation)
+        return frozenset(({self._serial} if own else set()) | ({self._peer_serial} if peer else set()))
 
     def reset_peer(self) -> None:
         """Discard the peer's generation number, because the peer was replaced by a different array."""
@@ -92,44 +92,44 @@ class GenerationExchange:
         """Stop the background task."""
         await self._tasks.stop()
 
-    async def _advance_while_active(self, other: Generation) -> None:
-        relied = True
-        while self._peer_at_connect is other:
-            if relied:
-                relied = not await self._advance(asks=True)
+    async def _advance_while_active(self, peer: Generation) -> None:
+        needs_advance = True
+        while self._peer_at_connect is peer:
+            if needs_advance:
+                needs_advance = not await self._advance(request_peer_advance=True)
             elif self._peer_latest > self.generation.peer:
                 async with self._save_lock:  # otherwise this could overwrite a newer number that was already announced
                     await self._save(Generation(self.generation.own, self._peer_latest))
             before = self._link.next_request_id()
             await self._sleep(GENERATION_INTERVAL_SECONDS)
-            relied |= self._link.next_request_id() != before + 1
+            needs_advance |= self._link.next_request_id() != before + 1
 
     async def receive(self, frame: Frame) -> None:
         """Record the peer's GENERATION frame, and advance the local number too if the frame requests it."""
         self._peer_latest = max(self._peer_latest, frame.epoch)
         if frame.flags and not self._save_lock.locked():
-            await self._advance(asks=False)
+            await self._advance(request_peer_advance=False)
 
-    async def _advance(self, *, asks: bool) -> bool:
+    async def _advance(self, *, request_peer_advance: bool) -> bool:
         """Increment, persist and announce the local generation number. Return False if saving failed."""
         async with self._save_lock:
-            other = self._peer_at_connect
-            if other is None:
+            peer = self._peer_at_connect
+            if peer is None:
                 return True
-            counts = Generation(self.generation.own, max(self.generation.peer, self._peer_latest)).advance(other)
-            saved = await self._save(counts)
+            generation = Generation(self.generation.own, max(self.generation.peer, self._peer_latest)).advance(peer)
+            saved = await self._save(generation)
             if saved:  # announce only after saving, because an announced number must survive a crash
-                self._link.send(Frame(FrameType.GENERATION, epoch=counts.own, flags=int(asks)))
+                self._link.send(Frame(FrameType.GENERATION, epoch=generation.own, flags=int(request_peer_advance)))
             return saved
 
-    async def _save(self, counts: Generation) -> bool:
-        self.pending_save = counts
+    async def _save(self, generation: Generation) -> bool:
+        self.pending_save = generation
         try:
-            await self._store.save_generation(self._peer_serial, counts)
+            await self._store.save_generation(self._peer_serial, generation)
         except VolumeError as error:
             log.debug("%s", error)  # the save is retried, and other users of the state directory report the failure
             return False
         finally:
             self.pending_save = None
-        self.generation = counts
+        self.generation = generation
         return True

@@ -25,15 +25,15 @@ class InflightLimit:
         if (taken := self.try_acquire(size_bytes)) is not None:
             return taken
         size = min(size_bytes, self._max_bytes)
-        turn = size, Event()
-        self._waiters.append(turn)
+        waiter = size, Event()
+        self._waiters.append(waiter)
         try:
-            await turn[1].wait()
+            await waiter[1].wait()
         except BaseException:
-            if turn[1].is_set():
+            if waiter[1].is_set():
                 self.release(size)
             else:
-                self._waiters.remove(turn)
+                self._waiters.remove(waiter)
                 self._wake_waiters()
             raise
         return size
@@ -45,6 +45,6 @@ class InflightLimit:
 
     def _wake_waiters(self) -> None:
         while self._waiters and self._free_requests and self._waiters[0][0] <= self._free_bytes:
-            size, turn = self._waiters.popleft()
+            size, waiter = self._waiters.popleft()
             self._free_requests, self._free_bytes = self._free_requests - 1, self._free_bytes - size
-            turn.set()
+            waiter.set()

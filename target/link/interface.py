@@ -25,7 +25,7 @@ class ReplicationLink(Protocol):
         """
         ...
 
-    def send_request(self, frame: Frame, heard: Callable[[Frame | LinkDown], None]) -> None:
+    def send_request(self, frame: Frame, on_reply: Callable[[Frame | LinkDown], None]) -> None:
         """Send a request like :meth:`request`, but without further batching delay. Used for write batches.
 
         ``on_reply`` is called exactly once, from an event-loop callback, with the ANSWER or with LinkDown.

@@ -68,16 +68,16 @@ class LinkProtocol:
     is received; frames then need no MAC tags.
     """
 
-    def __init__(self, hello: Hello, now: float, known_peer: str | None = None, key: Secret | None = None) -> None:
+    def __init__(self, hello: Hello, now: float, peer_identity: str | None = None, key: Secret | None = None) -> None:
         assert (KEY_FEATURE in hello.required) == bool(hello.nonce) == (key is not None)
         self.channel_binding = b""
         self.version = 0
         self._hello = hello
-        self._peer_identity = known_peer
+        self._peer_identity = peer_identity
         self._key = key
         self._keys: ConnectionKeys | None = None
         self._peer: Hello | None = None
-        self._stream = FrameStream(MAX_HELLO_LENGTH, ahead=False)
+        self._stream = FrameStream(MAX_HELLO_LENGTH, can_preallocate=False)
         self._send_mac: FrameMac | None = None
         first = hello.to_frame()
         self._hello_payload = bytes(first.payload)
@@ -157,7 +157,7 @@ class LinkProtocol:
             return [self._open(peer)]
         payloads = self._hello_payload, bytes(frame.payload)
         self._keys = derive_connection_keys(
-            self._key, *payloads, dials=self._is_dialer, version=self.version, binding=self.channel_binding
+            self._key, *payloads, is_dialer=self._is_dialer, version=self.version, binding=self.channel_binding
         )
         if self._is_dialer:  # the dialer goes first, so the listener reveals no proof to unauthenticated clients
             self._send_authenticate(self._keys)
@@ -184,10 +184,12 @@ class LinkProtocol:
             )
 
     def _check_features(self, peer: Hello) -> None:
-        ours = self._hello.versions
-        common = set(peer.versions) & set(ours)
+        local_versions = self._hello.versions
+        common = set(peer.versions) & set(local_versions)
         if not common:
-            raise RemoteProtocolError(f"no common version: the peer speaks {peer.versions}, this array {ours}", 0)
+            raise RemoteProtocolError(
+                f"no common version: the peer speaks {peer.versions}, this array {local_versions}", 0
+            )
         self.version = max(common)
         unknown = sorted(set(peer.required) - FEATURES)
         if unknown:
@@ -260,8 +262,8 @@ class LinkProtocol:
         """Return the time at which :meth:`handle_deadline` is due, or None if the link has failed."""
         if self._has_failed:
             return None
-        silence = self._last_received + self._peer_timeout
-        return min(self._last_sent + self._ping_interval, silence) if self._is_established else silence
+        peer_deadline = self._last_received + self._peer_timeout
+        return min(self._last_sent + self._ping_interval, peer_deadline) if self._is_established else peer_deadline
 
     def handle_deadline(self, now: float) -> list[LinkEvent]:
         """Fail the link if the peer has timed out. Otherwise send a keepalive or progress PING if one is due."""
@@ -270,8 +272,8 @@ class LinkProtocol:
         limit = self._peer_timeout
         if now >= self._last_received + limit:
             missing = "no HELLO" if self._peer is None else "no AUTHENTICATE"
-            what = "nothing heard from the other array" if self._is_established else f"{missing} from the other end"
-            return [self._fail(f"{what} for {limit:g} s")]
+            cause = "nothing heard from the other array" if self._is_established else f"{missing} from the other end"
+            return [self._fail(f"{cause} for {limit:g} s")]
         kind, request, length = self._stream.partial_frame()
         requested = self._is_established and request and kind is not FrameType.ANSWER
         if requested:

@@ -57,11 +57,11 @@ class LinkProxy:
         """The number of proxied connections, including those stalled by a silent cut."""
         return len(self._relays)
 
-    def cut(self, how: CutMode) -> None:
+    def cut(self, mode: CutMode) -> None:
         """Start a network partition, or change the mode of the current one."""
-        self._cut_mode = how
+        self._cut_mode = mode
         self.hold(*Direction)
-        if how is CutMode.RESET:
+        if mode is CutMode.RESET:
             self._drop_all()
 
     def hold(self, *directions: Direction) -> None:
@@ -86,62 +86,62 @@ class LinkProxy:
 
     def _resume_all(self) -> None:
         self._accepting.set()
-        for passing in self._forwarding.values():
-            passing.set()
+        for forwarding in self._forwarding.values():
+            forwarding.set()
 
     async def close(self) -> None:
         if self._server is not None:
             self._server.close()
             await self._server.wait_closed()
-        joints = list(self._relays)
+        relays = list(self._relays)
         self._drop_all()
-        await asyncio.gather(*joints, return_exceptions=True)
+        await asyncio.gather(*relays, return_exceptions=True)
 
     def _drop_all(self) -> None:
-        for joint in self._relays:
-            joint.cancel()
+        for relay in self._relays:
+            relay.cancel()
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if self._cut_mode is CutMode.RESET or len(self._relays) >= _MAX_CONNECTIONS:
             writer.transport.abort()
             return
-        joint = asyncio.create_task(self._relay(reader, writer))
-        self._relays.add(joint)
-        joint.add_done_callback(self._relays.discard)
+        relay = asyncio.create_task(self._relay(reader, writer))
+        self._relays.add(relay)
+        relay.add_done_callback(self._relays.discard)
 
-    async def _relay(self, near_reader: asyncio.StreamReader, near_writer: asyncio.StreamWriter) -> None:
-        far_writer: asyncio.StreamWriter | None = None
+    async def _relay(self, client_reader: asyncio.StreamReader, client_writer: asyncio.StreamWriter) -> None:
+        target_writer: asyncio.StreamWriter | None = None
         try:
             await self._accepting.wait()
             assert self.target is not None, "nobody may dial a proxy that has no target yet"
-            far_reader, far_writer = await asyncio.open_connection(*self.target)
-            await self._pump_both(near_reader, near_writer, far_reader, far_writer)
+            target_reader, target_writer = await asyncio.open_connection(*self.target)
+            await self._pump_both(client_reader, client_writer, target_reader, target_writer)
         except OSError:
             pass  # the target is down; the client's connection is aborted below
         finally:
-            near_writer.transport.abort()
-            if far_writer is not None:
-                far_writer.transport.abort()
+            client_writer.transport.abort()
+            if target_writer is not None:
+                target_writer.transport.abort()
 
     async def _pump_both(
         self,
-        near_reader: asyncio.StreamReader,
-        near_writer: asyncio.StreamWriter,
-        far_reader: asyncio.StreamReader,
-        far_writer: asyncio.StreamWriter,
+        client_reader: asyncio.StreamReader,
+        client_writer: asyncio.StreamWriter,
+        target_reader: asyncio.StreamReader,
+        target_writer: asyncio.StreamWriter,
     ) -> None:
         """Relay data until either side closes. Then flush the remaining data and close both sides."""
         pumps = {
-            asyncio.create_task(self._pump(near_reader, far_writer, Direction.TO_TARGET)),
-            asyncio.create_task(self._pump(far_reader, near_writer, Direction.FROM_TARGET)),
+            asyncio.create_task(self._pump(client_reader, target_writer, Direction.TO_TARGET)),
+            asyncio.create_task(self._pump(target_reader, client_writer, Direction.FROM_TARGET)),
         }
         try:
             await asyncio.wait(pumps, return_when=asyncio.FIRST_COMPLETED)
-            for writer in (near_writer, far_writer):
+            for writer in (client_writer, target_writer):
                 writer.close()
             with contextlib.suppress(OSError, TimeoutError):
                 async with asyncio.timeout(1.0):
-                    await asyncio.gather(near_writer.wait_closed(), far_writer.wait_closed())
+                    await asyncio.gather(client_writer.wait_closed(), target_writer.wait_closed())
         finally:
             for pump in pumps:
                 pump.cancel()

@@ -41,15 +41,15 @@ class LinkTls:
         )
         return cls(contexts[0], contexts[1], ssl.PEM_cert_to_DER_cert(begin + first + end))
 
-    def context(self, *, dials: bool) -> ssl.SSLContext:
+    def context(self, *, is_dialer: bool) -> ssl.SSLContext:
         """Return the client context for the connecting array, or the server context for the listening one."""
-        return self.client_context if dials else self.server_context
+        return self.client_context if is_dialer else self.server_context
 
-    def channel_binding(self, peer: ssl.SSLObject, *, dials: bool) -> bytes:
+    def channel_binding(self, peer: ssl.SSLObject, *, is_dialer: bool) -> bytes:
         """Return a channel ID that is equal at both ends: the SHA-256 of the client and of the server certificate."""
-        theirs = sha256(peer.getpeercert(binary_form=True) or b"").digest()
-        mine = sha256(self.certificate).digest()
-        return mine + theirs if dials else theirs + mine
+        peer_hash = sha256(peer.getpeercert(binary_form=True) or b"").digest()
+        local_hash = sha256(self.certificate).digest()
+        return local_hash + peer_hash if is_dialer else peer_hash + local_hash
 
 
 def certificate_mismatch(peer: ssl.SSLObject, serial: str) -> str | None:

@@ -89,31 +89,31 @@ class LinkTransport:
     def __init__(
         self,
         hello: Hello,
-        opened: Callable[[Hello], None],
-        lost: Callable[[str], Awaitable[None]],
-        received: Callable[[Frame], Awaitable[None]],
-        known_peer: Callable[[], str | None] = lambda: None,
+        on_connected: Callable[[Hello], None],
+        on_disconnected: Callable[[str], Awaitable[None]],
+        on_frame: Callable[[Frame], Awaitable[None]],
+        get_peer_identity: Callable[[], str | None] = lambda: None,
         *,
         write_now: Callable[[Frame], bool] = lambda frame: False,
-        late: Callable[[int], None] = lambda pair: None,
+        on_disk_stall: Callable[[int], None] = lambda pair: None,
         is_stretched: Callable[[int], bool] = lambda pair: False,
-        state_counts: Callable[[], Generation] = Generation,
-        pairs: Callable[[], tuple[AdvertisedPair, ...]] = tuple,
+        get_generation: Callable[[], Generation] = Generation,
+        get_pairs: Callable[[], tuple[AdvertisedPair, ...]] = tuple,
         key: Secret | None = None,
         tls: LinkTls | None = None,
     ) -> None:
         self.hello = hello
         self.key = key
         self.tls = tls
-        self.on_connected = opened
-        self.on_disconnected = lost
-        self.on_frame = received
+        self.on_connected = on_connected
+        self.on_disconnected = on_disconnected
+        self.on_frame = on_frame
         self.write_now = write_now
-        self.on_disk_stall = late
+        self.on_disk_stall = on_disk_stall
         self.is_stretched = is_stretched
-        self.get_peer_identity = known_peer
-        self._get_generation = state_counts
-        self._get_pairs = pairs
+        self.get_peer_identity = get_peer_identity
+        self._get_generation = get_generation
+        self._get_pairs = get_pairs
         self._connection: LinkConnection | None = None
         self._server: asyncio.Server | None = None
         self._dialer: asyncio.Task[None] | None = None
@@ -224,21 +224,21 @@ class LinkTransport:
         limit = self._limits.get(frame.type)
         return _request_future(connection, frame) if limit is None else self._request_limited(limit, connection, frame)
 
-    def send_request(self, frame: Frame, heard: Callable[[Frame | LinkDown], None]) -> None:
+    def send_request(self, frame: Frame, on_reply: Callable[[Frame | LinkDown], None]) -> None:
         """Send a request, subject to its in-flight limit. ``on_reply`` is called once with the ANSWER or LinkDown."""
         connection, limit = self._connection, self._limits.get(frame.type)
         if connection is None:
-            asyncio.get_running_loop().call_soon(heard, _link_down_error())
+            asyncio.get_running_loop().call_soon(on_reply, _link_down_error())
         elif limit is None:
-            connection.send_request(frame, heard, at_once=True)
+            connection.send_request(frame, on_reply, at_once=True)
         elif (size := limit.try_acquire(len(frame.payload))) is not None:
-            connection.send_request(frame, partial(_release_and_notify, limit, size, heard), at_once=True)
+            connection.send_request(frame, partial(_release_and_notify, limit, size, on_reply), at_once=True)
         else:
-            turn = asyncio.create_task(
-                self._run_handler(self._send_request_limited(limit, connection, frame, heard), connection)
+            task = asyncio.create_task(
+                self._run_handler(self._send_request_limited(limit, connection, frame, on_reply), connection)
             )
-            self._queued_requests.add(turn)
-            turn.add_done_callback(self._queued_requests.discard)
+            self._queued_requests.add(task)
+            task.add_done_callback(self._queued_requests.discard)
 
     def call_soon(self, call: Callable[[], None]) -> None:
         """Schedule ``call`` to run after the current event-loop iteration."""
@@ -258,21 +258,21 @@ class LinkTransport:
         limit: InflightLimit,
         connection: LinkConnection,
         frame: Frame,
-        heard: Callable[[Frame | LinkDown], None],
+        on_reply: Callable[[Frame | LinkDown], None],
     ) -> None:
         try:
-            heard(await self._request_limited(limit, connection, frame))
+            on_reply(await self._request_limited(limit, connection, frame))
         except LinkDown as error:
-            heard(error)
+            on_reply(error)
 
     def send(self, frame: Frame) -> None:
         """Send an answer or notification. Drop it if the link is down or the request came on an earlier connection."""
         connection = self._connection
         if frame.type is FrameType.ANSWER:
-            asked = self._peer_requests.pop(frame.request, None)
-            if asked is None or asked.connection is not connection:
+            pending = self._peer_requests.pop(frame.request, None)
+            if pending is None or pending.connection is not connection:
                 return  # on another connection, the same ID could belong to a different request
-            frame.request = asked.request
+            frame.request = pending.request
         if connection is not None:
             if connection.is_congested:
                 connection.add_to_backlog(frame)
@@ -280,12 +280,12 @@ class LinkTransport:
 
     def track_request(self, connection: LinkConnection, frame: Frame) -> int:
         """Record a peer request and return a local ID, which :meth:`send` maps back to its connection and peer ID."""
-        ours = next(self._local_ids)
+        local_id = next(self._local_ids)
         pair = frame.pair if frame.type in _DISK_IO_FRAMES else None
-        self._peer_requests[ours] = _PeerRequest(
+        self._peer_requests[local_id] = _PeerRequest(
             connection, frame.request, pair, frame.type is FrameType.FLUSH, time.monotonic()
         )
-        return ours
+        return local_id
 
     def untrack_request(self, number: int) -> None:
         """Discard the record from :meth:`track_request` for a request that is answered without :meth:`send`."""
@@ -293,16 +293,16 @@ class LinkTransport:
 
     def time_out_stalled(self, connection: LinkConnection, now: float) -> None:
         """Answer DISK_STALLED to peer requests whose disk I/O has timed out. Their eventual answers are dropped."""
-        for ours, asked in list(self._peer_requests.items()):
-            waits = now - asked.received_at
-            if waits < STRETCHED_PEER_REQUEST_STALL_SECONDS:
+        for local_id, pending in list(self._peer_requests.items()):
+            age = now - pending.received_at
+            if age < STRETCHED_PEER_REQUEST_STALL_SECONDS:
                 break
-            if asked.connection is not connection or asked.pair is None:
+            if pending.connection is not connection or pending.pair is None:
                 continue
-            if waits >= PEER_REQUEST_STALL_SECONDS or (self.is_stretched(asked.pair) and not asked.is_flush):
-                del self._peer_requests[ours]
-                self.on_disk_stall(asked.pair)
-                connection.send(Frame(FrameType.ANSWER, request=asked.request, flags=Answer.DISK_STALLED))
+            if age >= PEER_REQUEST_STALL_SECONDS or (self.is_stretched(pending.pair) and not pending.is_flush):
+                del self._peer_requests[local_id]
+                self.on_disk_stall(pending.pair)
+                connection.send(Frame(FrameType.ANSWER, request=pending.request, flags=Answer.DISK_STALLED))
 
     async def _dial(self, peer: tuple[str, int]) -> None:
         attempt = 0
@@ -346,10 +346,10 @@ class LinkTransport:
         self.connections[connection] = address
         if self._disabled_reason:
             asyncio.get_running_loop().call_soon(connection.reject, self._disabled_reason)
-        waiting = {one: where for one, where in self.connections.items() if not one.is_established}
+        waiting = {other: host for other, host in self.connections.items() if not other.is_established}
         if len(waiting) > _MAX_UNAUTHENTICATED:
-            (crowded, _), *_ = Counter(waiting.values()).most_common(1)
-            next(one for one, where in waiting.items() if where == crowded).reject("too many connections")
+            (busiest, _), *_ = Counter(waiting.values()).most_common(1)
+            next(other for other, host in waiting.items() if host == busiest).reject("too many connections")
 
     def make_hello(self) -> Hello:
         """Build a connection's HELLO with the current generation numbers and pairs, and a new nonce if a key is set."""
@@ -376,14 +376,16 @@ class LinkTransport:
         self.down_reason = self._last_rejection = ""
         log.info("link to array %s is up", hello.serial)
         if changed := {*connection.hello.pairs} ^ {*self._get_pairs()}:  # pairs changed during the handshake
-            self.advertise_pairs({offer.name for offer in changed})
+            self.advertise_pairs({pair.name for pair in changed})
         self.on_connected(hello)
 
     def on_closed(self, connection: LinkConnection, reason: str) -> None:
         """Discard a closed connection's peer requests and, if it was the active one, report link loss."""
-        unanswered = [asked.pair for asked in self._peer_requests.values() if asked.connection is connection]
+        unanswered = [pending.pair for pending in self._peer_requests.values() if pending.connection is connection]
         self._peer_requests = {
-            ours: asked for ours, asked in self._peer_requests.items() if asked.connection is not connection
+            local_id: pending
+            for local_id, pending in self._peer_requests.items()
+            if pending.connection is not connection
         }
         if self._connection is connection:
             self._connection, self.down_reason = None, reason
@@ -399,26 +401,28 @@ class LinkTransport:
         self._reject_log_tokens += (now - self._rejected_at) / _REJECT_LOG_INTERVAL_SECONDS
         self._reject_log_tokens = min(self._reject_log_tokens, _REJECT_LOG_BURST)
         self._rejected_at = now
-        told = reason != self._last_rejection and self._reject_log_tokens >= 1
-        self._reject_log_tokens -= told
-        level = logging.WARNING if told else logging.DEBUG
+        should_warn = reason != self._last_rejection and self._reject_log_tokens >= 1
+        self._reject_log_tokens -= should_warn
+        level = logging.WARNING if should_warn else logging.DEBUG
         log.log(level, "link to array %s refused: %s", self.hello.peer_serial, reason)
         self.down_reason = self._last_rejection = reason
 
-    def spawn(self, coroutine: Awaitable[None], connection: LinkConnection, held: int, *, at_once: bool) -> None:
+    def spawn(
+        self, coroutine: Awaitable[None], connection: LinkConnection, payload_bytes: int, *, at_once: bool
+    ) -> None:
         """Run a frame handler that holds ``payload_bytes``. With ``at_once``, create a Task only if it suspends."""
         run = self._run_handler(coroutine, connection)
         if not at_once:
-            _ = self._track_handler(asyncio.create_task(run), held)
+            _ = self._track_handler(asyncio.create_task(run), payload_bytes)
         elif (task := eager.start(run, _ignore_result)) is not None:
-            _ = self._track_handler(task, held)
+            _ = self._track_handler(task, payload_bytes)
 
     def _start_handler(self, coroutine: Awaitable[None], connection: LinkConnection) -> asyncio.Task[None]:
         return self._track_handler(asyncio.create_task(self._run_handler(coroutine, connection)))
 
-    def _track_handler(self, task: asyncio.Task[None], held: int = 0) -> asyncio.Task[None]:
-        self.tasks[task] = held
-        self.handler_bytes += held
+    def _track_handler(self, task: asyncio.Task[None], payload_bytes: int = 0) -> asyncio.Task[None]:
+        self.tasks[task] = payload_bytes
+        self.handler_bytes += payload_bytes
         task.add_done_callback(self._on_handler_done)
         return task
 
@@ -446,10 +450,10 @@ def _link_down_error() -> LinkDown:
 
 
 def _release_and_notify(
-    limit: InflightLimit, size: int, heard: Callable[[Frame | LinkDown], None], reply: Frame | LinkDown
+    limit: InflightLimit, size: int, on_reply: Callable[[Frame | LinkDown], None], reply: Frame | LinkDown
 ) -> None:
     limit.release(size)
-    heard(reply)
+    on_reply(reply)
 
 
 def _request_future(connection: LinkConnection, frame: Frame) -> "asyncio.Future[Frame]":

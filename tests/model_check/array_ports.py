@@ -29,12 +29,12 @@ class LinkEnd:
         self.send_request(frame, partial(_tell, future))
         return future
 
-    def send_request(self, frame: Frame, heard: Callable[[Frame | LinkDown], None]) -> None:
+    def send_request(self, frame: Frame, on_reply: Callable[[Frame | LinkDown], None]) -> None:
         if not self.is_up:
-            self._loop.call_soon(heard, LinkDown("the link is down"))
+            self._loop.call_soon(on_reply, LinkDown("the link is down"))
             return
         frame.request = next(number for number in range(1, 1 << 16) if number not in self._waiting)
-        self._waiting[frame.request] = heard
+        self._waiting[frame.request] = on_reply
         self._carry(frame)
 
     def call_soon(self, call: Callable[[], None]) -> None:

@@ -44,8 +44,8 @@ class Driver:
         access: AccessControl | None = None,
         peer_host: str = "127.0.0.1",
         target: TargetDescription = TARGET,
-        room: BufferUsage | None = None,
-        lends: bool = False,
+        buffer_usage: BufferUsage | None = None,
+        can_zero_copy: bool = False,
     ) -> None:
         self.connection = Connection(
             target,
@@ -54,8 +54,8 @@ class Driver:
             limits=limits,
             access=access,
             peer_host=peer_host,
-            room=room,
-            lends=lends,
+            buffer_usage=buffer_usage,
+            can_zero_copy=can_zero_copy,
         )
         self.now = 0.0
         self.events: list[Event] = []

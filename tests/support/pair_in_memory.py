@@ -321,13 +321,13 @@ class End:
         self.send_request(frame, partial(_tell, future))
         return future
 
-    def send_request(self, frame: Frame, heard: Callable[[Frame | LinkDown], None]) -> None:
+    def send_request(self, frame: Frame, on_reply: Callable[[Frame | LinkDown], None]) -> None:
         if not self.is_up:
-            asyncio.get_running_loop().call_soon(heard, LinkDown("the wire is cut"))
+            asyncio.get_running_loop().call_soon(on_reply, LinkDown("the wire is cut"))
             return
         self._number += 1
         frame.request = self._number
-        self._waiting[self._number] = heard
+        self._waiting[self._number] = on_reply
         self._site.wire.carry(self._site, frame)
 
     def call_soon(self, call: Callable[[], None]) -> None:

@@ -261,7 +261,7 @@ def test_paused_writing_and_the_data_in_limit_hold_commands_back() -> None:
 
 def test_full_shared_buffer_still_admits_one_command_per_connection() -> None:
     room, limits = BufferUsage(), Limits(total_data_bytes=1000)
-    greedy, other = Driver(limits=limits, room=room), Driver(limits=limits, room=room)
+    greedy, other = Driver(limits=limits, buffer_usage=room), Driver(limits=limits, buffer_usage=room)
     greedy.login()
     other.login(InitialR2T="Yes", ImmediateData="No")
     greedy.send(greedy.read(1, 700))

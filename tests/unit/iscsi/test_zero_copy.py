@@ -49,7 +49,7 @@ class Initiator(Driver):
     """Driver that answers eligible reads with a range of file descriptor 9, which is never accessed."""
 
     def __init__(self, **login: str) -> None:
-        super().__init__(self._answer, lends=True)
+        super().__init__(self._answer, can_zero_copy=True)
         self.login(**{"MaxRecvDataSegmentLength": "262144", **login})
 
     def _answer(self, task: ScsiTask) -> TaskOutcome:
@@ -96,7 +96,9 @@ def test_short_data_segments_disable_zero_copy() -> None:
 
 
 def test_file_range_is_truncated_to_the_expected_length() -> None:
-    host = Driver(lambda task: TaskOutcome(transfer_length_bytes=SIZE, file_range=FileRange(9, 0, SIZE)), lends=True)
+    host = Driver(
+        lambda task: TaskOutcome(transfer_length_bytes=SIZE, file_range=FileRange(9, 0, SIZE)), can_zero_copy=True
+    )
     host.login(MaxRecvDataSegmentLength="65536")
     host._handle(host.connection.receive_data(host.read(1, 65536).encode_bhs(), 0.0))
     header, data = host.connection.data_to_send()

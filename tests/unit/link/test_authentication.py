@@ -236,12 +236,14 @@ def test_a_truncated_frame_is_not_acted_on() -> None:
 
 def test_derived_keys_are_all_distinct_and_hidden_from_repr() -> None:
     made = [
-        derive_connection_keys(KEY, b"A", b"B", dials=True, version=1, binding=b""),
-        derive_connection_keys(KEY, b"B", b"A", dials=True, version=1, binding=b""),
-        derive_connection_keys(KEY, b"A", b"B", dials=True, version=2, binding=b""),
-        derive_connection_keys(KEY, b"A", b"B", dials=True, version=1, binding=b"tls"),
-        derive_connection_keys(KEY, b"AB", b"", dials=True, version=1, binding=b""),
-        derive_connection_keys(Secret(b"another key of some length"), b"A", b"B", dials=True, version=1, binding=b""),
+        derive_connection_keys(KEY, b"A", b"B", is_dialer=True, version=1, binding=b""),
+        derive_connection_keys(KEY, b"B", b"A", is_dialer=True, version=1, binding=b""),
+        derive_connection_keys(KEY, b"A", b"B", is_dialer=True, version=2, binding=b""),
+        derive_connection_keys(KEY, b"A", b"B", is_dialer=True, version=1, binding=b"tls"),
+        derive_connection_keys(KEY, b"AB", b"", is_dialer=True, version=1, binding=b""),
+        derive_connection_keys(
+            Secret(b"another key of some length"), b"A", b"B", is_dialer=True, version=1, binding=b""
+        ),
     ]
     values = [value for keys in made for value in (keys.proof, keys.expected_proof, keys.send_key, keys.receive_key)]
     assert len(set(values)) == len(values)

@@ -225,7 +225,7 @@ def test_payload_does_not_change_when_the_buffer_is_used_again() -> None:
 
 def test_no_buffer_is_preallocated_before_authentication() -> None:
     """An unauthenticated peer must not be able to reserve memory by sending only a header."""
-    stream = FrameStream(ahead=False)
+    stream = FrameStream(can_preallocate=False)
     data = wire(Frame(FrameType.HELLO, payload=bytes(300_000)))
     assert stream.receive_data(data[:-1]) == [] and stream.payload_buffer() is None
     assert stream.receive_data(data[-1:]) == [Frame(FrameType.HELLO, payload=bytes(300_000))]
