@@ -99,7 +99,7 @@ def decode_forwarded_writes(payload: Buffer, count: int) -> list[ForwardedWrite]
         writes.append(ForwardedWrite(number, offset, view[position : position + length]))
         position += length
     if position != len(view):
-        raise RemoteProtocolError(f"FORWARD_WRITES with {len(view)} bytes, and {position} of them in use", 0)
+        raise RemoteProtocolError(f"FORWARD_WRITES with a payload of {len(view)} bytes, expected {position}", 0)
     return writes
 
 

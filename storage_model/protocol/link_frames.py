@@ -466,7 +466,7 @@ class FrameStream:
         assert self.mac is not None
         if not hmac.compare_digest(self.mac.next_tag(header, frame.payload), tag):
             raise RemoteProtocolError(
-                f"{frame.type.name} frame: its tag is wrong (changed, replayed or out of its order)", 0
+                f"{frame.type.name} frame: MAC verification failed (modified, replayed or reordered)", 0
             )
 
     def _parse_header(self, header: bytes) -> tuple[Frame, int, int]:
@@ -506,7 +506,7 @@ def decode_writes(frame: Frame) -> list[tuple[int, memoryview]]:
             writes.append((offset, payload[start : start + length]))
             start += length
     if start != len(payload):
-        raise RemoteProtocolError("WRITES whose extents and data do not add up", 0)
+        raise RemoteProtocolError("WRITES frame: extent lengths do not match the payload length", 0)
     return writes
 
 
@@ -568,7 +568,7 @@ def decode_parts(payload: Buffer, count: int | None) -> list[bytes]:
         parts.append(data[start + 4 : start + 4 + length])
         start += 4 + length
     if start != len(data):
-        raise RemoteProtocolError("payload parts do not add up", 0)
+        raise RemoteProtocolError("part lengths do not match the payload length", 0)
     return parts
 
 

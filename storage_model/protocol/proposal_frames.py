@@ -39,7 +39,7 @@ class Proposal:
         fields = decode_json(document)
         names = lock_order(fields)
         if not 0 < len(names) == len(bitmaps) <= MAX_GROUP_PAIRS:
-            raise RemoteProtocolError(f"{len(names)} pairs proposed, with the regions of {len(bitmaps)}", 0)
+            raise RemoteProtocolError(f"invalid PROPOSE: {len(names)} pairs, {len(bitmaps)} dirty bitmaps", 0)
         try:
             pairs = {name: tuple(PairEpoch.decode(text) for text in fields[name]) for name in names}
             values = {name: value for name, (value, _) in pairs.items()}

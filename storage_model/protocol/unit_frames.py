@@ -77,7 +77,7 @@ def _encode(parameters: UnitParameters, **fields: int | bool) -> bytes:
 def _parse_parameters(document: Mapping[str, object]) -> UnitParameters:
     pages, started = document.get("pages", {}), document.get("started")
     if not isinstance(pages, dict):
-        raise TypeError("pages are no object")
+        raise TypeError("pages is not a JSON object")
     return UnitParameters(
         {int(code): bytes.fromhex(page) for code, page in pages.items()}, None if started is None else bool(started)
     )

@@ -105,7 +105,7 @@ class TargetChap:
             or self.is_authenticated
             or keys not in (_RESPONSE_KEYS, _RESPONSE_KEYS | _MUTUAL_KEYS)
         ):
-            raise _auth_failure("CHAP keys are missing, or not due now")
+            raise _auth_failure("CHAP keys are missing, or out of sequence")
         self._verify(self._algorithm, pairs["CHAP_N"], _decode_value(pairs["CHAP_R"]))
         self.is_authenticated = True
         return self._answer_challenge(self._algorithm, pairs) if "CHAP_C" in keys else []
@@ -117,7 +117,7 @@ class TargetChap:
     def _begin(self, offered: str) -> list[tuple[str, str]]:
         algorithm = choose_algorithm(offered)
         if algorithm is None:
-            raise _auth_failure("no CHAP algorithm of the initiator's is known here")
+            raise _auth_failure("the initiator offers no supported CHAP algorithm")
         self._challenge = self._challenges.issue(challenge_length(algorithm))
         self._algorithm, self._identifier = algorithm, self._challenges.new_identifier()
         return [
@@ -137,14 +137,14 @@ class TargetChap:
 
     def _answer_challenge(self, algorithm: ChapAlgorithm, pairs: Mapping[str, str]) -> list[tuple[str, str]]:
         if self._mutual is None:
-            raise _auth_failure("the initiator wants the target to prove itself, and there is no mutual secret")
+            raise _auth_failure("the initiator requests mutual CHAP, but no mutual secret is configured")
         challenge = _decode_value(pairs["CHAP_C"])
         try:
             identifier = decode_identifier(pairs["CHAP_I"])
         except ValueError as error:
             raise _auth_failure(f"CHAP_I is {error}") from None
         if self._challenges.was_issued(challenge):
-            raise _auth_failure("the initiator reflects a CHAP challenge of ours")
+            raise _auth_failure("the initiator reflected a CHAP challenge that this target issued")
         response = chap_response(algorithm, identifier, self._mutual.secret, challenge)
         return [("CHAP_N", self._mutual.user), ("CHAP_R", encode_binary(response))]
 

@@ -301,7 +301,7 @@ class Connection:
                 self._send_async(AsyncEvent.LOGOUT_REQUESTED, parameter3=seconds)
                 self._logout_deadline = now + seconds
         elif self.phase is not Phase.LOGGING_OUT:
-            self.end("logins end here", expected=True)
+            self.end("login aborted: the portal is stopping or redirecting logins", expected=True)
 
     def _send_async(self, event: AsyncEvent, parameter1: int = 0, parameter3: int = 0) -> None:
         exp_cmd_sn, max_cmd_sn = self._cmd_sn_window
@@ -338,7 +338,7 @@ class Connection:
             step = "logout" if self.phase is Phase.LOGGING_OUT else "login"
             self.end(f"{step} not finished within {self._limits.login_timeout:g} s")
         elif self._logout_deadline is not None and now >= self._logout_deadline:
-            self.drop("no logout, though we asked for one", AsyncEvent.CONNECTION_DROPPED)
+            self.drop("initiator did not log out in time after a logout request", AsyncEvent.CONNECTION_DROPPED)
         elif self._pinged_at is not None and self._last_received <= self._pinged_at:
             self.end(f"no answer to NOP-In within {self._ping_timeout:g} s")
         else:
@@ -461,7 +461,7 @@ class Connection:
         elif self.phase is Phase.LOGIN:
             self._receive_login(raw)
         elif self.phase is Phase.ESTABLISHING:
-            raise RemoteProtocolError("PDU before the login's last response", RejectReason.PROTOCOL_ERROR)
+            raise RemoteProtocolError("PDU received before the final Login Response", RejectReason.PROTOCOL_ERROR)
         elif self.phase is not Phase.FULL_FEATURE:
             return
         elif raw.data_digest_failed:
@@ -487,7 +487,7 @@ class Connection:
         try:
             if handler is None:
                 reason = _REJECT_REASONS.get(raw.opcode, RejectReason.COMMAND_NOT_SUPPORTED)
-                raise RemoteProtocolError(f"opcode {raw.opcode:02X}h", reason)
+                raise RemoteProtocolError(f"unsupported or unexpected opcode {raw.opcode:02X}h", reason)
             handler(self, raw)
         except RemoteProtocolError as error:
             self._reject(raw, error)
@@ -505,7 +505,7 @@ class Connection:
 
     def _require_normal_session(self) -> OutstandingCommands:
         if self._tasks is None:
-            raise RemoteProtocolError("not in a discovery session", RejectReason.COMMAND_NOT_SUPPORTED)
+            raise RemoteProtocolError("PDU is not allowed in a discovery session", RejectReason.COMMAND_NOT_SUPPORTED)
         return self._tasks
 
     def _on_scsi_command(self, raw: RawPdu) -> None:
@@ -534,7 +534,7 @@ class Connection:
     def _on_logout(self, raw: RawPdu) -> None:
         pdu = LogoutRequestPdu.decode(raw.bhs, b"", b"")
         if pdu.reason > LogoutReason.RECOVERY:
-            raise RemoteProtocolError(f"logout reason {pdu.reason}", RejectReason.INVALID_PDU_FIELD)
+            raise RemoteProtocolError(f"invalid logout reason {pdu.reason}", RejectReason.INVALID_PDU_FIELD)
         if pdu.reason == LogoutReason.RECOVERY:
             self._send_logout_response(LogoutResponse.RECOVERY_NOT_SUPPORTED, pdu.itt)
         elif pdu.reason == LogoutReason.CLOSE_CONNECTION and pdu.cid != self._login.cid:

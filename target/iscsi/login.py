@@ -203,11 +203,13 @@ class LoginNegotiation:
         self._request_count += 1
         self._received_bytes += len(request.data)
         if self._request_count > self._limits.login_requests or self._received_bytes > self._limits.login_bytes:
-            raise RemoteProtocolError("login is longer than we allow", LoginStatus.INITIATOR_ERROR)
+            raise RemoteProtocolError("login exceeds the size or request limit", LoginStatus.INITIATOR_ERROR)
 
     def _check_header(self, request: LoginRequestPdu) -> None:
         if request.version_min > 0:
-            raise RemoteProtocolError(f"version {request.version_min} or higher", LoginStatus.UNSUPPORTED_VERSION)
+            raise RemoteProtocolError(
+                f"initiator requires iSCSI version {request.version_min} or higher", LoginStatus.UNSUPPORTED_VERSION
+            )
         if self._stage is None:
             self.isid, self.tsih, self.cid = request.isid, request.tsih, request.cid
             if request.csg in (Stage.SECURITY_NEGOTIATION, Stage.LOGIN_OPERATIONAL_NEGOTIATION):
@@ -215,11 +217,13 @@ class LoginNegotiation:
         elif (self.isid, self.tsih, self.cid) != (request.isid, request.tsih, request.cid):
             raise RemoteProtocolError("ISID, TSIH or CID changes during login", LoginStatus.INITIATOR_ERROR)
         if request.csg != self._stage:
-            raise RemoteProtocolError(f"stage {request.csg} is not the current one", LoginStatus.INITIATOR_ERROR)
+            raise RemoteProtocolError(f"unexpected login stage {request.csg}", LoginStatus.INITIATOR_ERROR)
         if request.transit:
             forward = request.nsg > request.csg and request.nsg in _NEXT_STAGES
             if not forward or request.cont:
-                raise RemoteProtocolError("T bit with C bit or to an impossible stage", LoginStatus.INITIATOR_ERROR)
+                raise RemoteProtocolError(
+                    "T bit set with the C bit or with an invalid next stage", LoginStatus.INITIATOR_ERROR
+                )
 
     def _build_declarations(self, stage: Stage, pairs: dict[str, str]) -> list[tuple[str, str]]:
         """Return the target's declarations: portal group tag and alias first, MaxRecvDataSegmentLength in its stage."""
@@ -257,7 +261,7 @@ class LoginNegotiation:
         if target_name is None and not self.is_discovery:
             raise RemoteProtocolError("no TargetName", LoginStatus.MISSING_PARAMETER)
         if target_name is not None and target_name.lower() != self._target.iqn.lower():
-            raise RemoteProtocolError(f"no target of the name {target_name!r}", LoginStatus.NOT_FOUND)
+            raise RemoteProtocolError(f"unknown target name {target_name!r}", LoginStatus.NOT_FOUND)
         rule = self._find_rule()
         if rule is None:
             raise RemoteProtocolError("no access rule for this initiator", LoginStatus.AUTHORIZATION_FAILURE)
@@ -271,7 +275,9 @@ class LoginNegotiation:
     def _check_stage(self, stage: Stage) -> None:
         """Reject an initiator that leaves or skips the security stage without required authentication (§6.3.2)."""
         if stage is not Stage.SECURITY_NEGOTIATION and not self._is_authenticated:
-            raise RemoteProtocolError("initiator leaves out authentication", LoginStatus.AUTHENTICATION_FAILURE)
+            raise RemoteProtocolError(
+                "initiator skipped the required CHAP authentication", LoginStatus.AUTHENTICATION_FAILURE
+            )
 
     def _can_transit(self) -> bool:
         """Return whether to accept the T bit (not during CHAP). Raises if CHAP is required but was not offered."""
@@ -283,7 +289,7 @@ class LoginNegotiation:
 
     def _authenticate(self, chap_keys: dict[str, str]) -> list[tuple[str, str]]:
         if self._chap is None or self._stage is not Stage.SECURITY_NEGOTIATION:
-            raise RemoteProtocolError("CHAP keys, but CHAP was not agreed upon", LoginStatus.INITIATOR_ERROR)
+            raise RemoteProtocolError("CHAP keys, but CHAP was not negotiated", LoginStatus.INITIATOR_ERROR)
         return self._chap.receive(chap_keys)
 
     def _negotiate_auth_method(self, offered: str) -> str:
@@ -305,12 +311,12 @@ class LoginNegotiation:
         if key in _NAMING_KEYS and self._seen.get(key) == value:
             return None
         if key in self._seen or len(self._seen) >= self._limits.login_keys:
-            raise RemoteProtocolError(f"{key!r} again, or too many keys", LoginStatus.INITIATOR_ERROR)
+            raise RemoteProtocolError(f"duplicate key {key!r}, or too many keys", LoginStatus.INITIATOR_ERROR)
         self._seen[key] = value
         if key not in KEYS:
             return NOT_UNDERSTOOD
         if key not in _LOGIN_KEYS or value in RESERVED_VALUES:
-            raise RemoteProtocolError(f"{key} cannot be negotiated so in a login", LoginStatus.INITIATOR_ERROR)
+            raise RemoteProtocolError(f"{key} or its value is not allowed during login", LoginStatus.INITIATOR_ERROR)
         if key in _DECLARATIVE_KEYS:
             self._apply_declaration(key, value)
             return None

@@ -304,7 +304,7 @@ class OutstandingCommands:
             return
         transfer = command.transfer
         if transfer is None or command.is_running:
-            raise RemoteProtocolError("Data-Out for a command that wants none", RejectReason.PROTOCOL_ERROR)
+            raise RemoteProtocolError("Data-Out for a command that expects no more data", RejectReason.PROTOCOL_ERROR)
         transfer.receive(pdu, damaged)
         if transfer.is_done:
             self._soliciting.pop(pdu.itt, None)

@@ -101,7 +101,7 @@ class IscsiPortal:
         try:
             host, port = split_address(address)
         except ValueError:
-            raise UserError(f"portal {address}: not host:port") from None
+            raise UserError(f"portal {address}: invalid address; use host:port") from None
         try:
             factory = PortalConnection if self._trace is None else self._trace.create_connection
             server = await listen(lambda: factory(self, tag), host, port)
@@ -109,7 +109,7 @@ class IscsiPortal:
             # asyncio's message repeats the address, so use the plain OS message. Resolver errors have a negative errno.
             number = error.errno or 0
             reason = os.strerror(number) if number > 0 else error.strerror or str(error)
-            hint = f" (port 0: any that is free, as --portal {host}:0)" if number == errno.EADDRINUSE else ""
+            hint = f" (to pick a free port, use --portal {host}:0)" if number == errno.EADDRINUSE else ""
             raise UserError(f"portal {address}: cannot listen: {reason}{hint}") from None
         self._servers.append(server)
         bound = [socket_address(socket.getsockname()) for socket in server.sockets]
@@ -122,7 +122,11 @@ class IscsiPortal:
         if group.redirect == address:
             return
         group.redirect = address
-        log.info("portal group %d: %s", tag, f"logins go to {address}" if address else "logins are served here")
+        log.info(
+            "portal group %d: %s",
+            tag,
+            f"logins are redirected to {address}" if address else "logins are no longer redirected",
+        )
         if address:
             for connection in list(self._connections):
                 if connection.portal_group_tag == tag:

@@ -41,7 +41,9 @@ class TaskManagementRequests:
         if pdu.itt == RESERVED_TAG or pdu.itt in self._itts or pdu.itt in tasks:
             raise RemoteProtocolError("ITT is in use", RejectReason.TASK_IN_PROGRESS)
         if len(self._itts) >= self._limit:
-            raise RemoteProtocolError("too much task management", RejectReason.IMMEDIATE_COMMAND_REJECT)
+            raise RemoteProtocolError(
+                "too many pending task management requests", RejectReason.IMMEDIATE_COMMAND_REJECT
+            )
         self._itts.add(pdu.itt)
         if pdu.function not in _FUNCTIONS:
             return TaskFunctionResponse.NOT_SUPPORTED

@@ -59,20 +59,22 @@ class TextPhase:
             raise RemoteProtocolError("Text Request with a reserved ITT", RejectReason.INVALID_PDU_FIELD)
         if request.ttt == RESERVED_TAG or request.itt != self._itt:
             if request.ttt != RESERVED_TAG:
-                raise RemoteProtocolError("Text Request goes on with nothing", RejectReason.PROTOCOL_ERROR)
+                raise RemoteProtocolError(
+                    "Text Request continues a negotiation that is not in progress", RejectReason.PROTOCOL_ERROR
+                )
             self._begin(request.itt)
         elif request.ttt != self._last_ttt:
             raise RemoteProtocolError("Text Request with a wrong TTT", RejectReason.PROTOCOL_ERROR)
         if request.cont and request.final:
-            raise self._abort_negotiation("Text Request with C and F: more follows, and it is the last (§11.10.2)")
+            raise self._abort_negotiation("Text Request with both the C and F bits set (§11.10.2)")
         if self._is_responding:
             if request.data:
-                raise self._abort_negotiation("Text Request with text before all of the answer was fetched (§6.2)")
+                raise self._abort_negotiation("Text Request with new text before the response was fully fetched (§6.2)")
         else:
             self._text += bytes(request.data)
             self._request_count += 1  # empty requests count too
             if len(self._text) > self._limits.text_bytes or self._request_count > self._limits.text_requests:
-                raise self._abort_negotiation("text is longer than we allow")
+                raise self._abort_negotiation("text negotiation exceeds the size or request limit")
             if request.cont:
                 return False, False, self._next_ttt(), b""
             self._response = format_text(self._negotiate_keys())
@@ -112,7 +114,7 @@ class TextPhase:
         except RemoteProtocolError as error:
             raise self._abort_negotiation(str(error)) from None
         if not self._seen.isdisjoint(pairs) or len(self._seen) + len(pairs) > MAX_PAIRS:
-            raise self._abort_negotiation("a key again, or too many keys, in one text negotiation (§6.4)")
+            raise self._abort_negotiation("duplicate key or too many keys in one text negotiation (§6.4)")
         self._seen.update(pairs)
         answers: list[tuple[str, str]] = []
         for key, value in pairs.items():

@@ -459,7 +459,7 @@ class PortalConnection(asyncio.BufferedProtocol):
             return
         mask = connection.mask
         if not connection.recheck_access(luns):
-            self.drop("its access has changed")
+            self.drop("the new access rules revoke access that this session had")
         elif self._session is not None and connection.mask != mask:
             self._portal.scsi_target.set_lun_mask(self._session[1], connection.mask)
 

@@ -91,7 +91,7 @@ class WriteTransfer:
         burst = self._find_open_burst(pdu.ttt)
         if burst is None:
             # DataSequenceInOrder=Yes: the initiator must serve R2Ts in the order they were sent (§13.19).
-            raise RemoteProtocolError("Data-Out with a TTT that is not next", RejectReason.PROTOCOL_ERROR)
+            raise RemoteProtocolError("Data-Out with an unexpected Target Transfer Tag", RejectReason.PROTOCOL_ERROR)
         if damaged or pdu.data_sn != burst.data_sn:
             # A gap in DataSN means that data was lost to a digest error (§7.9).
             self._fail(PROTOCOL_SERVICE_CRC_ERROR)

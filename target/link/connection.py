@@ -101,7 +101,7 @@ class LinkConnection(asyncio.BufferedProtocol):
         self._in_flight: dict[int, tuple[Callable[[Frame | LinkDown], None], float]] = {}
         # (request ID, bytes received) at the last check: of a request at the peer, and of an answer at this array.
         self._request_progress = self._answer_progress = (0, 0)
-        self._close_reason = "the other array hung up"
+        self._close_reason = "the peer closed the connection"
         self.is_established = False
         self.is_congested = False
         """Whether data is queued because the socket's send buffer is full."""
@@ -167,7 +167,7 @@ class LinkConnection(asyncio.BufferedProtocol):
         if self._tls is not None:
             self._early_data += self._owner.receive_buffer[:nbytes]
             if not self._has_started_tls:
-                self.disconnect("data before TLS")
+                self.disconnect("data before TLS was started")
             return
         self._has_received = True
         if self._process_bytes(nbytes) != 1 and self._socket is not None:
@@ -236,9 +236,9 @@ class LinkConnection(asyncio.BufferedProtocol):
             self._close_reason = _describe_tls_error(error) if isinstance(error, ssl.SSLError) else str(error)
         elif self._owner.tls is not None and not self._has_received:
             # TLS 1.3 verifies the client certificate last, and some Python versions do not send the resulting alert.
-            self._close_reason = "TLS: the other array hung up; if it does not accept the certificate, its log says why"
+            self._close_reason = "TLS: the peer closed the connection; check its log for a certificate error"
         if self._owner.is_dialer and self._owner.tls is None and not self._has_received:
-            self._close_reason += ", without a word: is remote_copy.peer what remote_copy.listen is there?"
+            self._close_reason += "; no data received: check that remote_copy.peer is the peer's remote_copy.listen"
         self._on_closed()
 
     def _handle(self, events: Iterable[LinkEvent]) -> None:
@@ -403,7 +403,7 @@ class LinkConnection(asyncio.BufferedProtocol):
         self._backlog.set_unsent_bytes(self._unsent_bytes())
         if self._backlog.is_over_limit and self._transport is not None:
             self._transport.abort()  # the peer would not read a REFUSED frame either
-            self.disconnect("it asks, and does not read the answers")
+            self.disconnect("the peer sends requests but does not read the answers")
 
     def _schedule_timer(self) -> None:
         deadline = self._link.next_deadline()
@@ -474,7 +474,7 @@ def _pop_chunk(buffers: list[Buffer]) -> list[Buffer]:
 def _describe_tls_error(error: Exception) -> str:
     """Format an OpenSSL or asyncio error as one line for the log."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"TLS: the certificate at the other end is not accepted: {error.verify_message}"
+        return f"TLS: the peer's certificate was rejected: {error.verify_message}"
     if isinstance(error, ssl.SSLError) and error.reason:
         return f"TLS: {error.reason.replace('_', ' ').lower()}"
     return f"TLS: {error or type(error).__name__}"

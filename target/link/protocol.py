@@ -135,13 +135,13 @@ class LinkProtocol:
         if frame.type is FrameType.REFUSED:
             self._has_failed = True
             reason = bytes(frame.payload[: 4 * _MAX_REASON_LENGTH]).decode(errors="replace")
-            return [LinkFailed("the other array refuses the link: " + _sanitize_reason(reason))]
+            return [LinkFailed("the peer refuses the link: " + _sanitize_reason(reason))]
         if self._peer is None:
             return self._receive_hello(frame)
         if not self._is_established:
             return self._receive_authenticate(frame, self._peer)
         if frame.type in (FrameType.HELLO, FrameType.AUTHENTICATE):
-            raise RemoteProtocolError(f"a second {frame.type.name}", 0)
+            raise RemoteProtocolError(f"a second {frame.type.name} after the handshake", 0)
         if frame.type is FrameType.ANSWERS:
             return [RequestsDone(decode_numbers(frame))]
         return [] if frame.type is FrameType.PING and not frame.request else [frame]
@@ -179,7 +179,7 @@ class LinkProtocol:
             raise RemoteProtocolError(
                 f"array {peer.serial} is not the one that array {self._hello.serial} shares pairs with: its state"
                 " directory was lost or replaced, or a second array has its serial number. If it was lost, delete the"
-                " pairs here (pairctl delete --force) and create them anew",
+                " pairs here (pairctl delete --force) and create them again",
                 0,
             )
 
@@ -193,7 +193,9 @@ class LinkProtocol:
         self.version = max(common)
         unknown = sorted(set(peer.required) - FEATURES)
         if unknown:
-            raise RemoteProtocolError(f"array {peer.serial} requires what this array does not know: {unknown}", 0)
+            raise RemoteProtocolError(
+                f"array {peer.serial} requires features that this array does not support: {unknown}", 0
+            )
         if (KEY_FEATURE in peer.required) != (self._key is not None):
             has, has_not = (peer, self._hello) if self._key is None else (self._hello, peer)
             raise RemoteProtocolError(f"array {has.serial} has a link key, array {has_not.serial} has none", 0)
@@ -272,7 +274,7 @@ class LinkProtocol:
         limit = self._peer_timeout
         if now >= self._last_received + limit:
             missing = "no HELLO" if self._peer is None else "no AUTHENTICATE"
-            cause = "nothing heard from the other array" if self._is_established else f"{missing} from the other end"
+            cause = "no data received from the peer" if self._is_established else f"{missing} from the other end"
             return [self._fail(f"{cause} for {limit:g} s")]
         kind, request, length = self._stream.partial_frame()
         requested = self._is_established and request and kind is not FrameType.ANSWER

@@ -58,4 +58,5 @@ def certificate_mismatch(peer: ssl.SSLObject, serial: str) -> str | None:
     names = [value for kind, value in certificate.get("subjectAltName", ()) if kind == "URI"]
     if _ARRAY_URI_PREFIX + serial in names:
         return None
-    return f"the certificate at the other end is for {', '.join(map(str, names)) or 'no array'}, not for {_ARRAY_URI_PREFIX}{serial}"
+    found = ", ".join(map(str, names)) or "no array"
+    return f"the certificate at the other end is for {found}, not for {_ARRAY_URI_PREFIX}{serial}"

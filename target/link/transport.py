@@ -171,12 +171,14 @@ class LinkTransport:
         host = peer[0] if self.is_dialer else listen[0]
         if self.key is None and self.tls is None and host != "localhost" and not is_loopback(host):
             log.warning(
-                "the remote-copy link is open to everybody who can reach %s: give both arrays a key or certificates"
-                " (remote_copy.key_file, certificate_file)",
+                "replication link: not authenticated: any client that can reach %s can impersonate the peer; set"
+                " remote_copy.key_file or remote_copy.certificate_file on both arrays",
                 host,
             )
         if self.is_dialer:
-            log.info("dialling array %s at %s:%d (the lower serial number dials)", self.hello.peer_serial, *peer)
+            log.info(
+                "connecting to array %s at %s:%d (the lower serial number connects)", self.hello.peer_serial, *peer
+            )
             self._dialer = asyncio.create_task(self._dial(peer))
             return
         loop = asyncio.get_running_loop()
@@ -211,7 +213,7 @@ class LinkTransport:
         if self._server is not None:
             self._server.close()
         for connection in list(self.connections):
-            connection.disconnect("this array stops")
+            connection.disconnect("this array is shutting down")
         await asyncio.gather(*self.tasks, *self._queued_requests, return_exceptions=True)
 
     def request(self, frame: Frame) -> Awaitable[Frame]:
@@ -248,7 +250,7 @@ class LinkTransport:
         size = await limit.acquire(len(frame.payload) + frame.length_bytes)
         try:
             if self._connection is not connection:
-                raise LinkDown("the link to the other array went down")
+                raise LinkDown("the replication link went down")
             return await _request_future(connection, frame)
         finally:
             limit.release(size)
@@ -367,10 +369,10 @@ class LinkTransport:
     def on_established(self, connection: LinkConnection, hello: Hello) -> None:
         """Make a connection the active one after its handshake, replacing any previous connection."""
         if self._connection is not None:
-            self._connection.disconnect("the other array connected anew")
+            self._connection.disconnect("replaced by a new connection from the peer")
         if self._disconnect_task is not None and not self._disconnect_task.done():
             # Pairs must finish handling the old link's loss first, or they would treat the new link as lost too.
-            connection.reject("the loss of the connection before is being dealt with, dial again")
+            connection.reject("still handling the loss of the previous connection; retry")
             return
         self._connection = connection
         self.down_reason = self._last_rejection = ""
@@ -438,15 +440,19 @@ class LinkTransport:
             connection.reject(str(error))
         # The peer will never get its answer. Drop the link rather than let the pair hang.
         except VolumeError as error:
-            log.error("a frame of array %s could not be carried out: %s", self.hello.peer_serial, error)
-            connection.reject("a medium of the other array failed, see its log")
+            log.error(
+                "request from array %s failed on a local disk: %s; dropping the link", self.hello.peer_serial, error
+            )
+            connection.reject("disk failure while handling a request; see the log of the failing array")
         except Exception:
-            log.exception("a frame of array %s could not be handled", self.hello.peer_serial)
-            connection.reject("internal error at the other array, see its log")
+            log.exception(
+                "frame from array %s could not be handled: internal error; dropping the link", self.hello.peer_serial
+            )
+            connection.reject("internal error while handling a frame; see the log of the failing array")
 
 
 def _link_down_error() -> LinkDown:
-    return LinkDown("the link to the other array is down")
+    return LinkDown("the replication link is down")
 
 
 def _release_and_notify(

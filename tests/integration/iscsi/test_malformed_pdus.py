@@ -165,14 +165,14 @@ LOGINS: dict[str, tuple[Prelude, LoginStatus | None, str]] = {
     "version 1 or later": (_login(version_min=1, version_max=2), LoginStatus.UNSUPPORTED_VERSION, "version 1"),
     "full feature at once": (_login(csg=3), INITIATOR_ERROR, "stage 3"),
     "stage 2": (_login(csg=2), INITIATOR_ERROR, "stage 2"),
-    "to stage 2": (_login(nsg=2), INITIATOR_ERROR, "impossible stage"),
-    "backwards": (_login(nsg=0), INITIATOR_ERROR, "impossible stage"),
-    "transit and continue": (_login(cont=True), INITIATOR_ERROR, "T bit with C bit"),
+    "to stage 2": (_login(nsg=2), INITIATOR_ERROR, "invalid next stage"),
+    "backwards": (_login(nsg=0), INITIATOR_ERROR, "invalid next stage"),
+    "transit and continue": (_login(cont=True), INITIATOR_ERROR, "T bit set with the C bit"),
     "unknown TSIH": (_login(tsih=4711), LoginStatus.SESSION_DOES_NOT_EXIST, "TSIH 4711"),
     "no text": (_only(b""), MISSING, "no InitiatorName"),
     "no initiator name": (_only(b"TargetName=x\0"), MISSING, "no InitiatorName"),
     "no target name": (_only(b"InitiatorName=iqn.2026-11.org.example:x\0"), MISSING, "no TargetName"),
-    "unknown target": (_only(b"InitiatorName=a\0TargetName=b\0"), LoginStatus.NOT_FOUND, "no target of the name"),
+    "unknown target": (_only(b"InitiatorName=a\0TargetName=b\0"), LoginStatus.NOT_FOUND, "unknown target name"),
     "long name": (_only(b"InitiatorName=" + b"a" * 224 + b"\0"), INITIATOR_ERROR, "not an iSCSI name"),
     "name of two lines": (_only(b"InitiatorName=a\nERROR\0TargetName=b\0"), INITIATOR_ERROR, "not an iSCSI name"),
     "session type": (
@@ -188,11 +188,11 @@ LOGINS: dict[str, tuple[Prelude, LoginStatus | None, str]] = {
     "value not UTF-8": (_text(b"TargetAlias=\xff\xfe\0"), INITIATOR_ERROR, "UTF-8"),
     "the same key twice": (_text(b"InitialR2T=No\0InitialR2T=Yes\0"), INITIATOR_ERROR, "twice"),
     "the same key again": (_two(b"X\n2026-01-01 ERROR pairvol: forged=1\0", b"X\n2026-01-01 ERROR pairvol: forged=1\0"),
-                           INITIATOR_ERROR, "again"),
+                           INITIATOR_ERROR, "duplicate key"),
     "2000 keys": (_text(b"".join(b"K%d=\0" % index for index in range(1000))), INITIATOR_ERROR, "keys"),
     "100 keys": (_text(b"".join(b"X-%d=1\0" % index for index in range(100))), INITIATOR_ERROR, "too many keys"),
-    "endless text": (_endless(b"A" * 8000), INITIATOR_ERROR, "longer than we allow"),
-    "endless empty PDUs": (_endless(b""), INITIATOR_ERROR, "longer than we allow"),
+    "endless text": (_endless(b"A" * 8000), INITIATOR_ERROR, "exceeds the size or request limit"),
+    "endless empty PDUs": (_endless(b""), INITIATOR_ERROR, "exceeds the size or request limit"),
     "length out of range": (_text(b"MaxRecvDataSegmentLength=1\0"), INITIATOR_ERROR, "MaxRecvDataSegmentLength"),
     "only CHAP": (_text(b"AuthMethod=CHAP\0", csg=0, nsg=1), LoginStatus.AUTHENTICATION_FAILURE, "authentication"),
     "full feature key": (_text(b"SendTargets=All\0"), INITIATOR_ERROR, "SendTargets"),
@@ -234,7 +234,7 @@ async def test_pdu_before_the_final_login_response_closes_the_connection(
     pieces = [*encode_pdu(client.login_request(_names(array))), *encode_pdu(command)]
     client.send_bytes(b"".join(bytes(piece) for piece in pieces))
     assert await client.hung_up() == []
-    assert_logged(array, client, "before the login's last response")
+    assert_logged(array, client, "before the final Login Response")
 
 
 async def test_discovery_session_rejects_scsi_commands(array: ArrayProcess, client: RawInitiator) -> None:
@@ -344,7 +344,7 @@ async def test_data_out_with_a_wrong_target_transfer_tag_is_rejected(array: Arra
     wrong = DataOutPdu(final=True, lun=LUN, itt=itt, ttt=r2t.ttt + 1, data=bytes(512))
     client.send(wrong)
     assert (await client.expect(RejectPdu)).reason == RejectReason.PROTOCOL_ERROR
-    assert_logged(array, client, "TTT")
+    assert_logged(array, client, "Target Transfer Tag")
     client.send(replace(wrong, ttt=r2t.ttt))  # the task is unaffected
     assert (await client.expect(ScsiResponsePdu)).status == 0
 

@@ -99,7 +99,7 @@ async def test_qemu_follows_the_redirect_during_io(site: Site, require_tool: Req
     session = await site.there.connect()
     assert (await session.execute(0, READ_0, data_in_length=512)).data_in == b"\x02" * 512
     await session.logout()
-    assert "no logout" not in site.here.log
+    assert "did not log out in time" not in site.here.log
 
 
 async def test_sigterm_requests_a_logout_from_hosts(site: Site) -> None:

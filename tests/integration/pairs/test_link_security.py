@@ -55,7 +55,7 @@ async def test_pair_mirrors_over_a_secured_link(security: str, tmp_path: Path) -
         await b.start()
         await a.until_linked()
         for array in (a, b):
-            assert "Traceback" not in array.log and "open to everybody" not in array.log
+            assert "Traceback" not in array.log and "can impersonate the peer" not in array.log
             assert "0123456789" not in array.log
     finally:
         await a.stop()
@@ -73,7 +73,7 @@ async def test_key_mismatch_is_reported_by_both_arrays(tmp_path: Path) -> None:
         await wait_until(
             lambda: f"link to array 30095 refused: {reason}" in b.log, what="the reason at the array that listens"
         )
-        refused = f"link to array 30096 refused: the other array refuses the link: {reason}"
+        refused = f"link to array 30096 refused: the peer refuses the link: {reason}"
         await wait_until(lambda: refused in a.log, what="the reason at the array that dials")
         for array in (a, b):
             assert StatusFlag.LINK_UP not in (await array.status(0)).flags

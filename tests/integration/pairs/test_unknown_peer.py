@@ -301,7 +301,7 @@ async def test_peer_identity_is_persisted_before_pair_status_is_sent(
                 assert (await peer.receive()).type is FrameType.PAIR_STATUS
                 await wait_until(lambda: replica.is_connected, what="the pair connected")
             if ends == "failed":
-                assert "a medium of the other array failed" in await peer.refusal()
+                assert "disk failure while handling a request" in await peer.refusal()
         resume.set()
         await wait_until(lambda: not replica.link.is_up and not replica.is_connected, what="the link down")
 

@@ -156,7 +156,7 @@ async def test_redirection_requests_logout_only_in_its_group(
     response = await (await connect(2)).login()
     assert response.status == LoginStatus.TARGET_MOVED_TEMPORARILY
     assert parse_text(response.data) == {"TargetAddress": ELSEWHERE}
-    assert f"portal group 2: logins go to {ELSEWHERE}" in caplog.text
+    assert f"portal group 2: logins are redirected to {ELSEWHERE}" in caplog.text
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
 
@@ -175,7 +175,7 @@ async def test_repeated_redirection_has_no_effect(
     caplog.set_level(logging.INFO, "pairvol.iscsi")
     portal.redirect(2, ELSEWHERE)
     portal.redirect(2, ELSEWHERE)
-    assert caplog.text.count("logins go to") == 1
+    assert caplog.text.count("logins are redirected to") == 1
     portal.redirect(2, "")
     two = await (await connect(2)).logged_in()
     portal.redirect(2, "")

@@ -91,7 +91,7 @@ def test_handshake_succeeds_byte_by_byte() -> None:
         ({"versions": (1, 2)}, {"versions": (3,)}, "no common version"),
         ({"peer_serial": "30099"}, {}, "array 3009"),
         ({}, {"peer_serial": "30094"}, "array 3009"),
-        ({"required": ("key", "quantum")}, {}, "requires what this array does not know: ['quantum']"),
+        ({"required": ("key", "quantum")}, {}, "requires features that this array does not support: ['quantum']"),
         ({"nonce": "a1"}, {}, "nonce"),
         ({}, {"binding": b"another channel"}, "does not prove that it has the key"),
     ],
@@ -206,9 +206,9 @@ def test_replayed_reordered_and_missing_frames_are_refused(order: tuple[int, ...
     events: list[LinkEvent] = []
     for index in order:
         events += b.receive_data(frames[index], 0.0)
-    assert isinstance(events[-1], LinkFailed) and "its tag is wrong" in events[-1].reason
+    assert isinstance(events[-1], LinkFailed) and "MAC verification failed" in events[-1].reason
     (event,) = a.receive_data(sent(b), 0.0)
-    assert isinstance(event, LinkFailed) and "its tag is wrong" in event.reason
+    assert isinstance(event, LinkFailed) and "MAC verification failed" in event.reason
 
 
 def test_forged_or_reflected_frame_is_refused() -> None:
@@ -216,7 +216,7 @@ def test_forged_or_reflected_frame_is_refused() -> None:
     for data in (wire(WRITE) + bytes(TAG_LENGTH), written(b)[0]):
         fresh = opened()[1]
         (event,) = fresh.receive_data(data, 0.0)  # first a forged frame, then a reflected one
-        assert isinstance(event, LinkFailed) and "its tag is wrong" in event.reason
+        assert isinstance(event, LinkFailed) and "MAC verification failed" in event.reason
 
 
 def test_flipped_bit_is_detected_at_any_position() -> None:
@@ -226,7 +226,7 @@ def test_flipped_bit_is_detected_at_any_position() -> None:
         data = bytearray(frame)
         data[index] ^= 0x10
         (event,) = opened()[1].receive_data(data, 0.0)
-        assert isinstance(event, LinkFailed) and ("CRC32C" in event.reason or "tag" in event.reason)
+        assert isinstance(event, LinkFailed) and ("CRC32C" in event.reason or "MAC" in event.reason)
 
 
 def test_a_truncated_frame_is_not_acted_on() -> None:

@@ -54,7 +54,7 @@ async def test_peer_that_never_reads_answers_is_disconnected(
                 await asyncio.sleep(0)
                 # The margin covers one more answer and the data that TLS buffers before it pauses the writer.
                 assert sum(map(len, cut._unsent)) + stream.get_write_buffer_size() < LIMIT + 2 * MEBIBYTE
-        assert "is down: it asks, and does not read the answers" in caplog.text
+        assert "is down: the peer sends requests but does not read the answers" in caplog.text
         assert with_tls or stream.get_write_buffer_size() == 0  # the TLS buffer is freed with the transport
         monkeypatch.undo()
         a.stream.abort()

@@ -217,7 +217,8 @@ async def test_close_without_hello_logs_a_hint_to_check_the_peer_address(caplog:
     async with server:
         await end.transport.start(("127.0.0.1", 0), server.sockets[0].getsockname()[:2])
         await wait_until(
-            lambda: "is remote_copy.peer what remote_copy.listen is there?" in caplog.text, what="advice in the log"
+            lambda: "check that remote_copy.peer is the peer's remote_copy.listen" in caplog.text,
+            what="advice in the log",
         )
         await end.transport.stop()
 

@@ -102,11 +102,11 @@ REFUSED: dict[str, tuple[Setup, Setup, str, str]] = {
     ),
     "expired at the dialling end": (
         lambda mine, _: (None, tls_of(mine, "30095", **EXPIRED)), lambda mine, _: (None, tls_of(mine, "30096")),
-        "TLS: ", "not accepted: certificate has expired",
+        "TLS: ", "was rejected: certificate has expired",
     ),
     "expired at the listening end": (
         lambda mine, _: (None, tls_of(mine, "30095")), lambda mine, _: (None, tls_of(mine, "30096", **EXPIRED)),
-        "not accepted: certificate has expired", "TLS: ",
+        "was rejected: certificate has expired", "TLS: ",
     ),
     "of another array, dialling": (
         lambda mine, _: (None, tls_of(mine, "30097")), lambda mine, _: (None, tls_of(mine, "30096")),
@@ -247,4 +247,4 @@ async def test_unauthenticated_link_on_a_public_address_logs_a_warning(
     b = End(ENDS[1], key)
     await b.transport.start((host, 0), ("127.0.0.1", 1))
     await b.transport.stop()
-    assert ("open to everybody" in caplog.text) == warned
+    assert ("can impersonate the peer" in caplog.text) == warned

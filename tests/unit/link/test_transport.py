@@ -81,7 +81,7 @@ def test_refused_hello_gives_the_reason_to_both_ends(hello: Hello, reason: str) 
     (refused,) = frames(a)
     assert (refused.type, bytes(refused.payload).decode()) == (FrameType.REFUSED, reason)
     peer = LinkProtocol(hello, 0)
-    assert peer.receive_data(wire(refused), 0) == [LinkFailed(f"the other array refuses the link: {reason}")]
+    assert peer.receive_data(wire(refused), 0) == [LinkFailed(f"the peer refuses the link: {reason}")]
     assert a.receive_data(wire(hello.to_frame()), 0) == peer.receive_data(wire(refused), 0) == []
     assert a.next_deadline() is peer.next_deadline() is None
 
@@ -160,7 +160,7 @@ def test_silence_ends_the_link_and_pings_prevent_it() -> None:
     assert now == 20 * PING_INTERVAL_SECONDS
     assert a.handle_deadline(now + PEER_TIMEOUT_SECONDS - 0.01) == []
     (event,) = a.handle_deadline(now + PEER_TIMEOUT_SECONDS)
-    assert isinstance(event, LinkFailed) and "nothing heard" in event.reason
+    assert isinstance(event, LinkFailed) and "no data received" in event.reason
     assert a.next_deadline() is None and a.handle_deadline(now + 10) == []
 
 
@@ -338,11 +338,11 @@ async def test_handler_that_fails_breaks_its_own_connection_only(caplog: pytest.
 async def test_disk_failure_in_a_handler_is_logged_without_a_traceback(caplog: pytest.LogCaptureFixture) -> None:
     """A vote that cannot be saved on a full disk is not a bug. Found by the chaos test."""
     async with two_ends() as (a, b, _):
-        with pytest.raises(LinkDown, match="a medium of the other array failed"):
+        with pytest.raises(LinkDown, match="disk failure while handling a request"):
             await a.transport.request(Frame(FrameType.PROPOSE, payload=b"full"))
         await asyncio.gather(a.down.wait(), b.down.wait())
         await asyncio.gather(a.up.wait(), b.up.wait())
-    assert "could not be carried out: the record cannot be written" in caplog.text
+    assert "failed on a local disk: the record cannot be written" in caplog.text
     assert "Traceback" not in caplog.text
 
 

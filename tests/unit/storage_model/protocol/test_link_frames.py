@@ -238,7 +238,7 @@ def test_damage_to_a_large_payload_is_detected(tagged: bool) -> None:
         damaged = bytearray(data)
         damaged[index] ^= 0x10
         receiver = Receiver(stream_of(tagged))
-        reason = "payload CRC32C" if index < HEADER_LENGTH + 30 else "its tag is wrong"
+        reason = "payload CRC32C" if index < HEADER_LENGTH + 30 else "MAC verification failed"
         with pytest.raises(RemoteProtocolError, match=reason):
             receiver.receive(bytes(damaged[:40]), bytes(damaged[40:]))
         assert not receiver.frames
@@ -248,7 +248,7 @@ def test_damage_to_a_large_payload_is_detected(tagged: bool) -> None:
 def test_payload_forged_with_a_valid_crc_fails_the_mac() -> None:
     forged = wire(Frame(FrameType.WRITE, 1, 2, 3, 4, 30, 0, bytes(30))) + tagged_wire(THREE[:1], True)[-TAG_LENGTH:]
     receiver = Receiver(stream_of(True))
-    with pytest.raises(RemoteProtocolError, match="its tag is wrong"):
+    with pytest.raises(RemoteProtocolError, match="MAC verification failed"):
         receiver.receive(forged[:40], forged[40:])
 
 
