@@ -8,11 +8,11 @@ from collections import Counter, deque
 from pathlib import Path
 
 from tests.fuzz.canary import Canary
-from tests.fuzz.episodes import EPISODES, Surroundings, learn
+from tests.fuzz.episodes import EPISODES, FuzzContext, learn
 from tests.fuzz.findings import Finding
 from tests.fuzz.live_array import LiveArray
 from tests.fuzz.memory_trend import trend
-from tests.fuzz.wire import HungUp
+from tests.fuzz.wire import ConnectionClosed
 
 SAMPLE_SECONDS = 2.0
 QUIET_SECONDS = 20.0
@@ -34,7 +34,7 @@ class Campaign:
         self._directory = directory
         self._progress_seconds = progress_seconds
         self._recent: deque[str] = deque(maxlen=4 * workers)
-        self._around: Surroundings | None = None
+        self._context: FuzzContext | None = None
         self._canary: Canary | None = None
         self._started = time.monotonic()
         self._enough = asyncio.Event()
@@ -47,13 +47,13 @@ class Campaign:
         """Fuzz for ``minutes``, or run just the episode ``only``, given as ``kind:worker:number``."""
         array = await LiveArray(self._directory).start()
         try:
-            self._around = Surroundings(array)
-            await learn(self._around)
+            self._context = FuzzContext(array)
+            await learn(self._context)
             self._canary = Canary(array, self.seed)
             await self._canary.step()
             resting = array.descriptors()
             await self._attack(minutes, only)
-            await self._aftermath(resting)
+            await self._check_after_run(resting)
         except Finding as finding:
             self._found(str(finding))
         finally:
@@ -91,14 +91,14 @@ class Campaign:
             await self._episode(choice.choice(names), worker, number)
 
     async def _episode(self, kind: str, worker: int, number: int) -> None:
-        assert self._around is not None
+        assert self._context is not None
         name = f"{kind}:{worker}:{number}"
         self._recent.append(name)
         self.episodes[kind] += 1
         try:
             async with asyncio.timeout(EPISODE_SECONDS):
-                await EPISODES[kind][0](random.Random(f"{self.seed}:{name}"), self._around)
-        except HungUp:  # closed during login, for example because another worker reinstated the session
+                await EPISODES[kind][0](random.Random(f"{self.seed}:{name}"), self._context)
+        except ConnectionClosed:  # closed during login, for example because another worker reinstated the session
             self.episodes["ended by the array"] += 1
         except Finding as finding:
             self._found(f"{name}: {finding}")
@@ -114,8 +114,8 @@ class Campaign:
             self.stop()
 
     async def _watch_array(self) -> None:
-        assert self._around is not None
-        array = self._around.array
+        assert self._context is not None
+        array = self._context.array
         last_report = time.monotonic()
         while array.running:
             self.samples.append(array.resident_bytes())
@@ -130,10 +130,10 @@ class Campaign:
         self._found(f"the array has exited; recent episodes: {' '.join(self._recent)}")
         self.stop()
 
-    async def _aftermath(self, resting: list[str]) -> None:
+    async def _check_after_run(self, resting: list[str]) -> None:
         """Check that the idle array still serves correct data and has leaked no file descriptors or memory."""
-        assert self._around is not None and self._canary is not None
-        array = self._around.array
+        assert self._context is not None and self._canary is not None
+        array = self._context.array
         await self._canary.check_all()
         for _ in range(int(QUIET_SECONDS / _QUIET_STEP)):
             if not _more_descriptors(array.descriptors(), resting):
@@ -157,9 +157,9 @@ class Campaign:
     # ------------------------------------------------------------------------------------------------------ reporting
 
     def _progress(self) -> str:
-        assert self._around is not None and self._canary is not None
+        assert self._context is not None and self._canary is not None
         seconds = int(time.monotonic() - self._started)
-        array, sent = self._around.array, self._around.sent
+        array, sent = self._context.array, self._context.sent
         return (
             f"{seconds // 60:3d}:{seconds % 60:02d}  {sum(self.episodes.values())} episodes,"
             f" {sent['commands']} commands, {sent['PDUs']} PDUs, {sent['login requests']} login requests;"
@@ -169,15 +169,15 @@ class Campaign:
 
     def summary(self) -> str:
         """Return the multi-line final report."""
-        around, canary = self._around, self._canary
-        if around is None or canary is None:
+        context, canary = self._context, self._canary
+        if context is None or canary is None:
             return "the campaign did not begin"
         verdict = trend(self.samples)
         lines = [
             f"episodes   {_counted(self.episodes)}",
-            f"sent       {_counted(around.sent)}",
-            f"answers    {_counted(around.responses)}",
-            f"log lines  {_counted(around.array.log_levels)}",
+            f"sent       {_counted(context.sent)}",
+            f"answers    {_counted(context.responses)}",
+            f"log lines  {_counted(context.array.log_levels)}",
             f"canary     {_counted(canary.counts)}; slowest command {canary.slowest:.2f} s,"
             f" longest without a session {canary.longest_without:.2f} s",
             f"memory     {verdict or 'too short a campaign to judge'}",

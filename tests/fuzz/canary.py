@@ -49,7 +49,7 @@ class Canary:
         """Write one block and read one block, logging in first if necessary."""
         try:
             if self._session is None or self._chance.random() < 0.02:
-                await self._log_in_anew()
+                await self._reconnect()
             await self._write(self._chance.randrange(BLOCKS))
             await self._read(self._chance.randrange(BLOCKS))
         except SessionLost:
@@ -61,7 +61,7 @@ class Canary:
         """Read and verify every block."""
         for lba in range(BLOCKS):
             if self._session is None:
-                await self._log_in_anew()
+                await self._reconnect()
             await self._read(lba)
 
     def _forget_session(self) -> None:
@@ -76,7 +76,7 @@ class Canary:
                 await self._session.logout()
             self._forget_session()
 
-    async def _log_in_anew(self) -> None:
+    async def _reconnect(self) -> None:
         if self._session is not None:
             await self.close()
         started = time.monotonic()

@@ -78,43 +78,43 @@ class CdbGrammar:
         self._landmarks = landmarks
         self.forbidden_opcodes: frozenset[int] = frozenset()
 
-    def draw(self, chance: random.Random) -> Command:
+    def draw(self, rng: random.Random) -> Command:
         """Return a random command: 70 % well-formed with random values, 20 % corrupted, 10 % with any opcode."""
-        kind = chance.random()
+        kind = rng.random()
         if kind < 0.1 or not self._known:
-            command = self._unknown(chance)
+            command = self._unknown(rng)
         else:
-            command = self._of(chance, chance.choice(self._known))
+            command = self._of(rng, rng.choice(self._known))
             if kind < 0.3:
-                cdb = damaged(chance, command.cdb)[:16].ljust(16, b"\0")
+                cdb = damaged(rng, command.cdb)[:16].ljust(16, b"\0")
                 command = Command(cdb, command.data_out, command.data_in_length)
         return command if command.cdb[0] not in self.forbidden_opcodes else Command(bytes(16))
 
-    def _unknown(self, chance: random.Random) -> Command:
-        opcode = chance.choice((chance.randrange(256), chance.choice(sorted(_SERVICE_ACTIONS))))
-        cdb = bytes((opcode, chance.randrange(256))) + content(chance, 14)
-        return Command(cdb, content(chance, chance.choice((0, 0, 8, 512))), chance.choice((0, 4, 255, 4096)))
+    def _unknown(self, rng: random.Random) -> Command:
+        opcode = rng.choice((rng.randrange(256), rng.choice(sorted(_SERVICE_ACTIONS))))
+        cdb = bytes((opcode, rng.randrange(256))) + content(rng, 14)
+        return Command(cdb, content(rng, rng.choice((0, 0, 8, 512))), rng.choice((0, 4, 255, 4096)))
 
-    def _of(self, chance: random.Random, known: KnownCommand) -> Command:
+    def _of(self, rng: random.Random, known: KnownCommand) -> Command:
         usage = known.usage.ljust(16, b"\0")
-        cdb = bytearray(chance.getrandbits(8) & chance.getrandbits(8) & bits for bits in usage)
+        cdb = bytearray(rng.getrandbits(8) & rng.getrandbits(8) & bits for bits in usage)
         cdb[0] = known.opcode
         if known.service_action is not None:
             self._set_service_action(cdb, known)
-        data_out, data_in_length = b"", number(chance, 16, 0, 4, 8, 36, 255, 512)
+        data_out, data_in_length = b"", number(rng, 16, 0, 4, 8, 36, 255, 512)
         parameters = PARAMETER_LISTS.get((known.opcode, known.service_action))
         if parameters is not None:
-            data_out = parameters.make(chance, self._landmarks)
+            data_out = parameters.make(rng, self._landmarks)
             if parameters.length_field is not None:
                 first, end = parameters.length_field
-                length = len(data_out) if chance.random() < 0.8 else number(chance, 8 * (end - first), len(data_out))
+                length = len(data_out) if rng.random() < 0.8 else number(rng, 8 * (end - first), len(data_out))
                 length = min(length, (1 << 8 * (end - first)) - 1)
                 cdb[first:end] = length.to_bytes(end - first, "big")
             data_in_length = 0
         elif known.opcode in _WITH_BLOCKS:
-            data_out, data_in_length = self._blocks(chance, cdb)
-        if data_out and chance.random() < 0.1:
-            data_out = data_out[: chance.randrange(len(data_out) + 1)]
+            data_out, data_in_length = self._blocks(rng, cdb)
+        if data_out and rng.random() < 0.1:
+            data_out = data_out[: rng.randrange(len(data_out) + 1)]
         return Command(bytes(cdb), data_out[:LARGEST_TRANSFER_BYTES], min(data_in_length, LARGEST_TRANSFER_BYTES))
 
     @staticmethod
@@ -125,15 +125,15 @@ class CdbGrammar:
         else:
             cdb[1] = cdb[1] & 0xE0 | known.service_action & 0x1F
 
-    def _blocks(self, chance: random.Random, cdb: bytearray) -> tuple[bytes, int]:
+    def _blocks(self, rng: random.Random, cdb: bytearray) -> tuple[bytes, int]:
         """Set a mostly valid LBA and block count in ``cdb``; return the Data-Out and the Data-In length."""
         marks, group = self._landmarks, cdb[0] >> 5
         most = LARGEST_TRANSFER_BYTES // marks.block_length
-        count = chance.choice((0, 1, 1, 2, 8, most, number(chance, 8)))
-        inside = chance.randrange(max(marks.blocks - count, 1))
+        count = rng.choice((0, 1, 1, 2, 8, most, number(rng, 8)))
+        inside = rng.randrange(max(marks.blocks - count, 1))
         lba_first, lba_end = _LBA_FIELDS[group]
         width = lba_end - lba_first
-        lba = inside if chance.random() < 0.85 else number(chance, 8 * width, marks.blocks)
+        lba = inside if rng.random() < 0.85 else number(rng, 8 * width, marks.blocks)
         cdb[lba_first:lba_end] = min(lba, (1 << 8 * width) - 1).to_bytes(width, "big")
         count_first, count_end = _COUNT_FIELDS[group]
         if cdb[0] == _COMPARE_AND_WRITE:
@@ -143,12 +143,12 @@ class CdbGrammar:
             cdb[count_first:count_end] = min(count, (1 << 8 * width) - 1).to_bytes(width, "big")
         length = count * marks.block_length
         if cdb[0] in _WRITES:
-            return content(chance, length), 0
+            return content(rng, length), 0
         if cdb[0] == _COMPARE_AND_WRITE:
-            return content(chance, 2 * length), 0
+            return content(rng, 2 * length), 0
         if cdb[0] in _WRITE_SAMES:
-            return content(chance, marks.block_length), 0
+            return content(rng, marks.block_length), 0
         if cdb[0] in _VERIFIES:
             byte_check = cdb[1] >> 1 & 3
-            return content(chance, (0, length, length, marks.block_length)[byte_check]), 0
+            return content(rng, (0, length, length, marks.block_length)[byte_check]), 0
         return b"", length

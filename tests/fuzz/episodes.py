@@ -27,7 +27,7 @@ from tests.fuzz.live_array import CHAP_SECRET, CHAP_USER, FUZZ, LUNS, PAIRED_BYT
 from tests.fuzz.login_texts import chap_response, login_request, text_request
 from tests.fuzz.parameter_lists import Landmarks
 from tests.fuzz.pdu_streams import StreamState, stream_bytes
-from tests.fuzz.wire import HungUp, RudeConnection, describe_status
+from tests.fuzz.wire import ConnectionClosed, FuzzConnection, describe_status
 
 _COMMAND_SECONDS = 20.0  # allows for a SANITIZE without IMMED and an ORDERED command queued behind it
 _RESET_CODES = (0x29, 0x2F)  # power on or reset; commands cleared by another initiator
@@ -40,7 +40,7 @@ _EXCUSED = ("TARGET COLD RESET", "session reinstated")
 
 
 @dataclass
-class Surroundings:
+class FuzzContext:
     """State shared by all episodes: the array, its reported commands and LU properties, and counters."""
 
     array: LiveArray
@@ -49,21 +49,21 @@ class Surroundings:
     responses: Counter[str] = field(default_factory=Counter)
     sent: Counter[str] = field(default_factory=Counter)
 
-    def grammar(self, chance: random.Random) -> tuple[int, CdbGrammar]:
-        lun = chance.choice(LUNS)
+    def grammar(self, rng: random.Random) -> tuple[int, CdbGrammar]:
+        lun = rng.choice(LUNS)
         return lun, CdbGrammar(self.known[lun], self.landmarks[lun])
 
 
-def _name_and_isid(chance: random.Random) -> tuple[str, bytes]:
+def _name_and_isid(rng: random.Random) -> tuple[str, bytes]:
     """Choose one of a few initiator ports, so that sessions reinstate each other; 30 % get a random ISID."""
-    index = chance.randrange(4)
-    isid = bytes((0x80, 0, 0, 0, 0, index)) if chance.random() < 0.7 else chance.randbytes(6)
+    index = rng.randrange(4)
+    isid = bytes((0x80, 0, 0, 0, 0, index)) if rng.random() < 0.7 else rng.randbytes(6)
     return f"{FUZZ}-{index}", isid
 
 
-async def learn(around: Surroundings) -> None:
+async def learn(context: FuzzContext) -> None:
     """Query each LU's capacity, designators and supported commands with their CDB usage data."""
-    session = await IscsiSession.connect(*around.array.addresses[0], around.array.iqn, f"{FUZZ}-0")
+    session = await IscsiSession.connect(*context.array.addresses[0], context.array.iqn, f"{FUZZ}-0")
     known: dict[int, list[KnownCommand]] = {}
     for lun in LUNS:
         for _ in range(_POWER_ON_TRIES):
@@ -74,7 +74,7 @@ async def learn(around: Surroundings) -> None:
         landmarks = Landmarks(
             int.from_bytes(capacity[:8], "big") + 1, int.from_bytes(capacity[8:12], "big"), (), _INITIATORS
         )
-        around.landmarks[lun] = replace(landmarks, designators=_designators(page))
+        context.landmarks[lun] = replace(landmarks, designators=_designators(page))
         everything = ask_for_all()
         answer = (await session.execute(lun, everything.cdb, b"", everything.data_in_length)).data_in
         known[lun] = []
@@ -82,9 +82,11 @@ async def learn(around: Surroundings) -> None:
             one = ask_for_one(opcode, service_action)
             data = (await session.execute(lun, one.cdb, b"", one.data_in_length)).data_in
             known[lun].append(described(opcode, service_action, data))
-    designators = tuple(each for landmarks in around.landmarks.values() for each in landmarks.designators)
-    around.landmarks = {lun: replace(landmarks, designators=designators) for lun, landmarks in around.landmarks.items()}
-    around.known = known
+    designators = tuple(each for landmarks in context.landmarks.values() for each in landmarks.designators)
+    context.landmarks = {
+        lun: replace(landmarks, designators=designators) for lun, landmarks in context.landmarks.items()
+    }
+    context.known = known
     await session.logout()
 
 
@@ -101,84 +103,84 @@ def _designators(page: bytes) -> tuple[bytes, ...]:
 # -------------------------------------------------------------------------------------------------- before the login
 
 
-async def login_text(chance: random.Random, around: Surroundings) -> None:
+async def login_text(rng: random.Random, context: FuzzContext) -> None:
     """Send random, mostly invalid login requests, sometimes with correct CHAP."""
-    connection = await RudeConnection.open(chance.choice(around.array.addresses), around.responses)
-    with_chap = chance.random() < 0.4
+    connection = await FuzzConnection.open(rng.choice(context.array.addresses), context.responses)
+    with_chap = rng.random() < 0.4
     name, isid = (
-        f"{FUZZ}-chap-{chance.randrange(3)}" if with_chap else f"{FUZZ}-{chance.randrange(4)}",
-        chance.randbytes(6),
+        f"{FUZZ}-chap-{rng.randrange(3)}" if with_chap else f"{FUZZ}-{rng.randrange(4)}",
+        rng.randbytes(6),
     )
-    names = {"InitiatorName": name, "TargetName": around.array.iqn}
-    if chance.random() < 0.2:
+    names = {"InitiatorName": name, "TargetName": context.array.iqn}
+    if rng.random() < 0.2:
         names = {"InitiatorName": name, "SessionType": "Discovery"}
-    if with_chap and chance.random() < 0.8:
+    if with_chap and rng.random() < 0.8:
         names["AuthMethod"] = "CHAP"
     try:
-        for step in range(chance.choice((1, 2, 3, 3, 5, 70))):
-            request = login_request(chance, 1, names if step == 0 else {}, isid)
-            if with_chap and step == 0 and chance.random() < 0.8:
-                request = replace(request, csg=0, nsg=1, transit=chance.random() < 0.3, data=format_text(names))
-            around.sent["login requests"] += 1
+        for step in range(rng.choice((1, 2, 3, 3, 5, 70))):
+            request = login_request(rng, 1, names if step == 0 else {}, isid)
+            if with_chap and step == 0 and rng.random() < 0.8:
+                request = replace(request, csg=0, nsg=1, transit=rng.random() < 0.3, data=format_text(names))
+            context.sent["login requests"] += 1
             await connection.send(request)
             while pdus := await connection.answers(_QUIET_SECONDS):
                 if with_chap and isinstance(pdus[-1], LoginResponsePdu):
-                    await _go_on_with_chap(chance, connection, pdus[-1], around)
-    except HungUp:
+                    await _continue_chap(rng, connection, pdus[-1], context)
+    except ConnectionClosed:
         pass
     finally:
         await connection.close()
 
 
-async def _go_on_with_chap(
-    chance: random.Random, connection: RudeConnection, response: LoginResponsePdu, around: Surroundings
+async def _continue_chap(
+    rng: random.Random, connection: FuzzConnection, response: LoginResponsePdu, context: FuzzContext
 ) -> None:
     try:
         pairs = dict(parse_pairs(response.data))
     except RemoteProtocolError as error:
         raise Finding(f"malformed text in a login response: {error}") from None
-    request = LoginRequestPdu(isid=response.isid, itt=7, cid=1, cmd_sn=1, csg=0, nsg=1, transit=chance.random() < 0.5)
+    request = LoginRequestPdu(isid=response.isid, itt=7, cid=1, cmd_sn=1, csg=0, nsg=1, transit=rng.random() < 0.5)
     if pairs.get("AuthMethod") == "CHAP":
         await connection.send(
-            replace(request, transit=False, data=format_text({"CHAP_A": chance.choice(("5", "5,7", "99"))}))
+            replace(request, transit=False, data=format_text({"CHAP_A": rng.choice(("5", "5,7", "99"))}))
         )
     elif "CHAP_C" in pairs:
-        secret = CHAP_SECRET if chance.random() < 0.7 else b"wrong"
+        secret = CHAP_SECRET if rng.random() < 0.7 else b"wrong"
         answer = chap_response(pairs.get("CHAP_I", "0"), secret, pairs["CHAP_C"])
-        if chance.random() < 0.3:
-            answer = chance.choice((pairs["CHAP_C"], answer[:-1], answer + "00", "0x", "0b!!", answer * 40))
-        around.sent["CHAP responses"] += 1
+        if rng.random() < 0.3:
+            answer = rng.choice((pairs["CHAP_C"], answer[:-1], answer + "00", "0x", "0b!!", answer * 40))
+        context.sent["CHAP responses"] += 1
         await connection.send(
             replace(request, transit=True, nsg=3, data=format_text({"CHAP_N": CHAP_USER, "CHAP_R": answer}))
         )
 
 
-async def noise(chance: random.Random, around: Surroundings) -> None:
+async def noise(rng: random.Random, context: FuzzContext) -> None:
     """Send random non-iSCSI bytes, or nothing, and disconnect."""
-    connection = await RudeConnection.open(chance.choice(around.array.addresses), around.responses)
+    connection = await FuzzConnection.open(rng.choice(context.array.addresses), context.responses)
     try:
-        around.sent["bytes of noise"] += (length := chance.choice((0, 1, 47, 48, 49, 1000, 9000)))
-        await connection.send_bytes(chance.randbytes(length))
-        if chance.random() < 0.3:
+        context.sent["bytes of noise"] += (length := rng.choice((0, 1, 47, 48, 49, 1000, 9000)))
+        await connection.send_bytes(rng.randbytes(length))
+        if rng.random() < 0.3:
             connection.end_of_stream()
         await connection.answers(_QUIET_SECONDS)
-    except HungUp:
+    except ConnectionClosed:
         pass
     finally:
         await connection.close()
 
 
-async def copy_link(chance: random.Random, around: Surroundings) -> None:
+async def copy_link(rng: random.Random, context: FuzzContext) -> None:
     """Send random frames to the replication link port and ignore the responses."""
     try:
         async with asyncio.timeout(_COMMAND_SECONDS):
-            reader, writer = await asyncio.open_connection(*around.array.link_address)
+            reader, writer = await asyncio.open_connection(*context.array.link_address)
     except (OSError, TimeoutError) as error:
         raise Finding(f"cannot connect to the link: {error}") from None
     try:
-        for _ in range(chance.choice((1, 1, 3))):
-            around.sent["pieces of link frames"] += 1
-            writer.write(link_bytes(chance, PAIRED_BYTES))
+        for _ in range(rng.choice((1, 1, 3))):
+            context.sent["pieces of link frames"] += 1
+            writer.write(link_bytes(rng, PAIRED_BYTES))
             with contextlib.suppress(TimeoutError, OSError):
                 async with asyncio.timeout(_QUIET_SECONDS):
                     if not await reader.read(1 << 16):
@@ -192,18 +194,18 @@ async def copy_link(chance: random.Random, around: Surroundings) -> None:
 # ------------------------------------------------------------------------------------------------ full feature phase
 
 
-async def _logged_in(chance: random.Random, around: Surroundings, *, discovery: bool = False) -> RudeConnection:
-    """Log in with random valid parameters. Raises HungUp if the array refuses or closes the connection."""
-    connection = await RudeConnection.open(chance.choice(around.array.addresses), around.responses)
-    name, isid = _name_and_isid(chance)
+async def _logged_in(rng: random.Random, context: FuzzContext, *, discovery: bool = False) -> FuzzConnection:
+    """Log in with random valid parameters. Raises ConnectionClosed if the array refuses or closes the connection."""
+    connection = await FuzzConnection.open(rng.choice(context.array.addresses), context.responses)
+    name, isid = _name_and_isid(rng)
     pairs = {"InitiatorName": name, "SessionType": "Discovery"} if discovery else {
-        "InitiatorName": name, "TargetName": around.array.iqn,
-        "HeaderDigest": chance.choice(("None", "CRC32C")), "DataDigest": chance.choice(("None", "CRC32C")),
-        "InitialR2T": chance.choice(("Yes", "No")), "ImmediateData": chance.choice(("Yes", "No")),
-        "MaxRecvDataSegmentLength": str(number(chance, 24, 512, 8192, 65536) + 512 & 0xFFFFFF or 512),
-        "MaxBurstLength": str(max(number(chance, 20, 512, 65536, 262144), 512)),
-        "FirstBurstLength": str(max(number(chance, 17, 512, 65536), 512)),
-        "MaxOutstandingR2T": str(chance.choice((1, 2, 8, 65535))),
+        "InitiatorName": name, "TargetName": context.array.iqn,
+        "HeaderDigest": rng.choice(("None", "CRC32C")), "DataDigest": rng.choice(("None", "CRC32C")),
+        "InitialR2T": rng.choice(("Yes", "No")), "ImmediateData": rng.choice(("Yes", "No")),
+        "MaxRecvDataSegmentLength": str(number(rng, 24, 512, 8192, 65536) + 512 & 0xFFFFFF or 512),
+        "MaxBurstLength": str(max(number(rng, 20, 512, 65536, 262144), 512)),
+        "FirstBurstLength": str(max(number(rng, 17, 512, 65536), 512)),
+        "MaxOutstandingR2T": str(rng.choice((1, 2, 8, 65535))),
     }  # fmt: skip
     try:
         request = LoginRequestPdu(
@@ -215,7 +217,7 @@ async def _logged_in(chance: random.Random, around: Surroundings, *, discovery: 
                 pass
         response = pdus[0]
         if not isinstance(response, LoginResponsePdu) or response.status:
-            raise HungUp
+            raise ConnectionClosed
     except BaseException:
         await connection.close()
         raise
@@ -224,26 +226,26 @@ async def _logged_in(chance: random.Random, around: Surroundings, *, discovery: 
     return connection
 
 
-async def pdu_stream(chance: random.Random, around: Surroundings) -> None:
+async def pdu_stream(rng: random.Random, context: FuzzContext) -> None:
     """Send bursts of random PDUs; end with FIN, with RST, in mid-PDU, or when the array disconnects."""
-    connection = await _logged_in(chance, around)
-    lun, grammar = around.grammar(chance)
+    connection = await _logged_in(rng, context)
+    lun, grammar = context.grammar(rng)
     state = StreamState(1, (lun, *LUNS), connection.header_digest, connection.data_digest)
-    reads = chance.random() < 0.85  # some episodes never read responses
+    reads = rng.random() < 0.85  # some episodes never read responses
     try:
-        for _ in range(chance.choice((1, 3, 10, 30))):
-            count = chance.choice((1, 4, 16))
-            around.sent["PDUs"] += count
-            await connection.send_bytes(stream_bytes(chance, grammar, state, count))
+        for _ in range(rng.choice((1, 3, 10, 30))):
+            count = rng.choice((1, 4, 16))
+            context.sent["PDUs"] += count
+            await connection.send_bytes(stream_bytes(rng, grammar, state, count))
             for pdu in await connection.answers(_QUIET_SECONDS) if reads else []:
                 if isinstance(pdu, R2TPdu):
                     state.saw_r2t(pdu)
                 elif isinstance(pdu, TextResponsePdu):
                     state.ttt = pdu.ttt
-        if reads and chance.random() < 0.3:
+        if reads and rng.random() < 0.3:
             connection.end_of_stream()
-            await connection.until_hung_up()
-    except HungUp:
+            await connection.wait_closed()
+    except ConnectionClosed:
         pass
     except TimeoutError:
         raise Finding("the array did not close the connection after EOF") from None
@@ -251,75 +253,75 @@ async def pdu_stream(chance: random.Random, around: Surroundings) -> None:
         await connection.close()
 
 
-async def text_phase(chance: random.Random, around: Surroundings) -> None:
+async def text_phase(rng: random.Random, context: FuzzContext) -> None:
     """Fuzz text negotiation in the full feature phase of a normal or discovery session."""
-    connection = await _logged_in(chance, around, discovery=chance.random() < 0.5)
+    connection = await _logged_in(rng, context, discovery=rng.random() < 0.5)
     ttt, cmd_sn = RESERVED_TAG, 1
     try:
-        for _ in range(chance.choice((1, 5, 40))):
-            request = text_request(chance, cmd_sn, ttt)
+        for _ in range(rng.choice((1, 5, 40))):
+            request = text_request(rng, cmd_sn, ttt)
             cmd_sn += not request.immediate
-            around.sent["text requests"] += 1
+            context.sent["text requests"] += 1
             await connection.send(request)
             for pdu in await connection.answers(_QUIET_SECONDS):
                 if isinstance(pdu, TextResponsePdu):
                     ttt = pdu.ttt
-    except HungUp:
+    except ConnectionClosed:
         pass
     finally:
         await connection.close()
 
 
-async def _proper_session(
-    around: Surroundings, address: tuple[str, int], name: str, isid: bytes, digests: bool
+async def _valid_session(
+    context: FuzzContext, address: tuple[str, int], name: str, isid: bytes, digests: bool
 ) -> IscsiSession:
     """Perform a valid login. Raises Finding if it fails."""
     try:
-        return await IscsiSession.connect(*address, around.array.iqn, name, isid, _COMMAND_SECONDS, digests=digests)
+        return await IscsiSession.connect(*address, context.array.iqn, name, isid, _COMMAND_SECONDS, digests=digests)
     except SessionError as error:
         raise Finding(f"a proper login failed: {error}") from None
 
 
-async def commands(chance: random.Random, around: Surroundings) -> None:
+async def commands(rng: random.Random, context: FuzzContext) -> None:
     """Send random CDBs and parameter lists over a valid session; every command must be answered.
 
     The initiator is strict, so a response that violates RFC 7143 is a finding.
     """
-    isid = bytes((0x80, 0xFF)) + chance.randbytes(4)
-    session = await _proper_session(
-        around, chance.choice(around.array.addresses), f"{FUZZ}-{chance.randrange(4)}", isid, chance.random() < 0.3
+    isid = bytes((0x80, 0xFF)) + rng.randbytes(4)
+    session = await _valid_session(
+        context, rng.choice(context.array.addresses), f"{FUZZ}-{rng.randrange(4)}", isid, rng.random() < 0.3
     )
     port = local_port(session)
     try:
-        lun, grammar = around.grammar(chance)
-        for _ in range(chance.choice((5, 20, 80))):
-            if chance.random() < 0.1:
-                lun, grammar = around.grammar(chance)
-            command = grammar.draw(chance)
-            around.sent["commands"] += 1
+        lun, grammar = context.grammar(rng)
+        for _ in range(rng.choice((5, 20, 80))):
+            if rng.random() < 0.1:
+                lun, grammar = context.grammar(rng)
+            command = grammar.draw(rng)
+            context.sent["commands"] += 1
             data_in_length = 0 if command.data_out else command.data_in_length
             try:
                 outcome = await session.execute(lun, command.cdb, command.data_out, data_in_length, _COMMAND_SECONDS)
             except CommandTimeout:
-                if not await _told_of_a_reset(session, lun):
+                if not await _reports_reset(session, lun):
                     raise Finding(f"no answer to CDB {command.cdb.hex(' ')} at LUN {lun}") from None
-                around.responses["none, aborted by another initiator"] += 1
+                context.responses["none, aborted by another initiator"] += 1
                 continue
             except CommandRejected as error:
                 raise Finding(f"CDB {command.cdb.hex(' ')} at LUN {lun}: {error}") from None
-            around.responses[describe_status(outcome.status, outcome.sense)] += 1
+            context.responses[describe_status(outcome.status, outcome.sense)] += 1
             if len(outcome.data_in) > data_in_length:
                 raise Finding(f"CDB {command.cdb.hex(' ')} at LUN {lun}: more data than the initiator takes")
-        if chance.random() < 0.7:
+        if rng.random() < 0.7:
             await session.logout()
     except SessionLost as error:
-        await _excuse(around.array, port, error)
+        await _check_session_loss(context.array, port, error)
     finally:
         with contextlib.suppress(SessionError):
             session.close()
 
 
-async def _told_of_a_reset(session: IscsiSession, lun: int) -> bool:
+async def _reports_reset(session: IscsiSession, lun: int) -> bool:
     """Return True if a unit attention shows that another initiator aborted the command, which is silent at TAS=0."""
     for _ in range(_POWER_ON_TRIES):
         sense = (await session.execute(lun, bytes(6), b"", 0, _COMMAND_SECONDS)).sense
@@ -328,7 +330,7 @@ async def _told_of_a_reset(session: IscsiSession, lun: int) -> bool:
     return False
 
 
-async def _excuse(array: LiveArray, port: int, error: SessionLost) -> None:
+async def _check_session_loss(array: LiveArray, port: int, error: SessionLost) -> None:
     """Raise Finding unless the array's log shows that another initiator legitimately ended the session."""
     for _ in range(100):
         if port in array.drop_reasons:
@@ -374,23 +376,23 @@ async def _restore_unit(session: IscsiSession, lun: int) -> None:
                 raise
 
 
-async def restore(chance: random.Random, around: Surroundings) -> None:
+async def restore(rng: random.Random, context: FuzzContext) -> None:
     """Restore all LUs, so that later commands do not all fail at the same early state or reservation check."""
-    session = await _proper_session(around, around.array.addresses[0], f"{FUZZ}-0", chance.randbytes(6), False)
+    session = await _valid_session(context, context.array.addresses[0], f"{FUZZ}-0", rng.randbytes(6), False)
     port = local_port(session)
     try:
         for lun in LUNS:
             await _restore_unit(session, lun)
         await session.logout()
     except SessionLost as error:
-        await _excuse(around.array, port, error)
+        await _check_session_loss(context.array, port, error)
     except SessionError as error:
         raise Finding(f"while the units were restored: {error}") from None
     finally:
         session.close()
 
 
-Episode = Callable[[random.Random, Surroundings], Awaitable[None]]
+Episode = Callable[[random.Random, FuzzContext], Awaitable[None]]
 EPISODES: dict[str, tuple[Episode, int]] = {
     "commands": (commands, 5),
     "stream": (pdu_stream, 4),

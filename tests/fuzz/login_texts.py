@@ -16,88 +16,84 @@ _WORDS = (
 _LONGEST_TEXT = 8192
 
 
-def value(chance: random.Random) -> str:
+def value(rng: random.Random) -> str:
     """Return a random value for a text key."""
-    match chance.randrange(8):
+    match rng.randrange(8):
         case 0 | 1 | 2:
-            return chance.choice(_WORDS)
+            return rng.choice(_WORDS)
         case 3 | 4:
-            return str(number(chance, chance.choice((8, 16, 24, 32, 64)), 512, 8192, 65536))
+            return str(number(rng, rng.choice((8, 16, 24, 32, 64)), 512, 8192, 65536))
         case 5:
-            return chance.choice(("0x", "0X", "0b", "0b=")) + _digits(
-                chance, chance.choice((0, 1, 2, 7, 16, 17, 512, 1025))
-            )
+            return rng.choice(("0x", "0X", "0b", "0b=")) + _digits(rng, rng.choice((0, 1, 2, 7, 16, 17, 512, 1025)))
         case 6:
-            return _digits(chance, chance.choice((1, 20, 21, 255, 256, 2000)))
+            return _digits(rng, rng.choice((1, 20, 21, 255, 256, 2000)))
         case _:
-            return "".join(
-                chr(chance.choice((0x20, 0x2C, 0x41, 0x7F, 0xE9, 0x4E2D))) for _ in range(chance.randrange(40))
-            )
+            return "".join(chr(rng.choice((0x20, 0x2C, 0x41, 0x7F, 0xE9, 0x4E2D))) for _ in range(rng.randrange(40)))
 
 
-def _digits(chance: random.Random, count: int) -> str:
-    alphabet = chance.choice(("0", "f", "0123456789abcdef", "ABCXYZ+/=", "9"))
-    return "".join(chance.choice(alphabet) for _ in range(count))
+def _digits(rng: random.Random, count: int) -> str:
+    alphabet = rng.choice(("0", "f", "0123456789abcdef", "ABCXYZ+/=", "9"))
+    return "".join(rng.choice(alphabet) for _ in range(count))
 
 
-def key(chance: random.Random) -> str:
-    kind = chance.random()
+def key(rng: random.Random) -> str:
+    kind = rng.random()
     if kind < 0.7:
-        return chance.choice(list(KEYS))
+        return rng.choice(list(KEYS))
     if kind < 0.9:
-        return chance.choice(_CHAP_KEYS)
-    return chance.choice(("X-com.example.key", "x" * 63, "x" * 64, "", "A" * 300, "inItialR2T", "InitialR2T "))
+        return rng.choice(_CHAP_KEYS)
+    return rng.choice(("X-com.example.key", "x" * 63, "x" * 64, "", "A" * 300, "inItialR2T", "InitialR2T "))
 
 
-def text(chance: random.Random, beginning: dict[str, str]) -> bytes:
+def text(rng: random.Random, beginning: dict[str, str]) -> bytes:
     """Return a text segment with the keys in ``beginning`` and some random ones; a third are corrupted."""
     pairs = list(beginning.items())
-    pairs += [(key(chance), value(chance)) for _ in range(chance.choice((0, 1, 2, 3, 5, 5, 10, 70, 140)))]
-    if chance.random() < 0.1:
-        chance.shuffle(pairs)
+    pairs += [(key(rng), value(rng)) for _ in range(rng.choice((0, 1, 2, 3, 5, 5, 10, 70, 140)))]
+    if rng.random() < 0.1:
+        rng.shuffle(pairs)
     data = format_text(pairs)
-    if chance.random() < 0.33:
-        data = damaged(chance, data)
-    if chance.random() < 0.05:
+    if rng.random() < 0.33:
+        data = damaged(rng, data)
+    if rng.random() < 0.05:
         data = data[:-1]
     return data[:_LONGEST_TEXT]
 
 
-def login_request(chance: random.Random, cmd_sn: int, beginning: dict[str, str], isid: bytes) -> LoginRequestPdu:
+def login_request(rng: random.Random, cmd_sn: int, beginning: dict[str, str], isid: bytes) -> LoginRequestPdu:
     """Return a Login Request; three quarters have a valid header."""
-    csg = chance.choice((0, 0, 1, 1, 1))
+    csg = rng.choice((0, 0, 1, 1, 1))
     request = LoginRequestPdu(
-        transit=chance.random() < 0.7, csg=csg, nsg=3 if csg or chance.random() < 0.5 else 1, isid=isid, itt=7, cid=1,
-        cmd_sn=cmd_sn, data=text(chance, beginning),
+        transit=rng.random() < 0.7, csg=csg, nsg=3 if csg or rng.random() < 0.5 else 1, isid=isid, itt=7, cid=1,
+        cmd_sn=cmd_sn, data=text(rng, beginning),
     )  # fmt: skip
-    if chance.random() < 0.75:
+    if rng.random() < 0.75:
         return request
     changes: dict[str, object] = {
-        "transit": chance.random() < 0.5,
-        "cont": chance.random() < 0.5,
-        "csg": chance.randrange(4),
-        "nsg": chance.randrange(4),
-        "version_min": chance.choice((0, 0, 1, 255)),
-        "tsih": number(chance, 16),
-        "cid": number(chance, 16),
-        "itt": number(chance, 32),
-        "cmd_sn": number(chance, 32),
+        "transit": rng.random() < 0.5,
+        "cont": rng.random() < 0.5,
+        "csg": rng.randrange(4),
+        "nsg": rng.randrange(4),
+        "version_min": rng.choice((0, 0, 1, 255)),
+        "tsih": number(rng, 16),
+        "cid": number(rng, 16),
+        "itt": number(rng, 32),
+        "cmd_sn": number(rng, 32),
     }
-    names = chance.sample(sorted(changes), 2)
+    names = rng.sample(sorted(changes), 2)
     return replace(request, **{name: changes[name] for name in names})  # type: ignore[arg-type]
 
 
-def text_request(chance: random.Random, cmd_sn: int, ttt: int) -> TextRequestPdu:
+def text_request(rng: random.Random, cmd_sn: int, ttt: int) -> TextRequestPdu:
     """Return a Text Request for the full feature phase; 70 % continue the exchange ``ttt``."""
-    cont = chance.random() < 0.3
+    cont = rng.random() < 0.3
     return TextRequestPdu(
-        immediate=chance.random() < 0.5,
-        final=not cont and chance.random() < 0.8,
+        immediate=rng.random() < 0.5,
+        final=not cont and rng.random() < 0.8,
         cont=cont,
-        itt=chance.choice((1, 2, RESERVED_TAG)),
-        ttt=ttt if chance.random() < 0.7 else number(chance, 32),
+        itt=rng.choice((1, 2, RESERVED_TAG)),
+        ttt=ttt if rng.random() < 0.7 else number(rng, 32),
         cmd_sn=cmd_sn,
-        data=text(chance, {"SendTargets": chance.choice(("All", "", "iqn.x"))} if chance.random() < 0.5 else {}),
+        data=text(rng, {"SendTargets": rng.choice(("All", "", "iqn.x"))} if rng.random() < 0.5 else {}),
     )
 
 

@@ -62,21 +62,21 @@ def test_concurrent_commands_complete_despite_task_management(seed: int) -> None
     """Sixty commands run concurrently with aborts, resets and I_T nexus loss."""
 
     async def example() -> None:
-        chance = random.Random(seed)
+        rng = random.Random(seed)
         every = EveryKind()
-        lun = chance.choice(LUNS)
+        lun = rng.choice(LUNS)
         grammar = await every.grammar(lun)
         running: list[asyncio.Task[object]] = []
         for _ in range(60):
-            nexus = chance.choice(NEXUSES)
-            attribute = chance.choice((TaskAttribute.SIMPLE, TaskAttribute.SIMPLE, TaskAttribute.ORDERED))
-            running.append(asyncio.create_task(every.run(nexus, lun, grammar.draw(chance), attribute)))
-            if chance.random() < 0.3:
+            nexus = rng.choice(NEXUSES)
+            attribute = rng.choice((TaskAttribute.SIMPLE, TaskAttribute.SIMPLE, TaskAttribute.ORDERED))
+            running.append(asyncio.create_task(every.run(nexus, lun, grammar.draw(rng), attribute)))
+            if rng.random() < 0.3:
                 await asyncio.sleep(0)
-            if chance.random() < 0.1:
-                function = chance.choice([each for each in TaskFunction if each is not TaskFunction.TASK_REASSIGN])
+            if rng.random() < 0.1:
+                function = rng.choice([each for each in TaskFunction if each is not TaskFunction.TASK_REASSIGN])
                 running.append(asyncio.create_task(every.server.manage_tasks(nexus, function, lun, every.tag)))
-            if chance.random() < 0.03:
+            if rng.random() < 0.03:
                 running.append(asyncio.create_task(every.server.nexus_lost(NEXUSES[0])))
         async with asyncio.timeout(20):
             await asyncio.gather(*running)
@@ -89,15 +89,15 @@ def test_concurrent_commands_complete_despite_task_management(seed: int) -> None
 async def test_memory_is_bounded() -> None:
     """Retained memory must not grow with the number of commands."""
     every = EveryKind()
-    chance = random.Random(5)
+    rng = random.Random(5)
     grammars = {lun: await every.grammar(lun) for lun in LUNS}
     for unit in every.units.values():  # preallocate, so that writes do not count as growth
         await unit.volume.write(0, b"\1" * (1 << 20))
 
     async def attack(count: int) -> None:
         for _ in range(count):
-            lun = chance.choice(LUNS)
-            await every.run(chance.choice(NEXUSES), lun, grammars[lun].draw(chance))
+            lun = rng.choice(LUNS)
+            await every.run(rng.choice(NEXUSES), lun, grammars[lun].draw(rng))
         await every.stop()
         gc.collect()
 
@@ -118,14 +118,14 @@ async def test_generated_commands_often_succeed_and_fail_in_varied_ways() -> Non
     """A fuzzer whose commands all fail at the same early check would find nothing."""
     every = EveryKind()
     grammar = await every.grammar(0)
-    chance = random.Random(1)
+    rng = random.Random(1)
     statuses: list[ScsiStatus] = []
     senses: set[bytes] = set()
     for number in range(1000):
         if not number % 50:  # one command may stop or lock a unit for all that follow
             every = EveryKind()
         every.units[0].reservation.clear()
-        outcome = await every.run(NEXUSES[0], 0, grammar.draw(chance))
+        outcome = await every.run(NEXUSES[0], 0, grammar.draw(rng))
         statuses.append(outcome.status)
         senses.add(bytes(outcome.sense[12:14]) + outcome.sense[2:3])
         await every.stop()

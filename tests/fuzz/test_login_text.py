@@ -32,8 +32,8 @@ LIMITS = Limits()
 def control(with_chap: bool) -> AccessControl | None:
     if not with_chap:
         return None
-    chance = random.Random(1)
-    return AccessControl([AccessRule(chap=ChapAccount("fuzz", Secret(SECRET)))], chance.randbytes)
+    rng = random.Random(1)
+    return AccessControl([AccessRule(chap=ChapAccount("fuzz", Secret(SECRET)))], rng.randbytes)
 
 
 def check_login_answers(driver: Driver, answers: list[Pdu]) -> None:
@@ -51,12 +51,12 @@ def check_login_answers(driver: Driver, answers: list[Pdu]) -> None:
 @settings(max_examples=150)
 @given(seed=SEEDS, requests=st.integers(1, 8), with_chap=st.booleans())
 def test_fuzzed_login_requests_get_valid_responses(seed: int, requests: int, with_chap: bool) -> None:
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     driver = Driver(access=control(with_chap))
-    names = {**NAMES, "AuthMethod": "CHAP"} if with_chap and chance.random() < 0.8 else NAMES
+    names = {**NAMES, "AuthMethod": "CHAP"} if with_chap and rng.random() < 0.8 else NAMES
     for number in range(requests):
-        request = login_request(chance, driver.cmd_sn, names if number == 0 else {}, ISID)
-        if with_chap and number == 0 and chance.random() < 0.8:
+        request = login_request(rng, driver.cmd_sn, names if number == 0 else {}, ISID)
+        if with_chap and number == 0 and rng.random() < 0.8:
             request = replace(request, csg=0, nsg=1, data=format_text(names))
         check_login_answers(driver, driver.send(request))
         if driver.connection.phase is not Phase.LOGIN:
@@ -79,7 +79,7 @@ def test_arbitrary_login_text_gets_valid_responses(texts: list[bytes], csg: int,
 @given(seed=SEEDS, discovery=st.booleans(), segment_length=st.sampled_from(("512", "8192")))
 def test_fuzzed_text_requests_get_bounded_responses(seed: int, discovery: bool, segment_length: str) -> None:
     """Each response must fit the initiator's segment length, and the buffered text must stay within its limit."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     driver = Driver()
     names = {name: value for name, value in NAMES.items() if name != "TargetName"} | {"SessionType": "Discovery"}
     driver.send(driver.login_request({**(names if discovery else NAMES), "MaxRecvDataSegmentLength": segment_length}))
@@ -87,7 +87,7 @@ def test_fuzzed_text_requests_get_bounded_responses(seed: int, discovery: bool, 
     driver.received()
     ttt = RESERVED_TAG
     for _ in range(12):
-        request = text_request(chance, driver.cmd_sn, ttt)
+        request = text_request(rng, driver.cmd_sn, ttt)
         driver.cmd_sn += not request.immediate
         answers = driver.send(request)
         assert len(answers) == 1

@@ -52,17 +52,15 @@ def test_fuzzed_parameter_lists_complete(
 
     async def example() -> None:
         every = EveryKind()
-        chance = random.Random(seed)
+        rng = random.Random(seed)
         unit = every.units[lun]
         landmarks = Landmarks(
             unit.block_count, unit.block_length, (), tuple(f"{name},i,0x800000000001" for name in INITIATORS)
         )
         for _ in range(6):
-            content = made.make(chance, landmarks) if data is None else data
+            content = made.make(rng, landmarks) if data is None else data
             length = len(content) if wrong_length is None else wrong_length
-            await every.run(
-                chance.choice(NEXUSES[:3]), lun, Command(_cdb(opcode, action, made, length, flags), content)
-            )
+            await every.run(rng.choice(NEXUSES[:3]), lun, Command(_cdb(opcode, action, made, length, flags), content))
         every.assert_at_rest()
         await every.stop()
 

@@ -45,7 +45,7 @@ TERMS = st.fixed_dictionaries(
 class Wire:
     """A logged-in connection with a stand-in for the portal, which executes the connection's events."""
 
-    def __init__(self, terms: dict[str, str], slow: float, chance: random.Random) -> None:
+    def __init__(self, terms: dict[str, str], slow: float, rng: random.Random) -> None:
         driver = Driver(limits=LIMITS, target=TARGET)
         driver.cmd_sn = 1
         driver.login(**terms)
@@ -56,7 +56,7 @@ class Wire:
         self.answers: list[Pdu] = []
         self.held: list[Command] = []
         self._slow = slow
-        self._chance = chance
+        self._chance = rng
         self._stream = PduStream(1 << 24)
         self._stream.header_digest, self._stream.data_digest = self.digests
 
@@ -144,9 +144,9 @@ def test_fuzzed_pdu_streams_keep_state_bounded(
     terms: dict[str, str], slow: float, seeds: list[tuple[int, int]]
 ) -> None:
     async def example() -> None:
-        chance = random.Random(seeds[0][0])
-        wire = Wire(terms, slow, chance)
-        lun = chance.choice(LUNS)
+        rng = random.Random(seeds[0][0])
+        wire = Wire(terms, slow, rng)
+        lun = rng.choice(LUNS)
         grammar = await wire.every.grammar(lun)
         state = StreamState(1, (lun, *LUNS, 7), *wire.digests)
         for seed, count in seeds:
@@ -155,7 +155,7 @@ def test_fuzzed_pdu_streams_keep_state_bounded(
                 await wire.receive(piece)
             wire.assert_bounded()
             _learn(state, wire.answers)
-            if chance.random() < 0.5:
+            if rng.random() < 0.5:
                 await wire.finish_held()
         await wire.finish_held()
         wire.assert_bounded()
@@ -174,8 +174,8 @@ def _learn(state: StreamState, answers: list[Pdu]) -> None:
     answers.clear()
 
 
-def _cut(chance: random.Random, data: bytes) -> list[bytes]:
-    cuts = sorted(chance.randrange(len(data) + 1) for _ in range(chance.choice((0, 1, 5, 40))))
+def _cut(rng: random.Random, data: bytes) -> list[bytes]:
+    cuts = sorted(rng.randrange(len(data) + 1) for _ in range(rng.choice((0, 1, 5, 40))))
     return [data[start:end] for start, end in zip([0, *cuts], [*cuts, len(data)], strict=True)]
 
 
@@ -197,12 +197,12 @@ def test_connection_answers_a_ping_after_fuzzed_pdus_unless_it_ended(terms: dict
     """The PDUs are not corrupted, so the stream stays in frame."""
 
     async def example() -> None:
-        chance = random.Random(seed)
-        wire = Wire(terms, 0.0, chance)
+        rng = random.Random(seed)
+        wire = Wire(terms, 0.0, rng)
         grammar = await wire.every.grammar(0)
         state = StreamState(1, LUNS, *wire.digests)
         for _ in range(5):
-            await wire.receive(stream_bytes(chance, grammar, state, 4, damage=0.0))
+            await wire.receive(stream_bytes(rng, grammar, state, 4, damage=0.0))
             _learn(state, wire.answers)
         ping = NopOutPdu(True, itt=0x7ABCDEF0, cmd_sn=state.cmd_sn)
         await wire.receive(b"".join(bytes(part) for part in encode_pdu(ping, *wire.digests)))

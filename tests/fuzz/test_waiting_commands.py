@@ -52,8 +52,8 @@ Request = tuple[bytes, bytes]
 class Turns:
     """Callable that yields to the event loop a random number of times."""
 
-    def __init__(self, chance: random.Random) -> None:
-        self._chance = chance
+    def __init__(self, rng: random.Random) -> None:
+        self._chance = rng
 
     async def __call__(self) -> None:
         for _ in range(self._chance.randint(0, 6)):
@@ -100,13 +100,13 @@ class SlowStore:
             await self._turns()
 
 
-class Crowd(CopyBench):
+class WaitingCommandBench(CopyBench):
     """Two LUs, three I_T nexuses, and a random generator of every kind of command that can wait."""
 
-    def __init__(self, chance: random.Random) -> None:
+    def __init__(self, rng: random.Random) -> None:
         super().__init__()
-        self.chance = chance
-        turns = Turns(chance)
+        self.rng = rng
+        turns = Turns(rng)
         self.units = [
             LogicalUnit(
                 lun,
@@ -130,19 +130,19 @@ class Crowd(CopyBench):
             (1, lambda nexus, lun: (b"\x48\x02", b"")),
             (4, self._overwrite),
             (2, self._copy),
-            (1, lambda nexus, lun: (bytes((chance.choice((0x16, 0x17, 0x00, 0x35)),)), b"")),
+            (1, lambda nexus, lun: (bytes((rng.choice((0x16, 0x17, 0x00, 0x35)),)), b"")),
         )
 
     def draw(self) -> ScsiTask:
         self.tag += 1
-        nexus, lun = self.chance.choice(NEXUSES), self.chance.choice((0, 0, 0, 1))
+        nexus, lun = self.rng.choice(NEXUSES), self.rng.choice((0, 0, 0, 1))
         weights, draws = zip(*self._draws, strict=True)
-        cdb, data = self.chance.choices(draws, weights)[0](nexus, lun)
-        attribute = self.chance.choices(ATTRIBUTES, (8, 2, 1))[0]
+        cdb, data = self.rng.choices(draws, weights)[0](nexus, lun)
+        attribute = self.rng.choices(ATTRIBUTES, (8, 2, 1))[0]
         return ScsiTask(nexus, lun, self.tag, cdb.ljust(16, b"\0"), data, 1 << 20, attribute)
 
     def _extent(self) -> tuple[bytes, int]:
-        return self.chance.randint(0, 40).to_bytes(8, "big"), self.chance.randint(1, 16)
+        return self.rng.randint(0, 40).to_bytes(8, "big"), self.rng.randint(1, 16)
 
     def _on_blocks(self, operation_code: int, blocks_of_data: int) -> Request:
         lba, count = self._extent()
@@ -158,24 +158,22 @@ class Crowd(CopyBench):
         return b"\x89\0" + lba + b"\0\0\0" + bytes((count,)), bytes(2 * BLOCK * count)
 
     def _persistent_reserve_out(self, nexus: ITNexus, lun: int) -> Request:
-        action = self.chance.choices(ACTIONS, (1, 2, 1, 1, 1, 3))[0]
+        action = self.rng.choices(ACTIONS, (1, 2, 1, 1, 1, 3))[0]
         if action in (PREEMPT, PREEMPT_AND_ABORT):
-            action_key = self.chance.choice(tuple(KEYS.values()))
+            action_key = self.rng.choice(tuple(KEYS.values()))
         else:
-            action_key = KEYS[nexus] if self.chance.random() < 0.75 else 0
+            action_key = KEYS[nexus] if self.rng.random() < 0.75 else 0
         key = 0 if action == REGISTER_AND_IGNORE else KEYS[nexus]
-        data = BasicParameters(key, action_key, False, False, self.chance.random() < 0.6, b"").encode()
-        return out_cdb(action, len(data), self.chance.choice(TYPES)), data
+        data = BasicParameters(key, action_key, False, False, self.rng.random() < 0.6, b"").encode()
+        return out_cdb(action, len(data), self.rng.choice(TYPES)), data
 
     def _overwrite(self, nexus: ITNexus, lun: int) -> Request:
         data = Overwrite(b"z").encode()
-        immed = self.chance.choice((0x00, 0x80))
+        immed = self.rng.choice((0x00, 0x80))
         return bytes((0x48, 0x01 | immed, 0, 0, 0, 0, 0, 0, len(data), 0)), data
 
     def _copy(self, nexus: ITNexus, lun: int) -> Request:
-        there = segment(
-            lun, 1 - lun, self.chance.randint(1, 20), self.chance.randint(0, 40), self.chance.randint(0, 40)
-        )
+        there = segment(lun, 1 - lun, self.rng.randint(1, 20), self.rng.randint(0, 40), self.rng.randint(0, 40))
         data = self.request(there, segment(0, 1, 3))
         return b"\x83" + bytes(9) + len(data).to_bytes(4, "big") + b"\0\0", data
 
@@ -187,12 +185,12 @@ class Crowd(CopyBench):
             assert outcome.status is ScsiStatus.GOOD
 
     async def manage(self) -> None:
-        tag = self.chance.randint(1, self.tag + 1)
-        nexus, function, lun = (self.chance.choice(of) for of in (NEXUSES, FUNCTIONS, (0, 1)))
+        tag = self.rng.randint(1, self.tag + 1)
+        nexus, function, lun = (self.rng.choice(of) for of in (NEXUSES, FUNCTIONS, (0, 1)))
         await self.server.manage_tasks(nexus, function, lun, tag)  # type: ignore[arg-type]
 
     async def lose_a_nexus(self) -> None:
-        nexus = self.chance.choice(NEXUSES)
+        nexus = self.rng.choice(NEXUSES)
         await self.server.nexus_lost(nexus)
         self.server.nexus_established(nexus)
 
@@ -204,30 +202,30 @@ class Crowd(CopyBench):
             assert not unit.aptpl.lock.locked(), lun
 
 
-async def one_crowd(seed: int) -> None:
-    chance = random.Random(seed)
-    crowd = Crowd(chance)
+async def run_seed(seed: int) -> None:
+    rng = random.Random(seed)
+    bench = WaitingCommandBench(rng)
     if seed % 2:
-        await crowd.register()
+        await bench.register()
     running: list[asyncio.Task[object]] = []
     for _ in range(STEPS):
-        kind = chance.random()
+        kind = rng.random()
         if kind < 0.06:
-            running.append(asyncio.create_task(crowd.manage()))
+            running.append(asyncio.create_task(bench.manage()))
         elif kind < 0.08:
-            running.append(asyncio.create_task(crowd.lose_a_nexus()))
+            running.append(asyncio.create_task(bench.lose_a_nexus()))
         else:
-            running.append(asyncio.create_task(crowd.server.execute(crowd.draw())))
-        if chance.random() < 0.5:
+            running.append(asyncio.create_task(bench.server.execute(bench.draw())))
+        if rng.random() < 0.5:
             await asyncio.sleep(0)
     _, stuck = await asyncio.wait(running, timeout=10)
-    left = [(task.cdb.hex(), task.attribute.name, task.is_aborted) for unit in crowd.units for task in unit.tasks.all()]
+    left = [(task.cdb.hex(), task.attribute.name, task.is_aborted) for unit in bench.units for task in unit.tasks.all()]
     for task in stuck:
         task.cancel()
     assert not stuck, (seed, left)
     await asyncio.gather(*running)
-    crowd.assert_at_rest()
-    for unit in crowd.units:
+    bench.assert_at_rest()
+    for unit in bench.units:
         if unit.operation is not None:
             await unit.operation.stop()
 
@@ -235,4 +233,4 @@ async def one_crowd(seed: int) -> None:
 @pytest.mark.parametrize("first_seed", range(0, 400, 100))
 async def test_waiting_commands_never_deadlock(first_seed: int) -> None:
     for seed in range(first_seed, first_seed + 100):
-        await one_crowd(seed)
+        await run_seed(seed)

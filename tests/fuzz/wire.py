@@ -21,7 +21,7 @@ ANSWER_SECONDS = 15.0
 _READ_BYTES = 1 << 16
 
 
-class HungUp(Exception):
+class ConnectionClosed(Exception):
     """The array closed the connection, which is a legitimate reaction to invalid input."""
 
 
@@ -44,8 +44,8 @@ def describe_status(status: int, sense: bytes) -> str:
     return f"sense {decoded.sense_key:X}h {decoded.asc_ascq >> 8:02X}h/{decoded.asc_ascq & 0xFF:02X}h"
 
 
-class RudeConnection:
-    """Connection that counts PDUs in ``responses``. Raises HungUp on disconnect and Finding on a malformed PDU."""
+class FuzzConnection:
+    """Connection that counts PDUs in ``responses``. Raises ConnectionClosed, or Finding on a malformed PDU."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, responses: Counter[str]) -> None:
         self.header_digest = self.data_digest = False
@@ -56,7 +56,7 @@ class RudeConnection:
         self._stream = PduStream(1 << 24)
 
     @classmethod
-    async def open(cls, address: tuple[str, int], responses: Counter[str]) -> "RudeConnection":
+    async def open(cls, address: tuple[str, int], responses: Counter[str]) -> "FuzzConnection":
         try:
             async with asyncio.timeout(ANSWER_SECONDS):
                 return cls(*await asyncio.open_connection(*address), responses)
@@ -96,9 +96,9 @@ class RudeConnection:
         except TimeoutError:
             return []
         except OSError:
-            raise HungUp from None
+            raise ConnectionClosed from None
         if not data:
-            raise HungUp
+            raise ConnectionClosed
         try:
             pdus = [decode_pdu(raw) for raw in self._stream.receive_data(data)]
         except RemoteProtocolError as error:
@@ -106,9 +106,9 @@ class RudeConnection:
         self._responses.update(describe(pdu) for pdu in pdus)
         return pdus
 
-    async def until_hung_up(self, within: float = ANSWER_SECONDS) -> None:
+    async def wait_closed(self, within: float = ANSWER_SECONDS) -> None:
         """Wait until the array closes the connection, as it must after EOF. Raises TimeoutError."""
-        with contextlib.suppress(HungUp):
+        with contextlib.suppress(ConnectionClosed):
             async with asyncio.timeout(within):
                 while True:
                     await self.answers(within)

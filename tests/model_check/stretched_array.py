@@ -28,7 +28,7 @@ from target.scsi.unit.task import ScsiTask, TaskOutcome
 from target.witness.registers import GuardedResult
 from tests.model_check.array_machine import SERIALS, ArrayMachine, DiskImage, Output, StretchedView, View
 from tests.model_check.array_ports import BLOCK, CachedNumber, NumberVolume, PlainNumber, SlowNumber
-from tests.support.plain_write import carry_out
+from tests.support.plain_write import execute_batched
 
 WITNESS = -2
 """In an :class:`Output`: it goes to the witness. ``what`` is the register, ``data`` the name that it shall have."""
@@ -213,7 +213,7 @@ class StretchedArray(ArrayMachine):
 
     async def carry_out(self, task: ScsiTask) -> TaskOutcome:
         """As a transport does it."""
-        return await (carry_out(self.server, task) if self.kind.plain else super().carry_out(task))
+        return await (execute_batched(self.server, task) if self.kind.plain else super().carry_out(task))
 
     # ------------------------------------------------------------------------------------- ports of the code under test
 

@@ -60,7 +60,7 @@ def test_key_limit_applies_across_the_requests_of_a_login() -> None:
     login = send_text(b"")
     requests = 0
     while not login.ended:
-        login.say({f"K{10 * requests + index}": "" for index in range(10)})
+        login.send_keys({f"K{10 * requests + index}": "" for index in range(10)})
         requests += 1
     assert login.status == ERROR and requests <= LIMITS.login_keys // 10 + 1
 
@@ -84,7 +84,7 @@ def test_long_value_is_not_echoed_in_the_response(key: str) -> None:
     login = ChapLogin(control())
     login.send(login.driver.login_request(csg=SECURITY, nsg=0, transit=False, data=format_text(NAMES)))
     if key not in NAMES:
-        login.say({key: "9" * 4000})
+        login.send_keys({key: "9" * 4000})
     assert len(login.response.data) < 200
 
 

@@ -16,10 +16,10 @@ def _without_privileges() -> None:
         ctypes.CDLL(None).prctl(_PR_CAPBSET_DROP, capability)
 
 
-def run(*words: str, module: str = "target") -> "subprocess.CompletedProcess[str]":
+def run(*arguments: str, module: str = "target") -> "subprocess.CompletedProcess[str]":
     """Run ``module`` to completion and capture its output. Raises TimeoutExpired after 20 s."""
     return subprocess.run(
-        [sys.executable, "-m", module, *words],
+        [sys.executable, "-m", module, *arguments],
         capture_output=True,
         text=True,
         timeout=20,
@@ -27,9 +27,9 @@ def run(*words: str, module: str = "target") -> "subprocess.CompletedProcess[str
     )
 
 
-def assert_user_error(words: Sequence[str], *parts: str) -> None:
+def assert_user_error(arguments: Sequence[str], *parts: str) -> None:
     """Assert that the array exits with status 2, no output, and one error line that contains all ``parts``."""
-    result = run(*words)
+    result = run(*arguments)
     assert_refusal(result.returncode, result.stdout, result.stderr, parts)
 
 

@@ -53,9 +53,9 @@ class ArrayProcess(Array):
 
 
 @asynccontextmanager
-async def running_array(directory: Path, *words: str, name: str = "array") -> AsyncIterator[ArrayProcess]:
+async def running_array(directory: Path, *arguments: str, name: str = "array") -> AsyncIterator[ArrayProcess]:
     """Run an array for the duration of a ``with`` block; it must then exit cleanly on SIGTERM."""
-    array = ArrayProcess(directory, *(words or ("--portal", "127.0.0.1:0", "--volume", "64MiB")), name=name)
+    array = ArrayProcess(directory, *(arguments or ("--portal", "127.0.0.1:0", "--volume", "64MiB")), name=name)
     try:
         yield await array.start()
         if array.process.running:

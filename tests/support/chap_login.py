@@ -59,23 +59,23 @@ class ChapLogin:
         self.status = LoginStatus(self.response.status)
         return parse_text(self.response.data)
 
-    def say(self, pairs: Mapping[str, str], *, transit: bool = False, stage: Stage = SECURITY) -> dict[str, str]:
+    def send_keys(self, pairs: Mapping[str, str], *, transit: bool = False, stage: Stage = SECURITY) -> dict[str, str]:
         following = OPERATIONAL if stage is SECURITY else Stage.FULL_FEATURE_PHASE
         request = self.driver.login_request(pairs, csg=stage, nsg=following if transit else 0, transit=transit)
         return self.send(request)
 
     def begin(self, method: str = "CHAP", algorithms: str = "5", **names: str) -> dict[str, str]:
         """Send the names and AuthMethod, then CHAP_A; return the target's challenge keys."""
-        assert self.say({**NAMES, **names, "AuthMethod": method})["AuthMethod"] == "CHAP"
-        return self.say({"CHAP_A": algorithms})
+        assert self.send_keys({**NAMES, **names, "AuthMethod": method})["AuthMethod"] == "CHAP"
+        return self.send_keys({"CHAP_A": algorithms})
 
     def prove(self, keys: Mapping[str, str], secret: bytes = SECRET, **more: str) -> dict[str, str]:
         """Send CHAP_N, CHAP_R and the keys in ``more``, and request the transit to the next stage."""
-        return self.say({"CHAP_N": USER, "CHAP_R": answer_to(keys, secret), **more}, transit=True)
+        return self.send_keys({"CHAP_N": USER, "CHAP_R": answer_to(keys, secret), **more}, transit=True)
 
     def finish(self) -> None:
         """Complete the operational stage and enter the full feature phase."""
-        self.say({}, transit=True, stage=OPERATIONAL)
+        self.send_keys({}, transit=True, stage=OPERATIONAL)
 
     @property
     def agreed(self) -> bool:

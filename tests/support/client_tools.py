@@ -36,7 +36,7 @@ async def run_tool(*command: str, status: int = 0, seconds: float = TOOL_SECONDS
 
 def patterned(size_bytes: int, seed: int = 7) -> bytes:
     """Return incompressible data in which every fourth 64 KiB is zero, like the holes of a disk image."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     piece = 64 << 10
-    pieces = [chance.randbytes(piece) if number % 4 else bytes(piece) for number in range(-(-size_bytes // piece))]
+    pieces = [rng.randbytes(piece) if number % 4 else bytes(piece) for number in range(-(-size_bytes // piece))]
     return b"".join(pieces)[-size_bytes:]

@@ -31,7 +31,7 @@ CONTENT = random.Random(1).randbytes(SIZE)
 OTHER = ITNexus("iqn.2026-11.org.example:other", bytes(6))
 
 
-class TheLongWay(DeviceServer):
+class GeneralPathServer(DeviceServer):
     """Device server that forces every command onto the general path."""
 
     def fast_path_unit(self, nexus: ITNexus, lun: int) -> FastPathUnit | None:
@@ -108,7 +108,7 @@ async def session(
             await unit.volume.close()
 
 
-def told(pdus: list[Pdu]) -> dict[int, object]:
+def responses_by_itt(pdus: list[Pdu]) -> dict[int, object]:
     """Return the responses by ITT with their timing-dependent sequence numbers zeroed. Assert StatSN order."""
     answers: dict[int, object] = {}
     for pdu in pdus:
@@ -150,7 +150,7 @@ def commands(host: Host, rng: random.Random) -> list[ScsiCommandPdu]:
     return [any_command() for _ in range(120)]
 
 
-async def answers_to_a_stream(host: Host, rng: random.Random, cut: random.Random) -> dict[int, object]:
+async def run_random_commands(host: Host, rng: random.Random, cut: random.Random) -> dict[int, object]:
     """Send :func:`commands` in pieces whose sizes ``cut`` chooses; return the responses by ITT."""
     stream = host.encoded(*commands(host, rng))
     while stream:
@@ -158,12 +158,12 @@ async def answers_to_a_stream(host: Host, rng: random.Random, cut: random.Random
         host.writer.write(stream[:length])
         stream = stream[length:]
         await asyncio.sleep(0)
-    answers = told(await host.answers(120))
+    answers = responses_by_itt(await host.answers(120))
     assert len(answers) == 120
     return answers
 
 
-def counted_runs(
+def record_batch_sizes(
     monkeypatch: pytest.MonkeyPatch, path_class: type[FastPath] | type[DigestFastPath] = FastPath
 ) -> list[int]:
     """Return a list to which the command count of each fast-path batch is appended."""
@@ -206,6 +206,6 @@ class Disk:
         self._thawed.set()
 
 
-def in_the_arrays_loop(test: Callable[[], Awaitable[None]]) -> None:
+def run_on_array_loop(test: Callable[[], Awaitable[None]]) -> None:
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         runner.run(asyncio.wait_for(test(), 20))

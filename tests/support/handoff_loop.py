@@ -11,7 +11,7 @@ from target.runtime.loop_handoff import HandoffLoop
 T = TypeVar("T")
 
 
-def visit(loop: HandoffLoop, work: Callable[..., T], *arguments: Any) -> T:
+def call_blocking(loop: HandoffLoop, work: Callable[..., T], *arguments: Any) -> T:
     """Call ``work`` as a monitored blocking call, as a volume does, so that the loop can be handed off."""
     handoff, call = loop.handoff, (object(), monotonic())
     handoff.blocking_calls.append(call)

@@ -22,11 +22,11 @@ class CertificateFiles:
     private_key: Path
     ca: Path
 
-    def words(self) -> tuple[str, str, str]:
+    def paths(self) -> tuple[str, str, str]:
         return str(self.certificate), str(self.private_key), str(self.ca)
 
     def toml(self) -> str:
-        certificate, private_key, ca = self.words()
+        certificate, private_key, ca = self.paths()
         return f'certificate_file = "{certificate}"\nprivate_key_file = "{private_key}"\nca_file = "{ca}"\n'
 
 

@@ -19,8 +19,10 @@ def loop_devices(losetup: str, file: Path) -> Iterator[AttachLoop]:
     os.truncate(file, LOOP_BYTES)
     devices: list[str] = []
 
-    def attach(*words: str) -> Path:
-        shown = subprocess.run([losetup, "--find", "--show", *words, file], check=True, capture_output=True, text=True)
+    def attach(*arguments: str) -> Path:
+        shown = subprocess.run(
+            [losetup, "--find", "--show", *arguments, file], check=True, capture_output=True, text=True
+        )
         devices.append(shown.stdout.strip())
         return Path(devices[-1])
 

@@ -121,7 +121,7 @@ class PairOfArrays(TwoSites[ArrayUnderTest]):
 
         await wait_until(down, what="link down at both arrays")
 
-    async def mend(self) -> None:
+    async def restore_link(self) -> None:
         self.cable.restore()
         await self.linked()
 

@@ -8,7 +8,7 @@ from target.scsi.device_server import DeviceServer
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 
 
-class _RunOfOne:
+class _BatchOfOne:
     """``TaskBatch`` with a single task."""
 
     is_split = True
@@ -31,11 +31,11 @@ class _RunOfOne:
         self.outcome.complete(outcomes[0] or TaskOutcome())
 
 
-async def carry_out(server: DeviceServer, task: ScsiTask) -> TaskOutcome:
+async def execute_batched(server: DeviceServer, task: ScsiTask) -> TaskOutcome:
     """Execute ``task``, which must be a WRITE(10) to LBA 0 or a command that is ineligible for the fast path."""
     unit = server.fast_path_unit(task.nexus, task.lun)
     if task.cdb[0] == OperationCode.WRITE_10 and unit is not None and unit.mirror_batch is not None:
-        batch = _RunOfOne(task)
+        batch = _BatchOfOne(task)
         if unit.mirror_batch(0, task.data_out, batch, False):
             outcome = await batch.outcome
             if outcome is not None:

@@ -8,13 +8,13 @@ import sys
 from scripts.harness.processes import ROOT
 
 
-async def run_script(module: str, *words: str, seconds: float, interrupt_after: str = "") -> tuple[int, str]:
+async def run_script(module: str, *arguments: str, seconds: float, interrupt_after: str = "") -> tuple[int, str]:
     """Run ``module`` and return its exit status and output.
 
     Send SIGINT when an output line contains ``interrupt_after``. Raises TimeoutError after ``seconds``.
     """
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", module, *words, cwd=ROOT, start_new_session=True,
+        sys.executable, "-m", module, *arguments, cwd=ROOT, start_new_session=True,
         env={**os.environ, "PYTHONUNBUFFERED": "1"},
         stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT,
     )  # fmt: skip

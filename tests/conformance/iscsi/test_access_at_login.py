@@ -19,7 +19,7 @@ MASK = LunMask(frozenset({1}))
 def status_of(*rules: AccessRule, names: dict[str, str] = NAMES, peer_host: str = "127.0.0.1") -> LoginStatus:
     """Send the first Login Request in the operational stage, without authentication, and return the status."""
     login = ChapLogin(driver=Driver(access=AccessControl(rules, counting_bytes()), peer_host=peer_host))
-    login.say(names, transit=True, stage=login.driver.login_request().csg)  # type: ignore[arg-type]
+    login.send_keys(names, transit=True, stage=login.driver.login_request().csg)  # type: ignore[arg-type]
     return login.status
 
 
@@ -94,7 +94,7 @@ def test_matching_name_without_chap_fails_if_rule_requires_chap() -> None:
 def test_completed_login_carries_the_matched_rule() -> None:
     rule = AccessRule(mask=MASK)
     login = ChapLogin(AccessControl([rule]))
-    login.say(NAMES, transit=True)
+    login.send_keys(NAMES, transit=True)
     login.finish()
     (completed,) = [event for event in login.driver.events if isinstance(event, LoginCompleted)]
     assert completed.rule == rule

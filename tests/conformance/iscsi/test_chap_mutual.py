@@ -106,7 +106,7 @@ def test_challenge_reflected_from_another_connection_is_rejected(first_ends: boo
 def test_chap_i_or_chap_c_alone_is_rejected(keys: dict[str, str]) -> None:
     login = ChapLogin(control(MUTUAL))
     challenge = login.begin()
-    login.say({"CHAP_N": USER, "CHAP_R": answer_to(challenge), **keys}, transit=True)
+    login.send_keys({"CHAP_N": USER, "CHAP_R": answer_to(challenge), **keys}, transit=True)
     assert login.status == LoginStatus.AUTHENTICATION_FAILURE
 
 

@@ -57,32 +57,32 @@ def test_response_is_accepted_in_each_binary_encoding(form: Callable[[bytes], st
     """§6.1: hexadecimal or base64, in upper or lower case."""
     login = ChapLogin()
     response = bytes.fromhex(answer_to(login.begin())[2:])
-    login.say({"CHAP_N": USER, "CHAP_R": form(response)}, transit=True)
+    login.send_keys({"CHAP_N": USER, "CHAP_R": form(response)}, transit=True)
     assert login.status == LoginStatus.SUCCESS and login.response.transit
 
 
 def test_chap_a_is_accepted_in_the_same_request_as_auth_method() -> None:
     """An initiator that offers only one method knows the result in advance."""
     login = ChapLogin()
-    answer = login.say({**NAMES, "AuthMethod": "CHAP", "CHAP_A": "5"})
+    answer = login.send_keys({**NAMES, "AuthMethod": "CHAP", "CHAP_A": "5"})
     assert answer["AuthMethod"] == "CHAP" and "CHAP_C" in answer
 
 
 def test_response_without_t_bit_stays_in_the_security_stage() -> None:
     login = ChapLogin()
     challenge = login.begin()
-    login.say({"CHAP_N": USER, "CHAP_R": answer_to(challenge)})
+    login.send_keys({"CHAP_N": USER, "CHAP_R": answer_to(challenge)})
     assert login.status == LoginStatus.SUCCESS and not login.response.transit
-    login.say({}, transit=True)
+    login.send_keys({}, transit=True)
     assert login.response.transit
 
 
 def test_t_bit_is_honored_only_after_authentication() -> None:
     """§6.3: the T bit only offers to leave the stage; the target decides."""
     login = ChapLogin()
-    login.say({**NAMES, "AuthMethod": "CHAP"}, transit=True)
+    login.send_keys({**NAMES, "AuthMethod": "CHAP"}, transit=True)
     assert (login.status, login.response.transit, login.response.csg) == (LoginStatus.SUCCESS, False, SECURITY)
-    challenge = login.say({"CHAP_A": "5"}, transit=True)
+    challenge = login.send_keys({"CHAP_A": "5"}, transit=True)
     assert (login.status, login.response.transit) == (LoginStatus.SUCCESS, False)
     login.prove(challenge)
     assert login.response.transit
@@ -93,7 +93,7 @@ def test_response_to_challenge_of_another_connection_is_rejected() -> None:
     first, second = ChapLogin(access), ChapLogin(access)
     challenge = first.begin()
     other = second.begin()
-    second.say({"CHAP_N": USER, "CHAP_R": answer_to(challenge)}, transit=True)
+    second.send_keys({"CHAP_N": USER, "CHAP_R": answer_to(challenge)}, transit=True)
     assert challenge["CHAP_C"] != other["CHAP_C"]
     assert second.status == LoginStatus.AUTHENTICATION_FAILURE and second.ended
 
@@ -111,5 +111,5 @@ def test_response_split_across_pdus_is_accepted() -> None:
 
 def test_auth_method_none_is_chosen_if_no_rule_requires_chap() -> None:
     driver = Driver()
-    answer = ChapLogin(driver=driver).say({**NAMES, "AuthMethod": "CHAP,None"}, transit=True)
+    answer = ChapLogin(driver=driver).send_keys({**NAMES, "AuthMethod": "CHAP,None"}, transit=True)
     assert answer["AuthMethod"] == "None"

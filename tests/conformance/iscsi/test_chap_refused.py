@@ -30,7 +30,7 @@ def test_unknown_user_is_indistinguishable_from_wrong_secret() -> None:
     wrong_secret, wrong_user = ChapLogin(), ChapLogin()
     wrong_secret.prove(wrong_secret.begin(), secret=b"some other secret")
     challenge = wrong_user.begin()
-    wrong_user.say({"CHAP_N": "jim", "CHAP_R": answer_to(challenge)}, transit=True)
+    wrong_user.send_keys({"CHAP_N": "jim", "CHAP_R": answer_to(challenge)}, transit=True)
     assert refused(wrong_secret) and refused(wrong_user)
     assert wrong_user.response == wrong_secret.response
     reasons = [
@@ -44,7 +44,7 @@ def test_unknown_user_is_indistinguishable_from_wrong_secret() -> None:
 def test_user_name_must_match_exactly(name: str) -> None:
     login = ChapLogin()
     challenge = login.begin()
-    login.say({"CHAP_N": name, "CHAP_R": answer_to(challenge)}, transit=True)
+    login.send_keys({"CHAP_N": name, "CHAP_R": answer_to(challenge)}, transit=True)
     assert refused(login)
 
 
@@ -52,7 +52,7 @@ def test_user_name_must_match_exactly(name: str) -> None:
 def test_response_of_wrong_length_is_rejected(length: int) -> None:
     login = ChapLogin()
     right = bytes.fromhex(answer_to(login.begin())[2:])
-    login.say({"CHAP_N": USER, "CHAP_R": "0x" + (right * 64)[:length].hex()}, transit=True)
+    login.send_keys({"CHAP_N": USER, "CHAP_R": "0x" + (right * 64)[:length].hex()}, transit=True)
     assert refused(login)
 
 
@@ -92,24 +92,24 @@ def test_offer_without_a_supported_algorithm_is_rejected(offered: str) -> None:
 def test_missing_or_unexpected_keys_are_rejected(keys: dict[str, str]) -> None:
     login = ChapLogin()
     login.begin()
-    login.say(keys, transit=True)
+    login.send_keys(keys, transit=True)
     assert refused(login)
 
 
 @pytest.mark.parametrize("keys", [{"CHAP_N": USER, "CHAP_R": DIGEST}, {"CHAP_A": "5", "CHAP_N": USER}])
 def test_response_before_the_challenge_is_rejected(keys: dict[str, str]) -> None:
     login = ChapLogin()
-    login.say({**NAMES, "AuthMethod": "CHAP"})
-    login.say(keys)
+    login.send_keys({**NAMES, "AuthMethod": "CHAP"})
+    login.send_keys(keys)
     assert refused(login)
 
 
 def test_second_response_is_rejected() -> None:
     login = ChapLogin()
     challenge = login.begin()
-    login.say({"CHAP_N": USER, "CHAP_R": answer_to(challenge)})
+    login.send_keys({"CHAP_N": USER, "CHAP_R": answer_to(challenge)})
     assert login.status == LoginStatus.SUCCESS
-    login.say({"CHAP_N": USER, "CHAP_R": answer_to(challenge)})
+    login.send_keys({"CHAP_N": USER, "CHAP_R": answer_to(challenge)})
     assert refused(login)
 
 
@@ -117,11 +117,11 @@ def test_request_for_a_second_challenge_is_rejected() -> None:
     """Otherwise an initiator could choose among several challenges."""
     login = ChapLogin(control(MUTUAL))
     login.begin()
-    login.say({"CHAP_A": "5"})
+    login.send_keys({"CHAP_A": "5"})
     assert refused(login)
 
 
 def test_chap_keys_before_chap_is_negotiated_are_an_initiator_error() -> None:
     login = ChapLogin(control())
-    login.say({**NAMES, "CHAP_A": "5"})
+    login.send_keys({**NAMES, "CHAP_A": "5"})
     assert login.status == LoginStatus.INITIATOR_ERROR

@@ -30,13 +30,13 @@ DISCOVERY = {"InitiatorName": INITIATOR, "SessionType": "Discovery"}
 def discovery(access: AccessControl, methods: str = "None", **proof: str) -> Driver:
     """Log in to a discovery session, with CHAP if the target selects it."""
     login = ChapLogin(access)
-    if login.say({**DISCOVERY, "AuthMethod": methods}, transit=methods == "None").get("AuthMethod") == "CHAP":
-        keys = login.prove(login.say({"CHAP_A": "5"}), SECRET, **proof)
+    if login.send_keys({**DISCOVERY, "AuthMethod": methods}, transit=methods == "None").get("AuthMethod") == "CHAP":
+        keys = login.prove(login.send_keys({"CHAP_A": "5"}), SECRET, **proof)
         if proof:
             assert keys["CHAP_N"] == TARGET_USER
             assert keys["CHAP_R"] == response("5", int(proof["CHAP_I"]), TARGET_SECRET, OWN_CHALLENGE)
     elif methods != "None":
-        login.say({}, transit=True)
+        login.send_keys({}, transit=True)
     login.finish()
     assert login.status == LoginStatus.SUCCESS
     return login.driver
@@ -67,7 +67,7 @@ def test_discovery_account_makes_chap_mandatory_for_discovery(rule: AccessRule) 
     own = {"CHAP_I": "7", "CHAP_C": "0x" + OWN_CHALLENGE.hex()}
     assert send_targets(discovery(access, "CHAP", **own)) == FOUND
     login = ChapLogin(access)
-    login.say({**DISCOVERY, "AuthMethod": "None"}, transit=True)
+    login.send_keys({**DISCOVERY, "AuthMethod": "None"}, transit=True)
     assert login.status == LoginStatus.AUTHENTICATION_FAILURE and login.ended
 
 
@@ -86,8 +86,8 @@ def test_optional_discovery_chap_uses_the_session_credentials(methods: str) -> N
     assert send_targets(discovery(control(MUTUAL), methods, **own)) == FOUND
     assert send_targets(discovery(AccessControl(), "CHAP,None")) == FOUND
     login = ChapLogin(control())
-    login.say({**DISCOVERY, "AuthMethod": "CHAP"})
-    login.prove(login.say({"CHAP_A": "5"}), b"some other secret")
+    login.send_keys({**DISCOVERY, "AuthMethod": "CHAP"})
+    login.prove(login.send_keys({"CHAP_A": "5"}), b"some other secret")
     assert login.status == LoginStatus.AUTHENTICATION_FAILURE
 
 
@@ -103,5 +103,5 @@ def test_target_is_not_listed_after_access_is_revoked(value: str) -> None:
 
 def test_unauthorized_initiator_gets_no_discovery_session() -> None:
     login = ChapLogin(AccessControl([AccessRule("iqn.2026-11.org.example:other")]))
-    login.say(DISCOVERY, transit=True)
+    login.send_keys(DISCOVERY, transit=True)
     assert login.status == LoginStatus.AUTHORIZATION_FAILURE and login.ended

@@ -20,27 +20,27 @@ def login_requiring_chap() -> ChapLogin:
 @BOTH_SESSION_TYPES
 def test_offering_only_auth_method_none_fails(names: dict[str, str]) -> None:
     login = login_requiring_chap()
-    login.say({**names, "AuthMethod": "None"}, transit=True)
+    login.send_keys({**names, "AuthMethod": "None"}, transit=True)
     assert login.status == LoginStatus.AUTHENTICATION_FAILURE and login.ended
 
 
 @BOTH_SESSION_TYPES
 def test_offering_no_auth_method_fails(names: dict[str, str]) -> None:
     login = login_requiring_chap()
-    login.say(names, transit=True)
+    login.send_keys(names, transit=True)
     assert login.status == LoginStatus.AUTHENTICATION_FAILURE and login.ended
 
 
 @BOTH_SESSION_TYPES
 def test_skipping_the_security_stage_fails(names: dict[str, str]) -> None:
     login = login_requiring_chap()
-    login.say(names, transit=True, stage=OPERATIONAL)
+    login.send_keys(names, transit=True, stage=OPERATIONAL)
     assert login.status == LoginStatus.AUTHENTICATION_FAILURE and login.ended
 
 
 def test_offering_chap_in_the_operational_stage_fails() -> None:
     login = ChapLogin()
-    login.say({**NAMES, "AuthMethod": "CHAP"}, stage=OPERATIONAL)
+    login.send_keys({**NAMES, "AuthMethod": "CHAP"}, stage=OPERATIONAL)
     assert login.status == LoginStatus.AUTHENTICATION_FAILURE
 
 
@@ -55,16 +55,16 @@ def test_transit_to_full_feature_is_withheld_before_authentication() -> None:
 def test_entering_the_operational_stage_during_chap_fails() -> None:
     login = ChapLogin()
     login.begin()
-    login.say({}, transit=True, stage=OPERATIONAL)
+    login.send_keys({}, transit=True, stage=OPERATIONAL)
     assert login.status == LoginStatus.INITIATOR_ERROR and login.ended
 
 
 def test_auth_method_may_follow_the_names_in_a_later_request() -> None:
     login = ChapLogin()
-    login.say(NAMES)
+    login.send_keys(NAMES)
     assert login.status == LoginStatus.SUCCESS
-    assert login.say({"AuthMethod": "CHAP"}) == {"AuthMethod": "CHAP"}
-    login.prove(login.say({"CHAP_A": "5"}))
+    assert login.send_keys({"AuthMethod": "CHAP"}) == {"AuthMethod": "CHAP"}
+    login.prove(login.send_keys({"CHAP_A": "5"}))
     assert login.response.transit
 
 
@@ -79,22 +79,22 @@ def test_authenticated_login_may_skip_the_operational_stage() -> None:
 
 def test_discovery_login_with_chap_succeeds() -> None:
     login = ChapLogin(control())
-    assert login.say({**DISCOVERY, "AuthMethod": "CHAP"})["AuthMethod"] == "CHAP"
-    login.prove(login.say({"CHAP_A": "5"}))
+    assert login.send_keys({**DISCOVERY, "AuthMethod": "CHAP"})["AuthMethod"] == "CHAP"
+    login.prove(login.send_keys({"CHAP_A": "5"}))
     login.finish()
     assert login.driver.connection.phase is Phase.FULL_FEATURE
 
 
 def test_offering_only_unsupported_methods_fails() -> None:
     login = ChapLogin()
-    login.say({**NAMES, "AuthMethod": "SRP,KRB5"}, transit=True)
+    login.send_keys({**NAMES, "AuthMethod": "SRP,KRB5"}, transit=True)
     assert login.status == LoginStatus.AUTHENTICATION_FAILURE
 
 
 def test_renegotiating_auth_method_fails() -> None:
     login = ChapLogin()
     login.begin()
-    login.say({"AuthMethod": "CHAP"})
+    login.send_keys({"AuthMethod": "CHAP"})
     assert login.status == LoginStatus.INITIATOR_ERROR
 
 
@@ -104,10 +104,10 @@ def test_names_may_be_repeated_but_not_changed_in_the_next_stage(names: dict[str
     """libiscsi repeats the names after a security stage with AuthMethod=None (§6.3.1)."""
     keys = {"SessionType": "Normal", "TargetName": NAMES["TargetName"], **names}
     login = ChapLogin(driver=Driver())
-    login.say({**keys, "AuthMethod": "CHAP,None"}, transit=True)
-    login.say({**keys, "HeaderDigest": "None"}, transit=True, stage=OPERATIONAL)
+    login.send_keys({**keys, "AuthMethod": "CHAP,None"}, transit=True)
+    login.send_keys({**keys, "HeaderDigest": "None"}, transit=True, stage=OPERATIONAL)
     assert login.agreed and login.status == LoginStatus.SUCCESS
     login = ChapLogin(driver=Driver())
-    login.say({**keys, "AuthMethod": "CHAP,None"}, transit=True)
-    login.say({**keys, key: keys[key] + "x"}, transit=True, stage=OPERATIONAL)
+    login.send_keys({**keys, "AuthMethod": "CHAP,None"}, transit=True)
+    login.send_keys({**keys, key: keys[key] + "x"}, transit=True, stage=OPERATIONAL)
     assert login.status == LoginStatus.INITIATOR_ERROR and login.ended

@@ -189,7 +189,7 @@ async def test_takeover_swaps_when_connected_and_needs_force_when_partitioned(tm
         assert (status, pair["exit_status"], pair["role"], pair["peer_superseded"]) == (2, 2, "P-VOL", True)
         assert (await arrays.a.write(0, 100, b"a" * 512)).status == 0
         assert (await arrays.b.write(0, 900, b"b" * 512)).status == 0
-        await arrays.mend()
+        await arrays.restore_link()
 
         async def superseded() -> bool:
             return bool((await arrays.b.status(0)).flags & StatusFlag.SUPERSEDED)
@@ -240,7 +240,7 @@ async def test_group_is_changed_and_taken_over_atomically(tmp_path: Path) -> Non
         status, output, _ = await pairctl(a, "takeover", "-g", "g", "--force", "--yes-i-know", "g", "--json")
         assert (status, [pair["exit_status"] for pair in json.loads(output)]) == (2, [2, 2])
         assert [pair["role"] for pair in json.loads(output)] == ["P-VOL", "P-VOL"]
-        await arrays.mend()
+        await arrays.restore_link()
         assert (await pairctl(b, "volchk", "-g", "g", "-ss"))[0] == 35
         assert (await pairctl(a, "resync", "-g", "g", "--good", "p"))[0] == 0
         for lun in (0, 1):

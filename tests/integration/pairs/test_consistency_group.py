@@ -138,14 +138,14 @@ async def test_group_is_created_and_deleted_atomically(tmp_path: Path) -> None:
         with pytest.raises(PairRefused) as refused:
             await arrays.b.control(0, PairOut.CREATE, GROUP)
         assert refused.value.refusal is Refusal.PEER_UNREACHABLE
-        await arrays.mend()
+        await arrays.restore_link()
         await arrays.b.control(0, PairOut.CREATE, GROUP | PairOption.REMOTE_P_VOL)
         assert {status.role for status in await statuses(arrays.a)} == {PairRole.P_VOL}
         await mirroring(arrays)
         await arrays.cut()
         await arrays.b.control(5, PairOut.DELETE, GROUP | PairOption.FORCE)
         assert {status.role for status in await statuses(arrays.b)} == {PairRole.SMPL}
-        await arrays.mend()
+        await arrays.restore_link()
         for lun in range(PAIRS):
             await arrays.a.until(lun, PairState.SMPL)
 
@@ -191,7 +191,7 @@ async def test_s_vols_are_crash_consistent_after_link_loss(tmp_path: Path) -> No
                 at = each // PAIRS % 2048 * BLOCK
                 arrived.append(files[each % PAIRS][at : at + BLOCK] == f"{turn}/{each}".encode().ljust(BLOCK, b"\0"))
             assert arrived == sorted(arrived, reverse=True) and any(arrived)
-            await arrays.mend()
+            await arrays.restore_link()
             await mirroring(arrays)
 
 

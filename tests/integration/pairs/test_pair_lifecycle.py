@@ -122,7 +122,7 @@ async def test_link_loss_gives_psue_and_reconnection_resyncs(tmp_path: Path) -> 
         with pytest.raises(PairRefused) as refused:
             await arrays.a.control(0, PairOut.RESYNC)
         assert refused.value.refusal is Refusal.SUSPENDED_BY_ERROR
-        await arrays.mend()
+        await arrays.restore_link()
         await arrays.mirroring()
         assert arrays.equal()
         assert (await arrays.b.read(0, 50)).data_in == block("alone")
@@ -135,7 +135,7 @@ async def test_fence_level_stops_a_write_that_cannot_be_mirrored(tmp_path: Path,
         await arrays.create()
         await arrays.cut()
         assert sense_of(await arrays.a.write(0, 0, block("early"))) == IN_TRANSITION
-        await arrays.mend()
+        await arrays.restore_link()
         await arrays.mirroring()
         assert (await arrays.a.write(0, 0, block("later"))).status == 0
         assert (await arrays.b.read(0, 0)).data_in == block("later")

@@ -171,7 +171,7 @@ async def test_only_the_p_vol_array_changes_reservations_during_link_loss(arrays
     assert await equal_tables(arrays) == (2, {(0xA, True), (0xB, False)})
     assert await a.out(PREEMPT_AND_ABORT, b.key, EXCLUSIVE_ACCESS) == GOOD
     assert await a.writes() == GOOD
-    await arrays.mend()
+    await arrays.restore_link()
     await arrays.mirroring()
     assert await equal_tables(arrays) == (3, {(0xA, True)})
     assert await b.out(PREEMPT, 0xA, EXCLUSIVE_ACCESS) == CONFLICT, "it is not registered any more"

@@ -154,7 +154,7 @@ async def test_owner_keeps_the_volume_during_link_loss(tmp_path: Path) -> None:
         assert refused.value.refusal is Refusal.PEER_UNREACHABLE
         await host_a.claim()  # no exception: the owner keeps it
         assert await host_a.write() == 0
-        await arrays.mend()
+        await arrays.restore_link()
         # The claim granted during the link loss is now committed, so the pair is no longer armed.
         for array in (arrays.a, arrays.b):
             assert (await array.until(0, PairState.PAIR)).owner == host_a.nexus
@@ -170,7 +170,7 @@ async def test_unowned_volume_cannot_be_claimed_during_link_loss(tmp_path: Path)
             with pytest.raises(PairRefused) as refused:
                 await host.claim()
             assert refused.value.refusal is Refusal.PEER_UNREACHABLE
-        await arrays.mend()
+        await arrays.restore_link()
         assert (await arrays.a.status(0)).owner is None
         await host_b.claim()
 

@@ -57,7 +57,7 @@ async def test_no_host_wins_during_link_loss(tmp_path: Path) -> None:
     async with cluster(tmp_path) as c:
         await c.arrays.cut()
         assert await c.race() == (RESERVATION_CONFLICT, RESERVATION_CONFLICT)
-        await c.arrays.mend()
+        await c.arrays.restore_link()
         assert sorted(await c.race()) == [GOOD, RESERVATION_CONFLICT]
 
 

@@ -81,5 +81,5 @@ async def test_only_one_array_accepts_writes_after_the_link_is_cut(arrays: PairO
     loser = arrays.b if winner is arrays.a else arrays.a
     assert (await loser.write(0, 3, FENCED)).status == ScsiStatus.CHECK_CONDITION
     assert (await loser.read(0, 2)).status == ScsiStatus.CHECK_CONDITION
-    await arrays.mend()
+    await arrays.restore_link()
     await assert_resynchronized(arrays)

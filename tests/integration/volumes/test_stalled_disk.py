@@ -118,7 +118,7 @@ async def test_link_flap_does_not_resync_a_pair_with_a_stalled_s_vol_disk(
             late = asyncio.create_task(session.execute(0, write_cdb(8, 8), b"late" * 1024))
             assert await slowest(session, 1, 0.2) < SLOWEST_SECONDS  # gives the write time to reach the S-VOL
             await arrays.cut()
-            await arrays.mend()
+            await arrays.restore_link()
             assert (await late).status == 0
             await arrays.mirroring(1)
             begun = time.monotonic()

@@ -68,7 +68,7 @@ def secured(directory: Path, **more: object) -> RemoteCopyConfig:
 
 
 def test_files_that_others_can_read_are_refused(tmp_path: Path) -> None:
-    certificate, private_key, ca = Authority(tmp_path).issue("a", "30095").words()
+    certificate, private_key, ca = Authority(tmp_path).issue("a", "30095").paths()
     files = {"certificate_file": certificate, "private_key_file": private_key, "ca_file": ca}
     assert load_link_security(secured(tmp_path, **files)).tls is not None
     Path(private_key).chmod(0o644)
@@ -83,7 +83,7 @@ def test_files_that_others_can_read_are_refused(tmp_path: Path) -> None:
 
 def test_missing_or_invalid_tls_file_gives_a_one_line_error(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
-    certificate, private_key, ca = authority.issue("a", "30095").words()
+    certificate, private_key, ca = authority.issue("a", "30095").paths()
     files = {"certificate_file": certificate, "private_key_file": private_key, "ca_file": ca}
     nonsense, locked = tmp_path / "nonsense", tmp_path / "locked"
     for file in (nonsense, locked):
@@ -93,7 +93,7 @@ def test_missing_or_invalid_tls_file_gives_a_one_line_error(tmp_path: Path) -> N
     wrong: list[tuple[str, str, str]] = [
         *((key, str(tmp_path / "missing"), "No such file or directory") for key in files),
         *((key, str(nonsense), "certificate_file, private_key_file, ca_file: ") for key in files),
-        ("private_key_file", authority.issue("b", "30096").words()[1], "KEY_VALUES_MISMATCH"),
+        ("private_key_file", authority.issue("b", "30096").paths()[1], "KEY_VALUES_MISMATCH"),
         ("private_key_file", str(locked), "has a passphrase"),
     ]
     for key, value, expected in wrong:

@@ -33,13 +33,13 @@ from tests.support.fast_path_session import (
     PAGE,
     SIZE,
     Disk,
+    GeneralPathServer,
     Host,
-    TheLongWay,
-    answers_to_a_stream,
-    counted_runs,
-    in_the_arrays_loop,
+    record_batch_sizes,
+    responses_by_itt,
+    run_on_array_loop,
+    run_random_commands,
     session,
-    told,
     transfer,
 )
 
@@ -47,10 +47,10 @@ from tests.support.fast_path_session import (
 @pytest.mark.parametrize("seed", range(12))
 async def test_responses_and_volume_contents_match_the_general_path(seed: int, tmp_path: Path) -> None:
     outcomes = []
-    for server_class in (DeviceServer, TheLongWay):
+    for server_class in (DeviceServer, GeneralPathServer):
         rng = random.Random(seed)
         async with session(tmp_path / server_class.__name__, server_class) as host:
-            answers = await answers_to_a_stream(host, rng, random.Random(f"{seed} {server_class}"))
+            answers = await run_random_commands(host, rng, random.Random(f"{seed} {server_class}"))
         outcomes.append((answers, [(tmp_path / server_class.__name__ / name).read_bytes() for name in "01"]))
     (fast, contents), (general, general_contents) = outcomes
     assert [itt for itt in general if fast[itt] != general[itt]] == []
@@ -77,7 +77,7 @@ STATES: dict[str, Callable[[LogicalUnit], object]] = {
 @pytest.mark.parametrize("state", STATES)
 async def test_responses_match_the_general_path_in_every_lu_state(state: str, tmp_path: Path) -> None:
     answers = []
-    for server_class in (DeviceServer, TheLongWay):
+    for server_class in (DeviceServer, GeneralPathServer):
         async with session(tmp_path / server_class.__name__, server_class) as host:
             STATES[state](host.units[0])
             host.send(  # reads avoid the written blocks, where old and new data are both valid
@@ -86,12 +86,12 @@ async def test_responses_match_the_general_path_in_every_lu_state(state: str, tm
                 host.reads(0, lun=1),
                 host.writes(8, bytes(PAGE), 1),
             )
-            answers.append(told(await host.answers(4)))
+            answers.append(responses_by_itt(await host.answers(4)))
     assert answers[0] == answers[1]
 
 
 async def test_eligible_commands_use_the_fast_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    batches = counted_runs(monkeypatch)
+    batches = record_batch_sizes(monkeypatch)
     async with session(tmp_path / "v") as host:
         host.send(
             *(host.writes(number * 8, bytes(PAGE)) for number in range(8)),
@@ -103,7 +103,7 @@ async def test_eligible_commands_use_the_fast_path(tmp_path: Path, monkeypatch: 
 
 # ---------------------------------------------------------------- stalled disk I/O
 
-SERVERS = pytest.mark.parametrize("server_class", [DeviceServer, TheLongWay])
+SERVERS = pytest.mark.parametrize("server_class", [DeviceServer, GeneralPathServer])
 
 
 @SERVERS
@@ -119,14 +119,14 @@ def test_stalled_disk_blocks_only_its_own_writes(server_class: type[DeviceServer
                 assert len(await host.answers(2)) == 2
             assert len(host.units[0].tasks) == 4
             disk.thaw()
-            late = told(await host.answers(4))
+            late = responses_by_itt(await host.answers(4))
             assert set(late) == {pdu.itt for pdu in batch[::2]} and not len(host.units[0].tasks)
             host.send(host.writes(0, b"after" + bytes(PAGE - 5)), host.reads(0, 56))
             answer = (await host.answers(2))[1]
             assert isinstance(answer, DataInPdu) and answer.data[:5] == b"after"
             assert [answer.data[number * PAGE] for number in (2, 4, 6)] == [2, 4, 6]
 
-    in_the_arrays_loop(test)
+    run_on_array_loop(test)
 
 
 @SERVERS
@@ -149,7 +149,7 @@ def test_lu_reset_completes_only_after_stalled_writes_finish(
             assert isinstance(await host.receive(), TaskManagementResponsePdu)
             assert not len(host.units[0].tasks)
 
-    in_the_arrays_loop(test)
+    run_on_array_loop(test)
 
 
 @SERVERS
@@ -163,9 +163,9 @@ def test_stalled_ordered_write_does_not_block_other_lus(
             host.send(host.writes(8, bytes(PAGE)), ordered, host.reads(0, lun=1))
             assert isinstance(await host.receive(), DataInPdu)
             disk.thaw()
-            assert len(told(await host.answers(2))) == 2
+            assert len(responses_by_itt(await host.answers(2))) == 2
 
-    in_the_arrays_loop(test)
+    run_on_array_loop(test)
 
 
 @SERVERS
@@ -180,7 +180,7 @@ def test_stalled_write_of_a_partial_block_does_not_deadlock(
             disk.thaw()
             assert len(await host.answers(1)) == 1
 
-    in_the_arrays_loop(test)
+    run_on_array_loop(test)
 
 
 def test_reads_before_a_stalled_write_complete_despite_a_full_socket(
@@ -201,11 +201,11 @@ def test_reads_before_a_stalled_write_complete_despite_a_full_socket(
             reads = [host.reads(0, 112, lun=1) for _ in range(17)]
             host.send(*reads, host.writes(0, bytes(PAGE)))
             await wait_until(lambda: len(host.units[0].tasks) == 1, what="the write stalls")
-            assert len(told(await host.answers(17))) == 17
+            assert len(responses_by_itt(await host.answers(17))) == 17
             disk.thaw()
             assert isinstance(await host.receive(), ScsiResponsePdu)
 
-    in_the_arrays_loop(test)
+    run_on_array_loop(test)
 
 
 def test_write_that_completes_after_a_flush_counts_as_unflushed(disk: Disk, tmp_path: Path) -> None:
@@ -224,7 +224,7 @@ def test_write_that_completes_after_a_flush_counts_as_unflushed(disk: Disk, tmp_
             assert volume.unflushed.lost_ranges == [(0, PAGE)]
             volume.clear_lost_writes()
 
-    in_the_arrays_loop(test)
+    run_on_array_loop(test)
 
 
 async def test_stat_sn_stays_in_order_when_some_commands_run_in_threads(tmp_path: Path) -> None:
@@ -236,7 +236,7 @@ async def test_stat_sn_stays_in_order_when_some_commands_run_in_threads(tmp_path
                 for _ in range(rng.randrange(4)):
                     await asyncio.sleep(0)
                 host.send(host.reads(0))
-            told(await host.answers(7))
+            responses_by_itt(await host.answers(7))
 
 
 async def test_duplicate_task_tag_in_a_batch_gets_a_response_or_reject(tmp_path: Path) -> None:
@@ -298,7 +298,7 @@ def test_busy_polling_for_a_sole_sender_does_not_starve_other_sessions(
                 await asyncio.wait([working], timeout=0.1)
             await working
 
-    in_the_arrays_loop(test)
+    run_on_array_loop(test)
     assert len(waits) > 1
 
 
@@ -318,16 +318,16 @@ async def test_responses_match_the_general_path_with_cache_misses(
     seed: int, digests: tuple[bool, bool], tmp_path: Path
 ) -> None:
     outcomes = []
-    for server_class in (DeviceServer, TheLongWay):
+    for server_class in (DeviceServer, GeneralPathServer):
         rng = random.Random(seed)
         async with session(tmp_path / server_class.__name__, server_class, HalfCachedVolume, digests) as host:
-            outcomes.append(await answers_to_a_stream(host, rng, random.Random(f"{seed} {server_class}")))
+            outcomes.append(await run_random_commands(host, rng, random.Random(f"{seed} {server_class}")))
     assert [itt for itt in outcomes[1] if outcomes[0][itt] != outcomes[1][itt]] == []
 
 
 async def test_batch_continues_after_a_cache_miss(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    batches = counted_runs(monkeypatch)
+    batches = record_batch_sizes(monkeypatch)
     async with session(tmp_path / "v", volume_class=HalfCachedVolume) as host:
         host.send(*(host.reads(page * 16) for page in range(12)))  # every other page, so that no reads are merged
-        assert len(told(await host.answers(12))) == 12
+        assert len(responses_by_itt(await host.answers(12))) == 12
     assert sum(batches) == 8

@@ -15,12 +15,12 @@ from tests.support.fake_volumes import MirroredVolume
 from tests.support.fast_path_session import (
     PAGE,
     Disk,
-    TheLongWay,
-    answers_to_a_stream,
-    counted_runs,
-    in_the_arrays_loop,
+    GeneralPathServer,
+    record_batch_sizes,
+    responses_by_itt,
+    run_on_array_loop,
+    run_random_commands,
     session,
-    told,
 )
 
 BOTH = True, True
@@ -33,10 +33,10 @@ async def test_responses_and_volume_contents_match_the_general_path(
     seed: int, volume_class: type[FileVolume], digests: tuple[bool, bool], tmp_path: Path
 ) -> None:
     outcomes = []
-    for server_class in (DeviceServer, TheLongWay):
+    for server_class in (DeviceServer, GeneralPathServer):
         rng = random.Random(seed)
         async with session(tmp_path / server_class.__name__, server_class, volume_class, digests) as host:
-            answers = await answers_to_a_stream(host, rng, random.Random(f"{seed} {server_class}"))
+            answers = await run_random_commands(host, rng, random.Random(f"{seed} {server_class}"))
         outcomes.append((answers, [(tmp_path / server_class.__name__ / name).read_bytes() for name in "01"]))
     (fast, contents), (general, general_contents) = outcomes
     assert [itt for itt in general if fast[itt] != general[itt]] == []
@@ -44,7 +44,7 @@ async def test_responses_and_volume_contents_match_the_general_path(
 
 
 async def test_eligible_commands_use_the_fast_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    batches = counted_runs(monkeypatch, DigestFastPath)
+    batches = record_batch_sizes(monkeypatch, DigestFastPath)
     async with session(tmp_path / "v", digests=BOTH) as host:
         host.send(*(host.writes(number * 8, bytes(PAGE)) for number in range(6)), *(host.reads(0) for _ in range(6)))
         await host.answers(12)
@@ -80,9 +80,9 @@ def test_stalled_disk_blocks_only_its_own_writes(disk: Disk, tmp_path: Path) -> 
         async with session(tmp_path / "v", digests=BOTH) as host:
             disk.freeze(host.units[0])
             host.send(*(host.writes(number * 8, bytes((number,)) * PAGE, lun=number % 2) for number in range(8)))
-            assert len(told(await host.answers(4))) == 4
+            assert len(responses_by_itt(await host.answers(4))) == 4
             await wait_until(lambda: len(host.units[0].tasks) == 4, what="the writes to LUN 0 stall")
             disk.thaw()
-            assert len(told(await host.answers(4))) == 4
+            assert len(responses_by_itt(await host.answers(4))) == 4
 
-    in_the_arrays_loop(test)
+    run_on_array_loop(test)

@@ -22,12 +22,12 @@ from tests.support.fast_path_session import (
     BLOCK,
     PAGE,
     Disk,
+    GeneralPathServer,
     Host,
-    TheLongWay,
-    answers_to_a_stream,
-    in_the_arrays_loop,
+    responses_by_itt,
+    run_on_array_loop,
+    run_random_commands,
     session,
-    told,
 )
 
 
@@ -41,10 +41,10 @@ def mirrored(host: Host, lun: int = 0, *, silent: bool = False) -> MirroredVolum
 @pytest.mark.parametrize("seed", range(12))
 async def test_responses_and_volume_contents_match_the_general_path(seed: int, tmp_path: Path) -> None:
     outcomes, longest = [], []
-    for server_class in (DeviceServer, TheLongWay):
+    for server_class in (DeviceServer, GeneralPathServer):
         rng = random.Random(seed)
         async with session(tmp_path / server_class.__name__, server_class, MirroredVolume) as host:
-            answers = await answers_to_a_stream(host, rng, random.Random(f"{seed} {server_class}"))
+            answers = await run_random_commands(host, rng, random.Random(f"{seed} {server_class}"))
             assert not len(host.units[0].tasks) and not len(host.units[1].tasks)
             longest.append(max(mirrored(host).commands))
         outcomes.append((answers, [(tmp_path / server_class.__name__ / name).read_bytes() for name in "01"]))
@@ -63,7 +63,7 @@ async def test_adjacent_writes_are_batched_and_complete_when_the_peer_acknowledg
         assert isinstance(read, DataInPdu) and read.data == bytes((1,)) * PAGE
         assert sum(volume.commands) == len(host.units[0].tasks) == 8 and max(volume.commands) > 1
         volume.answer()
-        assert set(told(await host.answers(8))) == {pdu.itt for pdu in writes}
+        assert set(responses_by_itt(await host.answers(8))) == {pdu.itt for pdu in writes}
         assert not len(host.units[0].tasks)
 
 
@@ -200,7 +200,7 @@ def test_stalled_disk_does_not_block_other_lus(disk: Disk, tmp_path: Path) -> No
             assert len(await host.answers(2)) == 2
             assert len(host.units[0].tasks) == 9
             disk.thaw()
-            assert set(told(await host.answers(9))) == {pdu.itt for pdu in writes[:9]}
+            assert set(responses_by_itt(await host.answers(9))) == {pdu.itt for pdu in writes[:9]}
             assert not len(host.units[0].tasks)
 
-    in_the_arrays_loop(test)
+    run_on_array_loop(test)

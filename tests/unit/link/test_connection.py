@@ -21,7 +21,7 @@ from target.link.interface import LinkDown
 from target.link.protocol import LinkProtocol
 from target.runtime.loop_handoff import HandoffLoop
 from target.runtime.socket_writing import send_now
-from tests.support.handoff_loop import Disk, run, visit
+from tests.support.handoff_loop import Disk, call_blocking, run
 from tests.support.link_ends import ENDS, MEBIBYTE, End, certificates, two_ends
 
 
@@ -358,7 +358,7 @@ def test_forwarded_write_on_a_stalled_disk_blocks_no_other_frame(kind: FrameType
 
             async def received(frame: Frame) -> None:
                 if frame.type is kind:
-                    visit(loop, disk.write, "")
+                    call_blocking(loop, disk.write, "")
                     written.append(bytes(frame.payload))
                 await answer(frame)
 

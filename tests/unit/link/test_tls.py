@@ -66,7 +66,7 @@ def authority(tmp_path: Path) -> Authority:
 
 
 def tls_of(authority: Authority, serial: str | None, **validity: int) -> LinkTls:
-    return LinkTls.from_files(*authority.issue(f"array-{serial}", serial, **validity).words())
+    return LinkTls.from_files(*authority.issue(f"array-{serial}", serial, **validity).paths())
 
 
 @pytest.mark.parametrize("secured", ["key", "tls", "key and tls"])

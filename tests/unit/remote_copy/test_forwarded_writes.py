@@ -17,7 +17,7 @@ from target.runtime.completion import Completion
 from target.scsi.unit.task import ScsiTask
 from tests.support.fake_volumes import PlainVolume
 from tests.support.pair_in_memory import BLOCK, Site, block
-from tests.support.plain_write import carry_out
+from tests.support.plain_write import execute_batched
 from tests.support.stretched_in_memory import Registers, Stretched, execute
 
 
@@ -243,7 +243,7 @@ async def test_an_old_one_is_not_made_another_way(pair: Stretched) -> None:
 
     pair.wire.cut_at(next_beat, delivered=True)
     task = ScsiTask(pair.b.nexus(), 0, 1, bytes.fromhex("2a000000000000000100"), block("late"))
-    assert (await asyncio.wait_for(carry_out(pair.b.server, task), 10)).status is ScsiStatus.BUSY
+    assert (await asyncio.wait_for(execute_batched(pair.b.server, task), 10)).status is ScsiStatus.BUSY
     assert texts(pair, 0) == {"marked"}
 
 

@@ -22,7 +22,7 @@ from target.runtime.handoff_check import find_handoff_obstacle
 from target.runtime.loop_handoff import HandoffLoop
 from target.volumes import file_volume
 from target.volumes.file_volume import FileVolume
-from tests.support.fast_path_session import PAGE, Disk, in_the_arrays_loop, session
+from tests.support.fast_path_session import PAGE, Disk, run_on_array_loop, session
 
 Patch = pytest.MonkeyPatch
 
@@ -97,7 +97,7 @@ def test_hung_disk_does_not_stall_another_volume_without_handoff(disk: Disk, tmp
             assert {pdu.itt for pdu in await host.answers(8)} == {pdu.itt for pdu in batch[::2]}
             assert (tmp_path / "v" / "0").read_bytes()[: 16 * PAGE : 2 * PAGE] == bytes(range(0, 16, 2))
 
-    in_the_arrays_loop(test)
+    run_on_array_loop(test)
 
 
 async def test_no_write_blocks_a_plain_loop(cached_disk: None, tmp_path: Path, monkeypatch: Patch) -> None:
@@ -142,4 +142,4 @@ def test_disk_watchdog_fails_a_hung_write_without_handoff(disk: Disk, tmp_path: 
             await recovered.wait()
             assert not watchdog.is_stalled and not volume.is_stalled
 
-    in_the_arrays_loop(test)
+    run_on_array_loop(test)

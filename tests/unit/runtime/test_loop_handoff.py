@@ -17,7 +17,7 @@ import pytest
 
 from scripts.harness.waiting import wait_until
 from target.runtime.loop_handoff import HANDOFF_AFTER_SECONDS, HandoffLoop
-from tests.support.handoff_loop import Disk, run, visit
+from tests.support.handoff_loop import Disk, call_blocking, run
 
 
 def test_loop_keeps_running_while_a_disk_hangs() -> None:
@@ -26,7 +26,7 @@ def test_loop_keeps_running_while_a_disk_hangs() -> None:
         events: list[str] = []
 
         def write() -> None:
-            events.append(visit(loop, disk.write, "written"))
+            events.append(call_blocking(loop, disk.write, "written"))
             done.set()
 
         loop.call_soon(write)
@@ -49,7 +49,7 @@ def test_on_handoff_runs_before_callbacks_that_are_already_queued() -> None:
         def write() -> None:
             loop.call_soon(events.append, "later")
             loop.on_handoff = lambda: events.append("rest")
-            events.append(visit(loop, disk.write, "written"))
+            events.append(call_blocking(loop, disk.write, "written"))
             done.set()
 
         loop.call_soon(write)
@@ -71,7 +71,7 @@ def test_disk_error_is_raised_in_the_blocked_callback() -> None:
 
         def write() -> None:
             try:
-                visit(loop, fail)
+                call_blocking(loop, fail)
             except OSError as error:
                 error_text.set_result(str(error))
 
@@ -88,7 +88,7 @@ def test_task_blocked_on_a_disk_does_not_stall_other_tasks() -> None:
         disk, events = Disk(), []
 
         async def write() -> None:
-            events.append(visit(loop, disk.write, "written"))
+            events.append(call_blocking(loop, disk.write, "written"))
             assert asyncio.current_task() is writing
             async with asyncio.timeout(10):  # requires a current task
                 await asyncio.sleep(0)
@@ -110,7 +110,7 @@ def test_callback_with_the_context_of_the_blocked_callback_runs(kind: str) -> No
     async def main(loop: HandoffLoop) -> None:
         disk, context, ran, errors = Disk(), contextvars.Context(), asyncio.Event(), []
         loop.set_exception_handler(lambda _, error: errors.append(error))
-        loop.call_soon(visit, loop, disk.write, "", context=context)
+        loop.call_soon(call_blocking, loop, disk.write, "", context=context)
         await asyncio.sleep(0)  # another thread runs the loop from here on
 
         async def task() -> None:
@@ -152,7 +152,7 @@ def test_transport_whose_callback_is_blocked_still_sends_and_closes() -> None:
 
             def data_received(self, data: bytes) -> None:
                 blocked.set()
-                visit(loop, disk.write, "")
+                call_blocking(loop, disk.write, "")
 
         listening = socket.create_server(("127.0.0.1", 0))
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 64 << 10)
@@ -177,7 +177,7 @@ def test_several_hung_disks_can_recover_in_any_order(first: int) -> None:
         disks, events = [Disk() for _ in range(3)], []
 
         def write(number: int) -> None:
-            visit(loop, disks[number].write, "")
+            call_blocking(loop, disks[number].write, "")
             events.append(number)
 
         for number in range(3):
@@ -201,7 +201,7 @@ def test_run_returns_on_the_original_thread_after_the_disk_recovers() -> None:
         disk.answers.set()
 
     async def main(loop: HandoffLoop) -> int:
-        loop.call_soon(visit, loop, disk.write, "")
+        loop.call_soon(call_blocking, loop, disk.write, "")
         await asyncio.sleep(0)  # not to_thread(): from Python 3.14 on it does not suspend if its thread is done at once
         threading.Timer(0.05, answer).start()
         return threading.get_ident()
@@ -229,7 +229,7 @@ def test_each_callback_runs_once_and_exclusively_under_random_stalls() -> None:
     def at_disk(loop: HandoffLoop, number: int) -> None:
         with exclusive(inside):
             seconds = rng.choice([0, 0, 0.001, 0.006, 0.012, 0.03])
-        visit(loop, sleep, seconds)
+        call_blocking(loop, sleep, seconds)
         with exclusive(inside):
             ran.append(number)
 
@@ -237,7 +237,7 @@ def test_each_callback_runs_once_and_exclusively_under_random_stalls() -> None:
         for _ in range(3):
             with exclusive(inside):
                 seconds = rng.random() / 100
-            visit(loop, sleep, seconds)
+            call_blocking(loop, sleep, seconds)
             with exclusive(inside):
                 assert asyncio.current_task() is not None
             await (asyncio.to_thread(sleep, seconds) if number % 2 else asyncio.sleep(seconds))
