@@ -1,4 +1,4 @@
-"""``scripts/torture`` as a user runs it: each kind of fault once, arrays that are known to be bad, an interruption."""
+"""End-to-end tests of ``scripts/torture``: every fault, mutant arrays, interruption and invalid arguments."""
 
 import os
 import re
@@ -15,21 +15,21 @@ run_torture = partial(run_script, "tests.chaos.pairs", seconds=240.0)
 
 
 def processes_of(directory: Path) -> list[str]:
-    """Commands that still run with files in it."""
+    """Return the command lines of other running processes that mention ``directory``."""
     found = []
     for command in Path("/proc").glob("[0-9]*/cmdline"):
         try:
-            words = command.read_bytes().decode(errors="replace")
+            arguments = command.read_bytes().decode(errors="replace")
         except OSError:
-            continue  # it has ended since
-        if str(directory) in words and str(os.getpid()) != command.parent.name:
-            found.append(words)
+            continue  # the process has exited
+        if str(directory) in arguments and str(os.getpid()) != command.parent.name:
+            found.append(arguments)
     return found
 
 
 @pytest.mark.slow
-async def test_every_kind_of_fault_once(tmp_path: Path) -> None:
-    cycles = len(FAULTS)  # of a seed with two faults at once in one cycle, and one that outlasts the link
+async def test_run_with_every_fault_finds_no_violation(tmp_path: Path) -> None:
+    cycles = len(FAULTS)  # seed 12 includes a double fault and a fault longer than the peer timeout
     status, output = await run_torture("--cycles", str(cycles), "--seed", "12", "--directory", str(tmp_path / "drill"))
     assert status == 0, output
     assert len(re.findall(r"^cycle ", output, re.MULTILINE)) == cycles
@@ -47,30 +47,28 @@ CAUGHT = {
     "resync-succeeds-in-pair": r"ownership: ",
 }
 TAKES_LONGER = {"good-before-vote"}
-"""Caught after ten to twenty cycles, when an array is killed at the right moment: by hand."""
+"""Mutants to run manually. Detection takes 10 to 20 cycles, because an array must be killed at the right moment."""
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("variant", CAUGHT)
-async def test_a_bad_array_is_caught(tmp_path: Path, variant: str) -> None:
-    """A drill that cannot fail proves nothing."""
+async def test_mutant_array_is_detected(tmp_path: Path, variant: str) -> None:
     directory = tmp_path / "drill"
-    words = ("--variant", variant, "--fault", "link cut", "--fault", "array paused", "--directory", str(directory))
-    status, output = await run_torture("--cycles", "100", *words)  # nearly always the first few: it ends with the first
+    options = ("--variant", variant, "--fault", "link cut", "--fault", "array paused", "--directory", str(directory))
+    status, output = await run_torture("--cycles", "100", *options)  # usually stops within a few cycles
     assert status == 1, output
     assert re.search(rf"^(VIOLATION|FAILED): .*({CAUGHT[variant]})", output, re.MULTILINE), output
     assert f"--variant {variant}" in output and str(directory) in output
     assert (directory / "array-a.log").exists()
 
 
-def test_every_bad_array_has_its_test() -> None:
+def test_every_mutant_is_tested_or_listed_as_manual() -> None:
     assert {*CAUGHT, *TAKES_LONGER} == set(VARIANTS)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("moment", ["seed", "cycle  1/50"])
-async def test_interrupted(tmp_path: Path, moment: str) -> None:
-    """The summary of what was done so far, and no process stays."""
+async def test_interrupted_run_prints_summary_and_leaves_no_process(tmp_path: Path, moment: str) -> None:
     directory = tmp_path / "drill"
     status, output = await run_torture("--cycles", "50", "--directory", str(directory), interrupt_after=moment)
     assert status == 130, output
@@ -79,7 +77,7 @@ async def test_interrupted(tmp_path: Path, moment: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "told"),
+    ("arguments", "message"),
     [
         (("--cycles", "0"), "--cycles"),
         (("--seed", "-1"), "--seed"),
@@ -89,6 +87,6 @@ async def test_interrupted(tmp_path: Path, moment: str) -> None:
     ],
 )
 @pytest.mark.slow
-async def test_wrong_arguments(words: tuple[str, ...], told: str) -> None:
-    status, output = await run_torture(*words)
-    assert status == 2 and told in output and "Traceback" not in output
+async def test_invalid_argument_is_a_usage_error(arguments: tuple[str, ...], message: str) -> None:
+    status, output = await run_torture(*arguments)
+    assert status == 2 and message in output and "Traceback" not in output

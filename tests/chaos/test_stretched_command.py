@@ -1,4 +1,4 @@
-"""``scripts/stretched`` as a user runs it, in short: real arrays, a real witness, hosts at both arrays."""
+"""Short end-to-end tests of ``scripts/stretched``, with real arrays and a real witness."""
 
 import re
 from collections.abc import Callable
@@ -14,10 +14,10 @@ FAULTS = ("array A killed", "array B frozen", "machine B paused", "link cut", "w
 
 
 @pytest.mark.slow
-async def test_hosts_see_one_volume_and_one_array_goes_on(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
+async def test_io_is_linearizable_and_survives_faults(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
     require_tool("etcd")
-    words = [word for fault in FAULTS for word in ("--fault", fault)]
-    status, output = await run_drill("--seed", "1", "--seconds", "4", "--directory", str(tmp_path / "drill"), *words)
+    faults = [word for fault in FAULTS for word in ("--fault", fault)]
+    status, output = await run_drill("--seed", "1", "--seconds", "4", "--directory", str(tmp_path / "drill"), *faults)
     assert status == 0, output
     for fault in FAULTS:
         silence = re.search(rf"^{fault}: ([0-9.]+) s without an answer", output, re.MULTILINE)

@@ -1,16 +1,18 @@
-"""The torture drill: real arrays, shims and sockets under load, one fault after the other, all checked after each.
+"""Chaos test of active/passive pairs: inject faults into real arrays and shims under load, and verify each cycle.
 
-``scripts/torture`` starts it. Where to look:
+``scripts/torture`` runs it. Modules:
 
-    volumes.py            the pairs that are tortured: data, nothing else
-    stage.py              the processes of both sites, and the cable between them
-    faults.py             what is done to them, and undone
-    blocks.py             self-describing blocks, and what each may contain (pure)
-    writers.py            initiators that write such blocks, through the shims
+    volumes.py            definitions of the pairs under test
+    stage.py              the processes of both sites, and the link proxy between them
+    faults.py             fault injection and removal
+    blocks.py             self-describing blocks and their allowed contents (no I/O)
+    writers.py            initiators that write these blocks through the shims
+    second_client.py      additional load from qemu-img
     cluster_hosts.py      hosts that race for the quorum volume
-    ownership_history.py  whether one owner at a time explains what they were told (pure)
-    operator.py           splits, resyncs and swaps; brings pairs back to PAIR that do not come by themselves
-    checks.py             copies, logs, descriptors
-    campaign.py           the cycles
-    bad_array.py          known-bad arrays, to show that the drill can fail
+    ownership_history.py  linearizability checker for quorum volume ownership (no I/O)
+    operator.py           random splits, resyncs and swaps; recovery to PAIR
+    checks.py             checks of replicas, logs and file descriptors
+    journal.py            event log, counters and violations
+    campaign.py           the main loop
+    bad_array.py          mutant arrays, which show that the test detects bugs
 """

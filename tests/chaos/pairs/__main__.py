@@ -1,4 +1,4 @@
-"""``scripts/torture``: the command line of the torture drill."""
+"""Command line of ``scripts/torture``, the chaos test of active/passive pairs."""
 
 import argparse
 import asyncio
@@ -26,21 +26,21 @@ _CYCLES_MAX = 1_000_000
 def _arguments() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="scripts/torture",
-        description="Two arrays, two shims, the cable between the arrays, as processes and sockets: while initiators "
-        "write, hosts race with RESERVE and an operator splits, resyncs and swaps, one fault or two strike in each "
-        "cycle; then all is healed, and every block, both copies, the owners, logs and descriptors are checked.",
-        epilog="exit status: 0 all was well, 1 something was found, 2 wrong arguments, 130 interrupted",
+        description="Chaos test of active/passive pairs, with two arrays and two shims as real processes. Initiators "
+        "write, hosts race with RESERVE, and an operator splits, resyncs and swaps. Each cycle injects one or two "
+        "faults, recovers, and verifies both replicas, quorum disk ownership, logs and file descriptors.",
+        epilog="exit status: 0 passed, 1 failed, 2 invalid arguments, 130 interrupted",
     )
-    parser.add_argument("--cycles", type=int, default=24, metavar="N", help="how many (default: %(default)s)")
-    parser.add_argument("--seed", type=int, metavar="S", help="of faults and requests; else a random one, and printed")
+    parser.add_argument("--cycles", type=int, default=24, metavar="N", help="number of cycles (default: %(default)s)")
+    parser.add_argument("--seed", type=int, metavar="S", help="seed for faults and requests (default: random, printed)")
     parser.add_argument(
         "--fault",
         action="append",
         metavar="KIND",
-        help=f"only this kind; may be repeated. One of: {', '.join(FAULTS)} (default: all, in turn)",
+        help=f"inject only this fault; may be repeated. One of: {', '.join(FAULTS)} (default: all, in random order)",
     )
-    parser.add_argument("--variant", metavar="NAME", help=f"arrays that are known to be bad: {', '.join(VARIANTS)}")
-    parser.add_argument("--directory", metavar="DIR", type=Path, help="keep volumes and logs there (must be new)")
+    parser.add_argument("--variant", metavar="NAME", help=f"run arrays with a deliberate bug: {', '.join(VARIANTS)}")
+    parser.add_argument("--directory", metavar="DIR", type=Path, help="keep volumes and logs in DIR (must not exist)")
     return parser
 
 
@@ -57,18 +57,18 @@ def _check(options: argparse.Namespace) -> str:
     return ""
 
 
-def _make_directory(kept: Path | None) -> Path:
-    """Raises OSError."""
-    if kept is None:
+def _make_directory(requested: Path | None) -> Path:
+    """Create the given directory, or a temporary one if None. Raises OSError."""
+    if requested is None:
         return Path(tempfile.mkdtemp(prefix="pairvol-torture-"))
-    kept.mkdir(parents=True)
-    return kept.resolve()
+    requested.mkdir(parents=True)
+    return requested.resolve()
 
 
 async def _run(campaign: Campaign) -> bool:
     running = asyncio.current_task()
     assert running is not None
-    # Ctrl-C cancels already; the others end the drill in the same good order.
+    # Ctrl-C already cancels the task. Make these signals shut down cleanly too.
     for number in (signal.SIGTERM, signal.SIGHUP):
         asyncio.get_running_loop().add_signal_handler(number, running.cancel)
     return await campaign.run()
@@ -78,7 +78,7 @@ def _status(campaign: Campaign) -> int:
     status = _FAILED
     try:
         status = 0 if asyncio.run(_run(campaign)) else _FAILED
-    except* PairvolError as errors:  # alone, or among what ended with it
+    except* PairvolError as errors:  # raised directly or by a task group
         for error in errors.exceptions:
             print(f"FAILED: {error}")
     return status
@@ -102,11 +102,11 @@ def _conduct(prepare: Callable[[], Campaign]) -> int:
 
 
 def main() -> int:
-    """The exit status, also in --help."""
+    """Run the chaos test and return the exit status (listed in --help)."""
     options = _arguments().parse_args()
-    wrong = _check(options)
-    if wrong:
-        print(f"scripts/torture: {wrong}", file=sys.stderr)
+    problem = _check(options)
+    if problem:
+        print(f"scripts/torture: {problem}", file=sys.stderr)
         return _USAGE
     try:
         directory = _make_directory(options.directory)
@@ -114,7 +114,7 @@ def main() -> int:
         print(f"scripts/torture: --directory {options.directory}: {error.strerror}", file=sys.stderr)
         return _USAGE
     seed = random.SystemRandom().randrange(_SEEDS) if options.seed is None else options.seed
-    logging.getLogger("asyncio").setLevel(logging.ERROR)  # it warns of writes to a connection that has been reset
+    logging.getLogger("asyncio").setLevel(logging.ERROR)  # asyncio warns about writes to reset connections
     bad = ("tests.chaos.pairs.bad_array", str(options.variant))
 
     def prepare() -> Campaign:
@@ -132,9 +132,9 @@ def main() -> int:
     if status in (0, _INTERRUPTED) and options.directory is None:
         shutil.rmtree(directory, ignore_errors=True)
     elif status == _FAILED:
-        words = [f"--cycles {options.cycles} --seed {seed}", *(f"--fault '{kind}'" for kind in options.fault or ())]
-        words += [f"--variant {options.variant}"] if options.variant else []
-        print(f"again: scripts/torture {' '.join(words)}\nlogs and volumes are in {directory}", flush=True)
+        arguments = [f"--cycles {options.cycles} --seed {seed}", *(f"--fault '{kind}'" for kind in options.fault or ())]
+        arguments += [f"--variant {options.variant}"] if options.variant else []
+        print(f"again: scripts/torture {' '.join(arguments)}\nlogs and volumes are in {directory}", flush=True)
     return status
 
 

@@ -1,7 +1,8 @@
-"""Known-bad arrays: ``pairvol-array`` with a part exchanged for a wrong one, to show that the drill finds it.
+"""Mutant arrays: ``pairvol-array`` with a deliberate bug, to show that the chaos test detects it.
 
-A checker that cannot fail proves nothing. None of this exists in the product: methods are replaced in the process that
-this program starts. Usage: ``python -m tests.chaos.pairs.bad_array VARIANT ARGUMENTS OF THE ARRAY``.
+Methods are patched in this process only; the product contains no mutant code.
+
+Usage: ``python -m tests.chaos.pairs.bad_array VARIANT ARRAY_ARGUMENT...``
 """
 
 import itertools
@@ -33,7 +34,7 @@ VARIANTS: dict[str, tuple[Patch, ...]] = {
     "loses-writes": ((FileVolume, "write", _one_in_fifty_lost),),
     **{name: SIMULATED[name] for name in _FROM_THE_SIMULATOR},
 }
-"""By name, as in the simulator: whose methods they are, and what makes the wrong one out of the right one."""
+"""Patches by mutant name. Each is (owner, attribute, function that turns the original into the faulty version)."""
 
 
 if __name__ == "__main__":

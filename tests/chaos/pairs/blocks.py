@@ -1,7 +1,7 @@
-"""Numbered, self-describing blocks, and what each block of a volume may contain.
+"""Numbered, self-describing blocks, and a model of the allowed contents of each block.
 
-Each block has one writer, which writes it anew only when it knows, or has given up, the outcome of the write before.
-So a block contains its last acknowledged write, or a later one of the same writer whose outcome is unknown.
+Each block has one writer, which rewrites it only after its previous write has completed or been abandoned. A block must
+therefore contain its last acknowledged write, or a later write whose outcome is unknown.
 """
 
 import struct
@@ -17,13 +17,13 @@ _UNKNOWN_MAX = 100_000
 
 
 def encode(volume: int, writer: int, lba: int, number: int) -> bytes:
-    """One block."""
+    """Build a block that records its volume, writer, LBA and write number, followed by a CRC-32."""
     body = _HEAD.pack(_MAGIC, volume, writer, lba, number).ljust(BLOCK - _CRC_BYTES, bytes([(lba + number) & 0xFF]))
     return body + zlib.crc32(body).to_bytes(_CRC_BYTES)
 
 
 def decode(block: bytes) -> tuple[int, int, int, int] | None:
-    """Volume, writer, LBA and number of the write; number 0 for zeros, None for anything else."""
+    """Return (volume, writer, LBA, write number): all 0 for a zeroed block, or None if the block is corrupt."""
     if not any(block):
         return 0, 0, 0, 0
     body, crc = block[:-_CRC_BYTES], block[-_CRC_BYTES:]
@@ -34,7 +34,7 @@ def decode(block: bytes) -> tuple[int, int, int, int] | None:
 
 
 class VolumeBlocks:
-    """What may be in each block of one volume: by LBA its writer, and the numbers of the possible writes."""
+    """Model of one volume: the writer of each LBA, and the numbers of the writes that the LBA may contain."""
 
     def __init__(self, volume: int) -> None:
         self.volume = volume
@@ -45,7 +45,7 @@ class VolumeBlocks:
         self._splitting = False
 
     def begin(self, writer: int, lbas: range, number: int) -> None:
-        """A write is about to be sent; ``number`` grows with each write of a writer."""
+        """Record a write before it is sent. ``number`` must increase with each write of a writer."""
         for lba in lbas:
             assert self._writer.setdefault(lba, writer) == writer, "each block has one writer"
             self._possible.setdefault(lba, {0}).add(number)
@@ -54,26 +54,27 @@ class VolumeBlocks:
             assert len(self._possible[lba]) <= _UNKNOWN_MAX
 
     def acknowledge(self, lbas: range, number: int) -> None:
-        """GOOD: what was before is gone for ever."""
+        """Record that a write returned GOOD, so that earlier writes to its blocks must never reappear."""
         self.acknowledged += 1
         for lba in lbas:
             self._possible[lba] = {possible for possible in self._possible[lba] if possible >= number}
 
     def refuse(self, lbas: range, number: int) -> None:
-        """The write was refused for a reason that is found before anything is written."""
+        """Record that a write was rejected before any data was written."""
         for lba in lbas:
             self._possible[lba].discard(number)
 
     def split_for_writes(self) -> None:
-        """About to become two volumes: what a block may contain now is what it may fall back to.
+        """Snapshot the allowed contents before a split with a writable S-VOL.
 
-        So is what is written until :meth:`is_split`: it may still reach both.
+        A later resync may roll blocks back to this snapshot. Writes that start before :meth:`is_split` is called are
+        added to it, because they may still reach both replicas.
         """
         self._splitting = True
         self._at_split = {lba: set(possible) for lba, possible in self._possible.items()}
 
     def is_split(self) -> None:
-        """The split is known to be done."""
+        """Record that the split has completed."""
         self._splitting = False
 
     @property
@@ -81,7 +82,7 @@ class VolumeBlocks:
         return self._at_split is not None
 
     def discard(self, writers: Iterable[int]) -> None:
-        """An operator is about to give up what these wrote since the split, which may succeed or not."""
+        """Allow these writers' blocks to roll back to the split, before a resync that may or may not succeed."""
         assert self._at_split is not None
         discarded = set(writers)
         for lba, possible in self._possible.items():
@@ -89,11 +90,11 @@ class VolumeBlocks:
                 possible |= self._at_split.get(lba, {0})
 
     def reunited(self) -> None:
-        """One volume again."""
+        """Record that the resync has completed and the replicas no longer diverge."""
         self._at_split = None
 
     def wrong(self, lba: int, block: bytes) -> str:
-        """Empty when the block may contain this, else what is wrong with it."""
+        """Return a description of the violation, or "" if ``block`` is allowed at this LBA."""
         possible = self._possible.get(lba, {0})
         found = decode(block)
         if found is None:
@@ -108,12 +109,12 @@ class VolumeBlocks:
         return ""
 
     def check(self, content: bytes) -> list[str]:
-        """Check the content of the whole volume; returns what is wrong with it."""
+        """Check every written block in the volume's contents, and return the violations."""
         blocks = range(len(content) // BLOCK)
         wrong = (self.wrong(lba, content[lba * BLOCK : (lba + 1) * BLOCK]) for lba in blocks if lba in self._possible)
         return [text for text in wrong if text]
 
     @property
     def written(self) -> int:
-        """How many blocks have been written, or tried."""
+        """Number of blocks with at least one attempted write."""
         return len(self._possible)

@@ -1,4 +1,4 @@
-"""The cycles: load, a fault or two, healing, and the checks."""
+"""Main loop of the chaos test. Each cycle applies load, injects one or two faults, recovers and verifies."""
 
 import asyncio
 from collections import Counter
@@ -24,7 +24,7 @@ from tests.chaos.pairs.writers import COMMAND_SECONDS, Initiator, TorturedVolume
 from tests.simulation.clients import FLUSH, Client
 
 _HOSTS = (("a", "host-a"), ("b", "host-b"), ("a", "host-c"))
-"""Two of them share a site: there the local RESERVE decides first."""
+"""Site and name of each host. Two share a site, so that their array's local RESERVE arbitrates first."""
 _UNARMED_SECONDS = (0.0, 0.15)
 _BEFORE_SECONDS = (0.1, 0.5)
 _AFTER_SECONDS = (0.0, 0.2)
@@ -33,14 +33,17 @@ _SECOND_CLIENT = 0.3
 
 
 class Campaign:
-    """``faults``: the kinds, each once before any comes again. ``tell`` is given the lines for the reader."""
+    """One chaos test run.
+
+    Each kind in ``faults`` is used once before any repeats. ``report`` receives one progress line per cycle.
+    """
 
     def __init__(
         self,
         directory: Path,
         seed: int,
         cycles: int,
-        tell: Callable[[str], None],
+        report: Callable[[str], None],
         *,
         faults: Sequence[str] = tuple(FAULTS),
         program: Sequence[str] = ARRAY,
@@ -49,7 +52,7 @@ class Campaign:
         self.faults: Counter[str] = Counter()
         self._seed = seed
         self._cycles = cycles
-        self._tell = tell
+        self._report = report
         self._kinds = faults
         self._stage = Stage(directory, program)
         self._volumes = {pair.name: TorturedVolume(pair) for pair in VOLUMES}
@@ -73,17 +76,17 @@ class Campaign:
         )
 
     async def run(self) -> bool:
-        """All cycles, or until the first that fails; whether all was well. Leaves no process.
+        """Run all cycles, stopping at the first violation, and return True if there was none.
 
-        Raises PairvolError, also in a group.
+        Always stops the child processes. Raises PairvolError, possibly in an exception group.
         """
         try:
             await self._stage.start()
             await self._operator.create_all()
             deck: list[str] = []
-            order = Random(f"{self._seed} order")
+            shuffler = Random(f"{self._seed} order")
             for number in range(1, self._cycles + 1):
-                deck = deck or order.sample(list(self._kinds), len(self._kinds))
+                deck = deck or shuffler.sample(list(self._kinds), len(self._kinds))
                 await self._cycle(number, deck.pop())
                 if self.journal.violations:
                     return False
@@ -108,10 +111,10 @@ class Campaign:
             writers = [tasks.create_task(writer.run(writers_stop)) for writer in load[1]]
             disturbing = tasks.create_task(self._operator.run(operator_stop, self._random(number, "operator")))
             another = tasks.create_task(self._second_client(random))
-            await asyncio.sleep(random.uniform(*_UNARMED_SECONDS))  # while the pair is in PAIR nobody may win
+            await asyncio.sleep(random.uniform(*_UNARMED_SECONDS))  # no RESERVE may win while in PAIR
             await self._operator.arm()
             faults = [fault] if second is None else [fault, second]
-            words = await self._faults(random, faults)
+            description = await self._faults(random, faults)
             operator_stop.set()
             hosts_stop.set()
             await asyncio.wait([disturbing, *hosts])
@@ -125,10 +128,10 @@ class Campaign:
             await asyncio.wait([another])
         await self._check(disk_failed=disk_failed)
         seconds = asyncio.get_running_loop().time() - began
-        self._tell(f"cycle {number:{len(str(self._cycles))}}/{self._cycles}  {seconds:5.1f} s  {words}")
+        self._report(f"cycle {number:{len(str(self._cycles))}}/{self._cycles}  {seconds:5.1f} s  {description}")
 
-    def _random(self, number: int, who: str) -> Random:
-        return Random(f"{self._seed} cycle {number} {who}")
+    def _random(self, number: int, actor: str) -> Random:
+        return Random(f"{self._seed} cycle {number} {actor}")
 
     def _load(self, number: int) -> tuple[list[ClusterHost], list[Writer]]:
         hosts, writers = [], []
@@ -151,7 +154,7 @@ class Campaign:
                 self.journal.counts["qemu-img bench complete"] += 1
 
     async def _faults(self, random: Random, kinds: list[str]) -> str:
-        """Struck one after the other, undone in the same order; what was done, in words."""
+        """Inject the faults in sequence, remove them in the same order, and return a description of them."""
         loop = asyncio.get_running_loop()
         struck: list[tuple[float, Struck]] = []
         try:
@@ -161,7 +164,7 @@ class Campaign:
                 self.faults[kind] += 1
                 self.journal.note("fault:", kind, fault.what, f"for {fault.seconds:.2f} s")
                 struck.append((loop.time() + fault.seconds, fault))
-            words = "; ".join(
+            description = "; ".join(
                 f"{kind}: {fault.what}, {fault.seconds:.1f} s" for kind, (_, fault) in zip(kinds, struck, strict=True)
             )
             for due in sorted(due for due, _ in struck):
@@ -171,12 +174,12 @@ class Campaign:
                 await fault.undo()
                 self.journal.note("undone:", fault.what)
         await asyncio.sleep(random.uniform(*_AFTER_SECONDS))
-        return words
+        return description
 
     # ------------------------------------------------------------------------------------------------------ checks
 
     async def _check(self, *, disk_failed: bool) -> None:
-        """Nothing is under way any more."""
+        """Recover the quorum pair, then verify volumes, logs and file descriptors. The load must have stopped."""
         await self._operator.repair_one(QUORUM, Random(0), disk_failed=disk_failed)
         await self._settle()
         for volume in self._volumes.values():
@@ -189,13 +192,13 @@ class Campaign:
         self._most_descriptors = max(self._most_descriptors, *map(descriptors, self._stage.children()))
 
     async def _settle(self) -> None:
-        """Both arrays say the same of the quorum pair. Raises WaitTimeout."""
+        """Wait until the arrays agree on the quorum pair, and check that against the history. Raises WaitTimeout."""
 
         async def agreed() -> tuple[str | None, bool | None] | None:
             one, other = [await site.status(QUORUM) for site in self._stage.sites.values()]
             same = (one.epoch, one.owner, one.state) == (other.epoch, other.owner, other.state)
             owner = None if one.owner is None else short_name(one.owner.initiator_name)
-            # Released in COPY, the pair becomes PAIR, and then arms itself.
+            # A pair that was released in COPY reaches PAIR and then arms itself.
             arming = owner is None and one.state is not PairState.PSUS
             return (owner, None if arming else one.state is PairState.PSUS) if same else None
 
@@ -219,7 +222,7 @@ class Campaign:
         await wait_until(flushed, within=_SETTLE_SECONDS, what=f"{volume.pair.name} flushed", retry_on=(SessionError,))
 
     def summary(self) -> str:
-        """Several lines."""
+        """Return a multi-line summary of the run."""
         counts = self.journal.counts
 
         def listed(prefix: str) -> str:

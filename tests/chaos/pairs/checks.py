@@ -1,4 +1,4 @@
-"""What must hold when a cycle is over and everything is healed and quiet."""
+"""Invariants that are checked at the end of each cycle, after recovery and without load."""
 
 import os
 import re
@@ -10,19 +10,19 @@ from tests.chaos.pairs.volumes import SITES
 from tests.chaos.pairs.writers import TorturedVolume
 
 DESCRIPTORS_MAX = 48
-"""One process at rest has at most so many descriptors, about twice what it needs."""
+"""Limit on the open file descriptors of an idle process; about twice the normal number."""
 _BAD_LINE = re.compile(r"Traceback|internal error|never retrieved|never awaited|RuntimeWarning| CRITICAL ")
 _BAD_LINES_MAX = 5
 
 
 class Logs:
-    """Reads each log from where it was read last."""
+    """Incremental scanner of the array and shim logs."""
 
     def __init__(self) -> None:
         self._read: dict[Path, int] = {}
 
     def check(self, directory: Path) -> list[str]:
-        """Lines that no fault may bring about."""
+        """Return new log lines that indicate a bug, such as tracebacks (at most five per log)."""
         found = []
         for log in sorted(directory.glob("array-*.log")) + sorted(directory.glob("shim-*.log")):
             with log.open("rb") as file:
@@ -35,7 +35,7 @@ class Logs:
 
 
 def check_volume(stage: Stage, volume: TorturedVolume) -> list[str]:
-    """Both files are the same, and have every acknowledged block."""
+    """Return violations of the rule that both replicas are identical and contain every acknowledged write."""
     contents = {name: stage.sites[name].content(volume.pair) for name in SITES}
     found = [f"{volume.pair.name} at array a: {text}" for text in volume.blocks.check(contents["a"])[:4]]
     if contents["a"] != contents["b"]:
@@ -46,7 +46,7 @@ def check_volume(stage: Stage, volume: TorturedVolume) -> list[str]:
 
 
 def descriptors(child: ChildProcess) -> int:
-    """How many a process has open; 0 where the system does not tell."""
+    """Return the number of open file descriptors of a process, or 0 if /proc cannot be read."""
     try:
         return len(os.listdir(f"/proc/{child.pid}/fd"))
     except OSError:

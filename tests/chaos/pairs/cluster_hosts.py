@@ -1,4 +1,4 @@
-"""Hosts that race for the quorum volume with RESERVE, through their shims, and write to it when they have it."""
+"""Hosts that race for the quorum volume with RESERVE through their shims, and write to it."""
 
 import asyncio
 from random import Random
@@ -15,41 +15,41 @@ from tests.simulation.clients import RELEASE, RESERVE
 _THINK_SECONDS = 0.02
 _BLOCKS_EACH = 8
 _RESETS = 0.005
-"""Few: a command that another host's reset aborts is never answered (SAM-5 5.6, TAS 0), and waited for in vain."""
+"""Probability of an LU reset. Low, because other hosts' aborted commands must time out (SAM-5 5.6, TAS 0)."""
 
 
 def short_name(initiator_name: str) -> str:
-    """What the history and the journal call a host."""
+    """Return the host name used in the history and journal: the part of the IQN after the last colon."""
     return initiator_name.rpartition(":")[2]
 
 
 class Witness:
-    """Tells the history of each request, and the journal of what does not fit."""
+    """Recorder that passes each request to the ownership history and logs violations. Unrelated to etcd."""
 
     def __init__(self, history: OwnershipHistory, journal: Journal) -> None:
         self._history = history
         self._journal = journal
 
-    def begin(self, request: Request, who: str) -> int:
-        number = self._history.begin(request, who)
-        self._journal.note(f"#{number}", who, request.name)
+    def begin(self, request: Request, actor: str) -> int:
+        number = self._history.begin(request, actor)
+        self._journal.note(f"#{number}", actor, request.name)
         return number
 
-    def end(self, number: int, request: Request, who: str, answer: Answer) -> None:
-        self._journal.note(f"#{number}", who, request.name, answer.name)
-        self._judge(self._history.end(number, request, who, answer))
+    def end(self, number: int, request: Request, actor: str, answer: Answer) -> None:
+        self._journal.note(f"#{number}", actor, request.name, answer.name)
+        self._judge(self._history.end(number, request, actor, answer))
 
     def settle(self, owner: str | None, armed: bool | None) -> None:
-        """See ``OwnershipHistory``."""
+        """Check the owner and armed state that both arrays report against the history."""
         self._judge(self._history.settle(owner, armed))
 
-    def _judge(self, wrong: str) -> None:
-        if wrong:
-            self._journal.violated(f"ownership: {wrong}")
+    def _judge(self, violation: str) -> None:
+        if violation:
+            self._journal.violated(f"ownership: {violation}")
 
 
 class ClusterHost:
-    """A host of the cluster; its blocks of the quorum volume are its own."""
+    """A cluster node that sends random RESERVE, RELEASE, WRITE and LU reset requests. It writes only its own blocks."""
 
     def __init__(
         self, initiator: Initiator, volume: TorturedVolume, witness: Witness, journal: Journal, random: Random
@@ -64,7 +64,7 @@ class ClusterHost:
         self._blocks = range(initiator.number * _BLOCKS_EACH, (initiator.number + 1) * _BLOCKS_EACH)
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Until ``stop``; what is under way then is finished."""
+        """Send requests until ``stop`` is set. The request in flight is completed first."""
         while not stop.is_set():
             try:
                 await self._one()
@@ -90,7 +90,7 @@ class ClusterHost:
         await session.task_management(TaskFunction.LOGICAL_UNIT_RESET, QUORUM.lun, timeout=COMMAND_SECONDS)
 
     async def _ask(self, request: Request, cdb: bytes) -> int:
-        """The status. Raises SessionError."""
+        """Send a command, record it in the history, and return its SCSI status. Raises SessionError."""
         client = self._initiator.client
         await client.session()
         number, answer = self._witness.begin(request, self.name), Answer.UNKNOWN

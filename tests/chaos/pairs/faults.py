@@ -1,4 +1,4 @@
-"""What goes wrong: kinds of faults, each struck, left for a while and undone."""
+"""Fault injectors. Each injects one fault and returns its duration and a function that removes it."""
 
 import asyncio
 import signal
@@ -21,7 +21,7 @@ _FULL_BYTES = (1 << 20, 256 << 10)
 
 @dataclass(frozen=True)
 class Struck:
-    """``what`` was hit, in words, and is left like that for ``seconds``."""
+    """An injected fault: its description (``what``), its duration, and the function that removes it."""
 
     what: str
     seconds: float
@@ -39,18 +39,18 @@ async def _array_killed(stage: Stage, random: Random) -> Struck:
 
 
 async def _both_arrays_killed(stage: Stage, random: Random) -> Struck:
-    order = random.sample(list(stage.sites.values()), 2)
-    for site in order:
+    sites = random.sample(list(stage.sites.values()), 2)
+    for site in sites:
         await site.array.kill()
 
     async def undo() -> None:
-        await asyncio.gather(*(site.array.start() for site in order))
+        await asyncio.gather(*(site.array.start() for site in sites))
 
     return Struck("both arrays", random.uniform(*_SHORT_SECONDS), undo)
 
 
 async def _array_restarted(stage: Stage, random: Random) -> Struck:
-    """SIGTERM, as a service is stopped: its initiators are asked to log out."""
+    """Stop an array with SIGTERM, as a service manager would. The array requests its initiators to log out."""
     site = _site(stage, random)
     await site.array.stop()
     return Struck(site.array.name, random.uniform(*_SHORT_SECONDS), site.array.start)
@@ -77,7 +77,7 @@ async def _array_paused(stage: Stage, random: Random) -> Struck:
 
 
 async def _array_paused_long(stage: Stage, random: Random) -> Struck:
-    """Longer than the other array believes in it."""
+    """Pause an array for longer than the peer timeout."""
     return _pause(_site(stage, random).array, random.uniform(*_LONG_SECONDS))
 
 
@@ -106,9 +106,9 @@ def _hold(stage: Stage, random: Random, *directions: Direction) -> Struck:
             stage.cable.cut(CutMode.RESET)
             stage.cable.restore()
 
-    words = " and ".join(direction.value for direction in directions)
+    held = " and ".join(direction.value for direction in directions)
     fate = "delivered late" if late else "lost"
-    return Struck(f"nothing {words}, {fate}", random.uniform(*(_LONG_SECONDS if lasting else _SHORT_SECONDS)), undo)
+    return Struck(f"nothing {held}, {fate}", random.uniform(*(_LONG_SECONDS if lasting else _SHORT_SECONDS)), undo)
 
 
 async def _link_half_open(stage: Stage, random: Random) -> Struck:
@@ -156,14 +156,14 @@ FAULTS: dict[str, Callable[[Stage, Random], Awaitable[Struck]]] = {
 }
 
 DISK_FAULTS = frozenset({"disk full"})
-"""After which an operator has to resync the pairs."""
+"""Faults after which an operator must resync the pairs."""
 
 _SECOND = ("link cut", "link half open", "link silent", "link slow")
-"""Beside a fault that does not concern the link; two of processes would get in each other's way."""
+"""Link faults that can be added to a non-link fault. Two process faults would interfere with each other."""
 
 
 def second_fault(first: str, random: Random) -> str | None:
-    """Now and then two things go wrong together."""
+    """Return a link fault to add to ``first``, or None. One in four non-link faults gets one."""
     if first in _SECOND or random.random() > 0.25:
         return None
     return random.choice(_SECOND)

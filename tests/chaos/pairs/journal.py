@@ -1,4 +1,4 @@
-"""What the drill saw: a log with times, counts, and what was wrong."""
+"""Timestamped event log, counters and violations of a chaos test run."""
 
 import time
 from collections import Counter
@@ -8,7 +8,7 @@ _VIOLATIONS_MAX = 50
 
 
 class Journal:
-    """Written to ``file`` line by line, so that it is there when the drill is killed."""
+    """Record of one run. ``file`` is line-buffered, so that the log is complete even if the test is killed."""
 
     def __init__(self, file: Path) -> None:
         self.counts: Counter[str] = Counter()
@@ -16,11 +16,11 @@ class Journal:
         self._file = file.open("a", buffering=1)
         self._began = time.monotonic()
 
-    def note(self, *words: object) -> None:
-        self._file.write(f"{time.monotonic() - self._began:9.3f} {' '.join(map(str, words))}\n")
+    def note(self, *fields: object) -> None:
+        self._file.write(f"{time.monotonic() - self._began:9.3f} {' '.join(map(str, fields))}\n")
 
     def violated(self, text: str) -> None:
-        """The first ones are kept; a drill ends with the cycle that has one."""
+        """Log a violation, and keep it if it is among the first 50. The run ends after the current cycle."""
         self.note("VIOLATION:", text)
         if len(self.violations) < _VIOLATIONS_MAX:
             self.violations.append(text)

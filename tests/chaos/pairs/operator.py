@@ -1,4 +1,4 @@
-"""The person with pairctl: disturbs pairs while they are tortured, and brings every pair back to PAIR."""
+"""Simulated operator that splits, resyncs and swaps pairs under load, and then returns every pair to PAIR."""
 
 import asyncio
 from random import Random
@@ -25,7 +25,7 @@ _GOOD = {PairRole.P_VOL: PairOption.GOOD_P_VOL, PairRole.S_VOL: PairOption.GOOD_
 
 
 class Operator:
-    """Has sessions of his own with both arrays. ``writers`` tells which writers' blocks belong to a site."""
+    """Operator with its own session to each array. ``writers`` maps each site to the numbers of its writers."""
 
     def __init__(
         self,
@@ -42,13 +42,13 @@ class Operator:
         self._journal = journal
 
     async def create_all(self) -> None:
-        """At the very beginning; the volumes are empty."""
+        """Create all pairs and wait for PAIR. Called once, while the volumes are empty."""
         for volume in VOLUMES:
             await self._ask(volume.p_site, volume, PairControlOut(PairOut.CREATE))
             await self.until_paired(volume)
 
     async def until_paired(self, volume: PairedVolume) -> None:
-        """At both arrays. Raises WaitTimeout."""
+        """Wait until both arrays report PAIR. Raises WaitTimeout."""
         for site in SITES:
 
             async def paired(site: str = site) -> bool:
@@ -61,11 +61,11 @@ class Operator:
     # ------------------------------------------------------------------------------------------------- disturbances
 
     async def arm(self) -> None:
-        """Figure 10: the next RESERVE of the quorum volume is a race."""
+        """Try to split the quorum pair, so that the next RESERVE races (patent figure 10)."""
         await self._try(SITES[0], QUORUM, PairControlOut(PairOut.SPLIT))
 
     async def run(self, stop: asyncio.Event, random: Random) -> None:
-        """Splits, resyncs and swaps at random until ``stop``."""
+        """Split, resync and swap pairs at random until ``stop`` is set."""
         while not stop.is_set():
             volume, site = random.choice(VOLUMES), random.choice(SITES)
             draws = random.random(), random.random()
@@ -82,7 +82,7 @@ class Operator:
             if volume is QUORUM or writable > _SPLIT_WRITABLE:
                 await self._try(site, volume, PairControlOut(PairOut.SPLIT))
             elif not tortured.blocks.diverged:
-                # Whatever comes of it: from here on both volumes count as written.
+                # Treat the replicas as diverged from now on, even if the command fails.
                 tortured.blocks.split_for_writes()
                 if await self._try(site, volume, PairControlOut(PairOut.SPLIT, PairOption.S_VOL_WRITABLE)):
                     tortured.blocks.is_split()
@@ -99,7 +99,7 @@ class Operator:
         return True
 
     async def _ask(self, site: str, volume: PairedVolume, command: PairControlOut) -> None:
-        """Raises PairRefused, or another SessionError."""
+        """Send a pair command, and record quorum pair splits and resyncs. Raises PairRefused or SessionError."""
         self._journal.note("operator at", site, volume.name, command.service_action.name, repr(command.options))
         verb = command.service_action
         self._journal.counts[f"operator {verb.name.replace('_', ' ').lower()}"] += 1
@@ -123,15 +123,15 @@ class Operator:
     # ------------------------------------------------------------------------------------------------------ repairs
 
     async def repair(self, random: Random, *, disk_failed: bool) -> None:
-        """Every data pair to PAIR, at both arrays. Raises WaitTimeout."""
+        """Return every data pair to PAIR at both arrays. Raises WaitTimeout."""
         for volume in VOLUMES:
             if volume is not QUORUM:
                 await self.repair_one(volume, random, disk_failed=disk_failed)
 
     async def repair_one(self, volume: PairedVolume, random: Random, *, disk_failed: bool) -> None:
-        """Hosts go on writing, unless an operator has to say which writes are given up.
+        """Return one pair to PAIR. Writers are paused only if the replicas have diverged.
 
-        Out of PSUE the pairs find by themselves, unless a disk has failed.
+        A pair in PSUE must recover automatically unless a disk has failed.
         """
         tortured = self._volumes[volume.name]
         if tortured.blocks.diverged:
@@ -149,7 +149,7 @@ class Operator:
             tortured.gate.set()
 
     async def _step(self, volume: PairedVolume, random: Random, *, disk_failed: bool) -> bool:
-        """One verb, where it needs one; True when both arrays are in PAIR. Raises SessionError."""
+        """Return True if both arrays report PAIR; otherwise start a resync if needed. Raises SessionError."""
         statuses = {name: await site.status(volume) for name, site in self._stage.sites.items()}
         if all(status.state is PairState.PAIR for status in statuses.values()):
             return True
@@ -162,7 +162,7 @@ class Operator:
         return False
 
     async def _recover(self, site: str, volume: PairedVolume, status: PairStatus) -> None:
-        """The P-VOL is good, unless the array says that only the S-VOL is complete."""
+        """Resync from the P-VOL, or from the S-VOL if the array rejects the P-VOL as inconsistent."""
         for good in (PairRole.P_VOL, PairRole.S_VOL):
             try:
                 await self._name(site, volume, PairOut.RESYNC, status, good)
@@ -174,14 +174,14 @@ class Operator:
     async def _resync(self, site: str, volume: PairedVolume, status: PairStatus, random: Random) -> None:
         verb = PairOut.RESYNC if status.role is PairRole.P_VOL else PairOut.SWAP_RESYNC
         if volume is QUORUM and verb is PairOut.SWAP_RESYNC:
-            return  # an owned one is not swapped
+            return  # an owned quorum pair cannot be swapped
         if self._volumes[volume.name].blocks.diverged:
             await self._name(site, volume, verb, status, random.choice((PairRole.P_VOL, PairRole.S_VOL)))
         else:
             await self._ask(site, volume, PairControlOut(verb))
 
     async def _name(self, site: str, volume: PairedVolume, verb: PairOut, status: PairStatus, good: PairRole) -> None:
-        """A side is named by its present role, in the epoch in which that was seen."""
+        """Resync from the replica that has role ``good`` in ``status``, provided that the epoch is unchanged."""
         blocks = self._volumes[volume.name].blocks
         if blocks.diverged:
             loser = site if good is not status.role else next(name for name in SITES if name != site)

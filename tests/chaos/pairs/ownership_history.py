@@ -1,10 +1,10 @@
-"""Whether one owner at a time explains what the hosts and the operator were told.
+"""Linearizability checker for ownership of the quorum volume.
 
-A model of the quorum pair as the hosts see it, an owner and whether the pair is armed (PSUS), is stepped through every
-order in which the requests under way may have taken effect: each somewhere between its beginning and its answer, one
-without a certain answer at any time until :meth:`OwnershipHistory.settle`, or never. When no order is left that
-explains an answer, there were two owners, or a write by somebody who was not the owner. It is a check of
-linearizability. What comes after the first answer that nothing explains is not judged.
+The model's state is the owner and whether the pair is armed (PSUS). The checker explores every order in which in-flight
+requests may have taken effect. A request takes effect between its start and its response. A request with an unknown
+outcome may take effect at any time until :meth:`OwnershipHistory.settle`, or never.
+
+If no order explains a response, there were two owners, or a non-owner wrote. Checking stops at the first violation.
 """
 
 from collections import deque
@@ -19,18 +19,18 @@ _TAIL = 40
 
 
 class Request(Enum):
-    """What can be asked of the quorum pair."""
+    """Type of a request to the quorum pair."""
 
     RESERVE = auto()
     RELEASE = auto()
     WRITE = auto()
     SPLIT = auto()
     RESYNC = auto()
-    """By the operator, without a claim."""
+    """A resync by the operator, which claims no ownership."""
 
 
 class Answer(Enum):
-    """What came of it."""
+    """Outcome of a request, as seen by its sender."""
 
     DONE = auto()
     REFUSED = auto()
@@ -56,7 +56,7 @@ class _Pending:
 
 @dataclass(frozen=True)
 class _World:
-    """One of the possible states: ``pending`` has what may still take effect, or has without being answered."""
+    """One possible model state. ``pending`` holds requests that may still take effect or await their response."""
 
     owner: str | None
     armed: bool
@@ -67,7 +67,7 @@ class _World:
         return _World(owner, armed, pending if new is None else pending | {new})
 
     def _overtaken(self, release: _Pending) -> bool:
-        """What a nexus asked for last counts: a claim of it has been decided since."""
+        """Return True if a later RESERVE from the same I_T nexus has won and so supersedes this RELEASE."""
         won = (p for p in self.pending if p.request is Request.RESERVE and p.stage is _Stage.DONE)
         return any(p.who == release.who and p.number > release.number for p in won)
 
@@ -83,7 +83,7 @@ class _World:
             case Request.RESERVE, _Stage.OPEN:
                 if armed or owner == who:
                     yield self.after(pending, done, who, False)
-                # Figure 5, 116: what the shim gives back is a claim that may have been decided.
+                # Patent figure 5, step 116: the shim withdraws a claim that may already have committed.
                 yield self.after(pending, pending.at(_Stage.WITHDRAWN), *released)
             case Request.RESERVE, _Stage.DONE:
                 yield self.after(pending, pending.at(_Stage.WITHDRAWN), *released)
@@ -98,11 +98,11 @@ class _World:
 
 
 class TooUncertain(PairvolError):
-    """More orders are possible than can be looked at."""
+    """The number of possible states exceeds the checker's limit."""
 
 
 class OwnershipHistory:
-    """Told of each request at its beginning and at its end, in the order in which these happened."""
+    """Online checker. Call :meth:`begin` and :meth:`end` for each request, in real-time order."""
 
     def __init__(self) -> None:
         self._worlds = {_World(None, False)}
@@ -111,7 +111,7 @@ class OwnershipHistory:
         self._tail: deque[str] = deque(maxlen=_TAIL)
 
     def begin(self, request: Request, who: str) -> int:
-        """The number of the request, for :meth:`end`."""
+        """Record the start of a request, and return its number for :meth:`end`."""
         self._numbers += 1
         if not self._explained:
             return self._numbers
@@ -121,12 +121,12 @@ class OwnershipHistory:
         return self._numbers
 
     def end(self, number: int, request: Request, who: str, answer: Answer) -> str:
-        """Empty, or why no order explains the answer. Raises TooUncertain."""
+        """Record a response. Return "" if some order explains it, else the violation. Raises TooUncertain."""
         if not self._explained:
             return ""
         self._tail.append(f"{number} {who} is told {answer.name}")
         pending = _Pending(number, request, who)
-        if answer is Answer.UNKNOWN:  # it stays under way; a write has no effect here
+        if answer is Answer.UNKNOWN:  # the request stays pending, except a write, which cannot change the state
             if request is Request.WRITE:
                 self._worlds = {_without(world, pending) for world in self._worlds}
             return ""
@@ -135,10 +135,10 @@ class OwnershipHistory:
         if answer is Answer.DONE:
             left = {_without(world, done) for world in worlds if done in world.pending}
             if request is Request.RELEASE:
-                # GOOD is about the local reservation; the arrays agree on the rest behind it.
+                # GOOD covers only the local reservation; the arrays commit the release afterwards.
                 left |= {world for world in worlds if pending in world.pending}
         elif request is Request.RESERVE:
-            # The shim goes on giving back what it could not, until this host reserves again.
+            # The shim keeps retrying the withdrawal until this host sends another RESERVE.
             left = {
                 _World(
                     world.owner,
@@ -154,10 +154,10 @@ class OwnershipHistory:
         return self._keep(left, f"{who}: {request.name} answered {answer.name}")
 
     def settle(self, owner: str | None, armed: bool | None) -> str:
-        """Both arrays say so, and hosts and operator are quiet. Empty, or why that cannot be.
+        """Check the state that both arrays report while hosts and operator are idle.
 
-        What a shim has not yet given back it may still give back. ``armed`` None: this cannot be seen. Raises
-        TooUncertain.
+        Returns the violation, or "". Withdrawals that a shim still owes stay pending. ``armed`` is None if unknown.
+        Raises TooUncertain.
         """
         if not self._explained:
             return ""
@@ -176,12 +176,12 @@ class OwnershipHistory:
 
     def _reachable(self) -> set[_World]:
         seen = set(self._worlds)
-        agenda = list(seen)
-        while agenda:
-            for world in agenda.pop().steps():
+        stack = list(seen)
+        while stack:
+            for world in stack.pop().steps():
                 if world not in seen:
                     seen.add(world)
-                    agenda.append(world)
+                    stack.append(world)
                     if len(seen) > _WORLDS_MAX:
                         raise TooUncertain(f"more than {_WORLDS_MAX} states of the quorum pair are possible")
         return seen
@@ -204,6 +204,6 @@ def _still_owed(world: _World) -> frozenset[_Pending]:
 
 
 def _forget_releases(world: _World, who: str, before: int) -> _World:
-    """A new arbitration of the same nexus takes the place of what was still to be given back for it."""
-    kept = (p for p in world.pending if p.request is not Request.RELEASE or p.who != who or p.number >= before)
-    return _World(world.owner, world.armed, frozenset(kept))
+    """Drop the host's earlier pending releases, which a new RESERVE from the same I_T nexus supersedes."""
+    remaining = (p for p in world.pending if p.request is not Request.RELEASE or p.who != who or p.number >= before)
+    return _World(world.owner, world.armed, frozenset(remaining))

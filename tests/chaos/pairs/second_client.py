@@ -1,4 +1,4 @@
-"""Another project's initiator, where it is installed: ``qemu-img bench`` writes beside ours, in the last quarter."""
+"""Load from an independent initiator: ``qemu-img bench``, if installed, writes to the last quarter of a volume."""
 
 import asyncio
 import shutil
@@ -13,12 +13,12 @@ _REQUEST_BYTES = 4096
 
 
 def installed() -> str | None:
-    """Where qemu-img is."""
+    """Return the path of qemu-img, or None if it is not installed."""
     return shutil.which("qemu-img")
 
 
 async def run(program: str, site: Site, volume: PairedVolume) -> bool:
-    """Through the site's shim, once over its quarter; whether all of it went well. Cancelling ends it."""
+    """Write the volume's last quarter through the site's shim; return True on success. Cancelling kills qemu-img."""
     begin = volume.size_bytes * 3 // 4
     count = (volume.size_bytes - begin) // _REQUEST_BYTES
     url = f"iscsi://127.0.0.1:{site.shim_port}/{IQN}/{volume.lun}"

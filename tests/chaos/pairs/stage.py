@@ -1,4 +1,4 @@
-"""The processes of both sites, each array with its shim, and the cable between the arrays."""
+"""The array and shim processes of both sites, and the proxy that carries the replication link."""
 
 import asyncio
 import resource
@@ -44,7 +44,7 @@ class Site:
         self.operator = Client(_OPERATOR, bytes((0x80, 0, 0, 0, 0, 1)), *array.address)
 
     async def status(self, volume: PairedVolume) -> PairStatus:
-        """Raises SessionError."""
+        """Query the status of a pair. Raises SessionError."""
         return await report_pair_status(self.operator, volume.lun, STATUS_SECONDS)
 
     def content(self, volume: PairedVolume) -> bytes:
@@ -80,7 +80,7 @@ class Stage(TwoSites[_Array]):
         return [program.process for site in self.sites.values() for program in (site.array, site.shim)]
 
     def check_running(self) -> None:
-        """Raises ProcessFailed."""
+        """Raise ProcessFailed if an array or shim has exited."""
         for child in self.children():
             if not child.running:
                 raise ProcessFailed(f"{child.name} ended by itself with {child.exit_status}:\n{child.log_tail()}")

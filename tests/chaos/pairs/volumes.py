@@ -1,4 +1,4 @@
-"""The pairs of the drill: a quorum pair, and data pairs in both directions, one of each fence level."""
+"""The pairs under test: a quorum pair, and one data pair per fence level, replicating in both directions."""
 
 from dataclasses import dataclass
 
@@ -8,7 +8,7 @@ SITES = ("a", "b")
 
 @dataclass(frozen=True)
 class PairedVolume:
-    """A pair; ``p_site`` has the P-VOL when it is created. A slow copy is struck by more faults."""
+    """Definition of a pair. ``p_site`` has the initial P-VOL. A low ``copy_rate`` exposes resyncs to more faults."""
 
     name: str
     lun: int
@@ -29,5 +29,5 @@ VOLUMES = (QUORUM, *DATA)
 
 
 def other(site: str) -> str:
-    """The other one of the two."""
+    """Return the name of the other site."""
     return SITES[1 - SITES.index(site)]

@@ -1,4 +1,4 @@
-"""Initiators that write self-describing blocks to the data pairs, through the shims, and read them back."""
+"""Initiators that write self-describing blocks to the data pairs through the shims, and read them back."""
 
 import asyncio
 from random import Random
@@ -19,7 +19,7 @@ _READS = 0.15
 
 
 class TorturedVolume:
-    """A pair and what its blocks may contain; ``gate`` is shut while nobody may begin anything."""
+    """A pair and the model of its contents. Writers wait for ``gate``, and use ``with`` to count in-flight commands."""
 
     def __init__(self, pair: PairedVolume) -> None:
         self.pair = pair
@@ -40,13 +40,13 @@ class TorturedVolume:
             self._idle.set()
 
     async def shut(self) -> None:
-        """Returns when nothing is under way."""
+        """Block new commands, and wait for in-flight commands to complete."""
         self.gate.clear()
         await self._idle.wait()
 
 
 class Initiator:
-    """Numbered writes and checked reads over one session; ``number`` is the writer's in its blocks."""
+    """A client that sends numbered writes and verified reads. ``number`` is the writer ID stored in its blocks."""
 
     def __init__(self, number: int, client: Client, journal: Journal) -> None:
         self.number = number
@@ -55,7 +55,7 @@ class Initiator:
         self._sequence = 0
 
     async def write(self, volume: TorturedVolume, lbas: range) -> ScsiOutcome:
-        """Raises SessionError."""
+        """Write the next write number to the blocks, and update the model. Raises SessionError."""
         await self.client.session()
         self._sequence += 1
         number = self._sequence
@@ -73,7 +73,7 @@ class Initiator:
         return outcome
 
     async def read(self, volume: TorturedVolume, lbas: range) -> None:
-        """Blocks of its own, so that nobody writes them meanwhile. Raises SessionError."""
+        """Read and verify blocks, which must be this writer's own to avoid concurrent writes. Raises SessionError."""
         await self.client.session()
         length = len(lbas) * BLOCK
         outcome = await self.client.execute(
@@ -83,22 +83,22 @@ class Initiator:
             return
         self._journal.counts["reads checked"] += 1
         for index, lba in enumerate(lbas):
-            wrong = volume.blocks.wrong(lba, outcome.data_in[index * BLOCK : (index + 1) * BLOCK])
-            if wrong:
-                self._journal.violated(f"{volume.pair.name}, read by {self.client.name}: {wrong}")
+            violation = volume.blocks.wrong(lba, outcome.data_in[index * BLOCK : (index + 1) * BLOCK])
+            if violation:
+                self._journal.violated(f"{volume.pair.name}, read by {self.client.name}: {violation}")
 
 
 def refused_untouched(outcome: ScsiOutcome) -> bool:
-    """By its status the write reached no medium."""
+    """Return True if the outcome guarantees that the write reached neither replica."""
     if outcome.status == ScsiStatus.RESERVATION_CONFLICT:
         return True
-    # Not WRITE PROTECTED: a write that a swap overtook is told so, and its own array may have it.
+    # WRITE PROTECTED does not count: a write that races with a swap fails with it, but may have been applied locally.
     check_condition = outcome.status == ScsiStatus.CHECK_CONDITION
     return check_condition and decode_sense(outcome.sense).sense_key == SenseKey.UNIT_ATTENTION
 
 
 class Writer:
-    """One host's writer to one data volume: has every other unit of 16 blocks to itself."""
+    """One host's load on one data volume. The two sites' writers own alternate 16-block extents."""
 
     def __init__(
         self, site: str, initiator: Initiator, volume: TorturedVolume, journal: Journal, random: Random
@@ -108,11 +108,11 @@ class Writer:
         self.initiator = initiator
         self._volume = volume
         self._random = random
-        units = volume.pair.size_bytes * 3 // 4 // BLOCK // _UNIT_BLOCKS  # the rest is the second client's
+        units = volume.pair.size_bytes * 3 // 4 // BLOCK // _UNIT_BLOCKS  # qemu-img uses the last quarter
         self._units = range(SITES.index(site), units, len(SITES))
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Until ``stop``; what is under way then is finished."""
+        """Read and write until ``stop`` is set. The command in flight is completed first."""
         while not stop.is_set():
             await self._volume.gate.wait()
             with self._volume:
@@ -121,7 +121,7 @@ class Writer:
                 except SessionError as error:
                     self._journal.note(self.initiator.client.name, self._volume.pair.name, "fails:", error)
                     served = False
-            # At the S-VOL nothing is written, and a fault may last.
+            # Back off after a failure: the S-VOL rejects writes, and a fault may persist.
             await asyncio.sleep(0 if served else _BACK_OFF_SECONDS * self._random.uniform(0.5, 2))
 
     async def _one(self) -> bool:

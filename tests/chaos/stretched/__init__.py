@@ -1,1 +1,1 @@
-"""Hosts at both arrays of a stretched pair, faults, and a checker of what the hosts have seen."""
+"""Chaos test of stretched pairs: I/O at both arrays, fault injection, and a linearizability check."""

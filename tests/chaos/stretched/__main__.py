@@ -1,4 +1,4 @@
-"""``scripts/stretched``: hosts at both arrays of a stretched pair, and one fault after the other."""
+"""Command line of ``scripts/stretched``, the chaos test of stretched pairs."""
 
 import argparse
 import asyncio
@@ -20,8 +20,8 @@ async def _run(options: argparse.Namespace, directory: Path) -> int:
         directory, witness, random.Random(options.seed), partial(print, flush=True), leased=options.reads == "lease"
     )
     known = list(campaign.faults)
-    if wrong := [fault for fault in options.fault or () if fault not in known]:
-        print(f"--fault {wrong[0]}: not one of {', '.join(known)}", file=sys.stderr)
+    if unknown := [fault for fault in options.fault or () if fault not in known]:
+        print(f"--fault {unknown[0]}: not one of {', '.join(known)}", file=sys.stderr)
         return 2
     try:
         await campaign.start()
@@ -38,23 +38,28 @@ async def _run(options: argparse.Namespace, directory: Path) -> int:
 
 
 def main() -> int:
-    """Entry point; the exit status."""
+    """Run the chaos test and return the exit status (listed in --help)."""
     parser = argparse.ArgumentParser(
         prog="scripts/stretched",
-        description="Ten hosts at two arrays read, write, compare and write the same 16 blocks; arrays, their link and"
-        " the witness fail; what the hosts saw must be possible for one volume.",
-        epilog="exit status: 0 all was well, 1 something was found, 2 wrong arguments",
+        description="Chaos test of a stretched pair. Ten hosts at two arrays send READ, WRITE and COMPARE AND WRITE to"
+        " the same 16 blocks while arrays, the link and the witness fail. The results must be linearizable.",
+        epilog="exit status: 0 passed, 1 failed, 2 invalid arguments",
     )
-    parser.add_argument("--faults", type=int, metavar="N", help="how many (each kind once)")
-    parser.add_argument("--fault", action="append", metavar="KIND", help="only this kind; may be repeated")
-    parser.add_argument("--seconds", type=float, default=6.0, help="how long one lasts (about %(default)s)")
+    parser.add_argument("--faults", type=int, metavar="N", help="number of faults (default: each kind once)")
+    parser.add_argument("--fault", action="append", metavar="KIND", help="inject only this fault; may be repeated")
+    parser.add_argument("--seconds", type=float, default=6.0, help="mean duration of a fault (default: %(default)s)")
     parser.add_argument(
-        "--seed", type=int, default=random.randrange(_SEEDS), metavar="S", help="of faults and commands"
+        "--seed", type=int, default=random.randrange(_SEEDS), metavar="S", help="seed for faults and commands"
     )
-    parser.add_argument("--reads", choices=("confirmed", "lease"), default="confirmed", help="(%(default)s)")
-    parser.add_argument("--directory", type=Path, metavar="DIR", help="keep volumes and logs there")
     parser.add_argument(
-        "--witness", choices=[kind.value for kind in WitnessKind], default=WitnessKind.ETCD, help="(%(default)s)"
+        "--reads", choices=("confirmed", "lease"), default="confirmed", help="read mode (default: %(default)s)"
+    )
+    parser.add_argument("--directory", type=Path, metavar="DIR", help="keep volumes and logs in DIR (must not exist)")
+    parser.add_argument(
+        "--witness",
+        choices=[kind.value for kind in WitnessKind],
+        default=WitnessKind.ETCD,
+        help="witness implementation (default: %(default)s)",
     )
     options = parser.parse_args()
     if options.witness == WitnessKind.ETCD and installed_etcd() is None:

@@ -1,4 +1,4 @@
-"""One run: hosts at both arrays, one fault after the other, then everything is whole again, and checked."""
+"""Main loop of the stretched-pair chaos test: inject faults under load, recover after each, then check the history."""
 
 import asyncio
 import itertools
@@ -27,12 +27,12 @@ from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays
 HOSTS_PER_SITE = 5
 HEALING_SECONDS = 40.0
 _CALM_SECONDS = 0.5
-"""Between two faults."""
+"""Delay between faults."""
 
 
 @dataclass
 class Report:
-    """``silences``: by fault, for how long no host at either array was told GOOD, seconds."""
+    """Result of a run. ``silences`` has, per fault, the longest time in seconds in which no command completed."""
 
     commands: int = 0
     silences: list[tuple[str, float]] = field(default_factory=list)
@@ -40,15 +40,15 @@ class Report:
 
 
 class Campaign:
-    """``seconds`` is how long each fault lasts; ``leased``: reads rely on leases."""
+    """One chaos test run. ``log`` receives one line per fault; ``leased`` selects lease-based reads."""
 
     def __init__(
-        self, directory: Path, witness: WitnessProcess, random: Random, say: Callable[[str], None], *, leased: bool
+        self, directory: Path, witness: WitnessProcess, random: Random, log: Callable[[str], None], *, leased: bool
     ) -> None:
         self._directory = directory
         self._leased = leased
         self._random = random
-        self._say = say
+        self._say = log
         self.witness = witness
         self.arrays: PairOfArrays
         self.histories: list[list[Operation]] = [[] for _ in range(BLOCKS)]
@@ -71,10 +71,10 @@ class Campaign:
             "witness restored behind the loser": self._witness_restored,
         }
         self.bearable = [fault for fault in self.faults if not (leased and fault.endswith("paused"))]
-        """Leases are not for machines that are paused: who asks for both is shown stale reads."""
+        """Default faults. Excludes VM pauses with lease-based reads, because that combination returns stale data."""
 
     async def start(self) -> None:
-        """Until the pair mirrors, and has its arbiter."""
+        """Start the witness and arrays, create the pair, and wait until it is failover-ready."""
         await self.witness.start()
         await self.witness.back_up()
         spec = PairSpec("data0", size="1MiB", stretched=True, leased=self._leased)
@@ -85,7 +85,7 @@ class Campaign:
         await self.whole()
 
     async def whole(self) -> None:
-        """Returns when the pair mirrors again, and the witness is its arbiter."""
+        """Wait until both arrays report that the link is up and the witness is the arbiter."""
         await self._arbiter_is(Arbiter.WITNESS)
 
     async def _arbiter_is(self, arbiter: Arbiter) -> None:
@@ -96,7 +96,7 @@ class Campaign:
         await wait_until(agreed, within=HEALING_SECONDS, what=f"both mirror, and the arbiter is {arbiter.name}")
 
     async def run(self, faults: list[str], seconds: float) -> Report:
-        """One after the other, each for about so long."""
+        """Inject the faults in sequence under load, each for 0.5 to 1.5 times ``seconds``, and check the results."""
         report, numbers = Report(), itertools.count(1)
         sites = {"a": self.arrays.a, "b": self.arrays.b}
         self.hosts = [
@@ -128,20 +128,20 @@ class Campaign:
     async def _check(self, report: Report) -> None:
         report.commands = sum(map(len, self.histories))
         for lba, history in enumerate(self.histories):
-            if wrong := first_impossible(history):
-                lines = "\n  ".join(map(str, around(history, wrong)))
-                report.violations.append(f"block {lba}: impossible: {wrong}; before it:\n  {lines}")
+            if violation := first_impossible(history):
+                lines = "\n  ".join(map(str, around(history, violation)))
+                report.violations.append(f"block {lba}: impossible: {violation}; before it:\n  {lines}")
         await wait_until(self.arrays.equal, within=10, what="equal copies")
 
     def _silence(self, since: float) -> float:
-        """The longest time since then in which no host was answered."""
+        """Return the longest interval after ``since``, in seconds, in which no command completed."""
         ends = sorted(end for host in self.hosts for end in host.good if end >= since)
         return max((after - before for before, after in itertools.pairwise([since, *ends])), default=0.0)
 
     # ---------------------------------------------------------------------------------------------------------- faults
 
-    async def _link(self, how: CutMode, seconds: float) -> None:
-        self.arrays.cable.cut(how)
+    async def _link(self, mode: CutMode, seconds: float) -> None:
+        self.arrays.cable.cut(mode)
         await asyncio.sleep(seconds)
         self.arrays.cable.restore()
 
@@ -151,7 +151,7 @@ class Campaign:
         await array.start()
 
     async def _dark(self, array: ArrayUnderTest, seconds: float) -> None:
-        """Its last writes are gone, and it finds that its machine was booted anew."""
+        """Simulate a power failure: kill the array, discard its latest writes, and change the recorded boot ID."""
         earlier = array.file("data0")
         await wait_until(lambda: array.file("data0") != earlier, what="a write")
         await array.kill()
@@ -162,7 +162,7 @@ class Campaign:
         await array.start()
 
     async def _witness_restored(self, seconds: float) -> None:
-        """A has gone on; B comes back without a link, and the witness knows nothing of it any more."""
+        """Let A take over, restore the witness from an older backup, and restart B with the link still down."""
         self.arrays.cable.cut(CutMode.RESET)
         await self.arrays.b.kill()
         await self.arrays.a.until(0, PairState.PSUE, HEALING_SECONDS)
@@ -182,7 +182,7 @@ class Campaign:
         os.kill(array.process.pid, signal.SIGCONT)
 
     async def _paused(self, array: ArrayUnderTest, seconds: float) -> None:
-        """It wakes when the other one has gone on; no time has passed for it, and no packet tells it better."""
+        """Pause an array and its clock until the peer takes over, then resume it with the link silently cut."""
         other = self.arrays.b if array is self.arrays.a else self.arrays.a
         os.kill(array.process.pid, pausable_array.PAUSE)
         self.arrays.cable.cut(CutMode.SILENT)
@@ -211,6 +211,6 @@ class Campaign:
         await self.witness.start()
 
     async def stop(self) -> None:
-        """All processes."""
+        """Stop the arrays and the witness."""
         await self.arrays.stop()
         await self.witness.stop()

@@ -1,8 +1,8 @@
-"""Is what hosts saw of one block possible, if it was one block all the time? A checker of linearizability.
+"""Linearizability checker for the history of one block.
 
-Each command takes effect at one moment between its beginning and its end; one without an answer may do so later, or
-never. All histories that explain what has been seen are followed at once (Wing and Gong's algorithm, with the states
-that cannot be told apart taken together). Every value is written once.
+Each command takes effect at one instant between its start and end. A command without a response may take effect later,
+or never. The checker tracks all valid orders at once (Wing and Gong's algorithm, with equivalent states merged). Each
+value must be written only once.
 """
 
 import heapq
@@ -12,26 +12,26 @@ from enum import Enum
 from math import inf
 
 EMPTY = 0
-"""What a block has at first."""
+"""Initial value of a block."""
 _UNSEEN = -1
-"""What nobody has read."""
+"""Placeholder for any value that no host has observed."""
 
 
 class Kind(Enum):
-    """What a host did, and what came of it."""
+    """Type and result of an operation."""
 
     READ = "reads"
-    """``value`` was there."""
+    """A read that returned ``value``."""
     WRITE = "writes"
     SWAP = "compares and writes"
-    """``value``, as ``expected`` was there."""
+    """A COMPARE AND WRITE that found ``expected`` and wrote ``value``."""
     MISCOMPARE = "finds another value"
-    """Than ``expected``."""
+    """A COMPARE AND WRITE that did not find ``expected``."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Operation:
-    """``ended`` is infinite where nobody knows whether it was done; seconds of one clock."""
+    """One command in a history. Times are seconds on one clock; ``ended`` is infinite if the outcome is unknown."""
 
     who: str
     kind: Kind
@@ -41,7 +41,7 @@ class Operation:
     ended: float
 
     def after(self, before: int) -> int | None:
-        """What the block has next; None: it cannot have been done when the block had ``before``."""
+        """Return the block's value after this operation, or None if it is impossible with the value ``before``."""
         match self.kind:
             case Kind.READ:
                 return before if before == self.value else None
@@ -60,30 +60,31 @@ class Operation:
 
 
 def first_impossible(history: Iterable[Operation]) -> Operation | None:
-    """The first command whose answer no order explains; None: all is possible."""
+    """Return the first operation whose result no order explains, or None if the history is linearizable."""
     operations, unseen_since = _worth_following(list(history))
     events = sorted(
         [(each.began, 0, number) for number, each in enumerate(operations)]
         + [(each.ended, 1, number) for number, each in enumerate(operations) if each.ended != inf]
     )
-    under_way: set[int] = set()
-    # What the block has, and which of those under way have taken effect.
+    in_flight: set[int] = set()
+    # Each state is the block's value and the set of in-flight operations that have taken effect.
     possible: set[tuple[int, frozenset[int]]] = {(EMPTY, frozenset())}
     for _, ends, number in events:
         if not ends:
-            under_way.add(number)
+            in_flight.add(number)
             continue
-        possible = _with(possible, number, under_way, operations, unseen=operations[number].ended > unseen_since)
+        possible = _with(possible, number, in_flight, operations, unseen=operations[number].ended > unseen_since)
         if not possible:
             return operations[number]
-        under_way.discard(number)
+        in_flight.discard(number)
     return None
 
 
 def _worth_following(operations: Sequence[Operation]) -> tuple[list[Operation], float]:
-    """Without those that nobody answered, and whose value nobody saw; and when the first of them began.
+    """Drop writes with an unknown outcome whose value was never observed, to limit the number of states.
 
-    They would be too many. All that can come of them is that somebody finds another value than he expects.
+    Their only possible effect is a miscompare. Returns the remaining operations and the earliest start time of a
+    dropped one.
     """
     seen = {each.value for each in operations if each.kind is Kind.READ}
     seen |= {each.expected for each in operations if each.kind is Kind.SWAP}
@@ -94,12 +95,15 @@ def _worth_following(operations: Sequence[Operation]) -> tuple[list[Operation], 
 def _with(
     possible: set[tuple[int, frozenset[int]]],
     number: int,
-    under_way: set[int],
+    in_flight: set[int],
     operations: Sequence[Operation],
     *,
     unseen: bool,
 ) -> set[tuple[int, frozenset[int]]]:
-    """The states in which ``number`` has been done; it is forgotten in them. ``passthrough_bytes``: any value may come between."""
+    """Return the reachable states in which operation ``number`` has taken effect, with ``number`` removed from them.
+
+    If ``unseen`` is true, a dropped write may store an unobserved value at any point.
+    """
     todo, known, done = list(possible), set(possible), set()
     while todo:
         value, effective = todo.pop()
@@ -109,7 +113,7 @@ def _with(
         if unseen and (state := (_UNSEEN, effective)) not in known:
             known.add(state)
             todo.append(state)
-        for other in under_way - effective:
+        for other in in_flight - effective:
             after = operations[other].after(value)
             if after is not None and (state := (after, effective | {other})) not in known:
                 known.add(state)
@@ -118,6 +122,6 @@ def _with(
 
 
 def around(history: Iterable[Operation], wrong: Operation, count: int = 12) -> list[Operation]:
-    """The last commands that began before the wrong one ended, for whoever has to find out why."""
+    """Return the last ``count`` operations that began before ``wrong`` ended, as context for a violation."""
     before = (each for each in history if each.began <= wrong.ended)
     return sorted(heapq.nlargest(count, before, key=lambda each: each.began), key=lambda each: each.began)

@@ -1,4 +1,4 @@
-"""Hosts that read, write, compare and write the same few blocks at both arrays, and remember what they saw."""
+"""Hosts that send READ, WRITE and COMPARE AND WRITE to a few shared blocks, and record the results."""
 
 import asyncio
 import itertools
@@ -14,7 +14,7 @@ from tests.chaos.stretched.history import EMPTY, Kind, Operation
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, write_cdb
 
 BLOCKS = 16
-"""Of a page each: so plain commands go in runs, and those of hosts at the S-VOL's array to the P-VOL's together."""
+"""Number of test blocks. Each is one 4 KiB page, so that commands take the fast path and are forwarded in batches."""
 _LOGICAL_BLOCKS = 8
 _PAGE = _LOGICAL_BLOCKS * BLOCK
 _THINK_SECONDS = 0.004
@@ -28,7 +28,7 @@ def _block(value: int) -> bytes:
 
 
 class Host:
-    """One client at one array; ``histories`` has what was seen of each block, by all of them."""
+    """One client of one array. ``histories`` holds the operations on each block, and is shared by all hosts."""
 
     def __init__(
         self,
@@ -46,10 +46,10 @@ class Host:
         self._seen = [EMPTY] * BLOCKS
         self._session: IscsiSession | None = None
         self.good: list[float] = []
-        """When commands ended with GOOD."""
+        """Completion times of commands that returned GOOD or MISCOMPARE."""
 
     async def run(self) -> None:
-        """Until it is cancelled."""
+        """Send random commands until cancelled, reconnecting after session errors."""
         while True:
             try:
                 if self._session is None:
@@ -62,7 +62,7 @@ class Host:
                 await asyncio.sleep(_AGAIN_SECONDS)
 
     def close(self) -> None:
-        """Without a word to the array."""
+        """Drop the connection without a logout."""
         if self._session is not None:
             self._session.close()
             self._session = None
@@ -82,7 +82,7 @@ class Host:
             await self._change(Kind.SWAP, lba, value, expected, cdb, _block(expected) + _block(value))
 
     async def read(self, lba: int) -> int | None:
-        """None: it was refused. Raises SessionError."""
+        """Read a block and return its value, or None if the command failed. Raises SessionError."""
         began = time.monotonic()
         cdb = b"\x28\0" + (lba * _LOGICAL_BLOCKS).to_bytes(4, "big") + bytes((0, 0, _LOGICAL_BLOCKS, 0))
         outcome = await self._execute(cdb, b"", _PAGE)

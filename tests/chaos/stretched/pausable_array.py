@@ -1,4 +1,4 @@
-"""``pairvol-array`` as in a virtual machine: from :data:`PAUSE` to SIGCONT nothing of it runs, not even its clock."""
+"""``pairvol-array`` with a simulated VM pause: the process and its clock stop from :data:`PAUSE` until SIGCONT."""
 
 import os
 import runpy
@@ -13,10 +13,10 @@ PAUSE = signal.SIGUSR1
 class _Clock:
     def __init__(self) -> None:
         self._lag = 0.0
-        self._stands_at: float | None = None  # other threads may wake before the one that has paused them
+        self._stands_at: float | None = None  # other threads may resume before the signal handler does
 
     def now(self) -> float:
-        while True:  # the pause may come between any two of these lines
+        while True:  # retry if a pause occurred between these lines
             lag = self._lag
             real = monotonic()
             if stands_at := self._stands_at:

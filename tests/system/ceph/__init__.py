@@ -1,1 +1,1 @@
-"""Volumes on a real Ceph."""
+"""Tests of RBD volumes against a real Ceph cluster."""

@@ -1,4 +1,4 @@
-"""``scripts/ceph``: a command, or a shell, beside a small real Ceph that is gone afterwards."""
+"""``scripts/ceph``: run a command or a shell with a temporary Ceph cluster."""
 
 import os
 import subprocess
@@ -10,7 +10,7 @@ from tests.system.ceph.small_ceph import small_ceph
 
 
 def main() -> int:
-    """Entry point; the exit status is the command's."""
+    """Run the command and return its exit status."""
     print("starting a monitor and three OSDs …", file=sys.stderr)
     with tempfile.TemporaryDirectory(prefix="pairvol-ceph-") as directory, small_ceph(Path(directory)) as ceph:
         print(f"pool rbd serves; CEPH_CONF={ceph.conf}", file=sys.stderr)

@@ -1,4 +1,4 @@
-"""One Ceph for all tests here; for each of them a new image, and arrays that serve it."""
+"""Fixtures: one Ceph cluster for the package, and a new RBD image for each test."""
 
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""An image of 64 MiB, and arrays as its gateways, each in a process of its own."""
+"""A 64 MiB RBD image and the array processes that act as its gateways."""
 
 import json
 import secrets
@@ -16,7 +16,7 @@ RESERVE_6 = b"\x16" + bytes(5)
 
 
 class Gateways:
-    """``arrays`` by the tags of their portal groups."""
+    """A new RBD image and its gateways. ``arrays`` is keyed by portal group tag."""
 
     def __init__(self, ceph: SmallCeph, directory: Path) -> None:
         self.ceph = ceph
@@ -32,12 +32,12 @@ class Gateways:
 
     @property
     def name(self) -> ImageName:
-        """For a client in this process."""
+        """Image name for an in-process RBD client."""
         return ImageName(self.image, str(self.ceph.conf))
 
     @property
     def record(self) -> str:
-        """The name of the object beside the image."""
+        """Name of the RADOS object that holds the image's gateway record."""
         return f"pairvol.{json.loads(self.ceph.run('rbd', 'info', '--format=json', self.image))['id']}"
 
     def words(self, tag: int, volume: str = "") -> list[str]:
@@ -45,7 +45,7 @@ class Gateways:
         return ["--portal", f"127.0.0.1:0,{tag}", "--iqn", iqn, "--volume", volume or self.volume]
 
     async def start(self, tag: int, *more: str) -> DiskUser:
-        """Start an array; the path to it of a host of its own."""
+        """Start a gateway, and return a new host's session with it."""
         self.arrays[tag] = await ArrayProcess(self.directory, *self.words(tag), *more, name=f"gateway-{tag}").start()
         return await self.user(tag, f"host-{tag}")
 
@@ -57,7 +57,7 @@ class Gateways:
         self.arrays[tag].process.send_signal(number)
 
     def content(self) -> bytes:
-        """What Ceph's own tool reads."""
+        """Return the image's contents, read with ``rbd export``."""
         file = self.directory / secrets.token_hex(4)
         self.ceph.run("rbd", "export", self.image, file)
         return file.read_bytes()

@@ -1,4 +1,4 @@
-"""A real Ceph on one machine: a monitor, three OSDs and the pool ``rbd``, out of packages that are only unpacked."""
+"""A single-machine Ceph cluster (one monitor, three OSDs, pool ``rbd``), run from unpacked Debian packages."""
 
 import os
 import signal
@@ -48,7 +48,7 @@ bluestore_cache_size = 67108864
 
 
 class SmallCeph:
-    """Clients need ``conf`` alone. ``inside`` is what commands begin with, to run in another network."""
+    """A Ceph cluster. Clients need only ``conf``. ``inside`` is a command prefix that enters a network namespace."""
 
     def __init__(self, directory: Path, tree: Path, inside: Sequence[str]) -> None:
         self.directory = directory
@@ -63,15 +63,15 @@ class SmallCeph:
             "PYTHONPATH": f"{tree}/usr/lib/python3/dist-packages",
         }
 
-    def run(self, *words: object) -> str:
-        """One of Ceph's commands, which must succeed; its output."""
-        command, environment = [*self._inside, *map(str, words)], os.environ | self.variables
+    def run(self, *arguments: object) -> str:
+        """Run a Ceph command that must succeed, and return its output."""
+        command, environment = [*self._inside, *map(str, arguments)], os.environ | self.variables
         done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=_COMMAND_SECONDS)
         assert done.returncode == 0, f"{command}: {done.stderr}"
         return done.stdout
 
     def start(self, host: str) -> None:
-        """Returns when the pool serves."""
+        """Create and start the cluster, and wait until the pool is usable."""
         fsid, port, libraries = uuid.uuid4(), free_port(), self._libraries
         daemons = f"plugin_dir = {libraries}/ceph\nerasure_code_dir = {libraries}/ceph/erasure-code"
         self.conf.write_text(
@@ -112,13 +112,13 @@ class SmallCeph:
         self._daemons[f"osd.{number}"].send_signal(signal_number)
 
     def mend(self) -> None:
-        """All OSDs are up on return."""
+        """Resume or restart all OSDs, and wait until they are up."""
         for number in OSDS:
             self.signal_osd(number, signal.SIGCONT)
             if self._daemons[f"osd.{number}"].poll() is not None:
                 self._start("osd", number)
         assert any(f"{len(OSDS)} up" in self.run("ceph", "osd", "stat") for _ in range(200)), "an OSD stays down"
-        self.run("rados", "-p", "rbd", "ls")  # each placement group answers
+        self.run("rados", "-p", "rbd", "ls")  # blocks until every placement group responds
 
     def stop(self) -> None:
         for daemon in self._daemons.values():
@@ -128,7 +128,7 @@ class SmallCeph:
 
 @contextmanager
 def small_ceph(directory: Path, host: str = "127.0.0.1", inside: Sequence[str] = ()) -> Iterator[SmallCeph]:
-    """It serves within, at that address, and keeps all in ``directory``."""
+    """Run a cluster on address ``host`` for the duration of the block, with its files in ``directory``."""
     with unpacked(PACKAGES, "ceph") as tree:
         ceph = SmallCeph(directory, tree, inside)
         try:

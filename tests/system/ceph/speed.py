@@ -1,6 +1,6 @@
-"""4 KiB at queue depth 32 on one image, without a cache: through an array, through tgt-rbd, and by librbd itself.
+"""Benchmark of uncached 4 KiB I/O at queue depth 32 on one image: pairvol, tgt-rbd and plain librbd.
 
-``scripts/ceph python -m tests.system.ceph.speed``; needs Debian's tgt-rbd and qemu-block-extra.
+Run ``scripts/ceph python -m tests.system.ceph.speed``. Requires Debian's tgt-rbd and qemu-block-extra.
 """
 
 import json
@@ -21,29 +21,29 @@ IMAGE = "rbd/speed"
 ROUNDS = 5
 LOADS = {"reads": (20000, []), "writes": (5000, ["-w", "--pattern=7"])}
 _STEP = (4 << 20) + 4096
-"""Each request goes to another object."""
+"""Stride in bytes that sends consecutive requests to different RADOS objects."""
 
 
-def _rate(url: str, count: int, words: list[str]) -> float:
-    command = ["qemu-img", "bench", "-fraw", "-tnone", "-s4096", "-d32", f"-S{_STEP}", f"-c{count}", *words, url]
+def _rate(url: str, count: int, arguments: list[str]) -> float:
+    command = ["qemu-img", "bench", "-fraw", "-tnone", "-s4096", "-d32", f"-S{_STEP}", f"-c{count}", *arguments, url]
     (seconds,) = re.findall(r"completed in ([\d.]+)", subprocess.check_output(command, text=True, timeout=300))
     return count / float(seconds)
 
 
 def _unlock(image: str) -> None:
-    """The lock of a tgt that was killed would hold the next one up for 30 s."""
+    """Remove the image's locks, because the lock of a killed tgt would delay the next client by 30 s."""
     for lock in json.loads(subprocess.check_output(["rbd", "lock", "ls", "--format=json", image])):
         subprocess.run(["rbd", "lock", "rm", image, lock["id"], lock["locker"]], check=True)
 
 
 def main() -> None:
-    """Prints the medians of the rates, and of their ratios in each round."""
-    for words in (
+    """Print each server's median IOPS and the median per-round ratio of pairvol's IOPS to it."""
+    for arguments in (
         f"create --size 256M {IMAGE}",
         f"config image set {IMAGE} rbd_cache false",
         f"bench --io-type write --io-size 4M --io-total 256M {IMAGE}",
     ):
-        subprocess.run(["rbd", *words.split()], check=True, stdout=subprocess.DEVNULL)
+        subprocess.run(["rbd", *arguments.split()], check=True, stdout=subprocess.DEVNULL)
     rates: dict[tuple[str, str], list[float]] = defaultdict(list)
     for _ in range(ROUNDS):
         with tempfile.TemporaryDirectory() as directory:
@@ -54,7 +54,7 @@ def main() -> None:
             ):
                 with serving as server:
                     for load, (count, more) in LOADS.items():
-                        _rate(server.urls[0], 500, more)  # it has the lock then
+                        _rate(server.urls[0], 500, more)  # warm up and acquire the exclusive lock
                         rates[load, server.name].append(_rate(server.urls[0], count, more))
                 _unlock(IMAGE)
     for (load, name), theirs in sorted(rates.items()):

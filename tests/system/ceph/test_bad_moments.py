@@ -1,4 +1,4 @@
-"""Two gateways, and something else at the same time: Ceph is slow, another client comes between, a write is cut off."""
+"""Race conditions of Ceph gateways: slow heartbeats, a competing lock holder, and interrupted writes."""
 
 import asyncio
 import signal
@@ -32,7 +32,7 @@ async def gateway_here(gateways: Gateways, tag: int, *, paired: bool = False) ->
         await gateway.volume.close()
 
 
-async def test_hosts_wait_for_a_client_that_has_the_lock_between_two_gateways(gateways: Gateways) -> None:
+async def test_takeover_waits_while_another_client_holds_the_lock(gateways: Gateways) -> None:
     await gateways.start(1)
     two, other = await gateways.start(2), RbdImage(gateways.name)
     await other.open()
@@ -47,7 +47,7 @@ async def test_hosts_wait_for_a_client_that_has_the_lock_between_two_gateways(ga
     assert await two.write(0, X) == GOOD
 
 
-async def test_a_dead_gateway_is_found_out_though_every_beat_is_slow(
+async def test_dead_gateway_is_detected_despite_slow_heartbeats(
     gateways: Gateways, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await gateways.start(1)
@@ -65,7 +65,7 @@ async def test_a_dead_gateway_is_found_out_though_every_beat_is_slow(
         assert list(standby.membership.record.members.values()) == [standby.member]
 
 
-async def test_a_gateway_that_was_passed_over_tells_of_no_reservation_that_is_over(gateways: Gateways) -> None:
+async def test_fenced_gateway_does_not_report_a_released_reservation(gateways: Gateways) -> None:
     one, two = await gateways.start(1), await gateways.start(2)
     assert await one.write(0, X) == await two.do(RESERVE_6) == GOOD
     gateways.send(1, signal.SIGSTOP)
@@ -75,7 +75,7 @@ async def test_a_gateway_that_was_passed_over_tells_of_no_reservation_that_is_ov
     assert await one.write(0, Y) in (STANDBY, TRY_AGAIN)
 
 
-async def test_all_target_ports_are_those_of_all_gateways_also_after_a_silence(gateways: Gateways) -> None:
+async def test_all_tg_pt_registers_on_every_gateway_after_a_heartbeat_timeout(gateways: Gateways) -> None:
     await gateways.start(1)
     two = await gateways.start(2)
     await two.keys()
@@ -100,7 +100,7 @@ async def test_a_long_atomic_write_is_rolled_back_in_few_requests(
     assert [call.args[1] for call in begin.call_args_list].count("aio_write") == 2
 
 
-async def test_half_of_a_pair_gets_no_second_gateway_with_the_same_serial_number(gateways: Gateways) -> None:
+async def test_paired_image_rejects_second_gateway_with_the_same_serial_number(gateways: Gateways) -> None:
     async with gateway_here(gateways, 1, paired=True):
         with pytest.raises(UserError, match="one gateway only"):
             async with gateway_here(gateways, 2):

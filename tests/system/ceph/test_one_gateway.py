@@ -1,4 +1,4 @@
-"""An image as a volume: what it can do, what is refused, and what hosts hear when Ceph fails."""
+"""An RBD image served by one gateway: features, startup errors, and behaviour when Ceph fails."""
 
 import asyncio
 import os
@@ -33,25 +33,25 @@ from tests.system.ceph.small_ceph import OSDS
 pytestmark = pytest.mark.slow
 X, Y = b"x" * 4096, b"y" * 4096
 OBJECT = 8192
-"""Blocks of one."""
+"""Number of 512-byte blocks in a 4 MiB RADOS object."""
 
 
-def refusal(*words: str) -> str:
-    """The one line with which an array does not start."""
-    done = subprocess.run([sys.executable, "-m", "target", *words], capture_output=True, text=True, timeout=SECONDS)
+def refusal(*arguments: str) -> str:
+    """Start an array that must exit with status 2, and return its one-line error."""
+    done = subprocess.run([sys.executable, "-m", "target", *arguments], capture_output=True, text=True, timeout=SECONDS)
     assert (done.returncode, done.stderr.count("\n")) == (2, 1), done.stderr
     return done.stderr
 
 
 async def served_here(gateways: Gateways) -> RbdVolume:
-    """The image, by a gateway in this process."""
+    """Open the image through an in-process gateway."""
     return (await Gateway.open(gateways.name, Member("1", [1], {}), 512, paired=False)).volume
 
 
-async def test_libiscsi_finds_what_it_finds_of_a_file(
+async def test_libiscsi_results_match_those_of_a_file_volume(
     gateways: Gateways, tmp_path: Path, require_tool: Callable[[str], str]
 ) -> None:
-    """But for SANITIZE, which takes minutes: ``scripts/test-suites --volume`` has it."""
+    """Omits SANITIZE, which takes minutes; ``scripts/test-suites --volume`` covers it."""
     tool = require_tool("iscsi-test-cu")
     tests = [test for test in await list_tests(tool) if not test.startswith("Sanitize.")]
     kinds = Kind("file", "64MiB", "thin.img"), Kind("rbd", gateways.volume)
@@ -62,7 +62,7 @@ async def test_libiscsi_finds_what_it_finds_of_a_file(
     } == {}
 
 
-async def test_blocks_holes_and_growth(gateways: Gateways) -> None:
+async def test_writes_unmap_and_resize_are_reflected_in_data_and_extents(gateways: Gateways) -> None:
     host = await gateways.start(1)
     assert await host.write(OBJECT - 8, X + Y) == await host.unmap(OBJECT + 1, 1) == GOOD
     written = X + Y[:512] + bytes(512) + Y[1024:]
@@ -78,20 +78,18 @@ async def test_blocks_holes_and_growth(gateways: Gateways) -> None:
     ]
 
 
-async def test_after_a_crash_it_is_the_same_disk_and_no_atomic_write_is_torn(
-    gateways: Gateways, tmp_path: Path
-) -> None:
+async def test_crash_keeps_serial_and_keys_and_rolls_back_a_torn_write(gateways: Gateways, tmp_path: Path) -> None:
     host = await gateways.start(1)
     serial = await host.serial()
     assert await host.reserve_out(0, 0, 7) == await host.write(0, Y + X) == GOOD
     await gateways.arrays[1].process.kill()
-    (tmp_path / "note").write_bytes(bytes(8) + X + X)  # as if it had died halfway from X + X to Y + Y
+    (tmp_path / "note").write_bytes(bytes(8) + X + X)  # undo record of a torn write from X + X to Y + Y
     gateways.ceph.run("rados", "-p", "rbd", "put", f"{gateways.record}.undo", tmp_path / "note")
     host = await gateways.start(1)
     assert (await host.serial(), await host.keys(), await host.read(0, 16)) == (serial, [7], X + X)
 
 
-async def test_what_cannot_be_served_is_told_in_a_line_and_not_written(gateways: Gateways, tmp_path: Path) -> None:
+async def test_unusable_image_gives_one_line_error_and_is_not_written(gateways: Gateways, tmp_path: Path) -> None:
     ceph, volume = gateways.ceph, gateways.volume
 
     def refused(volume: str = "", tag: int = 1) -> str:
@@ -112,11 +110,11 @@ async def test_what_cannot_be_served_is_told_in_a_line_and_not_written(gateways:
     assert "no response from any Ceph monitor" in refused(
         with_conf("mon_host =", f"mon_host = [v2:127.0.0.1:{free_port()}] #")
     )
-    stranger = RbdImage(ImageName(gateways.image, str(ceph.conf)))
-    await stranger.open()
-    await stranger.lock()
-    assert f"in use by a client at {stranger.client}" in refused()
-    await stranger.close()
+    other_client = RbdImage(ImageName(gateways.image, str(ceph.conf)))
+    await other_client.open()
+    await other_client.lock()
+    assert f"in use by a client at {other_client.client}" in refused()
+    await other_client.close()
     await gateways.start(1)
     assert "through portal group 1; use another tag here" in refused()
     assert "set block=512" in refused(volume + ",block=4096", 2)
@@ -129,7 +127,7 @@ async def test_what_cannot_be_served_is_told_in_a_line_and_not_written(gateways:
     assert ceph.run("rbd", "diff", gateways.image) == ""
 
 
-async def test_a_full_cluster_refuses_what_needs_space(gateways: Gateways) -> None:
+async def test_full_cluster_rejects_only_writes_that_allocate(gateways: Gateways) -> None:
     host, fresh = await gateways.start(1), iter(range(OBJECT, 16 * OBJECT, 8))
 
     def set_limits(ratio: float) -> None:
@@ -150,7 +148,7 @@ async def test_a_full_cluster_refuses_what_needs_space(gateways: Gateways) -> No
     await wait_until(lambda: ends_with(GOOD), within=SECONDS, what="space")
 
 
-async def test_hosts_try_again_while_ceph_is_silent_and_other_volumes_go_on(gateways: Gateways) -> None:
+async def test_stalled_ceph_gives_retryable_error_and_spares_other_volumes(gateways: Gateways) -> None:
     host = await gateways.start(1, "--volume", "1M")
     stopping = Gateways(gateways.ceph, gateways.directory)
     await stopping.start(2)
@@ -159,7 +157,7 @@ async def test_hosts_try_again_while_ceph_is_silent_and_other_volumes_go_on(gate
             gateways.ceph.signal_osd(number, signal.SIGSTOP)
         waiting = asyncio.create_task(host.write(0, X))
         assert (await host.session.execute(1, b"\x12\0\0\0\x24\0", b"", 36)).status == GOOD and not waiting.done()
-        async with asyncio.timeout(29):  # Linux would abort it then
+        async with asyncio.timeout(29):  # Linux aborts a command after 30 s
             await stopping.arrays[2].end_by(signal.SIGTERM)
             assert await waiting == TRY_AGAIN
     finally:
@@ -169,7 +167,7 @@ async def test_hosts_try_again_while_ceph_is_silent_and_other_volumes_go_on(gate
     assert "Ceph is responding again" in gateways.arrays[1].log
 
 
-async def test_a_removed_image_fails_for_good(gateways: Gateways) -> None:
+async def test_removed_image_fails_permanently(gateways: Gateways) -> None:
     host, ceph = await gateways.start(1), gateways.ceph
     gateways.send(1, signal.SIGSTOP)
     ceph.run("ceph", "osd", "blocklist", "add", ceph.run("rbd", "lock", "ls", gateways.image).split()[-1])
@@ -178,10 +176,10 @@ async def test_a_removed_image_fails_for_good(gateways: Gateways) -> None:
     gateways.send(1, signal.SIGCONT)
     await host.until(NO_MEDIUM)
     assert await host.write(0, X) == NO_MEDIUM and "the image was replaced" in gateways.arrays[1].log
-    assert await host.do(b"\x1b" + bytes(5)) == NO_MEDIUM, "a STOP that other gateways cannot hear of"
+    assert await host.do(b"\x1b" + bytes(5)) == NO_MEDIUM, "STOP must fail if it cannot reach other gateways"
 
 
-async def test_an_atomic_write_that_is_rolled_back_meanwhile_does_not_succeed(
+async def test_atomic_write_fails_if_rolled_back_while_in_flight(
     gateways: Gateways, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     volume = await served_here(gateways)
@@ -201,10 +199,10 @@ async def test_an_atomic_write_that_is_rolled_back_meanwhile_does_not_succeed(
     assert not gateways.content().strip(b"\0")
 
 
-async def test_after_a_pause_nothing_is_read_before_the_next_beat(
+async def test_reads_after_a_pause_wait_for_the_next_heartbeat(
     gateways: Gateways, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """librbd may answer for a hole out of its object map, which no fence of Ceph stops."""
+    """librbd can serve reads of holes from its object map, which Ceph's blocklist does not prevent."""
     volume, now = await served_here(gateways), membership._now
     try:
         assert not volume.is_stalled
@@ -215,8 +213,8 @@ async def test_after_a_pause_nothing_is_read_before_the_next_beat(
         await volume.close()
 
 
-async def test_the_last_of_many_requests_is_not_left_behind(gateways: Gateways) -> None:
-    """Their ends are gathered, and no other comes that could take it along."""
+async def test_last_request_of_a_burst_completes(gateways: Gateways) -> None:
+    """Completions are batched, and no later request arrives to flush the last batch."""
     host = await gateways.start(1)
     for count in range(1, 64, 3):
         blocks = [bytes((count, at)) * 256 for at in range(count)]
@@ -225,7 +223,7 @@ async def test_the_last_of_many_requests_is_not_left_behind(gateways: Gateways) 
 
 
 @pytest.mark.parametrize("sites", ["b", "ab"])
-async def test_a_pair_over_images(sites: str, gateways: Gateways, tmp_path: Path) -> None:
+async def test_rbd_pair_survives_resync_and_takeover(sites: str, gateways: Gateways, tmp_path: Path) -> None:
     images = {"a": Gateways(gateways.ceph, tmp_path), "b": gateways}
     backends = {site: {"rbd": images[site].image, "ceph_conf": gateways.ceph.conf} for site in sites}
     arrays, data = PairOfArrays(tmp_path, [PairSpec("data", "64MiB", backends=backends)]), os.urandom(1 << 16)
@@ -238,7 +236,7 @@ async def test_a_pair_over_images(sites: str, gateways: Gateways, tmp_path: Path
     try:
         a, b = arrays.a, arrays.b
         await a.write(0, 0, data)
-        await b.write(0, 4 * OBJECT, X)  # the copy must take it away
+        await b.write(0, 4 * OBJECT, X)  # the initial copy must erase this
         await arrays.create()
         await a.control(0, PairOut.SPLIT)
         await a.write(0, 128, data)

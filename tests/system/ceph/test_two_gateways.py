@@ -1,4 +1,4 @@
-"""Two arrays show one image as one unit: one serves, the other stands by, and takes over."""
+"""Two gateways that present one RBD image as one logical unit, with active/standby failover."""
 
 import asyncio
 import itertools
@@ -22,7 +22,7 @@ async def set_active(host: DiskUser, group: int) -> None:
     assert await host.do(struct.pack(">BB4xI2x", 0xA4, 0x0A, 8), struct.pack(">4xBxH", OPTIMIZED, group)) == GOOD
 
 
-async def test_one_unit_with_an_active_path_and_one_that_stands_by(gateways: Gateways) -> None:
+async def test_gateways_present_one_lu_with_active_and_standby_paths(gateways: Gateways) -> None:
     one, two = await gateways.start(1), await gateways.start(2)
     assert await one.serial() == await two.serial()
     assert (await one.write(0, X), await two.write(0, Y), await two.do(bytes(6))) == (GOOD, STANDBY, STANDBY)
@@ -37,23 +37,27 @@ async def test_one_unit_with_an_active_path_and_one_that_stands_by(gateways: Gat
     assert await one.write(0, Y) == GOOD and "breaking" not in gateways.arrays[1].log
 
 
-async def test_moves_under_io_lose_nothing(gateways: Gateways) -> None:
-    paths, lbas, told = [await gateways.start(1), await gateways.start(2)], itertools.count(), dict[int, float]()
+async def test_switching_gateways_under_io_loses_no_write(gateways: Gateways) -> None:
+    paths, lbas, acked = (
+        [await gateways.start(1), await gateways.start(2)],
+        itertools.count(),
+        dict[int, float](),
+    )
     moving = True
 
     async def write() -> None:
-        ways = itertools.cycle(paths)
-        path = next(ways)
+        path_cycle = itertools.cycle(paths)
+        path = next(path_cycle)
         while moving:
             lba = next(lbas)
             while (end := await path.write(lba, lba.to_bytes(8) * 64)) != GOOD:
                 assert end in (STANDBY, TRY_AGAIN)
-                path = next(ways)
-            told[lba] = time.monotonic()
+                path = next(path_cycle)
+            acked[lba] = time.monotonic()
 
     async def some_more() -> None:
-        before = len(told)
-        await wait_until(lambda: len(told) > before + 30, within=SECONDS, what="writes")
+        before = len(acked)
+        await wait_until(lambda: len(acked) > before + 30, within=SECONDS, what="writes")
 
     async with asyncio.TaskGroup() as writers:
         for _ in range(8):
@@ -62,14 +66,14 @@ async def test_moves_under_io_lose_nothing(gateways: Gateways) -> None:
             await set_active(paths[group - 1], group)
             await some_more()
         moving = False
-    print(f"longest silence: {max(b - a for a, b in itertools.pairwise(told.values())):.2f} s")
-    assert gateways.content()[: len(told) * 512] == b"".join(lba.to_bytes(8) * 64 for lba in sorted(told))
+    print(f"longest silence: {max(b - a for a, b in itertools.pairwise(acked.values())):.2f} s")
+    assert gateways.content()[: len(acked) * 512] == b"".join(lba.to_bytes(8) * 64 for lba in sorted(acked))
 
 
 @pytest.mark.parametrize("fate", [signal.SIGKILL, signal.SIGSTOP], ids=lambda fate: fate.name)
 async def test_the_standby_takes_over_with_the_reservations(fate: signal.Signals, gateways: Gateways) -> None:
     one, two = await gateways.start(1), await gateways.start(2)
-    stranger = await gateways.user(2, "stranger")
+    unregistered = await gateways.user(2, "stranger")
     assert await one.reserve_out(REGISTER, 0, 1) == await two.reserve_out(REGISTER, 0, 2) == GOOD
     assert await one.reserve_out(RESERVE, 1) == await one.write(0, X) == GOOD
     gateways.send(1, fate)
@@ -77,17 +81,17 @@ async def test_the_standby_takes_over_with_the_reservations(fate: signal.Signals
     await two.until(GOOD)
     assert await two.write(1, Y) == GOOD
     print(f"taken over after {time.monotonic() - began:.2f} s")
-    assert (await two.read(0), await two.keys(), await stranger.write(0, Y)) == (X, [1, 2], CONFLICT)
+    assert (await two.read(0), await two.keys(), await unregistered.write(0, Y)) == (X, [1, 2], CONFLICT)
 
 
-async def test_a_gateway_that_wakes_up_neither_writes_nor_reads_what_was(gateways: Gateways) -> None:
+async def test_resumed_gateway_neither_writes_nor_returns_stale_data(gateways: Gateways) -> None:
     one, two = await gateways.start(1), await gateways.start(2)
     assert await one.write(0, X) == GOOD
     gateways.send(1, signal.SIGSTOP)
     await two.until(GOOD)
     assert await two.write(0, Y) == await two.write(65536, Y) == GOOD
     late = asyncio.gather(one.session.execute(0, read_cdb(65536, 1), b"", 512, SECONDS), one.write(0, X))
-    assert await two.read(0) == Y  # meanwhile both have arrived
+    assert await two.read(0) == Y  # gives both commands time to arrive
     gateways.send(1, signal.SIGCONT)
     read, written = await late
     assert GOOD not in (end_of(read), written)
@@ -121,7 +125,7 @@ async def test_fencing_is_not_confirmed_while_a_frozen_gateway_could_write(gatew
     assert await two.groups() == {2: OPTIMIZED}
 
 
-async def test_of_two_that_reserve_one_wins_until_its_gateway_or_session_is_lost(gateways: Gateways) -> None:
+async def test_concurrent_reserve_has_one_winner_until_its_gateway_or_session_is_lost(gateways: Gateways) -> None:
     hosts = [await gateways.start(1), await gateways.start(2)]
     for _ in range(10):
         ends = await asyncio.gather(*(host.do(RESERVE_6) for host in hosts))
@@ -136,7 +140,7 @@ async def test_of_two_that_reserve_one_wins_until_its_gateway_or_session_is_lost
     assert await hosts[1].do(RESERVE_6) == GOOD
 
 
-async def test_what_hosts_set_and_a_sanitize_go_along_to_the_other_gateway(gateways: Gateways) -> None:
+async def test_stop_state_and_sanitize_carry_over_to_the_other_gateway(gateways: Gateways) -> None:
     one, two = await gateways.start(1, "--background-rate", "1M"), await gateways.start(2)
     assert await two.do(b"\x1b" + bytes(5)) == GOOD  # STOP
     assert await one.write(0, X) == (2, 0x0402)
@@ -154,14 +158,14 @@ async def test_what_hosts_set_and_a_sanitize_go_along_to_the_other_gateway(gatew
     assert set(gateways.content()) == set(b"z")
 
 
-async def test_who_has_lost_a_reserve_with_a_silent_gateway_hears_of_it(gateways: Gateways) -> None:
+async def test_reserve_lost_with_a_frozen_gateway_raises_unit_attention(gateways: Gateways) -> None:
     one, two = await gateways.start(1), await gateways.start(2)
     assert await one.do(RESERVE_6) == GOOD
     gateways.send(1, signal.SIGSTOP)
     await two.until(GOOD)
     gateways.send(1, signal.SIGCONT)
 
-    async def hears_of_a_reset() -> bool:
+    async def gets_reset_attention() -> bool:
         return end_of(await one.session.execute(0, bytes(6))) == (6, 0x2903)
 
-    await wait_until(hears_of_a_reset, within=SECONDS, what="the unit attention")
+    await wait_until(gets_reset_attention, within=SECONDS, what="the unit attention")

@@ -1,1 +1,1 @@
-"""Cluster software on real Linux kernels, on one stretched pair, through every failure."""
+"""Failover tests of cluster software on real Linux kernels that share one stretched pair."""

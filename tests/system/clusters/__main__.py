@@ -1,4 +1,4 @@
-"""``scripts/clusters``: cluster software on a stretched pair, through every failure; a Markdown table."""
+"""``scripts/clusters``: inject faults under cluster software, and print the outcomes as a Markdown table."""
 
 import argparse
 import asyncio
@@ -19,11 +19,11 @@ from tests.system.linux.guest import StepFailed
 from tests.system.linux.guest_files import GuestFiles, guest_files
 
 Cell = tuple[str, str]
-"""A cluster's name and a fault's."""
+"""One test case: (cluster name, fault name)."""
 
 
 class Runs:
-    """Cells that wait for a cluster, and what came of the others."""
+    """Queue of test cases, shared by the workers, and the outcomes so far."""
 
     def __init__(self, cells: list[Cell], files: GuestFiles, directory: Path) -> None:
         self.outcomes: dict[Cell, list[Outcome]] = defaultdict(list)
@@ -34,7 +34,7 @@ class Runs:
         self._clusters = 0
 
     async def work(self) -> None:
-        """Take one cell after the other; the cluster stays the same as long as it is whole."""
+        """Run queued test cases, reusing the cluster until a case fails or needs a different kind."""
         cluster: Cluster | None = None
         name = ""
         try:
@@ -80,29 +80,29 @@ async def _run(options: argparse.Namespace, directory: Path) -> int:
 
 
 @contextmanager
-def _directory(kept: Path | None) -> Iterator[Path]:
-    """A short path: the guests' kernels keep a socket there."""
-    if kept is not None:
-        kept.mkdir(parents=True)
-        yield kept.resolve()
+def _directory(requested: Path | None) -> Iterator[Path]:
+    """Yield the working directory. Its path must be short, because the guest kernels create a socket in it."""
+    if requested is not None:
+        requested.mkdir(parents=True)
+        yield requested.resolve()
         return
     with tempfile.TemporaryDirectory(prefix="pairvol-clusters-") as directory:
         yield Path(directory)
 
 
 def main() -> int:
-    """Entry point; the exit status."""
+    """Run the selected test cases and return the exit status (listed in --help)."""
     parser = argparse.ArgumentParser(
         prog="scripts/clusters",
         description="Two hosts with real Linux kernels and cluster software, one at each site of a stretched pair."
         " Arrays, hosts, sites, the link and the witness fail, while numbered records are written.",
-        epilog="exit status: 0 every record was found, and never two writers; 1 not so; 2 wrong arguments",
+        epilog="exit status: 0 passed; 1 lost record, two writers or failed run; 2 invalid arguments",
     )
     parser.add_argument("--cluster", action="append", choices=KINDS, metavar="NAME", help="; ".join(KINDS))
     parser.add_argument("--fault", action="append", choices=FAULTS, metavar="NAME", help="; ".join(FAULTS))
-    parser.add_argument("--runs", type=int, default=1, metavar="N", help="of each fault")
-    parser.add_argument("--jobs", type=int, default=1, metavar="N", help="clusters at a time")
-    parser.add_argument("--directory", type=Path, metavar="DIR", help="keep volumes and logs there (must be new)")
+    parser.add_argument("--runs", type=int, default=1, metavar="N", help="number of runs per fault")
+    parser.add_argument("--jobs", type=int, default=1, metavar="N", help="number of clusters to run in parallel")
+    parser.add_argument("--directory", type=Path, metavar="DIR", help="keep volumes and logs in DIR (must not exist)")
     options = parser.parse_args()
     if options.directory is not None and options.directory.exists():
         parser.error(f"{options.directory} exists already")

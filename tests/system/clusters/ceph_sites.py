@@ -1,4 +1,4 @@
-"""The same two sites, with a gateway of one Ceph image at each, and Ceph in the place of the witness."""
+"""Two sites with one Ceph gateway each, and a Ceph cluster at the third site instead of the witness."""
 
 import asyncio
 import itertools
@@ -13,7 +13,7 @@ from tests.system.clusters.sites import SITES, THIRD_PLACE, Sites, portal, targe
 
 
 class CephSites(Sites):
-    """Where the faults of pairs speak of the P-VOL, it is the active gateway here."""
+    """Sites backed by one RBD image. The active gateway takes the role of the P-VOL's array."""
 
     @cached_property
     def _opened(self) -> ExitStack:
@@ -37,7 +37,7 @@ class CephSites(Sites):
         return Array(self.directory, *arguments, name=f"array-{'ab'[site]}", wrapper=self._machines[site].inside())
 
     def kill_osd(self) -> None:
-        """Each in its turn."""
+        """Kill the next OSD in round-robin order."""
         self._ceph.signal_osd(next(self._osds), signal.SIGKILL)
 
     async def _mend_third_place(self) -> None:

@@ -1,4 +1,4 @@
-"""A cluster of two hosts with real Linux kernels, one at each site, on one stretched pair."""
+"""A cluster of two Linux guests, one per site, that share a stretched pair."""
 
 import asyncio
 import time
@@ -19,21 +19,20 @@ PACKAGES = (
     *("dlm-controld", "gfs2-utils", "sanlock", "lvm2-lockd"),
 )
 _SCRIPTS = "../../clusters/guest"
-"""As the guests' agent finds them."""
+"""Directory of the cluster scripts, relative to the guest agent's script directory."""
 _START_SECONDS = 240.0
 _WHOLE_SECONDS = 300.0
 _ANSWER_SECONDS = 120.0
 _LOOK_SECONDS = 4.0
-"""Between two questions to the cluster, whose answers cost it much of its processor."""
+"""Interval between membership polls, which use much of a guest's CPU."""
 
 
 @dataclass(frozen=True)
 class Kind:
-    """Cluster software with its settings.
+    """A cluster stack and its settings.
 
-    ``services`` has the hosts of each service, of which one serves at a time; ``files`` those that write one file.
-    ``patience`` is how long a service, or a host that was restarted, may be away before somebody does something about
-    it, in seconds.
+    ``services`` lists the hosts that can run each service, one at a time. ``files`` lists the hosts that write each
+    record file. ``patience`` is the time in seconds to wait for a service or a restarted host before intervening.
     """
 
     script: str
@@ -59,7 +58,7 @@ KINDS = {
 
 
 class Host:
-    """One host, which may be killed and booted again. ``site`` is 0 or 1, and so is its number in records."""
+    """A cluster node that can be killed and rebooted. ``site`` (0 or 1) is also its host number in records."""
 
     def __init__(self, site: int, kind: Kind, files: GuestFiles, sites: Sites) -> None:
         self.site = site
@@ -71,24 +70,24 @@ class Host:
         self._member: Step | None = None
 
     async def boot(self) -> None:
-        """Returns when the kernel is up. Raises ProcessFailed."""
+        """Boot the guest and wait until it is ready. Raises ProcessFailed."""
         directory = self._sites.directory / f"boot{len(self._boots) + 1}-{self.site + 1}"
         directory.mkdir()
         self._boots.append(directory / f"guest{self.site + 1}")
         self._guest = await Guest.boot(self.site + 1, self._files, self._sites.switches, directory)
 
     async def join(self, *, first: bool = False) -> None:
-        """Start the cluster's software. ``first``: the disk is empty."""
+        """Start the cluster script. If ``first`` is true, the disk is empty and must be formatted."""
         assert self._guest is not None
         variables = {"PORTAL_A": portal(0), "PORTAL_B": portal(1), "FORMAT": "yes" if first else "no"}
         self._member = await self._guest.start(f"{_SCRIPTS}/{self._kind.script}", variables | self._kind.settings)
 
     async def formatted(self) -> None:
-        """Returns when it has made what it needs on the disk."""
+        """Wait until the host has prepared the disk."""
         await self._announces("formatted", _START_SECONDS)
 
     async def go_on(self) -> None:
-        """Both hosts are ready: start the cluster, with this machine's time."""
+        """Send the current time to the host, which signals it to start the cluster."""
         await self.tell(f"{time.time():.3f}")
 
     async def _announces(self, word: str, within: float = _ANSWER_SECONDS) -> str:
@@ -101,11 +100,11 @@ class Host:
 
     @property
     def running(self) -> bool:
-        """False once its power failed, or its own watchdog has reset it."""
+        """False after the guest was killed or reset by its watchdog."""
         return self._guest is not None and self._guest.running
 
     async def restart(self) -> None:
-        """Boot it again, whatever it does now, and let it join."""
+        """Power-cycle the host and rejoin the cluster."""
         await self.kill()
         await self.boot()
         await self.join()
@@ -113,7 +112,7 @@ class Host:
         await self.go_on()
 
     async def whole(self) -> bool:
-        """Whether it is a member of its cluster, with both paths."""
+        """Return True if the host is a cluster member and has both paths."""
         if self._member is None:
             return False
         try:
@@ -124,35 +123,35 @@ class Host:
             return False
 
     async def records(self) -> str:
-        """The file of records, read from the disk."""
+        """Return the record file, as read from the shared disk."""
         await self.tell("records")
         await self._announces("records")
         return (self._boots[-1] / "records").read_text()
 
     async def reservations(self) -> str:
-        """What ``sg_persist`` tells of the disk's registrations and its reservation, in one line."""
+        """Return the registrations and reservation that ``sg_persist`` reports, as one line."""
         await self.tell("reservations")
         return await self._announces("reservations")
 
     async def take_best_path(self) -> None:
-        """Returns when it sends its I/O to the array that has the P-VOL."""
+        """Wait until the host sends its I/O to the P-VOL's array."""
         await self.tell("paths")
         await self._announces("paths")
 
     async def kill(self) -> None:
-        """Its power fails."""
+        """Kill the guest, simulating a power failure."""
         if self._guest is not None:
             await self._guest.kill()
         self._guest = self._member = None
 
     def acknowledged(self) -> list[Acknowledged]:
-        """Everything that this host was told, in all its lives."""
+        """Return all records acknowledged to this host, across all its boots."""
         logs = [boot / "acknowledged" for boot in self._boots]
         return [record for log in logs if log.exists() for record in parse(log.read_text(), self.site)]
 
 
 class Cluster:
-    """Made by :meth:`start`."""
+    """Two hosts and their storage. Create it with :meth:`start`."""
 
     def __init__(self, kind: Kind, sites: Sites, hosts: Sequence[Host]) -> None:
         self.kind = kind
@@ -161,7 +160,7 @@ class Cluster:
 
     @classmethod
     async def start(cls, kind: Kind, files: GuestFiles, directory: Path) -> "Cluster":
-        """Returns when the cluster serves."""
+        """Start the sites and hosts, and wait until the cluster is healthy."""
         sites = await kind.sites.start(directory)
         cluster = cls(kind, sites, [Host(site, kind, files, sites) for site in SITES])
         try:
@@ -183,11 +182,11 @@ class Cluster:
         return [record for host in self.hosts for record in host.acknowledged()]
 
     def active(self) -> set[int]:
-        """The sites whose hosts write now."""
+        """Return the sites whose hosts are currently writing."""
         return active(self.acknowledged(), time.time())
 
     async def until_whole(self, within: float = _WHOLE_SECONDS) -> None:
-        """Both hosts are members, every service runs, both halves of the pair are equal."""
+        """Wait until the pair is in sync, both hosts are members, and every service is running."""
         await self.sites.until_whole()
 
         async def whole() -> bool:
@@ -198,12 +197,12 @@ class Cluster:
         await wait_until(whole, within=within, what="the cluster is whole")
 
     async def move_p_vol(self, site: int) -> None:
-        """To that site, if it is not there; the hosts use it there."""
+        """Move the P-VOL to ``site`` if needed, and wait until both hosts use the path to it."""
         await self.sites.move_p_vol(site)
         await asyncio.gather(*(host.take_best_path() for host in self.hosts))
 
     async def mend(self) -> set[int]:
-        """All is back, hosts as well. Returns those that an operator had to restart, though they had power."""
+        """Repair all faults and boot dead hosts. Return the sites of running hosts that needed a manual restart."""
         await self.sites.mend()
         lost = [host for host in self.hosts if not host.running]
         await asyncio.gather(*(host.restart() for host in lost))

@@ -1,7 +1,7 @@
-"""What fails, and what a cluster made of it.
+"""Cluster faults, and measurement of their effects.
 
-Before each fault the P-VOL is moved to the site of the service. So "the P-VOL's" array, host and site are those that
-serve, and "the S-VOL's" the others. Where both hosts serve, the first site has the P-VOL.
+Before each fault, the P-VOL is moved to the site that runs the service. In fault names, "P-VOL's" therefore means the
+active site and "S-VOL's" the other site. If both hosts are active, the first site has the P-VOL.
 """
 
 import asyncio
@@ -14,14 +14,14 @@ from tests.system.clusters.cluster import Cluster, Kind
 from tests.system.clusters.records import Acknowledged, active, missing, silence, twice
 
 _WATCH_SECONDS = 20.0
-"""At least so long a fault lasts: cluster software may act late."""
+"""Minimum duration of a fault, because cluster software may react late."""
 _CALM_SECONDS = 4.0
-"""A service is back when it has answered for so long."""
+"""A service counts as recovered if it is active now and was active this long ago."""
 
 _POLL_SECONDS = 0.5
 
 Strike = Callable[[Cluster, int, int], Awaitable[None]]
-"""Of a cluster, the P-VOL's site, and the S-VOL's."""
+"""A fault injector, called with the cluster, the P-VOL's site and the S-VOL's site."""
 
 
 async def _link_cut(cluster: Cluster, p: int, s: int) -> None:
@@ -126,17 +126,17 @@ FAULTS = _OF_PAIRS | _OF_GATEWAYS
 
 
 def can_suffer(kind: Kind, fault: str) -> bool:
-    """False where such a cluster does not have what the fault is about."""
+    """Return True if the fault applies to this cluster's storage (pair or Ceph gateways)."""
     return fault in (_OF_GATEWAYS if kind.sites is CephSites else _OF_PAIRS)
 
 
 @dataclass
 class Outcome:
-    """What a fault did to a cluster.
+    """Effects of one fault on a cluster.
 
-    ``seconds`` is the longest time without one of the services that were there before everything was back, None when
-    there was none. ``seconds_mending`` is the same of the time until everything was back. ``restarted`` are the hosts
-    that an operator had to restart then, though their power had not failed.
+    ``seconds`` is the longest outage, during the fault, of a service that was running again before the repair; None if
+    there was no such service. ``seconds_mending`` is the same measure during the repair. ``restarted`` holds the hosts
+    that were still running but needed a manual restart.
     """
 
     before: set[int]
@@ -150,12 +150,12 @@ class Outcome:
 
     @property
     def sound(self) -> bool:
-        """Nothing that was acknowledged is lost, and there were never two writers."""
+        """True if no acknowledged record was lost and there were never two writers."""
         return not self.lost and not self.written_twice
 
 
 async def suffer(cluster: Cluster, fault: str) -> Outcome:
-    """One fault, until everything is back. Raises WaitTimeout when the cluster does not become whole again."""
+    """Inject a fault, repair it, and return the outcome. Raises WaitTimeout if the cluster does not recover."""
     before = cluster.active()
     p_vol = min(before)
     await cluster.move_p_vol(p_vol)
@@ -176,7 +176,7 @@ async def suffer(cluster: Cluster, fault: str) -> Outcome:
 
 
 async def _until_settled(cluster: Cluster, began: float) -> None:
-    """Wait until a service is there and stays, or was away for too long."""
+    """Wait until a service runs steadily, or until the cluster's ``patience`` timeout expires."""
     while True:
         await asyncio.sleep(_POLL_SECONDS)
         now, records = time.time(), cluster.acknowledged()
@@ -186,13 +186,13 @@ async def _until_settled(cluster: Cluster, began: float) -> None:
 
 
 def _longest(records: list[Acknowledged], services: list[set[int]], begin: float, end: float) -> float | None:
-    """The longest silence of one of the services."""
+    """Return the longest outage of any service in seconds, or None if there are no services."""
     silences = [silence([record for record in records if record.host in hosts], begin, end) for hosts in services]
     return max(silences, default=None)
 
 
 async def _check_records(cluster: Cluster, outcome: Outcome, began: float) -> None:
-    """All that was ever acknowledged must be on the disk, each number once; what was since ``began`` is counted."""
+    """Count lost and duplicate records over the cluster's lifetime, and records acknowledged since ``began``."""
     for hosts in cluster.kind.files:
         records = [record for record in cluster.acknowledged() if record.host in hosts]
         reader = next(host for host in cluster.hosts if host.site in hosts & cluster.active())

@@ -1,4 +1,4 @@
-"""What the writers of a cluster were told, and what it says about the cluster. Pure: files come in as text."""
+"""Analysis of acknowledged records: active hosts, outages, duplicates and losses. Performs no I/O."""
 
 import itertools
 import re
@@ -6,12 +6,12 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 _ACTIVE_SECONDS = 3.0
-"""A host is active when it has acknowledged a record within that time."""
+"""A host counts as active if it logged a record within this time."""
 
 
 @dataclass(frozen=True)
 class Acknowledged:
-    """A record that is on the disk, as its writer says: at ``time``, in seconds since the epoch."""
+    """A record that its writer has synced to disk. ``time`` is in seconds since the Unix epoch."""
 
     number: int
     time: float
@@ -19,30 +19,30 @@ class Acknowledged:
 
 
 def parse(log: str, host: int) -> list[Acknowledged]:
-    """The log that ``guest/records.py`` writes; a line that a killed host has not ended counts for nothing."""
+    """Parse a log written by ``guest/records.py``, ignoring error lines and truncated lines."""
     lines = re.findall(r"^(\d+) (\d+\.\d{3})$", log, re.MULTILINE)
     return [Acknowledged(int(number), float(time), host) for number, time in lines]
 
 
 def active(records: Iterable[Acknowledged], at: float) -> set[int]:
-    """The hosts that were writing then."""
+    """Return the hosts that were writing at time ``at``."""
     return {record.host for record in records if at - _ACTIVE_SECONDS < record.time <= at}
 
 
 def silence(records: Iterable[Acknowledged], begin: float, end: float) -> float:
-    """The longest time between them in which nobody was told of a record, in seconds."""
+    """Return the longest interval between ``begin`` and ``end`` without an acknowledged record, in seconds."""
     times = sorted(record.time for record in records if begin < record.time < end)
     return max(after - before for before, after in itertools.pairwise([begin, *times, end]))
 
 
 def twice(records: Sequence[Acknowledged]) -> set[int]:
-    """Numbers that were acknowledged more than once: two hosts wrote without knowing of each other."""
+    """Return record numbers that were acknowledged more than once, which indicates two uncoordinated writers."""
     numbers = sorted(record.number for record in records)
     return {number for number, after in itertools.pairwise(numbers) if number == after}
 
 
 def missing(records: Iterable[Acknowledged], file: str) -> set[int]:
-    """Acknowledged numbers that the file does not have, or has from another host."""
+    """Return acknowledged record numbers that are absent from the file or were overwritten by another host."""
     lines = file.split("\n")
     return {
         record.number

@@ -1,9 +1,9 @@
-"""Two sites and a third place: a network that fails in parts, an array at each site, and the witness.
+"""Two sites with one array each, a witness at a third site, and a network that can be partitioned.
 
 ::
 
-    site a: guest1, array A ── san-a ═══ trunk ═══ san-b ── guest2, array B   hosts' I/O, and what cluster nodes tell
-                      array A ── copy ── array B                              the link of the arrays
+    site a: guest1, array A ── san-a ═══ trunk ═══ san-b ── guest2, array B   host I/O and cluster traffic
+                      array A ── copy ── array B                              the replication link
                       array A ── third ── array B, etcd                       the witness
 """
 
@@ -28,7 +28,7 @@ THIRD_PLACE = "10.97.0.9"
 _WITNESS = f"http://{THIRD_PLACE}:2379"
 _MIRRORING_SECONDS = 90.0
 _SWAPPED = 1
-"""The exit status of ``pairctl takeover`` that exchanged the roles."""
+"""Exit status of ``pairctl takeover`` after a role swap."""
 
 
 def portal(site: int) -> str:
@@ -41,7 +41,7 @@ def target(site: int) -> str:
 
 @dataclass
 class Sites:
-    """Sites are 0 and 1; guest 1 lives at the first. Made by :meth:`start`."""
+    """The storage and network of sites 0 and 1. Guest 1 is at site 0. Create it with :meth:`start`."""
 
     directory: Path
     switches: Namespace
@@ -51,7 +51,7 @@ class Sites:
 
     @classmethod
     async def start(cls, directory: Path) -> "Sites":
-        """Returns when the pair mirrors and has its witness."""
+        """Start the network, witness and arrays, and wait until the pair is failover-ready."""
         sites = cls(directory, await Namespace.make("switches", directory, *_switches()))
         try:
             for site in SITES:
@@ -79,28 +79,28 @@ class Sites:
     # --------------------------------------------------------------------------------------------------------- network
 
     async def _plug_machine(self, site: int) -> Namespace:
-        """A network for the array of that site, with a cable to each switch that it needs."""
+        """Create the network namespace of a site's array, and connect it to its three switches."""
         machine = await Namespace.make(f"machine-{'ab'[site]}", self.directory)
         for number, (name, switch) in enumerate(_cables(site)):
             interface = f"eth{number}"
-            there = ("type", "veth", "peer", "name", interface, "netns", str(machine.pid))
-            await self.switches.run("ip", "link", "add", name, *there)
+            peer = ("type", "veth", "peer", "name", interface, "netns", str(machine.pid))
+            await self.switches.run("ip", "link", "add", name, *peer)
             await self.switches.run("ip", "link", "set", name, "master", switch, "up")
             await machine.run("ip", "address", "add", f"10.9{9 - number}.0.{site + 1}/24", "dev", interface)
             await machine.run("ip", "link", "set", interface, "up")
         return machine
 
     async def cut_link(self) -> None:
-        """What one array sends the other vanishes; hosts still reach both."""
+        """Silently drop the replication traffic. Hosts still reach both arrays."""
         await self.switches.run("ip", "link", "set", "copy-a", "nomaster")
 
     async def part(self) -> None:
-        """Nothing passes between the sites any more; each of them still reaches the witness."""
+        """Partition the sites. Each still reaches the witness."""
         await self.cut_link()
         await self.switches.run("ip", "link", "set", "trunk-a", "nomaster")
 
     async def silence(self, site: int) -> None:
-        """No packet leaves the site any more, as when its power fails: nobody's connection is reset."""
+        """Disconnect the site's array and host without resetting any connection, as a power failure would."""
         for name, _ in (*_cables(site), (tap(site + 1), "")):
             await self.switches.run("ip", "link", "set", name, "nomaster")
 
@@ -130,7 +130,7 @@ class Sites:
         await self._arrays[site].kill()
 
     def freeze_array(self, site: int) -> None:
-        """SIGSTOP: it keeps its connections, and answers nobody."""
+        """Stop the array with SIGSTOP. Its connections stay open but unresponsive."""
         self._arrays[site].process.send_signal(signal.SIGSTOP)
 
     async def start_witness(self) -> None:
@@ -150,7 +150,7 @@ class Sites:
             await self.start_witness()
 
     async def mend(self) -> None:
-        """All is back: cables, arrays, the witness."""
+        """Restore the network, the witness and the arrays."""
         await self.mend_cables()
         await self._mend_third_place()
         for site in SITES:
@@ -160,25 +160,25 @@ class Sites:
 
     # ------------------------------------------------------------------------------------------------------------ pair
 
-    async def pairctl(self, site: int, *words: str, status: int = 0) -> str:
-        """Ask that site's array; the output. Fails on another exit status."""
+    async def pairctl(self, site: int, *arguments: str, status: int = 0) -> str:
+        """Run pairctl against a site's array, assert its exit status, and return its output."""
         command = (sys.executable, "-m", "initiator_shim.pairctl", "-a", f"iscsi://{portal(site)}")
-        return await self._machines[site].run(*command, *words, status=status)
+        return await self._machines[site].run(*command, *arguments, status=status)
 
     async def _linked(self) -> bool:
         return all(unit["link_up"] for unit in json.loads(await self.pairctl(0, "status", "--json")))
 
     async def until_whole(self) -> None:
-        """Both halves are equal, and both arrays have the witness to ask."""
+        """Wait until both arrays report PAIR, with the link up and the witness as arbiter."""
         await asyncio.gather(*(self.pairctl(site, "wait", PAIR, "PAIR") for site in SITES))
         await self._until_all({"state": "PAIR", "link_up": True, "arbiter": "witness"}, SITES)
 
     async def until_without_witness(self) -> None:
-        """Both arrays have noticed that the witness is lost: the P-VOL's goes on if they lose each other now."""
+        """Wait until both arrays have detected the loss of the witness and made the P-VOL the arbiter."""
         await self._until_all({"arbiter": "p-vol"}, SITES)
 
     async def until_alone(self, site: int) -> None:
-        """The array of that site has the P-VOL, and goes on without the other one."""
+        """Wait until the site's array has taken over the P-VOL role."""
         await self._until_all({"role": "P-VOL"}, (site,))
 
     async def _until_all(self, wanted: dict[str, object], sites: Sequence[int]) -> None:
@@ -194,23 +194,23 @@ class Sites:
         return pair
 
     async def move_p_vol(self, site: int) -> None:
-        """To that site, if it is not there."""
+        """Move the P-VOL to ``site``, unless it is already there."""
         if (await self._pair(site))["role"] != "P-VOL":
             await self.pairctl(site, "takeover", PAIR, status=_SWAPPED)
             await self.until_whole()
 
 
 def _cables(site: int) -> tuple[tuple[str, str], ...]:
-    """An array's: the cable's name, and the switch that it leads to."""
+    """Return (interface, switch) for each network connection of a site's array."""
     letter = "ab"[site]
     return ((f"array-{letter}", f"san-{letter}"), (f"copy-{letter}", "copy"), (f"third-{letter}", "third"))
 
 
 def _switches() -> list[str]:
-    """Shell commands that make the switches, the trunk, and the guests' cables."""
+    """Return shell commands that create the switches, the trunk and the guests' TAP devices."""
     lines = [f"ip link add {name} type bridge && ip link set {name} up" for name in ("san-a", "san-b", "copy", "third")]
     lines += ["ip link add trunk-a type veth peer name trunk-b", "ip address add 10.97.0.9/24 dev third"]
-    # Else it has that of a cable, and another one when that is pulled: the witness would seem lost for 20 s.
+    # Pin the MAC address. Otherwise it changes when a port is removed, and the witness is unreachable for 20 s.
     lines.append("ip link set third address 02:00:00:00:00:09")
     for number, letter in ((1, "a"), (2, "b")):
         lines += [

@@ -1,4 +1,4 @@
-"""The outcomes as a Markdown table."""
+"""Formatting of fault outcomes as a Markdown table."""
 
 from collections.abc import Mapping, Sequence
 from statistics import median
@@ -12,13 +12,13 @@ COLUMNS = (
 
 
 def table(outcomes: Mapping[tuple[str, str], Sequence[Outcome]]) -> str:
-    """One row for each cluster and fault."""
+    """Format a table with one row per cluster and fault."""
     head = f"| {' | '.join(COLUMNS)} |\n{'|---' * len(COLUMNS)}|"
     return "\n".join([head, *(row(cluster, fault, runs) for (cluster, fault), runs in outcomes.items())])
 
 
 def row(cluster: str, fault: str, runs: Sequence[Outcome]) -> str:
-    """With :data:`COLUMNS`."""
+    """Format the runs of one cluster and fault as a row matching :data:`COLUMNS`."""
     cells = [
         cluster,
         fault if len(runs) == 1 else f"{fault}, {len(runs)} times",
@@ -38,7 +38,7 @@ def _hosts(hosts: set[int]) -> str:
 
 
 def _seconds(values: Sequence[float | None]) -> str:
-    """The median and, where there are several, the longest."""
+    """Format the median and, for several runs, the maximum."""
     known = [value for value in values if value is not None]
     if not known:
         return "–"

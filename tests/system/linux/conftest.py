@@ -1,4 +1,4 @@
-"""A guest with a real Linux kernel, and an array, for all tests of this folder. They need root."""
+"""Fixtures for Linux guests, their network and a shared array. They require root."""
 
 import os
 import tempfile
@@ -19,7 +19,7 @@ _TOOLS = ("apt-get", "dpkg", "unshare", "nsenter", "taskset", "ip", "ss")
 
 @pytest.fixture(scope="session")
 def linux_files(require_root: None, require_tool: Callable[[str], str]) -> Iterator[GuestFiles]:
-    """The guest's kernel and programs, fetched at the first run."""
+    """The guest's kernel and programs, downloaded on first use."""
     for tool in _TOOLS:
         require_tool(tool)
     try:
@@ -31,10 +31,10 @@ def linux_files(require_root: None, require_tool: Callable[[str], str]) -> Itera
 
 @pytest.fixture(scope="session")
 def linux_directory(linux_files: GuestFiles) -> Iterator[Path]:
-    """Logs and volumes. A short path: the kernel keeps a socket there."""
-    if kept := os.environ.get("PAIRVOL_LINUX_DIR"):
-        Path(kept).mkdir(parents=True)
-        yield Path(kept).resolve()
+    """Directory for logs and volumes. Its path must be short, because the guest kernel creates a socket in it."""
+    if requested := os.environ.get("PAIRVOL_LINUX_DIR"):
+        Path(requested).mkdir(parents=True)
+        yield Path(requested).resolve()
         return
     with tempfile.TemporaryDirectory(prefix="pairvol-linux-") as directory:
         yield Path(directory)
@@ -84,7 +84,7 @@ async def one_array(linux_directory: Path, network: Network) -> AsyncIterator[Li
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def array(request: pytest.FixtureRequest, one_array: LinuxArray) -> AsyncIterator[LinuxArray]:
-    """The array, the same for all tests; as new after one that failed, so that the next shows a failure of its own."""
+    """The shared array. It is reset after a failed test, so that the failure does not cascade."""
     failed_before = request.session.testsfailed
     yield one_array
     if request.session.testsfailed != failed_before:

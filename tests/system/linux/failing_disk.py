@@ -1,6 +1,6 @@
-"""A real disk that cannot write some of its blocks: ext2 on a loop device, whose file lies in a small tmpfs.
+"""A real disk with write errors on demand: ext2 on a loop device backed by a sparse file in a small tmpfs.
 
-While the tmpfs is full, the device has no room for a block that was never written before, and says I/O error.
+While the tmpfs is full, writes to previously unwritten blocks fail with an I/O error.
 """
 
 import subprocess
@@ -15,39 +15,39 @@ _ROOM = "24m"
 
 @dataclass(frozen=True)
 class FailingDisk:
-    """``directory`` is on the disk. Needs root."""
+    """A mounted disk whose writes can be made to fail. ``directory`` is its mount point. Requires root."""
 
     directory: Path
     ballast: Path
 
     def fail(self) -> None:
-        """From now on, until :meth:`mend`."""
+        """Fill the tmpfs, so that writes to new blocks fail until :meth:`mend` is called."""
         with suppress(OSError), self.ballast.open("wb", buffering=0) as file:
             while file.write(b"\1" * 4096):
                 pass
 
     def mend(self) -> None:
-        """There is room again."""
+        """Free the tmpfs, so that writes succeed again."""
         self.ballast.unlink()
 
 
 @contextmanager
-def failing_disk(place: Path) -> Iterator[FailingDisk]:
-    """Mounted below the directory ``place``, and gone at the end."""
-    room, disk = place / "room", place / "disk"
-    image = room / "image"
-    room.mkdir()
+def failing_disk(parent: Path) -> Iterator[FailingDisk]:
+    """Mount a failing disk under ``parent`` for the duration of the block."""
+    tmpfs, disk = parent / "room", parent / "disk"
+    image = tmpfs / "image"
+    tmpfs.mkdir()
     disk.mkdir()
     with ExitStack() as undo:
-        _run("mount", "-t", "tmpfs", "-o", f"size={_ROOM}", "none", room)
-        undo.callback(_run, "umount", "-l", room)
+        _run("mount", "-t", "tmpfs", "-o", f"size={_ROOM}", "none", tmpfs)
+        undo.callback(_run, "umount", "-l", tmpfs)
         with image.open("wb") as file:
             file.truncate(_DISK_BYTES)
         _run("mkfs.ext2", "-q", "-b", "4096", image)
         _run("mount", "-o", "loop", image, disk)
         undo.callback(_run, "umount", "-l", disk)
-        yield FailingDisk(disk, room / "ballast")
+        yield FailingDisk(disk, tmpfs / "ballast")
 
 
-def _run(*words: str | Path) -> None:
-    subprocess.run(words, check=True)
+def _run(*command: str | Path) -> None:
+    subprocess.run(command, check=True)

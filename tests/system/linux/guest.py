@@ -1,7 +1,7 @@
-"""A Linux guest in user mode, and the steps that run in it.
+"""A User-Mode Linux guest, and the scripts (steps) that run in it.
 
-Its first process is ``guest/init.sh``; from then on ``guest/agent.sh`` and this file talk in lines over the guest's
-serial line, which is the kernel's standard input and output: what to run, what a step announces, how it ended.
+The guest's init is ``guest/init.sh``. This module and ``guest/agent.sh`` use a line protocol on the guest's serial line
+(the kernel's standard input and output) to start steps, exchange messages and report exit statuses.
 """
 
 import asyncio
@@ -21,24 +21,24 @@ from tests.system.linux.network import Namespace, guest_address, one_processor, 
 GUEST_SCRIPTS = ROOT / "tests" / "system" / "linux" / "guest"
 BOOT_SECONDS = 90.0
 STEP_SECONDS = 180.0
-"""Generous: a step takes a few seconds on an idle machine."""
+"""Timeout of a step, which takes a few seconds on an idle machine."""
 _POWER_OFF_SECONDS = 20.0
-_MEMORY_MIB = 640  # with 384 the kernel has killed Corosync beside sbd
+_MEMORY_MIB = 640  # with 384 MiB, the kernel killed Corosync when it ran with sbd
 _LOG_TAIL_LINES = 60
 _COMMAND_LINE_LIMIT = 4000
-"""The kernel's line discipline takes 4095 characters."""
+"""Limit on a serial line message; the tty line discipline accepts 4095 characters."""
 
 Variables = Mapping[str, object]
-"""The environment of a step: names to what str() makes words of."""
+"""Environment variables of a step. Values are converted with str()."""
 
 
 class StepFailed(AssertionError):
-    """A step ended with a status other than 0, or not in time; the text has the end of its log."""
+    """A step failed or timed out. The message includes the end of its log."""
 
 
 @dataclass
 class Step:
-    """A script that runs in the guest. Its log is here while it runs."""
+    """A script running in the guest. Its log is readable on the host while it runs."""
 
     guest: "Guest"
     number: int
@@ -48,24 +48,27 @@ class Step:
     _status: "asyncio.Future[int]" = field(default_factory=lambda: asyncio.get_running_loop().create_future())
 
     async def announces(self, word: str, within: float = STEP_SECONDS) -> str:
-        """Wait until the script says ``announce WORD …``; the rest of what it says. Fails when it ends before that."""
+        """Wait for the script's ``announce WORD …`` and return the rest of that line.
+
+        Raises StepFailed on timeout, or if the script exits first.
+        """
         try:
             async with asyncio.timeout(within):
                 while (line := await self._announced.get()) is not None:
-                    said, _, rest = line.partition(" ")
-                    if said == word:
+                    keyword, _, rest = line.partition(" ")
+                    if keyword == word:
                         return rest
         except TimeoutError:
             await self._give_up()
             raise StepFailed(self._report(f"did not announce {word!r} within {within:g} s")) from None
         raise StepFailed(self._report(f"ended before it announced {word!r}"))
 
-    async def tell(self, *words: str) -> None:
-        """An order: ``told`` is true in the script, and ``hear_order`` hears it."""
-        await self.guest.send("tell", str(self.number), *words)
+    async def tell(self, *arguments: str) -> None:
+        """Send a message to the script, which polls for it with ``told`` and reads it with ``hear_order``."""
+        await self.guest.send("tell", str(self.number), *arguments)
 
     async def ended(self, within: float = STEP_SECONDS) -> str:
-        """Wait for its good end; its log. Raises StepFailed."""
+        """Wait for the script to exit with status 0, and return its log. Raises StepFailed."""
         try:
             async with asyncio.timeout(within):
                 status = await asyncio.shield(self._status)
@@ -82,8 +85,8 @@ class Step:
             return self.log.read_text(errors="replace")
         return ""
 
-    def hear(self, words: str) -> None:
-        self._announced.put_nowait(words)
+    def hear(self, arguments: str) -> None:
+        self._announced.put_nowait(arguments)
 
     def end(self, status: int) -> None:
         self._announced.put_nowait(None)
@@ -91,7 +94,7 @@ class Step:
             self._status.set_result(status)
 
     async def _give_up(self) -> None:
-        """What still runs of it would disturb the steps to come."""
+        """Kill the script, so that it cannot interfere with later steps."""
         with contextlib.suppress(StepFailed, TimeoutError):
             await self.guest.send("kill", str(self.number))
             async with asyncio.timeout(_POWER_OFF_SECONDS):
@@ -103,7 +106,7 @@ class Step:
 
 
 class Guest:
-    """Made by :meth:`boot`; ended by :meth:`power_off`, or with this process."""
+    """A running guest. Create it with :meth:`boot`; it stops at :meth:`power_off` or when this process exits."""
 
     def __init__(self, number: int, process: ChildProcess, directory: Path) -> None:
         self.number = number
@@ -118,7 +121,7 @@ class Guest:
 
     @classmethod
     async def boot(cls, number: int, files: GuestFiles, network: Namespace, directory: Path) -> "Guest":
-        """A guest with an address of its own in ``network``. Raises ProcessFailed."""
+        """Boot a guest with its own address in ``network``, and wait for its agent. Raises ProcessFailed."""
         name = f"guest{number}"
         (directory / name).mkdir()
         (directory / "uml").mkdir(exist_ok=True)
@@ -142,29 +145,29 @@ class Guest:
         return guest
 
     async def start(self, script: str, variables: Variables | None = None) -> Step:
-        """Run ``guest/SCRIPT`` with these variables in its environment, beside whatever else runs."""
+        """Start ``guest/SCRIPT`` in the background with these environment variables."""
         self._started += 1
         log = self._directory / self.name / f"{self._started:02}-{Path(script).stem}.log"
         step = Step(self, self._started, script, log)
         self._steps[step.number] = step
-        words = [f"{name}={value}" for name, value in (variables or {}).items()]
-        await self.send("run", str(step.number), log.name, script, *words)
+        arguments = [f"{name}={value}" for name, value in (variables or {}).items()]
+        await self.send("run", str(step.number), log.name, script, *arguments)
         return step
 
     async def run(self, script: str, variables: Variables | None = None, within: float = STEP_SECONDS) -> str:
-        """Run a step to its good end; its log. Raises StepFailed."""
+        """Run a script that must succeed, and return its log. Raises StepFailed."""
         step = await self.start(script, variables)
         return await step.ended(within)
 
-    async def send(self, *words: str) -> None:
-        line = shlex.join(words)
+    async def send(self, *arguments: str) -> None:
+        line = shlex.join(arguments)
         assert len(line) < _COMMAND_LINE_LIMIT and "\n" not in line, "too long for the serial line"
         if self._ended:
             raise StepFailed(f"{self.name} has ended:\n{self._process.log_tail(30)}")
         await self._process.write_line(line.encode() + b"\n")
 
     async def power_off(self) -> None:
-        """In good order if it can be had."""
+        """Try a clean shutdown, then kill the guest."""
         with contextlib.suppress(Exception):
             await self.send("off")
             async with asyncio.timeout(_POWER_OFF_SECONDS):
@@ -173,7 +176,7 @@ class Guest:
         await self.kill()
 
     async def kill(self) -> None:
-        """Its power fails."""
+        """Kill the guest, simulating a power failure."""
         await self._process.kill()
         self._reader.cancel()
         await asyncio.gather(self._reader, return_exceptions=True)
@@ -185,14 +188,14 @@ class Guest:
     async def _read_lines(self) -> None:
         while line := await self._process.read_line():
             kind, _, rest = line.decode(errors="replace").strip().partition(" ")
-            number, _, words = rest.partition(" ")
+            number, _, arguments = rest.partition(" ")
             if kind == "ready" and not self._ready.done():
                 self._ready.set_result(None)
             step = self._steps.get(int(number)) if number.isdecimal() else None
             if step is not None and kind == "announce":
-                step.hear(words)
+                step.hear(arguments)
             elif step is not None and kind == "end":
-                step.end(int(words))
+                step.end(int(arguments))
         self._ended = True
         if not self._ready.done():
             self._ready.set_exception(ProcessFailed(f"{self.name} ended at its boot:\n{self._process.log_tail(30)}"))
@@ -201,7 +204,7 @@ class Guest:
 
 
 def _kernel_words(number: int, files: GuestFiles, directory: Path) -> list[str]:
-    """The kernel command line; words it does not know become the environment of its first process."""
+    """Build the kernel command line. The kernel passes unknown parameters to init as environment variables."""
     name = f"guest{number}"
     settings: Variables = {
         "PAIRVOL_NAME": name,
@@ -214,7 +217,7 @@ def _kernel_words(number: int, files: GuestFiles, directory: Path) -> list[str]:
         "PAIRVOL_VENV": sys.prefix,
         "PAIRVOL_PYTHON": sys.base_prefix,
     }
-    words = [
+    arguments = [
         *(f"mem={_MEMORY_MIB}M", f"umid={name}", f"uml_dir={directory}/uml/"),
         *("rootfstype=hostfs", "rootflags=/", "ro", "quiet", "log_buf_len=4M", "noreboot"),
         # Kernel messages to standard error, the agent's serial line on standard input and output.
@@ -223,12 +226,12 @@ def _kernel_words(number: int, files: GuestFiles, directory: Path) -> list[str]:
         f"init={GUEST_SCRIPTS / 'init.sh'}",
         *(f"{key}={value}" for key, value in settings.items()),
     ]
-    assert not any(" " in word for word in words), f"a path with a space cannot be told to the kernel: {words}"
-    return words
+    assert not any(" " in word for word in arguments), f"a path with a space cannot be told to the kernel: {arguments}"
+    return arguments
 
 
 def _memory_elsewhere(directory: Path) -> list[str]:
-    """A guest's memory is a file in /dev/shm; where that is too small, as in many containers, it goes to the disk."""
+    """Return a command prefix that moves the guest's memory file to disk if /dev/shm is too small (containers)."""
     with contextlib.suppress(OSError):
         if shutil.disk_usage("/dev/shm").free > 2 * _MEMORY_MIB << 20:
             return []

@@ -1,10 +1,10 @@
-"""What a guest is made of, fetched once: a user-mode Linux kernel, and unpacked packages that lie over the host's root.
+"""Cached files of a guest: a User-Mode Linux kernel, and a layer of packages overlaid on the host's root.
 
-Debian packages are downloaded and unpacked into a cache folder; nothing is installed. The layer has what the host
-lacks, so it is bound to the host's list of installed packages, and is made anew when that changes.
+Debian packages are downloaded and unpacked into a cache directory, never installed. The layer contains only packages
+that the host lacks, so it is rebuilt when the host's list of installed packages changes.
 
-The kernel is that of Debian's testing suite on every machine. Kernels up to 6.12, which are those of Debian 12 and 13,
-have too little space for the registers of processors with AMX, and panic there at their first process.
+The kernel always comes from Debian testing. Kernels up to 6.12 (Debian 12 and 13) reserve too little space for the
+registers of processors with AMX, and panic there when they start init.
 """
 
 import fcntl
@@ -21,7 +21,7 @@ from pathlib import Path
 
 KERNEL_SUITE = "testing"
 KERNEL_PACKAGES = ("user-mode-linux", "libc6")
-"""The kernel may need a newer C library than the host's: it has its own, which nothing else uses."""
+"""The kernel gets a private C library, because it may need a newer one than the host has."""
 GUEST_PACKAGES = (
     *("open-iscsi", "sg3-utils", "smartmontools", "fio", "lvm2", "kmod", "e2fsprogs", "xfsprogs", "iproute2", "procps"),
     *("multipath-tools", "udev"),
@@ -33,12 +33,12 @@ _KERNEL = "usr/bin/linux.uml"
 
 
 class GuestFilesMissing(Exception):
-    """The packages could not be fetched; the text says why."""
+    """The packages could not be downloaded or unpacked. The message gives the cause."""
 
 
 @dataclass(frozen=True)
 class GuestFiles:
-    """``layer`` lies over the host's root in the guest; ``modules`` are the kernel's."""
+    """Paths of the guest's kernel, its modules, and the layer that is overlaid on the host's root."""
 
     kernel: Path
     modules: Path
@@ -55,16 +55,16 @@ def cache_directory(name: str) -> Path:
 
 @contextmanager
 def guest_files(packages: Sequence[str] = GUEST_PACKAGES, name: str = "linux-guest") -> Iterator[GuestFiles]:
-    """The files, fetched if need be (60 MB); kept from removal by other runs until the end of the block.
+    """Yield the guest's files, downloading them (60 MB) if needed. A lock keeps other runs from removing them.
 
-    ``name`` is that of their folder in the cache.
+    ``name`` is the subdirectory in the cache.
     """
     with cached(name, (KERNEL_SUITE, *KERNEL_PACKAGES, *packages), lambda home: _fetch(home, packages)) as home:
         yield GuestFiles(home / "kernel" / _KERNEL, home / "kernel/usr/lib/uml/modules", home / "layer")
 
 
 def unpacked(packages: Sequence[str], name: str) -> AbstractContextManager[Path]:
-    """A tree with what the host lacks of these packages, kept like the files of a guest."""
+    """Return a context with a cached tree of these packages and the dependencies that the host lacks."""
 
     def fetch(home: Path) -> None:
         with tempfile.TemporaryDirectory(dir=home.parent, prefix="fetch-") as scratch:
@@ -85,7 +85,7 @@ def cached(name: str, contents: Sequence[str], fetch: Callable[[Path], None]) ->
         fcntl.flock(lock, fcntl.LOCK_SH)
         home = cache / version
         if not home.is_dir():
-            fcntl.flock(lock, fcntl.LOCK_EX)  # whoever uses the files would be waited for
+            fcntl.flock(lock, fcntl.LOCK_EX)  # only when missing, because this waits for all other users
             if not home.is_dir():
                 _remove_others(cache, version)
                 fetch(home)
@@ -94,7 +94,7 @@ def cached(name: str, contents: Sequence[str], fetch: Callable[[Path], None]) ->
 
 
 def _remove_others(cache: Path, version: str) -> None:
-    """Layers of former states of the host, unless somebody runs on them."""
+    """Remove other cached versions that are not in use."""
     for other in cache.glob("*.lock"):
         if other.stem == version:
             continue
@@ -108,7 +108,7 @@ def _remove_others(cache: Path, version: str) -> None:
 
 
 def _fetch(home: Path, packages: Sequence[str]) -> None:
-    """Makes ``home`` whole or not at all."""
+    """Download and unpack the guest's files, and create ``home`` atomically."""
     with tempfile.TemporaryDirectory(dir=home.parent, prefix="fetch-") as scratch:
         work = Path(scratch)
         files = work / "files"
@@ -123,7 +123,7 @@ def _fetch(home: Path, packages: Sequence[str]) -> None:
 
 
 def _missing_on_host(packages: Sequence[str]) -> list[str]:
-    """What apt would install to have the guest's packages here, itself not installing anything."""
+    """Return the packages, including dependencies, that apt would have to install on this host."""
     wanted = ("install", "--simulate", "--no-install-recommends", *packages)
     return re.findall(r"^Inst (\S+)", _run_with_fresh_lists(_APT, *wanted), re.MULTILINE)
 
@@ -138,7 +138,7 @@ def debian_mirror() -> str:
 
 
 def _apt_of(suite: str, work: Path) -> Sequence[str]:
-    """apt-get for another suite of the host's mirror: with lists of its own, whatever is installed on the host."""
+    """Return an apt-get command for another suite of the host's mirror, with private lists and package state."""
     (work / "sources.list").write_text(f"deb {debian_mirror()} {suite} main\n")
     settings = {
         "Dir::Etc::sourcelist": work / "sources.list",
@@ -163,13 +163,13 @@ def _unpack(apt: Sequence[str], packages: Sequence[str], tree: Path) -> None:
     _merge_usr(tree)
 
 
-def _run_with_fresh_lists(apt: Sequence[str], *words: str, cwd: Path | None = None) -> str:
-    """A fresh machine has no package lists, an old one those of yesterday's mirror: then they are updated."""
+def _run_with_fresh_lists(apt: Sequence[str], *arguments: str, cwd: Path | None = None) -> str:
+    """Run an apt command. If it fails, update the package lists, which may be missing or stale, and retry once."""
     try:
-        return _run(*apt, *words, cwd=cwd)
+        return _run(*apt, *arguments, cwd=cwd)
     except GuestFilesMissing:
         _run(*apt, "update")
-        return _run(*apt, *words, cwd=cwd)
+        return _run(*apt, *arguments, cwd=cwd)
 
 
 def _run(*command: str, cwd: Path | None = None) -> str:
@@ -180,19 +180,19 @@ def _run(*command: str, cwd: Path | None = None) -> str:
     except (OSError, subprocess.TimeoutExpired) as error:
         raise GuestFilesMissing(f"{' '.join(command)}: {error}") from None
     if done.returncode:
-        said = done.stdout[-2000:] + done.stderr[-2000:]
-        raise GuestFilesMissing(f"{' '.join(command)}: status {done.returncode}\n{said}")
+        output = done.stdout[-2000:] + done.stderr[-2000:]
+        raise GuestFilesMissing(f"{' '.join(command)}: status {done.returncode}\n{output}")
     return done.stdout
 
 
 def _compile_python(tree: Path) -> None:
-    """As the packages' own scripts do: a guest would compile at each start of a fence agent, which takes it seconds."""
+    """Precompile Python files, as installation would. Otherwise each start of a fence agent takes seconds."""
     if any(tree.rglob("*.py")):
         _run("/usr/bin/python3", "-m", "compileall", "-q", str(tree))
 
 
 def _merge_usr(tree: Path) -> None:
-    """Packages still have files in /bin, /lib and /sbin, where the host has links into /usr that must stay visible."""
+    """Move /bin, /sbin, /lib and /lib64 into /usr, so that the layer does not hide the host's symbolic links."""
     for name in ("bin", "sbin", "lib", "lib64"):
         if (tree / name).is_dir():
             shutil.copytree(tree / name, tree / "usr" / name, symlinks=True, dirs_exist_ok=True)

@@ -1,4 +1,4 @@
-"""The array that the guests' kernel talks to: a process in the guests' network, with a configuration file."""
+"""The array under test for Linux guests, run in their network namespace from a configuration file."""
 
 import mmap
 import os
@@ -20,7 +20,7 @@ ARRAY_SECRET = "another-secret-1"
 DATA, BLOCKS_4096, GROWING = 0, 1, 2
 UNITS = 3
 SMALL_BYTES = 64 << 20
-"""The growing volume at first."""
+"""Initial size of the volume "growing"."""
 
 
 def _configuration(directory: Path, growing_bytes: int) -> str:
@@ -84,11 +84,11 @@ class LinuxArray(Array):
         return self.directory / f"{name}.img"
 
     def allocated_bytes(self, name: str) -> int:
-        """What the volume takes of the disk."""
+        """Return the disk space allocated to the volume's file."""
         return self.file(name).stat().st_blocks * 512
 
     def flip_byte(self, name: str, within: bytes) -> int:
-        """Flip a byte of the one place in the volume where ``within`` is; that place, for :meth:`flip_byte_at`."""
+        """Corrupt the first byte of the only occurrence of ``within``; return its offset for :meth:`flip_byte_at`."""
         with self.file(name).open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as contents:
             position = contents.find(within)
             assert position >= 0, f"{within!r} is not on volume {name}"

@@ -1,7 +1,6 @@
-"""A network of its own for guests and arrays: a bridge in a private network namespace, one TAP device per guest.
+"""A private network for guests and arrays: a bridge in a network namespace, with one TAP device per guest.
 
-The namespace has no name: it lives as long as the process that holds it, and that one ends with this one, however it
-ends.
+The namespace is anonymous. It is held by a child process that exits with this process, so it cannot leak.
 """
 
 import asyncio
@@ -13,22 +12,22 @@ from typing import Self
 from scripts.harness.processes import ROOT, ChildProcess
 
 HOST_ADDRESS = "10.99.0.1"
-"""Where the arrays listen."""
+"""Address on which the arrays listen."""
 GUESTS = (1, 2)
 _SETUP_SECONDS = 30.0
 _COMMAND_SECONDS = 60.0
 
 
 class Namespace:
-    """A network namespace without a name: it lives as long as the process that holds it. Made by :meth:`make`."""
+    """An anonymous network namespace, kept alive by a holder process. Create it with :meth:`make`."""
 
     def __init__(self, holder: ChildProcess) -> None:
         self._holder = holder
 
     @classmethod
     async def make(cls, name: str, directory: Path, *commands: str) -> Self:
-        """Run these shell commands in it. Raises ProcessFailed where namespaces or TAP devices are not allowed."""
-        # cat ends with its standard input, which this process holds.
+        """Create a namespace and run shell commands in it. Raises ProcessFailed, for example without privileges."""
+        # cat exits when this process closes the pipe to its standard input.
         script = " && ".join(["ip link set lo up", *commands, "echo ready", "exec cat"])
         holder = await ChildProcess.start(name, ["unshare", "--net", "--", "sh", "-c", script], directory)
         try:
@@ -40,15 +39,15 @@ class Namespace:
 
     @property
     def pid(self) -> int:
-        """The process by which ``ip link … netns PID`` finds it."""
+        """PID of the holder process, for ``ip link … netns PID``."""
         return self._holder.pid
 
     def inside(self, *command: str) -> list[str]:
-        """The command, to be run in this network; it replaces nsenter, so that the process id is its own."""
+        """Wrap a command to run in this namespace. nsenter execs the command, so the PID is the command's."""
         return ["nsenter", f"--net=/proc/{self._holder.pid}/ns/net", "--", *command]
 
     async def run(self, *command: str, status: int = 0) -> str:
-        """Run a command in the network, from the project's root; its output. Fails on another exit status."""
+        """Run a command in the namespace from the project root, assert its exit status, and return its output."""
         process = await asyncio.create_subprocess_exec(
             *self.inside(*command), cwd=ROOT, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
         )
@@ -66,25 +65,25 @@ class Namespace:
 
 
 class Network(Namespace):
-    """A bridge with a TAP device for each guest. Made by :meth:`start`."""
+    """A bridge with a TAP device for each guest. Create it with :meth:`start`."""
 
     @classmethod
     async def start(cls, directory: Path) -> Self:
-        """Raises ProcessFailed where namespaces or TAP devices are not allowed."""
+        """Create the network. Raises ProcessFailed if namespaces or TAP devices are not permitted."""
         lines = ["ip link add br0 type bridge", f"ip address add {HOST_ADDRESS}/24 dev br0", "ip link set br0 up"]
         for name in map(tap, GUESTS):
             lines += [f"ip tuntap add dev {name} mode tap", f"ip link set {name} master br0 up"]
         return await cls.make("network", directory, *lines)
 
     async def pull_cable(self, guest: int) -> None:
-        """The guest's packets vanish from now on."""
+        """Silently drop all of the guest's packets."""
         await self.run("ip", "link", "set", tap(guest), "nomaster")
 
     async def plug_cable(self, guest: int) -> None:
         await self.run("ip", "link", "set", tap(guest), "master", "br0")
 
     async def reset_connections(self, guest: int) -> None:
-        """Every TCP connection with the guest is torn down at the array's end, as by a firewall that lost its state."""
+        """Reset the guest's TCP connections from the array's end, like a firewall that has lost its state."""
         killed = await self.run("ss", "-H", "-t", "-K", "state", "established", "dst", guest_address(guest))
         assert guest_address(guest) in killed, "no connection was there to be torn down, or this kernel cannot do it"
 
@@ -98,6 +97,6 @@ def guest_address(guest: int) -> str:
 
 
 def one_processor(guest: int) -> str:
-    """A guest is two to three times as fast when its threads stay on one processor."""
+    """Return the CPU to pin a guest to. Pinning makes a guest two to three times as fast."""
     processors = sorted(os.sched_getaffinity(0)) if sys.platform == "linux" else [0]
     return str(processors[guest % len(processors)])

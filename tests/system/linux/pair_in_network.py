@@ -1,4 +1,4 @@
-"""Two arrays with a quorum and a data pair between them, in the guests' network, and pairctl for who operates them."""
+"""Two arrays in the guests' network, with a quorum pair and a data pair, controlled through pairctl."""
 
 import asyncio
 import json
@@ -26,7 +26,7 @@ def portal(site: int) -> str:
 
 @dataclass
 class PairInNetwork:
-    """Sites are 0 and 1."""
+    """The arrays of sites 0 and 1."""
 
     network: Network
     directory: Path
@@ -54,16 +54,18 @@ class PairInNetwork:
         await asyncio.gather(*(array.stop() for array in self._arrays))
 
     async def kill(self, site: int) -> None:
-        """Its array, by SIGKILL."""
+        """Kill the site's array with SIGKILL."""
         await self._arrays[site].kill()
 
-    async def pairctl(self, site: int, *words: str, status: int = 0) -> str:
-        """Ask that site's array; the output. Fails on another exit status."""
+    async def pairctl(self, site: int, *arguments: str, status: int = 0) -> str:
+        """Run pairctl against a site's array, assert its exit status, and return its output."""
         url = f"iscsi://{portal(site)}"
-        return await self.network.run(sys.executable, "-m", "initiator_shim.pairctl", "-a", url, *words, status=status)
+        return await self.network.run(
+            sys.executable, "-m", "initiator_shim.pairctl", "-a", url, *arguments, status=status
+        )
 
     async def both_wait(self, state: str, pair: str = PAIR) -> None:
-        """Until the pair is in that state at both arrays. Fails when it takes too long."""
+        """Wait until both arrays report ``state`` for the pair. Fails on timeout."""
         await asyncio.gather(*(self.pairctl(site, "wait", pair, state) for site in (0, 1)))
 
     def logs(self) -> str:

@@ -1,4 +1,4 @@
-"""One line per step with its time, for ``scripts/test-linux``; pytest's own summary of failures comes after them."""
+"""pytest plugin for ``scripts/test-linux`` that prints one line per test, with its result and duration."""
 
 import sys
 from collections.abc import Generator
@@ -17,7 +17,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def _title(item: pytest.Item) -> str:
-    """The test's docstring, and its parameters."""
+    """Return the test's docstring (or name), followed by its parameter ID."""
     text = (getattr(item, "function", item).__doc__ or item.name).strip()
     callspec = getattr(item, "callspec", None)
     return f"{text}: {callspec.id}" if callspec is not None else text
@@ -25,7 +25,7 @@ def _title(item: pytest.Item) -> str:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_fixture_setup(request: pytest.FixtureRequest) -> Generator[None, object, object]:
-    """Says which kernel the steps run on, as soon as it is there."""
+    """Print the guest kernel's version as soon as its files are available."""
     result = yield
     if isinstance(result, GuestFiles):
         with request.config.pluginmanager.getplugin("capturemanager").global_and_fixture_disabled():
@@ -37,9 +37,9 @@ def pytest_fixture_setup(request: pytest.FixtureRequest) -> Generator[None, obje
 def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[None]
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Prints a step's line as soon as it has ended."""
+    """Print a test's line as soon as the test ends."""
     report = yield
-    # Setup counts as a step where it fails or takes its time: the boot of a guest, the start of an array.
+    # Setup (booting a guest, starting an array) gets its own line if it fails; otherwise its time is added to the test.
     if report.when == "call" or not report.passed:
         _print(_WORDS[report.outcome], call.duration + getattr(item, "setup_seconds", 0.0), _titles[item.nodeid])
     elif report.when == "setup":
@@ -52,5 +52,5 @@ def _print(word: str, seconds: float, title: str) -> None:
 
 
 def pytest_report_teststatus(report: pytest.TestReport) -> tuple[str, str, str] | None:
-    """Without pytest's dots between the lines."""
+    """Suppress pytest's progress dots."""
     return (report.outcome if report.when == "call" or not report.passed else "", "", "")

@@ -1,4 +1,4 @@
-"""What the real kernel does when it cannot write back, and what a volume makes of it."""
+"""FileVolume's handling of writeback errors from a real kernel."""
 
 import os
 from collections.abc import Callable, Iterator
@@ -13,7 +13,7 @@ from tests.system.linux.failing_disk import FailingDisk, failing_disk
 SIZE = 4 << 20
 PAGE = b"n" * 4096
 LATE = 8 * 4096
-"""Among the blocks that ext2 finds without a block of their addresses, whose loss is another error."""
+"""An offset within ext2's direct blocks. Losing an indirect block would cause a different error."""
 
 
 @pytest.fixture
@@ -24,15 +24,15 @@ def disk(tmp_path: Path, require_root: None, require_tool: Callable[[str], str])
         yield disk
 
 
-async def test_whoever_flushes_hears_of_lost_writes_until_they_are_written_anew(disk: FailingDisk) -> None:
+async def test_flush_fails_until_lost_writes_are_rewritten(disk: FailingDisk) -> None:
     volume = FileVolume.open(disk.directory / "v.img", SIZE, create=True)
     await volume.write(0, PAGE)
     await volume.flush()
     disk.fail()
     await volume.write(LATE, PAGE)
     with pytest.raises(OSError, match=r"No space left|Input/output error"):
-        os.fdatasync(volume._descriptor)  # somebody flushes at the same time, and is told
-    os.fdatasync(volume._descriptor)  # the kernel has said it, and says it no more
+        os.fdatasync(volume._descriptor)  # a concurrent flush consumes the error
+    os.fdatasync(volume._descriptor)  # the kernel reports the error only once
     for _ in range(2):
         with pytest.raises(VolumeError):
             await volume.flush()
@@ -41,21 +41,21 @@ async def test_whoever_flushes_hears_of_lost_writes_until_they_are_written_anew(
         await volume.flush()
     await volume.write(LATE, PAGE)
     await volume.flush()
-    os.posix_fadvise(volume._descriptor, 0, 0, os.POSIX_FADV_DONTNEED)  # what is read now is on the disk
+    os.posix_fadvise(volume._descriptor, 0, 0, os.POSIX_FADV_DONTNEED)  # force the reads to come from the disk
     assert await volume.read(LATE, 4096) == await volume.read(0, 4096) == PAGE
     await volume.close()
 
 
 @pytest.mark.parametrize("written_back", [True, False])
-async def test_an_array_that_was_killed_leaves_its_losses_to_the_next(disk: FailingDisk, written_back: bool) -> None:
+async def test_writes_lost_by_a_killed_array_fail_flushes_after_restart(disk: FailingDisk, written_back: bool) -> None:
     volume = FileVolume.open(disk.directory / "v.img", SIZE, create=True)
     await volume.flush()
     disk.fail()
     await volume.write(LATE, PAGE)
-    os.close(volume._descriptor)  # as the end of its process does it: nothing is flushed
+    os.close(volume._descriptor)  # close without a flush, as process exit does
     volume._errors.close()
     if written_back:
-        os.sync()  # the kernel does it by itself after a while, and has nobody to tell
+        os.sync()  # simulate background writeback while the file is closed
     later = FileVolume.open(disk.directory / "v.img", SIZE)
     assert later.has_lost_writes is written_back
     for _ in range(3):
@@ -71,8 +71,8 @@ async def test_an_array_that_was_killed_leaves_its_losses_to_the_next(disk: Fail
     await healthy.close()
 
 
-async def test_what_is_forgotten_ends_with_all_that_the_disk_has_failed_to_write_until_then(disk: FailingDisk) -> None:
-    """The S-VOL of a pair that is copied to anew after its disk was mended: nobody had flushed it meanwhile."""
+async def test_clear_lost_writes_also_clears_unreported_writeback_errors(disk: FailingDisk) -> None:
+    """an S-VOL is resynced after a disk repair, with a writeback error that no flush has reported yet"""
     volume = FileVolume.open(disk.directory / "v.img", SIZE, create=True)
     await volume.flush()
     disk.fail()
@@ -80,7 +80,7 @@ async def test_what_is_forgotten_ends_with_all_that_the_disk_has_failed_to_write
     with pytest.raises(VolumeError):
         await volume.flush()
     await volume.write(LATE + 4096, PAGE)
-    os.sync()  # the kernel does it by itself after a while
+    os.sync()  # simulate background writeback
     disk.mend()
     volume.clear_lost_writes()
     await volume.write(LATE, PAGE * 2)

@@ -1,4 +1,4 @@
-"""A real Linux initiator against one array: what an administrator would do with a disk of it."""
+"""The Linux initiator and common administration tools against one array. Docstrings are printed as step titles."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -22,7 +22,7 @@ REFUSED = {
     "without CHAP": ("chap", (), UNAUTHORIZED),
     "with a wrong secret": ("chap", (*CHAP[:-1], "node.session.auth.password=wrong-secret-16b"), UNAUTHORIZED),
     "from a wrong address": ("stranger", (), UNAUTHORIZED),
-    "by the initiator, for the array's secret": (
+    "by the initiator, because the array's secret is wrong": (
         "mutual",
         (*MUTUAL[:-1], "node.session.auth.password_in=wrong-secret-16b"),
         GAVE_UP,
@@ -61,7 +61,7 @@ async def test_login_refused(guest: Guest, array: LinuxArray, how: str) -> None:
 
 
 async def test_masked_units(guest: Guest, array: LinuxArray) -> None:
-    """an initiator with one unit, write protected"""
+    """LUN masking: the initiator sees one LUN, write protected"""
     await guest.run("masked.sh", {**WHERE, "LUN": BLOCKS_4096})
 
 
@@ -71,7 +71,7 @@ async def test_inquiry(guest: Guest, array: LinuxArray) -> None:
 
 
 async def test_two_arrays_without_a_name(guest: Guest, network: Network, linux_directory: Path) -> None:
-    """multipathd makes two maps of two unnamed arrays' disks; scsi_id, sysfs and it agree on their WWIDs"""
+    """two arrays with default names get two multipath maps; scsi_id, sysfs and multipathd agree on the WWIDs"""
     arrays = []
     try:
         for number in (0, 1):
@@ -87,8 +87,8 @@ async def test_two_arrays_without_a_name(guest: Guest, network: Network, linux_d
             await array.stop()
 
 
-async def test_scan_of_one_unit(guest: Guest, array: LinuxArray) -> None:
-    """a scan of a single LUN, before any other was seen"""
+async def test_scan_of_a_single_lun_finds_it(guest: Guest, array: LinuxArray) -> None:
+    """scan of a single LUN before any other LUN is known"""
     await guest.run("scan_one.sh", {**WHERE, "LUN": BLOCKS_4096})
 
 
@@ -102,7 +102,7 @@ async def test_persistent_reservations(guest: Guest, array: LinuxArray) -> None:
     await guest.run("reservation.sh", WHERE)
 
 
-async def test_reservation_over_a_restart(guest: Guest, array: LinuxArray) -> None:
+async def test_aptpl_reservation_survives_a_restart(guest: Guest, array: LinuxArray) -> None:
     """sg_persist with APTPL: the reservation holds after a kill -9 of the array"""
     step = await guest.start("reservation_kept.sh", WHERE)
     await step.announces("reserved")
@@ -117,8 +117,8 @@ async def test_reserve_and_reset(guest: Guest, array: LinuxArray) -> None:
     await guest.run("reset.sh", WHERE)
 
 
-async def test_a_lun_that_becomes_another_volume(guest: Guest, array: LinuxArray) -> None:
-    """a LUN becomes another volume under a mounted file system, which does not reach it"""
+async def test_remapped_lun_rejects_writes_of_the_mounted_file_system(guest: Guest, array: LinuxArray) -> None:
+    """a LUN is remapped under a mounted file system: no write reaches the new volume"""
     step = await guest.start("changed_lun.sh", {**WHERE, "LUN": GROWING})
     await step.announces("mounted")
     await array.replace_growing("another")
@@ -142,7 +142,7 @@ async def test_provisioning_commands(guest: Guest, array: LinuxArray) -> None:
 
 
 async def test_blkdiscard(guest: Guest, array: LinuxArray) -> None:
-    """blkdiscard gives the host its disk space back"""
+    """blkdiscard frees space in the backing file"""
     await guest.run("fill.sh", {**WHERE, "MEBIBYTES": FILLED_MIB})
     filled = array.allocated_bytes("data")
     assert filled >= FILLED_MIB << 20, "nothing was written"
@@ -151,7 +151,7 @@ async def test_blkdiscard(guest: Guest, array: LinuxArray) -> None:
 
 
 @pytest.mark.parametrize("lun", [DATA, BLOCKS_4096], ids=["512-byte blocks", "4096-byte blocks"])
-async def test_file_system(guest: Guest, array: LinuxArray, lun: int) -> None:
+async def test_ext4_keeps_its_files(guest: Guest, array: LinuxArray, lun: int) -> None:
     """ext4 with files, checksums and fsck"""
     where = {**WHERE, "LUN": lun, "MARKER": MARKER}
     await guest.run("filesystem_write.sh", where)
@@ -159,7 +159,7 @@ async def test_file_system(guest: Guest, array: LinuxArray, lun: int) -> None:
 
 
 async def test_flipped_byte_is_found(guest: Guest, array: LinuxArray) -> None:
-    """a byte flipped in the volume's file is found, so that the checks can fail"""
+    """negative control: the checks detect a flipped byte in the backing file"""
     where = {**WHERE, "LUN": DATA, "MARKER": MARKER}
     await guest.run("filesystem_write.sh", where)
     position = array.flip_byte("data", MARKER.encode())
@@ -192,14 +192,14 @@ async def test_resize(guest: Guest, array: LinuxArray) -> None:
 
 
 async def survive(guest: Guest, disturb: Callable[[], Coroutine[None, None, None]], times: int) -> None:
-    """File system and fio at work while ``disturb`` takes the connection away, so many times."""
+    """Run file system and fio load while ``disturb`` breaks the connection ``times`` times."""
     step = await guest.start("survive.sh", WHERE)
     await step.announces("pass")
     for _ in range(times):
         disturbance = asyncio.create_task(disturb())
         await step.announces("lost")
         await disturbance
-        # The pass that was under way, and one that began with the connection back.
+        # Wait for the pass in progress, and for one that started after reconnecting.
         await step.announces("pass")
         await step.announces("pass")
     await step.tell(str(times))

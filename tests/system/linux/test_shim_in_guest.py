@@ -1,4 +1,4 @@
-"""The pair-control software where it belongs: on the host, between its kernel's initiator and the array."""
+"""The Linux initiator through a shim on the same host. Docstrings are printed as step titles."""
 
 from collections.abc import AsyncIterator
 
@@ -41,7 +41,7 @@ async def test_commands(guest: Guest, array: LinuxArray, shim_in_guest: None, sc
     await guest.run(script, {**WHERE, "LUNS": UNITS})
 
 
-async def test_file_system(guest: Guest, array: LinuxArray, shim_in_guest: None) -> None:
+async def test_ext4_keeps_its_files(guest: Guest, array: LinuxArray, shim_in_guest: None) -> None:
     """through a shim in the guest: ext4 with files, checksums and fsck"""
     where = {**WHERE, "LUN": BLOCKS_4096, "MARKER": "through a shim"}
     await guest.run("filesystem_write.sh", where)

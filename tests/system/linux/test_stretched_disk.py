@@ -1,4 +1,4 @@
-"""A real disk fails under the P-VOL of a stretched pair: the other array's takes its place, with all flushed data."""
+"""Failover of a stretched pair when a real disk fails under its P-VOL."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -26,7 +26,7 @@ def disk(tmp_path: Path, require_root: None, require_tool: Callable[[str], str])
 
 
 async def durably(array: ArrayUnderTest, page: int, text: bytes) -> None:
-    """As a file system does it: written, flushed, and all of it again while the array asks for that."""
+    """Write and flush a page, retrying both until they succeed."""
 
     async def kept() -> bool:
         written = await array.write(0, page * PAGE, text * (PAGE * BLOCK // len(text)))
@@ -35,7 +35,7 @@ async def durably(array: ArrayUnderTest, page: int, text: bytes) -> None:
     await wait_until(kept, within=30, what=f"page {page} durable at array {array.site}")
 
 
-async def test_the_other_disk_takes_its_place(tmp_path: Path, disk: FailingDisk) -> None:
+async def test_p_vol_disk_failure_fails_over_with_all_flushed_data(tmp_path: Path, disk: FailingDisk) -> None:
     witness = WitnessProcess(tmp_path)
     await witness.start()
     arrays = PairOfArrays(tmp_path, (PairSpec("data0", stretched=True),), witnesses=witness.urls)

@@ -1,4 +1,4 @@
-"""Hosts at both sites of a stretched pair, with ext4 over multipathd's own settings: ``scripts/clusters`` in short."""
+"""A short case of ``scripts/clusters``: ext4 on a stretched pair at both sites, with default multipathd settings."""
 
 from pathlib import Path
 
@@ -11,8 +11,8 @@ from tests.system.linux.guest_files import GuestFiles
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 
-async def test_array_is_killed_under_both_hosts(linux_files: GuestFiles, linux_directory: Path) -> None:
-    """two hosts at two sites, ext4 on a stretched pair; the P-VOL's array killed: both go on, no record is lost"""
+async def test_both_hosts_survive_loss_of_the_p_vol_array(linux_files: GuestFiles, linux_directory: Path) -> None:
+    """ext4 on a stretched pair at two sites, the P-VOL's array killed: both hosts continue, no record is lost"""
     directory = linux_directory / "stretched"
     directory.mkdir()
     cluster = await Cluster.start(KINDS["dm-multipath, defaults"], linux_files, directory)

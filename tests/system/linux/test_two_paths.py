@@ -1,4 +1,4 @@
-"""A host with a path to each array of a pair keeps its file system while the P-VOL moves from one to the other."""
+"""Failover of an active/passive pair under a host that has a dm-multipath path to each array."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 
 async def with_two_paths(guest: Guest, pair: PairInNetwork, script: str) -> Step:
-    """A step with a path to each half of the pair, whose P-VOL is at site 0."""
+    """Create the data pair with its P-VOL at site 0, and start a script with a path to each array."""
     await pair.start()
     await pair.pairctl(0, "create", DATA_PAIR)
     await pair.both_wait("PAIR", DATA_PAIR)
@@ -25,7 +25,7 @@ async def with_two_paths(guest: Guest, pair: PairInNetwork, script: str) -> Step
 
 @asynccontextmanager
 async def two_paths(guest: Guest, pair: PairInNetwork) -> AsyncIterator[Step]:
-    """The guest at work on the pair's volume; at the end it has seen no error."""
+    """Run I/O on the pair for the duration of the block, and check that the guest saw no error."""
     try:
         step = await with_two_paths(guest, pair, "two_paths.sh")
         await step.announces("pass")
@@ -36,34 +36,34 @@ async def two_paths(guest: Guest, pair: PairInNetwork) -> AsyncIterator[Step]:
         await pair.stop()
 
 
-async def goes_on(step: Step) -> None:
-    """The pass that was under way, and one that began now."""
+async def wait_for_full_pass(step: Step) -> None:
+    """Wait for the I/O pass in progress, and for one more."""
     await step.announces("pass")
     await step.announces("pass")
 
 
 async def test_p_vol_moves_under_io(guest: Guest, network: Network, linux_directory: Path) -> None:
-    """dm-multipath over both arrays, the P-VOL moves there and back under I/O: no error in the file system or fio"""
+    """dm-multipath over both arrays, roles swapped twice under I/O: no error in the file system or fio"""
     pair = PairInNetwork(network, linux_directory / "moving")
     async with two_paths(guest, pair) as step:
         for site in (1, 0):
             await pair.pairctl(site, "takeover", DATA_PAIR, status=TakeoverResult.SWAP)
             await pair.both_wait("PAIR", DATA_PAIR)
-            await goes_on(step)
+            await wait_for_full_pass(step)
 
 
 async def test_array_lost_under_io(guest: Guest, network: Network, linux_directory: Path) -> None:
-    """the same, the P-VOL's array killed: I/O waits for the takeover by force, and goes on without an error"""
+    """dm-multipath, the P-VOL's array killed: I/O waits for the forced takeover and resumes without an error"""
     pair = PairInNetwork(network, linux_directory / "lost")
     async with two_paths(guest, pair) as step:
         await pair.kill(0)
         force = "--force", "--yes-i-know", DATA_PAIR
         await pair.pairctl(1, "takeover", DATA_PAIR, *force, status=TakeoverResult.SVOL)
-        await goes_on(step)
+        await wait_for_full_pass(step)
 
 
-async def test_io_ends_when_no_path_takes_it(guest: Guest, network: Network, linux_directory: Path) -> None:
-    """the same without a takeover: the S-VOL says that it is not ready, and I/O ends after no_path_retry 3"""
+async def test_io_fails_when_no_path_is_usable(guest: Guest, network: Network, linux_directory: Path) -> None:
+    """dm-multipath, the P-VOL's array killed, no takeover: the S-VOL is NOT READY; I/O fails after no_path_retry 3"""
     pair = PairInNetwork(network, linux_directory / "given-up")
     try:
         step = await with_two_paths(guest, pair, "path_given_up.sh")

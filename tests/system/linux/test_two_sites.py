@@ -1,4 +1,4 @@
-"""Two hosts at two sites, each a Linux guest with its shim, each with its array: a RESERVE has one winner."""
+"""Quorum disk arbitration between two Linux guests, each with its own shim and array."""
 
 import asyncio
 from contextlib import AsyncExitStack
@@ -17,26 +17,28 @@ RACES = 20
 
 
 async def race(pair: PairInNetwork, hosts: list[Step]) -> None:
-    """Both hosts RESERVE at once. Afterwards the pair is armed for the next race."""
+    """Send RESERVE from both hosts at once, check that exactly one wins, and re-arm the pair."""
     await asyncio.gather(*(host.tell("reserve") for host in hosts))
     answers = await asyncio.gather(*(host.announces("answer") for host in hosts))
     assert sorted(answers) == ["CONFLICT", "GOOD"], f"{answers}\n{pair.logs()}"
     winner = answers.index("GOOD")
-    # A RELEASE by the owner arms the pair for the next race, whether it still copies or mirrors already.
+    # The owner's RELEASE re-arms the pair, in COPY as well as in PAIR.
     await hosts[winner].tell("release")
     assert await hosts[winner].announces("answer") == "GOOD"
     await pair.both_wait("PSUS")
 
 
 async def arm(pair: PairInNetwork) -> None:
-    """Both arrays are there, and whoever reserves the quorum disk first wins it."""
+    """Start the arrays, then create and split the quorum pair, so that the first RESERVE wins."""
     await pair.start()
     await pair.pairctl(0, "create", PAIR)
     await pair.both_wait("PAIR")
     await pair.pairctl(0, "split", PAIR)
 
 
-async def test_races(guest: Guest, second_guest: Guest, network: Network, linux_directory: Path) -> None:
+async def test_reserve_race_has_exactly_one_winner(
+    guest: Guest, second_guest: Guest, network: Network, linux_directory: Path
+) -> None:
     """RESERVE by two guests through two shims to two arrays, 20 times: one GOOD, one RESERVATION CONFLICT"""
     pair = PairInNetwork(network, linux_directory / "pair")
     async with AsyncExitStack() as cleanup:
@@ -55,8 +57,8 @@ async def test_races(guest: Guest, second_guest: Guest, network: Network, linux_
             await host.ended()
 
 
-async def test_owner_logs_in_again(guest: Guest, network: Network, linux_directory: Path) -> None:
-    """logout and login of the quorum disk's owner: another ISID, and still the owner"""
+async def test_owner_keeps_quorum_disk_after_a_new_login(guest: Guest, network: Network, linux_directory: Path) -> None:
+    """the quorum disk's owner logs out and in with a new ISID, and remains the owner"""
     pair = PairInNetwork(network, linux_directory / "owner")
     try:
         await arm(pair)

@@ -1,11 +1,11 @@
-# GFS2 with DLM: both hosts have the file system mounted and append to one file. DLM fences by persistent reservations.
+# GFS2 with DLM: both hosts mount the file system and append to one file. DLM fences with persistent reservations.
 . "$(dirname "$0")/host.sh"
 if first_host; then
     mkfs.gfs2 -O -q -K -j 2 -J 32 -p lock_dlm -t pairvol:shared "$disk"
 fi
 formatted
 
-# By default nobody is fenced in the first 30 s after a host has joined, which is when it may fail here.
+# By default DLM does not fence for 30 s after a host joins, but this test may inject a fault in that time.
 mkdir -p /etc/dlm /var/log/cluster /var/log/dlm_controld /run/cluster
 cp "$HERE/corosync.conf" /etc/corosync/
 cat >/etc/dlm/dlm.conf <<END

@@ -1,5 +1,5 @@
-# What every host of a cluster begins with: sessions with both arrays, and dm-multipath over them. Sets $disk.
-# FORMAT=yes: the disk is new, and the first host makes what is to be on it.
+# Common setup of a cluster node: log in to both arrays and start dm-multipath. Sets $disk. With FORMAT=yes, the disk is
+# new and the first host formats it.
 . "$PAIRVOL_GUEST/lib.sh"
 HERE=$(dirname "${BASH_SOURCE[0]}")
 MAP=/dev/mapper/pairvol
@@ -8,7 +8,7 @@ modprobe dm-multipath
 mkdir -p /m /run/lock
 /lib/systemd/systemd-udevd --daemon
 
-# Debian's packages make these users when they are installed; here they are only unpacked.
+# Installing the Debian packages would create these users, but the packages are only unpacked.
 cat >>/etc/passwd <<'END'
 hacluster:x:990:990::/var/lib/pacemaker:/usr/sbin/nologin
 sanlock:x:991:991::/nonexistent:/usr/sbin/nologin
@@ -21,12 +21,12 @@ sed -i 's/^disk:.*/disk:x:6:sanlock/' /etc/group
 
 for site in a b; do
     [ $site = a ] && PORTAL=$PORTAL_A || PORTAL=$PORTAL_B
-    # A site that is lost is no reason not to start.
+    # Start even if one site is down.
     TARGET=iqn.2026-11.org.pairvol:site-$site login "$(hostname)" || say "site $site cannot be reached"
 done
 udevadm settle
 
-# SETTINGS=recommended: as target/docs/multipath.md has them. Else everything is multipath's own choice but the name.
+# SETTINGS=recommended follows target/docs/multipath.md. Otherwise use multipath's defaults, except for the name.
 cat >/etc/multipath.conf <<'END'
 defaults {
   find_multipaths no
@@ -40,40 +40,40 @@ until_true compgen -G "${MAP}*"
 disk=$(compgen -G "${MAP}*")
 multipath -ll
 
-# paths N: so many paths work, or stand by.
+# paths N: true if N paths are working or standby.
 paths() { [ "$(multipathd show paths format '%t %T' | grep -cE '^active.*(ready|ghost)')" = "$1" ]; }
 
-# take_best_path: true when I/O goes to the array that has the P-VOL, which says "active/optimized" (ALUA): priority 50.
+# take_best_path: true if I/O goes to the P-VOL's array (ALUA active/optimized, priority 50).
 take_best_path() {
     multipath -ll | grep -q 'prio=50 status=active' && return
     multipathd reload map "$(basename "$disk")"
     return 1
 }
 
-# first_host: true where the disk is to be formatted for both.
+# first_host: true on the host that must format the disk.
 first_host() { [ "$FORMAT" = yes ] && [ "$(hostname)" = guest1 ]; }
 
-# formatted: wait until the other host has done its part, too. The harness answers with its time, which records bear.
+# formatted: wait until the other host is ready too. The harness replies with its time, for record timestamps.
 formatted() {
     announce formatted
     hear_order
     date --set="@$order"
 }
 
-# write_records FILE: what is acknowledged goes to the harness's folder.
+# write_records FILE: append records to FILE, and log acknowledged ones in the harness's directory.
 write_records() { /usr/bin/python3 "$HERE/records.py" "$1" /share/acknowledged; }
 
-# serve: from now on the harness asks. `whole` is the script's: true when this host is a member with all that belongs to it.
+# serve: handle requests from the harness. The calling script defines `whole`: true if this host is a healthy member.
 serve() {
     while hear_order; do
         case $order in
             whole) if whole; then announce whole yes; else announce whole no; fi ;;
-            paths) # The P-VOL has moved. multipathd finds out within 20 s, and goes there only with `failback immediate`.
+            paths) # The P-VOL has moved. multipathd notices within 20 s, but switches only with `failback immediate`.
                 until_true take_best_path
                 announce paths
                 ;;
             reservations)
-                until_true sg_persist -n -k "$disk" # right after a move the map may answer EAGAIN
+                until_true sg_persist -n -k "$disk" # the map may return EAGAIN right after a move
                 announce reservations "$(sg_persist -n -s "$disk" | xargs)"
                 ;;
             records)

@@ -1,5 +1,5 @@
-# LVM with lvmlockd and sanlock: whoever gets the logical volume's lock mounts it and writes. A watchdog resets a host
-# that cannot renew its leases on the disk; only then another one may have them. WATCHDOG=no: as Debian configures it.
+# LVM with lvmlockd and sanlock: the host that locks the logical volume mounts it and writes. A watchdog resets a host
+# that cannot renew its disk leases, before another host can take them. WATCHDOG=no is Debian's default.
 . "$(dirname "$0")/host.sh"
 mkdir -p /run/sanlock /run/lvm /run/lvmlockd /etc/sanlock
 sed -i 's/# use_lvmlockd = 0/use_lvmlockd = 1/' /etc/lvm/lvm.conf
@@ -14,7 +14,7 @@ else
     modprobe softdog
     udevadm settle
     wdmd -w /dev/watchdog1
-    sanlock daemon -e "$(hostname)" # under a new name it would wait 140 s after a crash, for the host that it was
+    sanlock daemon -e "$(hostname)" # with a new name, sanlock would wait 140 s after a crash
 fi
 lvmlockd
 if first_host; then

@@ -1,4 +1,4 @@
-# dm-multipath alone: each host has ext4 on its own half of the disk, and writes there.
+# dm-multipath without a cluster manager: each host writes to ext4 on its own half of the disk.
 . "$(dirname "$0")/host.sh"
 half=$(($(blockdev --getsz "$disk") / 2))
 [ "$(hostname)" = guest1 ] && start=0 || start=$half

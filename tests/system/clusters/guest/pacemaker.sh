@@ -1,5 +1,5 @@
-# Pacemaker moves ext4 and a writer between the hosts. FENCING=fence_scsi or fence_sbd; with the latter the disk's first
-# 4 MiB are sbd's, and SBD_TIMES are words for `sbd create`.
+# Pacemaker moves ext4 and a writer between the hosts. FENCING is fence_scsi or fence_sbd. With fence_sbd, sbd uses the
+# first 4 MiB of the disk, and SBD_TIMES holds options for `sbd create`.
 . "$(dirname "$0")/host.sh"
 data=$disk
 fencing_disk=$disk
@@ -22,7 +22,7 @@ fi
 formatted
 
 if [ "$FENCING" = fence_sbd ]; then
-    modprobe softdog # resets this guest for good
+    modprobe softdog # this watchdog really resets the guest
     udevadm settle
     printf '%s\n' SBD_DEVICE=$fencing_disk SBD_PACEMAKER=yes SBD_WATCHDOG_DEV=/dev/watchdog1 SBD_WATCHDOG_TIMEOUT=5 \
         SBD_STARTMODE=always >/etc/default/sbd
@@ -36,7 +36,7 @@ sed "s#@HERE@#$HERE#" "$HERE/records.ocf" >/usr/lib/ocf/resource.d/pairvol/recor
 chmod +x /usr/lib/ocf/resource.d/pairvol/records
 cp "$HERE/corosync.conf" /etc/corosync/
 corosync
-if [ "$FORMAT" = yes ]; then # later the other node has a newer one
+if [ "$FORMAT" = yes ]; then # on a rejoin, the other node has a newer CIB
     sed -e "/@FENCING@/{r $HERE/$FENCING.xml" -e 'd}' "$HERE/cib.xml" |
         sed "s#@DISK@#$data#; s#@FENCING_DISK@#$fencing_disk#" >/var/lib/pacemaker/cib/cib.xml
     chown hacluster:haclient /var/lib/pacemaker/cib/cib.xml
@@ -44,7 +44,7 @@ fi
 export PCMK_logfile=/share/pacemaker.log PCMK_syslog=none
 pacemakerd &
 
-# A host that was fenced by reservation and lives on looks well to Pacemaker, and cannot write until it is restarted.
+# A running host that was fenced by reservation looks healthy to Pacemaker, but cannot write until it restarts.
 registered() { [ "$FENCING" != fence_scsi ] || fence_scsi --action=status --plug="$(hostname)" --devices="$disk"; }
 whole() {
     local status

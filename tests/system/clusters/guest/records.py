@@ -1,6 +1,6 @@
-"""records.py FILE LOG: append numbered records to FILE; LOG gets "NUMBER TIME" once one is on the disk.
+"""records.py FILE LOG: append numbered records to FILE, and "NUMBER TIME" to LOG after each fsync.
 
-The file is locked meanwhile, so that several hosts may append to it on a cluster file system.
+FILE is locked during each append, so that several hosts can share it on a cluster file system.
 """
 
 import fcntl
@@ -14,7 +14,7 @@ PAUSE_SECONDS = 0.2
 
 
 def main() -> None:
-    """Until an error, which LOG gets as well."""
+    """Append records until an I/O error occurs, then log the error and exit."""
     path, log_path = sys.argv[1:]
     log = os.open(log_path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     try:

@@ -1,6 +1,6 @@
-# Runs what the harness says over the serial line, one line per order, each quoted as for a shell:
+# Execute commands from the harness, received as shell-quoted lines on the serial line:
 #   run NUMBER LOG SCRIPT [VARIABLE=VALUE]...   tell NUMBER WORDS...   kill NUMBER   off
-# and answers: ready, announce NUMBER WORDS, end NUMBER STATUS.
+# Replies: ready, announce NUMBER WORDS, end NUMBER STATUS.
 exec 3<>/dev/ttyS0
 stty raw -echo <&3
 

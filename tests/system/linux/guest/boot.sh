@@ -1,4 +1,4 @@
-# The guest is up: a kernel of its own, with the modules of an iSCSI initiator, and the array can be reached.
+# Check that the guest has booted with the iSCSI initiator modules, and that open-iscsi runs.
 . "$PAIRVOL_GUEST/lib.sh"
 uname -a
 for module in iscsi_tcp sd_mod sg dm_mod; do

@@ -1,5 +1,5 @@
-# A LUN becomes another volume under a mounted file system: nothing is written there, not even after a rescan, until the
-# disk has been deleted and found anew.
+# A LUN is remapped under a mounted file system. No write may reach the new volume, even after a rescan, until the SCSI
+# device is deleted and rediscovered.
 . "$PAIRVOL_GUEST/lib.sh"
 login plain
 disk=$(disk_of plain "$LUN")

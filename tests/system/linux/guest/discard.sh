@@ -1,4 +1,4 @@
-# blkdiscard of what fill.sh wrote: zeros from now on; the host sees that the file has shrunk.
+# Discard the range that fill.sh wrote, and check that it reads as zeros. The harness checks the freed space.
 . "$PAIRVOL_GUEST/lib.sh"
 login plain
 disk=$(disk_of plain 0)

@@ -1,4 +1,4 @@
-# SendTargets discovery (RFC 7143 §4.3, Appendix C) lists the target with every portal and its portal group: FOUND.
+# SendTargets discovery (RFC 7143 §4.3, Appendix C) must list the portals, portal group tags and target in FOUND.
 . "$PAIRVOL_GUEST/lib.sh"
 start_iscsid
 make_initiator plain

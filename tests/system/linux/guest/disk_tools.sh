@@ -1,4 +1,4 @@
-# What the programs that look after disks make of one: smartd watches it, mkfs sees no RAID in it.
+# Check disk management tools: smartd can monitor the disk, and mkfs detects no RAID geometry.
 . "$PAIRVOL_GUEST/lib.sh"
 login plain
 disk=$(disk_of plain "$LUN")

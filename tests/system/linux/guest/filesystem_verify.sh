@@ -1,4 +1,4 @@
-# The files of filesystem_write.sh, in a session of its own: nothing of it is in the page cache.
+# Verify the files of filesystem_write.sh in a new session, so that none is in the page cache.
 . "$PAIRVOL_GUEST/lib.sh"
 login plain
 disk=$(disk_of plain "$LUN")

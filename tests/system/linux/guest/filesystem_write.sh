@@ -1,4 +1,4 @@
-# ext4 with files; their checksums stay in the guest, so that nothing on the disk vouches for itself.
+# Create ext4 and write files. Their checksums are stored in the guest, not on the disk under test.
 . "$PAIRVOL_GUEST/lib.sh"
 login plain
 disk=$(disk_of plain "$LUN")

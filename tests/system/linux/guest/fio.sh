@@ -1,4 +1,4 @@
-# fio writes at random, deep in the queue, and reads everything again with its checksum.
+# Run fio random writes at a high queue depth, and verify them by checksum.
 . "$PAIRVOL_GUEST/lib.sh"
 # shellcheck disable=SC2086
 login plain $SETTINGS

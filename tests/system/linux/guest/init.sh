@@ -1,7 +1,7 @@
 #!/bin/sh
-# The guest's first process. The root is the host's, read-only; over it come the layer of unpacked packages and a tmpfs
-# for what is written, and that becomes the root. Then network, kernel modules' folder, and the agent.
-# PAIRVOL_* come from the kernel command line.
+# The guest's init. Builds an overlay root from the host's root (read-only), the unpacked packages and a tmpfs for
+# writes. Then sets up the network and kernel modules, and starts the agent. The PAIRVOL_* variables come from the
+# kernel command line.
 export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/root TERM=dumb LC_ALL=C.UTF-8
 
 if [ "$1" != in-new-root ]; then
@@ -9,13 +9,13 @@ if [ "$1" != in-new-root ]; then
     mkdir /mnt/upper /mnt/work /mnt/root /mnt/modules /mnt/layer
     mount -n -t hostfs none /mnt/modules -o "$PAIRVOL_MODULES"
     mount -n -t hostfs none /mnt/layer -o "$PAIRVOL_LAYER"
-    # On a host without kmod it is in the layer, where the loader does not look yet.
+    # If the host lacks kmod, it is in the layer, which the dynamic loader does not search yet.
     ln -s /mnt/layer/usr/bin/kmod /mnt/insmod
     PATH=$PATH:/mnt LD_LIBRARY_PATH=/mnt/layer/usr/lib/x86_64-linux-gnu \
         insmod "/mnt/modules/$(uname -r)/kernel/fs/overlayfs/overlay.ko"
     mount -n -t overlay -o lowerdir=/mnt/layer:/,upperdir=/mnt/upper,workdir=/mnt/work overlay /mnt/root || exit 1
     cd /mnt/root && mkdir -p old
-    pivot_root . old # a chroot would not do: the kernel runs modprobe from its own root
+    pivot_root . old # not chroot: the kernel runs modprobe from its own root
     exec chroot . /bin/sh "/old$PAIRVOL_GUEST/init.sh" in-new-root <dev/null >dev/console 2>&1
 fi
 
@@ -32,7 +32,7 @@ chmod 1777 /tmp /dev/shm
 mkdir -p /run/lock /share /lib/modules
 mount -n -t hostfs none /share -o "$PAIRVOL_SHARE"
 mount -n -t hostfs none /lib/modules -o "$PAIRVOL_MODULES"
-# The project and its Python must be found at their own paths, also where a tmpfs hides them now.
+# Make the project and its Python available at their host paths, even if a tmpfs now hides them.
 for folder in "$PAIRVOL_ROOT" "$PAIRVOL_VENV" "$PAIRVOL_PYTHON"; do
     [ ! -e "$folder" ] || continue
     mkdir -p "$folder"
@@ -53,4 +53,4 @@ done
 echo "$PAIRVOL_NAME: agent ended with status $?"
 sync
 echo o >/proc/sysrq-trigger
-read -r _ </dev/console # the first process must not end before the power is off
+read -r _ </dev/console # init must not exit before power-off

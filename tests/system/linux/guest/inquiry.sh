@@ -1,4 +1,4 @@
-# What the units say of themselves, to sg3-utils and to the kernel.
+# Check the identity and capabilities of the logical units, as seen by sg3-utils and the kernel.
 . "$PAIRVOL_GUEST/lib.sh"
 login plain
 disk=$(disk_of plain 0)

@@ -1,4 +1,4 @@
-# What every step begins with. A step fails at its first command that fails; its output is its log.
+# Helpers for every step. A step fails at its first failing command, and its output is its log.
 set -Eeuo pipefail
 trap 'say "FAILED in line $LINENO: $BASH_COMMAND"' ERR
 trap 'leave_nothing $?' EXIT
@@ -15,18 +15,18 @@ fail() {
     exit 1
 }
 
-# To the harness.
+# Send a message to the harness.
 announce() { echo "announce $STEP $*" >/dev/ttyS0; }
-# From the harness, as the agent hands it on. Open for writing, too, so that neither end ever waits to open it.
+# Messages from the harness, forwarded by the agent. Opened read-write, so that opening never blocks at either end.
 _orders=/run/step-$STEP.orders
 mkfifo "$_orders"
 exec 4<>"$_orders"
-# True when the harness has said something.
+# True if a message from the harness is waiting.
 told() { read -r -t 0 -u 4; }
-# hear_order: wait for what it says; in $order
+# hear_order: wait for a message from the harness, and store it in $order.
 hear_order() { read -r -t 600 -u 4 order || fail "no order from the harness"; }
 
-# until_true COMMAND...: again and again until it succeeds.
+# until_true COMMAND...: retry COMMAND until it succeeds.
 until_true() {
     local give_up=$((SECONDS + PATIENCE))
     until "$@" >/dev/null 2>&1; do
@@ -35,7 +35,7 @@ until_true() {
     done
 }
 
-# expect PATTERN COMMAND...: it must succeed, and a line of its output match the extended regular expression.
+# expect PATTERN COMMAND...: COMMAND must succeed and print a line that matches the extended regular expression.
 expect() {
     local pattern=$1 output
     shift
@@ -45,7 +45,7 @@ expect() {
     grep -Eq -- "$pattern" <<<"$output" || fail "no line with '$pattern' from: $*"
 }
 
-# expect_refused PATTERN COMMAND...: it must fail, and say so.
+# expect_refused PATTERN COMMAND...: COMMAND must fail and print a line that matches PATTERN.
 expect_refused() {
     local pattern=$1 output
     shift
@@ -68,7 +68,7 @@ start_iscsid() {
     until_true test -s /run/iscsid.pid
 }
 
-# Initiator names are those of iscsiadm's interfaces, so that one guest can be several initiators.
+# Each initiator name has its own iscsiadm interface, so that one guest can act as several initiators.
 make_initiator() {
     iscsiadm -m iface -I "$1" >/dev/null 2>&1 && return
     iscsiadm -m iface -I "$1" --op new >/dev/null
@@ -76,14 +76,14 @@ make_initiator() {
         -n iface.initiatorname -v "$NAME_PREFIX:$1" >/dev/null
 }
 
-# node NAME WORDS...: iscsiadm on the record of that initiator for $TARGET at $PORTAL
+# node NAME ARGUMENT...: run iscsiadm on that initiator's node record for $TARGET at $PORTAL.
 node() {
     local name=$1
     shift
     iscsiadm -m node -T "$TARGET" -p "$PORTAL" -I "$name" "$@"
 }
 
-# prepare_login NAME [SETTING=VALUE]...: a record, and what differs in it from iscsiadm's defaults
+# prepare_login NAME [SETTING=VALUE]...: create a node record with these non-default settings.
 prepare_login() {
     local name=$1 setting changes=()
     shift
@@ -96,7 +96,7 @@ prepare_login() {
     node "$name" --op update "${changes[@]}" >/dev/null
 }
 
-# login NAME [SETTING=VALUE]...: a session of the initiator with $TARGET at $PORTAL
+# login NAME [SETTING=VALUE]...: log the initiator in to $TARGET at $PORTAL.
 login() {
     prepare_login "$@"
     node "$1" --login
@@ -104,7 +104,7 @@ login() {
 
 logout() { node "$1" --logout; }
 
-# session_of NAME: the folder of its session in sysfs
+# session_of NAME: print the sysfs directory of the initiator's session.
 session_of() {
     local session
     for session in /sys/class/iscsi_session/session*; do
@@ -122,7 +122,7 @@ connection_of() {
 _disk_folder() { compgen -G "$(session_of "$1")/device/target*/*:*:*:$2/block/sd*"; }
 _disk_ready() { [ "$(cat "$(_disk_folder "$1" "$2")/size")" -gt 0 ]; }
 
-# disk_of NAME LUN: its block device, as soon as it is there
+# disk_of NAME LUN: wait for the LUN's block device, and print its path.
 disk_of() {
     until_true _disk_ready "$1" "$2"
     echo "/dev/$(basename "$(_disk_folder "$1" "$2")")"
@@ -136,8 +136,8 @@ drop_caches() {
     echo 3 >/proc/sys/vm/drop_caches
 }
 
-# work_on DISK: a new file system in /m, with fio and files, until the harness says something; neither may see an error.
-# Announces each pass; their number is in $pass
+# work_on DISK: create a file system in /m, and run fio and file I/O until the harness sends a message. Any error fails
+# the step. Announces each pass, and counts passes in $pass.
 work_on() {
     mkfs.ext4 -q -F "$1"
     mkdir -p /m
@@ -155,7 +155,7 @@ work_on() {
     done
 }
 
-# work_is_whole DISK: the file system of work_on and its files are what they were; it is not mounted afterwards.
+# work_is_whole DISK: verify the file system and files of work_on, and leave it unmounted.
 work_is_whole() {
     (cd /m && sha256sum file*) >/tmp/sums
     umount /m
@@ -165,7 +165,7 @@ work_is_whole() {
     umount /m
 }
 
-# kernel_log: what the kernel said since the step began
+# kernel_log: print the kernel messages since the step began.
 echo "step $STEP begins" >/dev/kmsg
 kernel_log() { dmesg | sed "1,/step $STEP begins/d"; }
 
@@ -175,7 +175,7 @@ no_errors_in_kernel_log() {
     [ -z "$errors" ] || fail "the kernel saw errors: $errors"
 }
 
-# At the end of every step: no file system, no volume group, no session stays.
+# Clean up file systems, volume groups and sessions at the end of every step.
 leave_nothing() {
     local status=$1
     trap - ERR EXIT

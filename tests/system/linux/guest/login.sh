@@ -1,4 +1,4 @@
-# Login as INITIATOR with the settings in SETTINGS, a megabyte there and back, logout.
+# Log in as INITIATOR with SETTINGS, write and read back a megabyte, and log out.
 . "$PAIRVOL_GUEST/lib.sh"
 # shellcheck disable=SC2086
 login "$INITIATOR" $SETTINGS

@@ -1,4 +1,4 @@
-# The login of INITIATOR with the settings in SETTINGS fails for REASON, and there is no session.
+# Check that a login as INITIATOR with SETTINGS fails with REASON and leaves no session.
 . "$PAIRVOL_GUEST/lib.sh"
 # shellcheck disable=SC2086
 prepare_login "$INITIATOR" $SETTINGS

@@ -1,4 +1,4 @@
-# LVM on two disks: a logical volume over both, a file system on it, grown while mounted; all of it found again.
+# Create a logical volume across two disks, grow its mounted file system, and check that LVM rediscovers it.
 . "$PAIRVOL_GUEST/lib.sh"
 # Without udev LVM makes its nodes itself, and looks for devices in /dev.
 cat >/etc/lvm/lvm.conf <<'CONF'

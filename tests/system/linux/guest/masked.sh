@@ -1,4 +1,4 @@
-# An initiator that may use one unit only, and only read it, sees no other, and cannot write.
+# An initiator with read-only access to one LUN must see no other LUN and must be unable to write.
 . "$PAIRVOL_GUEST/lib.sh"
 login masked
 disk=$(disk_of masked "$LUN")

@@ -1,4 +1,4 @@
-# The host that has won the quorum disk logs out and in again. open-iscsi counts its ISID up, and it is the owner all the same.
+# The quorum disk's owner logs out and in. open-iscsi increments the ISID, but the host must remain the owner.
 . "$PAIRVOL_GUEST/lib.sh"
 for time in first second; do
     login plain

@@ -1,5 +1,5 @@
-# A host with a path to each array of a pair loses that to the P-VOL. The other one says that it is not ready, so that I/O
-# ends within its time; this is what multipathd does with no_path_retry 3.
+# A multipath host loses its path to the P-VOL. The S-VOL reports NOT READY, so I/O must fail in bounded time. The
+# script emulates multipathd with no_path_retry 3.
 . "$PAIRVOL_GUEST/lib.sh"
 modprobe dm-multipath
 modprobe dm-round-robin
@@ -23,7 +23,7 @@ while [ $retries -gt 0 ]; do
     sleep 1
     left=0
     for site in 0 1; do
-        # A unit attention is about the past: asked again.
+        # A unit attention reports a past event, so retry.
         if sg_turs "${disks[$site]}" || sg_turs "${disks[$site]}"; then
             dmsetup message both 0 "reinstate_path ${numbers[$site]}"
             left=1

@@ -1,4 +1,4 @@
-# sg_rtpg (SPC-4 §5.15, §6.37): both portal groups with their ALUA states, the same seen through either of them.
+# sg_rtpg (SPC-4 §5.15, §6.37) must report the same two groups and ALUA states through either portal group.
 . "$PAIRVOL_GUEST/lib.sh"
 for portal in "$PORTAL" "$SECOND_PORTAL"; do
     PORTAL=$portal

@@ -1,9 +1,9 @@
-# sg_write_same, sg_unmap, sg_compare_and_write, and what a read says after each.
+# Run sg_write_same, sg_unmap and sg_compare_and_write, and verify each by reading.
 . "$PAIRVOL_GUEST/lib.sh"
 login plain
 disk=$(disk_of plain 0)
 
-# blocks LBA COUNT FILE: what is there now
+# blocks LBA COUNT FILE: read the blocks into FILE.
 blocks() { dd if="$disk" of="$3" bs=512 skip="$1" count="$2" iflag=direct status=none; }
 head -c 512 /dev/urandom >/tmp/one
 for _ in $(seq 64); do cat /tmp/one; done >/tmp/many
@@ -40,7 +40,7 @@ cat /tmp/one /tmp/new >/tmp/both
 sg_compare_and_write --lba=4096 --num=1 --in=/tmp/both --xferlen=1024 "$disk"
 blocks 4096 1 /tmp/read
 cmp /tmp/new /tmp/read
-# A second time the old contents are no longer there: MISCOMPARE, and nothing is written.
+# The old contents are gone, so a repeat must fail with MISCOMPARE and leave the block unchanged.
 expect_refused '[Mm]iscompare' sg_compare_and_write --lba=4096 --num=1 --in=/tmp/both --xferlen=1024 "$disk"
 blocks 4096 1 /tmp/read
 cmp /tmp/new /tmp/read

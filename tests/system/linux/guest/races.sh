@@ -1,8 +1,8 @@
-# RESERVE(6) and RELEASE(6) on the quorum disk, when told to; the answer is announced.
+# Send RESERVE(6) or RELEASE(6) to the quorum disk on request from the harness, and announce the result.
 . "$PAIRVOL_GUEST/lib.sh"
 login plain
 disk=$(disk_of plain 0)
-# send OPERATION-CODE: GOOD, CONFLICT, or what else sg_raw's status is. A unit attention is not the answer.
+# send OPERATION-CODE: the result is GOOD, CONFLICT or sg_raw's exit status. Retries after a unit attention.
 send() {
     local status
     for _ in 1 2 3 4 5; do

@@ -23,14 +23,14 @@ write_block "$first"
 expect_refused 'Input/output error|Invalid exchange' write_block "$second"
 expect_refused '[Rr]eservation [Cc]onflict' sg_raw --outfile=/dev/null --send=512 --infile=/dev/zero "$second" \
     2a 00 00 00 00 00 00 00 01 00
-dd if="$second" of=/dev/null bs=4096 count=1 iflag=direct status=none # reading is free to all
+dd if="$second" of=/dev/null bs=4096 count=1 iflag=direct status=none # any initiator may read
 expect_refused '[Rr]eservation [Cc]onflict' sg_persist --out --reserve --param-rk=0xbbb --prout-type=5 "$second"
 
 sg_persist --out --register --param-sark=0xbbb "$second"
 write_block "$second" # a registrant
 sg_persist --out --preempt --param-rk=0xbbb --param-sark=0xaaa --prout-type=5 "$second"
 expect 'Key=0xbbb' sg_persist --in --read-reservation "$second"
-sg_turs "$first" || true # it hears of its lost registration
+sg_turs "$first" || true # clear the unit attention for the preempted registration
 expect_refused 'Input/output error|Invalid exchange' write_block "$first"
 sg_persist --out --release --param-rk=0xbbb --prout-type=5 "$second"
 expect 'NO reservation held' sg_persist --in --read-reservation "$first"

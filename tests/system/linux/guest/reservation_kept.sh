@@ -1,4 +1,4 @@
-# Registrations made with APTPL (SPC-4 §5.13.5), and the reservation, hold when the array comes back from a kill -9.
+# Registrations with APTPL (SPC-4 §5.13.5) and the reservation must survive a kill -9 of the array.
 . "$PAIRVOL_GUEST/lib.sh"
 login one
 login two
@@ -10,7 +10,7 @@ sg_persist --out --register --param-aptpl --param-sark=0xaaa "$first"
 sg_persist --out --reserve --param-rk=0xaaa --prout-type=5 "$first"
 announce reserved
 hear_order
-# It is a new array for both sessions, which they find out by themselves.
+# Both sessions detect the restart and reconnect automatically.
 until_true sg_turs "$first"
 until_true sg_turs "$second"
 expect '0xaaa' sg_persist --in --read-keys "$second"
@@ -20,6 +20,6 @@ write_block "$first"
 expect_refused 'Input/output error|Invalid exchange' write_block "$second"
 sg_persist --out --clear --param-rk=0xaaa "$first"
 expect 'NO registered reservation keys' sg_persist --in --read-keys "$second"
-expect 'detected conn error' kernel_log  # the array was gone
+expect 'detected conn error' kernel_log  # proves that the connection was lost
 logout one
 logout two

@@ -1,5 +1,5 @@
-# sg_raw RESERVE(6) (SPC-2 §7.21) keeps the other initiator out until sg_reset: a reset of the unit, of the target.
-# Each leaves a disk that works.
+# RESERVE(6) (SPC-2 §7.21) must lock out the other initiator until an LU reset or target reset. The disk must be usable
+# after each reset.
 . "$PAIRVOL_GUEST/lib.sh"
 login one
 login two

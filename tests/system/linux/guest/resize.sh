@@ -1,4 +1,4 @@
-# The unit grows while the initiator is logged in; after a rescan the kernel has the new size and can use all of it.
+# The LU grows while the initiator is logged in. After a rescan, the kernel must be able to use the new size.
 . "$PAIRVOL_GUEST/lib.sh"
 login plain
 disk=$(disk_of plain "$LUN")

@@ -1,5 +1,5 @@
-# A scan of a single unit, as Kubernetes and OpenStack attach volumes: the kernel has seen no unit of the target yet, takes
-# it for SCSI-2, and sends the LUN in the CDB as well.
+# Scan a single LUN, as Kubernetes and OpenStack do. The kernel has seen no LU of the target yet, so it assumes SCSI-2
+# and also puts the LUN in the CDB.
 . "$PAIRVOL_GUEST/lib.sh"
 login plain node.session.scan=manual
 session=$(session_of plain)

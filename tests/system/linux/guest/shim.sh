@@ -1,4 +1,4 @@
-# The pair-control software of this host: it listens at LISTEN, on loopback, and goes to ARRAY. It serves until told to end.
+# Run a shim that listens on LISTEN (loopback) and connects to ARRAY, until the harness sends a message.
 . "$PAIRVOL_GUEST/lib.sh"
 cd "$PAIRVOL_ROOT"
 export PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1

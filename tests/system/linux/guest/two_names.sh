@@ -1,7 +1,7 @@
-# Disks of two arrays that nobody has named: to multipathd they are two, and every tool knows a disk by the same WWID.
+# multipathd must distinguish the disks of two arrays with default names, and all tools must agree on each WWID.
 . "$PAIRVOL_GUEST/lib.sh"
 modprobe dm-multipath
-unset DM_DISABLE_UDEV # multipathd hears of its paths from udev
+unset DM_DISABLE_UDEV # multipathd discovers paths through udev
 /lib/systemd/systemd-udevd --daemon
 wwids=()
 for number in 0 1; do
