@@ -1,16 +1,16 @@
-"""How two arrays agree on the next epochs of one or several pairs: durable votes, and one decision.
+"""Two-phase commit of pair epochs between the two arrays.
 
-A *ballot* is what is decided as one: the next epoch of one pair, or of several pairs of a consistency group (I9).
+A *proposal* is the unit of commit: the next epoch of one pair, or of several pairs of a consistency group (I9).
 
-- One array leads: the one with the P-VOL of every pair on the ballot; of volumes without a pair, the one with the
-  lower serial number. It alone proposes, in the order in which requests reach it.
-- The leader votes first. A vote is one transaction for all its pairs, and durable before it is told.
-- The other array's vote decides. So it saves the decision itself, again as one transaction, and then answers.
-- Nobody votes twice in one epoch, and no vote is taken back. So two values of one epoch cannot both be decided.
-- After a crash or a lost answer the leader proposes the same ballot again. An array that has missed the decision
-  adopts what the other one knows to be decided.
-- A vote ends undecided in one case: an operator's force has decided one of its pairs otherwise, in place of this array.
-  Had the other array decided the ballot, it had decided all of it. So what is left of the vote is void.
+- One array is the leader: the array that has the P-VOL of every pair in the proposal or, for unpaired volumes, the
+  array with the lower serial number. Only the leader proposes, in the order in which it receives requests.
+- The leader prepares first. It saves the proposal for all pairs in one transaction before it sends the proposal.
+- The follower's vote is the commit point. The follower saves the commit, also in one transaction, and then replies.
+- An array never votes twice in one epoch and never retracts a vote, so two values of one epoch cannot both commit.
+- After a crash or a lost reply, the leader sends the same proposal again. An array that missed a commit adopts the
+  epochs that its peer has committed.
+- A prepared proposal aborts in one case only: an operator has forced a different epoch for one of its pairs at the
+  peer. The peer commits a proposal for all pairs or for none, so the rest of the proposal can never commit.
 """
 
 from collections.abc import Iterable, Mapping
@@ -23,14 +23,14 @@ EpochsByPair = Mapping[str, PairEpoch]
 """Epochs by pair name."""
 
 RecordsByPair = Mapping[str, PairRecord]
-"""What is durable at one array, by pair name."""
+"""The stored records of one array, by pair name."""
 
 MAX_GROUP_PAIRS = 256
-"""Pairs on one ballot: their values travel in one frame."""
+"""The maximum number of pairs in a proposal, whose epochs must fit into one frame."""
 
 
 class ProposalVerdict(Enum):
-    """What an array answers to a proposal."""
+    """The follower's response to a proposal."""
 
     REJECT = "it is stale or unlawful, or another vote is out"
     COMMIT = "make the decision durable, then say so"
@@ -39,24 +39,24 @@ class ProposalVerdict(Enum):
 
 @dataclass(frozen=True, slots=True)
 class CatchUp:
-    """What an array adopts at a reconnection, and the pairs whose votes can never be decided any more."""
+    """The epochs that an array adopts when it reconnects, and the pairs whose prepared epochs are aborted."""
 
     epochs: dict[str, PairEpoch]
     aborted: tuple[str, ...]
 
 
 def lock_order(names: Iterable[str]) -> list[str]:
-    """In which order whoever changes several pairs takes their locks, at either array."""
+    """Return the pair names in the order in which their locks must be taken, which is the same at both arrays."""
     return sorted(set(names))
 
 
 def leader_serial(decided: PairEpoch, serials: Iterable[str]) -> str:
-    """The serial number of the array that may propose the epoch after ``decided``."""
+    """Return the serial number of the array that may propose the successor of a committed epoch."""
     return decided.p_serial or min(serials)
 
 
 def in_doubt_proposals(records: RecordsByPair) -> list[dict[str, PairEpoch]]:
-    """The ballots for which this array has voted, and which are not known to be decided."""
+    """Return the proposals that this array has prepared but does not know to be committed."""
     ballots: dict[tuple[str, str], dict[str, PairEpoch]] = {}
     for name in lock_order(records):
         value = records[name].prepared
@@ -68,7 +68,10 @@ def in_doubt_proposals(records: RecordsByPair) -> list[dict[str, PairEpoch]]:
 def evaluate_proposal(
     records: RecordsByPair, values: EpochsByPair, follows: EpochsByPair, sender: str, serials: Iterable[str]
 ) -> ProposalVerdict:
-    """The array ``sender`` proposes ``values``, to come after ``follows``; ``records`` are of the same pairs."""
+    """Decide the follower's vote on the proposal ``values`` from the array ``sender``.
+
+    ``follows`` holds the leader's committed epochs, and ``records`` the follower's records, of the same pairs.
+    """
     if all(records[name].committed == value for name, value in values.items()):
         return ProposalVerdict.ALREADY_COMMITTED
     if not can_prepare(records, values):
@@ -81,19 +84,22 @@ def evaluate_proposal(
 
 
 def can_prepare(records: RecordsByPair, values: EpochsByPair) -> bool:
-    """True if these are the next epochs, and no vote is out for any of the pairs."""
+    """Return True if each value is the next epoch of its pair and none of the pairs has an epoch in doubt."""
     mine = ((records[name], value) for name, value in values.items())
     return all(record.prepared is None and value.epoch == record.committed.epoch + 1 for record, value in mine)
 
 
 def plan_catch_up(records: RecordsByPair, told: EpochsByPair) -> CatchUp:
-    """``told`` is what the other array knows to be decided of some pairs. Of a ballot it counts for all, or not yet."""
+    """Compare the local records with the epochs that the peer has committed, and return the changes to apply.
+
+    The peer's epochs may cover only some pairs. An in-doubt proposal is resolved only once they cover all of its pairs.
+    """
     values = {name: value for name, value in told.items() if records[name].prepared is None}
     void: list[str] = []
     for ballot in in_doubt_proposals(records):
         if not ballot.keys() <= told.keys():
             continue
-        if any(told[name] == value for name, value in ballot.items()):  # it was decided there, and so all of it
+        if any(told[name] == value for name, value in ballot.items()):  # the peer committed the whole proposal
             values |= {name: max(told[name], value, key=lambda each: each.epoch) for name, value in ballot.items()}
         elif any(told[name].epoch >= value.epoch for name, value in ballot.items()):
             values |= {name: told[name] for name in ballot}

@@ -1,7 +1,7 @@
-"""Which regions of a volume may differ from the other array's copy.
+"""The dirty bitmap (Hitachi: differential bitmap): the regions of a volume that may differ from the peer's replica.
 
-One bit per region, set before a write may make the copies differ and cleared when they are known equal. The bitmap is
-plain data; ``target.remote_copy.dirty_regions`` makes its pages durable.
+A region's bit is set before a write can make the replicas differ, and cleared once they are known to be equal. This
+module is only the data structure; ``target.remote_copy.dirty_regions`` saves its pages.
 """
 
 from collections.abc import Iterable, Iterator
@@ -12,9 +12,9 @@ PAGE_BYTES = 512
 
 
 class DirtyBitmap:
-    """A set of regions, with the pages that changed since they were last saved.
+    """A set of dirty regions that also tracks which of its pages have changed since the last save.
 
-    Bit ``r & 7`` of byte ``r >> 3`` is region ``r``, which covers bytes ``r * REGION_BYTES`` up to the next region.
+    Region ``r`` is bit ``r & 7`` of byte ``r >> 3``. It covers ``REGION_BYTES`` bytes from offset ``r * REGION_BYTES``.
     """
 
     __slots__ = ("_bits", "_count", "_unsaved", "region_count")
@@ -27,7 +27,7 @@ class DirtyBitmap:
         self._unsaved: set[int] = set()
 
     def __len__(self) -> int:
-        """How many regions are marked."""
+        """Return the number of dirty regions."""
         return self._count
 
     def __contains__(self, region: int) -> bool:
@@ -35,13 +35,13 @@ class DirtyBitmap:
 
     @staticmethod
     def regions(offset_bytes: int, length_bytes: int) -> range:
-        """The regions that a range of bytes touches; none when it is empty."""
+        """Return the regions that a byte range touches. An empty byte range touches none."""
         if length_bytes <= 0:
             return range(0)
         return range(offset_bytes // REGION_BYTES, (offset_bytes + length_bytes - 1) // REGION_BYTES + 1)
 
     def set_dirty(self, region: int) -> bool:
-        """Set one region's bit; True if it was clear."""
+        """Set the bit of ``region``. Return True if it was clear."""
         byte, bit = region >> 3, 1 << (region & 7)
         if self._bits[byte] & bit:
             return False
@@ -51,7 +51,7 @@ class DirtyBitmap:
         return True
 
     def clear(self, region: int) -> bool:
-        """Clear one region's bit; True if it was set."""
+        """Clear the bit of ``region``. Return True if it was set."""
         byte, bit = region >> 3, 1 << (region & 7)
         if not self._bits[byte] & bit:
             return False
@@ -65,7 +65,7 @@ class DirtyBitmap:
         self._replace(((1 << self.region_count) - 1).to_bytes(len(self._bits), "little"))
 
     def set_dirty_from(self, region: int) -> None:
-        """Set the bits of this region and of all that follow."""
+        """Set the bits of ``region`` and of all later regions."""
         new = (1 << self.region_count) - (1 << min(region, self.region_count))
         self._replace((int.from_bytes(self._bits, "little") | new).to_bytes(len(self._bits), "little"))
 
@@ -74,25 +74,31 @@ class DirtyBitmap:
         self._replace(bytes(len(self._bits)))
 
     def union(self, bits: bytes) -> None:
-        """Set the bits of another bitmap, given as :meth:`to_bytes`; raises ValueError on another size."""
+        """Set all bits that are set in ``bits``, the :meth:`to_bytes` of another bitmap.
+
+        Raises ValueError if the sizes differ.
+        """
         if len(bits) != len(self._bits):
             raise ValueError(f"a bitmap of {len(bits)} bytes for a volume that has {len(self._bits)}")
         merged = int.from_bytes(self._bits, "little") | int.from_bytes(bits, "little")
         self._replace(merged.to_bytes(len(self._bits), "little"))
 
     def to_bytes(self) -> bytes:
-        """All bits, a whole number of pages."""
+        """Return the bitmap as a whole number of pages."""
         return bytes(self._bits)
 
     def load(self, bits: bytes) -> None:
-        """Take over saved bits; nothing is left to save. Raises ValueError on another size."""
+        """Replace the bitmap with stored ``bits`` and treat all pages as saved.
+
+        Raises ValueError if the sizes differ.
+        """
         if len(bits) != len(self._bits):
             raise ValueError(f"a bitmap of {len(bits)} bytes for a volume that needs {len(self._bits)}")
         self._replace(bits)
         self._unsaved.clear()
 
     def next_dirty(self, start: int) -> int | None:
-        """The first marked region at or after ``start``."""
+        """Return the first dirty region at or after ``start``, or None."""
         region = start
         while region < self.region_count:
             if not region & 7:
@@ -121,13 +127,13 @@ class DirtyBitmap:
             region = self.next_dirty(region + 1)
 
     def take_unsaved(self) -> dict[int, bytes]:
-        """The pages that changed since the last call: page number to its bytes."""
+        """Return the pages that have changed since the last call, by page number, and treat them as saved."""
         pages = {page: bytes(self._bits[page * PAGE_BYTES : (page + 1) * PAGE_BYTES]) for page in self._unsaved}
         self._unsaved.clear()
         return pages
 
     def requeue_unsaved(self, pages: Iterable[int]) -> None:
-        """These pages could not be saved after all."""
+        """Treat ``pages`` as unsaved again, because saving them failed."""
         self._unsaved.update(pages)
 
     def _replace(self, bits: bytes) -> None:

@@ -1,10 +1,11 @@
-"""How an array that came back with an earlier state is told from the present one.
+"""Generation numbers, which detect that an array was rolled back to an earlier state.
 
-A backup of a state directory, or a snapshot of its machine, has the marks and votes of its time. It does not know what
-the array has promised since, and nothing in it looks wrong. So each array counts on, durably, while the other one
-relies on what it keeps, and both remember the highest count that the other has told. When they meet, each shows both
-numbers: whoever shows less than the other remembers was turned back. A count is durable before it is told, and
-remembered after that: a crash in between makes no array look older than it is.
+A backup of the state directory, or a snapshot of the machine, contains old dirty bits and votes but looks valid. To
+detect a restore, each array keeps incrementing a stored generation number while the peer relies on its state, and
+stores the highest number that it has received from the peer. The arrays exchange both numbers when they connect. An
+array whose own number is lower than the number that the peer remembers was rolled back.
+
+A number is saved before it is sent, and the peer stores it only afterwards, so a crash cannot cause a false alarm.
 """
 
 from dataclasses import dataclass
@@ -12,15 +13,15 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Generation:
-    """What one array shows; ``peer`` is the highest count that the other one has told it."""
+    """An array's own generation number, and the highest number that it has received from its peer."""
 
     own: int = 0
     peer: int = 0
 
     def detect_rollback(self, other: "Generation") -> tuple[bool, bool]:
-        """Was this array, and was the other one?"""
+        """Return whether this array was rolled back, and whether the peer, which reported ``other``, was."""
         return self.own < other.peer, other.own < self.peer
 
     def advance(self, other: "Generation") -> "Generation":
-        """The next count of this array, above all that ``other`` has ever heard of it."""
+        """Return this array's next generation, above every number that the peer (``other``) has seen from it."""
         return Generation(max(self.own, other.peer) + 1, self.peer)

@@ -1,11 +1,9 @@
-"""One pair as both arrays agree on it, and what one array durably knows of it. Pure.
+"""Pair epochs, the stored pair record, and the pure functions that change the record.
 
-Every change of a pair that both arrays must see alike (creation, split, resync, swap, deletion, a new owner) is a
-numbered *epoch* with one value, :class:`PairEpoch`. How the arrays agree on a value is in ``agreement``; which one a
-request asks for, in ``pair_request``. The state may move on inside an epoch: COPY becomes PAIR when everything is
-copied, and COPY or PAIR becomes PSUE on a fault.
-
-What becomes of an array's record of a pair: inside an epoch, and when the next one is decided. Pure.
+Each change that both arrays must agree on (create, split, resync, swap, delete, a new owner or arbiter) starts a
+numbered *epoch*, whose value is a :class:`PairEpoch`. The module ``request`` computes the value, and ``agreement``
+describes how it is committed. The state can also change within an epoch: COPY becomes PAIR when the copy completes, and
+COPY or PAIR becomes PSUE after a fault.
 """
 
 import json
@@ -20,7 +18,7 @@ from storage_model.standards.scsi_target_port_groups import AccessState
 
 
 class PairRefused(Exception):
-    """A pair-control request ends abnormally; ``refusal`` says why, ``detail`` adds words for the log."""
+    """The rejection of a pair-control request. ``refusal`` gives the sense code; ``detail`` extends the message."""
 
     def __init__(self, refusal: Refusal, detail: str = "") -> None:
         super().__init__(refusal.text + (f" ({detail})" if detail else ""))
@@ -29,9 +27,9 @@ class PairRefused(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Owner:
-    """Who owns a quorum volume: a host, named by the I_T nexus that won, at the array with this serial number.
+    """The host that owns a quorum volume, identified by an array's serial number and the I_T nexus that won there.
 
-    The host comes back as other nexuses; for which of them this one stands its array knows.
+    The host can log in again as a different nexus. Only that array tracks the successor (``OwnerNexus``).
     """
 
     serial: str
@@ -43,49 +41,48 @@ class Owner:
 
 @dataclass(frozen=True, slots=True)
 class PairEpoch:
-    """The value of one epoch.
-
-    ``p_serial`` is the array that holds the P-VOL ("" without a pair). ``state`` is the state the epoch begins in.
-    ``source`` is the side whose data is good where the halves differ; it matters in COPY. ``arm`` asks the P-VOL's
-    array to split the pair as soon as it is equal again (its owner released in COPY or PSUE). ``superseded`` is the array
-    whose half a forced takeover left behind ("" when there was none): not promotable until somebody names a good side.
-    ``group`` is the consistency group whose pairs were decided together by this value ("": the pair alone): while it is
-    a vote, it can only be resolved for all of them. ``forced``: an operator insists on ``source``, whatever it lacks.
-    ``disk`` is the identity by which hosts know the volume: the one that the P-VOL had when the pair was created. Once
-    the pair is deleted it goes on at ``wwid_holder``, the array that had the P-VOL. ``arbiter`` says who goes on when the
-    arrays of a stretched pair cannot reach each other while it mirrors (``storage_model.pair.tiebreak``).
-    """
+    """The value of one epoch: the properties of a pair on which both arrays agree."""
 
     epoch: int = 0
     p_serial: str = ""
+    """The serial number of the array that has the P-VOL, or "" in SMPL."""
     state: PairState = PairState.SMPL
+    """The state in which the epoch begins."""
     source: Side = Side.P_VOL
+    """The resync source: the side whose data is kept in regions that differ."""
     fence: FenceLevel = FenceLevel.NEVER
     s_vol_writable: bool = False
     owner: Owner | None = None
     should_arm: bool = False
+    """True if the P-VOL's array must split the pair once it is in sync, because the owner released it earlier."""
     superseded: str = ""
+    """The array whose replica a takeover left behind, or "". It is stale until a resync names the source."""
     group: str = ""
+    """The consistency group whose pairs share this proposal, or "". An in-doubt proposal resolves for all or none."""
     is_forced: bool = False
+    """True if an operator forced this epoch, for example to resync from a ``source`` that lacks data."""
     wwid: str = ""
+    """The WWID that hosts see on both replicas: normally the one that the P-VOL had when the pair was created."""
     wwid_holder: str = ""
+    """The array whose volume keeps ``wwid`` after the pair is deleted: the one that had the P-VOL."""
     arbiter: str = ""
+    """The arbiter of a stretched pair, which selects the survivor of a partition (``storage_model.pair.tiebreak``)."""
 
     @property
     def effective_fence(self) -> FenceLevel:
-        """A forced takeover opens what the fence level holds back, until the pair is mirrored again."""
+        """The fence level in force. After a takeover it is NEVER until the next resync."""
         return FenceLevel.NEVER if self.superseded else self.fence
 
     def role_at(self, serial: str) -> PairRole:
-        """Which half the array with this serial number holds."""
+        """Return the role of the replica at the array ``serial``."""
         if self.state is PairState.SMPL:
             return PairRole.SMPL
         return PairRole.P_VOL if serial == self.p_serial else PairRole.S_VOL
 
     def wwid_at(self, serial: str, medium: str) -> str:
-        """The identity by which hosts know the half at this array; ``medium`` is its volume's own.
+        """Return the WWID that hosts see at the array ``serial``, whose volume has the WWID ``volume_id`` by itself.
 
-        Both halves of a pair are one disk. Two volumes without a pair never are, whatever they were before.
+        The replicas of a pair share one WWID. Two unpaired volumes never do, even if they were paired before.
         """
         if self.wwid and (self.state is not PairState.SMPL or self.wwid_holder == serial):
             return self.wwid
@@ -94,11 +91,11 @@ class PairEpoch:
         return derive_wwid(medium, self.epoch)
 
     def is_owned_by(self, serial: str, nexus: ITNexus | None) -> bool:
-        """True if the owner is named by exactly this nexus at this array."""
+        """Return True if the recorded owner is exactly ``nexus`` at the array ``serial``."""
         return self.owner is not None and self.owner.serial == serial and self.owner.nexus == nexus
 
     def encode(self) -> str:
-        """One line of JSON: the form in the metadata store and on the link."""
+        """Return the epoch as one line of JSON, the format of the metadata store and of the link."""
         owner = None if self.owner is None else [self.owner.serial, *nexus_to_json(self.owner.nexus)]
         return json.dumps(
             {
@@ -121,7 +118,7 @@ class PairEpoch:
 
     @classmethod
     def decode(cls, text: str) -> "PairEpoch":
-        """From :meth:`encode`'s form; raises ValueError on anything else."""
+        """Parse the output of :meth:`encode`. Raises ValueError if ``text`` is malformed."""
         try:
             fields: dict[str, Any] = json.loads(text)
             owner = None
@@ -149,44 +146,54 @@ class PairEpoch:
 
 
 def derive_wwid(disk: str, number: int) -> str:
-    """The identity of a volume that hosts must not take for ``disk`` any more, from this epoch on."""
+    """Return a new WWID for a volume that, from epoch ``number`` on, hosts must not confuse with ``wwid``."""
     return sha256(f"{disk} {number}".encode()).hexdigest()[:32]
 
 
 @dataclass(frozen=True, slots=True)
 class PairRecord:
-    """What one array durably knows of a pair: what was decided, the state since then, and its own undecided vote.
-
-    ``equal``: the halves have been equal since the epoch began. In PSUE it tells a mirror that broke, whose P-VOL has
-    everything, from a copy that broke off, where only the epoch's ``source`` does; in PSUS, a pair that was split when
-    it was equal, whose S-VOL is a whole image of that moment. ``withdrawn``: nexuses of this array, the oldest first,
-    that were refused or have released since they claimed: a claim of theirs that is yet decided must not own the pair.
-    ``swap_in_doubt``: an S-VOL that a split had opened for writes has asked for a swap out of this epoch, and told
-    whether it had writes of its own; until it is known what becomes of that it takes none. ``turned_back``: the arrays
-    that came back with an earlier state (``state_counts``); what their halves lack nobody knows. ``lost``: the arrays
-    whose disk could not keep acknowledged writes. Such a half is not good until it has been copied to, or hosts have
-    written all of that anew, or an operator insists. ``ahead``: the arrays whose half is known to have acknowledged
-    writes since a fault stopped the mirror, which the other one lacks. ``since`` is when it stopped, in seconds since
-    1970 by this array's clock; 0: it did not, or nobody knows.
-    """
+    """The state of a pair that one array keeps in its metadata store."""
 
     committed: PairEpoch = PairEpoch()
     state: PairState = PairState.SMPL
+    """The current state, which may have moved on from ``committed.state``."""
     prepared: PairEpoch | None = None
+    """The next epoch, if this array has voted for it but does not know whether it was committed (in doubt)."""
     was_in_sync: bool = False
+    """True if the replicas reached PAIR after the last copy started.
+
+    In PSUE, it distinguishes a broken mirror, whose P-VOL has all data, from an interrupted copy, in which only the
+    ``source`` has. In PSUS, it means that the S-VOL is a complete image from the time of the split.
+    """
     withdrawn: tuple[ITNexus, ...] = ()
+    """Local nexuses that must not become the owner even if their claim commits later, oldest first.
+
+    Their claim was rejected, or they have released it.
+    """
     swap_in_doubt: bool = False
+    """True if a writable S-VOL has requested a swap in this epoch and does not know the result.
+
+    The request stated whether the S-VOL had writes of its own, so the S-VOL rejects further writes.
+    """
     rolled_back: tuple[str, ...] = ()
+    """The arrays that were restored to an earlier state (see ``generation``). Their replicas may lack any region."""
     disk_failed: tuple[str, ...] = ()
+    """The arrays whose disks have lost acknowledged writes.
+
+    Such a replica is not a valid source until a resync overwrites it, hosts rewrite all lost blocks, or an operator
+    forces it.
+    """
     ahead: tuple[str, ...] = ()
+    """The arrays whose replicas are known to have acknowledged writes since a fault stopped mirroring."""
     suspended_at: int = 0
+    """The Unix time, by this array's clock, at which a fault stopped mirroring. 0 if none did or if it is unknown."""
 
     def is_stale(self, serial: str) -> bool:
-        """True if the half at this array is known to lack acknowledged writes."""
+        """Return True if the replica at the array ``serial`` is known to lack acknowledged writes."""
         return any(other != serial for other in self.ahead)
 
     def encode(self) -> str:
-        """One line of JSON: the form in the metadata store. What is not there has its default value."""
+        """Return the record as one line of JSON for the metadata store. Empty, false and zero fields are omitted."""
         fields = {
             "decided": self.committed.encode(),
             "state": self.state.name,
@@ -203,7 +210,7 @@ class PairRecord:
 
     @classmethod
     def decode(cls, text: str) -> "PairRecord":
-        """From :meth:`encode`'s form; raises ValueError on anything else, a field that is not known here included."""
+        """Parse the output of :meth:`encode`. Raises ValueError if ``text`` is malformed or has an unknown field."""
         try:
             fields: dict[str, Any] = json.loads(text)
             return cls(**{_RECORD_FIELDS[key][0]: _RECORD_FIELDS[key][1](value) for key, value in fields.items()})
@@ -212,7 +219,7 @@ class PairRecord:
 
     @property
     def inconsistent_side(self) -> Side:
-        """The side that never had everything, as a copy broke off; of two complete ones none."""
+        """The target of a copy that a fault interrupted, or NONE if there is no such copy."""
         if self.was_in_sync or self.state is not PairState.PSUE:
             return Side.NONE
         return Side.S_VOL if self.committed.source is Side.P_VOL else Side.P_VOL
@@ -243,22 +250,22 @@ class PairRecord:
         return self.state is PairState.PSUS and self.committed.s_vol_writable and not self.swap_in_doubt
 
     def alua_state_at(self, serial: str) -> AccessState:
-        """The best state in which ports of the array ``serial`` lead to the volume (SPC-4 5.15.2.4).
+        """Return the best ALUA state that ports of the array ``serial`` have for the volume (SPC-4 5.15.2.4).
 
-        Never standby, also where an S-VOL cannot be read for the moment: Linux (scsi_dh_alua) sends nothing to such a
-        port any more, and so would not hear that it can be read again.
+        The result is never standby, even for an unreadable S-VOL. Linux (scsi_dh_alua) sends no commands to a standby
+        port, so it would not notice when the S-VOL becomes readable again.
         """
         s_vol = self.committed.role_at(serial) is PairRole.S_VOL
         return AccessState.ACTIVE_NON_OPTIMIZED if s_vol else AccessState.ACTIVE_OPTIMIZED
 
 
 def encode_nexuses(nexuses: tuple[ITNexus, ...]) -> str:
-    """One line of JSON: the form in the metadata store."""
+    """Return ``nexuses`` as one line of JSON for the metadata store."""
     return json.dumps([nexus_to_json(nexus) for nexus in nexuses])
 
 
 def decode_nexuses(text: str) -> tuple[ITNexus, ...]:
-    """From :func:`encode_nexuses`'s form; raises ValueError on anything else."""
+    """Parse the output of :func:`encode_nexuses`. Raises ValueError if ``text`` is malformed."""
     try:
         return tuple(nexus_from_json(*fields) for fields in json.loads(text))
     except (TypeError, ValueError, RecursionError) as error:
@@ -285,11 +292,14 @@ _RECORD_FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
 
 
 MIRRORED_STATES = (PairState.COPY, PairState.PAIR)
-"""The states in which a P-VOL's writes go to both halves."""
+"""The states in which writes to the P-VOL go to both replicas."""
 
 
 def transition_in_epoch(record: PairRecord, epoch: int, states: tuple[PairState, ...], to: PairState) -> PairRecord:
-    """The state that the pair is in now, if it is in one of ``states`` of this epoch; else the record as it is."""
+    """Return ``record`` in state ``to`` if it is in ``epoch`` and in one of ``states``, and otherwise unchanged.
+
+    Reaching PAIR also sets ``was_in_sync`` and clears ``disk_failed``.
+    """
     if record.committed.epoch != epoch or record.state not in states:
         return record
     if to is PairState.PAIR:
@@ -298,39 +308,39 @@ def transition_in_epoch(record: PairRecord, epoch: int, states: tuple[PairState,
 
 
 def suspend_record(record: PairRecord, now: int) -> PairRecord:
-    """A fault has stopped the mirror, at this time (see :attr:`PairRecord.since`)."""
+    """Return ``record`` in PSUE. ``now`` is the Unix time of the fault, or 0 if it is unknown."""
     return replace(record, state=PairState.PSUE, suspended_at=now)
 
 
 def with_disk_failed(record: PairRecord, serials: Collection[str]) -> PairRecord:
-    """The disks of these arrays could not keep acknowledged writes."""
+    """Return ``record`` with the arrays ``serials`` added to ``disk_failed``. An SMPL record is returned unchanged."""
     if record.state is PairState.SMPL:
         return record
     return replace(record, disk_failed=tuple(sorted({*record.disk_failed, *serials})))
 
 
 def without_disk_failed(record: PairRecord, serial: str) -> PairRecord:
-    """The disk of this array has all that was acknowledged."""
+    """Return ``record`` with the array ``serial`` removed from ``disk_failed``."""
     return replace(record, disk_failed=tuple(each for each in record.disk_failed if each != serial))
 
 
 def with_swap_in_doubt(record: PairRecord) -> PairRecord:
-    """A swap is asked of the other array: from now on an S-VOL that a split has opened takes no writes."""
+    """Return ``record`` with ``swap_in_doubt`` set if the pair was split read-write, and otherwise unchanged."""
     opened = record.state is PairState.PSUS and record.committed.s_vol_writable
     return replace(record, swap_in_doubt=True) if opened else record
 
 
 def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
-    """What is known once ``value`` is decided; no vote is out any more.
+    """Return the record that results from committing ``value``. It has no prepared epoch.
 
-    A half that was turned back is not believed before an operator has named the good one, or taken over. What was
-    agreed on while a pair mirrored does not make it mirror again.
+    ``rolled_back`` stays set until an operator names the resync source, takes over, or deletes the pair. An epoch that
+    was proposed in PAIR does not resume mirroring if a fault has since suspended the pair.
     """
     if value.state is PairState.PAIR and record.state is PairState.PSUE:
         return replace(record, committed=value, prepared=None)
     undecided = value.state in (PairState.PSUS, PairState.PSUE) and not value.superseded
     back = record.rolled_back if undecided else ()
-    # What only the half that a takeover leaves behind has is given up; that it has something is not forgotten.
+    # A takeover abandons the superseded replica's own writes, but the record still shows that they exist.
     broken = value.state is PairState.PSUE
     ahead = (each for each in record.ahead if broken and value.superseded in ("", each))
     return PairRecord(
@@ -345,8 +355,10 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
 
 
 def _remaining_disk_failures(record: PairRecord, value: PairEpoch) -> tuple[str, ...]:
-    """A copy makes good what its target has lost: until it has, only the source is complete. What that has lost is read
-    from the page cache, maybe, and has to be written anew. A takeover names its own half good.
+    """Return the entries of ``disk_failed`` that still apply once ``value`` is committed.
+
+    A copy repairs its target, which counts as inconsistent until then. A failed source stays listed, because its lost
+    blocks may be only in the page cache and must be rewritten. A takeover clears the entry of the new P-VOL.
     """
     if value.state in (PairState.SMPL, PairState.PAIR):
         return ()
@@ -356,11 +368,11 @@ def _remaining_disk_failures(record: PairRecord, value: PairEpoch) -> tuple[str,
 
 
 def _starts_in_sync(record: PairRecord, value: PairEpoch) -> bool:
-    """An epoch that begins suspended (a split, a RELEASE, a forced takeover) leaves what was equal before."""
+    """Return ``was_in_sync`` for the epoch ``value``. A split, RELEASE or takeover keeps the previous value."""
     suspended = value.state in (PairState.PSUS, PairState.PSUE)
     return value.state is PairState.PAIR or (suspended and record.was_in_sync)
 
 
 def next_unused_epoch(record: PairRecord) -> int:
-    """The number of an epoch that this array makes alone: above what it voted for, which may be decided elsewhere."""
+    """Return the first epoch number after the committed and the prepared epoch, which the peer may have committed."""
     return max(record.committed.epoch, record.prepared.epoch if record.prepared else 0) + 1

@@ -1,10 +1,9 @@
-"""What a request asks to be decided about one pair, or why it is refused (Figure 4, the rules of ownership). Pure.
+"""Pair-control requests, and the rules that turn a request into the next epoch or a refusal (Figure 4).
 
-What a request asks of each pair that it is about: one, or all of a consistency group (I9). Pure.
-
-A verb that is refused by one pair is refused for all. A pair that was not addressed is left out, and stays as it is,
-where the verb leads nowhere: one without a pair (SMPL), and one that is there already, as an operator may have taken it
-there alone. Only CREATE leaves none out: what was paired before may have its P-VOL at the other array, or other data.
+A request applies to one pair or to all pairs of a consistency group (I9). If one pair refuses, the whole request fails.
+A pair other than the addressed one is skipped if it is in SMPL or already in the requested state, for example because
+an operator changed it separately. CREATE skips no pair, because an existing pair may have its P-VOL at the other array,
+or unrelated data.
 """
 
 import json
@@ -23,32 +22,34 @@ _RESYNC_VERBS = (PairVerb.RESYNC, PairVerb.SWAP_RESYNC, PairVerb.RECOVER, PairVe
 
 @dataclass(frozen=True, slots=True)
 class PairRequest:
-    """A pair-control command on its way to the array that serialises the pair.
-
-    ``serial`` is the array that received it; ``expected_epoch`` 0 makes it unconditional. ``claim`` is the nexus for
-    whom a RESYNC or SWAP RESYNC claims ownership. ``s_vol_written``: the requesting S-VOL took writes of its own since
-    the split. ``force``: the operator accepts that acknowledged writes are discarded. ``group``: it is about every pair
-    of the pair's consistency group. ``arbiter`` is the one to APPOINT.
-    """
+    """A pair-control command, in the form in which it is passed to the pair's leader."""
 
     verb: PairVerb
     serial: str
+    """The serial number of the array that received the command."""
     expected_epoch: int = 0
+    """The request fails unless this is the committed epoch (compare-and-set). 0 makes it unconditional."""
     claim: ITNexus | None = None
+    """The nexus that claims ownership of a quorum volume or, with RELEASE, gives it up."""
     fence: FenceLevel | None = None
     good_side: Side = Side.NONE
     s_vol_writable: bool = False
     remote_p_vol: bool = False
     no_copy: bool = False
     s_vol_written: bool = False
+    """True if the requesting S-VOL has accepted writes of its own since the split."""
     force: bool = False
+    """True if the operator accepts that acknowledged writes are discarded."""
     group: bool = False
+    """True if the request applies to all pairs of the consistency group."""
     arbiter: str = ""
+    """The new arbiter, for SELECT_ARBITER."""
 
     def encode(self) -> str:
-        """One line of JSON for the link."""
+        """Return the request as one line of JSON for the link."""
         claim = None if self.claim is None else nexus_to_json(self.claim)
-        fields = {name: getattr(self, name) for name in self.__slots__ if name != "arbiter"}  # it is never forwarded
+        # Always local to the leader.
+        fields = {name: getattr(self, name) for name in self.__slots__ if name != "arbiter"}
         fields.update(
             verb=self.verb.name, claim=claim, fence=self.fence and self.fence.name, good_side=self.good_side.name
         )
@@ -56,7 +57,7 @@ class PairRequest:
 
     @classmethod
     def decode(cls, text: str) -> "PairRequest":
-        """From :meth:`encode`'s form; raises ValueError on anything else."""
+        """Parse the output of :meth:`encode`. Raises ValueError if ``text`` is malformed."""
         try:
             fields: dict[str, Any] = json.loads(text)
             if fields["claim"] is not None:
@@ -72,11 +73,11 @@ class PairRequest:
 
 
 def keeps_ownership(record: PairRecord, request: PairRequest, coming: PairEpoch | None) -> bool:
-    """True if the claim's nexus owns the pair already, so that the owner's repeated RESERVE needs no transition.
+    """Return True if the claiming nexus already owns the pair, so that its repeated RESERVE needs no new epoch.
 
-    In COPY, PAIR and PSUE Figure 4 refuses everybody else, so the owner is told GOOD at once. In PSUS the pair is
-    armed: another site's swap resync would be normal, so the owner has to win an epoch like everybody else (Figure
-    12). While an epoch is ``coming`` that it owns, too, it is the owner either way.
+    In COPY, PAIR and PSUE, Figure 4 refuses all other hosts, so the owner gets GOOD at once. In PSUS the pair is armed
+    and a swap resync from the other site would succeed, so the owner must win a new epoch like any other host (Figure
+    12). If an epoch is pending (``coming``), the result is True only if that epoch has the same owner.
     """
     claims = request.claim is not None and request.verb not in (PairVerb.RELEASE, PairVerb.TAKEOVER)
     expected = request.expected_epoch in (0, record.committed.epoch)
@@ -98,11 +99,11 @@ def next_epoch(
     stretched: bool = False,
     alone: bool = False,
 ) -> PairEpoch:
-    """The value that ``request`` asks to be decided, from Figure 4 and the rules of ownership.
+    """Return the epoch that ``request`` leads to, according to Figure 4 and the ownership rules.
 
-    ``other_serial`` is the array that ``request.serial`` is not; ``p_vol_written`` says that the P-VOL took writes
-    since the split; ``volume_ids`` are the identities of both arrays' volumes, by serial number. ``alone``: the pair is
-    stretched, and its P-VOL's array has gone on without the other one. Raises PairRefused.
+    ``other_serial`` is the peer of ``request.serial``. ``p_vol_written`` is True if the P-VOL has accepted writes since
+    the split. ``media`` holds the unpaired WWIDs of both volumes by array serial number. ``alone`` is True if the P-VOL
+    of a stretched pair is standalone. Raises PairRefused.
     """
     decided = record.committed
     if request.expected_epoch and request.expected_epoch != decided.epoch:
@@ -125,7 +126,7 @@ def next_epoch(
         should_arm=False,
         group="",
         is_forced=False,
-        arbiter=request.arbiter,  # that of the epoch before may have been asked
+        arbiter=request.arbiter,  # the previous arbiter's register may already have been used
     )
     if request.verb is PairVerb.SELECT_ARBITER:
         return base
@@ -133,9 +134,9 @@ def next_epoch(
         return _create_epoch(base, decided, request, other_serial, media)
     if request.verb is PairVerb.DELETE:
         if decided.owner is not None and not request.force:
-            raise PairRefused(Refusal.OWNED, str(decided.owner))  # without a pair, anybody may write the volume
+            raise PairRefused(Refusal.OWNED, str(decided.owner))  # any host could write the unpaired volume
         if _p_vol_lacks_data(record) and not request.force:
-            # What the P-VOL has promised and not fetched yet it would not show any more.
+            # Hosts of the P-VOL would lose the regions that it has not fetched yet.
             copying = record.state is PairState.COPY
             raise PairRefused(Refusal.COPYING if copying else Refusal.SUSPENDED_BY_ERROR, "only the S-VOL is complete")
         return make_delete_epoch(decided, base.epoch)
@@ -150,10 +151,11 @@ def next_epoch(
 
 
 def _stretched_claim_epoch(record: PairRecord, request: PairRequest, alone: bool) -> PairEpoch:
-    """A claim of a stretched pair, or its release: as RESERVE and RELEASE of one unit, whichever array has the host.
+    """Return the epoch for a claim or release of a stretched pair, which acts like one LU across both arrays.
 
-    The P-VOL follows its owner; nothing has to be copied for that. An owner at an array that was left behind is none.
-    He is at the S-VOL's array where the disk of his own has failed.
+    The P-VOL moves to the new owner's array, which needs no copy. An existing owner is ignored if its array is
+    superseded, or is the peer of a standalone array. The owner can be at the S-VOL's array if the disk there has
+    failed.
     """
     decided, claim = record.committed, request.claim
     assert claim is not None
@@ -173,7 +175,7 @@ def _stretched_claim_epoch(record: PairRecord, request: PairRequest, alone: bool
 
 
 def make_delete_epoch(decided: PairEpoch, number: int) -> PairEpoch:
-    """The pair is no more: the disk that hosts know is the P-VOL alone."""
+    """Return the SMPL epoch ``number`` that deletes the pair. Only the former P-VOL keeps the pair's WWID."""
     return PairEpoch(epoch=number, wwid=decided.wwid, wwid_holder=decided.p_serial if decided.wwid else "")
 
 
@@ -190,14 +192,14 @@ def _create_epoch(
 
 
 def _p_vol_lacks_data(record: PairRecord) -> bool:
-    """After a swap the P-VOL serves what it still has to fetch from the S-VOL, until both are equal."""
+    """Return True if the P-VOL is the target of an unfinished copy, so that some data is only on the S-VOL."""
     unequal = record.state is PairState.COPY or (record.state is PairState.PSUE and not record.was_in_sync)
     return unequal and record.committed.source is Side.S_VOL
 
 
 def _split_epoch(base: PairEpoch, record: PairRecord, request: PairRequest) -> PairEpoch:
     if _p_vol_lacks_data(record):
-        # Split now, it would be left without what it has not fetched yet.
+        # After a split, the P-VOL could no longer fetch the regions that it lacks.
         raise PairRefused(Refusal.COPYING)
     return replace(base, s_vol_writable=request.s_vol_writable)
 
@@ -225,36 +227,39 @@ def _resync_epoch(
     if not request.force:
         _check_resync_source(record, request, good, p_vol_written)
     if swapped:
-        good = Side.S_VOL if good is Side.P_VOL else Side.P_VOL  # named by the old roles, recorded by the new ones
+        good = Side.S_VOL if good is Side.P_VOL else Side.P_VOL  # convert from the old roles to the new ones
     owner = decided.owner if request.claim is None else Owner(request.serial, request.claim)
     p_serial = request.serial if new_role is PairRole.P_VOL else decided.p_serial
-    arm = decided.should_arm and request.claim is None  # its owner has released, and a fault kept it from the split
+    arm = decided.should_arm and request.claim is None  # a fault delayed the split after a release
     base = replace(base, p_serial=p_serial, source=good, owner=owner, is_forced=request.force, should_arm=arm)
     return replace(base, s_vol_writable=False, superseded="")
 
 
 def _check_resync_source(record: PairRecord, request: PairRequest, good: Side, p_vol_written: bool) -> None:
-    """Raises PairRefused where data would be discarded for older or incomplete data that nobody insists on."""
+    """Raise PairRefused if the resync source ``good`` is rolled back, inconsistent or has lost writes."""
     decided = record.committed
     doubted = {Side.P_VOL if serial == decided.p_serial else Side.S_VOL for serial in record.rolled_back}
     if good in doubted and (len(doubted) == 1 or request.good_side is Side.NONE):
         raise PairRefused(Refusal.TURNED_BACK, f"the {good.name}")
     unfinished = not record.was_in_sync and (record.state is PairState.PSUE or p_vol_written)
     if unfinished and good is not decided.source:
-        # The copy broke off: the other side has regions that were never brought up to date (never promoted by itself).
+        # The target of the interrupted copy still has old regions, so using it as the source requires force.
         raise PairRefused(Refusal.INCOMPLETE, f"only the {decided.source.name} is complete; force to discard it")
     lossy = {Side.P_VOL if serial == decided.p_serial else Side.S_VOL for serial in record.disk_failed}
-    if good in lossy and record.state is PairState.PSUE:  # in PSUS its hosts have heard of it, and nobody else
+    # In PSUS, only its own hosts were affected, and they got the error.
+    if good in lossy and record.state is PairState.PSUE:
         raise PairRefused(Refusal.OUTDATED, f"the disk of the {good.name} has lost writes")
 
 
 def make_takeover_epoch(record: PairRecord, request: PairRequest, *, other_serial: str) -> PairEpoch:
-    """The value that an operator's forced takeover makes at ``request.serial``, without the other array's vote.
+    """Return the epoch with which the array ``request.serial`` takes over without the peer's vote.
 
-    The half that is left behind is outdated from here on: whoever adopts this epoch there is the S-VOL of a pair in
-    PSUE, and stays so until a resync names the good side. Raises PairRefused: a half that is outdated or behind, was
-    never complete, or has lost writes is promoted only if ``request.force`` says that it is meant. Hosts then find
-    another disk: who has paths to both arrays would go on, without an error, on data of the past.
+    The peer's replica becomes superseded: when the peer adopts the epoch, it has an S-VOL in PSUE until a resync names
+    the source.
+
+    Raises PairRefused if the local replica is superseded, stale, inconsistent, rolled back or has lost writes, unless
+    ``request.force`` is set. In that case the volume gets a new WWID, because a host with paths to both arrays would
+    otherwise continue on old data without an error.
     """
     decided = record.committed
     owner = decided.owner if decided.owner is not None and decided.owner.serial == request.serial else None
@@ -283,16 +288,16 @@ def make_takeover_epoch(record: PairRecord, request: PairRequest, *, other_seria
 SWAP_VERBS = (PairVerb.SWAP_RESYNC, PairVerb.SWAP_RECOVER)
 
 NextEpoch = Callable[[str, PairRecord, PairRequest], PairEpoch]
-"""One pair's value, or PairRefused; see ``storage_model.pair.request.next_epoch``."""
+"""A function that returns the next epoch of the named pair or raises PairRefused, like :func:`next_epoch`."""
 
 
 def proposed_epochs(
     group: str, records: RecordsByPair, addressed: str, request: PairRequest, next_epoch: NextEpoch
 ) -> dict[str, PairEpoch]:
-    """The next epochs of those pairs that the request changes; raises PairRefused for all, with the pair that refuses.
+    """Return the next epoch of each pair that ``request`` changes, by pair name.
 
-    The expected epoch and the claim are about the pair ``pair_name``, which is never left out. ``group`` marks epochs
-    that are decided together.
+    The expected epoch and the claim apply only to the pair ``addressed``, which is never skipped. If several pairs
+    change, their epochs are tagged with ``group``. Raises PairRefused, naming the pair, if any pair refuses.
     """
     values = {}
     for name in lock_order(records):
@@ -303,7 +308,7 @@ def proposed_epochs(
             asked = replace(request, claim=None, expected_epoch=0)
         if request.group or name != addressed:
             if request.verb in SWAP_VERBS and asked.claim is None and record.state is PairState.PAIR:
-                record = replace(record, state=PairState.PSUS)  # split and swapped by the one decision
+                record = replace(record, state=PairState.PSUS)  # one epoch both splits and swaps
             if request.verb is PairVerb.RECOVER and not request.force and _is_copy_interrupted(record):
                 asked = replace(asked, good_side=record.committed.source)
         try:
@@ -318,7 +323,7 @@ def proposed_epochs(
 
 
 def _is_copy_interrupted(record: PairRecord) -> bool:
-    """Only the source of the copy is complete: it goes on as it was, whichever side is good where both are."""
+    """Return True if a fault interrupted a copy. A group resync then keeps that copy's direction."""
     return record.state is PairState.PSUE and not record.was_in_sync
 
 
@@ -336,7 +341,7 @@ def _is_skipped(record: PairRecord, request: PairRequest) -> bool:
             return refusal in (Refusal.COPYING, Refusal.MIRRORING)
         case PairVerb.DELETE | PairVerb.SELECT_ARBITER:
             return False
-        case PairVerb.TAKEOVER:  # a P-VOL that nothing holds back need not be taken over
+        case PairVerb.TAKEOVER:  # a P-VOL that already accepts writes needs no takeover
             return role is PairRole.P_VOL and (
                 state is PairState.PSUS or record.committed.effective_fence is FenceLevel.NEVER
             )
@@ -344,7 +349,7 @@ def _is_skipped(record: PairRecord, request: PairRequest) -> bool:
 
 
 def common_leader(records: RecordsByPair, serials: Iterable[str]) -> str:
-    """The serial number of the array that may propose for all these pairs; raises PairRefused when there is none."""
+    """Return the serial number of the array that leads all these pairs. Raises PairRefused if the leaders differ."""
     serials = tuple(serials)
     leaders = {leader_serial(record.committed, serials) for record in records.values()}
     if len(leaders) != 1:

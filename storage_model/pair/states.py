@@ -1,15 +1,15 @@
-"""The pair volume's state machine as data: one transition table, and nothing else.
+"""The roles, states and verbs of a pair, and its state transition table.
 
-Figure 3 gives the states and their names, Figure 4 the answers to *pair resync* and *pair swap resync*, ¶29-¶36 the
-words. ``TRANSITIONS`` is the only place that says what a verb does in which state; the conformance test of Figure 4,
-the array and the documentation all read it.
+Figure 3 of the patent defines the states, Figure 4 the results of *pair resync* and *pair swap resync*, and ¶29-¶36
+describe both. ``TRANSITIONS`` is the only definition of the effect of a verb in each state. The array, the conformance
+test of Figure 4 and the documentation all use it.
 """
 
 from enum import Enum, IntEnum
 
 
 class PairRole(IntEnum):
-    """Which half of the pair a volume is."""
+    """The role of a volume in a pair: unpaired (SMPL), primary (P-VOL) or secondary (S-VOL)."""
 
     SMPL = 0
     P_VOL = 1
@@ -17,34 +17,34 @@ class PairRole(IntEnum):
 
     @property
     def label(self) -> str:
-        """The role as the operators of real arrays write it."""
+        """The role as Hitachi CCI prints it, for example "P-VOL"."""
         return {PairRole.SMPL: "SMPL", PairRole.P_VOL: "P-VOL", PairRole.S_VOL: "S-VOL"}[self]
 
 
 class PairState(IntEnum):
-    """Figure 3 and ¶30-¶31."""
+    """The state of a pair (Figure 3, ¶30-¶31)."""
 
     SMPL = 0
-    """No pair."""
+    """Simplex: the volume is not paired."""
     COPY = 1
-    """Copying: the halves are not yet equal."""
+    """An initial copy or a resync is running, so the replicas are not yet in sync."""
     PAIR = 2
-    """Every update of the P-VOL is duplicated."""
+    """The replicas are in sync, and every write is mirrored synchronously."""
     PSUS = 3
-    """Suspended on purpose: updates of the P-VOL are remembered, not reflected."""
+    """Suspended on request (split). Writes are recorded in the dirty bitmap instead of being mirrored."""
     PSUE = 4
-    """Suspended by a fault."""
+    """Suspended by an error, such as a link loss or a disk failure."""
 
 
 class FenceLevel(IntEnum):
-    """What a P-VOL write does when it cannot be mirrored."""
+    """The result of a write to the P-VOL that a fault prevents from being mirrored."""
 
     NEVER = 1
-    """It succeeds; the pair goes PSUE and the region is remembered."""
+    """The write succeeds. The pair changes to PSUE, and the region stays dirty."""
     DATA = 2
-    """It fails, and goes on failing until the pair is mirrored again, deleted, or its half taken over by force."""
+    """The write fails, as do all later writes until a resync, a forced takeover or the deletion of the pair."""
     STATUS = 3
-    """It fails only if the other array cannot be told that the pair is suspended."""
+    """The write fails only if the peer cannot be notified that the pair is suspended."""
 
 
 class Arbiter(IntEnum):
@@ -57,7 +57,7 @@ class Arbiter(IntEnum):
 
 
 class Side(IntEnum):
-    """A side of the pair, where a command has to name one."""
+    """A side of the pair, for example the source of a resync."""
 
     NONE = 0
     P_VOL = 1
@@ -65,7 +65,7 @@ class Side(IntEnum):
 
 
 class PairVerb(Enum):
-    """What pair-control software may ask of a pair."""
+    """An operation that pair-control software can request."""
 
     CREATE = "create"
     SPLIT = "split"
@@ -80,10 +80,10 @@ class PairVerb(Enum):
 
 
 class Refusal(Enum):
-    """Why the array ends a pair-control command abnormally: sense key, ASC/ASCQ, and words for a person.
+    """The reason for rejecting a pair-control command: sense key, ASC/ASCQ and message.
 
-    ASC 80h is the first vendor-specific one (SPC-4 4.5.2.1). A refusal that may pass by itself has the sense key NOT
-    READY, one that stands until somebody changes the pair has ILLEGAL REQUEST.
+    ASC 80h is the first vendor-specific code (SPC-4 4.5.2.1). Transient refusals have the sense key NOT READY. Refusals
+    that persist until the pair is changed have ILLEGAL REQUEST.
     """
 
     NOT_PAIRED = (0x5, 0x8001, "the volume is not paired (SMPL)")
@@ -124,7 +124,7 @@ _P, _S = PairRole.P_VOL, PairRole.S_VOL
 _SMPL = (PairRole.SMPL, PairState.SMPL)
 
 RoleState = tuple[PairRole, PairState]
-"""One half of a pair as its own array sees it; (SMPL, SMPL) is the ninth row of Figure 4."""
+"""The role and state of one replica. (SMPL, SMPL) is the ninth row of Figure 4."""
 
 TRANSITIONS: dict[tuple[RoleState, PairVerb], RoleState | Refusal] = {
     # paircreate: SMPL -> COPY. The role is the caller's choice; here the local volume becomes the P-VOL.
@@ -147,7 +147,7 @@ TRANSITIONS: dict[tuple[RoleState, PairVerb], RoleState | Refusal] = {
     ((_S, _PAIR), PairVerb.SPLIT): (_S, _PSUS),
     ((_S, _PSUS), PairVerb.SPLIT): Refusal.ALREADY_SUSPENDED,
     ((_S, _PSUE), PairVerb.SPLIT): Refusal.SUSPENDED_BY_ERROR,
-    # Figure 4, upper half: pair resync ends normally only at a P-VOL in PSUS (130).
+    # Figure 4, upper part: pair resync succeeds only at a P-VOL in PSUS (130).
     (_SMPL, PairVerb.RESYNC): Refusal.NOT_PAIRED,
     ((_P, _COPY), PairVerb.RESYNC): Refusal.COPYING,
     ((_P, _PAIR), PairVerb.RESYNC): Refusal.MIRRORING,
@@ -157,7 +157,7 @@ TRANSITIONS: dict[tuple[RoleState, PairVerb], RoleState | Refusal] = {
     ((_S, _PAIR), PairVerb.RESYNC): Refusal.MIRRORING,
     ((_S, _PSUS), PairVerb.RESYNC): Refusal.IS_S_VOL,
     ((_S, _PSUE), PairVerb.RESYNC): Refusal.SUSPENDED_BY_ERROR,
-    # Figure 4, lower half: pair swap resync ends normally only at an S-VOL in PSUS (131), which becomes the P-VOL.
+    # Figure 4, lower part: pair swap resync succeeds only at an S-VOL in PSUS (131), which becomes the P-VOL.
     (_SMPL, PairVerb.SWAP_RESYNC): Refusal.NOT_PAIRED,
     ((_P, _COPY), PairVerb.SWAP_RESYNC): Refusal.COPYING,
     ((_P, _PAIR), PairVerb.SWAP_RESYNC): Refusal.MIRRORING,
@@ -167,7 +167,7 @@ TRANSITIONS: dict[tuple[RoleState, PairVerb], RoleState | Refusal] = {
     ((_S, _PAIR), PairVerb.SWAP_RESYNC): Refusal.MIRRORING,
     ((_S, _PSUS), PairVerb.SWAP_RESYNC): (_P, _COPY),
     ((_S, _PSUE), PairVerb.SWAP_RESYNC): Refusal.SUSPENDED_BY_ERROR,
-    # An operator who names the good side may resync from either array, and out of PSUE.
+    # A resync that names its source is allowed at either array, and also in PSUE.
     (_SMPL, PairVerb.RECOVER): Refusal.NOT_PAIRED,
     ((_P, _COPY), PairVerb.RECOVER): Refusal.COPYING,
     ((_P, _PAIR), PairVerb.RECOVER): Refusal.MIRRORING,
@@ -186,7 +186,7 @@ TRANSITIONS: dict[tuple[RoleState, PairVerb], RoleState | Refusal] = {
     ((_S, _PAIR), PairVerb.SWAP_RECOVER): Refusal.MIRRORING,
     ((_S, _PSUS), PairVerb.SWAP_RECOVER): (_P, _COPY),
     ((_S, _PSUE), PairVerb.SWAP_RECOVER): (_P, _COPY),
-    # pairsplit -S: from any state, back to single volumes.
+    # pairsplit -S: from any state to SMPL.
     (_SMPL, PairVerb.DELETE): Refusal.NOT_PAIRED,
     ((_P, _COPY), PairVerb.DELETE): _SMPL,
     ((_P, _PAIR), PairVerb.DELETE): _SMPL,
@@ -196,8 +196,8 @@ TRANSITIONS: dict[tuple[RoleState, PairVerb], RoleState | Refusal] = {
     ((_S, _PAIR), PairVerb.DELETE): _SMPL,
     ((_S, _PSUS), PairVerb.DELETE): _SMPL,
     ((_S, _PSUE), PairVerb.DELETE): _SMPL,
-    # RELEASE by the owner leaves the pair armed (PSUS): Figure 4 would answer every later RESERVE in PAIR abnormally,
-    # and nobody could win again. An owner is always at the P-VOL's array.
+    # RELEASE by the owner arms the pair (PSUS). In PAIR, Figure 4 would reject every later RESERVE, so no host could
+    # win again. The owner is always at the P-VOL's array.
     (_SMPL, PairVerb.RELEASE): Refusal.NOT_PAIRED,
     ((_P, _COPY), PairVerb.RELEASE): (_P, _PSUS),
     ((_P, _PAIR), PairVerb.RELEASE): (_P, _PSUS),
@@ -207,7 +207,7 @@ TRANSITIONS: dict[tuple[RoleState, PairVerb], RoleState | Refusal] = {
     ((_S, _PAIR), PairVerb.RELEASE): Refusal.IS_S_VOL,
     ((_S, _PSUS), PairVerb.RELEASE): Refusal.IS_S_VOL,
     ((_S, _PSUE), PairVerb.RELEASE): Refusal.IS_S_VOL,
-    # Who goes on alone, if need be, is agreed while both halves are equal; the P-VOL's array asks for it.
+    # The P-VOL's array selects the arbiter for a later partition, and only while the replicas are in sync.
     (_SMPL, PairVerb.SELECT_ARBITER): Refusal.NOT_PAIRED,
     ((_P, _COPY), PairVerb.SELECT_ARBITER): Refusal.COPYING,
     ((_P, _PAIR), PairVerb.SELECT_ARBITER): (_P, _PAIR),
@@ -217,8 +217,8 @@ TRANSITIONS: dict[tuple[RoleState, PairVerb], RoleState | Refusal] = {
     ((_S, _PAIR), PairVerb.SELECT_ARBITER): Refusal.IS_S_VOL,
     ((_S, _PSUS), PairVerb.SELECT_ARBITER): Refusal.IS_S_VOL,
     ((_S, _PSUE), PairVerb.SELECT_ARBITER): Refusal.IS_S_VOL,
-    # An operator's word in place of the other array's vote: only while mirroring has stopped. At a P-VOL it opens what
-    # the fence level holds back.
+    # A forced takeover replaces the peer's vote, and is allowed only while the pair is suspended. At a P-VOL, it
+    # unblocks the writes that the fence level rejects.
     (_SMPL, PairVerb.TAKEOVER): Refusal.NOT_PAIRED,
     ((_P, _COPY), PairVerb.TAKEOVER): Refusal.COPYING,
     ((_P, _PAIR), PairVerb.TAKEOVER): Refusal.MIRRORING,
@@ -229,9 +229,10 @@ TRANSITIONS: dict[tuple[RoleState, PairVerb], RoleState | Refusal] = {
     ((_S, _PSUS), PairVerb.TAKEOVER): (_P, _PSUE),
     ((_S, _PSUE), PairVerb.TAKEOVER): (_P, _PSUE),
 }
+"""The new role and state, or the refusal, for each verb at a replica in each role and state."""
 
 ROLE_STATES: tuple[RoleState, ...] = (
     _SMPL,
     *((role, state) for role in (_P, _S) for state in (_COPY, _PAIR, _PSUS, _PSUE)),
 )
-"""The nine rows of Figure 4, in its order."""
+"""The nine rows of Figure 4, in the order of the figure."""

@@ -1,9 +1,10 @@
-"""Reads of a stretched pair: answered when the other array has said, after them, that nothing newer counts. [C]
+"""Linearizable reads of a stretched pair, confirmed by the peer as in Raft's ReadIndex. [C]
 
-So no clock is relied on, which a paused machine could be wrong about. Who trusts his clocks has leases instead.
+An array reads its local replica and then has the peer confirm that it is still in PAIR in the same epoch. This does not
+depend on clocks, which are unreliable on a paused machine. Leases are an optional alternative that does.
 
-What is read is at both arrays: the P-VOL is not read where a write is under way, and its array confirms no read of the
-S-VOL there before that write has ended.
+A read returns only data that both replicas have. The P-VOL is read under the range lock, and its array confirms a read
+of the S-VOL only after overlapping writes have completed.
 """
 
 from asyncio import Future, create_task
@@ -25,15 +26,15 @@ from target.runtime.background_tasks import BackgroundTasks
 from target.runtime.completion import Completion
 
 _MAX_CONFIRM_ATTEMPTS = 4
-"""So often the pair may change while it is asked whether it has."""
+"""The number of attempts of :func:`check_up_to_date`, which retries if the pair changes during the check."""
 _MAX_CONFIRMS_IN_FLIGHT = 32
-"""More questions wait, and become fewer: the other array must not be busy with them alone."""
+"""The maximum number of CONFIRM frames in flight. Further reads wait and are batched, to limit the peer's load."""
 
 T = TypeVar("T")
 
 
 class _Batch:
-    """Reads that are confirmed together; each hears what the other array says."""
+    """Reads that share one CONFIRM frame. Each callback receives the peer's reply."""
 
     def __init__(self) -> None:
         self.extents: list[tuple[int, int]] = []
@@ -41,18 +42,20 @@ class _Batch:
 
 
 class ConfirmedReads:
-    """While :attr:`Replica.is_active_active` holds. ``read`` is for those that it has not held for any more."""
+    """The reads of an active/active replica. The ``read`` argument retries a fast-path read that was not confirmed."""
 
     def __init__(self, replica: Replica, read: Callable[[int, int], Awaitable[Buffer]]) -> None:
         self._replica = replica
         self._read = read
         self._tasks = BackgroundTasks(replica.identity.name)
-        self._unsent: deque[_Batch] = deque()  # nobody has asked for them yet
+        self._unsent: deque[_Batch] = deque()  # batches whose CONFIRM has not been sent yet
         self._in_flight = 0
 
     async def read(self, source: Callable[[int, int], Awaitable[T]], offset_bytes: int, length_bytes: int) -> T | None:
-        """What ``source`` finds there in the local half. None: the other array does not confirm it, and the pair has
-        changed, is changing or is parted."""
+        """Read the local replica with ``source``, and return the result once it is known to be current.
+
+        Return None if it cannot be confirmed, because the pair has changed, is changing or is partitioned.
+        """
         replica = self._replica
         epoch = replica.record.committed.epoch
         if replica.role is PairRole.S_VOL:
@@ -67,10 +70,10 @@ class ConfirmedReads:
             await replica.handle_disk_error(MediumFailure("it has lost writes"))
             return None
         if replica.group.is_partitioned or replica.record.committed.epoch != epoch:
-            return None  # what only this half has may be lost yet, and what it had may have been replaced
+            return None  # the data may yet be discarded, or may already have been replaced
         if self.is_covered_by_lease(offset_bytes, length_bytes):
             return data
-        if replica.current.wins_by_default:  # though a write has begun there since
+        if replica.current.wins_by_default:  # even if a write to the range has started since
             return data
         future: Future[Frame | LinkDown] = Future()
         self._queue_confirm(offset_bytes, length_bytes, partial(_resolve_future, future))
@@ -86,9 +89,9 @@ class ConfirmedReads:
     def submit_read(
         self, direct: DirectVolume, offset_bytes: int, length_bytes: int, result: Callable[[Buffer], T]
     ) -> Completion[T] | None:
-        """Nearly every read: the medium has it at hand, and no write is under way there. None: it is for :meth:`read`.
+        """Start a read on the fast path. Return None if it needs :meth:`read`, for example because it would block.
 
-        What comes of the data is told when the other array confirms them; if it does not, they are read anew.
+        The completion yields ``result(data)`` when the peer confirms the read. Otherwise the read is retried.
         """
         replica = self._replica
         p_vol, epoch = replica.role is PairRole.P_VOL, replica.record.committed.epoch
@@ -119,16 +122,17 @@ class ConfirmedReads:
             later.complete(error)
 
     def _is_confirmed(self, reply: Frame, epoch: int) -> bool:
-        """True if what was read in that epoch is what hosts may read."""
+        """Return True if ``reply`` confirms data that was read in ``epoch``."""
         replica = self._replica
         return (
             reply.flags == Answer.DONE and replica.record.committed.epoch == epoch and not replica.group.is_partitioned
         )
 
     def is_covered_by_lease(self, offset_bytes: int, length_bytes: int) -> bool:
-        """True if what has just been read there may be told without the other array's word.
+        """Return True if data that was just read from this range may be returned without the peer's confirmation.
 
-        The P-VOL is made first: so the S-VOL has nothing that it has not, but not the other way round.
+        With leases, the P-VOL is written first. The S-VOL therefore never has data that the P-VOL lacks, but the P-VOL
+        must not expose a range with a write in flight.
         """
         replica, beats = self._replica, self._replica.peer.heartbeat
         if (
@@ -172,13 +176,16 @@ class ConfirmedReads:
 
 
 def _resolve_future(future: "Future[Frame | LinkDown]", reply: Frame | LinkDown) -> None:
-    if not future.done():  # who has asked may have given up
+    if not future.done():  # the reader may have been cancelled
         future.set_result(reply)
 
 
 async def check_up_to_date(replica: Replica) -> None:
-    """To tell a host who owns a stretched pair, or has reserved it, is a read as well: the other array may have gone on
-    alone. On return this one knows all that hosts were told before the call. Raises PairRefused, InTransition."""
+    """Wait until this array knows every ownership or reservation change acknowledged before the call.
+
+    Reporting that state is also a read, because the peer may have taken over. The function returns at once unless the
+    pair is stretched. Raises PairRefused or InTransition.
+    """
     if not replica.identity.is_stretched:
         return
     for _ in range(_MAX_CONFIRM_ATTEMPTS):
@@ -190,7 +197,7 @@ async def check_up_to_date(replica: Replica) -> None:
                 reply = await replica.link.request(replica.make_frame(FrameType.CONFIRM))
                 if reply.flags in (Answer.DONE, Answer.REFUSED) and reply.reservation_seq <= replica.reservation_seq:
                     return
-                async with replica.change_lock:  # what the other array knows may be on its way to the disk here
+                async with replica.change_lock:  # this array may be saving the peer's newer state
                     continue
         await replica.handle_link_loss("the other array is out of reach")
     raise PairRefused(Refusal.BUSY if replica.is_connected else Refusal.PEER_UNREACHABLE)
@@ -207,16 +214,16 @@ def _is_authoritative(replica: Replica) -> bool:
 
 
 async def handle_confirm(replica: Replica, frame: Frame) -> Frame:
-    """The answer to CONFIRM. Raises RemoteProtocolError."""
+    """Return the reply to a CONFIRM frame, after overlapping writes have completed. Raises RemoteProtocolError."""
     if frame.epoch > replica.record.committed.epoch:
         async with (
             replica.change_lock
-        ):  # what is being saved here the other array has saved: it would ask again at once
+        ):  # wait until the peer's newer epoch is saved here, or the peer would retry at once
             pass
     for offset, length in decode_extents(frame.payload):
         held = await replica.range_lock.acquire_exclusive(offset, offset + length)
         replica.range_lock.release(held)
-    # Last: what has happened meanwhile counts.
+    # Check the state last, because it may have changed during the waits.
     if frame.epoch != replica.record.committed.epoch:
         return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
     if replica.state is PairState.PAIR and not replica.group.is_partitioned:

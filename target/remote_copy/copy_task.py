@@ -1,12 +1,11 @@
-"""Makes the two halves equal, run by run of regions, while hosts go on working. [C]
+"""The background copy that brings the replicas in sync while hosts keep running. [C]
 
-The direction is the epoch's: the P-VOL sends the regions that differ, or after a swap fetches those that only the
-S-VOL has. Either way the P-VOL's array drives it. A region loses its mark when it is equal, so that a copy that
-breaks off goes on with what was left.
+The P-VOL's array always drives the copy. Depending on the epoch's source, it either sends the out-of-sync regions to
+the S-VOL or fetches them from it. Dirty bits are cleared as the copy proceeds, so an interrupted copy can resume.
 
-Beside the copying the medium that is copied to is flushed again and again, so that it is never idle and no flush takes
-long. Every second that is a checkpoint: the P-VOL's medium as well, after which the marks are durably gone. Without the
-P-VOL's flush a mark must stay: its machine's crash could take from the P-VOL what the S-VOL has durably.
+The target disk is flushed repeatedly in parallel with the copy, which keeps it busy and keeps each flush short. About
+once a second, the flush is a checkpoint: it also flushes the source, then clears the dirty bits and saves the bitmap.
+Both disks must be flushed, or a power loss could remove data from the P-VOL that is durable on the S-VOL.
 """
 
 from asyncio import Event, TaskGroup, wait
@@ -22,36 +21,38 @@ from target.remote_copy.replica import Replica
 from target.remote_copy.throttle import CopyWindow
 
 CHUNK_REGIONS = 16
-"""Neighbouring regions that are copied together: 1 MiB. A host's write there waits for so much at most."""
+"""The maximum number of adjacent regions in a chunk (1 MiB). A host write waits for at most one such chunk."""
 BUSY_CHUNK_REGIONS = 2
-"""While hosts write, so few regions are copied together (128 KiB): their writes wait behind less of the copy."""
+"""The chunk size while hosts are writing (128 KiB), so that their writes queue behind less copy data."""
 MAX_SCAN_REGIONS = 256
-"""Neighbouring regions that are looked at together, and travel in one frame where they are a hole: 16 MiB."""
+"""The maximum number of adjacent regions that are checked for holes together (16 MiB). A hole takes one frame."""
 FLUSH_REGIONS = 1024
-"""So much data (64 MiB) is copied before the medium that it is copied to is flushed, unless a flush is under way."""
+"""The number of copied regions (64 MiB) that triggers a flush of the target, once the previous flush has ended."""
 MAX_UNFLUSHED_REGIONS = 4096
-"""So much data (256 MiB) may be copied beside a flush: one that follows ends long before the link gives up on it."""
+"""The most that is copied during a flush (256 MiB), so that the next flush ends well within the link's timeout."""
 CHECKPOINT_SECONDS = 1.0
-"""From one checkpoint to the next, if a flush does not take longer: what a crash of either array makes the next resync
-repeat. A copy of less than so long has none but its end."""
+"""The minimum interval between checkpoints, and so roughly the amount of copying that is repeated after a crash.
+
+A shorter copy has only its final checkpoint.
+"""
 MAX_CHUNKS_IN_FLIGHT = 4
-"""Chunks under way at once; with their copies in the link's buffers, some 8 MiB."""
+"""The maximum number of concurrent chunks. With their copies in the link's buffers, they take about 8 MiB."""
 CHUNK_SECONDS = 0.1
-"""With a limit to the rate, a chunk is what it allows in this time: a link that is so slow holds up no write longer."""
+"""With a rate limit, a chunk is sized to take this long, which bounds the delay of host writes on a slow link."""
 
 
 class CopyTask:
-    """One run through the marked regions."""
+    """One pass over the out-of-sync regions."""
 
     def __init__(self, replica: Replica, primary: PrimaryVolume) -> None:
         self._replica = replica
         self._primary = primary
         self._direct = replica.volume if isinstance(replica.volume, DirectVolume) else None
         self._next_region = 0
-        self._in_flight = 0  # the gate, of this copy
-        self._unflushed = 0  # regions of data since the last flush began
+        self._in_flight = 0  # this copy's operations inside the host gate
+        self._unflushed = 0  # data regions copied since the last flush began
         self._flush_due = Event()
-        self._below_flush_limit = Event()  # below UNFLUSHED_REGIONS, or nobody flushes any more
+        self._below_flush_limit = Event()  # set below MAX_UNFLUSHED_REGIONS, or when the flush loop has ended
         self._below_flush_limit.set()
         self._is_done = False
         self._window = CopyWindow(MAX_CHUNKS_IN_FLIGHT, CHUNK_REGIONS)
@@ -59,7 +60,7 @@ class CopyTask:
         self._checkpoint_at = self.progress.started_at + CHECKPOINT_SECONDS
 
     async def run(self) -> bool:
-        """True when no region differs any more; False if the pair left COPY, in which case the marks stay."""
+        """Copy all out-of-sync regions. Return True if none is left and the pair is still in COPY."""
         async with TaskGroup() as group:
             workers = [group.create_task(self._copy_loop()) for _ in range(MAX_CHUNKS_IN_FLIGHT)]
             flushes = group.create_task(self._flush_loop())
@@ -79,7 +80,7 @@ class CopyTask:
                 await self._copy_range(piece, hole=hole)
 
     async def _flush_loop(self) -> None:
-        """Beside the copying: one at a time, as often as the media allow it."""
+        """Run the flushes that become due, one at a time, in parallel with the copy."""
         replica = self._replica
         while True:
             await self._flush_due.wait()
@@ -138,7 +139,7 @@ class CopyTask:
         return range(first, end)
 
     def _next_chunk(self, run: range) -> range:
-        """What is copied next of it."""
+        """Return the leading part of ``run`` to copy next, sized by host load, the copy window and the rate limit."""
         replica = self._replica
         step = min(
             BUSY_CHUNK_REGIONS if replica.host_gate.in_flight > self._in_flight else CHUNK_REGIONS,
@@ -148,7 +149,10 @@ class CopyTask:
         return run[: max(1, min(step, int(rate * CHUNK_SECONDS) // REGION_BYTES)) if rate else step]
 
     async def _split_at_holes(self, run: range) -> list[tuple[range, bool]]:
-        """The run in parts that are holes, or that have data. A hole may be written before it is its turn."""
+        """Split ``run`` into pieces, each with a flag that is True for a hole.
+
+        A host may fill a hole before it is sent.
+        """
         replica = self._replica
         try:
             start, length = self._byte_range(run)
@@ -156,7 +160,7 @@ class CopyTask:
         except VolumeError as error:
             await replica.suspend(f"copying: {error}")
             return []
-        known = sum(extent.length_bytes for extent in extents)  # more extents than are told at once: data
+        known = sum(extent.length_bytes for extent in extents)  # treat the unreported remainder as data
         mapped = set(replica.dirty.bitmap.regions(start + known, length - known))
         for extent in extents:
             if extent.is_mapped:
@@ -175,9 +179,9 @@ class CopyTask:
             try:
                 chunk = run if hole else self._next_chunk(run)
                 run = run[len(chunk) :]
-                if not hole:  # outside the gate: whoever waits here is in no way
+                if not hole:  # wait outside the gate, so that pair changes are not blocked
                     await replica.copy.wait_for_throttle(len(chunk) * REGION_BYTES)
-                    if replica.state is PairState.COPY:  # else there may be no flush any more that makes room
+                    if replica.state is PairState.COPY:  # otherwise the flush loop may have ended
                         await self._below_flush_limit.wait()
                 if not await self._copy_chunk(chunk, hole=hole):
                     return
@@ -185,7 +189,7 @@ class CopyTask:
                 self._window.release()
 
     async def _copy_chunk(self, chunk: range, *, hole: bool) -> bool:
-        """False if the pair has left COPY."""
+        """Copy one chunk, and suspend the pair on an error. Return False if the pair had already left COPY."""
         replica = self._replica
         await self._enter_gate()
         try:
@@ -200,7 +204,7 @@ class CopyTask:
             if replica.copy.throttle.clock() >= self._checkpoint_at:
                 self._flush_due.set()
         except (LinkDown, VolumeError) as error:
-            # The others end by themselves: cancelled, one could leave the gate with its write still under way.
+            # Do not cancel the other workers, because one could leave the gate with its write still in flight.
             await replica.suspend(f"copying: {error}")
         finally:
             self._leave_gate()
@@ -217,7 +221,7 @@ class CopyTask:
         held = await replica.range_lock.acquire_exclusive(start, start + length)
         try:
             if hole and any(extent.is_mapped for extent in await replica.volume.block_status(start, length)):
-                hole = False  # written meanwhile
+                hole = False  # a host has written there since the scan
             if hole:
                 _check_reply(await self._request(FrameType.WRITE, start, length, WriteFlag.ZEROS))
                 self.progress.hole_regions += len(chunk)

@@ -1,9 +1,12 @@
-"""Marks on regions that may differ, durable before the difference can exist. [C]
+"""The write-intent bitmap of a replica: a region's dirty bit is durable before the replicas can differ there. [C]
 
-A mark is *lasting* when the region is known to differ (not copied yet, or written while suspended), and *passing*
-while mirrored writes are under way in it, and until both media have been flushed after them: what a machine's crash
-takes out of a page cache is then marked, and a region that is written again and again costs one durable mark, not one
-a write. After a restart every mark is lasting: the copies are made equal from the marks.
+A dirty region is in one of two states:
+
+- *Out of sync*: the region is known to differ, because it has not been copied yet or was written while suspended.
+- *Write intent*: a mirrored write is in flight, or has completed but is not yet flushed on both disks. The bit covers
+  data that a power loss removes from a page cache. Repeated writes to the region need only one bitmap save.
+
+The distinction exists only in memory. After a restart, every dirty region is out of sync.
 """
 
 from asyncio import Lock
@@ -15,64 +18,66 @@ from storage_model.pair.dirty_bitmap import DirtyBitmap
 from storage_model.volume import VolumeError
 
 MAX_INTENT_REGIONS = 4096
-"""Marked regions beyond which both media are flushed to forget equal ones: what a crash makes a resync copy at most
-without need (256 MiB), but for those with writes under way.
+"""The number of write intents above which a checkpoint flushes both disks and clears the idle ones.
+
+It limits the needless resync after a crash to 256 MiB, plus the regions with writes in flight.
 """
 
 FIRST_PREMARK_REGIONS = 16
-"""Regions that are marked together when writes begin to go through the volume in order."""
+"""The number of regions that are set dirty together when a sequential write pattern is first detected."""
 
 NEXT_PREMARK_REGIONS = 64
-"""Regions that are marked together when they go on so, before a write comes there: a durable mark per 4 MiB. One write
-waits for it, which has been made, and not all those that are under way.
+"""The number of regions that are set dirty ahead of a continuing sequential writer: one bitmap save per 4 MiB.
+
+At most one write, which has already been applied, waits for that save, instead of all writes in flight.
 """
 
 
 class BitmapStore(Protocol):
-    """Keeps the bitmap's pages."""
+    """Persistent storage for the pages of a bitmap."""
 
     async def save(self, pages: Mapping[int, bytes]) -> None:
-        """Durable on return."""
+        """Store ``pages``, given by page number. They are durable on return."""
         ...
 
 
 class DirtyRegions:
-    """The differential bitmap of one half, with its way to the medium."""
+    """The dirty bitmap of one replica, with its write intents and its persistence."""
 
     def __init__(self, bitmap: DirtyBitmap, store: BitmapStore) -> None:
         self.bitmap = bitmap
         self._store = store
-        self._intents: dict[int, int] = {}  # region -> mirrored writes under way in it
-        self._clearable: set[int] = set()  # equal, and not written since the flush under way began
+        self._intents: dict[int, int] = {}  # region -> number of mirrored writes in flight
+        self._clearable: set[int] = set()  # in sync, and not written since the running checkpoint began
         self._save_lock = Lock()
         self._last_ticket = 0
         self._saved_ticket = 0
-        self._unsaved: set[int] = set()  # marked, but not on the medium: no save has begun since
-        self._being_saved: set[int] = set()  # as well, but the save under way has them
-        self._unsaved_resets = 0  # how many times all of the bitmap was set anew, and is not on the medium
+        self._unsaved: set[int] = set()  # set dirty since the last save began
+        self._being_saved: set[int] = set()  # set dirty, and part of the save in flight
+        self._unsaved_resets = 0  # number of resets and merges that are not saved yet
         self._premark_end = (
             self._premark_trigger
-        ) = -1  # up to where marks were set in advance, and the region from which on more are due
+        ) = -1  # the end of the premarked regions, and the region whose write triggers the next premark
         self.needs_premark = False
-        """Time for :meth:`premark`."""
+        """True if :meth:`premark` should be called."""
 
     def __len__(self) -> int:
-        """How many regions have a lasting mark."""
+        """Return the number of regions that are out of sync. Write intents are not counted."""
         return len(self.bitmap) - len(self._intents)
 
     def is_out_of_sync(self, region: int) -> bool:
-        """True if the region is known to differ."""
+        """Return True if ``region`` is known to differ between the replicas."""
         return region in self.bitmap and region not in self._intents
 
     def next_out_of_sync(self, start: int) -> int | None:
-        """The first region at or after ``start`` that is known to differ."""
+        """Return the first out-of-sync region at or after ``start``, or None."""
         region = self.bitmap.next_dirty(start)
         while region is not None and region in self._intents:
             region = self.bitmap.next_dirty(region + 1)
         return region
 
     async def begin_write(self, regions: range) -> None:
-        """A mirrored write starts in these regions; they are durably marked on return."""
+        """Record the intent of a mirrored write to ``regions``. Their dirty bits are durable on return."""
         if self.try_begin_write(regions):
             return
         passing = self._intents
@@ -92,7 +97,10 @@ class DirtyRegions:
             raise
 
     def try_begin_write(self, regions: range) -> bool:
-        """Begin a write like :meth:`begin`, if its regions are durably marked already; False: nothing was done."""
+        """Do :meth:`begin_write` if the regions are already durably dirty.
+
+        Otherwise change nothing and return False.
+        """
         passing = self._intents
         for region in regions:
             if region not in passing and region not in self.bitmap:
@@ -110,18 +118,18 @@ class DirtyRegions:
         return True
 
     def _is_durable(self, regions: Iterable[int]) -> bool:
-        """True if the marks that these regions have are on the medium."""
+        """Return True if none of ``regions`` has a dirty bit that still has to be saved."""
         return not self._unsaved_resets and self._unsaved.isdisjoint(regions) and self._being_saved.isdisjoint(regions)
 
     def _mark_dirty(self, region: int) -> bool:
-        """True if the region was not marked."""
+        """Set the dirty bit of ``region`` in memory. Return True if it was clear."""
         fresh = self.bitmap.set_dirty(region)
         if fresh:
             self._unsaved.add(region)
         return fresh
 
     def _premark_from(self, start: int, count: int) -> None:
-        """The regions that are likely to be written next: equal so far, and durably marked with the next save."""
+        """Set idle write intents on ``count`` regions from ``start``. They become durable with the next save."""
         end = min(start + count, self.bitmap.region_count)
         for region in range(start, end):
             if self._mark_dirty(region):
@@ -129,19 +137,19 @@ class DirtyRegions:
         self._premark_end, self._premark_trigger = end, end - count // 2 if end < self.bitmap.region_count else -1
 
     async def premark(self) -> None:
-        """Writes in order have come near the end of what is marked: go on. Whoever calls has no need of it himself."""
+        """Extend and save the dirty regions ahead of a sequential writer. A failed save is ignored."""
         self.needs_premark = False
         self._premark_from(self._premark_end, NEXT_PREMARK_REGIONS)
-        with suppress(VolumeError):  # a write that needs one of these marks meets it again
+        with suppress(VolumeError):  # a write that needs these bits retries the save
             await self.save()
 
     def end_write(self, regions: Iterable[int], *, equal: bool) -> None:
-        """A mirrored write ended; ``equal`` if both copies have it."""
+        """Record the end of a mirrored write. Unless both replicas have it (``equal``), the regions go out of sync."""
         passing = self._intents
         for region in regions:
             count = passing.get(region)
             if count is None:
-                continue  # lasting already
+                continue  # already out of sync
             if equal:
                 passing[region] = count - 1
             else:
@@ -149,22 +157,28 @@ class DirtyRegions:
 
     @property
     def needs_checkpoint(self) -> bool:
-        """Time to flush both media and to forget what is equal."""
+        """True if there are so many write intents that both disks should be flushed to clear them."""
         return len(self._intents) > MAX_INTENT_REGIONS
 
     def begin_checkpoint(self) -> None:
-        """Both media are about to be flushed; what is equal and idle now will be so on them."""
+        """Note the idle write intents, before both disks are flushed."""
         self._clearable = {region for region, count in self._intents.items() if not count}
 
     def end_checkpoint(self) -> None:
-        """Both media have been flushed since :meth:`begin_checkpoint`: clear what nobody has written meanwhile."""
+        """Clear the intents noted by :meth:`begin_checkpoint` that were not written again.
+
+        Both disks are now flushed.
+        """
         for region in self._clearable:
             del self._intents[region]
-            self.bitmap.clear(region)  # reaches the medium with the next save: lazily
+            self.bitmap.clear(region)  # saved lazily, with the next save
         self._clearable = set()
 
     async def mark_out_of_sync(self, regions: Iterable[int]) -> None:
-        """A write that is not mirrored starts in these regions; they are durably marked on return."""
+        """Mark ``regions`` out of sync, for example before an unmirrored write.
+
+        Their dirty bits are durable on return.
+        """
         regions = list(regions)
         for region in regions:
             self._clearable.discard(region)
@@ -174,23 +188,29 @@ class DirtyRegions:
             await self.save()
 
     def on_copied(self, region: int) -> None:
-        """The region is equal now, in the page caches at least; the caller kept writes out of it meanwhile."""
+        """Turn a copied region into an idle write intent, because it is not flushed yet.
+
+        The caller holds the range lock.
+        """
         if region in self.bitmap:
             self._intents.setdefault(region, 0)
 
     def invalidate_unflushed(self) -> None:
-        """This half's medium has lost what was not flushed: regions that were equal in the page cache may differ."""
+        """Mark all write intents out of sync, because the local disk has lost unflushed data."""
         self._intents.clear()
         self._clearable = set()
 
     async def merge(self, bits: bytes) -> None:
-        """The other half's marks count here as well; durable on return. Raises ValueError on another size."""
+        """Add the peer's dirty bits, mark all dirty regions out of sync, and save.
+
+        Raises ValueError if the sizes differ.
+        """
         self.bitmap.union(bits)
         self._drop_intents()
         await self.save()
 
     async def reset(self, *, marked: bool) -> None:
-        """Mark everything or nothing; durable on return."""
+        """Mark all regions out of sync (``marked``) or all regions clean. The bitmap is durable on return."""
         if marked:
             self.bitmap.set_all_dirty()
         else:
@@ -205,7 +225,10 @@ class DirtyRegions:
         self._premark_trigger, self.needs_premark = -1, False
 
     async def save(self) -> None:
-        """Everything marked before this call is durable on return; callers that meet share one write."""
+        """Make all dirty bits that were set before this call durable.
+
+        Concurrent callers share one write (group commit).
+        """
         self._last_ticket += 1
         ticket = self._last_ticket
         async with self._save_lock:

@@ -1,8 +1,8 @@
-"""The local volume of a half, and what becomes of its commands when the disk does not answer. [C]
+"""The disk watchdog, which fails over a stretched pair when local disk I/O stalls. [C]
 
-A frozen file system or a dead NFS server may hold a system call up for ever. Nobody has to wait for that where the
-other half has all data: what is under way is given up, and this half counts as failed. It may still land, whenever the
-disk goes on. So nothing else is read or written here before all of it has ended, and what it may change is marked.
+A frozen file system or a dead NFS server can block a system call indefinitely. If the peer has all data, the watchdog
+fails the I/O in flight and reports the disk as failed. The abandoned I/O can still reach the disk at any time, so its
+regions stay dirty and all new I/O is rejected until it has completed.
 """
 
 import logging
@@ -22,11 +22,11 @@ T = TypeVar("T")
 
 
 class DiskStalled(InTransition):
-    """The disk does not answer: the host has to try again, as the other half takes the place of this one."""
+    """Local disk I/O has timed out. The host must retry while the peer takes over."""
 
 
 class WatchedIo:
-    """Something that the disk has to do before the beat ``until``; ``give_up`` is called if it does not."""
+    """A disk operation in flight. ``on_timeout`` is called if the watchdog abandons it."""
 
     __slots__ = ("deadline_tick", "has_timed_out", "on_timeout")
 
@@ -37,9 +37,10 @@ class WatchedIo:
 
 
 class DiskWatchdog:
-    """Without ``watched`` it is ``volume``, and no more.
+    """A wrapper that times out the I/O of ``volume``. Unless ``watched`` is set, it only passes I/O through.
 
-    ``may_fail`` says whether the pair can do without this half at this moment; ``failed`` has it do so.
+    ``may_fail`` returns whether the pair can currently continue without this disk; if not, I/O keeps waiting.
+    ``failed`` is run after a timeout. The I/O methods raise DiskStalled in addition to the errors of ``Volume``.
     """
 
     def __init__(
@@ -53,7 +54,7 @@ class DiskWatchdog:
         watched: bool,
     ) -> None:
         self.on_recovered = on_recovered
-        """Called when a disk that was given up has ended all that it had."""
+        """Called when all abandoned operations have completed."""
         self._name = name
         self._volume = volume
         self._can_fail_over = may_fail
@@ -63,26 +64,26 @@ class DiskWatchdog:
         self._operations: set[Task[Any]] = set()
         self._ticks = 0
         self._in_flight: set[WatchedIo] = set()
-        self._timed_out_count = 0  # so many were given up, and have not ended
+        self._timed_out_count = 0  # abandoned operations that have not completed yet
 
     @property
     def is_stalled(self) -> bool:
-        """True while something may yet land that was given up."""
+        """True while an abandoned operation can still reach the disk."""
         return self._timed_out_count > 0
 
     def check_not_stalled(self) -> None:
-        """Raises DiskHangs while :attr:`is_stalled`."""
+        """Raise DiskStalled if :attr:`is_stalled` is true."""
         if self._timed_out_count:
             raise DiskStalled("the disk does not answer")
 
     def begin_io(self, give_up: Callable[[DiskStalled], None], patience: int = DISK_IO_TIMEOUT_TICKS) -> WatchedIo:
-        """Something goes to the disk, which does not hang; :meth:`leave` when it has ended."""
+        """Start watching an operation on a disk that is not stalled. Call :meth:`end_io` when it completes."""
         visit = WatchedIo(self._ticks + patience, give_up)
         self._in_flight.add(visit)
         return visit
 
     def end_io(self, visit: WatchedIo) -> None:
-        """It has ended, however it did."""
+        """Stop watching an operation that has succeeded or failed, even after its timeout."""
         if not visit.has_timed_out:
             self._in_flight.remove(visit)
             return
@@ -92,7 +93,11 @@ class DiskWatchdog:
             self.on_recovered()
 
     def tick(self) -> None:
-        """Half a second has passed. Counted and not measured: a machine that was paused has not waited for its disk."""
+        """Advance time by one heartbeat interval, and abandon all I/O in flight if any operation is overdue.
+
+        Time is counted in ticks instead of read from a clock, so that a paused machine does not look like a stalled
+        disk.
+        """
         self._ticks += 1
         if not any(visit.deadline_tick < self._ticks for visit in self._in_flight) or not self._can_fail_over():
             return
@@ -106,23 +111,23 @@ class DiskWatchdog:
             visit.on_timeout(error)
 
     def read(self, offset_bytes: int, length_bytes: int) -> Awaitable[Buffer]:
-        """See ``Volume``; this and the others raise DiskHangs as well."""
+        """Read from the volume, with a timeout."""
         return self._run_with_timeout(self._volume.read(offset_bytes, length_bytes))
 
     def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> Awaitable[None]:
-        """See ``Volume``."""
+        """Write to the volume, with a timeout."""
         return self._run_with_timeout(self._volume.write(offset_bytes, data, fua=fua))
 
     def flush(self) -> Awaitable[None]:
-        """See ``Volume``."""
+        """Flush the volume, with the longer timeout for flushes."""
         return self._run_with_timeout(self._volume.flush(), DISK_FLUSH_TIMEOUT_TICKS)
 
     def unmap(self, offset_bytes: int, length_bytes: int) -> Awaitable[None]:
-        """See ``Volume``."""
+        """Deallocate a byte range, with a timeout."""
         return self._run_with_timeout(self._volume.unmap(offset_bytes, length_bytes))
 
     def block_status(self, offset_bytes: int, length_bytes: int) -> Awaitable[Sequence[Extent]]:
-        """See ``Volume``."""
+        """Return the allocation of a byte range, with a timeout."""
         return self._run_with_timeout(self._volume.block_status(offset_bytes, length_bytes))
 
     def _run_with_timeout(
@@ -136,7 +141,7 @@ class DiskWatchdog:
             result.set_exception(DiskStalled("the disk does not answer"))
             return result
         visit = self.begin_io(partial(_fail_future, result), patience)
-        task = create_task(operation)  # of its own: the disk may hold up whoever runs it
+        task = create_task(operation)  # a separate task, because the disk may block the task that runs it
         self._operations.add(task)
         task.add_done_callback(partial(self._on_io_done, visit, result))
         return result
@@ -144,7 +149,7 @@ class DiskWatchdog:
     def _on_io_done(self, visit: WatchedIo, result: "Future[T]", task: Task[T]) -> None:
         self._operations.remove(task)
         self.end_io(visit)
-        if task.cancelled():  # as the array ends
+        if task.cancelled():  # the array is shutting down
             result.cancel()
         elif error := task.exception():
             _fail_future(result, error)
@@ -153,5 +158,5 @@ class DiskWatchdog:
 
 
 def _fail_future(result: "Future[Any]", error: BaseException) -> None:
-    if not result.done():  # who has waited may have given up
+    if not result.done():  # the waiter may have been cancelled
         result.set_exception(error)

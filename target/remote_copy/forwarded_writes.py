@@ -1,7 +1,8 @@
-"""Plain writes of hosts at the S-VOL of a stretched pair. [C]
+"""The fast path for host writes to the S-VOL of a stretched pair. [C]
 
-They go to the P-VOL's array, many together. It makes them, and says so; then they are made here, out of what was kept:
-the data cross the link once. From that moment both halves have them, and the hosts are told.
+The writes are sent to the P-VOL's array in batches (FORWARD_WRITES). That array applies them and sends back only their
+IDs (FORWARDED). This array then applies the data that it has kept and acknowledges the writes, so the data crosses the
+link once.
 """
 
 from functools import partial
@@ -20,23 +21,26 @@ T = TypeVar("T")
 
 _MAX_WRITES_IN_FLIGHT: Final = 512
 _MAX_BYTES_IN_FLIGHT: Final = 8 << 20
-"""What is more goes its own way, and waits there: the disk of one pair must not hold up what is forwarded of others."""
+"""Writes beyond these two limits take the general path, so that one pair's slow disk does not delay other pairs."""
 _MAX_FRAMES_IN_FLIGHT: Final = 64
-"""Nor must its frames take all the room that the link has for those of every pair: what follows shares the next one."""
+"""The most frames in flight for one pair, which must not exhaust the link's limit. Later writes share a frame."""
 _BACKOFF_WRITES: Final = 64
-"""So many writes go their own way before another is tried: the other array may refuse them for long, as while one of
-its port groups is in standby, and their data would have crossed in vain."""
+"""The number of writes that take the general path after the peer has refused a batch.
+
+A refusal can last, for example while a port group of the peer is in standby, and each attempt sends the data over the
+link for no benefit.
+"""
 _WRITE_ID_MODULUS: Final = 1 << 32
 _DONE: Final = int(Answer.DONE)
 
 
 class _PendingWrite(Generic[T]):
-    """Until its host can be told ``result``."""
+    """A forwarded write that has not been acknowledged to its host yet."""
 
     __slots__ = ("completion", "data", "heartbeat_seq", "offset_bytes", "result")
 
     def __init__(self, offset_bytes: int, data: Buffer, result: T, beat: int) -> None:
-        self.heartbeat_seq = beat  # the newest one heard as it came, which tells how old it is when it leaves
+        self.heartbeat_seq = beat  # the peer's latest heartbeat on arrival, which dates the write
         self.offset_bytes = offset_bytes
         self.data = data
         self.result = result
@@ -44,21 +48,21 @@ class _PendingWrite(Generic[T]):
 
 
 class ForwardedWrites:
-    """Those of one half."""
+    """The forwarded writes of one S-VOL."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._last_id = 0
-        self._in_flight: dict[int, _PendingWrite[Any]] = {}  # by number
+        self._in_flight: dict[int, _PendingWrite[Any]] = {}  # by write ID
         self._bytes_in_flight = 0
         self._unsent: list[int] = []
         self._unsent_bytes = 0
-        self._frames_in_flight = 0  # that have no answer yet
-        self._backoff_writes = 0  # so many writes need not be
+        self._frames_in_flight = 0
+        self._backoff_writes = 0  # the number of further writes that skip this path
 
     @property
     def can_forward(self) -> bool:
-        """True while the P-VOL's array takes them, as far as is known here."""
+        """True if, as far as this array knows, the P-VOL's array accepts forwarded writes."""
         replica = self._replica
         return (
             replica.forwards_writes
@@ -68,7 +72,11 @@ class ForwardedWrites:
         )
 
     def submit_write(self, offset_bytes: int, data: Buffer, result: T, *, more: bool) -> Completion[T] | None:
-        """See ``MirroredVolume``. It holds nothing here, for which the other array's own writes might wait."""
+        """Queue a write for forwarding and return its completion, or return None if it must take the general path.
+
+        ``more`` means that further writes follow at once. No local lock or gate is held while the write is in flight,
+        because the peer's mirrored writes could deadlock on it.
+        """
         length = len(data)
         if self._backoff_writes:
             self._backoff_writes -= 1
@@ -85,7 +93,7 @@ class ForwardedWrites:
         self._bytes_in_flight += length
         self._unsent.append(number)
         self._unsent_bytes += length
-        # The other array has nothing to do meanwhile, or enough.
+        # Send at once if the peer would otherwise be idle, or if the batch is full.
         if (
             (len(self._in_flight) == 1 and not more)
             or len(self._unsent) >= MAX_BATCH_WRITES
@@ -110,7 +118,10 @@ class ForwardedWrites:
         )
 
     def lookup_writes(self, frame: Frame) -> list[tuple[int, Buffer]]:
-        """Offset and data of what FORWARDED numbers. Raises RemoteProtocolError."""
+        """Return the offset and data of each write in a FORWARDED frame.
+
+        Raises RemoteProtocolError for an unknown ID.
+        """
         writes = [self._in_flight.get(number) for number in decode_numbers(frame)]
         known = [(write.offset_bytes, write.data) for write in writes if write is not None]
         if len(known) != frame.write_count or len(known) != len(writes):
@@ -118,12 +129,12 @@ class ForwardedWrites:
         return known
 
     def complete_writes(self, frame: Frame) -> None:
-        """Both halves have what FORWARDED numbers."""
+        """Acknowledge the writes in a FORWARDED frame to their hosts, once both replicas have them."""
         for number in decode_numbers(frame):
             self._complete(number, None)
 
     def _on_reply(self, numbers: list[int], reply: Frame | LinkDown) -> None:
-        """What is not known to be made by now has gone a longer way there, or wrong."""
+        """Complete the writes that no FORWARDED frame has completed: they failed, or took the peer's general path."""
         codes = reply.payload if isinstance(reply, Frame) else b""
         if isinstance(reply, Frame) and reply.flags == Answer.REFUSED:
             self._backoff_writes = _BACKOFF_WRITES

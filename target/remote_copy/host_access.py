@@ -1,7 +1,8 @@
-"""May this command go now? :data:`TABLE` has what hosts may do with each half of a pair, and what they hear else. [C]
+"""Host access control: :data:`ACCESS_TABLE` gives the result of a read or write for each condition of a replica. [C]
 
-The data path asks before it touches the medium, TEST UNIT READY and REQUEST SENSE instead of it: a host that is told
-GOOD takes the path for one that works, and tries it again and again. Of a quorum volume writes are the owner's.
+The data path checks the table before it accesses the volume. TEST UNIT READY and REQUEST SENSE check it too, because a
+host that gets GOOD considers the path healthy and keeps retrying it. Only the owner, if there is one, may write a
+quorum volume.
 """
 
 from collections.abc import Callable
@@ -20,7 +21,7 @@ _GOOD = ScsiStatus.GOOD
 
 
 class AccessCase(Enum):
-    """What a half of a pair is to hosts at this moment."""
+    """The condition of a replica that determines host access. The values appear in the documentation."""
 
     SMPL = "not paired (SMPL)"
     P_VOL = "P-VOL"
@@ -38,7 +39,7 @@ class AccessCase(Enum):
 
 
 class Verdict(Enum):
-    """What a READ or WRITE ends with before it touches the medium."""
+    """The result of the access check for a READ or WRITE. The values appear in the documentation."""
 
     ALLOW = "allowed"
     ALLOW_IF_IN_SYNC = "allowed for regions in sync, otherwise NOT READY (2/04/00)"
@@ -51,7 +52,7 @@ class Verdict(Enum):
 
 
 class AccessRule(NamedTuple):
-    """What hosts hear of a half with one standing."""
+    """The verdicts for reads and writes in one :class:`AccessCase`."""
 
     reads: Verdict
     writes: Verdict
@@ -75,7 +76,7 @@ ACCESS_TABLE = {
 
 
 def classify_access(replica: Replica) -> AccessCase:
-    """The first that holds, in the order of what they forbid."""
+    """Return the access case of ``replica``. If several apply, the most restrictive one is returned."""
     if replica.is_rolled_back:
         return AccessCase.ROLLED_BACK
     if replica.is_fenced:
@@ -105,10 +106,10 @@ def classify_access(replica: Replica) -> AccessCase:
 
 
 def access_status(replica: Replica, nexus: ITNexus, *, writes: bool) -> ScsiStatus:
-    """What a command ends with before it touches the medium: GOOD, or a conflict with the owner (claim 1).
+    """Return the admission status of a command: GOOD, or a conflict with the quorum owner (claim 1).
 
-    Raises CheckCondition for the S-VOL, and for a half that was turned back. Doubts are for those who have passed the
-    gate: most end while one waits there.
+    Raises CheckCondition or VolumeError if an S-VOL, or a fenced or rolled-back replica, rejects the command. Other
+    in-doubt cases are checked later, inside the gate, because most of them resolve while the command waits there.
     """
     if writes and replica.identity.is_quorum and not replica.is_rolled_back:
         status = _quorum_write_status(replica, nexus)
@@ -122,32 +123,35 @@ def access_status(replica: Replica, nexus: ITNexus, *, writes: bool) -> ScsiStat
 
 
 def check_read(replica: Replica) -> None:
-    """Raises CheckCondition or VolumeError where no READ is answered, whatever the medium has."""
+    """Raise CheckCondition or VolumeError if the replica currently rejects all reads."""
     verdict = ACCESS_TABLE[classify_access(replica)].reads
     if verdict is not Verdict.ALLOW_IF_IN_SYNC:
         _VERDICT_HANDLERS[verdict](replica)
 
 
 def check_write(replica: Replica) -> None:
-    """Raises CheckCondition or VolumeError where no WRITE is; but for :func:`check_unmirrored_write`."""
+    """Raise CheckCondition or VolumeError if the replica rejects writes, except for the cases of a suspended P-VOL.
+
+    The fence level and an inconsistent P-VOL are left to :func:`check_unmirrored_write`.
+    """
     verdict = ACCESS_TABLE[classify_access(replica)].writes
     if verdict not in (Verdict.RETRY_THEN_PROTECT, Verdict.NO_DATA):
         _VERDICT_HANDLERS[verdict](replica)
 
 
 def check_unmirrored_write(replica: Replica) -> None:
-    """Raises VolumeError where a write to the P-VOL may not succeed without the S-VOL."""
+    """Raise CheckCondition or VolumeError if the P-VOL must not acknowledge a write that the S-VOL lacks."""
     _VERDICT_HANDLERS[ACCESS_TABLE[classify_access(replica)].writes](replica)
 
 
 async def check_ready(replica: Replica) -> None:
-    """Raises CheckCondition where a READ may fail for the pair's sake (SPC-4 6.47).
+    """Raise CheckCondition if the state of the pair could make a READ fail (TEST UNIT READY, SPC-4 6.47).
 
-    The sense is that of a port in the unavailable state: multipath-tools takes the path for down, and Linux does not
-    try for 100 s to spin the disk up when it finds it (sd.c). 04h/0Bh, standby, would be a path to be tried.
+    The sense is NOT READY, port unavailable (2/04/0C). With it, multipath-tools marks the path as down, and Linux
+    (sd.c) does not spend 100 s trying to spin up the disk. With standby (2/04/0B), the path would still be tried.
     """
     if not _is_readable(replica) and replica.host_gate.close_count:
-        await replica.host_gate.enter()  # as a READ waits for a change that is under way
+        await replica.host_gate.enter()  # wait for the change in progress, as a READ would
         replica.host_gate.leave()
     if not _is_readable(replica):
         unavailable = AscAscq.LOGICAL_UNIT_NOT_ACCESSIBLE_TARGET_PORT_IN_UNAVAILABLE_STATE
@@ -159,10 +163,10 @@ def _is_readable(replica: Replica) -> bool:
 
 
 def write_rejection(replica: Replica) -> CheckCondition:
-    """What a write to an S-VOL hears (¶26): it is protected.
+    """Return the error for a write to a read-only S-VOL (¶26).
 
-    Multipath software gives such a write up. So where hosts are told of paths to the P-VOL as well, they hear of a port
-    in standby, and take the other path.
+    The error is normally DATA PROTECT (7/27/00), which multipath software does not retry. If hosts also know paths to
+    the P-VOL, it is NOT READY, standby (2/04/0B), so that they switch paths.
     """
     if replica.hooks.has_peer_paths():
         standby = AscAscq.LOGICAL_UNIT_NOT_ACCESSIBLE_TARGET_PORT_IN_STANDBY_STATE
@@ -177,7 +181,7 @@ def _quorum_write_status(replica: Replica, nexus: ITNexus) -> ScsiStatus:
 
 
 def _allow(replica: Replica) -> None:
-    """Nothing is in the way."""
+    """Accept the command."""
 
 
 def _raise_no_data(replica: Replica) -> None:

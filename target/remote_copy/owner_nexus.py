@@ -1,7 +1,8 @@
-"""Through which of its I_T nexuses a host owns the quorum volume at this array. [C]
+"""Tracks the I_T nexus through which a host owns a quorum volume at this array. [C]
 
-An epoch names the nexus that won. It stands for the host, which comes back as another one: open-iscsi counts its ISID
-up with each login, libiscsi draws one. Only the array that the host logs in to can tell whether the old one is gone.
+The epoch records the nexus that won, but the host may log in again as a different nexus: open-iscsi increments its ISID
+with each login, and libiscsi picks a random one. Only the array that the host logs in to knows whether the old nexus is
+gone.
 """
 
 import logging
@@ -16,27 +17,27 @@ _GOOD = ScsiStatus.GOOD
 
 
 class UnitNexuses(Protocol):
-    """The I_T nexuses of the logical unit that belongs to the local half."""
+    """The I_T nexuses of the replica's logical unit."""
 
     def is_active(self, nexus: ITNexus) -> bool:
-        """True until its session is over and its last command has ended."""
+        """Return True until the session of ``nexus`` has closed and its last command has completed."""
         ...
 
     def is_draining(self, nexus: ITNexus) -> bool:
-        """True from the end of its session until :meth:`has` is False."""
+        """Return True if the session of ``nexus`` has closed but commands from it are still in flight."""
         ...
 
     def reserve_for(self, nexus: ITNexus) -> None:
-        """Reserve the unit for ``nexus`` as its RESERVE would, unless somebody holds it."""
+        """Reserve the logical unit for ``nexus`` as a RESERVE would, unless it is already reserved."""
         ...
 
     def ping(self, nexus: ITNexus) -> None:
-        """Whether its initiator is still there; without an answer its session ends."""
+        """Check that the initiator of ``nexus`` is alive. Its session is closed if it does not respond."""
         ...
 
 
 class _NoNexuses:
-    """Before the unit is there: nobody takes anybody's place."""
+    """A placeholder until the logical unit is attached. It never lets a nexus inherit ownership."""
 
     def is_active(self, nexus: ITNexus) -> bool:
         return True
@@ -45,17 +46,18 @@ class _NoNexuses:
         return False
 
     def reserve_for(self, nexus: ITNexus) -> None:
-        """Nobody writes yet."""
+        """Do nothing, because no host can write yet."""
 
     def ping(self, nexus: ITNexus) -> None:
-        """Nobody is logged in yet."""
+        """Do nothing, because no host is logged in yet."""
 
 
 class OwnerNexus:
-    """``won`` is the nexus by which epochs name the owner, None while it is not at this array; ``current`` acts for it.
+    """The owner's nexus as ``recorded`` in the epoch, and the ``current`` nexus that acts for it.
 
-    There is one at a time: two machines may have the same name by mistake, and one that has rebooted may have left
-    commands behind. So the next nexus of that name takes the place only when the one before is gone with all of them.
+    Both are None unless the owner is at this array. Only one nexus acts for the owner at a time, because two machines
+    may share an initiator name by mistake, and a rebooted host may have left commands in flight. A new nexus with the
+    same initiator name inherits ownership only after the previous nexus and all of its commands are gone.
     """
 
     def __init__(self, pair: str) -> None:
@@ -69,21 +71,24 @@ class OwnerNexus:
         self._nexuses = nexuses
 
     def set_owner(self, won: ITNexus | None) -> None:
-        """``won`` owns the volume from now on, or still does."""
+        """Set the owner from the committed epoch. If it is unchanged, the current nexus is kept."""
         if won != self.recorded:
             self.recorded = self.current = won
 
     def resolve(self, nexus: ITNexus) -> ITNexus | None:
-        """By which nexus epochs name the host that asks as ``nexus``, and so may take the place of one that is gone.
+        """Return the nexus that represents ``nexus`` in epochs, after letting it inherit ownership if it can.
 
-        None: by this very one, but another one acts for the host now.
+        Return None if ``nexus`` is the recorded owner but a newer nexus now acts for the host.
         """
         if nexus == self.current or self._try_inherit(nexus):
             return self.recorded
         return None if nexus == self.recorded else nexus
 
     def write_status(self, nexus: ITNexus) -> ScsiStatus:
-        """GOOD for the owner. Who takes the place by a write has the unit reserved, as the one before had it."""
+        """Return GOOD if ``nexus`` may write as the owner, and otherwise BUSY or RESERVATION CONFLICT.
+
+        A nexus that inherits ownership through a write also gets the reservation that its predecessor held.
+        """
         present = self.current
         if nexus == present:
             return _GOOD
@@ -91,7 +96,7 @@ class OwnerNexus:
             self._nexuses.reserve_for(nexus)
             return _GOOD
         if present is not None and _is_same_host(present, nexus) and self._nexuses.is_draining(present):
-            return ScsiStatus.BUSY  # again in a moment: a file system takes the conflict for the loss of its disk
+            return ScsiStatus.BUSY  # retryable; a file system treats a conflict as the loss of its disk
         return ScsiStatus.RESERVATION_CONFLICT
 
     def _try_inherit(self, nexus: ITNexus) -> bool:
@@ -102,7 +107,7 @@ class OwnerNexus:
             self._nexuses.ping(present)
             return False
         if not self._nexuses.is_active(nexus):
-            return False  # what comes late of a session that is over takes nothing from the next one
+            return False  # a late command of a closed session must not displace the next session
         log.info("pair %s: its owner is back, as %s", self._pair_name, nexus)
         self.current = nexus
         return True

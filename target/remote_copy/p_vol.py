@@ -1,4 +1,4 @@
-"""The P-VOL's data path: every write is marked, then made at both halves, then acknowledged (¶30). [C]"""
+"""The P-VOL's data path: set the dirty bits, write both replicas, then acknowledge the write (¶30). [C]"""
 
 from asyncio import Lock, create_task
 from collections.abc import Awaitable, Coroutine, Sequence
@@ -30,12 +30,12 @@ from target.runtime.completion import Completion
 
 T = TypeVar("T")
 
-# An operation on an enumeration costs more than the rest of its line.
+# Enum operations are slow in Python 3.11.
 _ZEROS, _FUA, _STALE = int(WriteFlag.ZEROS), int(WriteFlag.FUA), int(StateFlag.STALE)
 
 
 class PrimaryVolume:
-    """Host I/O to the half while it is the P-VOL."""
+    """Host I/O to a replica while it is the P-VOL."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
@@ -45,12 +45,13 @@ class PrimaryVolume:
         self._tasks = BackgroundTasks(replica.identity.name)
 
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
-        """Never stale: what only the S-VOL has is fetched first, and nothing read while the P-VOL may have moved."""
+        """Read current data.
+
+        Regions that only the S-VOL has are fetched first; the read fails while a swap is in doubt.
+        """
         replica = self._replica
         while replica.is_fetching or replica.record.is_role_in_doubt:
-            await (
-                replica.host_gate.enter()
-            )  # what is fetched is written here: no change of the pair may come in between
+            await replica.host_gate.enter()  # a fetch writes the local volume, so it must exclude pair changes
             try:
                 if replica.role is not PairRole.P_VOL:
                     raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)
@@ -71,7 +72,7 @@ class PrimaryVolume:
             raise
 
     async def _read_fetched(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
-        """What the S-VOL has as well. None: a write of it has failed, so that the S-VOL's data are the good ones."""
+        """Read fetched data under the range lock. Return None if a failed write has put the range out of sync again."""
         replica = self._replica
         held = await replica.range_lock.acquire_exclusive(offset_bytes, offset_bytes + length_bytes)
         try:
@@ -86,10 +87,11 @@ class PrimaryVolume:
     def submit_write(
         self, offset_bytes: int, data: Buffer, result: T, commands: int, more: bool
     ) -> Awaitable[T] | None:
-        """Nearly every write: it waits for the other array only, not for a change, a neighbour, a mark or a thread.
+        """Start a mirrored write on the fast path, as part of a batch. The caller is not inside the gate.
 
-        It is made at this half and on its way to the other one, maybe with others; what is answered waits for that, and
-        is to be awaited. None: nothing was begun. Not inside the gate yet: the pair is as it is seen here.
+        Return an awaitable that yields ``result`` when the write may be acknowledged. Return None, without starting the
+        write, if it would have to wait for a pair change, a range lock, a bitmap save or a thread. ``commands`` is the
+        number of SCSI commands in the write, and ``more`` means that further writes follow at once.
         """
         replica, direct = self._replica, self._direct
         if direct is None or not replica.is_mirror_source or replica.host_gate.close_count or not replica.is_stable:
@@ -100,7 +102,7 @@ class PrimaryVolume:
             burst = None
         if burst is None:
             burst = WriteBatch(replica, direct, self)
-        # The other array has nothing to do meanwhile, or enough.
+        # Send at once if the peer would otherwise be idle, or if this write fills a batch.
         at_once = not (replica.host_gate.in_flight or more) or commands >= MAX_BATCH_WRITES
         write = burst.write(offset_bytes, data, result, alone=at_once)
         if write is None or burst.is_sent:
@@ -115,7 +117,10 @@ class PrimaryVolume:
         return write
 
     def apply_forwarded(self, writes: Sequence[ForwardedWrite]) -> list[Completion[None] | None]:
-        """Make what hosts at the S-VOL's array have written there, as :meth:`submit_write` does: together, here first."""
+        """Apply writes that the S-VOL's array has forwarded, as one batch that is written locally first.
+
+        Return a completion for each write, or None for a write that must take the general path.
+        """
         replica, direct = self._replica, self._direct
         if (
             direct is None
@@ -131,21 +136,21 @@ class PrimaryVolume:
         return begun
 
     def _send_batch(self) -> None:
-        """What hosts have written since the last time, if anything."""
+        """Send the open batch, if there is one."""
         burst, self._batch = self._batch, None
         if burst is not None:
             burst.send()
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        """See :class:`BatchOwner`."""
+        """Run ``work`` in a background task."""
         self._tasks.add(create_task(work))
 
     async def write(self, offset_bytes: int, length_bytes: int, data: Buffer | None, *, fua: bool) -> None:
-        """``data`` None makes a hole. The caller is inside the gate."""
+        """Write on the general path; ``data`` None unmaps the range. The caller is inside the host gate."""
         replica = self._replica
         if replica.is_fetching:
             await self.fetch(offset_bytes, length_bytes)
-        # Overlapping writes one after the other: so they reach both halves in the same order.
+        # Serialize overlapping writes, so that both replicas apply them in the same order.
         end = offset_bytes + length_bytes
         held = replica.range_lock.try_acquire_exclusive(
             offset_bytes, end
@@ -154,7 +159,7 @@ class PrimaryVolume:
             if replica.role is not PairRole.P_VOL:
                 raise CheckCondition(
                     SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE
-                )  # the roles were swapped while the write waited: look again
+                )  # the roles were swapped while the write waited, so the host must retry
             check_write(replica)
             if replica.state in MIRRORED_STATES:
                 await self._mirror(offset_bytes, length_bytes, data, fua)
@@ -166,7 +171,7 @@ class PrimaryVolume:
             await self.maintain_bitmap()
 
     async def flush(self) -> None:
-        """Both media, while both halves count. The caller is inside the gate."""
+        """Flush the local volume and, while mirroring, the S-VOL. The caller is inside the host gate."""
         if self._replica.state not in MIRRORED_STATES:
             await self._replica.flush()
             await self._check_local_flush()
@@ -174,7 +179,7 @@ class PrimaryVolume:
             await self.check_fence_level()
 
     async def _check_local_flush(self) -> None:
-        """After a fault: is it enough that this half's medium has what was acknowledged before the flush?"""
+        """Raise an exception if flushing only the suspended P-VOL does not cover all acknowledged writes."""
         replica = self._replica
         self._check_fetched()
         if (
@@ -184,21 +189,22 @@ class PrimaryVolume:
         ):
             await (
                 self.check_fence_level()
-            )  # what is marked was acknowledged at both, but maybe not flushed at the other one
+            )  # dirty regions were acknowledged by both arrays, but the peer may not have flushed them
 
     async def checkpoint(self) -> None:
-        """Clear the marks of the regions that are equal on both media; suspends the pair if they cannot be flushed."""
+        """Flush both replicas and clear the idle write intents. A failed flush suspends the pair."""
         replica = self._replica
         async with self._checkpoint_lock:
             replica.dirty.begin_checkpoint()
-            with suppress(VolumeError):  # it has suspended the pair
+            with suppress(VolumeError):  # the failed flush has already suspended the pair
                 if await self._flush_both():
                     replica.dirty.end_checkpoint()
 
     async def maintain_bitmap(self) -> None:
-        """See :class:`BatchOwner`.
+        """Premark regions or run a checkpoint, if either is due.
 
-        In COPY there is a crowd for the copy, whose own regions are many more and forgotten soon: no host waits.
+        In COPY, most write intents belong to the copy task, which runs its own checkpoints, so hosts do not wait for
+        one.
         """
         marks = self._replica.dirty
         if marks.needs_premark:
@@ -207,7 +213,7 @@ class PrimaryVolume:
             await self.checkpoint()
 
     async def _flush_both(self) -> bool:
-        """True if both media have everything that was acknowledged before; otherwise the pair is suspended."""
+        """Flush both replicas. If the peer's flush fails, suspend the pair and return False. Raises VolumeError."""
         replica = self._replica
         answer = replica.link.request(self._replica.make_frame(FrameType.FLUSH))
         await replica.flush()
@@ -226,8 +232,8 @@ class PrimaryVolume:
         regions = replica.dirty.bitmap.regions(offset_bytes, length_bytes)
         if not replica.dirty.try_begin_write(regions):
             await replica.dirty.begin_write(regions)
-        # Until all is fetched a mark means that the S-VOL is right, whichever array fails: so its medium has to be, and
-        # not its page cache. This half's medium need not: what it loses is fetched again.
+        # While fetching, a dirty bit means that the S-VOL has the valid data, whichever array fails. The S-VOL must
+        # therefore write with FUA. The P-VOL need not, because any data that it loses is fetched again.
         await self._write_both(offset_bytes, length_bytes, data, fua, regions, durable_there=replica.is_fetching)
 
     async def _write_both(
@@ -240,13 +246,13 @@ class PrimaryVolume:
         *,
         durable_there: bool = False,
     ) -> None:
-        """The regions are marked; their marks of this write end with it."""
+        """Write both replicas, and end the write intent that the caller has begun on ``regions``."""
         replica = self._replica
         flags = (_FUA if fua or durable_there else 0) | (_ZEROS if data is None else 0)
         frame = self._replica.make_frame(
             FrameType.WRITE, offset_bytes, length_bytes, flags, b"" if data is None else data
         )
-        # On its way while the local half is written, where the other array's hosts do not read it at once.
+        # Send in parallel with the local write, unless leases let the peer's hosts read the data at once.
         answer = None if replica.identity.uses_leases else replica.link.request(frame)
         try:
             await self._write_local(offset_bytes, length_bytes, data, fua)
@@ -259,7 +265,10 @@ class PrimaryVolume:
         await self._wait_for_ack(replica.link.request(frame) if answer is None else answer, regions)
 
     async def _wait_for_ack(self, answer: Awaitable[Frame], regions: range) -> None:
-        """This half has the write; the marks end with the answer of the other array."""
+        """Wait for the peer to acknowledge a write that the P-VOL has, and end its write intent.
+
+        Suspend on a failure.
+        """
         replica = self._replica
         fault = "it was given up"
         try:
@@ -282,8 +291,11 @@ class PrimaryVolume:
         await self._write_local(offset_bytes, length_bytes, data, fua)
 
     async def admit_unmirrored_write(self) -> None:
-        """See :class:`BatchOwner`. From here on the S-VOL lacks what hosts are told to be written; its array knows it
-        first, if it is there."""
+        """Raise an exception unless a write that only the P-VOL has may be acknowledged.
+
+        Before the first such write, record that the P-VOL is ahead, and notify the peer, if connected, that it is
+        stale.
+        """
         replica = self._replica
         await self.check_fence_level()
         if replica.identity.serial in replica.record.ahead:
@@ -298,7 +310,7 @@ class PrimaryVolume:
             await self._replica.watched_disk.write(offset_bytes, data, fua=fua)
 
     async def check_fence_level(self) -> None:
-        """Raises where the fence level stops hosts' writes after a fault, or where the other array goes on."""
+        """Wait for any tiebreak, then raise an exception if the fence level or the peer's takeover blocks writes."""
         replica = self._replica
         await replica.group.wait_for_tiebreak(inside=True)
         is_status = replica.record.committed.effective_fence is FenceLevel.STATUS
@@ -307,12 +319,15 @@ class PrimaryVolume:
         check_unmirrored_write(replica)
 
     def _check_fetched(self) -> None:
-        """After a fault: has this half all that was acknowledged, or is some of it at the other array only?"""
+        """Raise NotReady if some acknowledged data is still only on the S-VOL."""
         if self._replica.is_fetching:
             raise NotReady("the pair broke off before the P-VOL had everything: resync it first")
 
     async def fetch(self, offset_bytes: int, length_bytes: int) -> None:
-        """Bring the regions up to date that only the S-VOL has; raises NotReady when it cannot be reached."""
+        """Fetch the out-of-sync regions of a byte range from the S-VOL.
+
+        Raises NotReady if they cannot be read there.
+        """
         marks = self._replica.dirty
         regions = marks.bitmap.regions(offset_bytes, length_bytes)
         first = marks.next_out_of_sync(regions.start)
@@ -324,7 +339,7 @@ class PrimaryVolume:
             first = marks.next_out_of_sync(end)
 
     async def _fetch_regions(self, run: range) -> None:
-        """Neighbouring regions together, without those that somebody else has brought meanwhile."""
+        """Fetch adjacent regions under the range lock, skipping any that another task has already fetched."""
         replica, marks = self._replica, self._replica.dirty
         held = await replica.range_lock.acquire_exclusive(run.start * REGION_BYTES, run.stop * REGION_BYTES)
         try:
@@ -336,7 +351,7 @@ class PrimaryVolume:
             if len(missing) == missing[-1] + 1 - missing[0]:
                 for at in range(start, start + length, MAX_READ_LENGTH):
                     await self._fetch_bytes(at, min(MAX_READ_LENGTH, start + length - at))
-            else:  # a region between them is newer here than there
+            else:  # a region in between is in sync and may be newer here
                 for region in missing:
                     at = region * REGION_BYTES
                     await self._fetch_bytes(at, min(REGION_BYTES, replica.volume.size_bytes - at))

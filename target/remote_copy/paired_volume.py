@@ -1,6 +1,6 @@
-"""The Volume that hosts see where a pair is configured: a filter over the local half. [C]
+"""The volume that hosts see for a configured pair. It routes each command by the replica's role. [C]
 
-Without a pair it passes straight through; otherwise the role says which data path a command takes.
+While the pair is in SMPL, commands go directly to the local volume.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -20,8 +20,10 @@ T = TypeVar("T")
 
 
 class PairedVolume:
-    """Implements the ports ``Volume``, ``MirroredVolume`` and, where the half's own volume does, ``DirectVolume`` and
-    ``VectoredVolume``."""
+    """A ``Volume`` and ``MirroredVolume`` on top of a replica.
+
+    It also serves as a ``DirectVolume`` and a ``VectoredVolume`` if the local volume is one.
+    """
 
     def __init__(self, replica: Replica, primary: PrimaryVolume, secondary: SecondaryVolume) -> None:
         self._replica = replica
@@ -36,7 +38,7 @@ class PairedVolume:
         self.block_length = replica.volume.block_length
 
     def read_now(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
-        """At every role: what has to be fetched first, or may be stale by now, is for :meth:`read`."""
+        """Read without blocking, in any role. Return None if the data may be stale or would need waiting for."""
         if self._direct is None or not (self._replica.can_read_locally or self._replica.can_read_by_lease):
             return None
         data = self._direct.read_now(offset_bytes, length_bytes)
@@ -47,13 +49,16 @@ class PairedVolume:
         )
 
     def file_range_now(self, offset_bytes: int, length_bytes: int) -> FileRange | None:
-        """Lend data of the local half, where they may be sent as they will be then."""
+        """Return a file range for a zero-copy send, or None unless the replica can be read without further checks."""
         if self._direct is None or not self._replica.can_read_locally:
             return None
         return self._direct.file_range_now(offset_bytes, length_bytes)
 
     def can_write_now(self, offset_bytes: int, data: Buffer) -> bool:
-        """Without a pair: every other write waits for the other array or for a mark."""
+        """Return True if :meth:`write_now` may be used.
+
+        That requires SMPL, as other writes wait for the peer or bitmap.
+        """
         replica = self._replica
         if (
             self._direct is None
@@ -65,7 +70,7 @@ class PairedVolume:
         return self._direct.can_write_now(offset_bytes, data)
 
     def write_now(self, offset_bytes: int, data: Buffer) -> None:
-        """Write to the local half, which has no pair: see :meth:`can_write_now`."""
+        """Write to the unpaired local volume without blocking. :meth:`can_write_now` must have returned True."""
         assert self._direct is not None
         self._replica.host_gate.enter_nowait()
         try:
@@ -74,7 +79,7 @@ class PairedVolume:
             self._replica.host_gate.leave()
 
     def _readv_now(self, offset_bytes: int, places: list[memoryview]) -> bool:
-        """As :meth:`read_now`."""
+        """Read into several buffers under the conditions of :meth:`read_now`. Return False if they are not met."""
         replica = self._replica
         if replica.can_read_locally:
             return self._vectored.readv_now(offset_bytes, places)
@@ -85,7 +90,7 @@ class PairedVolume:
         )
 
     def _writev_now(self, offset_bytes: int, parts: list[memoryview]) -> bool:
-        """As :meth:`write_now`."""
+        """Write several buffers under the conditions of :meth:`can_write_now`. Return False if they are not met."""
         replica = self._replica
         if replica.role is not PairRole.SMPL or replica.host_gate.close_count or not replica.is_stable:
             return False
@@ -97,13 +102,13 @@ class PairedVolume:
 
     @property
     def is_mirroring(self) -> bool | None:
-        """At the P-VOL in COPY and PAIR, and at the S-VOL of a stretched pair."""
+        """True if writes can use :meth:`submit_write`, False if the volume is unpaired, and None otherwise."""
         if self._replica.is_mirror_source or self._replica.forwards_writes:
             return True
         return False if self._replica.role is PairRole.SMPL else None
 
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
-        """At the S-VOL, what the last mirrored writes left."""
+        """Read on the general path, with the peer's confirmation or a fetch if the pair's state requires one."""
         replica = self._replica
         data = await self._read_confirmed(self._secondary.read_repair.read, offset_bytes, length_bytes)
         if data is not None:
@@ -118,11 +123,11 @@ class PairedVolume:
 
     @property
     def can_read_locally(self) -> bool:
-        """Without asking the other array."""
+        """True if reads normally need no round trip to the peer."""
         return self._replica.can_read_locally or self._replica.can_read_by_lease
 
     def submit_read(self, offset_bytes: int, length_bytes: int, result: Callable[[Buffer], T]) -> Awaitable[T] | None:
-        """Where the other array has to be asked, after the read, and for nothing else."""
+        """Start a fast-path read that needs only the peer's confirmation. Return None if the read is not eligible."""
         if self._direct is None or not self._replica.is_active_active or self._replica.current.wins_by_default:
             return None
         return self._confirmed_reads.submit_read(self._direct, offset_bytes, length_bytes, result)
@@ -130,17 +135,17 @@ class PairedVolume:
     def submit_write(
         self, offset_bytes: int, data: Buffer, result: T, commands: int = 1, *, more: bool = False
     ) -> Awaitable[T] | None:
-        """At the P-VOL, whichever array has it."""
+        """Start a fast-path write, which is mirrored or forwarded. Return None if the write is not eligible."""
         if self._replica.forwards_writes:
             return self._secondary.forwarded_writes.submit_write(offset_bytes, data, result, more=more)
         return self._primary.submit_write(offset_bytes, data, result, commands, more)
 
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
-        """Acknowledged when every half that counts has it."""
+        """Write ``data`` on the general path. While the pair is mirroring, return only when both replicas have it."""
         await self._write_or_unmap(offset_bytes, len(data), data, fua)
 
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
-        """Travels to the other half like a write."""
+        """Deallocate a byte range. The operation is mirrored like a write."""
         await self._write_or_unmap(offset_bytes, length_bytes, None, False)
 
     async def _write_or_unmap(self, offset_bytes: int, length_bytes: int, data: Buffer | None, fua: bool) -> None:
@@ -154,7 +159,7 @@ class PairedVolume:
             if replica.record.committed.owner != owner:
                 raise CheckCondition(
                     SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE
-                )  # it was let through to the owner before: look again
+                )  # the owner changed after the access check, so the host must retry
             role = replica.role
             if role is PairRole.P_VOL:
                 await self._primary.write(offset_bytes, length_bytes, data, fua=fua)
@@ -172,9 +177,9 @@ class PairedVolume:
             replica.host_gate.leave()
 
     async def flush(self) -> None:
-        """Both media, while both halves count."""
+        """Flush the local volume and, while the pair is mirroring, the peer's volume."""
         replica = self._replica
-        await replica.host_gate.enter()  # the other half would refuse a flush of an epoch that is over
+        await replica.host_gate.enter()  # the peer would reject a flush from a past epoch
         try:
             if replica.role is PairRole.P_VOL:
                 await self._primary.flush()
@@ -186,7 +191,7 @@ class PairedVolume:
             replica.host_gate.leave()
 
     async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
-        """Tell which parts of the local half are allocated; the other half is not asked for its own."""
+        """Return the allocated and unallocated extents of the local volume. The peer's allocation may differ."""
         source = self._replica.watched_disk.block_status
         extents = await self._read_confirmed(source, offset_bytes, length_bytes)
         return await source(offset_bytes, length_bytes) if extents is None else extents
@@ -194,7 +199,7 @@ class PairedVolume:
     async def _read_confirmed(
         self, source: Callable[[int, int], Awaitable[T]], offset_bytes: int, length_bytes: int
     ) -> T | None:
-        """What ``source`` says of the local half, as soon as the other array confirms it; None where nobody has to."""
+        """Return the result of ``source`` once it is confirmed as current, or None if the pair is not active/active."""
         replica = self._replica
         while replica.is_active_active:
             found = await self._confirmed_reads.read(source, offset_bytes, length_bytes)
@@ -206,5 +211,5 @@ class PairedVolume:
         return None
 
     async def close(self) -> None:
-        """Closes the local half's volume."""
+        """Close the local volume."""
         await self._replica.volume.close()

@@ -1,7 +1,7 @@
-"""What the disk of one half of a stretched pair cannot read, the other half has: hosts get it from there. [C]
+"""Read repair for stretched pairs: blocks that the local disk cannot read are served from the peer. [C]
 
-It is written anew where it could not be read, since most disks replace a bad block then. A disk that cannot write it
-either has failed, and the pair goes on without it.
+The blocks are then rewritten, because most disks remap a bad block on a write. If that write fails too, the disk counts
+as failed and the pair continues without it.
 """
 
 import logging
@@ -17,18 +17,21 @@ from target.remote_copy.write_batch import describe_mirror_failure
 log = logging.getLogger("pairvol.pair")
 
 _PAGE_OFFSET_MASK: Final = 4095
-"""What is not whole pages cannot be written without a read."""
+"""Only whole 4 KiB pages are repaired, because a partial write would have to read the bad page first."""
 
 
 class ReadRepair:
-    """Of one half, while :attr:`Replica.is_active_active` holds."""
+    """Read repair for one replica, used while the pair is active/active."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._has_logged = False
 
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
-        """What both halves have. At the P-VOL the caller keeps writes of these blocks out."""
+        """Read from the local disk, and fall back to the peer on an error.
+
+        At the P-VOL, the caller holds the range lock.
+        """
         replica, epoch = self._replica, self._replica.record.committed.epoch
         try:
             return await replica.watched_disk.read(offset_bytes, length_bytes)
@@ -71,7 +74,7 @@ class ReadRepair:
         self._has_logged = True
 
     async def _repair_local(self, epoch: int, offset_bytes: int, data: Buffer) -> None:
-        """At the P-VOL; the blocks of an S-VOL were written anew by :meth:`answer`."""
+        """Rewrite the unreadable blocks of a P-VOL. An S-VOL is repaired by the P-VOL's :meth:`handle_read`."""
         replica = self._replica
         if (
             replica.role is not PairRole.P_VOL
@@ -79,7 +82,7 @@ class ReadRepair:
             or not replica.is_active_active
             or replica.record.committed.epoch != epoch
         ):
-            return  # nobody waits for it, and it may be old by now
+            return  # the repair is optional, and the data may be stale by now
         if (offset_bytes | len(data)) & _PAGE_OFFSET_MASK:
             return
         replica.host_gate.enter_nowait()
@@ -91,7 +94,10 @@ class ReadRepair:
             replica.host_gate.leave()
 
     async def handle_read(self, frame: Frame) -> Frame:
-        """At the P-VOL: the answer to READ of an array whose disk cannot. Waits for no change of the pair."""
+        """At the P-VOL, serve a READ for blocks that the S-VOL cannot read, and rewrite them on the S-VOL.
+
+        If a pair change is in progress, the request is rejected instead of waiting.
+        """
         replica, offset, length = self._replica, frame.offset_bytes, frame.length_bytes
         if (
             replica.host_gate.close_count
@@ -122,7 +128,7 @@ class ReadRepair:
         try:
             reply = await replica.link.request(replica.make_frame(FrameType.WRITE, offset_bytes, len(data), 0, data))
         except LinkDown:
-            return  # its loss is dealt with elsewhere
+            return  # the link-loss handler suspends the pair
         if fault := describe_mirror_failure(reply):
             replica.peer.note_rejection(reply)
             await replica.suspend(fault)

@@ -1,6 +1,7 @@
-"""The local halves of a consistency group: locked, closed, saved and suspended together. A pair alone is one, too. [C]
+"""The local replicas of a consistency group, which are locked, quiesced, saved and suspended together. [C]
 
-Locks and gates are taken in one order, by pair name (``storage_model.pair.agreement.lock_order``).
+A pair outside any consistency group forms a group of one. To avoid deadlock, locks and gates are always taken in the
+order of pair names (``storage_model.pair.agreement.lock_order``).
 """
 
 import logging
@@ -21,10 +22,10 @@ log = logging.getLogger("pairvol.pair")
 
 
 class RecordStore(Protocol):
-    """Keeps pair records."""
+    """Persistent storage for pair records."""
 
     async def save_pairs(self, records: RecordsByPair) -> None:
-        """All or none; durable on return."""
+        """Save ``records`` atomically. They are durable on return."""
         ...
 
 
@@ -41,23 +42,23 @@ class GroupListener(Protocol):
 
 
 class Tiebreaker(Protocol):
-    """Finds out who goes on alone (``target.failover.tiebreak``)."""
+    """The tiebreak that selects the surviving array of a stretched group (``target.failover.tiebreak``)."""
 
     def start(self, reason: str) -> None:
-        """Unless it is being found out."""
+        """Start a tiebreak, unless one is running."""
         ...
 
     def wake_waiters(self) -> None:
-        """What waits inside the gates for that ends, and is to be asked again: somebody needs them empty."""
+        """Fail the commands that wait for the tiebreak inside a gate, retryably, so that the gate can drain."""
         ...
 
     async def wait_for_result(self, *, inside: bool) -> None:
-        """See ``half.ConsistencyGroup``."""
+        """Wait for the running tiebreak, as described at :meth:`ReplicaGroup.wait_for_tiebreak`."""
         ...
 
 
 def _can_yield(replica: Replica) -> bool:
-    """True at a P-VOL whose S-VOL is there, whole, and has all that hosts were told is written."""
+    """Return True for a suspended P-VOL whose S-VOL is connected, consistent and has every acknowledged write."""
     record, identity = replica.record, replica.identity
     whole = record.was_in_sync and not record.rolled_back and identity.peer_serial not in record.disk_failed
     suspended = replica.role is PairRole.P_VOL and replica.state is PairState.PSUE and replica.is_connected
@@ -65,45 +66,49 @@ def _can_yield(replica: Replica) -> bool:
 
 
 class ReplicaGroup(dict[str, Replica]):
-    """The local halves by pair name, in the order of locks (``half.ConsistencyGroup``); ``now`` tells seconds since 1970."""
+    """The local replicas of a group by pair name, in lock order. ``now`` returns the Unix time in seconds."""
 
     def __init__(self, store: RecordStore, now: Callable[[], int], listener: GroupListener) -> None:
         self._listener = listener
         self._store = store
         self._now = now
         self.tiebreak: Tiebreaker | None = None
-        """Of stretched pairs."""
+        """The tiebreak of a stretched group; None for other groups."""
         self.is_partitioned = False
-        """See ``half.ConsistencyGroup``; the arbiters say so."""
+        """True while a tiebreak is deciding which array continues. The tiebreak sets and clears it."""
 
     def add(self, replica: Replica) -> None:
-        """From now on it is one of them."""
+        """Add ``replica`` to the group, replacing any replica of the same pair."""
         replicas = {**self, replica.identity.name: replica}
         self.clear()
         self.update((pair, replicas[pair]) for pair in lock_order(replicas))
 
     def records(self, pairs: Collection[str]) -> dict[str, PairRecord]:
-        """The present records of these pairs, in the order of locks."""
+        """Return the current records of ``pairs``, in lock order."""
         return {pair: replica.record for pair, replica in self.items() if pair in pairs}
 
     def lock(self, pairs: Collection[str]) -> "NestedContexts":
-        """Nobody else changes these pairs."""
+        """Return a context manager that holds the change locks of ``pairs``."""
         return NestedContexts([replica.change_lock for pair, replica in self.items() if pair in pairs])
 
     def quiesce(self, pairs: Iterable[str]) -> "ClosedGates":
-        """None of their volumes is written, nor read where what is read may have to be written."""
+        """Return a context manager that closes and drains the host gates of ``pairs``.
+
+        That stops writes and fetches.
+        """
         return ClosedGates([self[pair].host_gate for pair in pairs])
 
     def lock_and_quiesce(self, pairs: Collection[str]) -> "NestedContexts":
-        """Both, in this order."""
+        """Return a context manager that does :meth:`lock` and then :meth:`quiesce`."""
         return NestedContexts([self.lock(pairs), self.quiesce(pairs)])
 
     async def save(
         self, change: Callable[[RecordsByPair], RecordsByPair], pairs: Collection[str], *, must_be_durable: bool = True
     ) -> RecordsByPair:
-        """Save the records that ``change`` gives for these pairs, in one transaction; returns what was saved.
+        """Apply ``change`` to the records of ``pairs``, save them in one transaction, and return the saved records.
 
-        Not ``must_be_durable``: what cannot be saved holds in memory.
+        If the save fails, VolumeError is raised. Without ``must_be_durable``, the change takes effect in memory
+        instead.
         """
         async with AsyncExitStack() as stack:
             before = self.records(pairs)
@@ -134,15 +139,15 @@ class ReplicaGroup(dict[str, Replica]):
                 raise
             news = any(record != before[pair] for pair, record in records.items())
             log.log(logging.ERROR if news else logging.DEBUG, "pair %s: %s", ", ".join(records), error)
-        for pair, record in records.items():  # without a wait: nobody sees a part of it
+        for pair, record in records.items():  # no await, so that no task sees a partial update
             self[pair].apply_record(record)
 
     async def save_swap_doubt(self, pairs: Collection[str]) -> None:
-        """A swap of these pairs is about to be asked for; durable on return."""
+        """Durably set ``swap_in_doubt`` on the writable S-VOLs among ``pairs``, before a swap is requested."""
         await self.save(lambda records: {pair: with_swap_in_doubt(record) for pair, record in records.items()}, pairs)
 
     async def clear_swap_doubt(self, pairs: Collection[str]) -> None:
-        """Nothing can come any more of what was asked for, and answered. If it cannot be saved it holds in memory."""
+        """Clear ``swap_in_doubt`` after a swap request is resolved, except on pairs with another request in flight."""
 
         def no_doubt(records: RecordsByPair) -> RecordsByPair:
             return {
@@ -153,7 +158,15 @@ class ReplicaGroup(dict[str, Replica]):
         await self.save(no_doubt, pairs, must_be_durable=False)
 
     async def suspend(self, faulty: Replica, reason: str) -> None:
-        """See :meth:`Replica.suspend`. An S-VOL may always step back: it is the P-VOL whose word is needed."""
+        """Stop mirroring after a fault of ``faulty``: COPY or PAIR becomes PSUE (¶31).
+
+        The change is durable on return, so an unmirrored write may then be acknowledged. If the save fails, the change
+        applies in memory, which is safe because a restart suspends a mirroring pair anyway. The change lock is not
+        taken, because its holder may be waiting for the failed write to leave the gate.
+
+        A failover-ready P-VOL only starts a tiebreak and is not yet suspended on return; use :meth:`wait_for_tiebreak`.
+        An S-VOL can always suspend itself.
+        """
         if self.tiebreak is not None and faulty.is_failover_ready and faulty.role is PairRole.P_VOL:
             self.tiebreak.start(reason)
         else:
@@ -161,23 +174,31 @@ class ReplicaGroup(dict[str, Replica]):
 
     @property
     def has_disk_fault(self) -> bool:
-        """See ``half.ConsistencyGroup``."""
+        """True if the disk of any P-VOL in the group failed while active/active and has not recovered."""
         return any(replica.disk_health.has_fault for replica in self.values())
 
     @property
     def is_yielding(self) -> bool:
-        """See :attr:`Replica.is_yielding`. The P-VOLs of a group stay at one array."""
+        """True if a local disk has failed and the peer, which has all acknowledged writes, is about to take over.
+
+        The whole group yields, so that its P-VOLs stay at one array. Until the swap, they must not serve reads or
+        acknowledge unmirrored writes.
+        """
         return self.has_disk_fault and all(map(_can_yield, self.values()))
 
     async def handle_link_loss(self, replica: Replica, reason: str) -> None:
-        """See :meth:`Replica.part`."""
+        """Start a tiebreak if ``replica`` is failover-ready; otherwise stop mirroring."""
         if self.tiebreak is not None and replica.is_failover_ready:
             self.tiebreak.start(reason)
         else:
             await self.stop_mirroring(replica, reason)
 
     async def wait_for_tiebreak(self, *, inside: bool = False) -> None:
-        """See ``half.ConsistencyGroup``."""
+        """Wait until the running tiebreak, if any, has a result. Raises InTransition after a timeout.
+
+        A caller that is ``inside`` the host gate does not wait during a handshake, which needs the gate to drain. Such
+        a caller gets InTransition whenever the group is still failover-ready.
+        """
         if self.tiebreak is not None:
             await self.tiebreak.wait_for_result(inside=inside)
 
@@ -191,19 +212,21 @@ class ReplicaGroup(dict[str, Replica]):
         self._listener.on_disk_recovered()
 
     def wake_waiters(self) -> None:
-        """See :meth:`Tiebreaker.wake_waiters`."""
+        """Fail the commands that wait for the tiebreak inside a gate, retryably, so that the gate can drain."""
         if self.tiebreak is not None:
             self.tiebreak.wake_waiters()
 
     async def self_fence(self, serial: str, register: str = "") -> None:
-        """The array ``serial`` goes on without this one; durable on return. With ``register``, only if that still
-        counts."""
+        """Durably suspend the failover-ready pairs as stale, because the array ``serial`` continues without this one.
+
+        If ``register`` is given, do so only if it is still a possible arbiter of the group.
+        """
 
         def behind(records: RecordsByPair) -> RecordsByPair:
             if register and not any(register in possible_arbiters(record) for record in records.values()):
                 return {}
             return {
-                pair: replace(suspend_record(record, 0), ahead=(serial,))  # since when nobody knows here
+                pair: replace(suspend_record(record, 0), ahead=(serial,))  # the time of the takeover is unknown
                 for pair, record in records.items()
                 if is_failover_ready(record)
             }
@@ -212,11 +235,15 @@ class ReplicaGroup(dict[str, Replica]):
             self[pair].on_suspended(f"array {serial} goes on without this one")
 
     async def stop_mirroring(self, faulty: Replica, reason: str) -> None:
-        """Suspend every pair that is mirroring from here, if the faulty one still is.
+        """Suspend ``faulty`` if it is still mirroring, and with a P-VOL all other mirroring P-VOLs of the group.
 
-        An S-VOL goes alone: its P-VOL hears of it with the next write, and takes the others along before that is
-        acknowledged. Were they suspended here first, a P-VOL that nobody writes would not know. Those that have an
-        arbiter stop on its word, also for one that has none; nothing is acknowledged alone before.
+        Suspending them together keeps the S-VOLs a consistent image of one point in time.
+
+        An S-VOL is suspended alone. Its P-VOL notices at the next write, and suspends the rest of the group before it
+        acknowledges that write. If this array suspended the other S-VOLs first, an idle P-VOL would not notice.
+
+        If ``faulty`` has no arbiter, the failover-ready pairs of its group are left to a tiebreak, and no unmirrored
+        write is acknowledged before the result.
         """
         others_ask = not faulty.is_failover_ready and any(
             replica.is_failover_ready and replica.is_mirror_source for replica in self.values()
@@ -243,7 +270,7 @@ class ReplicaGroup(dict[str, Replica]):
 
 
 class ClosedGates:
-    """All shut first: they wait for those inside at the same time, and nothing gets in that was written later."""
+    """A context manager that closes all gates before it drains any, so that no later write enters one of them."""
 
     def __init__(self, gates: Sequence[WriteGate]) -> None:
         self._gates = gates
@@ -267,7 +294,10 @@ class ClosedGates:
 
 
 class NestedContexts:
-    """One after the other, and left in the reverse order. No generator: that would outlive a task that dies in it."""
+    """A context manager that enters several others in order and exits them in reverse.
+
+    It is not a generator, because a generator would outlive a task that dies inside it.
+    """
 
     def __init__(self, managers: Sequence[AbstractAsyncContextManager[object]]) -> None:
         self._managers = managers

@@ -1,4 +1,4 @@
-"""What an epoch does to one half: its marks are prepared before it counts, its copy begins after. [C]"""
+"""The effect of a new epoch on a replica: its bitmap is prepared before the commit, and its copy starts after. [C]"""
 
 import logging
 import zlib
@@ -20,10 +20,10 @@ log = logging.getLogger("pairvol.pair")
 
 
 class Resync:
-    """The copy between the halves of one pair, from epoch to epoch; :meth:`prepare` and :meth:`begin` with
-    ``half.changing`` held.
+    """The owner of a pair's copy task across epochs.
 
-    ``mirroring`` is called when an epoch's copy has become PAIR.
+    Call :meth:`prepare` and :meth:`start` with the replica's change lock held. ``on_copy_done`` is called when the copy
+    of an epoch has reached PAIR.
     """
 
     def __init__(
@@ -36,40 +36,42 @@ class Resync:
         self.task: Task[None] | None = None
 
     def compress_bitmap(self) -> bytes:
-        """The regions of this half that may differ, for the other array."""
+        """Return the zlib-compressed dirty bitmap, for sending to the peer."""
         return zlib.compress(self._replica.dirty.bitmap.to_bytes(), 1)
 
     async def prepare(self, value: PairEpoch, peer_marks: bytes | None) -> None:
-        """Durable on return: marks that ``value`` may need, before it is the record.
+        """Durably update the dirty bitmap for the epoch ``value``, before that epoch is saved as committed.
 
-        ``peer_marks`` are the other array's :meth:`compress_bitmap`, if it has told any. Raises RemoteProtocolError.
+        ``peer_bitmap`` is the peer's :meth:`compress_bitmap`, if it sent one. Raises RemoteProtocolError if it is
+        malformed.
         """
         replica = self._replica
         role = value.role_at(replica.identity.serial)
         source = PairRole.P_VOL if value.source is Side.P_VOL else PairRole.S_VOL
         if value.state is PairState.COPY and (role is not source or (value.is_forced and replica.has_lost_writes)):
-            replica.disk_health.clear_lost_writes()  # it is marked, and copied from the other half; or an operator insists on this one
+            # The copy overwrites the lost regions, or an operator has forced this source.
+            replica.disk_health.clear_lost_writes()
         if replica.role is PairRole.SMPL and value.state in (PairState.COPY, PairState.PSUS, PairState.PSUE):
-            await replica.dirty.reset(marked=True)  # nothing is known of what these volumes have in common
+            await replica.dirty.reset(marked=True)  # a new pair needs a full copy
         elif value.state is PairState.COPY:
             if peer_marks is not None:
                 await replica.dirty.merge(_decompress_bitmap(peer_marks, replica))
-        elif value.state is PairState.PAIR and replica.role is PairRole.SMPL:  # without a copy
-            await replica.volume.flush()  # what is not marked is equal on the media, not in the page caches
+        elif value.state is PairState.PAIR and replica.role is PairRole.SMPL:  # created without an initial copy
+            await replica.volume.flush()  # clean regions must be equal on disk, not only in the page cache
             await replica.dirty.reset(marked=False)
         elif value.state is PairState.PSUS and role is PairRole.S_VOL and replica.state is not PairState.PSUS:
-            # The P-VOL remembers what is not copied yet: from now on the S-VOL's marks are its own writes.
+            # The P-VOL tracks the uncopied regions. From now on, the S-VOL's bits record only its own writes.
             await replica.dirty.reset(marked=False)
 
     def start(self, value: PairEpoch) -> None:
-        """``value`` was entered: the P-VOL's array copies."""
+        """Start the copy for the newly applied epoch ``value``, if the replica is a P-VOL in COPY."""
         replica = self._replica
         if replica.state is PairState.COPY and replica.role is PairRole.P_VOL:
             self.task = create_task(self._copy(value))
             self._tasks.add(self.task)
 
     def stop(self) -> None:
-        """The epoch that the copy belongs to is over."""
+        """Cancel the copy, because its epoch is ending."""
         if self.task is not None:
             self.task.cancel()
             self.task = None
@@ -78,8 +80,8 @@ class Resync:
         replica = self._replica
         differing = len(replica.dirty)
         copy = CopyTask(replica, self._primary)
-        # This half's marks are durable: the other one's, as they were when the copy began, must not count a second time
-        # when it breaks off.
+        # The merged bitmap is durable here, so let the S-VOL clear its own. Otherwise its bits would be merged again
+        # if this copy is interrupted.
         await self._send_state(value.epoch, PairState.COPY)
         try:
             whole = await copy.run()
@@ -89,7 +91,7 @@ class Resync:
             said = copy.progress.summary(replica.copy.throttle.clock())
             left = f"; {len(replica.dirty)} of {differing} are left" if len(replica.dirty) else ""
             log.info("pair %s: %s%s", replica.identity.name, said, left)
-        if replica.state is PairState.PSUE:  # else the other array shows COPY until a host writes
+        if replica.state is PairState.PSUE:  # or the peer would show COPY until a host writes
             await replica.send_suspended()
         if not whole:
             return
@@ -98,7 +100,8 @@ class Resync:
                 if replica.is_in_doubt or not await replica.save_copy_done(value.epoch):
                     return
             except VolumeError as error:
-                await replica.suspend(f"PAIR cannot be saved: {error}")  # COPY would stay, with nobody copying
+                # Or the pair would stay in COPY with no copy running.
+                await replica.suspend(f"PAIR cannot be saved: {error}")
                 return
             await self._send_state(value.epoch, PairState.PAIR)
         self._on_copy_done(value)
@@ -111,7 +114,7 @@ class Resync:
         try:
             reply = await replica.link.request(frame)
         except LinkDown:
-            return  # the loss of the link suspends the pair by itself
+            return  # the link-loss handler suspends the pair
         if reply.flags != Answer.DONE:
             await replica.suspend(f"the other array does not follow into {state.name}: {reply.answer_name}")
 

@@ -1,4 +1,4 @@
-"""The S-VOL's data path: apply what the P-VOL's array sends, and say so. [C]"""
+"""The S-VOL's data path: applies and acknowledges the frames that the P-VOL's array sends. [C]"""
 
 import logging
 from asyncio import Lock
@@ -29,29 +29,32 @@ from target.runtime.background_tasks import gather_all
 
 log = logging.getLogger("pairvol.pair")
 
-# An operation on an enumeration costs more than the rest of a write.
+# Enum operations are slow in Python 3.11, and would dominate the cost of a write.
 _ZEROS, _FUA = int(WriteFlag.ZEROS), int(WriteFlag.FUA)
 _WRITES, _FORWARDED = FrameType.WRITES, FrameType.FORWARDED
 
 _MAX_INLINE_WRITE_BYTES = 256 << 10
-"""What a volume writes without a thread, which would cost as much as its part of a long write."""
+"""The most that a volume writes without a thread. Larger writes are split, as a thread costs as much as a piece."""
 
 
 class SecondaryVolume:
-    """Frames of the data path, at the half while it is the S-VOL."""
+    """The handler of the peer's data-path frames, and of host writes and flushes while the replica is the S-VOL."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._source_flush_lock = Lock()
         self._flushed_epoch = -1
         self.is_stalled = False
-        """True from when the other array was told that the medium keeps it waiting, until nothing does any more."""
+        """True from the time a replicated write is reported to the peer as stalled until all such I/O has completed."""
         self._direct = replica.volume if isinstance(replica.volume, DirectVolume) else None
         self.forwarded_writes = ForwardedWrites(replica)
         self.read_repair = ReadRepair(replica)
 
     def try_apply_write(self, frame: Frame) -> bool:
-        """Carry out a WRITE that needs no waiting; False: it is for :meth:`receive`, though some may be written."""
+        """Apply a write frame on the fast path.
+
+        Return False if it needs :meth:`receive`; it may then be partly applied.
+        """
         replica, direct = self._replica, self._direct
         if (
             direct is None
@@ -72,13 +75,13 @@ class SecondaryVolume:
             if frame.type is _FORWARDED:
                 self.forwarded_writes.complete_writes(frame)
         except (VolumeError, RemoteProtocolError):
-            return False  # it is tried again, and met again
+            return False  # the general path repeats the write and reports the error
         finally:
             self._leave_gate()
         return True
 
     def on_write_stalled(self) -> None:
-        """The other array was told that the medium keeps it waiting, or can be told nothing any more."""
+        """Record that a frame from the peer is stalled on the local disk. If it has just completed, send the status."""
         replica = self._replica
         if not replica.peer_gate.in_flight:
             replica.send_status()
@@ -92,10 +95,13 @@ class SecondaryVolume:
         if self.is_stalled and not replica.peer_gate.in_flight:
             self.is_stalled = False
             log.info("pair %s: the disk has answered them", replica.identity.name)
-            replica.send_status()  # so that the other array has what it lacks copied
+            replica.send_status()  # lets the peer start a resync
 
     def _decode_writes(self, frame: Frame) -> Sequence[tuple[int, Buffer]]:
-        """Offset and data of what WRITE or WRITES writes, which is inside the volume; raises MediumFailure."""
+        """Return the offset and data of each write in a WRITE, WRITES or FORWARDED frame.
+
+        Raises MediumFailure if a write is empty, has the wrong length or extends beyond the volume.
+        """
         payload, size_bytes = frame.payload, self._replica.volume.size_bytes
         writes: Sequence[tuple[int, Buffer]]
         if frame.type is _WRITES:
@@ -112,9 +118,10 @@ class SecondaryVolume:
         return writes
 
     async def receive(self, frame: Frame) -> Frame:
-        """Carry out WRITE, READ, FLUSH or STATE; the answer's request number is the caller's to fill in.
+        """Execute a data-path frame on the general path and return the reply. The caller sets its request number.
 
-        A frame of another epoch than the decided one is refused: its sender may have lost the P-VOL since.
+        A frame from any epoch other than the committed one is rejected, because its sender may no longer have the
+        P-VOL.
         """
         replica = self._replica
         if frame.type is FrameType.FLUSH and replica.role is PairRole.P_VOL:
@@ -123,8 +130,8 @@ class SecondaryVolume:
             return await self.read_repair.handle_read(frame)
         reply = await self._replicate(frame)
         if frame.type is FrameType.STATE and frame.flags & StateFlag.STALE:
-            # Outside of the gate, which a change of the pair closes: that has the lock, and waits for who is inside.
-            async with replica.change_lock:  # an operator who takes over at this moment is told, too
+            # Take the change lock outside the gate, because a pair change holds that lock while it drains the gate.
+            async with replica.change_lock:  # orders this save with a concurrent forced takeover
                 if frame.epoch == replica.record.committed.epoch and replica.role is PairRole.S_VOL:
                     await replica.save_ahead(replica.identity.peer_serial)
         return reply
@@ -138,7 +145,7 @@ class SecondaryVolume:
             if frame.type is not FrameType.STATE:
                 if replica.state not in MIRRORED_STATES:
                     return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
-                replica.watched_disk.check_not_stalled()  # what was given up may land on what is written now
+                replica.watched_disk.check_not_stalled()  # an abandoned write could overwrite this one
             return await self._execute(frame)
         except VolumeError as error:
             if replica.has_lost_writes:
@@ -151,9 +158,9 @@ class SecondaryVolume:
             self._leave_gate()
 
     async def _flush_p_vol(self, frame: Frame) -> Frame:
-        """A host flushes at the S-VOL. Waits for no change of the pair, which waits for that flush."""
+        """Flush the P-VOL for a host at the S-VOL. This must not wait for a pair change, which waits for that host."""
         replica = self._replica
-        # Of a stretched pair it has all that hosts at either array have written, also when the mirror has just stopped.
+        # A stretched P-VOL has the writes of the hosts at both arrays, even just after mirroring has stopped.
         has_all = replica.state in MIRRORED_STATES or (
             replica.identity.is_stretched and not (replica.is_fenced or replica.is_fetching)
         )
@@ -189,7 +196,7 @@ class SecondaryVolume:
         if frame.type is FrameType.READ:
             if frame.length_bytes > MAX_READ_LENGTH:
                 raise MediumFailure(f"READ of {frame.length_bytes} bytes at once")
-            if frame.flags & _ZEROS:  # to be copied; else for a host, and both halves have it
+            if frame.flags & _ZEROS:  # set for a fetch; other reads are of data that both replicas have
                 await self._flush_source_once(frame.epoch)
             if frame.flags & _ZEROS and not any(
                 extent.is_mapped for extent in await replica.volume.block_status(frame.offset_bytes, frame.length_bytes)
@@ -204,9 +211,9 @@ class SecondaryVolume:
         return Frame(FrameType.ANSWER)
 
     async def _flush_source_once(self, epoch: int) -> None:
-        """The P-VOL fetches: what its hosts have read must be here still when this array has lost its page cache.
+        """Flush the S-VOL before the first fetch of ``epoch``, so that data that hosts have read survives a power loss.
 
-        What is mirrored meanwhile has FUA, so that one flush is enough for an epoch.
+        One flush per epoch is enough, because writes are mirrored with FUA while the P-VOL is fetching.
         """
         async with self._source_flush_lock:
             if self._flushed_epoch != epoch:
@@ -221,14 +228,14 @@ class SecondaryVolume:
             await self._replica.volume.write(start, piece)
 
     async def _apply_state(self, state: PairState, epoch: int) -> bool:
-        """False when this half cannot follow: it has been suspended meanwhile, and the P-VOL has to know."""
+        """Follow the P-VOL into ``state``. Return False if PAIR cannot be entered because the S-VOL has left COPY."""
         replica = self._replica
         if state is PairState.PSUE:
             await replica.suspend("the other array says so")
         elif state is PairState.COPY:
-            await replica.dirty.reset(marked=False)  # the P-VOL has them all, and clears them one by one
+            await replica.dirty.reset(marked=False)  # the P-VOL has merged these bits and tracks the copy
         elif state is PairState.PAIR:
-            if replica.has_lost_writes:  # and nothing had to be copied: else a flush has told it
+            if replica.has_lost_writes:  # nothing was copied, or a flush would have reported the loss
                 await replica.flush()
             if not await replica.save_copy_done(epoch):
                 return False
@@ -236,10 +243,11 @@ class SecondaryVolume:
         return True
 
     async def flush(self) -> None:
-        """A host's flush at an S-VOL that takes no writes: of both media, while the pair mirrors.
+        """Handle a host's flush at an S-VOL that is not writable locally. While mirroring, flush both replicas.
 
-        What the host has written through its path to the P-VOL may be in that array's cache only. Where it cannot be
-        flushed from here, such a host takes the other path (raises CheckCondition); one without it has written nothing.
+        The host's writes through its P-VOL path may still be in that array's cache. If the P-VOL cannot be flushed from
+        here, a stretched pair raises InTransition, and a host with a path to the P-VOL gets CheckCondition so that it
+        switches paths. A host without such a path has not written, so its flush succeeds.
         """
         replica = self._replica
         there = replica.link.request(replica.make_frame(FrameType.FLUSH)) if replica.state in MIRRORED_STATES else None
@@ -247,18 +255,18 @@ class SecondaryVolume:
             await replica.flush()
         except VolumeError:
             if not replica.identity.is_stretched:
-                raise  # else this half does not count any more, and the P-VOL has all that the host has written
+                raise  # a stretched S-VOL is now suspended, and the P-VOL has all of the host's writes
         if there is not None:
             with suppress(LinkDown):
                 if (await there).flags == Answer.DONE:
                     return
-        if replica.identity.is_stretched:  # the host has written here, too
+        if replica.identity.is_stretched:  # the host may have written through this array too
             raise InTransition("the other array cannot flush now")
         if replica.hooks.has_peer_paths():
             raise write_rejection(replica)
 
     async def write(self, offset_bytes: int, length_bytes: int, data: Buffer | None, *, fua: bool) -> None:
-        """A host's write to an S-VOL that a split opened for writing; remembered as the S-VOL's own."""
+        """Apply a host's write to an S-VOL that was split read-write, and mark it out of sync. ``data`` None unmaps."""
         replica = self._replica
         await replica.dirty.mark_out_of_sync(replica.dirty.bitmap.regions(offset_bytes, length_bytes))
         if data is None:
@@ -268,7 +276,7 @@ class SecondaryVolume:
 
 
 def _split_write(offset_bytes: int, data: Buffer) -> Iterable[tuple[int, Buffer]]:
-    """Offset and data of what is written one after the other."""
+    """Split a write into pieces of at most ``_MAX_INLINE_WRITE_BYTES``, and return the offset and data of each."""
     if len(data) <= _MAX_INLINE_WRITE_BYTES:
         return ((offset_bytes, data),)
     view = memoryview(data)

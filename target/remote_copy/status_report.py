@@ -1,4 +1,4 @@
-"""REPORT PAIR STATUS out of one half of a pair. [C]"""
+"""The REPORT PAIR STATUS data of a replica. [C]"""
 
 from typing import TypedDict
 
@@ -9,7 +9,7 @@ from target.remote_copy.replica import Replica
 
 
 class _ProgressFields(TypedDict, total=False):
-    """Fields of PairStatus."""
+    """The fields of PairStatus that describe a copy or a verification."""
 
     bytes_per_second: int
     verify: VerifyState
@@ -19,7 +19,7 @@ class _ProgressFields(TypedDict, total=False):
 
 
 def build_pair_status(replica: Replica) -> PairStatus:
-    """What REPORT PAIR STATUS answers."""
+    """Return the data that REPORT PAIR STATUS reports for ``replica``."""
     identity, decided = replica.identity, replica.record.committed
     flags = StatusFlag.CONFIGURED
     broken = replica.state is PairState.PSUE and not decided.superseded
@@ -73,7 +73,7 @@ def build_pair_status(replica: Replica) -> PairStatus:
 
 
 def _progress_fields(replica: Replica) -> _ProgressFields:
-    """Report the copy or the comparison under way, and what the last comparison found."""
+    """Return the speed of the running copy or verification, and the result of the latest verification."""
     verified, copied, now = replica.copy.verify_progress, replica.copy.progress, replica.copy.throttle.clock()
     status = _ProgressFields(bytes_per_second=0)
     if replica.state is PairState.COPY and copied is not None:

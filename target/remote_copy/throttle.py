@@ -1,7 +1,7 @@
-"""How fast a copy or a comparison may go, and how far it is. [C]
+"""Rate limiting, flow control and progress counters for copies and verifications. [C]
 
-The limit is ``copy_rate`` of the configuration, or what ``pairctl rate`` says while a copy runs. Waiting is the
-array's business: a port with a clock.
+The rate limit comes from ``copy_rate`` in the configuration or from ``pairctl rate``. The array injects the clock and
+the sleep function.
 """
 
 from asyncio import Event, Lock
@@ -12,15 +12,15 @@ Sleep = Callable[[float], Awaitable[None]]
 Clock = Callable[[], float]
 
 MAX_CREDIT_SECONDS = 0.25
-"""A copy may make up for so many seconds below its rate: a slow chunk does not lower it."""
+"""The size of the token bucket, in seconds at the full rate. It lets a copy catch up after a slow chunk."""
 MAX_SLEEP_SECONDS = 0.25
-"""The longest wait before the limit is looked at again: so soon a change of it counts."""
+"""The longest single sleep in the throttle, and so the longest delay before a new rate takes effect."""
 INITIAL_WINDOW_REGIONS = 1
-"""What a copy sends before it knows the link."""
+"""The size of the copy window before any latency has been measured."""
 TARGET_LATENCY_SECONDS = 1.0
-"""A copy has as much under way as is answered in this time: hosts' writes wait behind it."""
+"""The copy window is sized so that its data is acknowledged within this time, as host writes queue behind it."""
 RATE_WINDOW_SECONDS = 2.0
-"""How far a speed looks back at least, once there is so much."""
+"""The minimum period over which a speed is averaged, once that much time has passed."""
 
 
 async def _fail_without_clock(seconds: float) -> None:
@@ -28,13 +28,13 @@ async def _fail_without_clock(seconds: float) -> None:
 
 
 class Throttle:
-    """Bytes per second of all copies that share this object; ``bytes_per_second`` 0: no limit."""
+    """A token bucket that limits the combined rate of all copies that share it."""
 
     def __init__(
         self, bytes_per_second: int = 0, clock: Clock = lambda: 0.0, sleep: Sleep = _fail_without_clock
     ) -> None:
         self.bytes_per_second = bytes_per_second
-        """May be changed at any time."""
+        """The rate limit, or 0 for none. It may be changed at any time."""
         self.clock = clock
         self._sleep = sleep
         self._lock = Lock()
@@ -42,9 +42,11 @@ class Throttle:
         self._refilled_at = clock()
 
     async def acquire(self, count: int, wanted: Callable[[], bool] = lambda: True) -> bool:
-        """Returns when ``count`` bytes may be sent; those who wait go one after the other. False: not ``wanted`` now.
+        """Wait, in FIFO order, until ``count`` bytes may be sent.
 
-        Called with nothing held, so that nobody waits for a copy that waits here.
+        Return False if ``wanted`` returns False while waiting.
+
+        The caller must not hold a lock or be inside a gate, or other I/O would wait for the throttle too.
         """
         if not self.bytes_per_second:
             return True
@@ -57,11 +59,11 @@ class Throttle:
         return True
 
     def with_rate(self, bytes_per_second: int) -> "Throttle":
-        """Another one, with this one's clock."""
+        """Return a new throttle with the given rate and the same clock."""
         return Throttle(bytes_per_second, self.clock, self._sleep)
 
     def _refill_and_get_debt(self, rate: int) -> float:
-        """The bytes that earlier calls have had in advance."""
+        """Refill the bucket, and return the number of bytes by which earlier calls have overdrawn it."""
         now = self.clock()
         self._tokens = min(self._tokens + (now - self._refilled_at) * rate, rate * MAX_CREDIT_SECONDS)
         self._refilled_at = now
@@ -69,55 +71,59 @@ class Throttle:
 
 
 class CopyWindow:
-    """How much of a copy is under way at once: what the other array answers soon, over whatever link there is.
+    """A congestion window that limits the copy data in flight to the amount that the peer acknowledges promptly.
 
-    More would be of no use, and in the way of what hosts write. It begins small, and at most doubles with each answer.
+    More data would not speed up the copy but would delay host writes. The window starts small and at most doubles with
+    each acknowledgement.
     """
 
     def __init__(self, chunks: int, regions: int) -> None:
         self._max_chunks, self._max_regions = chunks, chunks * regions
-        self._window_regions = min(INITIAL_WINDOW_REGIONS, self._max_regions)  # of all chunks together
-        self._chunks_in_flight = self._regions_in_flight = 0  # under way
+        self._window_regions = min(INITIAL_WINDOW_REGIONS, self._max_regions)  # for all chunks together
+        self._chunks_in_flight = self._regions_in_flight = 0
         self._slot_freed = Event()
 
     @property
     def chunk_regions(self) -> int:
-        """The most that a chunk may have."""
+        """The current maximum number of regions in one chunk."""
         return max(1, self._window_regions // self._max_chunks)
 
     async def acquire(self) -> None:
-        """Returns when one more chunk may be on its way."""
+        """Wait until the window has a slot for another chunk, and take the slot."""
         while self._chunks_in_flight >= min(self._max_chunks, self._window_regions):
             self._slot_freed.clear()
             await self._slot_freed.wait()
         self._chunks_in_flight += 1
 
     def release(self) -> None:
-        """The chunk has ended, however."""
+        """Free the slot of a chunk that has succeeded or failed."""
         self._chunks_in_flight -= 1
         self._slot_freed.set()
 
     def on_sent(self, regions: int) -> int:
-        """So much more data is under way; answers how much it is with that."""
+        """Count ``regions`` more regions as in flight, and return the new total."""
         self._regions_in_flight += regions
         return self._regions_in_flight
 
     def on_acked(self, regions: int, under_way: int, seconds: float) -> None:
-        """It has arrived, behind all that was ``under_way`` when it was sent. Of a hole nothing can be told."""
+        """Resize the window after a chunk of ``regions`` regions was acknowledged in ``seconds``.
+
+        ``in_flight`` is the result of :meth:`on_sent` for that chunk. A hole (0 regions) gives no measurement.
+        """
         if not regions:
             return
         self._regions_in_flight -= regions
-        # One more than that: a long way to a fast array looks like a slow one, until there is more on it.
+        # Add one region, because a fast link with high latency looks slow until more data is in flight.
         soon = 1 + int(under_way * TARGET_LATENCY_SECONDS / seconds) if seconds > 0 else self._max_regions
         self._window_regions = max(1, min(soon, 2 * self._window_regions, self._max_regions))
 
 
 @dataclass(slots=True)
 class RateMeter:
-    """Tells how fast a count grows. It looks back over one or two windows, so that a change shows soon."""
+    """The growth rate of a counter, averaged over the last one to two ``RATE_WINDOW_SECONDS``."""
 
     window_start: float
-    """Now, when the count was 0."""
+    """The start time of the current window. Pass the current time to the constructor."""
     count: int = 0
     _previous_start: float = field(init=False)
     _previous_count: int = 0
@@ -133,42 +139,42 @@ class RateMeter:
             self.window_start, self._window_count = now, self.count
 
     def per_second(self, now: float) -> float:
-        """0 when nothing is known yet."""
+        """Return the rate at the time ``now``, or 0 if no time has passed."""
         return (self.count - self._previous_count) / (now - self._previous_start) if now > self._previous_start else 0.0
 
 
 @dataclass(slots=True)
 class CopyProgress:
-    """Counts what one run of a copy has done; bytes are volume data over the link, a hole has none."""
+    """The counters of one copy. Byte counts are volume data sent over the link, which excludes holes."""
 
     total_regions: int
-    """Regions that differed when it began."""
+    """The number of regions that were out of sync when the copy started."""
     started_at: float
     copied_regions: int = 0
-    """Copied so far; those that hosts' writes made equal do not count."""
+    """The number of regions copied so far."""
     sent_bytes: int = 0
     fetched_bytes: int = 0
     hole_regions: int = 0
-    """So many of ``regions`` travelled as holes."""
+    """The number of copied regions that were sent as holes."""
     speed: RateMeter = field(init=False)
-    """Tells how many bytes a second become equal."""
+    """The rate at which regions are brought in sync, in bytes per second."""
 
     def __post_init__(self) -> None:
         self.speed = RateMeter(self.started_at)
 
     def percent(self, differing: int) -> int:
-        """How much of what differed at the beginning is equal now; ``differing`` regions are left."""
+        """Return the percentage of the copy that is done, given that ``differing`` regions are still out of sync."""
         if not self.total_regions or not differing:
             return 100
         return max(0, min(99, 100 * (self.total_regions - differing) // self.total_regions))
 
     def rate(self, now: float) -> float:
-        """Bytes per second over the link since the start."""
+        """Return the average transfer rate over the link since the start, in bytes per second."""
         passed = now - self.started_at
         return (self.sent_bytes + self.fetched_bytes) / passed if passed > 0 else 0.0
 
     def summary(self, now: float) -> str:
-        """For the log."""
+        """Return the counters as text for the log."""
         return (
             f"copied {self.copied_regions} regions, {self.sent_bytes} bytes sent, {self.fetched_bytes} fetched,"
             f" in {now - self.started_at:.3f} s ({self.hole_regions} regions were holes)"
@@ -177,24 +183,24 @@ class CopyProgress:
 
 @dataclass(slots=True)
 class VerifyProgress:
-    """Counts of regions; ``reason`` says why it ended early, if it did."""
+    """The counters of one verification, in regions. ``abort_reason`` is set if it stopped early."""
 
     total_regions: int
     started_at: float = 0.0
     compared: int = 0
     differing: int = 0
     busy: int = 0
-    """Not compared, because they were being written at both times."""
+    """The number of regions that were skipped because hosts were writing them."""
     is_done: bool = False
     abort_reason: str = ""
     speed: RateMeter = field(init=False)
-    """Tells how many bytes a second are compared."""
+    """The rate of the comparison, in bytes per second."""
 
     def __post_init__(self) -> None:
         self.speed = RateMeter(self.started_at)
 
     def summary(self) -> str:
-        """For the log."""
+        """Return the counters as text for the log."""
         counts = (
             f"{self.compared} of {self.total_regions} regions compared, {self.differing} differ, {self.busy} were busy"
         )

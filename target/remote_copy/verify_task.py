@@ -1,8 +1,8 @@
-"""Compares both copies while hosts go on working: digests of regions travel, not the data. [C]
+"""Online verification: compares the two replicas by exchanging region digests while hosts keep running. [C]
 
-A region is looked at while nobody writes there; one that is being written is tried again at the end, and counts as
-busy if it still is. What differs gets a lasting mark, so that the next resync copies it from the P-VOL; nothing is
-changed here, since only an operator knows which side is right.
+Each chunk is compared under the range lock. A chunk that is being written is retried at the end, and counted as busy if
+it is being written again. Regions that differ are marked out of sync for the next resync. No data is changed, because
+only an operator can decide which side is correct.
 """
 
 import logging
@@ -20,14 +20,14 @@ from target.remote_copy.throttle import VerifyProgress
 log = logging.getLogger("pairvol.pair")
 
 CHUNK_REGIONS = 4
-"""Regions whose digests are asked for at once, 256 KiB: a host's write there waits for so much at most."""
+"""The number of regions per DIGEST request (256 KiB). A host write waits for at most one such chunk."""
 DIGEST_BYTES = 16
 MAX_RETRIED_CHUNKS = 1024
-"""Chunks that are tried a second time at most; others that were busy are only counted."""
+"""The maximum number of busy chunks that are retried. Further busy chunks are only counted."""
 
 
 def compute_digests(data: Buffer) -> bytes:
-    """One after the other, of each region; the last one may be short."""
+    """Return the concatenated BLAKE2b digests of the regions in ``data``. The last region may be short."""
     view = memoryview(data)
     return b"".join(
         blake2b(view[start : start + REGION_BYTES], digest_size=DIGEST_BYTES).digest()
@@ -36,7 +36,7 @@ def compute_digests(data: Buffer) -> bytes:
 
 
 class VerifyTask:
-    """One run through the volume, at the P-VOL's array, while the pair is in PAIR."""
+    """One verification pass over the volume. It runs at the P-VOL's array while the pair is in PAIR."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
@@ -44,7 +44,7 @@ class VerifyTask:
         self._epoch = replica.record.committed.epoch
 
     async def run(self) -> VerifyProgress:
-        """To the end, or until the pair changes or the link goes down."""
+        """Compare all regions and return the counts. Stop early if the pair changes, the link fails or a read fails."""
         progress, count = self.progress, self.progress.total_regions
         chunks = (range(first, min(first + CHUNK_REGIONS, count)) for first in range(0, count, CHUNK_REGIONS))
         try:
@@ -57,7 +57,7 @@ class VerifyTask:
         return progress
 
     async def _compare_chunks(self, chunks: Iterable[range], limit: int) -> list[range]:
-        """The chunks that were busy, to be tried again."""
+        """Compare ``chunks``, and return up to ``limit`` busy ones for a retry."""
         again: list[range] = []
         for chunk in chunks:
             await self._replica.copy.wait_for_throttle(len(chunk) * REGION_BYTES)
@@ -69,7 +69,10 @@ class VerifyTask:
         return again
 
     async def _compare(self, chunk: range) -> bool:
-        """False: somebody is writing there. Raises LinkDown when there is nothing to compare with any more."""
+        """Compare one chunk.
+
+        Return False if it is being written. Raises LinkDown if the pair or the link has changed.
+        """
         replica = self._replica
         await replica.host_gate.enter()
         try:

@@ -1,8 +1,8 @@
-"""Writes that have been made at the P-VOL, and go to the S-VOL together. [C]
+"""The fast path for mirrored writes: a batch is applied to the P-VOL and sent to the S-VOL as one frame. [C]
 
-A burst is what hosts have written in one turn of the event loop, or a part of that. It is one frame and one answer, and
-one entry in each book that is kept of writes under way for all that adjoin: a frame of its own costs a write more than
-the command itself.
+A batch holds some or all of the writes that arrive in one iteration of the event loop. It needs one frame and one
+reply, and adjacent writes share one range lock and one write intent. A frame per write would cost more than the SCSI
+command itself.
 """
 
 from collections.abc import Coroutine
@@ -19,42 +19,42 @@ from target.scsi.unit.block_range_lock import BlockRange
 
 T = TypeVar("T")
 MAX_BATCH_WRITES: Final = 16
-"""The other array works on so many while this one makes the next."""
+"""The number of commands at which a batch is sent, so that the peer applies it while this array builds the next."""
 MAX_BATCH_BYTES: Final = 64 << 10
-"""Longer writes leave alone, and so uncopied."""
-_DONE = int(Answer.DONE)  # an operation on an enumeration costs more than the rest of its line
+"""The size at which a batch is sent. A larger write gets its own frame, so its data is not copied."""
+_DONE = int(Answer.DONE)  # enum operations are slow in Python 3.11
 
 
 def describe_mirror_failure(reply: Frame | LinkDown) -> str:
-    """Why the other half does not have a write; empty if it has."""
+    """Return the reason why a mirrored write failed at the peer, or "" if it succeeded."""
     if not isinstance(reply, Frame):
-        return str(reply) or "the link went down"  # not every error of a connection has a text
+        return str(reply) or "the link went down"  # some connection errors have no message
     return "" if reply.flags == _DONE else f"the other array answers a write with {reply.answer_name}"
 
 
 class BatchOwner(Protocol):
-    """What the P-VOL's data path does after some of the bursts."""
+    """The services of ``PrimaryVolume`` that a batch needs off the fast path."""
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        """Do it in a task, held until it ends."""
+        """Run ``work`` in a background task."""
         ...
 
     async def admit_unmirrored_write(self) -> None:
-        """After a fault: raises if a write that only the P-VOL has may not be acknowledged."""
+        """After a fault, raise an exception unless a write that only the P-VOL has may be acknowledged."""
         ...
 
     async def maintain_bitmap(self) -> None:
-        """It is time to set marks in advance, or to forget some."""
+        """Premark regions or run a checkpoint, if either is due."""
         ...
 
 
 class WriteBatch:
-    """Inside the gate, with the ranges and the marks of all its writes, until the S-VOL has them.
+    """A batch of mirrored writes. It holds the host gate, range locks and write intents until the S-VOL replies.
 
-    Of a ``forwarded_writes`` one the S-VOL's array has the data, and each write's part is the number that it gave it.
+    In a ``forwarded`` batch, the S-VOL's array already has the data, so the frame carries only the IDs of the writes.
 
-    Where hosts can do without the disk here (:attr:`Replica.armed`), no write is made before a callback of its own:
-    so a disk that hangs holds up nobody who has sent one, and they can be told.
+    If the pair is failover-ready, the local writes are deferred to a separate callback. A stalled disk then does not
+    block the code that submitted them, and the disk watchdog can fail the commands.
     """
 
     __slots__ = (
@@ -80,25 +80,25 @@ class WriteBatch:
         self, replica: Replica, direct: DirectVolume, aftermath: BatchOwner, *, forwarded: bool = False
     ) -> None:
         self._replica = replica
-        self._direct = direct  # the volume of the half
+        self._direct = direct  # the replica's local volume
         self._is_forwarded = forwarded
         self._owner = aftermath
-        self._locked_ranges: list[BlockRange] = []  # writes that adjoin have one
+        self._locked_ranges: list[BlockRange] = []  # adjacent writes share one range
         self._regions: list[range] = []
         self._parts: list[Buffer] = []
         self._completions: list[tuple[Completion[Any], Any]] = []
         self._deferred: list[tuple[int, Buffer]] | None = (
             [] if replica.is_failover_ready else None
-        )  # offset and data of each
+        )  # offset and data of each deferred local write
         self._failure_reason = ""
-        self._disk_error: VolumeError | None = None  # where that is one of the local volume
-        self._is_writing = False  # here, where the disk may be slower than the other array
-        self._early_reply: Frame | LinkDown | None = None  # that came meanwhile
+        self._disk_error: VolumeError | None = None  # set if the failure is an error of the local volume
+        self._is_writing = False  # True while the local write, which may outlast the peer's, is in flight
+        self._early_reply: Frame | LinkDown | None = None  # a reply that arrived during the local write
         self.command_count = 0
-        """How many it has."""
+        """The number of SCSI commands in the batch."""
         self.length_bytes = 0
         self.is_sent = False
-        """True when nothing can be added any more, which may be as soon as a disk has held a write up."""
+        """True once no more writes can be added. That can happen during :meth:`write` if the disk blocks."""
 
     def write(
         self,
@@ -109,10 +109,12 @@ class WriteBatch:
         alone: bool = False,
         part: Buffer | None = None,
     ) -> Completion[T] | None:
-        """One more, made here. None: it has to wait for blocks, marks or the medium, and nothing was begun.
+        """Add a write, and return a completion that yields ``result`` when the write may be acknowledged.
 
-        ``alone``: it will be the only one, and leaves before that, so that both arrays write at the same time. ``part``
-        is what the other array gets of it, if not the data.
+        Return None, without side effects, if the write would have to wait for a range lock, a bitmap save or the disk.
+
+        With ``alone``, the batch is sent at once, if possible before the local write so that both arrays write in
+        parallel. ``part`` replaces the data in the frame.
         """
         replica, held, regions, length = self._replica, self._locked_ranges, self._regions, len(data)
         if not self._direct.can_write_now(offset_bytes, data):
@@ -147,7 +149,8 @@ class WriteBatch:
                 self.send()
             return later
         self._is_writing = True
-        if alone and not replica.identity.uses_leases:  # there the other array's hosts read at once what it gets
+        # With leases, the peer's hosts could read the data before the P-VOL has it.
+        if alone and not replica.identity.uses_leases:
             self.send()
         self._completions.append((later, result))
         self._write_local(len(self._completions) - 1, offset_bytes, data)
@@ -165,13 +168,13 @@ class WriteBatch:
             self._fail(number, error)
 
     def _fail(self, number: int, error: Exception) -> None:
-        """Some of it may be here by now, and whoever asked need not try again."""
+        """Fail the write at index ``number`` with ``error``. It may have been partly applied."""
         self._completions[number] = self._completions[number][0], error
         self._failure_reason = f"the local volume fails: {error}"
         self._disk_error = error if isinstance(error, VolumeError) else None
 
     def send(self) -> None:
-        """Nothing is added any more."""
+        """Close the batch and send it to the peer, after the local writes if those must come first."""
         self.is_sent = True
         if self._deferred:
             self._is_writing = True
@@ -181,7 +184,7 @@ class WriteBatch:
 
     def _write_deferred(self, due: list[tuple[int, Buffer]]) -> None:
         medium = self._replica.watched_disk
-        if medium.is_stalled or not self._direct.can_write_now(*due[0]):  # any more
+        if medium.is_stalled or not self._direct.can_write_now(*due[0]):  # rechecked, because time has passed
             self._owner.spawn(self._write_deferred_async(due))
             return
         visit = medium.begin_io(self._on_disk_timeout)
@@ -193,7 +196,7 @@ class WriteBatch:
             self._on_local_done()
 
     async def _write_deferred_async(self, due: list[tuple[int, Buffer]]) -> None:
-        """The disk makes others wait."""
+        """Apply the deferred writes through the watchdog, because the disk cannot take them without blocking."""
         for number, write in enumerate(due):
             try:
                 await self._replica.watched_disk.write(*write)
@@ -207,7 +210,7 @@ class WriteBatch:
         self._on_local_done()
 
     def _on_local_done(self) -> None:
-        """This half has what was due, or never will."""
+        """Continue after the deferred local writes have completed, failed or timed out."""
         self._is_writing = False
         if self._writes_local_first:
             self._send()
@@ -216,7 +219,7 @@ class WriteBatch:
 
     @property
     def _writes_local_first(self) -> bool:
-        """True where hosts at the other array may read it as soon as that has it."""
+        """True if the P-VOL must be written first, because the peer's hosts can read the data as soon as it arrives."""
         return self._is_forwarded or self._replica.identity.uses_leases
 
     def _send(self) -> None:
@@ -232,11 +235,11 @@ class WriteBatch:
             else:
                 frame = writes_frame(replica.peer.pair.ldev, replica.record.committed.epoch, extents, parts)
             replica.link.send_request(frame, self._on_reply)
-        except Exception as error:  # whatever it is: it is at this half only
+        except Exception as error:  # after any error, only the P-VOL has the writes
             self._on_reply(LinkDown(f"a write cannot be sent: {error!r}"))
 
     def _on_reply(self, reply: Frame | LinkDown) -> None:
-        """The other array has answered, or will not."""
+        """Complete the batch after the peer's reply or a link loss."""
         if self._is_writing:
             self._early_reply = reply
             return
@@ -244,11 +247,11 @@ class WriteBatch:
         if self._failure_reason or type(reply) is not Frame or reply.flags != _DONE:
             if isinstance(reply, Frame):
                 replica.peer.note_rejection(reply)
-            # In a task of its own: whoever waits may give up, but the pair has to know.
+            # Use a separate task, so that the pair is suspended even if the commands are aborted.
             self._owner.spawn(self._finish_unmirrored(self._failure_reason or describe_mirror_failure(reply)))
             return
         try:
-            for later, result in self._completions:  # first: hosts wait for it, and for nothing of the rest
+            for later, result in self._completions:  # first, because hosts do not wait for the cleanup
                 later.complete(result)
         finally:
             for regions in self._regions:
@@ -261,7 +264,7 @@ class WriteBatch:
                 replica.host_gate.leave()
 
     async def _maintain_bitmap(self) -> None:
-        """Nobody waits for it: what has been written is marked."""
+        """Maintain the bitmap after the writes were acknowledged, and then leave the host gate."""
         try:
             await self._owner.maintain_bitmap()
         finally:

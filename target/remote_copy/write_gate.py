@@ -1,40 +1,43 @@
-"""A gate that every write of one half passes, and that a change of the pair closes until it is decided. [C]"""
+"""A gate that lets a pair change quiesce the writes of a replica. [C]"""
 
 from asyncio import Event
 
 
 class WriteGate:
-    """Counts the writes inside; as many as the logical unit has tasks, and the copy task's window."""
+    """A shared/exclusive barrier. I/O enters and leaves; a pair change closes the gate and waits until it is empty."""
 
     __slots__ = ("_idle", "_open", "close_count", "in_flight")
 
     def __init__(self) -> None:
         self.in_flight = 0
-        """How many are; to be read only."""
+        """The number of operations inside the gate, bounded by the LU's task set and the copy window. Read-only."""
         self.close_count = 0
-        """How many changes wait for, or have, the volume to themselves."""
+        """The number of changes that currently hold the gate closed. The gate is open at 0."""
         self._open = Event()
         self._open.set()
-        self._idle = Event()  # of use only while the gate is closed
+        self._idle = Event()  # meaningful only while the gate is closed
 
     async def enter(self) -> None:
-        """Pass the gate; whoever waited must look again at who may write."""
+        """Wait until the gate is open, and enter it.
+
+        The caller must then recheck access, as the pair may have changed.
+        """
         while self.close_count:
             await self._open.wait()
         self.enter_nowait()
 
     def enter_nowait(self) -> None:
-        """Pass the gate, which is not ``closed``."""
+        """Enter the gate. The caller has checked that it is open."""
         self.in_flight += 1
 
     def leave(self) -> None:
-        """The write has ended, however it did."""
+        """Leave the gate after the operation has succeeded or failed."""
         self.in_flight -= 1
         if self.close_count and not self.in_flight:
             self._idle.set()
 
     async def close(self) -> None:
-        """Let nobody in, and wait until those inside have left."""
+        """Close the gate and wait until all operations have left it."""
         self.close_nowait()
         try:
             await self.drain()
@@ -43,18 +46,18 @@ class WriteGate:
             raise
 
     def close_nowait(self) -> None:
-        """Let nobody in, without waiting: whoever has several gates to close shuts them all first."""
+        """Close the gate without waiting, so that the caller can close several gates before it drains them."""
         self.close_count += 1
         self._open.clear()
 
     async def drain(self) -> None:
-        """Wait until those inside have left; shut by the caller."""
+        """Wait until all operations have left the gate, which the caller has closed."""
         if self.in_flight:
             self._idle.clear()
             await self._idle.wait()
 
     def open(self) -> None:
-        """Undo one :meth:`close` or :meth:`shut`."""
+        """Undo one :meth:`close` or :meth:`close_nowait`."""
         self.close_count -= 1
         if not self.close_count:
             self._open.set()
