@@ -50,19 +50,19 @@ def lock_order(names: Iterable[str]) -> list[str]:
     return sorted(set(names))
 
 
-def leader_serial(decided: PairEpoch, serials: Iterable[str]) -> str:
+def leader_serial(committed: PairEpoch, serials: Iterable[str]) -> str:
     """Return the serial number of the array that may propose the successor of a committed epoch."""
-    return decided.p_serial or min(serials)
+    return committed.p_serial or min(serials)
 
 
 def in_doubt_proposals(records: RecordsByPair) -> list[dict[str, PairEpoch]]:
     """Return the proposals that this array has prepared but does not know to be committed."""
-    ballots: dict[tuple[str, str], dict[str, PairEpoch]] = {}
+    proposals: dict[tuple[str, str], dict[str, PairEpoch]] = {}
     for name in lock_order(records):
         value = records[name].prepared
         if value is not None:
-            ballots.setdefault((value.group, "" if value.group else name), {})[name] = value
-    return list(ballots.values())
+            proposals.setdefault((value.group, "" if value.group else name), {})[name] = value
+    return list(proposals.values())
 
 
 def evaluate_proposal(
@@ -85,24 +85,26 @@ def evaluate_proposal(
 
 def can_prepare(records: RecordsByPair, values: EpochsByPair) -> bool:
     """Return True if each value is the next epoch of its pair and none of the pairs has an epoch in doubt."""
-    mine = ((records[name], value) for name, value in values.items())
-    return all(record.prepared is None and value.epoch == record.committed.epoch + 1 for record, value in mine)
+    proposed = ((records[name], value) for name, value in values.items())
+    return all(record.prepared is None and value.epoch == record.committed.epoch + 1 for record, value in proposed)
 
 
-def plan_catch_up(records: RecordsByPair, told: EpochsByPair) -> CatchUp:
+def plan_catch_up(records: RecordsByPair, peer_epochs: EpochsByPair) -> CatchUp:
     """Compare the local records with the epochs that the peer has committed, and return the changes to apply.
 
     The peer's epochs may cover only some pairs. An in-doubt proposal is resolved only once they cover all of its pairs.
     """
-    values = {name: value for name, value in told.items() if records[name].prepared is None}
-    void: list[str] = []
-    for ballot in in_doubt_proposals(records):
-        if not ballot.keys() <= told.keys():
+    values = {name: value for name, value in peer_epochs.items() if records[name].prepared is None}
+    aborted: list[str] = []
+    for proposal in in_doubt_proposals(records):
+        if not proposal.keys() <= peer_epochs.keys():
             continue
-        if any(told[name] == value for name, value in ballot.items()):  # the peer committed the whole proposal
-            values |= {name: max(told[name], value, key=lambda each: each.epoch) for name, value in ballot.items()}
-        elif any(told[name].epoch >= value.epoch for name, value in ballot.items()):
-            values |= {name: told[name] for name in ballot}
-            void += [name for name in ballot if told[name].epoch <= records[name].committed.epoch]
+        if any(peer_epochs[name] == value for name, value in proposal.items()):  # the peer committed the whole proposal
+            values |= {
+                name: max(peer_epochs[name], value, key=lambda each: each.epoch) for name, value in proposal.items()
+            }
+        elif any(peer_epochs[name].epoch >= value.epoch for name, value in proposal.items()):
+            values |= {name: peer_epochs[name] for name in proposal}
+            aborted += [name for name in proposal if peer_epochs[name].epoch <= records[name].committed.epoch]
     newer = {name: value for name, value in values.items() if value.epoch > records[name].committed.epoch}
-    return CatchUp(newer, tuple(void))
+    return CatchUp(newer, tuple(aborted))

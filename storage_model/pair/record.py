@@ -79,16 +79,16 @@ class PairEpoch:
             return PairRole.SMPL
         return PairRole.P_VOL if serial == self.p_serial else PairRole.S_VOL
 
-    def wwid_at(self, serial: str, medium: str) -> str:
+    def wwid_at(self, serial: str, volume_id: str) -> str:
         """Return the WWID that hosts see at the array ``serial``, whose volume has the WWID ``volume_id`` by itself.
 
         The replicas of a pair share one WWID. Two unpaired volumes never do, even if they were paired before.
         """
         if self.wwid and (self.state is not PairState.SMPL or self.wwid_holder == serial):
             return self.wwid
-        if not self.wwid or self.wwid != medium:
-            return medium
-        return derive_wwid(medium, self.epoch)
+        if not self.wwid or self.wwid != volume_id:
+            return volume_id
+        return derive_wwid(volume_id, self.epoch)
 
     def is_owned_by(self, serial: str, nexus: ITNexus | None) -> bool:
         """Return True if the recorded owner is exactly ``nexus`` at the array ``serial``."""
@@ -145,9 +145,9 @@ class PairEpoch:
             raise ValueError(f"not a pair epoch: {text[:80]!r}: {error!r}") from None
 
 
-def derive_wwid(disk: str, number: int) -> str:
+def derive_wwid(wwid: str, number: int) -> str:
     """Return a new WWID for a volume that, from epoch ``number`` on, hosts must not confuse with ``wwid``."""
-    return sha256(f"{disk} {number}".encode()).hexdigest()[:32]
+    return sha256(f"{wwid} {number}".encode()).hexdigest()[:32]
 
 
 @dataclass(frozen=True, slots=True)
@@ -326,8 +326,8 @@ def without_disk_failed(record: PairRecord, serial: str) -> PairRecord:
 
 def with_swap_in_doubt(record: PairRecord) -> PairRecord:
     """Return ``record`` with ``swap_in_doubt`` set if the pair was split read-write, and otherwise unchanged."""
-    opened = record.state is PairState.PSUS and record.committed.s_vol_writable
-    return replace(record, swap_in_doubt=True) if opened else record
+    is_writable = record.state is PairState.PSUS and record.committed.s_vol_writable
+    return replace(record, swap_in_doubt=True) if is_writable else record
 
 
 def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
@@ -338,19 +338,19 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
     """
     if value.state is PairState.PAIR and record.state is PairState.PSUE:
         return replace(record, committed=value, prepared=None)
-    undecided = value.state in (PairState.PSUS, PairState.PSUE) and not value.superseded
-    back = record.rolled_back if undecided else ()
+    is_unresolved = value.state in (PairState.PSUS, PairState.PSUE) and not value.superseded
+    rolled_back = record.rolled_back if is_unresolved else ()
     # A takeover abandons the superseded replica's own writes, but the record still shows that they exist.
-    broken = value.state is PairState.PSUE
-    ahead = (each for each in record.ahead if broken and value.superseded in ("", each))
+    is_psue = value.state is PairState.PSUE
+    ahead = (each for each in record.ahead if is_psue and value.superseded in ("", each))
     return PairRecord(
         value,
         value.state,
         was_in_sync=_starts_in_sync(record, value),
-        rolled_back=back,
+        rolled_back=rolled_back,
         disk_failed=_remaining_disk_failures(record, value),
         ahead=tuple(ahead),
-        suspended_at=record.suspended_at if broken else 0,
+        suspended_at=record.suspended_at if is_psue else 0,
     )
 
 

@@ -95,24 +95,24 @@ def next_epoch(
     other_serial: str,
     quorum: bool,
     p_vol_written: bool,
-    media: Mapping[str, str] = MappingProxyType({}),
+    volume_ids: Mapping[str, str] = MappingProxyType({}),
     stretched: bool = False,
     alone: bool = False,
 ) -> PairEpoch:
     """Return the epoch that ``request`` leads to, according to Figure 4 and the ownership rules.
 
     ``other_serial`` is the peer of ``request.serial``. ``p_vol_written`` is True if the P-VOL has accepted writes since
-    the split. ``media`` holds the unpaired WWIDs of both volumes by array serial number. ``alone`` is True if the P-VOL
+    the split. ``volume_ids`` holds the unpaired WWIDs of both volumes by array serial number. ``alone`` is True if the P-VOL
     of a stretched pair is standalone. Raises PairRefused.
     """
-    decided = record.committed
-    if request.expected_epoch and request.expected_epoch != decided.epoch:
-        raise PairRefused(Refusal.EPOCH_MOVED, f"read {request.expected_epoch}, now {decided.epoch}")
+    committed = record.committed
+    if request.expected_epoch and request.expected_epoch != committed.epoch:
+        raise PairRefused(Refusal.EPOCH_MOVED, f"read {request.expected_epoch}, now {committed.epoch}")
     if request.claim is not None and not quorum:
         raise PairRefused(Refusal.NOT_QUORUM)
     if stretched and request.claim is not None and request.verb is not PairVerb.TAKEOVER:
         return _stretched_claim_epoch(record, request, alone)
-    role = decided.role_at(request.serial)
+    role = committed.role_at(request.serial)
     outcome = TRANSITIONS[(role, record.state), request.verb]
     if isinstance(outcome, Refusal):
         raise PairRefused(outcome)
@@ -120,8 +120,8 @@ def next_epoch(
     if request.verb is PairVerb.TAKEOVER:
         return make_takeover_epoch(record, request, other_serial=other_serial)
     base = replace(
-        decided,
-        epoch=decided.epoch + 1,
+        committed,
+        epoch=committed.epoch + 1,
         state=new_state,
         should_arm=False,
         group="",
@@ -131,22 +131,22 @@ def next_epoch(
     if request.verb is PairVerb.SELECT_ARBITER:
         return base
     if request.verb is PairVerb.CREATE:
-        return _create_epoch(base, decided, request, other_serial, media)
+        return _create_epoch(base, committed, request, other_serial, volume_ids)
     if request.verb is PairVerb.DELETE:
-        if decided.owner is not None and not request.force:
-            raise PairRefused(Refusal.OWNED, str(decided.owner))  # any host could write the unpaired volume
+        if committed.owner is not None and not request.force:
+            raise PairRefused(Refusal.OWNED, str(committed.owner))  # any host could write the unpaired volume
         if _p_vol_lacks_data(record) and not request.force:
             # Hosts of the P-VOL would lose the regions that it has not fetched yet.
             copying = record.state is PairState.COPY
             raise PairRefused(Refusal.COPYING if copying else Refusal.SUSPENDED_BY_ERROR, "only the S-VOL is complete")
-        return make_delete_epoch(decided, base.epoch)
+        return make_delete_epoch(committed, base.epoch)
     if request.verb is PairVerb.SPLIT:
         return _split_epoch(base, record, request)
     if request.verb is PairVerb.RELEASE:
         return _release_epoch(base, record, request)
     assert request.verb in _RESYNC_VERBS, f"nothing says what {request.verb} leads to"
-    if new_role is not role and decided.owner is not None and request.claim is None and not stretched:
-        raise PairRefused(Refusal.OWNED, str(decided.owner))
+    if new_role is not role and committed.owner is not None and request.claim is None and not stretched:
+        raise PairRefused(Refusal.OWNED, str(committed.owner))
     return _resync_epoch(base, record, request, new_role, p_vol_written)
 
 
@@ -157,44 +157,44 @@ def _stretched_claim_epoch(record: PairRecord, request: PairRequest, alone: bool
     superseded, or is the peer of a standalone array. The owner can be at the S-VOL's array if the disk there has
     failed.
     """
-    decided, claim = record.committed, request.claim
+    committed, claim = record.committed, request.claim
     assert claim is not None
-    kept = replace(decided, epoch=decided.epoch + 1, state=record.state, group="", is_forced=False)
+    base = replace(committed, epoch=committed.epoch + 1, state=record.state, group="", is_forced=False)
     if request.verb is PairVerb.RELEASE:
-        if not decided.is_owned_by(request.serial, claim):
+        if not committed.is_owned_by(request.serial, claim):
             raise PairRefused(Refusal.EPOCH_MOVED, "the nexus is not the owner")
-        return replace(kept, owner=None)
-    owner = decided.owner
-    if owner is not None and owner.serial != decided.superseded and not (alone and owner.serial != request.serial):
-        raise PairRefused(Refusal.OWNED, str(decided.owner))
-    role = decided.role_at(request.serial)
+        return replace(base, owner=None)
+    owner = committed.owner
+    if owner is not None and owner.serial != committed.superseded and not (alone and owner.serial != request.serial):
+        raise PairRefused(Refusal.OWNED, str(committed.owner))
+    role = committed.role_at(request.serial)
     if record.state is not PairState.PAIR and (role, record.state) != (PairRole.P_VOL, PairState.PSUE):
         refusal = TRANSITIONS[(role, record.state), PairVerb.SELECT_ARBITER]
         raise PairRefused(refusal if isinstance(refusal, Refusal) else Refusal.BUSY)
-    return replace(kept, p_serial=request.serial, owner=Owner(request.serial, claim))
+    return replace(base, p_serial=request.serial, owner=Owner(request.serial, claim))
 
 
-def make_delete_epoch(decided: PairEpoch, number: int) -> PairEpoch:
+def make_delete_epoch(committed: PairEpoch, number: int) -> PairEpoch:
     """Return the SMPL epoch ``number`` that deletes the pair. Only the former P-VOL keeps the pair's WWID."""
-    return PairEpoch(epoch=number, wwid=decided.wwid, wwid_holder=decided.p_serial if decided.wwid else "")
+    return PairEpoch(epoch=number, wwid=committed.wwid, wwid_holder=committed.p_serial if committed.wwid else "")
 
 
 def _create_epoch(
-    base: PairEpoch, decided: PairEpoch, request: PairRequest, other_serial: str, media: Mapping[str, str]
+    base: PairEpoch, committed: PairEpoch, request: PairRequest, other_serial: str, volume_ids: Mapping[str, str]
 ) -> PairEpoch:
     p_serial = other_serial if request.remote_p_vol else request.serial
-    disk = decided.wwid_at(p_serial, media.get(p_serial, ""))
+    wwid = committed.wwid_at(p_serial, volume_ids.get(p_serial, ""))
     state = PairState.PAIR if request.no_copy else PairState.COPY
     fence = request.fence or FenceLevel.NEVER
     return replace(
-        base, p_serial=p_serial, state=state, source=Side.P_VOL, fence=fence, owner=None, wwid=disk, wwid_holder=""
+        base, p_serial=p_serial, state=state, source=Side.P_VOL, fence=fence, owner=None, wwid=wwid, wwid_holder=""
     )
 
 
 def _p_vol_lacks_data(record: PairRecord) -> bool:
     """Return True if the P-VOL is the target of an unfinished copy, so that some data is only on the S-VOL."""
-    unequal = record.state is PairState.COPY or (record.state is PairState.PSUE and not record.was_in_sync)
-    return unequal and record.committed.source is Side.S_VOL
+    is_unsynced = record.state is PairState.COPY or (record.state is PairState.PSUE and not record.was_in_sync)
+    return is_unsynced and record.committed.source is Side.S_VOL
 
 
 def _split_epoch(base: PairEpoch, record: PairRecord, request: PairRequest) -> PairEpoch:
@@ -215,8 +215,8 @@ def _release_epoch(base: PairEpoch, record: PairRecord, request: PairRequest) ->
 def _resync_epoch(
     base: PairEpoch, record: PairRecord, request: PairRequest, new_role: PairRole, p_vol_written: bool
 ) -> PairEpoch:
-    decided = record.committed
-    swapped = (new_role is PairRole.P_VOL) != (decided.role_at(request.serial) is PairRole.P_VOL)
+    committed = record.committed
+    swapped = (new_role is PairRole.P_VOL) != (committed.role_at(request.serial) is PairRole.P_VOL)
     good = request.good_side or Side.P_VOL
     if swapped and request.good_side is Side.NONE and request.s_vol_written:
         if p_vol_written:
@@ -228,26 +228,26 @@ def _resync_epoch(
         _check_resync_source(record, request, good, p_vol_written)
     if swapped:
         good = Side.S_VOL if good is Side.P_VOL else Side.P_VOL  # convert from the old roles to the new ones
-    owner = decided.owner if request.claim is None else Owner(request.serial, request.claim)
-    p_serial = request.serial if new_role is PairRole.P_VOL else decided.p_serial
-    arm = decided.should_arm and request.claim is None  # a fault delayed the split after a release
+    owner = committed.owner if request.claim is None else Owner(request.serial, request.claim)
+    p_serial = request.serial if new_role is PairRole.P_VOL else committed.p_serial
+    arm = committed.should_arm and request.claim is None  # a fault delayed the split after a release
     base = replace(base, p_serial=p_serial, source=good, owner=owner, is_forced=request.force, should_arm=arm)
     return replace(base, s_vol_writable=False, superseded="")
 
 
 def _check_resync_source(record: PairRecord, request: PairRequest, good: Side, p_vol_written: bool) -> None:
     """Raise PairRefused if the resync source ``good`` is rolled back, inconsistent or has lost writes."""
-    decided = record.committed
-    doubted = {Side.P_VOL if serial == decided.p_serial else Side.S_VOL for serial in record.rolled_back}
-    if good in doubted and (len(doubted) == 1 or request.good_side is Side.NONE):
+    committed = record.committed
+    rolled_back = {Side.P_VOL if serial == committed.p_serial else Side.S_VOL for serial in record.rolled_back}
+    if good in rolled_back and (len(rolled_back) == 1 or request.good_side is Side.NONE):
         raise PairRefused(Refusal.TURNED_BACK, f"the {good.name}")
     unfinished = not record.was_in_sync and (record.state is PairState.PSUE or p_vol_written)
-    if unfinished and good is not decided.source:
+    if unfinished and good is not committed.source:
         # The target of the interrupted copy still has old regions, so using it as the source requires force.
-        raise PairRefused(Refusal.INCOMPLETE, f"only the {decided.source.name} is complete; force to discard it")
-    lossy = {Side.P_VOL if serial == decided.p_serial else Side.S_VOL for serial in record.disk_failed}
+        raise PairRefused(Refusal.INCOMPLETE, f"only the {committed.source.name} is complete; force to discard it")
+    failed = {Side.P_VOL if serial == committed.p_serial else Side.S_VOL for serial in record.disk_failed}
     # In PSUS, only its own hosts were affected, and they got the error.
-    if good in lossy and record.state is PairState.PSUE:
+    if good in failed and record.state is PairState.PSUE:
         raise PairRefused(Refusal.OUTDATED, f"the disk of the {good.name} has lost writes")
 
 
@@ -261,16 +261,16 @@ def make_takeover_epoch(record: PairRecord, request: PairRequest, *, other_seria
     ``request.force`` is set. In that case the volume gets a new WWID, because a host with paths to both arrays would
     otherwise continue on old data without an error.
     """
-    decided = record.committed
-    owner = decided.owner if decided.owner is not None and decided.owner.serial == request.serial else None
-    own_side = Side.P_VOL if request.serial == decided.p_serial else Side.S_VOL
-    whole = (record.was_in_sync or decided.source is own_side) and request.serial not in (
+    committed = record.committed
+    owner = committed.owner if committed.owner is not None and committed.owner.serial == request.serial else None
+    own_side = Side.P_VOL if request.serial == committed.p_serial else Side.S_VOL
+    is_consistent = (record.was_in_sync or committed.source is own_side) and request.serial not in (
         *record.disk_failed,
         *record.rolled_back,
     )
-    behind = (own_side is Side.S_VOL or not decided.superseded) and record.is_stale(request.serial)
-    current = whole and not behind and decided.superseded != request.serial
-    if not current and not request.force:
+    is_stale = (own_side is Side.S_VOL or not committed.superseded) and record.is_stale(request.serial)
+    is_up_to_date = is_consistent and not is_stale and committed.superseded != request.serial
+    if not is_up_to_date and not request.force:
         raise PairRefused(Refusal.OUTDATED)
     number = next_unused_epoch(record)
     return PairEpoch(
@@ -278,10 +278,10 @@ def make_takeover_epoch(record: PairRecord, request: PairRequest, *, other_seria
         request.serial,
         PairState.PSUE,
         Side.P_VOL,
-        decided.fence,
+        committed.fence,
         owner=owner if request.claim is None else Owner(request.serial, request.claim),
         superseded=other_serial,
-        wwid=decided.wwid if current or not decided.wwid else derive_wwid(decided.wwid, number),
+        wwid=committed.wwid if is_up_to_date or not committed.wwid else derive_wwid(committed.wwid, number),
     )
 
 
@@ -301,18 +301,18 @@ def proposed_epochs(
     """
     values = {}
     for name in lock_order(records):
-        record, asked = records[name], request
+        record, pair_request = records[name], request
         if name != addressed:
             if _is_skipped(record, request):
                 continue
-            asked = replace(request, claim=None, expected_epoch=0)
+            pair_request = replace(request, claim=None, expected_epoch=0)
         if request.group or name != addressed:
-            if request.verb in SWAP_VERBS and asked.claim is None and record.state is PairState.PAIR:
+            if request.verb in SWAP_VERBS and pair_request.claim is None and record.state is PairState.PAIR:
                 record = replace(record, state=PairState.PSUS)  # one epoch both splits and swaps
             if request.verb is PairVerb.RECOVER and not request.force and _is_copy_interrupted(record):
-                asked = replace(asked, good_side=record.committed.source)
+                pair_request = replace(pair_request, good_side=record.committed.source)
         try:
-            values[name] = next_epoch(name, record, asked)
+            values[name] = next_epoch(name, record, pair_request)
         except PairRefused as refused:
             if len(records) == 1:
                 raise

@@ -261,7 +261,7 @@ class Requests:
                 other_serial=identity.peer_serial if asked.serial == identity.serial else identity.serial,
                 quorum=identity.is_quorum,
                 p_vol_written=replica.has_unsynced_data,
-                media=replica.volume_ids,
+                volume_ids=replica.volume_ids,
                 stretched=identity.is_stretched,
                 alone=replica.is_standalone,
             )

@@ -102,24 +102,24 @@ class ConfirmedReads:
         data = direct.read_now(offset_bytes, length_bytes)
         if data is None or replica.has_lost_writes:
             return None
-        later: Completion[T] = Completion()
+        completion: Completion[T] = Completion()
 
-        def heard(reply: Frame | LinkDown) -> None:
+        def on_reply(reply: Frame | LinkDown) -> None:
             if isinstance(reply, Frame) and self._is_confirmed(reply, epoch):
-                later.complete(result(data))
+                completion.complete(result(data))
             else:
-                self._tasks.add(create_task(self._retry_read(later, offset_bytes, length_bytes, result)))
+                self._tasks.add(create_task(self._retry_read(completion, offset_bytes, length_bytes, result)))
 
-        self._queue_confirm(offset_bytes, length_bytes, heard)
-        return later
+        self._queue_confirm(offset_bytes, length_bytes, on_reply)
+        return completion
 
     async def _retry_read(
-        self, later: Completion[T], offset_bytes: int, length_bytes: int, result: Callable[[Buffer], T]
+        self, completion: Completion[T], offset_bytes: int, length_bytes: int, result: Callable[[Buffer], T]
     ) -> None:
         try:
-            later.complete(result(await self._read(offset_bytes, length_bytes)))
+            completion.complete(result(await self._read(offset_bytes, length_bytes)))
         except (CheckCondition, VolumeError) as error:
-            later.complete(error)
+            completion.complete(error)
 
     def _is_confirmed(self, reply: Frame, epoch: int) -> bool:
         """Return True if ``reply`` confirms data that was read in ``epoch``."""
@@ -134,23 +134,25 @@ class ConfirmedReads:
         With leases, the P-VOL is written first. The S-VOL therefore never has data that the P-VOL lacks, but the P-VOL
         must not expose a range with a write in flight.
         """
-        replica, beats = self._replica, self._replica.peer.heartbeat
+        replica, heartbeat = self._replica, self._replica.peer.heartbeat
         if (
             not replica.can_read_by_lease
-            or beats is None
-            or not (beats.has_lease or replica.current.wins_by_default)
+            or heartbeat is None
+            or not (heartbeat.has_lease or replica.current.wins_by_default)
             or replica.group.is_partitioned
         ):
             return False
         return not replica.range_lock.exclusive or replica.range_lock.is_free(offset_bytes, offset_bytes + length_bytes)
 
-    def _queue_confirm(self, offset_bytes: int, length_bytes: int, heard: Callable[[Frame | LinkDown], None]) -> None:
+    def _queue_confirm(
+        self, offset_bytes: int, length_bytes: int, on_reply: Callable[[Frame | LinkDown], None]
+    ) -> None:
         if not self._unsent or len(self._unsent[-1].extents) == MAX_CONFIRM_EXTENTS:
             self._unsent.append(_Batch())
             self._replica.link.call_soon(self._send_queued)
         batch = self._unsent[-1]
         batch.extents.append((offset_bytes, length_bytes))
-        batch.callbacks.append(heard)
+        batch.callbacks.append(on_reply)
 
     def _send_queued(self) -> None:
         while self._unsent and self._in_flight < _MAX_CONFIRMS_IN_FLIGHT:
@@ -170,8 +172,8 @@ class ConfirmedReads:
 
     def _on_reply(self, batch: _Batch, reply: Frame | LinkDown) -> None:
         self._in_flight -= 1
-        for heard in batch.callbacks:
-            heard(reply)
+        for on_reply in batch.callbacks:
+            on_reply(reply)
         self._send_queued()
 
 

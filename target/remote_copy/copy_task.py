@@ -128,12 +128,12 @@ class CopyTask:
             self._flush_due.set()
 
     def _take_dirty_range(self) -> range:
-        marks = self._replica.dirty
-        first = marks.next_out_of_sync(self._next_region)
+        dirty = self._replica.dirty
+        first = dirty.next_out_of_sync(self._next_region)
         if first is None:
             return range(0)
         end = first + 1
-        while end - first < MAX_SCAN_REGIONS and end < marks.bitmap.region_count and marks.is_out_of_sync(end):
+        while end - first < MAX_SCAN_REGIONS and end < dirty.bitmap.region_count and dirty.is_out_of_sync(end):
             end += 1
         self._next_region = end
         return range(first, end)
@@ -195,12 +195,12 @@ class CopyTask:
         try:
             if replica.state is not PairState.COPY:
                 return False
-            data, began = 0 if hole else len(chunk), replica.copy.throttle.clock()
-            under_way = self._window.on_sent(data)
+            data, started_at = 0 if hole else len(chunk), replica.copy.throttle.clock()
+            in_flight = self._window.on_sent(data)
             try:
                 await self._transfer(chunk, hole=hole)
             finally:
-                self._window.on_acked(data, under_way, replica.copy.throttle.clock() - began)
+                self._window.on_acked(data, in_flight, replica.copy.throttle.clock() - started_at)
             if replica.copy.throttle.clock() >= self._checkpoint_at:
                 self._flush_due.set()
         except (LinkDown, VolumeError) as error:

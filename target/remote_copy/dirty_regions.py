@@ -80,15 +80,15 @@ class DirtyRegions:
         """Record the intent of a mirrored write to ``regions``. Their dirty bits are durable on return."""
         if self.try_begin_write(regions):
             return
-        passing = self._intents
+        intents = self._intents
         for region in regions:
-            count = passing.get(region)
+            count = intents.get(region)
             if count is not None:
-                passing[region] = count + 1
+                intents[region] = count + 1
                 self._clearable.discard(region)
             elif self._mark_dirty(region):
-                passing[region] = 1
-                if region - 1 in passing:
+                intents[region] = 1
+                if region - 1 in intents:
                     self._premark_from(region + 1, FIRST_PREMARK_REGIONS - 1)
         try:
             await self.save()
@@ -101,16 +101,16 @@ class DirtyRegions:
 
         Otherwise change nothing and return False.
         """
-        passing = self._intents
+        intents = self._intents
         for region in regions:
-            if region not in passing and region not in self.bitmap:
+            if region not in intents and region not in self.bitmap:
                 return False
         if (self._unsaved or self._being_saved or self._unsaved_resets) and not self._is_durable(regions):
             return False
         for region in regions:
-            count = passing.get(region)
+            count = intents.get(region)
             if count is not None:
-                passing[region] = count + 1
+                intents[region] = count + 1
         if self._clearable:
             self._clearable.difference_update(regions)
         if self._premark_trigger in regions:
@@ -123,10 +123,10 @@ class DirtyRegions:
 
     def _mark_dirty(self, region: int) -> bool:
         """Set the dirty bit of ``region`` in memory. Return True if it was clear."""
-        fresh = self.bitmap.set_dirty(region)
-        if fresh:
+        was_clean = self.bitmap.set_dirty(region)
+        if was_clean:
             self._unsaved.add(region)
-        return fresh
+        return was_clean
 
     def _premark_from(self, start: int, count: int) -> None:
         """Set idle write intents on ``count`` regions from ``start``. They become durable with the next save."""
@@ -145,15 +145,15 @@ class DirtyRegions:
 
     def end_write(self, regions: Iterable[int], *, equal: bool) -> None:
         """Record the end of a mirrored write. Unless both replicas have it (``equal``), the regions go out of sync."""
-        passing = self._intents
+        intents = self._intents
         for region in regions:
-            count = passing.get(region)
+            count = intents.get(region)
             if count is None:
                 continue  # already out of sync
             if equal:
-                passing[region] = count - 1
+                intents[region] = count - 1
             else:
-                del passing[region]
+                del intents[region]
 
     @property
     def needs_checkpoint(self) -> bool:
@@ -234,7 +234,7 @@ class DirtyRegions:
         async with self._save_lock:
             if self._saved_ticket >= ticket:
                 return
-            covers, renewed = self._last_ticket, self._unsaved_resets
+            covers, resets = self._last_ticket, self._unsaved_resets
             pages = self.bitmap.take_unsaved()
             self._being_saved, self._unsaved = self._unsaved, set()
             try:
@@ -246,4 +246,4 @@ class DirtyRegions:
             finally:
                 self._being_saved = set()
             self._saved_ticket = covers
-            self._unsaved_resets -= renewed
+            self._unsaved_resets -= resets

@@ -30,9 +30,9 @@ class WatchedIo:
 
     __slots__ = ("deadline_tick", "has_timed_out", "on_timeout")
 
-    def __init__(self, until: int, give_up: Callable[[DiskStalled], None]) -> None:
-        self.deadline_tick = until
-        self.on_timeout = give_up
+    def __init__(self, deadline_tick: int, on_timeout: Callable[[DiskStalled], None]) -> None:
+        self.deadline_tick = deadline_tick
+        self.on_timeout = on_timeout
         self.has_timed_out = False
 
 
@@ -76,16 +76,18 @@ class DiskWatchdog:
         if self._timed_out_count:
             raise DiskStalled("the disk does not answer")
 
-    def begin_io(self, give_up: Callable[[DiskStalled], None], patience: int = DISK_IO_TIMEOUT_TICKS) -> WatchedIo:
+    def begin_io(
+        self, on_timeout: Callable[[DiskStalled], None], timeout_ticks: int = DISK_IO_TIMEOUT_TICKS
+    ) -> WatchedIo:
         """Start watching an operation on a disk that is not stalled. Call :meth:`end_io` when it completes."""
-        visit = WatchedIo(self._ticks + patience, give_up)
-        self._in_flight.add(visit)
-        return visit
+        io = WatchedIo(self._ticks + timeout_ticks, on_timeout)
+        self._in_flight.add(io)
+        return io
 
-    def end_io(self, visit: WatchedIo) -> None:
+    def end_io(self, io: WatchedIo) -> None:
         """Stop watching an operation that has succeeded or failed, even after its timeout."""
-        if not visit.has_timed_out:
-            self._in_flight.remove(visit)
+        if not io.has_timed_out:
+            self._in_flight.remove(io)
             return
         self._timed_out_count -= 1
         if not self._timed_out_count:
@@ -99,16 +101,16 @@ class DiskWatchdog:
         disk.
         """
         self._ticks += 1
-        if not any(visit.deadline_tick < self._ticks for visit in self._in_flight) or not self._can_fail_over():
+        if not any(io.deadline_tick < self._ticks for io in self._in_flight) or not self._can_fail_over():
             return
         log.error("pair %s: the disk here does not answer: the pair goes on without it", self._name)
         error = DiskStalled("the disk does not answer")
-        visits, self._in_flight = self._in_flight, set()
-        self._timed_out_count += len(visits)
+        abandoned, self._in_flight = self._in_flight, set()
+        self._timed_out_count += len(abandoned)
         self._tasks.add(create_task(self._on_stalled(error)))
-        for visit in visits:
-            visit.has_timed_out = True
-            visit.on_timeout(error)
+        for io in abandoned:
+            io.has_timed_out = True
+            io.on_timeout(error)
 
     def read(self, offset_bytes: int, length_bytes: int) -> Awaitable[Buffer]:
         """Read from the volume, with a timeout."""
@@ -131,7 +133,7 @@ class DiskWatchdog:
         return self._run_with_timeout(self._volume.block_status(offset_bytes, length_bytes))
 
     def _run_with_timeout(
-        self, operation: Coroutine[Any, Any, T], patience: int = DISK_IO_TIMEOUT_TICKS
+        self, operation: Coroutine[Any, Any, T], timeout_ticks: int = DISK_IO_TIMEOUT_TICKS
     ) -> Awaitable[T]:
         if not self._is_enabled:
             return operation
@@ -140,15 +142,15 @@ class DiskWatchdog:
             operation.close()
             result.set_exception(DiskStalled("the disk does not answer"))
             return result
-        visit = self.begin_io(partial(_fail_future, result), patience)
+        io = self.begin_io(partial(_fail_future, result), timeout_ticks)
         task = create_task(operation)  # a separate task, because the disk may block the task that runs it
         self._operations.add(task)
-        task.add_done_callback(partial(self._on_io_done, visit, result))
+        task.add_done_callback(partial(self._on_io_done, io, result))
         return result
 
-    def _on_io_done(self, visit: WatchedIo, result: "Future[T]", task: Task[T]) -> None:
+    def _on_io_done(self, io: WatchedIo, result: "Future[T]", task: Task[T]) -> None:
         self._operations.remove(task)
-        self.end_io(visit)
+        self.end_io(io)
         if task.cancelled():  # the array is shutting down
             result.cancel()
         elif error := task.exception():

@@ -39,8 +39,8 @@ class _PendingWrite(Generic[T]):
 
     __slots__ = ("completion", "data", "heartbeat_seq", "offset_bytes", "result")
 
-    def __init__(self, offset_bytes: int, data: Buffer, result: T, beat: int) -> None:
-        self.heartbeat_seq = beat  # the peer's latest heartbeat on arrival, which dates the write
+    def __init__(self, offset_bytes: int, data: Buffer, result: T, heartbeat_seq: int) -> None:
+        self.heartbeat_seq = heartbeat_seq  # the peer's latest heartbeat on arrival, which dates the write
         self.offset_bytes = offset_bytes
         self.data = data
         self.result = result
@@ -87,11 +87,11 @@ class ForwardedWrites:
             or not self.can_forward
         ):
             return None
-        self._last_id = number = (self._last_id + 1) % _WRITE_ID_MODULUS
-        heard = 0 if self._replica.peer.heartbeat is None else self._replica.peer.heartbeat.last_received
-        self._in_flight[number] = write = _PendingWrite(offset_bytes, data, result, heard)
+        self._last_id = write_id = (self._last_id + 1) % _WRITE_ID_MODULUS
+        heartbeat_seq = 0 if self._replica.peer.heartbeat is None else self._replica.peer.heartbeat.last_received
+        self._in_flight[write_id] = write = _PendingWrite(offset_bytes, data, result, heartbeat_seq)
         self._bytes_in_flight += length
-        self._unsent.append(number)
+        self._unsent.append(write_id)
         self._unsent_bytes += length
         # Send at once if the peer would otherwise be idle, or if the batch is full.
         if (
@@ -107,14 +107,17 @@ class ForwardedWrites:
     def _send(self) -> None:
         if not self._unsent or self._frames_in_flight >= _MAX_FRAMES_IN_FLIGHT:
             return
-        numbers, self._unsent, self._unsent_bytes = self._unsent, [], 0
+        write_ids, self._unsent, self._unsent_bytes = self._unsent, [], 0
         self._frames_in_flight += 1
-        replica, under_way = self._replica, self._in_flight
-        writes = [ForwardedWrite(number, under_way[number].offset_bytes, under_way[number].data) for number in numbers]
-        payload, oldest = encode_forwarded_writes(writes), under_way[numbers[0]].heartbeat_seq
+        replica, in_flight = self._replica, self._in_flight
+        writes = [
+            ForwardedWrite(write_id, in_flight[write_id].offset_bytes, in_flight[write_id].data)
+            for write_id in write_ids
+        ]
+        payload, oldest = encode_forwarded_writes(writes), in_flight[write_ids[0]].heartbeat_seq
         replica.link.send_request(
             replica.make_frame(FrameType.FORWARD_WRITES, oldest, len(writes), payload=payload),
-            partial(self._on_reply, numbers),
+            partial(self._on_reply, write_ids),
         )
 
     def lookup_writes(self, frame: Frame) -> list[tuple[int, Buffer]]:
@@ -122,7 +125,7 @@ class ForwardedWrites:
 
         Raises RemoteProtocolError for an unknown ID.
         """
-        writes = [self._in_flight.get(number) for number in decode_numbers(frame)]
+        writes = [self._in_flight.get(write_id) for write_id in decode_numbers(frame)]
         known = [(write.offset_bytes, write.data) for write in writes if write is not None]
         if len(known) != frame.write_count or len(known) != len(writes):
             raise RemoteProtocolError("FORWARDED numbers writes that are not known here", 0)
@@ -130,23 +133,23 @@ class ForwardedWrites:
 
     def complete_writes(self, frame: Frame) -> None:
         """Acknowledge the writes in a FORWARDED frame to their hosts, once both replicas have them."""
-        for number in decode_numbers(frame):
-            self._complete(number, None)
+        for write_id in decode_numbers(frame):
+            self._complete(write_id, None)
 
-    def _on_reply(self, numbers: list[int], reply: Frame | LinkDown) -> None:
+    def _on_reply(self, write_ids: list[int], reply: Frame | LinkDown) -> None:
         """Complete the writes that no FORWARDED frame has completed: they failed, or took the peer's general path."""
         codes = reply.payload if isinstance(reply, Frame) else b""
         if isinstance(reply, Frame) and reply.flags == Answer.REFUSED:
             self._backoff_writes = _BACKOFF_WRITES
-        for at, number in enumerate(numbers):
-            if number in self._in_flight:
-                self._complete(number, _decode_error(reply, codes[at] if at < len(codes) else _DONE))
+        for at, write_id in enumerate(write_ids):
+            if write_id in self._in_flight:
+                self._complete(write_id, _decode_error(reply, codes[at] if at < len(codes) else _DONE))
         self._frames_in_flight -= 1
         if self._frames_in_flight == _MAX_FRAMES_IN_FLIGHT - 1:
             self._send()
 
-    def _complete(self, number: int, error: Exception | None) -> None:
-        write = self._in_flight.pop(number, None)
+    def _complete(self, write_id: int, error: Exception | None) -> None:
+        write = self._in_flight.pop(write_id, None)
         if write is not None:
             self._bytes_in_flight -= len(write.data)
             write.completion.complete(write.result if error is None else error)

@@ -70,10 +70,10 @@ class OwnerNexus:
         """Attach the nexuses of the logical unit, before hosts are served."""
         self._nexuses = nexuses
 
-    def set_owner(self, won: ITNexus | None) -> None:
+    def set_owner(self, owner: ITNexus | None) -> None:
         """Set the owner from the committed epoch. If it is unchanged, the current nexus is kept."""
-        if won != self.recorded:
-            self.recorded = self.current = won
+        if owner != self.recorded:
+            self.recorded = self.current = owner
 
     def resolve(self, nexus: ITNexus) -> ITNexus | None:
         """Return the nexus that represents ``nexus`` in epochs, after letting it inherit ownership if it can.
@@ -89,22 +89,22 @@ class OwnerNexus:
 
         A nexus that inherits ownership through a write also gets the reservation that its predecessor held.
         """
-        present = self.current
-        if nexus == present:
+        current = self.current
+        if nexus == current:
             return _GOOD
         if self._try_inherit(nexus):
             self._nexuses.reserve_for(nexus)
             return _GOOD
-        if present is not None and _is_same_host(present, nexus) and self._nexuses.is_draining(present):
+        if current is not None and _is_same_host(current, nexus) and self._nexuses.is_draining(current):
             return ScsiStatus.BUSY  # retryable; a file system treats a conflict as the loss of its disk
         return ScsiStatus.RESERVATION_CONFLICT
 
     def _try_inherit(self, nexus: ITNexus) -> bool:
-        present = self.current
-        if present is None or not _is_same_host(present, nexus):
+        current = self.current
+        if current is None or not _is_same_host(current, nexus):
             return False
-        if self._nexuses.is_active(present):
-            self._nexuses.ping(present)
+        if self._nexuses.is_active(current):
+            self._nexuses.ping(current)
             return False
         if not self._nexuses.is_active(nexus):
             return False  # a late command of a closed session must not displace the next session

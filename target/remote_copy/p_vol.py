@@ -96,23 +96,23 @@ class PrimaryVolume:
         replica, direct = self._replica, self._direct
         if direct is None or not replica.is_mirror_source or replica.host_gate.close_count or not replica.is_stable:
             return None
-        burst, length = self._batch, len(data)
-        if burst is not None and burst.length_bytes + length > MAX_BATCH_BYTES:
+        batch, length = self._batch, len(data)
+        if batch is not None and batch.length_bytes + length > MAX_BATCH_BYTES:
             self._send_batch()
-            burst = None
-        if burst is None:
-            burst = WriteBatch(replica, direct, self)
+            batch = None
+        if batch is None:
+            batch = WriteBatch(replica, direct, self)
         # Send at once if the peer would otherwise be idle, or if this write fills a batch.
         at_once = not (replica.host_gate.in_flight or more) or commands >= MAX_BATCH_WRITES
-        write = burst.write(offset_bytes, data, result, alone=at_once)
-        if write is None or burst.is_sent:
+        write = batch.write(offset_bytes, data, result, alone=at_once)
+        if write is None or batch.is_sent:
             return write
-        burst.command_count += commands
-        if burst.command_count >= MAX_BATCH_WRITES or burst.length_bytes >= MAX_BATCH_BYTES:
+        batch.command_count += commands
+        if batch.command_count >= MAX_BATCH_WRITES or batch.length_bytes >= MAX_BATCH_BYTES:
             self._batch = None
-            burst.send()
+            batch.send()
         elif self._batch is None:
-            self._batch = burst
+            self._batch = batch
             replica.link.call_soon(self._send_batch)
         return write
 
@@ -129,17 +129,19 @@ class PrimaryVolume:
             or not replica.is_stable
         ):
             return [None] * len(writes)
-        burst = WriteBatch(replica, direct, self, forwarded=True)
-        begun = [burst.write(offset, data, None, part=encode_numbers((number,))) for number, offset, data in writes]
-        if any(begun):
-            burst.send()
-        return begun
+        batch = WriteBatch(replica, direct, self, forwarded=True)
+        completions = [
+            batch.write(offset, data, None, part=encode_numbers((number,))) for number, offset, data in writes
+        ]
+        if any(completions):
+            batch.send()
+        return completions
 
     def _send_batch(self) -> None:
         """Send the open batch, if there is one."""
-        burst, self._batch = self._batch, None
-        if burst is not None:
-            burst.send()
+        batch, self._batch = self._batch, None
+        if batch is not None:
+            batch.send()
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
         """Run ``work`` in a background task."""
@@ -206,19 +208,19 @@ class PrimaryVolume:
         In COPY, most write intents belong to the copy task, which runs its own checkpoints, so hosts do not wait for
         one.
         """
-        marks = self._replica.dirty
-        if marks.needs_premark:
-            await marks.premark()
-        if marks.needs_checkpoint and self._replica.state is PairState.PAIR and not self._checkpoint_lock.locked():
+        dirty = self._replica.dirty
+        if dirty.needs_premark:
+            await dirty.premark()
+        if dirty.needs_checkpoint and self._replica.state is PairState.PAIR and not self._checkpoint_lock.locked():
             await self.checkpoint()
 
     async def _flush_both(self) -> bool:
         """Flush both replicas. If the peer's flush fails, suspend the pair and return False. Raises VolumeError."""
         replica = self._replica
-        answer = replica.link.request(self._replica.make_frame(FrameType.FLUSH))
+        pending_reply = replica.link.request(self._replica.make_frame(FrameType.FLUSH))
         await replica.flush()
         try:
-            reply = await answer
+            reply = await pending_reply
             if reply.flags == Answer.DONE:
                 return True
             reason = f"the other array answers a flush with {reply.answer_name}"
@@ -234,7 +236,7 @@ class PrimaryVolume:
             await replica.dirty.begin_write(regions)
         # While fetching, a dirty bit means that the S-VOL has the valid data, whichever array fails. The S-VOL must
         # therefore write with FUA. The P-VOL need not, because any data that it loses is fetched again.
-        await self._write_both(offset_bytes, length_bytes, data, fua, regions, durable_there=replica.is_fetching)
+        await self._write_both(offset_bytes, length_bytes, data, fua, regions, peer_fua=replica.is_fetching)
 
     async def _write_both(
         self,
@@ -244,16 +246,16 @@ class PrimaryVolume:
         fua: bool,
         regions: range,
         *,
-        durable_there: bool = False,
+        peer_fua: bool = False,
     ) -> None:
         """Write both replicas, and end the write intent that the caller has begun on ``regions``."""
         replica = self._replica
-        flags = (_FUA if fua or durable_there else 0) | (_ZEROS if data is None else 0)
+        flags = (_FUA if fua or peer_fua else 0) | (_ZEROS if data is None else 0)
         frame = self._replica.make_frame(
             FrameType.WRITE, offset_bytes, length_bytes, flags, b"" if data is None else data
         )
         # Send in parallel with the local write, unless leases let the peer's hosts read the data at once.
-        answer = None if replica.identity.uses_leases else replica.link.request(frame)
+        pending_reply = None if replica.identity.uses_leases else replica.link.request(frame)
         try:
             await self._write_local(offset_bytes, length_bytes, data, fua)
         except BaseException as error:
@@ -262,9 +264,9 @@ class PrimaryVolume:
                 await replica.handle_disk_error(error)
                 replica.raise_if_failing_over(error)
             raise
-        await self._wait_for_ack(replica.link.request(frame) if answer is None else answer, regions)
+        await self._wait_for_ack(replica.link.request(frame) if pending_reply is None else pending_reply, regions)
 
-    async def _wait_for_ack(self, answer: Awaitable[Frame], regions: range) -> None:
+    async def _wait_for_ack(self, pending_reply: Awaitable[Frame], regions: range) -> None:
         """Wait for the peer to acknowledge a write that the P-VOL has, and end its write intent.
 
         Suspend on a failure.
@@ -272,7 +274,7 @@ class PrimaryVolume:
         replica = self._replica
         fault = "it was given up"
         try:
-            reply = await answer
+            reply = await pending_reply
             if fault := describe_mirror_failure(reply):
                 replica.peer.note_rejection(reply)
         except LinkDown as error:
@@ -328,22 +330,22 @@ class PrimaryVolume:
 
         Raises NotReady if they cannot be read there.
         """
-        marks = self._replica.dirty
-        regions = marks.bitmap.regions(offset_bytes, length_bytes)
-        first = marks.next_out_of_sync(regions.start)
+        dirty = self._replica.dirty
+        regions = dirty.bitmap.regions(offset_bytes, length_bytes)
+        first = dirty.next_out_of_sync(regions.start)
         while first is not None and first < regions.stop:
             end = first + 1
-            while end < regions.stop and marks.is_out_of_sync(end):
+            while end < regions.stop and dirty.is_out_of_sync(end):
                 end += 1
             await self._fetch_regions(range(first, end))
-            first = marks.next_out_of_sync(end)
+            first = dirty.next_out_of_sync(end)
 
     async def _fetch_regions(self, run: range) -> None:
         """Fetch adjacent regions under the range lock, skipping any that another task has already fetched."""
-        replica, marks = self._replica, self._replica.dirty
+        replica, dirty = self._replica, self._replica.dirty
         held = await replica.range_lock.acquire_exclusive(run.start * REGION_BYTES, run.stop * REGION_BYTES)
         try:
-            missing = [region for region in run if marks.is_out_of_sync(region)]
+            missing = [region for region in run if dirty.is_out_of_sync(region)]
             if not missing:
                 return
             start = missing[0] * REGION_BYTES
@@ -356,7 +358,7 @@ class PrimaryVolume:
                     at = region * REGION_BYTES
                     await self._fetch_bytes(at, min(REGION_BYTES, replica.volume.size_bytes - at))
             for region in missing:
-                marks.on_copied(region)
+                dirty.on_copied(region)
             replica.copy.count_fetched(regions=len(missing))
         finally:
             replica.range_lock.release(held)

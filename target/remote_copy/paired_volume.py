@@ -78,15 +78,15 @@ class PairedVolume:
         finally:
             self._replica.host_gate.leave()
 
-    def _readv_now(self, offset_bytes: int, places: list[memoryview]) -> bool:
+    def _readv_now(self, offset_bytes: int, buffers: list[memoryview]) -> bool:
         """Read into several buffers under the conditions of :meth:`read_now`. Return False if they are not met."""
         replica = self._replica
         if replica.can_read_locally:
-            return self._vectored.readv_now(offset_bytes, places)
-        if not replica.can_read_by_lease or not self._vectored.readv_now(offset_bytes, places):
+            return self._vectored.readv_now(offset_bytes, buffers)
+        if not replica.can_read_by_lease or not self._vectored.readv_now(offset_bytes, buffers):
             return False
         return self._confirmed_reads.is_covered_by_lease(
-            offset_bytes, len(places[0]) if len(places) == 1 else sum(map(len, places))
+            offset_bytes, len(buffers[0]) if len(buffers) == 1 else sum(map(len, buffers))
         )
 
     def _writev_now(self, offset_bytes: int, parts: list[memoryview]) -> bool:

@@ -391,9 +391,11 @@ class Replica:
         before = self.record.rolled_back
         if self.identity.peer_serial in serials and self.identity.peer_serial not in before:
             await self.dirty.reset(marked=True)  # first, so that a crash cannot leave the flag without the dirty bits
-        back = tuple(sorted({*before, *serials}))
+        rolled_back = tuple(sorted({*before, *serials}))
         await self._save(
-            lambda record: replace(record, rolled_back=back, was_in_sync=record.was_in_sync if equal is None else equal)
+            lambda record: replace(
+                record, rolled_back=rolled_back, was_in_sync=record.was_in_sync if equal is None else equal
+            )
         )
 
     async def save_withdrawn(self, *, must_be_durable: bool = True) -> None:

@@ -60,9 +60,9 @@ class Tiebreaker(Protocol):
 def _can_yield(replica: Replica) -> bool:
     """Return True for a suspended P-VOL whose S-VOL is connected, consistent and has every acknowledged write."""
     record, identity = replica.record, replica.identity
-    whole = record.was_in_sync and not record.rolled_back and identity.peer_serial not in record.disk_failed
+    is_consistent = record.was_in_sync and not record.rolled_back and identity.peer_serial not in record.disk_failed
     suspended = replica.role is PairRole.P_VOL and replica.state is PairState.PSUE and replica.is_connected
-    return suspended and whole and identity.serial not in record.ahead
+    return suspended and is_consistent and identity.serial not in record.ahead
 
 
 class ReplicaGroup(dict[str, Replica]):
@@ -137,8 +137,8 @@ class ReplicaGroup(dict[str, Replica]):
                 self[pair].saving.on_save_failed()
             if must_be_durable:
                 raise
-            news = any(record != before[pair] for pair, record in records.items())
-            log.log(logging.ERROR if news else logging.DEBUG, "pair %s: %s", ", ".join(records), error)
+            has_changed = any(record != before[pair] for pair, record in records.items())
+            log.log(logging.ERROR if has_changed else logging.DEBUG, "pair %s: %s", ", ".join(records), error)
         for pair, record in records.items():  # no await, so that no task sees a partial update
             self[pair].apply_record(record)
 
@@ -149,13 +149,13 @@ class ReplicaGroup(dict[str, Replica]):
     async def clear_swap_doubt(self, pairs: Collection[str]) -> None:
         """Clear ``swap_in_doubt`` after a swap request is resolved, except on pairs with another request in flight."""
 
-        def no_doubt(records: RecordsByPair) -> RecordsByPair:
+        def cleared(records: RecordsByPair) -> RecordsByPair:
             return {
                 pair: record if self[pair].peer.pending_requests else replace(record, swap_in_doubt=False)
                 for pair, record in records.items()
             }
 
-        await self.save(no_doubt, pairs, must_be_durable=False)
+        await self.save(cleared, pairs, must_be_durable=False)
 
     async def suspend(self, faulty: Replica, reason: str) -> None:
         """Stop mirroring after a fault of ``faulty``: COPY or PAIR becomes PSUE (¶31).
@@ -222,7 +222,7 @@ class ReplicaGroup(dict[str, Replica]):
         If ``register`` is given, do so only if it is still a possible arbiter of the group.
         """
 
-        def behind(records: RecordsByPair) -> RecordsByPair:
+        def fenced(records: RecordsByPair) -> RecordsByPair:
             if register and not any(register in possible_arbiters(record) for record in records.values()):
                 return {}
             return {
@@ -231,7 +231,7 @@ class ReplicaGroup(dict[str, Replica]):
                 if is_failover_ready(record)
             }
 
-        for pair in await self.save(behind, self):
+        for pair in await self.save(fenced, self):
             self[pair].on_suspended(f"array {serial} goes on without this one")
 
     async def stop_mirroring(self, faulty: Replica, reason: str) -> None:
@@ -245,14 +245,14 @@ class ReplicaGroup(dict[str, Replica]):
         If ``faulty`` has no arbiter, the failover-ready pairs of its group are left to a tiebreak, and no unmirrored
         write is acknowledged before the result.
         """
-        others_ask = not faulty.is_failover_ready and any(
+        others_need_tiebreak = not faulty.is_failover_ready and any(
             replica.is_failover_ready and replica.is_mirror_source for replica in self.values()
         )
-        if self.tiebreak is not None and faulty.is_mirror_source and others_ask:
+        if self.tiebreak is not None and faulty.is_mirror_source and others_need_tiebreak:
             self.tiebreak.start(reason)
         name, epoch = faulty.identity.name, faulty.record.committed.epoch
 
-        def broken(records: RecordsByPair) -> RecordsByPair:
+        def suspended(records: RecordsByPair) -> RecordsByPair:
             own = records[name]
             if own.committed.epoch != epoch or own.state not in MIRRORED_STATES:
                 return {}
@@ -264,7 +264,7 @@ class ReplicaGroup(dict[str, Replica]):
                 if is_failover_ready(own) or not is_failover_ready(record)
             }
 
-        for pair in await self.save(broken, self, must_be_durable=False):
+        for pair in await self.save(suspended, self, must_be_durable=False):
             replica = self[pair]
             replica.on_suspended(reason if replica is faulty else f"with pair {name} of its group: {reason}")
 

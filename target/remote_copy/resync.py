@@ -27,19 +27,23 @@ class Resync:
     """
 
     def __init__(
-        self, replica: Replica, primary: PrimaryVolume, tasks: BackgroundTasks, mirroring: Callable[[PairEpoch], None]
+        self,
+        replica: Replica,
+        primary: PrimaryVolume,
+        tasks: BackgroundTasks,
+        on_copy_done: Callable[[PairEpoch], None],
     ) -> None:
         self._replica = replica
         self._primary = primary
         self._tasks = tasks
-        self._on_copy_done = mirroring
+        self._on_copy_done = on_copy_done
         self.task: Task[None] | None = None
 
     def compress_bitmap(self) -> bytes:
         """Return the zlib-compressed dirty bitmap, for sending to the peer."""
         return zlib.compress(self._replica.dirty.bitmap.to_bytes(), 1)
 
-    async def prepare(self, value: PairEpoch, peer_marks: bytes | None) -> None:
+    async def prepare(self, value: PairEpoch, peer_bitmap: bytes | None) -> None:
         """Durably update the dirty bitmap for the epoch ``value``, before that epoch is saved as committed.
 
         ``peer_bitmap`` is the peer's :meth:`compress_bitmap`, if it sent one. Raises RemoteProtocolError if it is
@@ -54,8 +58,8 @@ class Resync:
         if replica.role is PairRole.SMPL and value.state in (PairState.COPY, PairState.PSUS, PairState.PSUE):
             await replica.dirty.reset(marked=True)  # a new pair needs a full copy
         elif value.state is PairState.COPY:
-            if peer_marks is not None:
-                await replica.dirty.merge(_decompress_bitmap(peer_marks, replica))
+            if peer_bitmap is not None:
+                await replica.dirty.merge(_decompress_bitmap(peer_bitmap, replica))
         elif value.state is PairState.PAIR and replica.role is PairRole.SMPL:  # created without an initial copy
             await replica.volume.flush()  # clean regions must be equal on disk, not only in the page cache
             await replica.dirty.reset(marked=False)
@@ -84,16 +88,16 @@ class Resync:
         # if this copy is interrupted.
         await self._send_state(value.epoch, PairState.COPY)
         try:
-            whole = await copy.run()
-            if whole and (differing or replica.has_lost_writes):
+            is_complete = await copy.run()
+            if is_complete and (differing or replica.has_lost_writes):
                 await self._primary.checkpoint()
         finally:
-            said = copy.progress.summary(replica.copy.throttle.clock())
+            summary = copy.progress.summary(replica.copy.throttle.clock())
             left = f"; {len(replica.dirty)} of {differing} are left" if len(replica.dirty) else ""
-            log.info("pair %s: %s%s", replica.identity.name, said, left)
+            log.info("pair %s: %s%s", replica.identity.name, summary, left)
         if replica.state is PairState.PSUE:  # or the peer would show COPY until a host writes
             await replica.send_suspended()
-        if not whole:
+        if not is_complete:
             return
         async with replica.change_lock:
             try:
@@ -119,10 +123,10 @@ class Resync:
             await replica.suspend(f"the other array does not follow into {state.name}: {reply.answer_name}")
 
 
-def _decompress_bitmap(marks: bytes, replica: Replica) -> bytes:
+def _decompress_bitmap(compressed: bytes, replica: Replica) -> bytes:
     size = len(replica.dirty.bitmap.to_bytes())
     try:
-        unpacked = zlib.decompressobj().decompress(marks, size + 1)
+        unpacked = zlib.decompressobj().decompress(compressed, size + 1)
     except zlib.error as error:
         raise RemoteProtocolError(f"differing regions cannot be read: {error}", 0) from None
     if len(unpacked) != size:

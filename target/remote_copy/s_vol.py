@@ -250,15 +250,17 @@ class SecondaryVolume:
         switches paths. A host without such a path has not written, so its flush succeeds.
         """
         replica = self._replica
-        there = replica.link.request(replica.make_frame(FrameType.FLUSH)) if replica.state in MIRRORED_STATES else None
+        peer_flush = (
+            replica.link.request(replica.make_frame(FrameType.FLUSH)) if replica.state in MIRRORED_STATES else None
+        )
         try:
             await replica.flush()
         except VolumeError:
             if not replica.identity.is_stretched:
                 raise  # a stretched S-VOL is now suspended, and the P-VOL has all of the host's writes
-        if there is not None:
+        if peer_flush is not None:
             with suppress(LinkDown):
-                if (await there).flags == Answer.DONE:
+                if (await peer_flush).flags == Answer.DONE:
                     return
         if replica.identity.is_stretched:  # the host may have written through this array too
             raise InTransition("the other array cannot flush now")

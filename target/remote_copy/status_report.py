@@ -20,16 +20,16 @@ class _ProgressFields(TypedDict, total=False):
 
 def build_pair_status(replica: Replica) -> PairStatus:
     """Return the data that REPORT PAIR STATUS reports for ``replica``."""
-    identity, decided = replica.identity, replica.record.committed
+    identity, committed = replica.identity, replica.record.committed
     flags = StatusFlag.CONFIGURED
-    broken = replica.state is PairState.PSUE and not decided.superseded
+    broken = replica.state is PairState.PSUE and not committed.superseded
     for flag, holds in (
         (StatusFlag.QUORUM, identity.is_quorum),
         (StatusFlag.LINK_UP, replica.is_connected),
-        (StatusFlag.S_VOL_WRITABLE, decided.s_vol_writable),
+        (StatusFlag.S_VOL_WRITABLE, committed.s_vol_writable),
         (StatusFlag.IN_DOUBT, replica.is_in_doubt or replica.record.swap_in_doubt),
-        (StatusFlag.SUPERSEDED, decided.superseded == identity.serial),
-        (StatusFlag.PEER_SUPERSEDED, decided.superseded == identity.peer_serial),
+        (StatusFlag.SUPERSEDED, committed.superseded == identity.serial),
+        (StatusFlag.PEER_SUPERSEDED, committed.superseded == identity.peer_serial),
         (StatusFlag.SPLIT_BRAIN, replica.is_split_brain or replica.has_superseded_writes),
         (StatusFlag.ROLLED_BACK, replica.is_rolled_back),
         (StatusFlag.PEER_ROLLED_BACK, identity.peer_serial in replica.record.rolled_back),
@@ -50,18 +50,18 @@ def build_pair_status(replica: Replica) -> PairStatus:
     return PairStatus(
         role=replica.role,
         state=replica.state,
-        fence=identity.fence if replica.role is PairRole.SMPL else decided.effective_fence,
+        fence=identity.fence if replica.role is PairRole.SMPL else committed.effective_fence,
         flags=flags,
         copy_percent=100 if not differing else min(99, 100 * (regions - differing) // regions),
-        epoch=decided.epoch,
+        epoch=committed.epoch,
         ldev=identity.ldev,
         peer_ldev=replica.peer.pair.ldev if replica.peer.pair is not None else 0,
         differing_bytes=min(differing * REGION_BYTES, replica.volume.size_bytes),
         size_bytes=replica.volume.size_bytes,
         serial=identity.serial,
         peer_serial=identity.peer_serial,
-        owner_serial=decided.owner.serial if decided.owner else "",
-        owner=decided.owner.nexus if decided.owner else None,
+        owner_serial=committed.owner.serial if committed.owner else "",
+        owner=committed.owner.nexus if committed.owner else None,
         pair_name=identity.name,
         group_name=identity.group,
         volume_name=identity.volume_name,

@@ -51,10 +51,10 @@ class Throttle:
         if not self.bytes_per_second:
             return True
         async with self._lock:
-            while (rate := self.bytes_per_second) and (owed := self._refill_and_get_debt(rate)) >= 1:
+            while (rate := self.bytes_per_second) and (debt := self._refill_and_get_debt(rate)) >= 1:
                 if not wanted():
                     return False
-                await self._sleep(min(owed / rate, MAX_SLEEP_SECONDS))
+                await self._sleep(min(debt / rate, MAX_SLEEP_SECONDS))
             self._tokens -= count
         return True
 
@@ -105,7 +105,7 @@ class CopyWindow:
         self._regions_in_flight += regions
         return self._regions_in_flight
 
-    def on_acked(self, regions: int, under_way: int, seconds: float) -> None:
+    def on_acked(self, regions: int, in_flight: int, seconds: float) -> None:
         """Resize the window after a chunk of ``regions`` regions was acknowledged in ``seconds``.
 
         ``in_flight`` is the result of :meth:`on_sent` for that chunk. A hole (0 regions) gives no measurement.
@@ -114,8 +114,8 @@ class CopyWindow:
             return
         self._regions_in_flight -= regions
         # Add one region, because a fast link with high latency looks slow until more data is in flight.
-        soon = 1 + int(under_way * TARGET_LATENCY_SECONDS / seconds) if seconds > 0 else self._max_regions
-        self._window_regions = max(1, min(soon, 2 * self._window_regions, self._max_regions))
+        target = 1 + int(in_flight * TARGET_LATENCY_SECONDS / seconds) if seconds > 0 else self._max_regions
+        self._window_regions = max(1, min(target, 2 * self._window_regions, self._max_regions))
 
 
 @dataclass(slots=True)
@@ -170,8 +170,8 @@ class CopyProgress:
 
     def rate(self, now: float) -> float:
         """Return the average transfer rate over the link since the start, in bytes per second."""
-        passed = now - self.started_at
-        return (self.sent_bytes + self.fetched_bytes) / passed if passed > 0 else 0.0
+        elapsed = now - self.started_at
+        return (self.sent_bytes + self.fetched_bytes) / elapsed if elapsed > 0 else 0.0
 
     def summary(self, now: float) -> str:
         """Return the counters as text for the log."""

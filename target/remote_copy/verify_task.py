@@ -58,15 +58,15 @@ class VerifyTask:
 
     async def _compare_chunks(self, chunks: Iterable[range], limit: int) -> list[range]:
         """Compare ``chunks``, and return up to ``limit`` busy ones for a retry."""
-        again: list[range] = []
+        retries: list[range] = []
         for chunk in chunks:
             await self._replica.copy.wait_for_throttle(len(chunk) * REGION_BYTES)
             if not await self._compare(chunk):
-                if len(again) < limit:
-                    again.append(chunk)
+                if len(retries) < limit:
+                    retries.append(chunk)
                 else:
                     self.progress.busy += len(chunk)
-        return again
+        return retries
 
     async def _compare(self, chunk: range) -> bool:
         """Compare one chunk.
@@ -76,9 +76,9 @@ class VerifyTask:
         replica = self._replica
         await replica.host_gate.enter()
         try:
-            decided = replica.record.committed
+            committed = replica.record.committed
             if (
-                decided.epoch != self._epoch
+                committed.epoch != self._epoch
                 or replica.role is not PairRole.P_VOL
                 or replica.state is not PairState.PAIR
             ):
@@ -101,14 +101,14 @@ class VerifyTask:
         if replica.peer.pair is None:
             raise LinkDown("the other array does not serve the pair any more")
         answer = replica.link.request(Frame(FrameType.DIGEST, replica.peer.pair.ldev, 0, self._epoch, start, length))
-        mine = compute_digests(await replica.watched_disk.read(start, length))
+        local_digests = compute_digests(await replica.watched_disk.read(start, length))
         reply = await answer
-        if reply.flags != Answer.DONE or len(reply.payload) != len(mine):
+        if reply.flags != Answer.DONE or len(reply.payload) != len(local_digests):
             raise LinkDown(f"the other array answers with {reply.answer_name}")
-        theirs = bytes(reply.payload)
+        peer_digests = bytes(reply.payload)
         for number, region in enumerate(chunk):
             at = slice(number * DIGEST_BYTES, (number + 1) * DIGEST_BYTES)
-            if mine[at] != theirs[at]:
+            if local_digests[at] != peer_digests[at]:
                 await replica.dirty.mark_out_of_sync(range(region, region + 1))
                 self.progress.differing += 1
         self.progress.compared += len(chunk)

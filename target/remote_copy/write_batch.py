@@ -76,13 +76,11 @@ class WriteBatch:
         "length_bytes",
     )
 
-    def __init__(
-        self, replica: Replica, direct: DirectVolume, aftermath: BatchOwner, *, forwarded: bool = False
-    ) -> None:
+    def __init__(self, replica: Replica, direct: DirectVolume, owner: BatchOwner, *, forwarded: bool = False) -> None:
         self._replica = replica
         self._direct = direct  # the replica's local volume
         self._is_forwarded = forwarded
-        self._owner = aftermath
+        self._owner = owner
         self._locked_ranges: list[BlockRange] = []  # adjacent writes share one range
         self._regions: list[range] = []
         self._parts: list[Buffer] = []
@@ -119,15 +117,15 @@ class WriteBatch:
         replica, held, regions, length = self._replica, self._locked_ranges, self._regions, len(data)
         if not self._direct.can_write_now(offset_bytes, data):
             return None
-        ranges, marks, end = replica.range_lock, replica.dirty, offset_bytes + length
+        ranges, dirty, end = replica.range_lock, replica.dirty, offset_bytes + length
         last = held[-1] if held else None
         adjoins = last is not None and last.end == offset_bytes and ranges.try_extend(last, end)
         taken = last if adjoins else ranges.try_acquire_exclusive(offset_bytes, end)
         if taken is None:
             return None
-        touched = marks.bitmap.regions(offset_bytes, length)
+        touched = dirty.bitmap.regions(offset_bytes, length)
         counted = bool(regions) and regions[-1] == touched
-        if not counted and not marks.try_begin_write(touched):
+        if not counted and not dirty.try_begin_write(touched):
             if adjoins:
                 taken.end = offset_bytes
             else:
@@ -141,25 +139,25 @@ class WriteBatch:
             replica.host_gate.enter_nowait()
         self._parts.append(data if part is None else part)
         self.length_bytes += length
-        later: Completion[T] = Completion()
+        completion: Completion[T] = Completion()
         if self._deferred is not None:
             self._deferred.append((offset_bytes, data))
-            self._completions.append((later, result))
+            self._completions.append((completion, result))
             if alone:
                 self.send()
-            return later
+            return completion
         self._is_writing = True
         # With leases, the peer's hosts could read the data before the P-VOL has it.
         if alone and not replica.identity.uses_leases:
             self.send()
-        self._completions.append((later, result))
+        self._completions.append((completion, result))
         self._write_local(len(self._completions) - 1, offset_bytes, data)
         self._is_writing = False
         if alone and not self.is_sent:
             self.send()
         if self._early_reply is not None:
             replica.link.call_soon(partial(self._on_reply, self._early_reply))
-        return later
+        return completion
 
     def _write_local(self, number: int, offset_bytes: int, data: Buffer) -> None:
         try:
@@ -182,22 +180,22 @@ class WriteBatch:
         if not (self._deferred and self._writes_local_first):
             self._send()
 
-    def _write_deferred(self, due: list[tuple[int, Buffer]]) -> None:
-        medium = self._replica.watched_disk
-        if medium.is_stalled or not self._direct.can_write_now(*due[0]):  # rechecked, because time has passed
-            self._owner.spawn(self._write_deferred_async(due))
+    def _write_deferred(self, writes: list[tuple[int, Buffer]]) -> None:
+        watchdog = self._replica.watched_disk
+        if watchdog.is_stalled or not self._direct.can_write_now(*writes[0]):  # rechecked, because time has passed
+            self._owner.spawn(self._write_deferred_async(writes))
             return
-        visit = medium.begin_io(self._on_disk_timeout)
-        for number, write in enumerate(due):
-            if not visit.has_timed_out:
+        io = watchdog.begin_io(self._on_disk_timeout)
+        for number, write in enumerate(writes):
+            if not io.has_timed_out:
                 self._write_local(number, *write)
-        medium.end_io(visit)
-        if not visit.has_timed_out:
+        watchdog.end_io(io)
+        if not io.has_timed_out:
             self._on_local_done()
 
-    async def _write_deferred_async(self, due: list[tuple[int, Buffer]]) -> None:
+    async def _write_deferred_async(self, writes: list[tuple[int, Buffer]]) -> None:
         """Apply the deferred writes through the watchdog, because the disk cannot take them without blocking."""
-        for number, write in enumerate(due):
+        for number, write in enumerate(writes):
             try:
                 await self._replica.watched_disk.write(*write)
             except Exception as error:
@@ -243,7 +241,7 @@ class WriteBatch:
         if self._is_writing:
             self._early_reply = reply
             return
-        replica, marks = self._replica, self._replica.dirty
+        replica, dirty = self._replica, self._replica.dirty
         if self._failure_reason or type(reply) is not Frame or reply.flags != _DONE:
             if isinstance(reply, Frame):
                 replica.peer.note_rejection(reply)
@@ -251,14 +249,14 @@ class WriteBatch:
             self._owner.spawn(self._finish_unmirrored(self._failure_reason or describe_mirror_failure(reply)))
             return
         try:
-            for later, result in self._completions:  # first, because hosts do not wait for the cleanup
-                later.complete(result)
+            for completion, result in self._completions:  # first, because hosts do not wait for the cleanup
+                completion.complete(result)
         finally:
             for regions in self._regions:
-                marks.end_write(regions, equal=True)
+                dirty.end_write(regions, equal=True)
             for held in self._locked_ranges:
                 replica.range_lock.release(held)
-            if marks.needs_premark or marks.needs_checkpoint:
+            if dirty.needs_premark or dirty.needs_checkpoint:
                 self._owner.spawn(self._maintain_bitmap())
             else:
                 replica.host_gate.leave()
@@ -287,6 +285,6 @@ class WriteBatch:
             for held in self._locked_ranges:
                 self._replica.range_lock.release(held)
             self._replica.host_gate.leave()
-        for later, result in self._completions:
-            worse = isinstance(result, Exception) and not isinstance(refused, InTransition)
-            later.complete(result if refused is None or worse else refused)
+        for completion, result in self._completions:
+            keeps_own_error = isinstance(result, Exception) and not isinstance(refused, InTransition)
+            completion.complete(result if refused is None or keeps_own_error else refused)
