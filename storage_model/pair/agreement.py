@@ -32,9 +32,9 @@ MAX_GROUP_PAIRS = 256
 class ProposalVerdict(Enum):
     """The follower's response to a proposal."""
 
-    REJECT = "it is stale or unlawful, or another vote is out"
-    COMMIT = "make the decision durable, then say so"
-    ALREADY_COMMITTED = "it is decided already, and the answer was lost"
+    REJECT = "the proposal is stale or not from the leader, or another epoch is in doubt"
+    COMMIT = "save the commit, then acknowledge it"
+    ALREADY_COMMITTED = "the proposal is already committed, and the reply was lost"
 
 
 @dataclass(frozen=True, slots=True)

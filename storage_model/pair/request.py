@@ -102,12 +102,14 @@ def next_epoch(
     """Return the epoch that ``request`` leads to, according to Figure 4 and the ownership rules.
 
     ``other_serial`` is the peer of ``request.serial``. ``p_vol_written`` is True if the P-VOL has accepted writes since
-    the split. ``volume_ids`` holds the unpaired WWIDs of both volumes by array serial number. ``alone`` is True if the P-VOL
-    of a stretched pair is standalone. Raises PairRefused.
+    the split. ``volume_ids`` holds the unpaired WWIDs of both volumes by array serial number. ``alone`` is True if the
+    P-VOL of a stretched pair is standalone. Raises PairRefused.
     """
     committed = record.committed
     if request.expected_epoch and request.expected_epoch != committed.epoch:
-        raise PairRefused(Refusal.EPOCH_MOVED, f"read {request.expected_epoch}, now {committed.epoch}")
+        raise PairRefused(
+            Refusal.EPOCH_MOVED, f"expected epoch {request.expected_epoch}, current epoch {committed.epoch}"
+        )
     if request.claim is not None and not quorum:
         raise PairRefused(Refusal.NOT_QUORUM)
     if stretched and request.claim is not None and request.verb is not PairVerb.TAKEOVER:
@@ -144,7 +146,7 @@ def next_epoch(
         return _split_epoch(base, record, request)
     if request.verb is PairVerb.RELEASE:
         return _release_epoch(base, record, request)
-    assert request.verb in _RESYNC_VERBS, f"nothing says what {request.verb} leads to"
+    assert request.verb in _RESYNC_VERBS, f"unhandled verb {request.verb}"
     if new_role is not role and committed.owner is not None and request.claim is None and not stretched:
         raise PairRefused(Refusal.OWNED, str(committed.owner))
     return _resync_epoch(base, record, request, new_role, p_vol_written)
@@ -223,7 +225,7 @@ def _resync_epoch(
             raise PairRefused(Refusal.BOTH_WRITTEN)
         good = Side.S_VOL
     if request.claim is not None and new_role is not PairRole.P_VOL:
-        raise PairRefused(Refusal.IS_S_VOL, "an owner is at the P-VOL's array")
+        raise PairRefused(Refusal.IS_S_VOL, "ownership can be claimed only at the P-VOL's array")
     if not request.force:
         _check_resync_source(record, request, good, p_vol_written)
     if swapped:
@@ -240,15 +242,15 @@ def _check_resync_source(record: PairRecord, request: PairRequest, good: Side, p
     committed = record.committed
     rolled_back = {Side.P_VOL if serial == committed.p_serial else Side.S_VOL for serial in record.rolled_back}
     if good in rolled_back and (len(rolled_back) == 1 or request.good_side is Side.NONE):
-        raise PairRefused(Refusal.TURNED_BACK, f"the {good.name}")
+        raise PairRefused(Refusal.TURNED_BACK, f"the {good.label}")
     unfinished = not record.was_in_sync and (record.state is PairState.PSUE or p_vol_written)
     if unfinished and good is not committed.source:
         # The target of the interrupted copy still has old regions, so using it as the source requires force.
-        raise PairRefused(Refusal.INCOMPLETE, f"only the {committed.source.name} is complete; force to discard it")
+        raise PairRefused(Refusal.INCOMPLETE, f"only the {committed.source.label} is complete; --force discards it")
     failed = {Side.P_VOL if serial == committed.p_serial else Side.S_VOL for serial in record.disk_failed}
     # In PSUS, only its own hosts were affected, and they got the error.
     if good in failed and record.state is PairState.PSUE:
-        raise PairRefused(Refusal.OUTDATED, f"the disk of the {good.name} has lost writes")
+        raise PairRefused(Refusal.OUTDATED, f"the disk of the {good.label} has lost writes")
 
 
 def make_takeover_epoch(record: PairRecord, request: PairRequest, *, other_serial: str) -> PairEpoch:
@@ -316,9 +318,11 @@ def proposed_epochs(
         except PairRefused as refused:
             if len(records) == 1:
                 raise
-            raise PairRefused(refused.refusal, f"pair {name}, so none of group {group}") from None
+            raise PairRefused(
+                refused.refusal, f"pair {name} refused, so no pair of group {group} was changed"
+            ) from None
     if len(values) > MAX_GROUP_PAIRS:
-        raise PairRefused(Refusal.BUSY, f"{len(values)} pairs, {MAX_GROUP_PAIRS} can be decided as one")
+        raise PairRefused(Refusal.BUSY, f"{len(values)} pairs; at most {MAX_GROUP_PAIRS} can change together")
     return {name: replace(value, group=group) for name, value in values.items()} if len(values) > 1 else values
 
 

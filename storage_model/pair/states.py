@@ -63,6 +63,11 @@ class Side(IntEnum):
     P_VOL = 1
     S_VOL = 2
 
+    @property
+    def label(self) -> str:
+        """The side as it appears in messages, for example "P-VOL"."""
+        return self.name.replace("_", "-")
+
 
 class PairVerb(Enum):
     """An operation that pair-control software can request."""
@@ -71,12 +76,12 @@ class PairVerb(Enum):
     SPLIT = "split"
     RESYNC = "resync"
     SWAP_RESYNC = "swap resync"
-    RECOVER = "resync, good side named"
-    SWAP_RECOVER = "swap resync, good side named"
+    RECOVER = "resync with a named source"
+    SWAP_RECOVER = "swap resync with a named source"
     DELETE = "delete"
     RELEASE = "release by the owner"
     TAKEOVER = "forced takeover"
-    SELECT_ARBITER = "appoint an arbiter"
+    SELECT_ARBITER = "arbiter selection"
 
 
 class Refusal(Enum):

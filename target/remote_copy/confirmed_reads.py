@@ -67,7 +67,7 @@ class ConfirmedReads:
             finally:
                 replica.range_lock.release(held)
         if replica.has_lost_writes:
-            await replica.handle_disk_error(MediumFailure("it has lost writes"))
+            await replica.handle_disk_error(MediumFailure("the disk has lost acknowledged writes"))
             return None
         if replica.group.is_partitioned or replica.record.committed.epoch != epoch:
             return None  # the data may yet be discarded, or may already have been replaced
@@ -79,11 +79,11 @@ class ConfirmedReads:
         self._queue_confirm(offset_bytes, length_bytes, partial(_resolve_future, future))
         reply = await future
         if isinstance(reply, LinkDown):
-            await replica.handle_link_loss(str(reply) or "the link went down")
+            await replica.handle_link_loss(str(reply) or "the replication link went down")
         elif self._is_confirmed(reply, epoch):
             return data
         elif reply.flags not in (Answer.DONE, Answer.STALE_EPOCH):
-            await replica.handle_link_loss("the other array has left the pair")
+            await replica.handle_link_loss("the peer is no longer mirroring the pair")
         return None
 
     def submit_read(
@@ -162,7 +162,7 @@ class ConfirmedReads:
     def _send_batch(self, batch: _Batch) -> None:
         replica = self._replica
         if replica.peer.pair is None:
-            replica.link.call_soon(partial(self._on_reply, batch, LinkDown("the other array is out of reach")))
+            replica.link.call_soon(partial(self._on_reply, batch, LinkDown("the peer is unreachable")))
             return
         of_s_vol = replica.role is PairRole.S_VOL
         payload = encode_extents(batch.extents) if of_s_vol else b""
@@ -201,7 +201,7 @@ async def check_up_to_date(replica: Replica) -> None:
                     return
                 async with replica.change_lock:  # this array may be saving the peer's newer state
                     continue
-        await replica.handle_link_loss("the other array is out of reach")
+        await replica.handle_link_loss("the peer is unreachable")
     raise PairRefused(Refusal.BUSY if replica.is_connected else Refusal.PEER_UNREACHABLE)
 
 

@@ -108,7 +108,7 @@ class CopyTask:
             else:
                 _check_reply(await self._request(FrameType.FLUSH))
         except (LinkDown, VolumeError) as error:
-            await replica.suspend(f"copying: {error}")
+            await replica.suspend(f"the copy failed: {error}")
         finally:
             self._leave_gate()
 
@@ -158,7 +158,7 @@ class CopyTask:
             start, length = self._byte_range(run)
             extents = await replica.volume.block_status(start, length)
         except VolumeError as error:
-            await replica.suspend(f"copying: {error}")
+            await replica.suspend(f"the copy failed: {error}")
             return []
         known = sum(extent.length_bytes for extent in extents)  # treat the unreported remainder as data
         mapped = set(replica.dirty.bitmap.regions(start + known, length - known))
@@ -205,7 +205,7 @@ class CopyTask:
                 self._flush_due.set()
         except (LinkDown, VolumeError) as error:
             # Do not cancel the other workers, because one could leave the gate with its write still in flight.
-            await replica.suspend(f"copying: {error}")
+            await replica.suspend(f"the copy failed: {error}")
         finally:
             self._leave_gate()
         return True
@@ -256,7 +256,7 @@ class CopyTask:
     ) -> Awaitable[Frame]:
         replica = self._replica
         if replica.peer.pair is None:
-            raise LinkDown("the other array does not serve the pair any more")
+            raise LinkDown("the peer no longer serves the pair")
         return replica.link.request(
             Frame(kind, replica.peer.pair.ldev, 0, replica.record.committed.epoch, start, length, flags, payload)
         )
@@ -264,4 +264,4 @@ class CopyTask:
 
 def _check_reply(reply: Frame) -> None:
     if reply.flags != Answer.DONE:
-        raise LinkDown(f"the other array answers with {reply.answer_name}")
+        raise LinkDown(f"the peer failed the request ({reply.answer_name})")

@@ -74,7 +74,7 @@ class DiskWatchdog:
     def check_not_stalled(self) -> None:
         """Raise DiskStalled if :attr:`is_stalled` is true."""
         if self._timed_out_count:
-            raise DiskStalled("the disk does not answer")
+            raise DiskStalled("disk I/O is stalled")
 
     def begin_io(
         self, on_timeout: Callable[[DiskStalled], None], timeout_ticks: int = DISK_IO_TIMEOUT_TICKS
@@ -91,7 +91,7 @@ class DiskWatchdog:
             return
         self._timed_out_count -= 1
         if not self._timed_out_count:
-            log.warning("pair %s: the disk here answers again", self._name)
+            log.warning("pair %s: local disk recovered; all stalled I/O has completed", self._name)
             self.on_recovered()
 
     def tick(self) -> None:
@@ -103,8 +103,8 @@ class DiskWatchdog:
         self._ticks += 1
         if not any(io.deadline_tick < self._ticks for io in self._in_flight) or not self._can_fail_over():
             return
-        log.error("pair %s: the disk here does not answer: the pair goes on without it", self._name)
-        error = DiskStalled("the disk does not answer")
+        log.error("pair %s: local disk I/O is stalled; the pair continues on the peer without this disk", self._name)
+        error = DiskStalled("disk I/O is stalled")
         abandoned, self._in_flight = self._in_flight, set()
         self._timed_out_count += len(abandoned)
         self._tasks.add(create_task(self._on_stalled(error)))
@@ -140,7 +140,7 @@ class DiskWatchdog:
         result: Future[T] = Future()
         if self._timed_out_count:
             operation.close()
-            result.set_exception(DiskStalled("the disk does not answer"))
+            result.set_exception(DiskStalled("disk I/O is stalled"))
             return result
         io = self.begin_io(partial(_fail_future, result), timeout_ticks)
         task = create_task(operation)  # a separate task, because the disk may block the task that runs it

@@ -128,7 +128,7 @@ class ForwardedWrites:
         writes = [self._in_flight.get(write_id) for write_id in decode_numbers(frame)]
         known = [(write.offset_bytes, write.data) for write in writes if write is not None]
         if len(known) != frame.write_count or len(known) != len(writes):
-            raise RemoteProtocolError("FORWARDED numbers writes that are not known here", 0)
+            raise RemoteProtocolError("FORWARDED refers to unknown write IDs", 0)
         return known
 
     def complete_writes(self, frame: Frame) -> None:
@@ -157,13 +157,13 @@ class ForwardedWrites:
 
 def _decode_error(reply: Frame | LinkDown, code: int) -> Exception | None:
     if isinstance(reply, LinkDown):
-        return InTransition("whether it was made nobody knows: the host sends it again")
+        return InTransition("the link failed during a forwarded write; the host must retry")
     if reply.flags != _DONE:
-        return NotStarted("the other array does not take it so")
+        return NotStarted("the peer rejected a batch of forwarded writes")
     if code == _DONE:
         return None
     if code == Answer.SPACE_EXHAUSTED:
-        return SpaceExhausted("at the other array")
+        return SpaceExhausted("the peer has no space for a forwarded write")
     if code == Answer.MEDIUM_FAILURE:
-        return MediumFailure("at the other array")
-    return InTransition("the other array has given it up")
+        return MediumFailure("a forwarded write failed on the peer's disk")
+    return InTransition("the peer aborted a forwarded write; the host must retry")

@@ -185,21 +185,21 @@ def _allow(replica: Replica) -> None:
 
 
 def _raise_no_data(replica: Replica) -> None:
-    raise NotReady("the data are at the other array: the pair broke off, or copies")
+    raise NotReady("this replica is not up to date, because the pair is suspended or still copying")
 
 
 def _raise_wait_for_link(replica: Replica) -> None:
-    raise NotReady("the other array may have moved the owner, the P-VOL or the good side: it waits for the link")
+    raise NotReady("a change of the owner, the roles or the resync source is in doubt until the peer reconnects")
 
 
 def _raise_in_transition(replica: Replica) -> None:
-    raise InTransition("the disk fails, and the other array's takes its place")
+    raise InTransition("the local disk has failed, and the peer is taking over")
 
 
 def _raise_fence_level(replica: Replica) -> None:
     fence = replica.record.committed.effective_fence.name.lower()
     if replica.peer.is_in_grace_period:
-        raise InTransition(f"fence level {fence}: the write waits for the link")
+        raise InTransition(f"fence level {fence}: the write is blocked while waiting for the replication link")
     raise ReplicationRefused(f"fence level {fence}: the write cannot be mirrored")
 
 

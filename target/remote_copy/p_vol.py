@@ -223,7 +223,7 @@ class PrimaryVolume:
             reply = await pending_reply
             if reply.flags == Answer.DONE:
                 return True
-            reason = f"the other array answers a flush with {reply.answer_name}"
+            reason = f"the peer failed a flush ({reply.answer_name})"
         except LinkDown as error:
             reason = str(error)
         await replica.suspend(reason)
@@ -272,7 +272,7 @@ class PrimaryVolume:
         Suspend on a failure.
         """
         replica = self._replica
-        fault = "it was given up"
+        fault = "a mirrored write was aborted before the peer acknowledged it"
         try:
             reply = await pending_reply
             if fault := describe_mirror_failure(reply):
@@ -323,7 +323,7 @@ class PrimaryVolume:
     def _check_fetched(self) -> None:
         """Raise NotReady if some acknowledged data is still only on the S-VOL."""
         if self._replica.is_fetching:
-            raise NotReady("the pair broke off before the P-VOL had everything: resync it first")
+            raise NotReady("the copy to the P-VOL was interrupted; resync the pair first")
 
     async def fetch(self, offset_bytes: int, length_bytes: int) -> None:
         """Fetch the out-of-sync regions of a byte range from the S-VOL.
@@ -366,17 +366,17 @@ class PrimaryVolume:
     async def _fetch_bytes(self, start: int, length: int) -> None:
         replica = self._replica
         if replica.state is PairState.PSUE:
-            raise NotReady("the region is at the other array only, and the pair is suspended")
+            raise NotReady("the region is only on the S-VOL, and the pair is suspended")
         try:
             reply = await replica.link.request(self._replica.make_frame(FrameType.READ, start, length, WriteFlag.ZEROS))
         except LinkDown as error:
             await replica.suspend(str(error))
-            raise NotReady(f"the region is at the other array only: {error}") from None
+            raise NotReady(f"the region is only on the S-VOL, which is unreachable: {error}") from None
         if reply.flags == Answer.DONE and not len(reply.payload):
             await replica.volume.unmap(start, length)
             return
         if reply.flags != Answer.DONE or len(reply.payload) != length:
-            await replica.suspend(f"the other array answers a read with {reply.answer_name}")
-            raise NotReady("the region is at the other array only, and it cannot be read there")
+            await replica.suspend(f"the peer failed a read ({reply.answer_name})")
+            raise NotReady("the region is only on the S-VOL, and the peer cannot read it")
         replica.copy.count_fetched(length_bytes=length)
         await replica.volume.write(start, reply.payload)

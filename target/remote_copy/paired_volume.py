@@ -114,7 +114,7 @@ class PairedVolume:
         if data is not None:
             return data
         if replica.is_stretched_s_vol:
-            raise InTransition("the P-VOL has moved: the host has to ask again")
+            raise InTransition("the P-VOL has moved to the peer; the host must retry")
         if replica.is_fenced or replica.group.is_yielding:
             check_read(replica)
         if replica.role is PairRole.P_VOL:
@@ -165,7 +165,7 @@ class PairedVolume:
                 await self._primary.write(offset_bytes, length_bytes, data, fua=fua)
                 return
             if replica.is_stretched_s_vol:
-                raise InTransition("the P-VOL has moved: the host has to ask again")
+                raise InTransition("the P-VOL has moved to the peer; the host must retry")
             check_write(replica)
             if role is PairRole.S_VOL:
                 await self._secondary.write(offset_bytes, length_bytes, data, fua=fua)

@@ -53,18 +53,18 @@ class ReadRepair:
         try:
             reply = await replica.link.request(replica.make_frame(FrameType.READ, offset_bytes, length_bytes))
         except LinkDown as error:
-            raise InTransition(f"{fault}; the other array: {error}") from None
+            raise InTransition(f"{fault}; the peer is unreachable: {error}") from None
         if reply.flags == Answer.DONE and len(reply.payload) == length_bytes:
             return reply.payload
         if reply.flags == Answer.MEDIUM_FAILURE:
             raise fault
-        raise InTransition(f"{fault}; the other array answers with {reply.answer_name}")
+        raise InTransition(f"{fault}; the peer failed the request ({reply.answer_name})")
 
     def _log(self, fault: VolumeError, offset_bytes: int, length_bytes: int) -> None:
         log.log(
             logging.DEBUG if self._has_logged else logging.ERROR,
-            "pair %s: the disk here cannot read %d bytes at %d (%s): hosts get the data of array %s. They are written"
-            " here anew; if the disk's own log (smartctl, dmesg) has more of it, replace the disk",
+            "pair %s: local disk cannot read %d bytes at %d (%s); serving the data from array %s and rewriting the"
+            " blocks. Replace the disk if smartctl or dmesg shows more errors",
             self._replica.identity.name,
             length_bytes,
             offset_bytes,

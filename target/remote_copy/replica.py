@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Protocol
 
 from storage_model.pair.agreement import RecordsByPair
+from storage_model.pair.change_log import describe_change
 from storage_model.pair.record import (
     MIRRORED_STATES,
     PairRecord,
@@ -159,12 +160,16 @@ class Replica:
         self.allows_all_access = is_writable and not (self.is_rolled_back or self.identity.is_quorum)
         """True if commands can skip the ``host_access.access_status`` check."""
 
-    def apply_record(self, record: PairRecord) -> None:
-        """Make a saved ``record`` current, log the change and call the hooks. The caller holds ``saving.lock``."""
+    def apply_record(self, record: PairRecord, fault: str = "") -> None:
+        """Make a saved ``record`` current, log the change and call the hooks. The caller holds ``saving.lock``.
+
+        ``fault`` is the cause to log if the record suspends the pair.
+        """
         before, wwid = self.record, self.wwid
         self.set_record(record)
+        if change := describe_change(before, record, self.identity, fault):
+            log.log(logging.WARNING if fault else logging.INFO, "pair %s: %s", self.identity.name, change)
         if (before.committed, before.state) != (record.committed, record.state):
-            self._log_change(before)
             self.hooks.on_changed(self)
             serial = self.identity.serial
             # A quorum volume gets no unit attention. It would replace GOOD for a RESERVE at a failover, or when the
@@ -173,20 +178,6 @@ class Replica:
                 self.hooks.on_access_changed()
         if self.wwid != wwid:
             self.hooks.on_wwid_changed()
-
-    def _log_change(self, before: PairRecord) -> None:
-        decided = self.record.committed
-        owner = f", owner {decided.owner or 'none'}" if self.identity.is_quorum else ""
-        log.info(
-            "pair %s: %s %s -> %s %s, epoch %d%s",
-            self.identity.name,
-            before.committed.role_at(self.identity.serial).label,
-            before.state.name,
-            self.role.label,
-            self.state.name,
-            decided.epoch,
-            owner,
-        )
 
     @property
     def wwid(self) -> str:
@@ -299,11 +290,6 @@ class Replica:
         """Start a tiebreak if the pair is failover-ready; otherwise stop mirroring."""
         await self.group.handle_link_loss(self, reason)
 
-    def on_suspended(self, reason: str) -> None:
-        """Log a suspension that has just been applied."""
-        self.peer.on_local_suspend(is_connected=self.is_connected)
-        log.warning("pair %s is suspended by an error: %s", self.identity.name, reason)
-
     def send_status(self) -> None:
         """Send the status of all pairs of the group to the peer, if the link is up."""
         self.group.send_status()
@@ -365,7 +351,7 @@ class Replica:
                 self._update_state()
             self.disk_health.on_writes_lost(is_first_loss=serial not in self.record.disk_failed)
             is_new_loss = await self.save_lost_writes((serial,))
-        await self.suspend(f"the local volume fails: {error}")
+        await self.suspend(f"local disk error: {error}")
         if is_new_loss or self.state is not state:
             if self.has_lost_writes:
                 await self.save_lost_writes((serial,))  # a concurrent COPY -> PAIR clears the flag
@@ -415,8 +401,8 @@ class Replica:
         await self._save(change, must_be_durable=False)
         for serial in added:
             log.error(
-                "pair %s: the %s at array %s has lost acknowledged writes: it is not good until it has been copied to,"
-                " or hosts have written them anew",
+                "pair %s: the %s at array %s has lost acknowledged writes; its data is invalid until a resync"
+                " overwrites it or hosts rewrite the lost blocks",
                 self.identity.name,
                 self.record.committed.role_at(serial).label,
                 serial,
@@ -432,7 +418,7 @@ class Replica:
     async def save_repaired(self, serial: str) -> None:
         """Record that hosts have rewritten all blocks that the disk of the array ``serial`` had lost."""
         if serial in self.record.disk_failed:
-            log.info("pair %s: array %s has what it had lost: it was written anew", self.identity.name, serial)
+            log.info("pair %s: hosts have rewritten all blocks that array %s had lost", self.identity.name, serial)
             await self._save(lambda record: without_disk_failed(record, serial), must_be_durable=False)
 
     async def _save(self, change: Callable[[PairRecord], PairRecord], *, must_be_durable: bool = True) -> None:

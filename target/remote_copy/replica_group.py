@@ -5,7 +5,7 @@ order of pair names (``storage_model.pair.agreement.lock_order``).
 """
 
 import logging
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from dataclasses import replace
 from typing import Protocol
@@ -103,12 +103,17 @@ class ReplicaGroup(dict[str, Replica]):
         return NestedContexts([self.lock(pairs), self.quiesce(pairs)])
 
     async def save(
-        self, change: Callable[[RecordsByPair], RecordsByPair], pairs: Collection[str], *, must_be_durable: bool = True
+        self,
+        change: Callable[[RecordsByPair], RecordsByPair],
+        pairs: Collection[str],
+        *,
+        must_be_durable: bool = True,
+        faults: Mapping[str, str] | None = None,
     ) -> RecordsByPair:
         """Apply ``change`` to the records of ``pairs``, save them in one transaction, and return the saved records.
 
         If the save fails, VolumeError is raised. Without ``must_be_durable``, the change takes effect in memory
-        instead.
+        instead. If the change suspends pairs, ``faults`` gives the cause to log for each.
         """
         async with AsyncExitStack() as stack:
             before = self.records(pairs)
@@ -122,15 +127,17 @@ class ReplicaGroup(dict[str, Replica]):
                 if not record == before[pair] == replica.saving.last_record:
                     records[pair] = record
             if records:
-                await self._save(before, records, must_be_durable)
+                await self._save(before, records, must_be_durable, faults or {})
             return records
 
-    async def _save(self, before: RecordsByPair, records: RecordsByPair, must_be_durable: bool) -> None:
+    async def _save(
+        self, before: RecordsByPair, records: RecordsByPair, must_be_durable: bool, faults: Mapping[str, str]
+    ) -> None:
         for pair, record in records.items():
             self[pair].saving.on_save_started(record)
         try:
             if any(self[pair].saving.is_retired for pair in records):
-                raise MediumFailure("a reload has changed the pair")
+                raise MediumFailure("a reload has replaced the pair")
             await self._store.save_pairs(records)
         except VolumeError as error:
             for pair in records:
@@ -138,9 +145,14 @@ class ReplicaGroup(dict[str, Replica]):
             if must_be_durable:
                 raise
             has_changed = any(record != before[pair] for pair, record in records.items())
-            log.log(logging.ERROR if has_changed else logging.DEBUG, "pair %s: %s", ", ".join(records), error)
+            log.log(
+                logging.ERROR if has_changed else logging.DEBUG,
+                "pair %s: cannot save the pair record: %s; the change applies in memory only",
+                ", ".join(records),
+                error,
+            )
         for pair, record in records.items():  # no await, so that no task sees a partial update
-            self[pair].apply_record(record)
+            self[pair].apply_record(record, faults.get(pair, ""))
 
     async def save_swap_doubt(self, pairs: Collection[str]) -> None:
         """Durably set ``swap_in_doubt`` on the writable S-VOLs among ``pairs``, before a swap is requested."""
@@ -231,8 +243,8 @@ class ReplicaGroup(dict[str, Replica]):
                 if is_failover_ready(record)
             }
 
-        for pair in await self.save(fenced, self):
-            self[pair].on_suspended(f"array {serial} goes on without this one")
+        fault = f"self-fencing, because array {serial} continues without this array"
+        await self._save_suspension(fenced, dict.fromkeys(self, fault), must_be_durable=True)
 
     async def stop_mirroring(self, faulty: Replica, reason: str) -> None:
         """Suspend ``faulty`` if it is still mirroring, and with a P-VOL all other mirroring P-VOLs of the group.
@@ -264,9 +276,14 @@ class ReplicaGroup(dict[str, Replica]):
                 if is_failover_ready(own) or not is_failover_ready(record)
             }
 
-        for pair in await self.save(suspended, self, must_be_durable=False):
-            replica = self[pair]
-            replica.on_suspended(reason if replica is faulty else f"with pair {name} of its group: {reason}")
+        faults = dict.fromkeys(self, f"pair {name} in the same consistency group failed: {reason}") | {name: reason}
+        await self._save_suspension(suspended, faults, must_be_durable=False)
+
+    async def _save_suspension(
+        self, change: Callable[[RecordsByPair], RecordsByPair], faults: Mapping[str, str], *, must_be_durable: bool
+    ) -> None:
+        for pair in await self.save(change, self, must_be_durable=must_be_durable, faults=faults):
+            self[pair].peer.on_local_suspend(is_connected=self[pair].is_connected)
 
 
 class ClosedGates:

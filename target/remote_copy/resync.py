@@ -93,8 +93,8 @@ class Resync:
                 await self._primary.checkpoint()
         finally:
             summary = copy.progress.summary(replica.copy.throttle.clock())
-            left = f"; {len(replica.dirty)} of {differing} are left" if len(replica.dirty) else ""
-            log.info("pair %s: %s%s", replica.identity.name, summary, left)
+            left = f"; {len(replica.dirty)} of {differing} regions are still out of sync" if len(replica.dirty) else ""
+            log.info("pair %s: copy ended: %s%s", replica.identity.name, summary, left)
         if replica.state is PairState.PSUE:  # or the peer would show COPY until a host writes
             await replica.send_suspended()
         if not is_complete:
@@ -105,7 +105,7 @@ class Resync:
                     return
             except VolumeError as error:
                 # Or the pair would stay in COPY with no copy running.
-                await replica.suspend(f"PAIR cannot be saved: {error}")
+                await replica.suspend(f"cannot save the state PAIR: {error}")
                 return
             await self._send_state(value.epoch, PairState.PAIR)
         self._on_copy_done(value)
@@ -120,7 +120,7 @@ class Resync:
         except LinkDown:
             return  # the link-loss handler suspends the pair
         if reply.flags != Answer.DONE:
-            await replica.suspend(f"the other array does not follow into {state.name}: {reply.answer_name}")
+            await replica.suspend(f"the peer rejected the change to {state.name} ({reply.answer_name})")
 
 
 def _decompress_bitmap(compressed: bytes, replica: Replica) -> bytes:
@@ -128,7 +128,7 @@ def _decompress_bitmap(compressed: bytes, replica: Replica) -> bytes:
     try:
         unpacked = zlib.decompressobj().decompress(compressed, size + 1)
     except zlib.error as error:
-        raise RemoteProtocolError(f"differing regions cannot be read: {error}", 0) from None
+        raise RemoteProtocolError(f"cannot decompress the peer's dirty bitmap: {error}", 0) from None
     if len(unpacked) != size:
-        raise RemoteProtocolError(f"{len(unpacked)} bytes of differing regions, {size} are needed", 0)
+        raise RemoteProtocolError(f"the peer's dirty bitmap has {len(unpacked)} bytes, expected {size}", 0)
     return unpacked

@@ -87,14 +87,16 @@ class SecondaryVolume:
             replica.send_status()
         elif not self.is_stalled:
             self.is_stalled = True
-            log.info("pair %s: writes of the other array wait for the disk here", replica.identity.name)
+            log.info(
+                "pair %s: local disk is stalled; replicated writes from the peer are waiting", replica.identity.name
+            )
 
     def _leave_gate(self) -> None:
         replica = self._replica
         replica.peer_gate.leave()
         if self.is_stalled and not replica.peer_gate.in_flight:
             self.is_stalled = False
-            log.info("pair %s: the disk has answered them", replica.identity.name)
+            log.info("pair %s: local disk recovered; stalled replicated writes have completed", replica.identity.name)
             replica.send_status()  # lets the peer start a resync
 
     def _decode_writes(self, frame: Frame) -> Sequence[tuple[int, Buffer]]:
@@ -190,12 +192,12 @@ class SecondaryVolume:
             raise MediumFailure(f"{frame.type.name} beyond the end of the volume")
         if frame.type is FrameType.DIGEST:
             if frame.length_bytes > CHUNK_REGIONS * REGION_BYTES:
-                raise MediumFailure(f"digests of {frame.length_bytes} bytes at once")
+                raise MediumFailure(f"DIGEST of {frame.length_bytes} bytes exceeds the limit")
             data = await replica.volume.read(frame.offset_bytes, frame.length_bytes)
             return Frame(FrameType.ANSWER, payload=compute_digests(data))
         if frame.type is FrameType.READ:
             if frame.length_bytes > MAX_READ_LENGTH:
-                raise MediumFailure(f"READ of {frame.length_bytes} bytes at once")
+                raise MediumFailure(f"READ of {frame.length_bytes} bytes exceeds the limit")
             if frame.flags & _ZEROS:  # set for a fetch; other reads are of data that both replicas have
                 await self._flush_source_once(frame.epoch)
             if frame.flags & _ZEROS and not any(
@@ -231,7 +233,7 @@ class SecondaryVolume:
         """Follow the P-VOL into ``state``. Return False if PAIR cannot be entered because the S-VOL has left COPY."""
         replica = self._replica
         if state is PairState.PSUE:
-            await replica.suspend("the other array says so")
+            await replica.suspend("the peer has suspended the pair")
         elif state is PairState.COPY:
             await replica.dirty.reset(marked=False)  # the P-VOL has merged these bits and tracks the copy
         elif state is PairState.PAIR:
@@ -263,7 +265,7 @@ class SecondaryVolume:
                 if (await peer_flush).flags == Answer.DONE:
                     return
         if replica.identity.is_stretched:  # the host may have written through this array too
-            raise InTransition("the other array cannot flush now")
+            raise InTransition("the peer cannot flush the P-VOL at the moment")
         if replica.hooks.has_peer_paths():
             raise write_rejection(replica)
 

@@ -24,7 +24,7 @@ RATE_WINDOW_SECONDS = 2.0
 
 
 async def _fail_without_clock(seconds: float) -> None:
-    raise AssertionError("a limit needs a clock")
+    raise AssertionError("a throttle with a rate limit needs a sleep function")
 
 
 class Throttle:
@@ -201,9 +201,8 @@ class VerifyProgress:
 
     def summary(self) -> str:
         """Return the counters as text for the log."""
-        counts = (
-            f"{self.compared} of {self.total_regions} regions compared, {self.differing} differ, {self.busy} were busy"
-        )
+        counts = f"{self.compared} of {self.total_regions} regions compared, {self.differing} differ"
+        counts += f", {self.busy} skipped as busy"
         return f"{counts}; ended early: {self.abort_reason}" if self.abort_reason else counts
 
 

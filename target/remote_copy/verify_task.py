@@ -53,7 +53,7 @@ class VerifyTask:
         except (LinkDown, VolumeError) as error:
             progress.abort_reason = str(error)
         progress.is_done = True
-        log.info("pair %s: verified: %s", self._replica.identity.name, progress.summary())
+        log.info("pair %s: verification ended: %s", self._replica.identity.name, progress.summary())
         return progress
 
     async def _compare_chunks(self, chunks: Iterable[range], limit: int) -> list[range]:
@@ -82,7 +82,7 @@ class VerifyTask:
                 or replica.role is not PairRole.P_VOL
                 or replica.state is not PairState.PAIR
             ):
-                raise LinkDown("the pair has changed")
+                raise LinkDown("the pair changed during the verification")
             start = chunk.start * REGION_BYTES
             end = min(chunk.stop * REGION_BYTES, replica.volume.size_bytes)
             held = replica.range_lock.try_acquire_exclusive(start, end)
@@ -99,12 +99,12 @@ class VerifyTask:
     async def _compare_locked(self, chunk: range, start: int, length: int) -> None:
         replica = self._replica
         if replica.peer.pair is None:
-            raise LinkDown("the other array does not serve the pair any more")
+            raise LinkDown("the peer no longer serves the pair")
         answer = replica.link.request(Frame(FrameType.DIGEST, replica.peer.pair.ldev, 0, self._epoch, start, length))
         local_digests = compute_digests(await replica.watched_disk.read(start, length))
         reply = await answer
         if reply.flags != Answer.DONE or len(reply.payload) != len(local_digests):
-            raise LinkDown(f"the other array answers with {reply.answer_name}")
+            raise LinkDown(f"the peer failed the request ({reply.answer_name})")
         peer_digests = bytes(reply.payload)
         for number, region in enumerate(chunk):
             at = slice(number * DIGEST_BYTES, (number + 1) * DIGEST_BYTES)

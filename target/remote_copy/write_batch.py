@@ -28,8 +28,8 @@ _DONE = int(Answer.DONE)  # enum operations are slow in Python 3.11
 def describe_mirror_failure(reply: Frame | LinkDown) -> str:
     """Return the reason why a mirrored write failed at the peer, or "" if it succeeded."""
     if not isinstance(reply, Frame):
-        return str(reply) or "the link went down"  # some connection errors have no message
-    return "" if reply.flags == _DONE else f"the other array answers a write with {reply.answer_name}"
+        return str(reply) or "the replication link went down"  # some connection errors have no message
+    return "" if reply.flags == _DONE else f"the peer failed a mirrored write ({reply.answer_name})"
 
 
 class BatchOwner(Protocol):
@@ -168,7 +168,7 @@ class WriteBatch:
     def _fail(self, number: int, error: Exception) -> None:
         """Fail the write at index ``number`` with ``error``. It may have been partly applied."""
         self._completions[number] = self._completions[number][0], error
-        self._failure_reason = f"the local volume fails: {error}"
+        self._failure_reason = f"local disk error: {error}"
         self._disk_error = error if isinstance(error, VolumeError) else None
 
     def send(self) -> None:
@@ -223,7 +223,7 @@ class WriteBatch:
     def _send(self) -> None:
         replica = self._replica
         if self._failure_reason or replica.peer.pair is None:
-            self._on_reply(LinkDown("the other array does not serve the pair any more"))
+            self._on_reply(LinkDown("the peer no longer serves the pair"))
             return
         extents = [(held.first, held.end - held.first) for held in self._locked_ranges]
         parts, self._parts = self._parts, []
@@ -234,7 +234,7 @@ class WriteBatch:
                 frame = writes_frame(replica.peer.pair.ldev, replica.record.committed.epoch, extents, parts)
             replica.link.send_request(frame, self._on_reply)
         except Exception as error:  # after any error, only the P-VOL has the writes
-            self._on_reply(LinkDown(f"a write cannot be sent: {error!r}"))
+            self._on_reply(LinkDown(f"cannot send a mirrored write: {error!r}"))
 
     def _on_reply(self, reply: Frame | LinkDown) -> None:
         """Complete the batch after the peer's reply or a link loss."""

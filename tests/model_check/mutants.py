@@ -70,9 +70,9 @@ def _saved_behind(is_meant: Callable[[PairRecord], bool]) -> Patches:
     """Such records hold before they are durable."""
     honest = ReplicaGroup._save
 
-    async def save(self: ReplicaGroup, before: RecordsByPair, records: RecordsByPair, must_be_durable: bool) -> None:
+    async def save(self: ReplicaGroup, before: RecordsByPair, records: RecordsByPair, *rest: Any) -> None:
         if not any(is_meant(record) for record in records.values()):
-            return await honest(self, before, records, must_be_durable)
+            return await honest(self, before, records, *rest)
         for name, record in records.items():
             self[name].apply_record(record)
         self._kept = create_task(self._store.save_pairs(records))  # type: ignore[attr-defined]
@@ -221,9 +221,9 @@ def _swap_doubt_is_not_durable() -> Patches:
 def _decided_by_halves() -> Patches:
     honest = ReplicaGroup._save
 
-    async def save(self: ReplicaGroup, before: RecordsByPair, records: RecordsByPair, must_be_durable: bool) -> None:
+    async def save(self: ReplicaGroup, before: RecordsByPair, records: RecordsByPair, *rest: Any) -> None:
         if any(record.prepared for record in records.values()):
-            await honest(self, before, records, must_be_durable)
+            await honest(self, before, records, *rest)
             return
         for name, record in records.items():
             await self._store.save_pairs({name: record})

@@ -160,9 +160,9 @@ def _always_reconcilable(original: Method) -> Method:
 
 
 def _told_before_durable(original: Method) -> Method:
-    async def save(self: Any, before: Any, records: Any, must_be_durable: bool) -> None:
+    async def save(self: Any, before: Any, records: Any, *rest: Any) -> None:
         if any(record.prepared or record.state is not record.committed.state for record in records.values()):
-            await original(self, before, records, must_be_durable)
+            await original(self, before, records, *rest)
             return
         for name, record in records.items():
             self[name].apply_record(record)

@@ -163,7 +163,7 @@ async def test_size_mismatch_of_one_volume_prevents_creating_the_group(tmp_path:
             with pytest.raises(PairRefused) as refused:
                 await array.control(0, PairOut.CREATE, GROUP)
             assert refused.value.refusal is Refusal.VOLUMES_DIFFER
-        assert "pair data01, so none of group db" in arrays.a.log
+        assert "pair data01 refused, so no pair of group db was changed" in arrays.a.log
         for array in (arrays.a, arrays.b):
             assert {(await array.status(lun)).role for lun in range(3)} == {PairRole.SMPL}
 

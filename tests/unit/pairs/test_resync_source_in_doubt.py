@@ -28,7 +28,7 @@ async def test_p_vol_acknowledges_nothing_while_its_data_may_have_been_given_up(
     at = is_type(FrameType.PROPOSE) if lost == "proposal" else answers_proposal(pair.wire)
     pair.wire.cut_at(at, delivered=False)
     assert await refusal(pair.a.do(PairVerb.RECOVER, good_side=Side.S_VOL)) is Refusal.NO_VOTE
-    with pytest.raises(NotReady, match="the good side: it waits"):
+    with pytest.raises(NotReady, match="resync source is in doubt"):
         await pair.a.write(300, "not to be lost")
     assert await pair.a.read(0) == "given up", "it goes on being read until the other array is heard"
     await pair.connect()

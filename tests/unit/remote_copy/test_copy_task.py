@@ -203,7 +203,7 @@ async def test_end_of_a_copy_says_in_the_log_what_it_cost(pair: Pair, caplog: py
     caplog.clear()
     await pair.a.do(PairVerb.RESYNC)
     await pair.until(PairState.PAIR)
-    assert "pair quorum0: copied 1 regions, 65536 bytes sent, 0 fetched, in 0.000 s" in caplog.text
+    assert "pair quorum0: copy ended: copied 1 regions, 65536 bytes sent, 0 fetched, in 0.000 s" in caplog.text
 
 
 @pytest.mark.parametrize("turns", [4, 6, 9, 12])

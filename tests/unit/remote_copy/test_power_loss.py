@@ -116,7 +116,7 @@ async def test_a_flush_is_refused_while_what_was_acknowledged_is_only_at_an_arra
     pair.wire.cut()
     await pair.quiet()
     assert pair.b.replica.state is PairState.PSUE
-    with pytest.raises(NotReady, match="resync it first"):
+    with pytest.raises(NotReady, match="resync the pair first"):
         await pair.b.volume.flush()
     await pair.connect()
     await fetch_the_rest(pair, turn)

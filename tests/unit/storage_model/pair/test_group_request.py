@@ -88,12 +88,12 @@ def test_all_pairs_are_created_or_none() -> None:
     assert {(value.p_serial, value.state, value.group) for value in values.values()} == {(B, PairState.COPY, "db")}
     assert [value.epoch for value in values.values()] == [1, 5]
     refusal, text = refused(PairRequest(PairVerb.CREATE, A), data=SMPL, log=PAIR)
-    assert refusal is Refusal.ALREADY_PAIRED and "pair log, so none of group db" in text
+    assert refusal is Refusal.ALREADY_PAIRED and "pair log refused, so no pair of group db was changed" in text
 
 
 def test_refusal_of_one_pair_refuses_the_whole_group() -> None:
     refusal, text = refused(PairRequest(PairVerb.SWAP_RESYNC, B), data=PAIR, log=COPY)
-    assert refusal is Refusal.COPYING and "pair log, so none of group db" in text
+    assert refusal is Refusal.COPYING and "pair log refused, so no pair of group db was changed" in text
     many = {f"data{number}": PAIR for number in range(MAX_GROUP_PAIRS + 1)}
     assert refused(PairRequest(PairVerb.SPLIT, A), **many)[0] is Refusal.BUSY
 

@@ -1,0 +1,74 @@
+"""The log text for a change of a pair record: each changed property as ``old -> new``, then the cause."""
+
+from storage_model.pair.record import PairEpoch, PairRecord
+from storage_model.pair.replica_state import DataState, PairIdentity, compute_replica_state
+from storage_model.pair.states import PairState
+from storage_model.pair.tiebreak import is_p_vol_arbiter
+
+_DATA_CAUSES = {
+    DataState.ROLLED_BACK: "this replica may have been restored to an earlier state",
+    DataState.FAILED: "the local disk has lost acknowledged writes",
+    DataState.STALE: "the peer has acknowledged writes that this replica lacks",
+}
+
+
+def describe_change(before: PairRecord, after: PairRecord, identity: PairIdentity, fault: str = "") -> str:
+    """Return a line such as ``PSUS -> COPY, epoch 2 -> 3: resync from the P-VOL``, or "" if no property changed.
+
+    ``fault`` is the cause of a suspension within an epoch. All other causes are derived from the records, so that both
+    arrays log the same cause although only one of them received the request.
+    """
+    old, new = _properties(before, identity), _properties(after, identity)
+    changes = [f"{name} {old[name]} -> {new[name]}".lstrip() for name in old if old[name] != new[name]]
+    if not changes:
+        return ""
+    if before.committed != after.committed:
+        cause = _epoch_cause(before, after.committed)
+    elif before.state is not after.state:
+        is_suspended = after.state is PairState.PSUE
+        cause = f"{fault or 'unknown fault'}; mirroring is suspended" if is_suspended else "the copy is complete"
+    else:
+        cause = _DATA_CAUSES.get(compute_replica_state(after, identity).data, "the lost blocks were rewritten")
+    return f"{', '.join(changes)}: {cause}"
+
+
+def _properties(record: PairRecord, identity: PairIdentity) -> dict[str, object]:
+    """Return the logged properties by name. The pair state comes first and has no name."""
+    state, epoch = compute_replica_state(record, identity), record.committed
+    arbiter = "none"
+    if epoch.arbiter and record.state is PairState.PAIR:
+        arbiter = "P-VOL" if is_p_vol_arbiter(epoch.arbiter) else "witness"
+    return {
+        "": record.state.name,
+        "role": state.role.label,
+        "data": state.data.name,
+        "owner": epoch.owner or "none",
+        "arbiter": arbiter,
+        "epoch": epoch.epoch,
+    }
+
+
+def _epoch_cause(before: PairRecord, new: PairEpoch) -> str:
+    """Return the operation that produces the epoch ``new``. If epochs were missed, it describes their net effect."""
+    old = before.committed
+    if new.state is PairState.SMPL:
+        return "the pair was deleted"
+    if new.superseded and new.superseded != old.superseded:
+        is_automatic = new.arbiter and not new.is_forced
+        return f"{'automatic' if is_automatic else 'forced'} takeover by array {new.p_serial}"
+    if old.state is PairState.SMPL:
+        return "the pair was created"
+    if new.owner is not None and new.owner != old.owner:
+        return "a host won the quorum volume"
+    if new.owner is None and old.owner is not None:
+        return "the owner released the quorum volume"
+    if new.state is PairState.COPY:
+        kind = "resync" if new.p_serial == old.p_serial else "swap resync"
+        return f"{'forced ' if new.is_forced else ''}{kind} from the {new.source.label}"
+    if new.state is PairState.PSUS:
+        return "the pair was split"
+    if new.state is not PairState.PAIR or new.arbiter == old.arbiter:
+        return "the arrays committed a new epoch"
+    if is_p_vol_arbiter(new.arbiter):
+        return "the witness is not usable; only the P-VOL's array will continue after a link loss"
+    return "the arrays agreed on a new witness register; either array can take over"

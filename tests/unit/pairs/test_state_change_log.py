@@ -1,0 +1,66 @@
+"""Every change of a pair is logged as ``old -> new``, followed by its cause."""
+
+import logging
+import re
+
+import pytest
+
+from storage_model.pair.states import PairState, PairVerb
+from tests.support.pair_in_memory import Pair
+from tests.support.stretched_in_memory import stretched_pair, write
+
+
+@pytest.fixture(autouse=True)
+def _log_info(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "pairvol.pair")
+
+
+def logged_changes(caplog: pytest.LogCaptureFixture) -> list[str]:
+    """Return the logged changes without the pair's name, and check that each has a cause and a real change."""
+    changes = [message.partition(": ")[2] for message in caplog.messages if " -> " in message]
+    for change in changes:
+        assert re.fullmatch(r".+ -> \S+: \w.+", change)
+        assert not re.search(r"(?:^| )(\S+) -> \1[,:]", change)
+    return changes
+
+
+async def test_operations_and_faults_are_logged_with_their_causes(caplog: pytest.LogCaptureFixture) -> None:
+    pair = Pair(quorum=False)
+    await pair.start()
+    try:
+        await pair.mirror()
+        await pair.a.do(PairVerb.SPLIT)
+        await pair.b.do(PairVerb.SWAP_RESYNC)
+        await pair.until(PairState.PAIR)
+        await pair.b.replica.suspend("a test fault")
+        await pair.a.do(PairVerb.DELETE, force=True)
+    finally:
+        await pair.stop()
+    changes = logged_changes(caplog)
+    assert {
+        "SMPL -> COPY, role SMPL -> P-VOL, epoch 0 -> 1: the pair was created",
+        "COPY -> PAIR, data INCONSISTENT -> UP_TO_DATE: the copy is complete",
+        "PAIR -> PSUS, epoch 1 -> 2: the pair was split",
+        "PSUS -> COPY, role P-VOL -> S-VOL, epoch 2 -> 3: swap resync from the S-VOL",
+        "PAIR -> PSUE: a test fault; mirroring is suspended",
+        "PSUE -> SMPL, role P-VOL -> SMPL, epoch 3 -> 4: the pair was deleted",
+    } <= set(changes), changes
+
+
+async def test_new_arbiter_and_owner_are_logged_without_a_pair_state(caplog: pytest.LogCaptureFixture) -> None:
+    async with stretched_pair(quorum=True) as pair:
+        await pair.a.claim()
+        await pair.lose_witness()
+    text = "\n".join(logged_changes(caplog))
+    assert re.search(r"(?m)^arbiter none -> witness, epoch 1 -> 2: the arrays agreed on a new witness register", text)
+    assert re.search(r"(?m)^owner none -> \S+ at array \S+, epoch 2 -> 3: a host won the quorum volume", text)
+    assert re.search(r"(?m)^arbiter witness -> P-VOL, epoch 3 -> 4: the witness is not usable", text)
+
+
+async def test_failover_is_logged_as_automatic_takeover(caplog: pytest.LogCaptureFixture) -> None:
+    async with stretched_pair() as pair:
+        await pair.a.crash()
+        assert await write(pair.b, 1, "after")
+        serial = pair.b.identity.serial
+    expected = "PAIR -> PSUE, role S-VOL -> P-VOL, arbiter witness -> none, epoch 2 -> 3: automatic takeover by array"
+    assert f"{expected} {serial}" in logged_changes(caplog)
