@@ -1,4 +1,4 @@
-"""Two arrays with a consistency group between them, in one event loop: ``pair_in_memory`` with several pairs."""
+"""Two arrays with a consistency group in one event loop: ``pair_in_memory`` for several pairs."""
 
 import asyncio
 from collections.abc import Iterator, Mapping
@@ -16,7 +16,7 @@ GROUP = "db"
 
 
 class GroupSite(Station):
-    """One array; ``members`` are its halves, by pair name. One transaction takes as long as one record."""
+    """An array with one replica per pair in ``members``. A group transaction takes as long as saving one record."""
 
     def __init__(self, name: str, pairs: Mapping[str, bool], fence: FenceLevel) -> None:
         super().__init__(name)
@@ -25,7 +25,7 @@ class GroupSite(Station):
             for number, (pair, quorum) in enumerate(pairs.items())
         }
         self.running = asyncio.Event()
-        """While clear, no transaction of the group becomes durable."""
+        """Group transactions stall while this event is clear."""
         self.running.set()
         self.fails: Exception | None = None
         self.transactions: list[dict[str, PairRecord]] = []
@@ -45,13 +45,13 @@ class GroupSite(Station):
             await member.control.start()
 
     def prepare(self) -> None:
-        """All pairs are there, and none has started."""
+        """Run subclass setup after all replicas are loaded and before any is started."""
 
     def alive(self, start: int) -> bool:
         return start == self._start
 
     async def crash(self) -> None:
-        """Nothing that is not saved yet will be."""
+        """Simulate a process crash: discard pending saves, cut the link and stop all tasks."""
         self._start += 1
         for member in self.members.values():
             member.forget()
@@ -59,7 +59,7 @@ class GroupSite(Station):
         await self.end_tasks()
         await self.wire.drop_handlers(self)
 
-    # ------------------------------------------------------------------------------------------ what the wire does
+    # Link callbacks
 
     def offers(self) -> dict[str, AdvertisedPair]:
         return {pair: member.offer for pair, member in self.members.items()}
@@ -82,10 +82,10 @@ class GroupSite(Station):
         for member in self.members.values():
             await member.end_tasks()
 
-    # ------------------------------------------------------------------------------------------ what hosts do
+    # Host operations
 
     async def do(self, verb: PairVerb, pair: str = "", **fields: Any) -> int:
-        """For the whole group; addressed to one of its pairs."""
+        """Send a request for the whole group through ``pair`` (default: the first pair)."""
         control = (self.members[pair] if pair else next(iter(self.members.values()))).control
         return await control.request(PairRequest(verb, self.serial, group=True, **fields))
 
@@ -103,7 +103,7 @@ class GroupSite(Station):
 
 
 class _Transactions:
-    """One start's access to the records of all pairs."""
+    """The store for the records of all pairs, valid until the array process crashes."""
 
     def __init__(self, site: GroupSite, start: int) -> None:
         self._site = site
@@ -114,7 +114,7 @@ class _Transactions:
         await asyncio.sleep(0)
         await site.running.wait()
         if not site.alive(self._start):
-            await asyncio.get_running_loop().create_future()  # never: the process is gone
+            await asyncio.get_running_loop().create_future()  # block forever: the process has crashed
         if site.fails is not None:
             raise site.fails
         site.transactions.append(dict(records))
@@ -124,7 +124,7 @@ class _Transactions:
 
 
 class Group:
-    """Both arrays, and what a test does to both at once."""
+    """Two arrays and their link, with operations on the group as a whole."""
 
     kind_of_site = GroupSite
 
@@ -140,14 +140,14 @@ class Group:
         await self.connect()
 
     async def crash_amid(self, site: GroupSite, verb: PairVerb, turns: int) -> Refusal | BaseException | None:
-        """``verb``, asked of B, is so many turns of the loop old when ``site`` crashes; how it ended for who asked."""
-        asking = asyncio.create_task(refusal(self.b.do(verb)))
+        """Request ``verb`` at B, crash ``site`` after ``turns`` loop iterations, and return the request's outcome."""
+        request = asyncio.create_task(refusal(self.b.do(verb)))
         for _ in range(turns):
             await asyncio.sleep(0)
         await site.crash()
         self.a.impatient.set()
         self.b.impatient.set()
-        (end,) = await asyncio.gather(asking, return_exceptions=True)  # cancelled with the array that was asked
+        (end,) = await asyncio.gather(request, return_exceptions=True)  # cancelled if B crashed
         return end
 
     async def connect(self) -> None:
@@ -159,7 +159,7 @@ class Group:
             await asyncio.sleep(0)
 
     async def mirror(self) -> None:
-        """A has all P-VOLs, in PAIR."""
+        """Create all pairs with the P-VOLs at A, and wait for PAIR."""
         for member in self.a.members.values():
             await member.do(PairVerb.CREATE)
         await self.until(PairState.PAIR)
@@ -179,7 +179,7 @@ class Group:
         assert {role for role, _ in other.states} == {PairRole.S_VOL}
 
     def check_one_side(self) -> None:
-        """I9: at either array the pairs are all as they were, or all changed; and both arrays agree in the end."""
+        """Check invariant I9: the pairs of an array share one role and epoch, and both arrays have the same epoch."""
         for site in (self.a, self.b):
             assert len({role for role, _ in site.states}) == 1
             assert len(set(site.epochs.values())) == 1
@@ -195,7 +195,7 @@ class Group:
                 member.disk.fails = None
         await self.quiet()
         await self.wire.stop()
-        for pair in self.a.members:  # I1: one value per epoch, in all that was ever durable at either array
+        for pair in self.a.members:  # I1: one committed value per epoch in all records ever persisted
             values: dict[int, Any] = {}
             for site in (self.a, self.b):
                 for record in site.members[pair].disk.records:
@@ -203,7 +203,7 @@ class Group:
 
 
 def answers_group_proposal(group: Group) -> Condition:
-    """The ANSWER to the last PROPOSE."""
+    """Return a condition that matches the ANSWER to the latest PROPOSE."""
 
     def condition(frame: Frame) -> bool:
         proposals = [each.request for each in group.wire.carried if each.type is FrameType.PROPOSE]
@@ -213,5 +213,5 @@ def answers_group_proposal(group: Group) -> Condition:
 
 
 def runs_out(frames: Iterator[int]) -> Condition:
-    """At the frame behind those that ``frames`` counts."""
+    """Return a condition that consumes one item of ``frames`` per frame, and matches once it is exhausted."""
     return lambda frame: next(frames, None) is None

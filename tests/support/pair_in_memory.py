@@ -1,7 +1,7 @@
-"""Two real halves of a pair in one event loop: the wire between them is a list of frames, the disks are dictionaries.
+"""Two real replicas of a pair in one event loop, with an in-memory replication link and in-memory disks.
 
-A test may cut the wire at a chosen frame, hold a write on a medium, make callers impatient, and crash an array: what
-its stores had not finished saving is then lost.
+A test can cut the link at a chosen frame, stall a backing store, time out pair requests, and crash an array. A crash
+loses all metadata that was not yet durable.
 """
 
 import asyncio
@@ -44,7 +44,7 @@ REGIONS = 12
 
 
 class HeldVolume(MemoryVolume):
-    """A medium whose writes wait while ``hold`` is clear; reads while ``hold_reads`` is, with the data already read."""
+    """A backing store that stalls writes while ``hold`` is clear, and read completions while ``hold_reads`` is."""
 
     def __init__(self) -> None:
         super().__init__(REGIONS * REGION_BYTES, BLOCK)
@@ -54,9 +54,9 @@ class HeldVolume(MemoryVolume):
         self.hold_reads = asyncio.Event()
         self.hold_reads.set()
         self.broken = False
-        """Takes no writes."""
+        """Whether every write fails."""
         self.bad_block: int | None = None
-        """Nor does this one."""
+        """LBA at which a write fails if it starts there."""
 
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
         data = await super().read(offset_bytes, length_bytes)
@@ -73,7 +73,7 @@ class HeldVolume(MemoryVolume):
 
 
 class Disk:
-    """What survives a crash of one array: the pair's record and its reservations, the bitmap's pages, the volume."""
+    """The state that survives a crash of an array: pair record, reservations, dirty bitmap pages and volume."""
 
     def __init__(self) -> None:
         self.record = PairRecord()
@@ -84,11 +84,11 @@ class Disk:
         self.records: list[PairRecord] = []
         self.fails: Exception | None = None
         self.running = asyncio.Event()
-        """While clear, nothing becomes durable."""
+        """Metadata saves stall while this event is clear."""
         self.running.set()
 
     def put(self, record: PairRecord) -> None:
-        """``record`` is durable. The table of reservations goes with the pair."""
+        """Persist ``record``. Deleting the pair (SMPL) also clears its reservation state."""
         self.record = record
         self.records.append(record)
         if record.state is PairState.SMPL:
@@ -96,7 +96,7 @@ class Disk:
 
 
 class _Stores:
-    """One start's access to the disk; it is gone with the crash. Saving takes two turns of the loop."""
+    """The metadata stores of one array process, valid until its crash. A save takes two event loop iterations."""
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
@@ -123,13 +123,13 @@ class _Stores:
         await asyncio.sleep(0)
         await self._disk.running.wait()
         if not self.alive:
-            await asyncio.get_running_loop().create_future()  # never: the process is gone
+            await asyncio.get_running_loop().create_future()  # block forever: the process has crashed
         if self._disk.fails is not None:
             raise self._disk.fails
 
 
 class Station(ABC):
-    """What is at one end of the wire: an array, with the pairs that it serves."""
+    """One end of the in-memory link: an array with its pairs."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -138,7 +138,7 @@ class Station(ABC):
         self.wire: Wire
         self.end: End
         self.impatient = asyncio.Event()
-        """Set: whoever waits for a decision gives up now."""
+        """If set, every wait for a pair request times out at once."""
 
     @abstractmethod
     def offers(self) -> dict[str, AdvertisedPair]: ...
@@ -159,18 +159,18 @@ class Station(ABC):
     async def end_tasks(self) -> None: ...
 
     async def wait(self, task: "asyncio.Task[int]", seconds: float) -> int:
-        patience = asyncio.create_task(self.impatient.wait())
+        timeout = asyncio.create_task(self.impatient.wait())
         try:
-            await asyncio.wait({task, patience}, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait({task, timeout}, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            patience.cancel()
+            timeout.cancel()
         if not task.done():
             raise TimeoutError
         return task.result()
 
 
 class Site(Station):
-    """One array, as far as the pair goes."""
+    """An array with one replica."""
 
     def __init__(
         self, name: str, fence: FenceLevel, quorum: bool, *, pair: str = "quorum0", group: str = "", ldev: int = 0
@@ -195,7 +195,7 @@ class Site(Station):
         await self.control.start()
 
     def load(self, end: "End", group: PairGroup | None = None) -> None:
-        """What the disk has, in memory."""
+        """Build the replica and its logical unit from the persisted state, without starting them."""
         bitmap = DirtyBitmap(self.disk.volume.size_bytes)
         saved = bytearray(bitmap.to_bytes())
         for page, data in self.disk.pages.items():
@@ -203,8 +203,8 @@ class Site(Station):
         bitmap.load(bytes(saved))
         self._stores = stores = _Stores(self.disk)
         group = group or PairGroup("", stores, self.wait)
-        marks = DirtyRegions(bitmap, stores)
-        self.replica = Replica(self.identity, self.disk.volume, self.disk.record, marks, group.replicas, end)
+        dirty = DirtyRegions(bitmap, stores)
+        self.replica = Replica(self.identity, self.disk.volume, self.disk.record, dirty, group.replicas, end)
         self.reservations = PairReservations(self.replica, self.disk.reservations, stores)
         self.control = PairControl(self.replica, group, self.reservations)
         self.volume = PairedVolume(self.replica, self.control.pair.p_vol, self.control.pair.s_vol)
@@ -216,18 +216,18 @@ class Site(Station):
         self.end = end
 
     def forget(self) -> None:
-        """What is not saved yet will not be."""
+        """Discard all pending and future metadata saves of this process."""
         assert self._stores is not None
         self._stores.alive = False
 
     async def crash(self) -> None:
-        """Nothing that is not saved yet will be."""
+        """Simulate a process crash: discard pending saves, cut the link and stop all tasks."""
         self.forget()
         self.wire.cut()
         await self.end_tasks()
         await self.wire.drop_handlers(self)
 
-    # ------------------------------------------------------------------------------------------ what the wire does
+    # Link callbacks
 
     def offers(self) -> dict[str, AdvertisedPair]:
         return {self.pair_name: self.offer}
@@ -263,7 +263,7 @@ class Site(Station):
             leased=identity.uses_leases,
         )
 
-    # ------------------------------------------------------------------------------------------ what hosts do
+    # Host operations
 
     def nexus(self, host: str = "host") -> ITNexus:
         return ITNexus(f"iqn.2026-11.org.pairvol:{host}-{self.name}", bytes.fromhex("00023d000001"))
@@ -276,12 +276,12 @@ class Site(Station):
         return await self.do(verb, claim=self.nexus(host), expected_epoch=epoch)
 
     async def write(self, lba: int, text: str, host: str = "host") -> bool:
-        """False on RESERVATION CONFLICT; raises CheckCondition or VolumeError."""
+        """Write one block. Return False on RESERVATION CONFLICT; raise CheckCondition or VolumeError on failure."""
         if self.control.access_status(self.nexus(host), writes=True) is not ScsiStatus.GOOD:
             return False
-        soon = self.volume.submit_write(lba * BLOCK, block(text), True)
-        if soon is not None:
-            return await soon
+        completion = self.volume.submit_write(lba * BLOCK, block(text), True)
+        if completion is not None:
+            return await completion
         await self.volume.write(lba * BLOCK, block(text))
         return True
 
@@ -303,7 +303,7 @@ def block(text: str) -> bytes:
 
 
 class End:
-    """``ReplicationLink`` of one station."""
+    """The ``ReplicationLink`` implementation of one station."""
 
     def __init__(self, site: Station) -> None:
         self._site = site
@@ -318,7 +318,7 @@ class End:
 
     def request(self, frame: Frame) -> Awaitable[Frame]:
         future: asyncio.Future[Frame] = asyncio.get_running_loop().create_future()
-        self.send_request(frame, partial(_tell, future))
+        self.send_request(frame, partial(_resolve, future))
         return future
 
     def send_request(self, frame: Frame, on_reply: Callable[[Frame | LinkDown], None]) -> None:
@@ -343,23 +343,23 @@ class End:
             wire.carry(self._site, frame)
 
     def asked(self, connection: int, number: int) -> int:
-        """Number a request anew, so that its answer goes to the connection it came from, or nowhere."""
+        """Renumber a received request, so that its reply is dropped if the connection has changed since."""
         ours = next(self._ours)
         self._asked[ours] = (connection, number)
         return ours
 
     def answered(self, frame: Frame) -> None:
-        heard = self._waiting.pop(frame.request, None)
-        if heard is not None:
-            heard(frame)
+        on_reply = self._waiting.pop(frame.request, None)
+        if on_reply is not None:
+            on_reply(frame)
 
     def fail(self) -> None:
         waiting, self._waiting = self._waiting, {}
-        for heard in waiting.values():
-            asyncio.get_running_loop().call_soon(heard, LinkDown("the wire is cut"))
+        for on_reply in waiting.values():
+            asyncio.get_running_loop().call_soon(on_reply, LinkDown("the wire is cut"))
 
 
-def _tell(future: "asyncio.Future[Frame]", reply: Frame | LinkDown) -> None:
+def _resolve(future: "asyncio.Future[Frame]", reply: Frame | LinkDown) -> None:
     if future.done():
         return
     if isinstance(reply, Frame):
@@ -373,7 +373,7 @@ Condition = Callable[[Frame], bool]
 
 
 class Wire:
-    """Carries frames in order, one a turn of the loop. What a handler raises is an error of the test."""
+    """An in-memory link that delivers frames in order. An exception in a frame handler fails the test."""
 
     def __init__(self, a: Station, b: Station) -> None:
         self.sites = (a, b)
@@ -389,7 +389,7 @@ class Wire:
 
     async def connect(self) -> None:
         self._trap = None
-        await asyncio.sleep(0)  # a trap that has been stepped on cuts now
+        await asyncio.sleep(0)  # let a pending cut_at() take effect first
         if self.up:
             return
         await asyncio.gather(*self._losses, return_exceptions=True)
@@ -409,12 +409,12 @@ class Wire:
             self._losses[asyncio.create_task(site.link_lost())] = site
 
     def cut_at(self, condition: Condition, *, delivered: bool) -> None:
-        """At the next frame that meets the condition: before it arrives, or just after."""
+        """Cut the link at the next matching frame: just after its delivery if ``delivered``, otherwise before."""
         self._trap = condition, delivered
 
     @contextmanager
     def slow_from(self, sender: Station, once: Callable[[], bool] = lambda: True) -> Iterator[None]:
-        """What it sends within, ``once`` that is so, arrives afterwards."""
+        """Delay the frames of ``sender`` until the block exits, from the first one sent while ``once()`` is true."""
         self._held[sender] = once, []
         yield
         for connection, data in self._held.pop(sender)[1]:
@@ -462,7 +462,7 @@ class Wire:
             self.cut()
 
     async def drop_handlers(self, site: Station) -> None:
-        """Also what deals with the loss of the wire."""
+        """Cancel the frame handlers and link loss handlers of ``site``."""
         tasks = [task for task, receiver in (self._handlers | self._losses).items() if receiver is site]
         for task in tasks:
             task.cancel()
@@ -478,7 +478,7 @@ class Wire:
 
 
 class Pair:
-    """Both sites, and what a test does to both at once."""
+    """Two sites and their link, with operations on the pair as a whole."""
 
     def __init__(self, fence: FenceLevel = FenceLevel.NEVER, quorum: bool = True) -> None:
         self.a = Site("a", fence, quorum)
@@ -495,12 +495,12 @@ class Pair:
         await self.quiet()
 
     async def quiet(self) -> None:
-        """Until nothing moves any more; timers do not exist here, so that this is soon."""
+        """Run the event loop for 400 iterations, enough for all work that needs no timer to finish."""
         for _ in range(400):
             await asyncio.sleep(0)
 
     async def proposed(self) -> None:
-        """Until the next PROPOSE has arrived."""
+        """Wait until the next PROPOSE frame has been delivered."""
         before = len(self.wire.carried)
         for _ in range(400):
             await asyncio.sleep(0)
@@ -513,7 +513,7 @@ class Pair:
         assert (self.a.replica.state, self.b.replica.state) == (state, state)
 
     async def mirror(self) -> None:
-        """A is the P-VOL's array, in PAIR."""
+        """Create the pair with the P-VOL at A, and wait for PAIR."""
         await self.a.do(PairVerb.CREATE)
         await self.until(PairState.PAIR)
 
@@ -527,7 +527,7 @@ class Pair:
         return self.a if self.a.replica.role is PairRole.P_VOL else self.b
 
     async def recover(self) -> None:
-        """An operator resyncs out of PSUE, naming the side that is complete."""
+        """Resync out of PSUE as an operator would, with the consistent replica as the source."""
         p_vol = self.p_vol
         record = p_vol.replica.record
         good = Side.P_VOL if record.was_in_sync else record.committed.source
@@ -535,12 +535,12 @@ class Pair:
         await self.until(PairState.PSUS if record.committed.should_arm else PairState.PAIR)
 
     def check_agreement(self) -> None:
-        """I1: one value per epoch, in all that was ever durable at either array."""
+        """Check invariant I1: all records ever persisted at either array have one committed value per epoch."""
         values: dict[int, Any] = {}
         for site in (self.a, self.b):
             for record in site.disk.records:
-                decided = record.committed
-                assert values.setdefault(decided.epoch, decided) == decided
+                committed = record.committed
+                assert values.setdefault(committed.epoch, committed) == committed
 
     async def stop(self) -> None:
         for site in (self.a, self.b):
@@ -554,7 +554,7 @@ class Pair:
 
 
 async def refusal(command: Awaitable[int]) -> Refusal | None:
-    """None: the command ended normally."""
+    """Await a pair request and return the reason for its rejection, or None if it succeeded."""
     try:
         await asyncio.wait_for(command, 5)
     except PairRefused as refused:
@@ -567,7 +567,7 @@ def is_type(kind: FrameType) -> Condition:
 
 
 def answers_proposal(wire: Wire) -> Condition:
-    """The ANSWER to the last PROPOSE."""
+    """Return a condition that matches the ANSWER to the latest PROPOSE."""
 
     def condition(frame: Frame) -> bool:
         proposals = [carried.request for carried in wire.carried if carried.type is FrameType.PROPOSE]

@@ -1,4 +1,4 @@
-"""Hosts that send PERSISTENT RESERVE IN and OUT to the two arrays of a pair in memory, and what must hold of both."""
+"""Hosts that send PERSISTENT RESERVE IN and OUT to an in-memory pair, and checks of the reservation invariants."""
 
 import asyncio
 from dataclasses import dataclass
@@ -27,7 +27,7 @@ Answer = ScsiStatus | tuple[int, int]
 
 
 class Replicas(Protocol):
-    """Both halves of one pair."""
+    """Both replicas of one pair."""
 
     @property
     def a(self) -> Site: ...
@@ -38,7 +38,7 @@ class Replicas(Protocol):
 
 @dataclass
 class Host:
-    """A host with a session at one array. Its key is its own unless it says another."""
+    """A host with a session at one array. ``key`` is its default reservation key."""
 
     site: Site
     nexus: ITNexus
@@ -46,7 +46,7 @@ class Host:
     tag: int = 0
 
     def log_in(self) -> None:
-        """Anew after the array's start."""
+        """Establish the I_T nexus and consume its first unit attention. Call again after an array restart."""
         self.site.server.nexus_established(self.nexus)
         self.site.lu.unit_attentions.take(self.nexus)
 
@@ -80,27 +80,27 @@ class Host:
         return await self.out(action, victim.key, kind)
 
     async def hears(self) -> list[int]:
-        """The unit attentions that wait for it, by TEST UNIT READY."""
-        heard = []
+        """Drain the pending unit attentions with TEST UNIT READY and return their ASC/ASCQ values."""
+        attentions = []
         while isinstance(answer := await self.answer(bytes(6)), tuple) and answer[0] == UNIT_ATTENTION:
-            heard.append(answer[1])
-        return heard
+            attentions.append(answer[1])
+        return attentions
 
     @property
     def let_in(self) -> bool:
-        """True if its array would not keep it from anything. Cut off, the S-VOL's table is that of the past."""
+        """Whether the reservation gives this host full access. False at a disconnected S-VOL, whose state is stale."""
         replica = self.site.replica
         counts = replica.is_connected or replica.role is PairRole.P_VOL
         return counts and self.site.lu.reservation.exclusion_for(self.nexus) is Exclusion.NOTHING
 
     @property
     def reads(self) -> bool:
-        """True if it is let in, and has something to read there: of an S-VOL in PSUE nobody reads."""
+        """Whether this host can read: it has full access, and its replica is not an S-VOL in PSUE."""
         replica = self.site.replica
         return self.let_in and (replica.role is PairRole.P_VOL or replica.state is not PairState.PSUE)
 
     async def keys(self) -> tuple[int, list[int]] | tuple[int, int]:
-        """PRGENERATION and the keys; or a sense."""
+        """Send READ KEYS. Return PRGENERATION and the sorted keys, or the sense key and ASC/ASCQ on failure."""
         answer = await self.answer(read := bytes.fromhex("5e0000000000000fff"))
         if isinstance(answer, tuple):
             return answer
@@ -111,19 +111,19 @@ class Host:
 
 
 def host(site: Site, name: str, key: int, port: int = 1) -> Host:
-    made = Host(site, ITNexus(f"iqn.2026-11.org.pairvol:{name}", bytes.fromhex("00023d000001"), port), key)
-    made.log_in()
-    return made
+    created = Host(site, ITNexus(f"iqn.2026-11.org.pairvol:{name}", bytes.fromhex("00023d000001"), port), key)
+    created.log_in()
+    return created
 
 
 def table(site: Site) -> PersistentReservation:
-    """What commands at the site obey, in the numbers of the pair; it is what is durable there, without doubt."""
-    decided = site.disk.reservations.committed
+    """Return the site's reservation state with pair-wide port numbers; assert it is durable, applied, not in doubt."""
+    committed = site.disk.reservations.committed
     base = target_port_offset(site.serial, site.peer_serial)
-    assert site.lu.reservation.persistent == translate_ports(decided.state, base)
+    assert site.lu.reservation.persistent == translate_ports(committed.state, base)
     assert site.disk.reservations == site.reservations.record
     assert site.lu.reservation.in_doubt is None and site.disk.reservations.prepared is None
-    return decided.state
+    return committed.state
 
 
 def equal_tables(pair: Replicas) -> PersistentReservation:
@@ -133,7 +133,7 @@ def equal_tables(pair: Replicas) -> PersistentReservation:
 
 
 def check_entries(pair: Replicas) -> None:
-    """I7: tables are identical at equal entry number, in all that was ever in force at either array."""
+    """Check invariant I7: all reservation updates ever committed at either array are equal at equal versions."""
     entries: dict[tuple[int, int], ReservationUpdate] = {}
     for site in (pair.a, pair.b):
         for record in site.disk.entries:
@@ -141,9 +141,9 @@ def check_entries(pair: Replicas) -> None:
 
 
 async def watch(*hosts: Host) -> None:
-    """With exclusive access, at every turn of the loop at most one host reads, at whichever array. Until cancelled.
+    """Assert in every event loop iteration, until cancelled, that at most one of ``hosts`` can read.
 
-    Hosts that have never been kept out by a reservation in force do not count: there was none yet.
+    For exclusive access reservations. The check applies only while the logical units of all hosts are reserved.
     """
     while True:
         reserved = all(each.site.lu.reservation.is_reserved for each in hosts)

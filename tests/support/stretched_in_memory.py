@@ -1,4 +1,4 @@
-"""A stretched pair in one event loop, its witness, and hosts at both arrays. Time passes a hundred times faster."""
+"""A stretched pair with its witness and hosts in one event loop. The arrays' sleeps are 100 times shorter."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
@@ -15,7 +15,7 @@ from tests.support.group_in_memory import Group
 from tests.support.pair_in_memory import End, Pair, Site, block
 
 _FASTER = 100.0
-"""Seconds of the arrays in one of ours."""
+"""Simulated seconds per real second."""
 
 
 async def sleep(seconds: float) -> None:
@@ -23,26 +23,28 @@ async def sleep(seconds: float) -> None:
 
 
 class Registers:
-    """A witness in memory; each array has its own path to it."""
+    """An in-memory witness whose reachability is set per array."""
 
     def __init__(self) -> None:
         self.names: dict[str, str] = {}
         self.numbers: Iterator[int] = iter(range(1, 1000))
         self.reached = {"30095": True, "30096": True}
         self.answers = {serial: asyncio.Event() for serial in self.reached}
-        """Until it is set, what the witness answers this array is on its way."""
+        """By array serial: replies to ``set_if_absent`` are delayed while the event is clear."""
         for answers in self.answers.values():
             answers.set()
 
     def reach(self, *sites: Site) -> None:
-        """These arrays do, and no others."""
+        """Make the witness reachable from ``sites`` only."""
         self.reached = {serial: serial in {site.serial for site in sites} for serial in self.reached}
 
-    def seen_by(self, site: Site) -> "Sight":
-        return Sight(self, site)
+    def seen_by(self, site: Site) -> "WitnessClient":
+        return WitnessClient(self, site)
 
 
-class Sight:
+class WitnessClient:
+    """One array's client of the in-memory witness."""
+
     def __init__(self, registers: Registers, site: Site) -> None:
         self._registers, self._site = registers, site
 
@@ -73,7 +75,7 @@ class Stretched(Pair):
         super().__init__(quorum=quorum)
         self.registers = registers
         self.both_alone = False
-        """True where a test has an operator let both go on: then an epoch has two values."""
+        """Whether the test forces a split brain, in which an epoch may have two committed values."""
         for site in (self.a, self.b):
             site.identity = replace(site.identity, is_stretched=True)
 
@@ -83,12 +85,12 @@ class Stretched(Pair):
         await self.connect()
 
     async def start_one(self, site: Site) -> None:
-        """As an array does it: who would be asked is known before the half starts."""
+        """Start one site. As in a real array, failover is enabled before the replica starts."""
         site.load(End(site))
         site.control.group.enable_auto_resync(sleep)
-        beats = Heartbeat(asyncio.get_running_loop().time)
-        beats.last_received = beats.next_sequence()  # both count alike, and nobody waits so long
-        enable_failover(site.control.group, self.registers.seen_by(site), beats, sleep)
+        heartbeat = Heartbeat(asyncio.get_running_loop().time)
+        heartbeat.last_received = heartbeat.next_sequence()  # same number at both arrays; stays fresh
+        enable_failover(site.control.group, self.registers.seen_by(site), heartbeat, sleep)
         await site.control.start()
 
     async def mirror(self) -> None:
@@ -100,12 +102,12 @@ class Stretched(Pair):
             super().check_agreement()
 
     async def lose_witness(self) -> None:
-        """Both arrays do, and agree that the P-VOL's array would go on."""
+        """Disconnect the witness from both arrays, and wait until the P-VOL's array is the arbiter."""
         self.registers.reach()
         await self.without_witness()
 
     async def without_witness(self) -> None:
-        """Until they agree on that."""
+        """Wait until both arrays have committed the P-VOL's array as the arbiter."""
         await wait_until(
             lambda: all(is_p_vol_arbiter(site.replica.record.committed.arbiter) for site in (self.a, self.b)),
             what="the P-VOL's array as its own arbiter",
@@ -125,7 +127,7 @@ class Stretched(Pair):
 
 @asynccontextmanager
 async def stretched_pair(*, mirror: bool = True, quorum: bool = False) -> AsyncIterator[Stretched]:
-    """Two arrays that are connected; with ``mirror``, in PAIR, and the witness is their arbiter."""
+    """Yield two connected arrays; with ``mirror``, in PAIR and with the witness as the arbiter."""
     pair = Stretched(Registers(), quorum=quorum)
     await pair.start()
     if mirror:
@@ -137,7 +139,7 @@ async def stretched_pair(*, mirror: bool = True, quorum: bool = False) -> AsyncI
 
 
 async def execute(site: Site, cdb: str, data: bytes = b"") -> TaskOutcome:
-    """As a host does it, which sends again what ends with BUSY."""
+    """Execute a CDB given in hex, retrying on BUSY and unit attentions as a host does."""
     while True:
         task = ScsiTask(site.nexus(), 0, 1, bytes.fromhex(cdb), data, 1 << 20)
         outcome = await asyncio.wait_for(site.server.execute(task), 10)
@@ -156,7 +158,7 @@ async def read(site: Site, lba: int) -> str | None:
 
 
 async def try_on(pair: Pair | Group, site: Site, lba: int, text: str) -> None:
-    """As Linux does with a port whose access state changes."""
+    """Write one block, retrying on NOT READY, ALUA transition (2/04/0A) as Linux does."""
     while (outcome := await execute(site, f"2a00{lba:08x}00000100", block(text))).status is not ScsiStatus.GOOD:
         assert outcome.sense[2] & 0x0F == 2 and outcome.sense[12:14] == b"\x04\x0a"
         await pair.quiet()

@@ -1,4 +1,4 @@
-"""Which side of a pair is active, as its hosts hear it at either array (SPC-4 5.15.2, 6.37)."""
+"""The ALUA access states that both arrays of a pair report (SPC-4 5.15.2, 6.37)."""
 
 from collections.abc import AsyncIterator
 
@@ -18,7 +18,7 @@ OPTIMIZED, NON_OPTIMIZED = AccessState(0), AccessState(1)
 
 
 async def copying(pair: Pair) -> None:
-    """The initial copy to B, which does not end before its disk goes on."""
+    """Create the pair and hold it in COPY by stalling B's disk."""
     assert await pair.a.write(0, "to be copied")
     pair.b.disk.volume.hold.clear()
     await pair.a.do(PairVerb.CREATE)
@@ -29,7 +29,7 @@ async def started(*, quorum: bool) -> AsyncIterator[Pair]:
     pair = Pair(quorum=quorum)
     await pair.start()
     for site, other in ((pair.a, pair.b), (pair.b, pair.a)):
-        site.replica.hooks.on_access_changed = site.lu.on_access_state_changed  # as the array does it
+        site.replica.hooks.on_access_changed = site.lu.on_access_state_changed  # wired as in a real array
         site.server.port_groups.replace({TAGS[site.name]: OPTIMIZED})
         site.server.peer_port_groups.replace({TAGS[other.name]: OPTIMIZED})
     yield pair
@@ -49,83 +49,83 @@ async def quorum() -> AsyncIterator[Pair]:
 
 
 async def reported(site: Site) -> dict[int, AccessState]:
-    """By a nexus of its own, which hears no unit attention that others wait for."""
+    """Send REPORT TARGET PORT GROUPS on a separate nexus, so that no other host's unit attention is consumed."""
     outcome = await host(site, "reporter", 0).run(REPORT)
     return {group.group: group.state for group in decode_target_port_groups(bytes(outcome.data_in))}
 
 
-async def told_alike(pair: Pair, at_a: AccessState, at_b: AccessState) -> bool:
+async def both_report(pair: Pair, at_a: AccessState, at_b: AccessState) -> bool:
     states = await reported(pair.a)
     assert states == await reported(pair.b)
     return states == {1: at_a, 2: at_b}
 
 
-async def test_the_state_follows_the_pair_at_both_arrays(pair: Pair) -> None:
+async def test_access_states_follow_pair_roles_at_both_arrays(pair: Pair) -> None:
     assert (await reported(pair.a), await reported(pair.b)) == ({1: OPTIMIZED}, {2: OPTIMIZED})
     await copying(pair)
-    assert await told_alike(pair, OPTIMIZED, NON_OPTIMIZED), "not standby, though it cannot be read yet"
+    assert await both_report(pair, OPTIMIZED, NON_OPTIMIZED), "not standby, though it cannot be read yet"
     pair.b.disk.volume.hold.set()
     await pair.until(PairState.PAIR)
-    assert await told_alike(pair, OPTIMIZED, NON_OPTIMIZED)
+    assert await both_report(pair, OPTIMIZED, NON_OPTIMIZED)
     await pair.a.do(PairVerb.SPLIT, s_vol_writable=True)
-    assert await told_alike(pair, OPTIMIZED, NON_OPTIMIZED)
+    assert await both_report(pair, OPTIMIZED, NON_OPTIMIZED)
     await pair.b.do(PairVerb.SWAP_RESYNC)
     await pair.until(PairState.PAIR)
-    assert await told_alike(pair, NON_OPTIMIZED, OPTIMIZED)
+    assert await both_report(pair, NON_OPTIMIZED, OPTIMIZED)
     await pair.a.do(PairVerb.DELETE)
     assert (await reported(pair.a), await reported(pair.b)) == ({1: OPTIMIZED}, {2: OPTIMIZED})
 
 
-async def test_while_the_link_is_down_the_other_array_is_left_out(pair: Pair) -> None:
+async def test_peer_port_groups_are_omitted_while_link_is_down(pair: Pair) -> None:
     await pair.mirror()
     pair.wire.cut()
     await pair.until(PairState.PSUE)
     assert (await reported(pair.a), await reported(pair.b)) == ({1: OPTIMIZED}, {2: NON_OPTIMIZED})
     await pair.connect()
-    assert await told_alike(pair, OPTIMIZED, NON_OPTIMIZED)
+    assert await both_report(pair, OPTIMIZED, NON_OPTIMIZED)
 
 
-async def test_a_half_that_was_left_behind_by_force_is_not_optimized_once_it_knows(pair: Pair) -> None:
+async def test_superseded_replica_becomes_non_optimized_on_reconnect(pair: Pair) -> None:
     await pair.mirror()
     pair.wire.cut()
     await pair.until(PairState.PSUE)
-    stranger = host(pair.a, "x", 0)
+    observer = host(pair.a, "x", 0)
     await pair.b.do(PairVerb.TAKEOVER)
     assert (await reported(pair.a), await reported(pair.b)) == ({1: OPTIMIZED}, {2: OPTIMIZED})
-    assert await stranger.hears() == []
+    assert await observer.hears() == []
     await pair.connect()
-    assert await told_alike(pair, NON_OPTIMIZED, OPTIMIZED)
-    assert await stranger.hears() == [STATE_CHANGED]
+    assert await both_report(pair, NON_OPTIMIZED, OPTIMIZED)
+    assert await observer.hears() == [STATE_CHANGED]
     await pair.b.do(PairVerb.RECOVER, good_side=Side.P_VOL)
     await pair.until(PairState.PAIR)
-    assert await told_alike(pair, NON_OPTIMIZED, OPTIMIZED)
+    assert await both_report(pair, NON_OPTIMIZED, OPTIMIZED)
 
 
-# ------------------------------------------------------------------------------------------------- unit attentions
+# Unit attentions
 
 
-async def ask(asker: Host, verb: PairOut) -> None:
-    assert await asker.answer(PairControlOut(verb).encode()) is ScsiStatus.GOOD
+async def send_verb(requester: Host, verb: PairOut) -> None:
+    assert await requester.answer(PairControlOut(verb).encode()) is ScsiStatus.GOOD
 
 
-async def test_every_nexus_but_the_one_that_asked_hears_of_a_change_once(pair: Pair) -> None:
+async def test_state_change_raises_one_unit_attention_on_all_but_requesting_nexus(pair: Pair) -> None:
     await pair.mirror()
     await pair.a.do(PairVerb.SPLIT)
-    at_a, at_b, asker = host(pair.a, "a", 0), host(pair.b, "b", 0), host(pair.b, "c", 0)
+    at_a, at_b, requester = host(pair.a, "a", 0), host(pair.b, "b", 0), host(pair.b, "c", 0)
     assert await pair.a.write(0, "to be fetched")
     pair.b.disk.volume.hold.clear()
-    await ask(asker, PairOut.SWAP_RESYNC)
+    await send_verb(requester, PairOut.SWAP_RESYNC)
     await pair.until(PairState.COPY)
-    assert [await each.hears() for each in (at_a, at_b, asker)] == [[STATE_CHANGED], [STATE_CHANGED], []]
+    assert [await each.hears() for each in (at_a, at_b, requester)] == [[STATE_CHANGED], [STATE_CHANGED], []]
     pair.b.disk.volume.hold.set()
     await pair.until(PairState.PAIR)
-    assert [await each.hears() for each in (at_a, at_b, asker)] == [[], [], []], "PAIR is as good as COPY"
-    await ask(asker, PairOut.SPLIT)
-    assert [await each.hears() for each in (at_a, at_b, asker)] == [[], [], []], "PSUS is as good as PAIR"
+    assert [await each.hears() for each in (at_a, at_b, requester)] == [[], [], []], "PAIR is as good as COPY"
+    await send_verb(requester, PairOut.SPLIT)
+    assert [await each.hears() for each in (at_a, at_b, requester)] == [[], [], []], "PSUS is as good as PAIR"
 
 
-async def test_a_race_for_a_quorum_volume_puts_nothing_before_the_next_reserve(quorum: Pair) -> None:
-    """An owner that repeats its RESERVE, and hosts in the next race, are told GOOD or RESERVATION CONFLICT."""
+async def test_quorum_claim_raises_no_unit_attention(quorum: Pair) -> None:
+    """A repeated RESERVE by the owner, or one in the next race, must get GOOD or RESERVATION CONFLICT."""
     await quorum.arm()
     hosts = [host(quorum.a, "host-a", 0), host(quorum.b, "host-b", 0)]
     for winner in (quorum.b, quorum.a):

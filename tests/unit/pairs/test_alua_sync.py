@@ -1,4 +1,4 @@
-"""The arrays of a pair tell each other of their target port groups."""
+"""The exchange of target port group states between the arrays of a pair."""
 
 import pytest
 
@@ -10,7 +10,7 @@ from target.scsi.unit.alua import TargetPortGroups
 
 
 class Array:
-    """One end; it hears at once what the other one sends."""
+    """One array, whose frames are delivered to its peer synchronously."""
 
     def __init__(self, *groups: int) -> None:
         self.own, self.other = TargetPortGroups(groups), TargetPortGroups(())
@@ -24,15 +24,15 @@ class Array:
         self.peer.exchange.receive(frame)
 
 
-def meeting(first: Array, second: Array) -> tuple[Array, Array]:
+def connect(first: Array, second: Array) -> tuple[Array, Array]:
     first.peer, second.peer = second, first
     for array in (first, second):
         array.exchange.send_states()
     return first, second
 
 
-def test_each_knows_the_other_ones_states_also_when_they_change() -> None:
-    a, b = meeting(Array(1), Array(2, 3))
+def test_peer_receives_initial_states_and_changes() -> None:
+    a, b = connect(Array(1), Array(2, 3))
     assert (a.other.numbers, b.other.numbers) == ((2, 3), (1,))
     b.own.change({3: AccessState.STANDBY}, StatusCode.ALTERED_BY_COMMAND)
     assert a.other.state(3) is AccessState.STANDBY
@@ -41,10 +41,10 @@ def test_each_knows_the_other_ones_states_also_when_they_change() -> None:
     assert b.sent == sent
 
 
-def test_equal_numbers_are_warned_of_once(caplog: pytest.LogCaptureFixture) -> None:
-    meeting(Array(1, 2), Array(3))
+def test_duplicate_group_number_is_logged_once_per_array(caplog: pytest.LogCaptureFixture) -> None:
+    connect(Array(1, 2), Array(3))
     assert not caplog.records
-    a, b = meeting(Array(1, 2), Array(2, 3))
+    a, b = connect(Array(1, 2), Array(2, 3))
     a.exchange.send_states()
     b.exchange.send_states()
     assert len(caplog.records) == 2, "one at each array"
@@ -52,7 +52,7 @@ def test_equal_numbers_are_warned_of_once(caplog: pytest.LogCaptureFixture) -> N
 
 
 @pytest.mark.parametrize("payload", [b"", b"{}", bytes.fromhex("0000000c 00 0f 0001"), bytes(1 << 16) + b"\1"])
-def test_what_cannot_be_read_cuts_the_link(payload: bytes) -> None:
+def test_malformed_payload_raises_protocol_error(payload: bytes) -> None:
     array = Array(1)
     if payload[:1] == b"\0" and len(payload) > 8:
         payload = (len(payload) - 4).to_bytes(4, "big") + payload[4:]

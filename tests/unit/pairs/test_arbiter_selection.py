@@ -1,4 +1,4 @@
-"""Who is appointed to say which array of a stretched pair goes on."""
+"""Selection of the arbiter that decides which array of a stretched pair takes over."""
 
 from dataclasses import dataclass, field
 from types import SimpleNamespace
@@ -16,11 +16,11 @@ from target.failover.arbiter_selection import ArbiterSelection
 class Witness:
     is_usable: bool
     is_usable_by_peer: bool
-    drawn: int = 0
+    registers_created: int = 0
 
     def new_register(self) -> str:
-        self.drawn += 1
-        return f"register {self.drawn}"
+        self.registers_created += 1
+        return f"register {self.registers_created}"
 
 
 @dataclass
@@ -29,47 +29,47 @@ class Group:
 
     witness: Witness
     arbiter: str = ""
-    appointed: list[str] = field(default_factory=list)
+    selected: list[str] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         self.record = SimpleNamespace(committed=SimpleNamespace(arbiter=self.arbiter))
         replica = SimpleNamespace(is_leader=True, state=PairState.PAIR, is_connected=True, record=self.record)
         replicas = SimpleNamespace(values=lambda: [replica], is_partitioned=None)
-        self.appointment = ArbiterSelection(cast(Any, replicas), cast(Any, None), self.witness, cast(Any, None))
+        self.selection = ArbiterSelection(cast(Any, replicas), cast(Any, None), self.witness, cast(Any, None))
 
-    def look(self) -> str:
-        """Who is to be appointed now."""
-        return self.appointment._choose_arbiter()
+    def poll(self) -> str:
+        """Poll once and return the arbiter to propose, or "" for no change."""
+        return self.selection._choose_arbiter()
 
 
-def test_the_witness_when_both_have_found_it() -> None:
-    """One that has not could not ask it, if the other array were lost at once."""
+def test_witness_is_selected_once_both_arrays_reach_it() -> None:
+    """An array that has not reached the witness could not take over if its peer failed right away."""
     group = Group(Witness(is_usable=False, is_usable_by_peer=True))
-    assert [group.look() for _ in range(3)] == ["", "", ""]
+    assert [group.poll() for _ in range(3)] == ["", "", ""]
     group.witness.is_usable = True
-    assert group.look() == "register 1"
+    assert group.poll() == "register 1"
 
 
 @pytest.mark.parametrize("here", [True, False])
-def test_as_without_a_witness_if_one_of_both_does_not_find_it_for_long(here: bool) -> None:
+def test_p_vol_is_selected_after_failed_polls_if_one_array_lacks_witness(here: bool) -> None:
     group = Group(Witness(here, not here))
-    assert [group.look() for _ in range(ARBITER_MAX_FAILED_POLLS + 1)] == [""] * ARBITER_MAX_FAILED_POLLS + [
+    assert [group.poll() for _ in range(ARBITER_MAX_FAILED_POLLS + 1)] == [""] * ARBITER_MAX_FAILED_POLLS + [
         "p-vol:register 1"
     ]
 
 
-def test_the_p_vol_where_nobody_finds_a_witness() -> None:
+def test_p_vol_is_selected_if_neither_array_reaches_witness() -> None:
     group = Group(Witness(is_usable=False, is_usable_by_peer=False))
-    assert [group.look() for _ in range(ARBITER_MAX_FAILED_POLLS)] == [""] * ARBITER_MAX_FAILED_POLLS
-    assert is_p_vol_arbiter(group.look())
+    assert [group.poll() for _ in range(ARBITER_MAX_FAILED_POLLS)] == [""] * ARBITER_MAX_FAILED_POLLS
+    assert is_p_vol_arbiter(group.poll())
     lost = Group(Witness(is_usable=False, is_usable_by_peer=False), arbiter="register 1")
-    assert is_p_vol_arbiter(lost.look()), "at once, where it was there before"
+    assert is_p_vol_arbiter(lost.poll()), "without delay if the witness was the arbiter"
 
 
-def test_one_that_stands_stays() -> None:
+def test_witness_stays_arbiter_while_either_array_reaches_it() -> None:
     for witness in (
         Witness(is_usable=True, is_usable_by_peer=True),
         Witness(is_usable=True, is_usable_by_peer=False),
         Witness(is_usable=False, is_usable_by_peer=True),
     ):
-        assert Group(witness, arbiter="register 0").look() == ""
+        assert Group(witness, arbiter="register 0").poll() == ""

@@ -1,4 +1,4 @@
-"""After a fault: pairs mirror again by themselves, and a half that is behind is never promoted in silence."""
+"""Automatic resync after a fault, and the rule that a stale replica is never promoted silently."""
 
 import asyncio
 from dataclasses import replace
@@ -14,8 +14,8 @@ from tests.support.group_in_memory import Group
 from tests.support.pair_in_memory import Pair, Site, answers_proposal, is_type, refusal
 
 
-def recovers(*sites: Site) -> None:
-    """Let the sites' groups recover as the array lets them; a start makes the site's group anew."""
+def enable_auto_resync(*sites: Site) -> None:
+    """Enable automatic resync without backoff. Call again after a restart, which creates a new group."""
     for site in sites:
         site.control.group.enable_auto_resync(lambda seconds: asyncio.sleep(0))
 
@@ -23,7 +23,7 @@ def recovers(*sites: Site) -> None:
 async def mirroring(*, quorum: bool = False, fence: FenceLevel = FenceLevel.NEVER) -> Pair:
     pair = Pair(fence, quorum=quorum)
     await pair.start()
-    recovers(pair.a, pair.b)
+    enable_auto_resync(pair.a, pair.b)
     await pair.mirror()
     return pair
 
@@ -33,7 +33,7 @@ async def cut(pair: Pair) -> None:
     await pair.until(PairState.PSUE)
 
 
-async def test_after_a_blink_of_the_link_they_mirror_again() -> None:
+async def test_pair_resyncs_after_link_flap() -> None:
     pair = await mirroring()
     await cut(pair)
     assert await pair.a.write(3, "meanwhile")
@@ -44,7 +44,7 @@ async def test_after_a_blink_of_the_link_they_mirror_again() -> None:
     await pair.stop()
 
 
-async def test_after_a_swap_that_broke_off_the_complete_side_is_copied() -> None:
+async def test_interrupted_copy_from_s_vol_resumes_from_consistent_replica() -> None:
     pair = await mirroring()
     await pair.a.do(PairVerb.SPLIT, s_vol_writable=True)
     await pair.until(PairState.PSUS)
@@ -58,7 +58,7 @@ async def test_after_a_swap_that_broke_off_the_complete_side_is_copied() -> None
     await pair.stop()
 
 
-async def test_a_pair_whose_owner_released_is_armed_after_the_fault() -> None:
+async def test_released_quorum_pair_is_armed_after_resync() -> None:
     pair = await mirroring(quorum=True)
     await pair.a.do(PairVerb.SPLIT, s_vol_writable=True)
     await pair.until(PairState.PSUS)
@@ -73,8 +73,8 @@ async def test_a_pair_whose_owner_released_is_armed_after_the_fault() -> None:
 
 
 @pytest.mark.parametrize("crashed", ["", "a", "b"])
-async def test_a_half_that_is_behind_is_promoted_on_a_second_word_only(crashed: str) -> None:
-    """It was told when the link came back; that went again before anything was copied."""
+async def test_takeover_at_stale_replica_requires_force_and_changes_wwid(crashed: str) -> None:
+    """B learns on reconnect that it is stale, and the link fails again before any data is copied."""
     pair = Pair(quorum=False)
     a, b = pair.a, pair.b
     for site in (a, b):
@@ -83,7 +83,7 @@ async def test_a_half_that_is_behind_is_promoted_on_a_second_word_only(crashed: 
     await pair.mirror()
     await cut(pair)
     assert await a.write(3, "only at A")
-    assert not b.replica.record.ahead, "it cannot know"
+    assert not b.replica.record.ahead, "B has no way to detect the write"
     await pair.connect()
     assert b.replica.record.ahead == (a.serial,)
     assert b.control.status().flags & StatusFlag.STALE and a.control.status().flags & StatusFlag.PEER_STALE
@@ -96,14 +96,14 @@ async def test_a_half_that_is_behind_is_promoted_on_a_second_word_only(crashed: 
     before = b.replica.wwid
     await b.do(PairVerb.TAKEOVER, force=True)
     assert b.replica.role is PairRole.P_VOL
-    assert b.replica.wwid not in ("", before), "who has used the old disk looks anew"
+    assert b.replica.wwid not in ("", before), "hosts that used the old WWID must rescan"
     await pair.connect()
     assert a.replica.wwid == b.replica.wwid
     assert a.control.status().flags & b.control.status().flags & StatusFlag.SPLIT_BRAIN
     await pair.stop()
 
 
-async def test_after_a_plain_loss_force_alone_does_and_the_disk_is_the_same() -> None:
+async def test_takeover_at_in_sync_replica_keeps_wwid() -> None:
     pair = Pair(quorum=False)
     for site in (pair.a, pair.b):
         site.identity = replace(site.identity, volume_id=site.serial)
@@ -116,32 +116,32 @@ async def test_after_a_plain_loss_force_alone_does_and_the_disk_is_the_same() ->
     await pair.stop()
 
 
-async def test_the_s_vols_array_knows_that_it_is_behind_before_the_first_host_is_told_good() -> None:
-    """The link is up: a medium there has failed."""
+async def test_s_vol_is_marked_stale_before_unmirrored_write_completes() -> None:
+    """The S-VOL's disk fails while the link stays up."""
     pair = await mirroring()
     a, b = pair.a, pair.b
     b.disk.volume.write = failing  # type: ignore[method-assign]
     pair.wire.carried.clear()
     assert await a.write(3, "only at A")
     assert b.replica.record.ahead == b.disk.record.ahead == (a.serial,)
-    told = [frame for frame in pair.wire.carried if frame.type is FrameType.STATE and frame.flags & StateFlag.STALE]
-    assert len(told) == 1
+    notified = [frame for frame in pair.wire.carried if frame.type is FrameType.STATE and frame.flags & StateFlag.STALE]
+    assert len(notified) == 1
     assert await a.write(4, "and more")
     assert len([frame for frame in pair.wire.carried if frame.type is FrameType.STATE]) == 1, "once"
     del b.disk.volume.write
     await pair.stop()
 
 
-async def test_a_word_that_the_half_is_behind_keeps_no_change_of_the_pair_waiting() -> None:
-    """A change waits, with the lock, for the frames that are being carried out: none of them may want that lock."""
+async def test_stale_notification_does_not_deadlock_with_state_change() -> None:
+    """A state change holds the change lock while it drains frames, so no in-flight frame may wait for that lock."""
     pair = await mirroring()
     replica = pair.b.replica
-    behind = replica.make_frame(FrameType.STATE, length_bytes=PairState.PSUE, flags=StateFlag.STALE)
+    stale_frame = replica.make_frame(FrameType.STATE, length_bytes=PairState.PSUE, flags=StateFlag.STALE)
     async with replica.change_lock:
-        told = asyncio.create_task(pair.b.control.pair.s_vol.receive(behind))
+        notified = asyncio.create_task(pair.b.control.pair.s_vol.receive(stale_frame))
         async with asyncio.timeout(5), ClosedGates([replica.peer_gate]):
             assert not replica.record.ahead
-    await told
+    await notified
     assert replica.record.ahead == (pair.a.serial,)
     await pair.stop()
 
@@ -151,7 +151,7 @@ async def failing(*_: object, **__: object) -> None:
 
 
 async def test_equal_copies_are_no_split_brain_after_a_crash() -> None:
-    """A write that was under way has left marks; nothing was acknowledged at one side alone."""
+    """A mirrored write has left write-intent bits, but no write was acknowledged by one replica alone."""
     pair = await mirroring()
     a, b = pair.a, pair.b
     assert await a.write(3, "both")
@@ -159,7 +159,7 @@ async def test_equal_copies_are_no_split_brain_after_a_crash() -> None:
     await pair.quiet()
     await b.do(PairVerb.TAKEOVER)
     await a.start()
-    recovers(a)
+    enable_auto_resync(a)
     assert len(a.replica.dirty)
     await pair.connect()
     await pair.until(PairState.PAIR)
@@ -169,7 +169,7 @@ async def test_equal_copies_are_no_split_brain_after_a_crash() -> None:
 
 
 @pytest.mark.parametrize("split", [False, True])
-async def test_what_only_the_half_left_behind_has_is_not_overwritten(split: bool) -> None:
+async def test_writes_held_only_by_superseded_replica_are_not_overwritten(split: bool) -> None:
     pair = await mirroring()
     a, b = pair.a, pair.b
     if split:
@@ -185,12 +185,12 @@ async def test_what_only_the_half_left_behind_has_is_not_overwritten(split: bool
         assert a.control.status().flags & b.control.status().flags & StatusFlag.SPLIT_BRAIN
         await a.crash()
         await a.start()
-        recovers(a)
+        enable_auto_resync(a)
     assert await a.medium(3) == "only at A"
     await pair.stop()
 
 
-async def test_a_group_mirrors_again_as_one_but_for_what_was_split() -> None:
+async def test_group_resyncs_in_one_epoch_except_for_split_pairs() -> None:
     group = Group()
     await group.start()
     for site in (group.a, group.b):
@@ -212,30 +212,30 @@ async def test_a_group_mirrors_again_as_one_but_for_what_was_split() -> None:
     await group.stop()
 
 
-async def test_it_is_tried_again_while_the_volume_is_busy() -> None:
+async def test_resync_is_retried_while_volume_is_busy() -> None:
     pair = await mirroring()
-    later, slept = asyncio.Event(), list[float]()
+    resume, slept = asyncio.Event(), list[float]()
 
     async def sleep(seconds: float) -> None:
         slept.append(seconds)
-        await later.wait()
+        await resume.wait()
 
     pair.a.control.group.enable_auto_resync(sleep)
-    pair.b.replica.hooks.is_busy = lambda: not later.is_set()
+    pair.b.replica.hooks.is_busy = lambda: not resume.is_set()
     await cut(pair)
     await pair.connect()
     assert pair.a.replica.state is PairState.PSUE and len(slept) == 1
-    later.set()
+    resume.set()
     await pair.until(PairState.PAIR)
     await pair.stop()
 
 
-async def test_a_claim_that_is_given_back_meanwhile_does_not_keep_the_pair_apart() -> None:
-    """B knows that A's host has won, A does not yet, and the host has given up."""
+async def test_claim_withdrawn_while_in_doubt_does_not_block_resync() -> None:
+    """B has committed the claim of A's host, A is still in doubt, and the host has withdrawn the claim."""
     pair = Pair()
     a, b = pair.a, pair.b
     await pair.start()
-    recovers(a, b)
+    enable_auto_resync(a, b)
     await pair.arm()
     pair.wire.cut_at(answers_proposal(pair.wire), delivered=False)
     assert await refusal(a.claim()) is not None
@@ -251,9 +251,9 @@ async def test_a_claim_that_is_given_back_meanwhile_does_not_keep_the_pair_apart
     await pair.stop()
 
 
-@pytest.mark.parametrize("heard", [False, True])
-async def test_a_release_after_the_fault_arms_the_pair_as_well(heard: bool) -> None:
-    """Else no host could win it any more, until an operator splits it."""
+@pytest.mark.parametrize("reconnected", [False, True])
+async def test_release_in_psue_arms_pair_after_resync(reconnected: bool) -> None:
+    """Otherwise no host could claim the volume until an operator splits the pair."""
     pair = Pair()
     a = pair.a
     await pair.start()
@@ -261,11 +261,11 @@ async def test_a_release_after_the_fault_arms_the_pair_as_well(heard: bool) -> N
     await a.claim()
     await pair.until(PairState.PAIR)
     await cut(pair)
-    if heard:
+    if reconnected:
         await pair.connect()
-    recovers(a, pair.b)
+    enable_auto_resync(a, pair.b)
     await a.control.on_release(a.nexus())
-    if heard:
+    if reconnected:
         assert a.replica.state is PairState.PSUE and a.owner is None
         await cut(pair)
     await pair.connect()

@@ -1,4 +1,4 @@
-"""No pair of a volume that is being sanitized or formatted: neither its own array nor the other one makes it."""
+"""Neither array can create a pair from a volume that is being sanitized or formatted."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -19,23 +19,23 @@ async def pair() -> AsyncIterator[Pair]:
     await pair.stop()
 
 
-@pytest.mark.parametrize("asked", ["a", "b"])
+@pytest.mark.parametrize("requester", ["a", "b"])
 @pytest.mark.parametrize("busy", ["a", "b"])
-async def test_a_pair_is_not_made_of_it(pair: Pair, asked: str, busy: str) -> None:
-    """Nobody has voted, so that nothing is in doubt; once the volume is free, the pair can be made."""
+async def test_create_with_busy_volume_is_rejected(pair: Pair, requester: str, busy: str) -> None:
+    """The rejection precedes any vote, so no array is in doubt."""
     sites = {"a": pair.a, "b": pair.b}
     sites[busy].replica.hooks.is_busy = lambda: True
-    assert await refusal(sites[asked].do(PairVerb.CREATE)) is Refusal.BUSY
+    assert await refusal(sites[requester].do(PairVerb.CREATE)) is Refusal.BUSY
     for site in sites.values():
         assert site.replica.role is PairRole.SMPL and not site.replica.is_in_doubt
         assert site.disk.records == []
     sites[busy].replica.hooks.is_busy = lambda: False
-    assert await refusal(sites[asked].do(PairVerb.CREATE)) is None
+    assert await refusal(sites[requester].do(PairVerb.CREATE)) is None
     await pair.until(PairState.PAIR)
 
 
-async def test_a_volume_that_gets_busy_after_it_was_asked_gives_no_vote(pair: Pair) -> None:
-    """The leader's vote stands, as always; it is decided when the link is opened anew and the volume is free."""
+async def test_peer_that_becomes_busy_after_ready_check_does_not_vote(pair: Pair) -> None:
+    """The leader stays in doubt. The proposal commits at a reconnect after the volume is no longer busy."""
     answers = chain([False], repeat(True))
     pair.b.replica.hooks.is_busy = lambda: next(answers)
     assert await refusal(pair.a.do(PairVerb.CREATE)) is Refusal.NO_VOTE
@@ -50,22 +50,22 @@ async def test_a_volume_that_gets_busy_after_it_was_asked_gives_no_vote(pair: Pa
     await pair.until(PairState.PAIR)
 
 
-async def test_a_volume_that_gets_busy_before_its_own_vote(pair: Pair) -> None:
+async def test_leader_that_becomes_busy_before_its_vote_rejects_create(pair: Pair) -> None:
     answers = chain([False], repeat(True))
     pair.a.replica.hooks.is_busy = lambda: next(answers)
     assert await refusal(pair.a.do(PairVerb.CREATE)) is Refusal.BUSY
     assert not pair.a.replica.is_in_doubt and pair.a.disk.records == []
 
 
-async def test_the_link_breaks_at_the_question(pair: Pair) -> None:
+async def test_link_loss_during_ready_check_leaves_no_doubt(pair: Pair) -> None:
     pair.wire.cut_at(is_type(FrameType.READY), delivered=False)
     assert await refusal(pair.a.do(PairVerb.CREATE)) is Refusal.PEER_UNREACHABLE
     assert not pair.a.replica.is_in_doubt
 
 
 @pytest.mark.parametrize("slow", ["a", "b"])
-async def test_from_its_vote_on_a_half_says_that_it_is_about_to_change(pair: Pair, slow: str) -> None:
-    """What must not begin at a half of a pair must not begin then either."""
+async def test_change_is_pending_while_vote_is_being_saved(pair: Pair, slow: str) -> None:
+    """Operations that are forbidden on a paired volume must not start during this time either."""
     site = {"a": pair.a, "b": pair.b}[slow]
     assert not site.control.is_change_pending
     site.disk.running.clear()
@@ -79,15 +79,15 @@ async def test_from_its_vote_on_a_half_says_that_it_is_about_to_change(pair: Pai
 
 
 @pytest.mark.parametrize("verb", [PairVerb.DELETE, PairVerb.SPLIT])
-async def test_what_ends_mirroring_is_not_refused(pair: Pair, verb: PairVerb) -> None:
+async def test_split_and_delete_are_accepted_while_busy(pair: Pair, verb: PairVerb) -> None:
     await pair.mirror()
     pair.a.replica.hooks.is_busy = pair.b.replica.hooks.is_busy = lambda: True
     assert await refusal(pair.a.do(verb)) is None
 
 
 @pytest.mark.parametrize("busy", ["a", "b"])
-async def test_a_half_that_is_busy_does_not_swap(pair: Pair, busy: str) -> None:
-    """A failed format that an older program has left on a half."""
+async def test_swap_with_busy_replica_is_rejected(pair: Pair, busy: str) -> None:
+    """A replica can be busy if an older version left a failed FORMAT UNIT on it."""
     await pair.arm()
     {"a": pair.a, "b": pair.b}[busy].replica.hooks.is_busy = lambda: True
     assert await refusal(pair.b.claim()) is (Refusal.BUSY if busy == "a" else Refusal.NO_VOTE)

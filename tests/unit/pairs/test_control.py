@@ -1,7 +1,7 @@
-"""The two control planes of a pair against each other, over a wire that breaks where it hurts most.
+"""The commit protocol between the two arrays of a pair, with link loss and crashes at the worst points.
 
-What must never be: two owners, two values of one epoch, GOOD for what is not decided, a lost acknowledged write (the
-invariants I1 to I5). Figures 3 to 5 and 12; ¶29 to ¶48.
+Invariants I1 to I5 exclude two owners, two values for one epoch, GOOD for an uncommitted change, and the loss of an
+acknowledged write. Patent Figures 3 to 5 and 12; ¶29 to ¶48.
 """
 
 import asyncio
@@ -39,28 +39,28 @@ def other(pair: Pair, site: Site) -> Site:
     return pair.b if site is pair.a else pair.a
 
 
-# ------------------------------------------------------------------------------------------------ one winner
+# At most one winner
 
 
 @pytest.mark.parametrize("order", ["ab", "ba"])
 @pytest.mark.parametrize("turns", [0, 1, 3, 5, 8, 13, 21])
-async def test_of_two_claims_exactly_one_is_good(pair: Pair, order: str, turns: int) -> None:
+async def test_exactly_one_of_two_concurrent_claims_succeeds(pair: Pair, order: str, turns: int) -> None:
     await pair.arm()
     sites = {"a": pair.a, "b": pair.b}
     first = asyncio.create_task(refusal(sites[order[0]].claim()))
     for _ in range(turns):
         await asyncio.sleep(0)
     second = asyncio.create_task(refusal(sites[order[1]].claim()))
-    ends = await asyncio.gather(first, second)
-    assert ends.count(None) == 1
-    winner = sites[order[ends.index(None)]]
+    outcomes = await asyncio.gather(first, second)
+    assert outcomes.count(None) == 1
+    winner = sites[order[outcomes.index(None)]]
     await pair.until(PairState.PAIR)
     for site in (pair.a, pair.b):
         assert site.owner == winner.nexus()
         assert (site.replica.role is PairRole.P_VOL) is (site is winner)
 
 
-async def test_only_the_owner_may_write_afterwards(pair: Pair) -> None:
+async def test_only_owner_can_write_after_claim(pair: Pair) -> None:
     await pair.arm()
     await pair.b.claim()
     await pair.until(PairState.PAIR)
@@ -71,7 +71,7 @@ async def test_only_the_owner_may_write_afterwards(pair: Pair) -> None:
 
 @pytest.mark.parametrize("claimant", ["a", "b"])
 @pytest.mark.parametrize("delivered", [False, True], ids=["PROPOSE lost", "ANSWER lost"])
-async def test_claim_in_doubt_has_no_owner_until_it_is_decided_as_voted(
+async def test_in_doubt_claim_blocks_writes_and_commits_on_reconnect(
     pair: Pair, claimant: str, delivered: bool
 ) -> None:
     await pair.arm()
@@ -79,8 +79,8 @@ async def test_claim_in_doubt_has_no_owner_until_it_is_decided_as_voted(
     pair.wire.cut_at(answers_proposal(pair.wire) if delivered else is_type(FrameType.PROPOSE), delivered=False)
     assert await refusal(site.claim()) is Refusal.NO_VOTE
     await pair.quiet()
-    assert pair.a.replica.is_in_doubt  # A leads, and has voted
-    # While it is in doubt, nobody is told GOOD, and A lets nobody write: neither the old owner nor the new one.
+    assert pair.a.replica.is_in_doubt  # A is the leader and has voted
+    # While in doubt, A accepts no claim and no write, from either the old or the new owner.
     assert await refusal(pair.a.claim()) is Refusal.IN_DOUBT
     assert await refusal(pair.b.claim()) in (
         Refusal.PEER_UNREACHABLE,
@@ -100,7 +100,7 @@ async def test_claim_in_doubt_has_no_owner_until_it_is_decided_as_voted(
 async def test_withdrawn_claim_owns_nothing_after_its_doubt_is_resolved(
     pair: Pair, claimant: str, delivered: bool
 ) -> None:
-    """The host was told RESERVATION CONFLICT: what its claim leads to later is given back (116 of Figure 5)."""
+    """The host got RESERVATION CONFLICT, so a claim that commits later is released (step 116 of patent Figure 5)."""
     await pair.arm()
     site = {"a": pair.a, "b": pair.b}[claimant]
     pair.wire.cut_at(answers_proposal(pair.wire) if delivered else is_type(FrameType.PROPOSE), delivered=False)
@@ -114,7 +114,7 @@ async def test_withdrawn_claim_owns_nothing_after_its_doubt_is_resolved(
     assert await refusal(other(pair, site).claim()) is None
 
 
-async def test_claims_of_several_hosts_are_withdrawn_apart(pair: Pair) -> None:
+async def test_withdrawals_of_several_hosts_are_tracked_separately(pair: Pair) -> None:
     await pair.arm()
     pair.wire.cut_at(is_type(FrameType.PROPOSE), delivered=False)
     assert await refusal(pair.b.claim("one")) is Refusal.NO_VOTE
@@ -125,27 +125,27 @@ async def test_claims_of_several_hosts_are_withdrawn_apart(pair: Pair) -> None:
     assert pair.a.owner is None and pair.b.owner is None
 
 
-async def test_claim_made_anew_is_kept_when_the_earlier_one_was_withdrawn(pair: Pair) -> None:
+async def test_new_claim_after_withdrawal_owns_volume_only_if_it_succeeds(pair: Pair) -> None:
     await pair.arm()
     pair.wire.cut_at(is_type(FrameType.PROPOSE), delivered=False)
     assert await refusal(pair.b.claim()) is Refusal.NO_VOTE
     await pair.b.control.withdraw(pair.b.nexus())
     await pair.quiet()
-    pair.b.disk.running.clear()  # B is slow to save its vote: the claim made anew finds the pair unchanged
+    pair.b.disk.running.clear()  # delay B's vote, so that the new claim finds the pair unchanged
     await pair.wire.connect()
     again = asyncio.create_task(refusal(pair.b.claim()))
     await pair.quiet()
     pair.b.disk.running.set()
-    end = await again
+    outcome = await again
     await pair.quiet()
-    if end is not None:  # then its host is told RESERVATION CONFLICT, and its shim withdraws the claim
+    if outcome is not None:  # the host gets RESERVATION CONFLICT, and its shim withdraws the claim
         await pair.b.control.withdraw(pair.b.nexus())
         await pair.quiet()
-    assert (end is None) == (pair.b.owner == pair.b.nexus())
+    assert (outcome is None) == (pair.b.owner == pair.b.nexus())
 
 
-async def test_release_that_waits_does_not_undo_a_claim_made_since(pair: Pair) -> None:
-    """WITHDRAW times out at the shim, the host reserves again and is told GOOD: the old release comes too late."""
+async def test_delayed_release_does_not_undo_later_claim(pair: Pair) -> None:
+    """WITHDRAW times out at the shim, and the host's next RESERVE gets GOOD before the old release runs."""
     await pair.arm()
     await pair.a.claim()
     await pair.until(PairState.PAIR)
@@ -158,13 +158,13 @@ async def test_release_that_waits_does_not_undo_a_claim_made_since(pair: Pair) -
     assert pair.a.owner == pair.a.nexus()
 
 
-async def test_owner_whose_release_is_being_decided_is_not_told_good(pair: Pair) -> None:
+async def test_claim_fails_while_owners_release_is_being_committed(pair: Pair) -> None:
     await pair.arm()
     await pair.a.claim()
     await pair.until(PairState.PAIR)
     for disk in (pair.a.disk, pair.b.disk):
         pair.a.replica.saving.withdraw_claim(pair.a.nexus())
-        await pair.a.replica.save_withdrawn()  # so that what waits for the disk is the vote
+        await pair.a.replica.save_withdrawn()  # so that only the vote waits for the disk
         disk.running.clear()
         releasing = asyncio.create_task(pair.a.control.on_release(pair.a.nexus()))
         await pair.quiet()
@@ -177,7 +177,7 @@ async def test_owner_whose_release_is_being_decided_is_not_told_good(pair: Pair)
         await pair.until(PairState.PAIR)
 
 
-async def test_claim_waits_for_no_save_but_that_of_what_was_withdrawn(pair: Pair) -> None:
+async def test_claim_waits_only_for_saves_of_withdrawals(pair: Pair) -> None:
     replica, nexus = pair.a.replica, pair.a.nexus()
     pair.a.disk.running.clear()
     vote = {"quorum0": replace(replica.record.committed, epoch=replica.record.committed.epoch + 1)}
@@ -190,9 +190,8 @@ async def test_claim_waits_for_no_save_but_that_of_what_was_withdrawn(pair: Pair
     await voting
     pair.a.disk.running.clear()
     await pair.quiet()
-    replica.saving.withdrawn_claims.pop(
-        nexus
-    )  # a new claim: nothing is withdrawn, nor in the record, but it is on its way there
+    # Simulate a new claim while the withdrawal is still being saved.
+    replica.saving.withdrawn_claims.pop(nexus)
     claiming = asyncio.create_task(replica.save_withdrawn())
     await pair.quiet()
     assert not claiming.done()
@@ -201,8 +200,8 @@ async def test_claim_waits_for_no_save_but_that_of_what_was_withdrawn(pair: Pair
     assert replica.record.withdrawn == ()
 
 
-async def test_owner_whose_release_is_in_doubt_is_not_told_good(pair: Pair) -> None:
-    """Else the other site wins as soon as the doubt is resolved, and two hosts believe to be the owner."""
+async def test_claim_fails_while_owners_release_is_in_doubt(pair: Pair) -> None:
+    """Otherwise the other site could win once the release commits, and two hosts would act as the owner."""
     await pair.arm()
     await pair.a.claim()
     await pair.until(PairState.PAIR)
@@ -215,7 +214,7 @@ async def test_owner_whose_release_is_in_doubt_is_not_told_good(pair: Pair) -> N
     assert pair.a.owner is None
 
 
-async def test_release_without_the_link_is_made_up_for_when_it_is_back(pair: Pair) -> None:
+async def test_release_while_disconnected_is_applied_on_reconnect(pair: Pair) -> None:
     await pair.arm()
     await pair.a.claim()
     await pair.until(PairState.PAIR)
@@ -227,7 +226,7 @@ async def test_release_without_the_link_is_made_up_for_when_it_is_back(pair: Pai
     assert pair.a.owner is None and pair.b.owner is None
 
 
-async def test_owner_that_claims_again_after_such_a_release_keeps_it(pair: Pair) -> None:
+async def test_new_claim_cancels_release_made_while_disconnected(pair: Pair) -> None:
     await pair.arm()
     await pair.a.claim()
     await pair.until(PairState.PAIR)
@@ -239,7 +238,7 @@ async def test_owner_that_claims_again_after_such_a_release_keeps_it(pair: Pair)
     assert pair.a.owner == pair.a.nexus()
 
 
-async def test_without_the_link_the_owner_keeps_it_and_nobody_wins(pair: Pair) -> None:
+async def test_only_owner_can_claim_while_disconnected(pair: Pair) -> None:
     await pair.arm()
     await pair.a.claim()
     await pair.until(PairState.PAIR)
@@ -259,7 +258,7 @@ async def test_without_the_link_the_owner_keeps_it_and_nobody_wins(pair: Pair) -
     assert await pair.b.medium(3) == "still the owner"
 
 
-async def test_release_of_an_owner_kept_in_doubt_is_made_up_for(pair: Pair) -> None:
+async def test_release_after_in_doubt_claim_of_owner_is_applied_on_reconnect(pair: Pair) -> None:
     await pair.arm()
     await pair.a.claim()
     await pair.until(PairState.PAIR)
@@ -267,13 +266,13 @@ async def test_release_of_an_owner_kept_in_doubt_is_made_up_for(pair: Pair) -> N
     await pair.quiet()
     pair.wire.cut()
     await pair.quiet()
-    assert await refusal(pair.a.claim()) is None  # voted for, in doubt, in its own favour
+    assert await refusal(pair.a.claim()) is None  # in doubt, but A's host is the owner with either outcome
     await pair.a.control.on_release(pair.a.nexus())
     await pair.connect()
     assert pair.a.owner is None and pair.b.owner is None
 
 
-async def test_withdrawn_while_it_waits_a_claim_is_not_decided(pair: Pair) -> None:
+async def test_claim_withdrawn_while_queued_is_not_committed(pair: Pair) -> None:
     await pair.arm()
     async with pair.a.replica.change_lock:
         claiming = asyncio.create_task(refusal(pair.b.claim()))
@@ -287,7 +286,7 @@ async def test_withdrawn_while_it_waits_a_claim_is_not_decided(pair: Pair) -> No
     assert pair.a.replica.state is PairState.PSUS and not pair.a.replica.is_in_doubt
 
 
-async def test_forwarded_claim_that_ran_out_of_time_is_released_when_decided(pair: Pair) -> None:
+async def test_timed_out_forwarded_claim_is_released_after_commit(pair: Pair) -> None:
     await pair.arm()
     pair.a.disk.running.clear()
     claiming = asyncio.create_task(refusal(pair.b.claim()))
@@ -303,7 +302,7 @@ async def test_forwarded_claim_that_ran_out_of_time_is_released_when_decided(pai
 
 
 @pytest.mark.parametrize("slow", ["a", "b"])
-async def test_waiting_requests_are_given_up_but_a_vote_is_not(pair: Pair, slow: str) -> None:
+async def test_timeout_cancels_queued_request_but_not_started_vote(pair: Pair, slow: str) -> None:
     await pair.arm()
     disk = {"a": pair.a.disk, "b": pair.b.disk}[slow]
     disk.running.clear()
@@ -319,18 +318,18 @@ async def test_waiting_requests_are_given_up_but_a_vote_is_not(pair: Pair, slow:
     assert pair.a.owner == pair.b.owner == pair.a.nexus()
 
 
-async def test_a_claim_is_at_the_p_vols_array(pair: Pair) -> None:
-    """RESYNC with the good side named is normal at an S-VOL, but would make an owner who may not write."""
+async def test_claim_with_resync_at_s_vol_is_rejected(pair: Pair) -> None:
+    """An S-VOL's array accepts a resync with a named source, but a claim would create an owner that cannot write."""
     await pair.arm()
     command = pair.b.do(PairVerb.RECOVER, claim=pair.b.nexus(), good_side=Side.P_VOL)
     assert await refusal(command) is Refusal.IS_S_VOL
 
 
-# -------------------------------------------------------------------------------------------------- crashes
+# Crashes
 
 
 @pytest.mark.parametrize("claimant", ["a", "b"])
-async def test_vote_survives_the_leaders_crash_and_nobody_owns_what_nobody_was_told(pair: Pair, claimant: str) -> None:
+async def test_vote_survives_crash_and_leader_releases_its_unacknowledged_claim(pair: Pair, claimant: str) -> None:
     await pair.arm()
     site = {"a": pair.a, "b": pair.b}[claimant]
     pair.wire.cut_at(is_type(FrameType.PROPOSE), delivered=False)
@@ -345,13 +344,13 @@ async def test_vote_survives_the_leaders_crash_and_nobody_owns_what_nobody_was_t
     assert pair.a.replica.record.committed.epoch > epoch
     values = {record.committed.epoch: record.committed for record in pair.b.disk.records}
     assert values[epoch + 1].is_owned_by(site.serial, site.nexus())
-    if claimant == "a":  # A knows after its restart that its claim in doubt ended with the session
+    if claimant == "a":  # A's in-doubt claim ended with its session in the crash
         assert pair.a.owner is None
 
 
 @pytest.mark.parametrize("crashed", ["a", "b"])
 @pytest.mark.parametrize("turns", range(0, 40, 2))
-async def test_crash_at_any_moment_of_a_claim(pair: Pair, crashed: str, turns: int) -> None:
+async def test_crash_at_any_point_of_claim_keeps_agreement_and_data(pair: Pair, crashed: str, turns: int) -> None:
     await pair.arm()
     assert await pair.a.write(5, "acknowledged")
     claiming = asyncio.create_task(refusal(pair.b.claim()))
@@ -359,7 +358,7 @@ async def test_crash_at_any_moment_of_a_claim(pair: Pair, crashed: str, turns: i
         await asyncio.sleep(0)
     site = {"a": pair.a, "b": pair.b}[crashed]
     epoch = pair.b.replica.record.committed.epoch
-    told_good = claiming.done() and claiming.result() is None
+    acknowledged = claiming.done() and claiming.result() is None
     await site.crash()
     claiming.cancel()
     await asyncio.gather(claiming, return_exceptions=True)
@@ -369,7 +368,7 @@ async def test_crash_at_any_moment_of_a_claim(pair: Pair, crashed: str, turns: i
     assert a.record.committed == b.record.committed
     assert not a.is_in_doubt and not b.is_in_doubt
     assert b.record.committed.epoch >= epoch
-    if told_good:
+    if acknowledged:
         assert pair.b.owner == pair.b.nexus()
     if a.state is PairState.PSUE:
         await pair.recover()
@@ -377,7 +376,7 @@ async def test_crash_at_any_moment_of_a_claim(pair: Pair, crashed: str, turns: i
     assert await pair.p_vol.read(5) == "acknowledged"
 
 
-async def test_refused_vote_is_no_vote(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_rejected_proposal_leaves_leader_in_doubt(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     await pair.arm()
 
     async def refuse(self: Votes, frame: Frame) -> Frame:
@@ -390,13 +389,13 @@ async def test_refused_vote_is_no_vote(pair: Pair, monkeypatch: pytest.MonkeyPat
         assert await refusal(pair.a.claim("other")) is Refusal.IN_DOUBT
 
 
-async def test_vote_is_durable_before_it_is_told(pair: Pair) -> None:
+async def test_vote_is_durable_before_it_is_sent(pair: Pair) -> None:
     await pair.arm()
     pair.a.disk.running.clear()
     claiming = asyncio.create_task(refusal(pair.a.claim()))
     before = len(pair.wire.carried)
     await pair.quiet()
-    assert len(pair.wire.carried) == before  # A has not saved: B has heard nothing
+    assert len(pair.wire.carried) == before  # A has not saved its vote, so it has sent no frame
     pair.b.disk.running.clear()
     pair.a.disk.running.set()
     await pair.quiet()
@@ -406,7 +405,7 @@ async def test_vote_is_durable_before_it_is_told(pair: Pair) -> None:
     assert await claiming is None
 
 
-async def test_second_vote_while_one_is_out_does_not_reach_the_medium(pair: Pair) -> None:
+async def test_second_vote_while_in_doubt_is_not_persisted(pair: Pair) -> None:
     await pair.arm()
     pair.wire.cut_at(is_type(FrameType.PROPOSE), delivered=False)
     assert await refusal(pair.a.do(PairVerb.RESYNC)) is Refusal.NO_VOTE
@@ -419,7 +418,7 @@ async def test_second_vote_while_one_is_out_does_not_reach_the_medium(pair: Pair
 
 
 @pytest.mark.parametrize("failing", ["a", "b"])
-async def test_vote_that_cannot_be_saved_is_not_given(pair: Pair, failing: str) -> None:
+async def test_vote_that_cannot_be_saved_is_not_sent(pair: Pair, failing: str) -> None:
     await pair.arm()
     disk = {"a": pair.a.disk, "b": pair.b.disk}[failing]
     disk.fails = MediumFailure("full")
@@ -438,8 +437,8 @@ async def test_vote_that_cannot_be_saved_is_not_given(pair: Pair, failing: str) 
     assert await refusal(pair.a.claim()) is None
 
 
-async def test_decision_that_cannot_be_saved_stays_in_doubt(pair: Pair) -> None:
-    """The register must not be later than the record: the epoch would never be entered."""
+async def test_commit_that_cannot_be_saved_stays_in_doubt(pair: Pair) -> None:
+    """The agreement register must not be ahead of the persisted record, or the epoch would never be applied."""
     await pair.arm()
     pair.b.disk.running.clear()
     claiming = asyncio.create_task(pair.a.claim())
@@ -457,10 +456,10 @@ async def test_decision_that_cannot_be_saved_stays_in_doubt(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize("winner", ["a", "b"])
-async def test_suspension_that_is_not_yet_durable_when_the_link_is_back_is_told(pair: Pair, winner: str) -> None:
-    """Found by the explorer: the link breaks while the voter saves the decision, and is back before it has saved that
-    the pair is suspended. As the S-VOL's array it followed into PAIR in words alone, as the new P-VOL's it had said
-    COPY: the other array went on showing PAIR, or COPY, beside PSUE.
+async def test_suspension_saved_only_after_reconnect_is_reported_to_peer(pair: Pair, winner: str) -> None:
+    """The link fails while B saves a commit, and returns before B has saved the suspension.
+
+    The model checker found that B then reported a stale state, so that A stayed in PAIR or COPY while B was in PSUE.
     """
     await pair.arm()
     b = pair.b
@@ -483,8 +482,8 @@ async def test_suspension_that_is_not_yet_durable_when_the_link_is_back_is_told(
     await pair.until(PairState.PSUE)
 
 
-async def test_withdrawal_that_had_to_wait_too_long_takes_effect_later(pair: Pair) -> None:
-    """Found by the explorer: WITHDRAW ends with GOOD in any case, so the release must not be given up with it."""
+async def test_timed_out_withdrawal_takes_effect_later(pair: Pair) -> None:
+    """WITHDRAW always returns GOOD, so its timeout must not cancel the release (found by the model checker)."""
     await pair.arm()
     await pair.a.claim()
     await pair.until(PairState.PAIR)
@@ -499,8 +498,8 @@ async def test_withdrawal_that_had_to_wait_too_long_takes_effect_later(pair: Pai
     assert pair.a.owner is pair.b.owner is None
 
 
-async def test_withdrawal_survives_a_fault_that_comes_first(pair: Pair) -> None:
-    """The flush before the release finds that the other half was suspended: the release is then one in PSUE."""
+async def test_withdrawal_takes_effect_if_peer_is_already_suspended(pair: Pair) -> None:
+    """The flush before the release detects the peer's suspension, so the release commits in PSUE."""
     await pair.arm()
     await pair.a.claim()
     await pair.until(PairState.PAIR)
@@ -510,8 +509,8 @@ async def test_withdrawal_survives_a_fault_that_comes_first(pair: Pair) -> None:
     assert pair.a.owner is pair.b.owner is None
 
 
-async def test_doubt_left_by_a_failed_medium_ends_with_the_next_request(pair: Pair) -> None:
-    """The link was never down, so that no reconnection would have the vote asked for again (simulated seed 13)."""
+async def test_doubt_after_failed_metadata_save_is_resolved_by_next_request(pair: Pair) -> None:
+    """The link stays up, so no reconnect would repeat the proposal (simulator seed 13)."""
     await pair.arm()
     pair.b.disk.running.clear()
     resyncing = asyncio.create_task(pair.a.do(PairVerb.RESYNC))
@@ -526,10 +525,10 @@ async def test_doubt_left_by_a_failed_medium_ends_with_the_next_request(pair: Pa
     await pair.until(PairState.PAIR)
 
 
-async def test_copy_that_breaks_off_while_nothing_can_be_saved_suspends_the_pair(
+async def test_failed_copy_suspends_pair_even_if_metadata_cannot_be_saved(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Left in COPY with nobody copying, the pair would take no resync until a restart (simulated seed 314)."""
+    """A pair left in COPY without a copy task would reject every resync until a restart (simulator seed 314)."""
     await pair.arm()
     assert await pair.a.write(5, "only at A")
 
@@ -548,7 +547,7 @@ async def test_copy_that_breaks_off_while_nothing_can_be_saved_suspends_the_pair
 
 
 async def test_copy_whose_end_cannot_be_saved_suspends_the_pair(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Left in COPY with nobody copying, the pair would take no resync until a restart (simulated seed 1797)."""
+    """A pair left in COPY without a copy task would reject every resync until a restart (simulator seed 1797)."""
 
     async def fail(self: Replica, epoch: int) -> bool:
         raise MediumFailure("full")
@@ -561,8 +560,8 @@ async def test_copy_whose_end_cannot_be_saved_suspends_the_pair(pair: Pair, monk
     await pair.recover()
 
 
-async def test_read_while_the_p_vol_may_have_moved(pair: Pair) -> None:
-    """B, whose own writes are good, is the P-VOL and goes on alone; A has not heard of it (simulated seed 30304)."""
+async def test_read_at_p_vol_fails_while_swap_is_in_doubt(pair: Pair) -> None:
+    """B is already a standalone P-VOL with newer data, but A has not received the reply (simulator seed 30304)."""
     await pair.mirror()
     await pair.a.do(PairVerb.SPLIT, s_vol_writable=True)
     await pair.until(PairState.PSUS)
@@ -578,8 +577,8 @@ async def test_read_while_the_p_vol_may_have_moved(pair: Pair) -> None:
     assert await pair.b.read(5) == "at B"
 
 
-async def test_read_while_a_moved_p_vol_is_being_recorded(pair: Pair) -> None:
-    """A has heard that B is the P-VOL, and has yet to save it: A's reads wait (simulated seed 30304)."""
+async def test_read_at_former_p_vol_waits_until_swap_is_saved(pair: Pair) -> None:
+    """A has received the reply that makes B the P-VOL, but has not yet saved it (simulator seed 30304)."""
     await pair.mirror()
     await pair.a.do(PairVerb.SPLIT, s_vol_writable=True)
     await pair.until(PairState.PSUS)

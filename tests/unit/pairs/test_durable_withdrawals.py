@@ -1,6 +1,6 @@
-"""A nexus that was refused, or has released, does not come back as the owner: not after a crash of its array either.
+"""A nexus whose claim was rejected or released does not become the owner, even after its array crashes.
 
-116 of Figure 5: whoever is told RESERVATION CONFLICT owns nothing, whatever becomes of its claim.
+Step 116 of patent Figure 5: a host that got RESERVATION CONFLICT is not the owner, even if its claim commits later.
 """
 
 import asyncio
@@ -37,7 +37,7 @@ async def split(pair: Pair) -> None:
 
 @pytest.mark.parametrize("claimant", ["a", "b"])
 @pytest.mark.parametrize("delivered", [False, True], ids=["PROPOSE lost", "ANSWER lost"])
-async def test_refused_claim_in_doubt_owns_nothing_after_a_crash(pair: Pair, claimant: str, delivered: bool) -> None:
+async def test_withdrawn_in_doubt_claim_leaves_no_owner_after_crash(pair: Pair, claimant: str, delivered: bool) -> None:
     await pair.arm()
     site = {"a": pair.a, "b": pair.b}[claimant]
     pair.wire.cut_at(answers_proposal(pair.wire) if delivered else is_type(FrameType.PROPOSE), delivered=False)
@@ -48,7 +48,7 @@ async def test_refused_claim_in_doubt_owns_nothing_after_a_crash(pair: Pair, cla
     assert pair.a.owner is None and pair.b.owner is None
 
 
-async def owner_without_the_link(pair: Pair) -> None:
+async def disconnect_owner(pair: Pair) -> None:
     await pair.arm()
     await pair.a.claim()
     await pair.until(PairState.PAIR)
@@ -56,8 +56,8 @@ async def owner_without_the_link(pair: Pair) -> None:
     await pair.until(PairState.PSUE)
 
 
-async def test_release_without_the_link_is_made_up_for_after_a_crash(pair: Pair) -> None:
-    await owner_without_the_link(pair)
+async def test_release_while_disconnected_is_applied_after_crash(pair: Pair) -> None:
+    await disconnect_owner(pair)
     await pair.a.control.on_release(pair.a.nexus())
     await restart(pair.a)
     assert pair.a.owner == pair.a.nexus()
@@ -66,15 +66,15 @@ async def test_release_without_the_link_is_made_up_for_after_a_crash(pair: Pair)
 
 
 @pytest.mark.parametrize("in_doubt", [False, True])
-async def test_owner_that_was_told_good_since_keeps_it_after_a_crash(pair: Pair, in_doubt: bool) -> None:
-    await owner_without_the_link(pair)
+async def test_successful_claim_after_release_survives_crash(pair: Pair, in_doubt: bool) -> None:
+    await disconnect_owner(pair)
     if in_doubt:
         await pair.connect()
         await pair.recover()
         await split(pair)
         pair.wire.cut()
         await pair.quiet()
-        assert await refusal(pair.a.claim()) is None  # voted for, in its own favour
+        assert await refusal(pair.a.claim()) is None  # in doubt, but A's host is the owner with either outcome
     await pair.a.control.on_release(pair.a.nexus())
     assert await refusal(pair.a.claim()) is None
     await restart(pair.a)
@@ -82,8 +82,8 @@ async def test_owner_that_was_told_good_since_keeps_it_after_a_crash(pair: Pair,
     assert pair.a.owner == pair.b.owner == pair.a.nexus()
 
 
-async def test_claim_is_not_told_good_before_a_restart_would_know_it(pair: Pair) -> None:
-    await owner_without_the_link(pair)
+async def test_claim_waits_until_withdrawal_is_durably_cleared(pair: Pair) -> None:
+    await disconnect_owner(pair)
     await pair.a.control.on_release(pair.a.nexus())
     pair.a.disk.running.clear()
     claiming = asyncio.create_task(refusal(pair.a.claim()))
@@ -94,8 +94,8 @@ async def test_claim_is_not_told_good_before_a_restart_would_know_it(pair: Pair)
     assert pair.a.disk.record.withdrawn == ()
 
 
-async def test_claim_counts_that_comes_while_a_withdrawal_is_being_saved(pair: Pair) -> None:
-    await owner_without_the_link(pair)
+async def test_claim_during_save_of_withdrawal_survives_crash(pair: Pair) -> None:
+    await disconnect_owner(pair)
     pair.a.disk.running.clear()
     releasing = asyncio.create_task(pair.a.control.on_release(pair.a.nexus()))
     await pair.quiet()
@@ -121,7 +121,7 @@ async def test_withdrawal_is_durable_before_it_is_confirmed(pair: Pair) -> None:
     assert pair.b.disk.record.withdrawn == (pair.b.nexus(),)
     saved = len(pair.b.disk.records)
     await pair.b.control.withdraw(pair.b.nexus())
-    assert len(pair.b.disk.records) == saved, "it is known already"
+    assert len(pair.b.disk.records) == saved, "a repeated withdrawal needs no save"
 
 
 async def test_withdrawal_that_cannot_be_saved_holds_in_memory(pair: Pair) -> None:
@@ -135,29 +135,29 @@ async def test_withdrawal_that_cannot_be_saved_holds_in_memory(pair: Pair) -> No
     assert pair.a.owner is None and pair.b.owner is None
 
 
-async def test_withdrawal_is_durable_though_a_save_that_was_given_up_went_through(
+async def test_withdrawal_is_saved_again_after_cancelled_save_cleared_it(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A request that takes too long is cancelled, and what it saves is not."""
+    """A timeout cancels a request, but the request's save may still reach the disk."""
     replica, nexus = pair.b.replica, pair.b.nexus()
     await pair.b.control.withdraw(nexus)
-    del replica.saving.withdrawn_claims[nexus]  # it claims anew
+    del replica.saving.withdrawn_claims[nexus]  # simulate a new claim
     saving = asyncio.create_task(pair.b.control.group.replicas.save_swap_doubt(["quorum0"]))
     put = pair.b.disk.put
 
-    def put_and_given_up(record: PairRecord) -> None:
+    def put_and_cancel(record: PairRecord) -> None:
         put(record)
         saving.cancel()
 
     with monkeypatch.context() as disk:
-        disk.setattr(pair.b.disk, "put", put_and_given_up)
+        disk.setattr(pair.b.disk, "put", put_and_cancel)
         await asyncio.wait([saving])
     assert saving.cancelled() and not pair.b.disk.record.withdrawn
     await pair.b.control.withdraw(nexus)
     assert pair.b.disk.record.withdrawn == (nexus,)
 
 
-async def test_withdrawal_that_could_not_be_saved_is_saved_when_it_comes_again(pair: Pair) -> None:
+async def test_repeated_withdrawal_retries_failed_save(pair: Pair) -> None:
     nexus = pair.b.nexus()
     pair.b.disk.fails = MediumFailure("full")
     await pair.b.control.withdraw(nexus)
@@ -166,7 +166,7 @@ async def test_withdrawal_that_could_not_be_saved_is_saved_when_it_comes_again(p
     assert pair.b.disk.record.withdrawn == (nexus,)
 
 
-async def test_oldest_withdrawal_is_forgotten_first(pair: Pair) -> None:
+async def test_oldest_withdrawal_is_evicted_first(pair: Pair) -> None:
     nexuses = [ITNexus(f"iqn.2026-11.org.pairvol:{number}", bytes(6)) for number in range(MAX_WITHDRAWN_CLAIMS + 1)]
     for nexus in nexuses:
         await pair.a.control.withdraw(nexus)

@@ -1,4 +1,4 @@
-"""Who goes on after which faults, as the page for operators says."""
+"""The failover table in ``active-active.md``: which array serves hosts after each sequence of faults."""
 
 import asyncio
 from contextlib import suppress
@@ -15,20 +15,20 @@ _RETRY_SECONDS = 1.0
 ROWS = page("target/docs/active-active.md").table("events, in order", "array that serves hosts")
 
 
-class _Story:
-    """What is whole, and what is not."""
+class _Scenario:
+    """A stretched pair, and the up/down state of its arrays, link and witness."""
 
     def __init__(self, pair: Stretched) -> None:
         self._pair = pair
         self._sites = {"A": pair.a, "B": pair.b}
         self.up = {"A": True, "B": True, "the link": True, "the witness": True}
 
-    async def happens(self, event: str) -> None:
-        what = next(name for name in self.up if event.startswith(name))
-        self.up[what] = event.endswith("returns")
-        if what in self._sites:
-            site = self._sites[what]
-            await (self._pair.start_one(site) if self.up[what] else site.crash())
+    async def apply(self, event: str) -> None:
+        component = next(name for name in self.up if event.startswith(name))
+        self.up[component] = event.endswith("returns")
+        if component in self._sites:
+            site = self._sites[component]
+            await (self._pair.start_one(site) if self.up[component] else site.crash())
         self._pair.registers.reach(*(self._sites.values() if self.up["the witness"] else ()))
         connects = self.up["A"] and self.up["B"] and self.up["the link"]
         if connects and not self._pair.wire.up:
@@ -38,13 +38,13 @@ class _Story:
         await self._settled()
 
     async def _settled(self) -> None:
-        """Both mirror, and have the arbiter that they can have; or it is known who goes on; or that nobody will."""
+        """Wait for arbiter selection if the link is up; otherwise for the tiebreak, which may time out."""
         sites = [site for name, site in self._sites.items() if self.up[name]]
         if self._pair.wire.up:
             await (self._pair.armed() if self.up["the witness"] else self._pair.without_witness())
             return
         with suppress(TimeoutError, InTransition):
-            async with asyncio.timeout(0.2):  # twenty seconds of theirs
+            async with asyncio.timeout(0.2):  # 20 s of simulated time
                 await asyncio.gather(*(site.replica.group.wait_for_tiebreak() for site in sites))
 
     async def serving(self) -> str:
@@ -64,9 +64,9 @@ async def _serves(site: Site) -> bool:
 
 
 @pytest.mark.parametrize(("events", "serves"), ROWS, ids=[row[0] for row in ROWS])
-async def test_who_serves(events: str, serves: str) -> None:
+async def test_documented_array_serves_hosts_after_faults(events: str, serves: str) -> None:
     async with stretched_pair() as pair:
-        story = _Story(pair)
+        scenario = _Scenario(pair)
         for event in events.split(", "):
-            await story.happens(event)
-        assert await story.serving() == serves
+            await scenario.apply(event)
+        assert await scenario.serving() == serves

@@ -1,4 +1,4 @@
-"""A forced takeover: the operator's word in place of the other array's vote, and the half that is left behind."""
+"""Forced takeover, in which an operator's command replaces the peer's vote, and the superseded replica."""
 
 import asyncio
 
@@ -23,7 +23,7 @@ def flags(site: Site) -> StatusFlag:
 
 
 async def cut_pair(fence: FenceLevel = FenceLevel.NEVER) -> Pair:
-    """Mirroring, until the link went down: A has the P-VOL."""
+    """Return a pair in PSUE after link loss, with the P-VOL at A."""
     pair = Pair(fence, quorum=False)
     await pair.start()
     await pair.mirror()
@@ -33,7 +33,7 @@ async def cut_pair(fence: FenceLevel = FenceLevel.NEVER) -> Pair:
     return pair
 
 
-async def test_the_s_vol_becomes_a_p_vol_that_takes_writes() -> None:
+async def test_takeover_makes_s_vol_a_writable_p_vol() -> None:
     pair = await cut_pair(FenceLevel.DATA)
     b = pair.b
     await b.do(PairVerb.TAKEOVER)
@@ -44,7 +44,7 @@ async def test_the_s_vol_becomes_a_p_vol_that_takes_writes() -> None:
     await pair.stop()
 
 
-async def test_only_while_the_other_array_cannot_be_reached() -> None:
+async def test_takeover_is_rejected_while_peer_is_reachable() -> None:
     pair = Pair(quorum=False)
     await pair.start()
     await pair.arm()
@@ -53,7 +53,7 @@ async def test_only_while_the_other_array_cannot_be_reached() -> None:
     await pair.stop()
 
 
-async def test_the_loser_is_outdated_when_the_link_returns_and_refuses_promotion() -> None:
+async def test_former_p_vol_is_superseded_on_reconnect_and_rejects_promotion() -> None:
     pair = await cut_pair()
     a, b = pair.a, pair.b
     await b.do(PairVerb.TAKEOVER)
@@ -74,7 +74,7 @@ async def test_the_loser_is_outdated_when_the_link_returns_and_refuses_promotion
 
 
 @pytest.mark.parametrize("good", [Side.P_VOL, Side.S_VOL])
-async def test_writes_of_both_are_a_split_brain_until_a_good_side_is_named(good: Side) -> None:
+async def test_writes_at_both_arrays_are_split_brain_until_source_is_named(good: Side) -> None:
     pair = await cut_pair()
     a, b = pair.a, pair.b
     await b.do(PairVerb.TAKEOVER)
@@ -94,7 +94,7 @@ async def test_writes_of_both_are_a_split_brain_until_a_good_side_is_named(good:
     await pair.stop()
 
 
-async def test_the_resync_brings_the_fence_level_back() -> None:
+async def test_resync_after_takeover_restores_fence_level() -> None:
     pair = await cut_pair(FenceLevel.DATA)
     await pair.b.do(PairVerb.TAKEOVER)
     await pair.connect()
@@ -104,7 +104,7 @@ async def test_the_resync_brings_the_fence_level_back() -> None:
     await pair.stop()
 
 
-async def test_a_p_vol_that_its_fence_level_holds_back_takes_writes_again() -> None:
+async def test_takeover_at_p_vol_blocked_by_fence_level_allows_writes() -> None:
     pair = await cut_pair(FenceLevel.DATA)
     a = pair.a
     await a.do(PairVerb.TAKEOVER)
@@ -115,8 +115,8 @@ async def test_a_p_vol_that_its_fence_level_holds_back_takes_writes_again() -> N
 
 
 @pytest.mark.parametrize("deleted_at", ["wrong", "good"])
-async def test_both_by_force_are_never_joined(deleted_at: str) -> None:
-    """The way out that display, log and README tell: delete by force at one array, create at the good one."""
+async def test_takeover_at_both_arrays_requires_delete_and_create(deleted_at: str) -> None:
+    """The documented recovery is a forced delete at either array, then a create at the array with the good data."""
     pair = await cut_pair()
     a, b = pair.a, pair.b
     await a.do(PairVerb.TAKEOVER)
@@ -129,19 +129,19 @@ async def test_both_by_force_are_never_joined(deleted_at: str) -> None:
         assert site.replica.role is PairRole.P_VOL
         assert await refusal(site.do(PairVerb.RECOVER, good_side=Side.P_VOL)) is Refusal.PEER_UNREACHABLE
         assert await refusal(site.do(PairVerb.RECOVER, good_side=Side.S_VOL)) is Refusal.PEER_UNREACHABLE
-    await (a if deleted_at == "wrong" else b).do(PairVerb.DELETE, force=True)  # told to the other one
+    await (a if deleted_at == "wrong" else b).do(PairVerb.DELETE, force=True)  # propagates to the peer
     await pair.until(PairState.SMPL)
     assert (await a.medium(100), await b.medium(200)) == ("a's", "b's"), "both volumes keep what they have"
     await b.do(PairVerb.CREATE)
     await pair.until(PairState.PAIR)
     assert (await a.medium(100), await a.medium(200)) == ("", "b's")
     assert not flags(a) and not flags(b)
-    forget_two_values(pair)
+    skip_agreement_check(pair)
     await pair.stop()
 
 
 async def voted_and_cut_pair() -> Pair:
-    """A pair whose link went down after A had voted for the next epoch, of which B does not know."""
+    """Return a pair whose link failed after A voted for the next epoch and before B received the proposal."""
     pair = Pair(quorum=False)
     await pair.start()
     await pair.mirror()
@@ -153,10 +153,10 @@ async def voted_and_cut_pair() -> Pair:
 
 @pytest.mark.parametrize("ahead", ["a", "b"])
 @pytest.mark.parametrize("wrong", ["a", "b"])
-async def test_both_by_force_are_never_joined_whichever_epoch_is_the_later_one(ahead: str, wrong: str) -> None:
+async def test_takeover_at_both_arrays_is_split_brain_whichever_epoch_is_higher(ahead: str, wrong: str) -> None:
     pair = await voted_and_cut_pair()
     sites = {"a": pair.a, "b": pair.b}
-    await pair.a.do(PairVerb.TAKEOVER)  # above the epoch that it had voted for
+    await pair.a.do(PairVerb.TAKEOVER)  # skips the epoch that A voted for
     for _ in range(3 if ahead == "b" else 1):
         await pair.b.do(PairVerb.TAKEOVER)
     numbers = [site.replica.record.committed.epoch for site in (pair.a, pair.b)]
@@ -178,20 +178,20 @@ async def test_both_by_force_are_never_joined_whichever_epoch_is_the_later_one(a
     expected = ("a's", "") if right is pair.a else ("", "b's")
     for site in (pair.a, pair.b):
         assert (await site.medium(100), await site.medium(200)) == expected
-        site.disk.records.clear()  # two values of one epoch are what force does
+        site.disk.records.clear()  # skip the I1 check: two forced takeovers can give an epoch two values
     await pair.stop()
 
 
 @pytest.mark.parametrize("proposed", [False, True])
-async def test_a_takeover_that_is_not_yet_durable_when_the_link_is_back_keeps_them_apart(proposed: bool) -> None:
-    """A tells the epoch before it, and B, whose number is the higher one, has met A by then."""
+async def test_takeover_saved_only_after_reconnect_is_detected_as_split_brain(proposed: bool) -> None:
+    """A advertises its old epoch, so B, whose epoch is higher, has already completed its handshake."""
     pair = await cut_pair()
     a, b = pair.a, pair.b
     for _ in range(2):
         await b.do(PairVerb.TAKEOVER)
     a.disk.running.clear()
     taking_over = asyncio.create_task(a.do(PairVerb.TAKEOVER))
-    await pair.quiet()  # it waits for the disk
+    await pair.quiet()  # the takeover waits for the disk
     await pair.connect()
     assert b.replica.is_connected and not a.replica.is_connected
     recovering = None
@@ -208,10 +208,10 @@ async def test_a_takeover_that_is_not_yet_durable_when_the_link_is_back_keeps_th
             and flags(site) & StatusFlag.SPLIT_BRAIN
             and not site.replica.is_connected
         )
-    await pair.wire.stop()  # and no check of I1: by force at both arrays, an epoch has two values
+    await pair.wire.stop()  # skips the I1 check: two forced takeovers give an epoch two values
 
 
-async def test_a_half_left_behind_that_an_operator_insists_on_does_not_demote_the_other() -> None:
+async def test_forced_takeover_at_superseded_replica_does_not_demote_peer() -> None:
     pair = await cut_pair()
     a, b = pair.a, pair.b
     await b.do(PairVerb.TAKEOVER)
@@ -231,7 +231,7 @@ async def test_a_half_left_behind_that_an_operator_insists_on_does_not_demote_th
     await pair.stop()
 
 
-async def test_deleted_by_force_at_one_array_and_taken_over_at_the_other() -> None:
+async def test_forced_delete_and_takeover_at_peer_cause_split_brain() -> None:
     pair = await cut_pair()
     a, b = pair.a, pair.b
     await a.do(PairVerb.DELETE, force=True)
@@ -247,16 +247,16 @@ async def test_deleted_by_force_at_one_array_and_taken_over_at_the_other() -> No
     await pair.until(PairState.PAIR)
     assert await a.medium(200) == "b's"
     assert not flags(a) and not flags(b)
-    forget_two_values(pair)
+    skip_agreement_check(pair)
     await pair.stop()
 
 
-def forget_two_values(pair: Pair) -> None:
-    """Two values of one epoch are what force does; they were told as a split brain."""
+def skip_agreement_check(pair: Pair) -> None:
+    """Disable the I1 check. Forcing both arrays gives an epoch two values, which was reported as a split brain."""
     pair.a.disk.records.clear()
 
 
-async def test_a_vote_that_may_be_decided_at_the_other_array_does_not_meet_the_forced_epoch() -> None:
+async def test_takeover_supersedes_in_doubt_vote_of_peer() -> None:
     pair = Pair(quorum=False)
     await pair.start()
     await pair.arm()
@@ -272,7 +272,7 @@ async def test_a_vote_that_may_be_decided_at_the_other_array_does_not_meet_the_f
     await pair.stop()
 
 
-async def test_the_quorum_volume_goes_to_the_nexus_that_is_named() -> None:
+async def test_takeover_makes_named_nexus_owner_of_quorum_volume() -> None:
     pair = Pair(FenceLevel.DATA)
     await pair.start()
     await pair.arm()
@@ -284,44 +284,44 @@ async def test_the_quorum_volume_goes_to_the_nexus_that_is_named() -> None:
     await b.do(PairVerb.TAKEOVER, claim=b.nexus())
     assert b.owner == b.nexus() and await b.write(1, "b's")
     assert not await b.write(1, "not the owner's", host="other")
-    await b.claim()  # the owner's RESERVE again
+    await b.claim()  # the owner repeats its RESERVE
     await pair.connect()
     assert not await pair.a.write(1, "the former owner's")
     await pair.stop()
 
 
-def test_a_half_that_was_never_complete_needs_more_than_force() -> None:
-    decided = PairEpoch(5, "a", PairState.COPY)
-    broken_off = PairRecord(decided, PairState.PSUE)
+def test_takeover_at_inconsistent_replica_requires_force() -> None:
+    committed = PairEpoch(5, "a", PairState.COPY)
+    interrupted = PairRecord(committed, PairState.PSUE)
     request = PairRequest(PairVerb.TAKEOVER, "b")
     with pytest.raises(PairRefused) as error:
-        make_takeover_epoch(broken_off, request, other_serial="a")
+        make_takeover_epoch(interrupted, request, other_serial="a")
     assert error.value.refusal is Refusal.OUTDATED
-    insisted = PairRequest(PairVerb.TAKEOVER, "b", force=True)
-    assert make_takeover_epoch(broken_off, insisted, other_serial="a").p_serial == "b"
-    assert make_takeover_epoch(broken_off, PairRequest(PairVerb.TAKEOVER, "a"), other_serial="b").superseded == "b"
+    forced = PairRequest(PairVerb.TAKEOVER, "b", force=True)
+    assert make_takeover_epoch(interrupted, forced, other_serial="a").p_serial == "b"
+    assert make_takeover_epoch(interrupted, PairRequest(PairVerb.TAKEOVER, "a"), other_serial="b").superseded == "b"
 
 
-def test_the_number_is_above_what_was_voted_for() -> None:
-    decided, voted = PairEpoch(5, "a", PairState.PSUS), PairEpoch(6, "b", PairState.COPY)
-    record = PairRecord(decided, PairState.PSUE, voted, was_in_sync=True)
+def test_takeover_epoch_is_higher_than_prepared_epoch() -> None:
+    committed, prepared = PairEpoch(5, "a", PairState.PSUS), PairEpoch(6, "b", PairState.COPY)
+    record = PairRecord(committed, PairState.PSUE, prepared, was_in_sync=True)
     assert make_takeover_epoch(record, PairRequest(PairVerb.TAKEOVER, "a"), other_serial="b").epoch == 7
 
 
-def test_an_epoch_with_an_outdated_half_can_be_read_back() -> None:
+def test_epoch_with_superseded_replica_round_trips() -> None:
     pair = Pair()
     value = PairEpoch(9, "b", PairState.PSUE, owner=Owner("b", pair.b.nexus()), superseded="a")
     assert PairEpoch.decode(value.encode()) == value
     plain = PairEpoch(9, "b", PairState.PSUE)
-    assert "outdated" not in plain.encode(), "as arrays wrote it before there was a forced takeover"
+    assert "outdated" not in plain.encode(), "the encoding must match versions without forced takeover"
     assert PairEpoch.decode(plain.encode()) == plain
 
 
-# ---------------------------------------------------------------------------------- the unit reserved for the new owner
+# Reservation of the logical unit for the new owner
 
 
-async def order_for(site: Site, verb: PairOut, owner: Host) -> Answer:
-    """Give the order that ``pairctl --owner`` gives, by a nexus of its own."""
+async def send_with_owner(site: Site, verb: PairOut, owner: Host) -> Answer:
+    """Send the command that ``pairctl --owner`` sends, on a separate nexus."""
     claim = encode_claim(owner.nexus)
     return await Host(site, site.nexus("pairctl"), 1).answer(
         PairControlOut(verb, parameter_list_length=len(claim)).encode(), claim
@@ -335,33 +335,33 @@ async def two_hosts_at_b(pair: Pair) -> tuple[Host, Host]:
     return hosts
 
 
-async def test_a_refused_takeover_leaves_no_reservation() -> None:
+async def test_rejected_takeover_leaves_no_reservation() -> None:
     pair = Pair()
     await pair.start()
     await pair.arm()
     owner, other = await two_hosts_at_b(pair)
-    assert await order_for(pair.b, PairOut.TAKEOVER, owner) == (5, 0x8014)
-    assert await order_for(pair.b, PairOut.SPLIT, owner) == (5, 0x2400), "a claim does not belong there"
+    assert await send_with_owner(pair.b, PairOut.TAKEOVER, owner) == (5, 0x8014)
+    assert await send_with_owner(pair.b, PairOut.SPLIT, owner) == (5, 0x2400), "a claim does not belong there"
     assert await other.answer(RESERVE_6) is ScsiStatus.GOOD
     await pair.stop()
 
 
-async def test_a_refused_takeover_takes_no_reservation_away() -> None:
+async def test_rejected_takeover_keeps_existing_reservation() -> None:
     pair = Pair()
     await pair.start()
     await pair.arm()
     owner, other = await two_hosts_at_b(pair)
     assert await owner.answer(RESERVE_6) is ScsiStatus.GOOD
-    assert await order_for(pair.b, PairOut.TAKEOVER, owner) == (5, 0x8014)
+    assert await send_with_owner(pair.b, PairOut.TAKEOVER, owner) == (5, 0x8014)
     assert await other.answer(RESERVE_6) is ScsiStatus.RESERVATION_CONFLICT
     await pair.stop()
 
 
-async def test_a_takeover_that_is_refused_late_takes_no_reservation_away_that_came_meanwhile() -> None:
+async def test_timed_out_takeover_keeps_reservation_made_while_it_waited() -> None:
     pair = await cut_pair_of_quorum()
     owner, other = await two_hosts_at_b(pair)
-    pair.b.disk.running.clear()  # its vote waits for the medium
-    takeover = asyncio.create_task(order_for(pair.b, PairOut.TAKEOVER, owner))
+    pair.b.disk.running.clear()  # stall the takeover's save
+    takeover = asyncio.create_task(send_with_owner(pair.b, PairOut.TAKEOVER, owner))
     await pair.quiet()
     assert await owner.answer(RESERVE_6) is ScsiStatus.GOOD
     pair.b.impatient.set()
@@ -374,7 +374,7 @@ async def test_a_takeover_that_is_refused_late_takes_no_reservation_away_that_ca
 async def test_a_takeover_reserves_the_unit_for_its_owner() -> None:
     pair = await cut_pair_of_quorum()
     owner, other = await two_hosts_at_b(pair)
-    assert await order_for(pair.b, PairOut.TAKEOVER, owner) is ScsiStatus.GOOD
+    assert await send_with_owner(pair.b, PairOut.TAKEOVER, owner) is ScsiStatus.GOOD
     assert await other.answer(RESERVE_6) is ScsiStatus.RESERVATION_CONFLICT
     await pair.stop()
 

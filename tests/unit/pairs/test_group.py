@@ -1,4 +1,4 @@
-"""A consistency group between two arrays: decided as one, and suspended as one, whatever breaks (I9)."""
+"""A consistency group commits and suspends atomically under any failure (invariant I9)."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -33,21 +33,21 @@ async def with_quorum() -> AsyncIterator[Group]:
     await group.stop()
 
 
-# -------------------------------------------------------------------------------------------------- one decision
+# Atomic commit
 
 
 @pytest.mark.parametrize("at", ["a", "b"])
-async def test_split_and_resync_of_a_group_are_one_epoch_of_each_pair(group: Group, at: str) -> None:
+async def test_group_split_advances_every_pair_by_one_epoch_in_one_transaction(group: Group, at: str) -> None:
     await group.mirror()
     site = {"a": group.a, "b": group.b}[at]
     before = group.a.epochs
     await site.do(PairVerb.SPLIT)
     await group.until(PairState.PSUS)
     assert group.a.epochs == group.b.epochs == {pair: epoch + 1 for pair, epoch in before.items()}
-    decided = [
+    committed = [
         set(each) for each in group.b.transactions if {record.state for record in each.values()} == {PairState.PSUS}
     ]
-    assert decided == [set(PAIRS)], "one transaction has them all"
+    assert committed == [set(PAIRS)], "one transaction has them all"
     await group.a.do(PairVerb.RESYNC)
     await group.until(PairState.PAIR)
     group.check_p_vols(group.a)
@@ -67,7 +67,7 @@ async def test_takeover_of_a_group_swaps_all_its_pairs(group: Group, suspended: 
         assert await group.a.members[pair].medium(4) == "after"
 
 
-async def test_refused_by_one_pair_is_refused_for_all(group: Group) -> None:
+async def test_request_rejected_by_one_pair_is_rejected_for_all(group: Group) -> None:
     await group.mirror()
     await group.a.members["log"].replica.suspend("a fault")
     assert group.a.states == {(PairRole.P_VOL, PairState.PSUE)}
@@ -81,7 +81,7 @@ async def test_refused_by_one_pair_is_refused_for_all(group: Group) -> None:
     await group.until(PairState.PAIR)
 
 
-async def test_a_pair_that_is_there_already_stays_as_it_is(group: Group) -> None:
+async def test_group_split_skips_pair_that_is_already_split(group: Group) -> None:
     await group.mirror()
     await group.a.members["log"].do(PairVerb.SPLIT)
     before = group.a.epochs
@@ -91,7 +91,7 @@ async def test_a_pair_that_is_there_already_stays_as_it_is(group: Group) -> None
     assert await refusal(group.b.do(PairVerb.SPLIT)) is Refusal.ALREADY_SUSPENDED
 
 
-async def test_p_vols_at_both_arrays(group: Group) -> None:
+async def test_group_with_p_vols_at_both_arrays_rejects_split_but_accepts_swap(group: Group) -> None:
     await group.suspend()
     await group.b.members["log"].do(PairVerb.SWAP_RESYNC)
     await group.quiet()
@@ -99,7 +99,7 @@ async def test_p_vols_at_both_arrays(group: Group) -> None:
     await group.a.members["index"].do(PairVerb.RESYNC)
     await group.until(PairState.PAIR)
     assert await refusal(group.a.do(PairVerb.SPLIT)) is Refusal.GROUP_DIVIDED
-    await group.b.do(PairVerb.SWAP_RESYNC)  # those that are here stay, the others come
+    await group.b.do(PairVerb.SWAP_RESYNC)  # swaps only the pairs whose P-VOL is at A
     await group.until(PairState.PAIR)
     group.check_p_vols(group.b)
 
@@ -112,7 +112,7 @@ async def test_expected_epoch_is_that_of_the_addressed_pair(group: Group) -> Non
     await group.until(PairState.PSUS)
 
 
-async def test_both_sides_written_is_found_for_any_pair(group: Group) -> None:
+async def test_swap_is_rejected_if_both_replicas_of_any_pair_were_written(group: Group) -> None:
     await group.mirror()
     await group.a.do(PairVerb.SPLIT, s_vol_writable=True)
     await group.quiet()
@@ -127,18 +127,18 @@ async def test_both_sides_written_is_found_for_any_pair(group: Group) -> None:
 
 async def test_two_takeovers_at_once_have_one_winner(group: Group) -> None:
     await group.suspend()
-    ends = await asyncio.gather(refusal(group.a.do(PairVerb.RESYNC)), refusal(group.b.do(PairVerb.SWAP_RESYNC)))
-    assert ends.count(None) == 1
+    outcomes = await asyncio.gather(refusal(group.a.do(PairVerb.RESYNC)), refusal(group.b.do(PairVerb.SWAP_RESYNC)))
+    assert outcomes.count(None) == 1
     await group.until(PairState.PAIR)
-    group.check_p_vols(group.a if ends[0] is None else group.b)
+    group.check_p_vols(group.a if outcomes[0] is None else group.b)
 
 
-# ------------------------------------------------------------------------------------------ losses and crashes
+# Link loss and crashes
 
 
 @pytest.mark.parametrize("crashed", [None, "a", "b"])
 @pytest.mark.parametrize("lost", ["proposal", "answer"])
-async def test_group_in_doubt_is_decided_as_voted(group: Group, lost: str, crashed: str | None) -> None:
+async def test_in_doubt_group_swap_commits_on_reconnect(group: Group, lost: str, crashed: str | None) -> None:
     await group.suspend()
     trap = is_type(FrameType.PROPOSE) if lost == "proposal" else answers_group_proposal(group)
     group.wire.cut_at(trap, delivered=False)
@@ -156,11 +156,11 @@ async def test_group_in_doubt_is_decided_as_voted(group: Group, lost: str, crash
     group.check_p_vols(group.b)
 
 
-@pytest.mark.parametrize("asks", ["the next epoch", "what is decided"])
-async def test_proposal_for_one_pair_that_comes_late_does_not_resolve_its_groups_doubt(group: Group, asks: str) -> None:
-    """The proposal's connection is gone. It tells that one pair's epoch is decided, and the others' are as well.
+@pytest.mark.parametrize("proposed", ["the next epoch", "a committed epoch"])
+async def test_late_proposal_for_one_pair_does_not_resolve_group_doubt(group: Group, proposed: str) -> None:
+    """A proposal from a closed connection reports one pair's epoch as committed, although the whole group's is.
 
-    One that asks for less than it tells, as no array of ours does, does not resolve the doubt either.
+    A proposal for an epoch below the one that it reports, which pairvol never sends, must not resolve the doubt either.
     """
     await group.suspend()
     group.wire.cut_at(answers_group_proposal(group), delivered=False)
@@ -168,14 +168,16 @@ async def test_proposal_for_one_pair_that_comes_late_does_not_resolve_its_groups
     await group.quiet()
     before = {name: member.replica.record for name, member in group.a.members.items()}
     there = group.b.members["data"]
-    decided = there.replica.record.committed
-    assert all(record.prepared is not None and record.committed.epoch < decided.epoch for record in before.values())
-    marks = {"data": there.control.pair.resync.compress_bitmap()}
+    committed = there.replica.record.committed
+    assert all(record.prepared is not None and record.committed.epoch < committed.epoch for record in before.values())
+    bitmaps = {"data": there.control.pair.resync.compress_bitmap()}
     group.a.members["data"].replica.peer.pair = there.offer
-    following = replace(decided, epoch=decided.epoch + 1) if asks == "the next epoch" else before["data"].committed
-    late = Proposal({"data": following}, {"data": decided}, marks).encode()
+    following = (
+        replace(committed, epoch=committed.epoch + 1) if proposed == "the next epoch" else before["data"].committed
+    )
+    late = Proposal({"data": following}, {"data": committed}, bitmaps).encode()
     reply = await group.a.members["data"].control.group.votes.handle_proposal(Frame(FrameType.PROPOSE, payload=late))
-    assert reply.flags == (Answer.REFUSED if asks == "the next epoch" else Answer.DONE)
+    assert reply.flags == (Answer.REFUSED if proposed == "the next epoch" else Answer.DONE)
     assert {name: member.replica.record for name, member in group.a.members.items()} == before
     group.a.members["data"].replica.peer.pair = None
     await group.connect()
@@ -191,8 +193,8 @@ async def until_p_vol(site: Site) -> None:
     pytest.fail("it did not become the P-VOL")
 
 
-async def test_leader_that_could_not_save_a_decision_is_told_again_though_the_groups_vote_is_out(group: Group) -> None:
-    """Each would wait for the other one's vote for ever: the link is up, so that nothing meets."""
+async def test_leader_that_failed_to_save_commit_recovers_while_group_vote_is_pending(group: Group) -> None:
+    """Otherwise each array would wait forever for the other's vote, because the link is up and no handshake occurs."""
     here, there = group.a.members, group.b.members
     for pair in ("data", "index"):
         await here[pair].do(PairVerb.CREATE, remote_p_vol=True)
@@ -214,10 +216,10 @@ async def test_leader_that_could_not_save_a_decision_is_told_again_though_the_gr
 
 @pytest.mark.parametrize("crashed", ["a", "b"])
 @pytest.mark.parametrize("turns", range(0, 60, 3))
-async def test_crash_at_any_moment_of_a_takeover(group: Group, crashed: str, turns: int) -> None:
+async def test_crash_at_any_point_of_takeover_keeps_group_atomic(group: Group, crashed: str, turns: int) -> None:
     await group.mirror()
     site = {"a": group.a, "b": group.b}[crashed]
-    end = await group.crash_amid(site, PairVerb.SWAP_RESYNC, turns)
+    outcome = await group.crash_amid(site, PairVerb.SWAP_RESYNC, turns)
     for each in (group.a, group.b):
         assert len({member.disk.record.committed.epoch for member in each.members.values()}) == 1, "I9"
         each.impatient.clear()
@@ -225,12 +227,12 @@ async def test_crash_at_any_moment_of_a_takeover(group: Group, crashed: str, tur
     await group.connect()
     assert not group.a.in_doubt and not group.b.in_doubt
     group.check_one_side()
-    if end is None:
+    if outcome is None:
         group.check_p_vols(group.b)
 
 
 @pytest.mark.parametrize("cut_after", range(14))
-async def test_wire_cut_anywhere_in_a_takeover(group: Group, cut_after: int) -> None:
+async def test_link_loss_at_any_frame_of_takeover_keeps_group_atomic(group: Group, cut_after: int) -> None:
     await group.mirror()
     frames = iter(range(cut_after))
     group.wire.cut_at(runs_out(frames), delivered=bool(cut_after % 2))
@@ -252,7 +254,7 @@ async def test_transaction_that_fails_changes_no_pair(group: Group, failing: str
     await group.quiet()
     assert group.a.epochs == group.b.epochs == before
     site.fails = None
-    group.wire.errors.clear()  # the array that could not answer has cut the link
+    group.wire.errors.clear()  # the array that could not reply has dropped the link
     await group.connect()
     if failing == "a":
         await group.b.do(PairVerb.SWAP_RESYNC)
@@ -260,22 +262,22 @@ async def test_transaction_that_fails_changes_no_pair(group: Group, failing: str
     group.check_p_vols(group.b)
 
 
-async def test_a_request_that_nobody_waits_for_any_more_changes_nothing(group: Group) -> None:
+async def test_request_that_times_out_while_queued_changes_nothing(group: Group) -> None:
     await group.suspend()
     before = group.a.epochs
     async with group.a.members["log"].replica.change_lock:
-        asking = asyncio.create_task(refusal(group.a.do(PairVerb.RESYNC)))
+        request = asyncio.create_task(refusal(group.a.do(PairVerb.RESYNC)))
         await group.quiet()
         group.a.impatient.set()
-        assert await asking is Refusal.NO_VOTE
+        assert await request is Refusal.NO_VOTE
     await group.quiet()
     assert group.a.epochs == before and not group.a.in_doubt
 
 
-# ------------------------------------------------------------------------------------------ takeover by force
+# Forced takeover
 
 
-async def test_takeover_by_force_is_one_epoch_and_the_other_array_follows_as_one(group: Group) -> None:
+async def test_forced_takeover_is_one_transaction_at_each_array(group: Group) -> None:
     await group.mirror()
     group.wire.cut()
     await group.quiet()
@@ -291,13 +293,13 @@ async def test_takeover_by_force_is_one_epoch_and_the_other_array_follows_as_one
     await group.until(PairState.PAIR)
 
 
-async def test_takeover_by_force_needs_the_other_array_out_of_reach(group: Group) -> None:
+async def test_forced_takeover_is_rejected_while_peer_is_reachable(group: Group) -> None:
     await group.suspend()
     assert await refusal(group.b.do(PairVerb.TAKEOVER)) is Refusal.PEER_REACHABLE
 
 
 @pytest.mark.parametrize("pairs", [PAIRS, ("log",)], ids=["group", "one pair"])
-async def test_force_at_the_voter_voids_a_vote_that_nobody_heard_of(group: Group, pairs: tuple[str, ...]) -> None:
+async def test_forced_takeover_at_voter_aborts_undelivered_proposal(group: Group, pairs: tuple[str, ...]) -> None:
     await group.suspend()
     group.wire.cut_at(is_type(FrameType.PROPOSE), delivered=False)
     assert await refusal(group.a.do(PairVerb.RESYNC)) is Refusal.NO_VOTE
@@ -314,7 +316,7 @@ async def test_force_at_the_voter_voids_a_vote_that_nobody_heard_of(group: Group
 
 
 @pytest.mark.parametrize("wrong", ["a", "b"])
-async def test_pairs_taken_over_at_both_arrays_stay_apart_whichever_epoch_is_the_later_one(wrong: str) -> None:
+async def test_takeover_at_both_arrays_is_split_brain_despite_different_epochs(wrong: str) -> None:
     group = Group(fence=FenceLevel.DATA)
     await group.start()
     await group.mirror()
@@ -334,10 +336,10 @@ async def test_pairs_taken_over_at_both_arrays_stay_apart_whichever_epoch_is_the
     await group.until(PairState.SMPL)
     await group.a.do(PairVerb.CREATE)
     await group.until(PairState.PAIR)
-    await group.wire.stop()  # and no check of I1: by force at both arrays, an epoch has two values
+    await group.wire.stop()  # skips the I1 check: two forced takeovers give an epoch two values
 
 
-# ------------------------------------------------------------------------------------------ suspended as one
+# Atomic suspension
 
 
 @pytest.mark.parametrize("fault", ["s_vol", "p_vol", "s_side"])
@@ -367,8 +369,8 @@ async def break_medium(site: GroupSite, pair: str) -> None:
     site.members[pair].disk.volume.write = write  # type: ignore[method-assign]
 
 
-async def test_nothing_is_mirrored_behind_what_was_acknowledged_unmirrored(group: Group) -> None:
-    """Writes of all pairs, each ordered behind the one before it, while the wire is cut at every frame in turn."""
+async def test_s_vols_hold_a_prefix_of_dependent_writes_after_link_loss(group: Group) -> None:
+    """Sequential writes rotate over all pairs, and the link is cut at a later frame in each round."""
     await group.mirror()
     members = list(group.a.members.values())
     for cut_after in range(0, 40, 3):
@@ -388,7 +390,7 @@ async def test_nothing_is_mirrored_behind_what_was_acknowledged_unmirrored(group
         await group.until(PairState.PAIR)
 
 
-async def test_restart_suspends_the_group_as_one(group: Group) -> None:
+async def test_restart_suspends_group_in_one_transaction(group: Group) -> None:
     await group.mirror()
     await group.a.crash()
     written = len(group.a.transactions)
@@ -398,13 +400,13 @@ async def test_restart_suspends_the_group_as_one(group: Group) -> None:
     assert {state for site in (group.a, group.b) for _, state in site.states} == {PairState.PSUE}
 
 
-# ------------------------------------------------------------------------------------------ quorum volume
+# Quorum volume
 
 
 async def test_claim_of_the_quorum_volume_takes_the_group_over(with_quorum: Group) -> None:
     group = with_quorum
     await group.mirror()
-    await group.a.members["quorum"].do(PairVerb.SPLIT)  # armed; the data is mirrored on
+    await group.a.members["quorum"].do(PairVerb.SPLIT)  # armed; the data pairs keep mirroring
     await group.quiet()
     quorum = group.b.members["quorum"]
     assert await refusal(quorum.claim()) is None
@@ -416,7 +418,7 @@ async def test_claim_of_the_quorum_volume_takes_the_group_over(with_quorum: Grou
     assert await quorum.write(1, "owner")
 
 
-async def test_claim_loses_where_one_pair_cannot_be_taken_over(with_quorum: Group) -> None:
+async def test_claim_fails_if_one_pair_cannot_be_swapped(with_quorum: Group) -> None:
     group = with_quorum
     await group.mirror()
     await group.a.members["quorum"].do(PairVerb.SPLIT)
@@ -424,11 +426,11 @@ async def test_claim_loses_where_one_pair_cannot_be_taken_over(with_quorum: Grou
     before = group.b.epochs
     assert await refusal(group.b.members["quorum"].claim()) is Refusal.SUSPENDED_BY_ERROR
     assert group.b.epochs == before
-    assert await refusal(group.a.members["quorum"].claim()) is None, "where the P-VOLs are, nothing has to move"
+    assert await refusal(group.a.members["quorum"].claim()) is None, "a claim at the P-VOLs' array needs no swap"
 
 
-async def test_late_claim_finds_figure_4(with_quorum: Group) -> None:
-    """The quorum volume itself is not swapped out of PAIR: a resync that comes late would make a second winner."""
+async def test_claim_is_rejected_while_quorum_pair_is_mirroring(with_quorum: Group) -> None:
+    """Swapping the quorum volume out of PAIR would let a late claim become a second winner (patent Figure 4)."""
     group = with_quorum
     await group.mirror()
     assert await refusal(group.b.members["quorum"].claim()) is Refusal.MIRRORING
@@ -453,17 +455,17 @@ async def test_withdrawn_claim_in_doubt_owns_nothing(with_quorum: Group, lost: s
     assert quorum.owner is None and group.a.members["quorum"].owner is None
 
 
-# ------------------------------------------------------------------------------------------ two configurations
+# Configuration mismatch
 
 
-async def test_a_group_that_is_another_at_the_other_array_stays_apart(group: Group) -> None:
+async def test_group_with_different_members_at_peer_stays_disconnected(group: Group) -> None:
     await group.mirror()
     group.wire.cut()
     await group.quiet()
-    offers = group.b.offers()
-    offers["log"] = replace(offers["log"], group="")
+    advertised = group.b.offers()
+    advertised["log"] = replace(advertised["log"], group="")
     group.wire.up = True
-    group.a.link_opened(offers)
+    group.a.link_opened(advertised)
     await group.quiet()
     assert not any(member.replica.is_connected for member in group.a.members.values())
     assert await refusal(group.a.do(PairVerb.RECOVER, good_side=Side.P_VOL)) is Refusal.NOT_CONFIGURED

@@ -1,4 +1,4 @@
-"""A consistency group is created, and deleted, as one: all its pairs or none, whatever breaks (I9)."""
+"""A consistency group is created and deleted atomically under any failure (invariant I9)."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -21,7 +21,7 @@ CHANGES = pytest.mark.parametrize("verb", [PairVerb.CREATE, PairVerb.DELETE])
 
 @pytest.fixture
 async def group() -> AsyncIterator[Group]:
-    """Nothing is paired yet."""
+    """A connected group whose pairs are all in SMPL."""
     group = Group(PAIRS)
     await group.start()
     yield group
@@ -29,13 +29,13 @@ async def group() -> AsyncIterator[Group]:
 
 
 async def before(group: Group, verb: PairVerb) -> None:
-    """The group is as ``verb`` wants it."""
+    """Bring the group into the state that ``verb`` requires."""
     if verb is PairVerb.DELETE:
         await group.mirror()
 
 
 async def check_all_or_none(group: Group) -> None:
-    """Nothing is in doubt, both arrays agree; and what is there can be created, mirrored and deleted."""
+    """Check that both arrays agree without doubt, and that the group can still reach PAIR and be deleted."""
     assert not group.a.in_doubt and not group.b.in_doubt
     group.check_one_side()
     if group.a.states == SMPL:
@@ -47,12 +47,12 @@ async def check_all_or_none(group: Group) -> None:
     await group.until(PairState.SMPL)
 
 
-# -------------------------------------------------------------------------------------------------- one decision
+# Atomic commit
 
 
 @pytest.mark.parametrize("remote", [False, True], ids=["local", "remote"])
 @pytest.mark.parametrize("at", ["a", "b"])
-async def test_created_and_deleted_in_one_transaction_each(group: Group, at: str, remote: bool) -> None:
+async def test_create_and_delete_take_one_transaction_each(group: Group, at: str, remote: bool) -> None:
     site = {"a": group.a, "b": group.b}[at]
     for member in site.members.values():
         await member.write(1, f"{at} {member.pair_name}")
@@ -68,12 +68,12 @@ async def test_created_and_deleted_in_one_transaction_each(group: Group, at: str
     assert group.a.epochs == group.b.epochs == dict.fromkeys(PAIRS, 2)
     for each in (group.a, group.b):
         transactions = [[r for r in records.values() if r.state is r.committed.state] for records in each.transactions]
-        decided = [records for records in transactions if records and not any(r.prepared for r in records)]
-        assert [len(records) for records in decided] == [len(PAIRS)] * 2
+        committed = [records for records in transactions if records and not any(r.prepared for r in records)]
+        assert [len(records) for records in committed] == [len(PAIRS)] * 2
         assert not any(len(member.replica.dirty) for member in each.members.values())
 
 
-async def test_each_pair_has_its_own_fence_level_unless_one_is_asked_for(group: Group) -> None:
+async def test_pairs_keep_configured_fence_level_unless_request_sets_one(group: Group) -> None:
     for site in (group.a, group.b):
         log = site.members["log"]
         log.identity = log.replica.identity = replace(log.identity, fence=FenceLevel.STATUS)
@@ -92,7 +92,7 @@ async def test_each_pair_has_its_own_fence_level_unless_one_is_asked_for(group: 
 
 
 @pytest.mark.parametrize("at", ["a", "b"])
-async def test_one_volume_that_cannot_be_paired_keeps_all_from_it(
+async def test_create_is_rejected_if_one_volume_cannot_be_paired(
     group: Group, at: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     site, other = (group.a, group.b) if at == "a" else (group.b, group.a)
@@ -105,7 +105,7 @@ async def test_one_volume_that_cannot_be_paired_keeps_all_from_it(
         return outcome
 
     for array in (site, other):
-        array.members["log"].replica.hooks.is_busy = lambda: True  # it is being formatted
+        array.members["log"].replica.hooks.is_busy = lambda: True  # as during FORMAT UNIT
         assert await refused() is Refusal.BUSY
         array.members["log"].replica.hooks.is_busy = lambda: False
     group.wire.cut()
@@ -113,7 +113,7 @@ async def test_one_volume_that_cannot_be_paired_keeps_all_from_it(
     assert await refused() is Refusal.PEER_UNREACHABLE
     offers = {each: each.offers() for each in (group.a, group.b)}
     for offered in offers.values():
-        offered["log"] = replace(offered["log"], size_bytes=512)  # each has another size for the other
+        offered["log"] = replace(offered["log"], size_bytes=512)  # each array sees a mismatched size at its peer
     group.wire.up = True
     group.a.link_opened(offers[group.b])
     group.b.link_opened(offers[group.a])
@@ -128,11 +128,11 @@ async def test_one_volume_that_cannot_be_paired_keeps_all_from_it(
     await site.members["log"].do(PairVerb.CREATE)
     assert await refusal(site.do(PairVerb.CREATE, "data")) is Refusal.ALREADY_PAIRED
     assert {pair for pair, epoch in group.a.epochs.items() if epoch} == {"log"}
-    await site.do(PairVerb.DELETE, "log")  # the others are left out
+    await site.do(PairVerb.DELETE, "log")  # pairs in SMPL are skipped
     assert group.a.epochs == {"data": 0, "log": 2, "quorum": 0}
 
 
-async def test_one_pair_that_is_in_use_keeps_all_from_being_deleted(group: Group) -> None:
+async def test_delete_is_rejected_if_one_pair_is_in_use(group: Group) -> None:
     await group.mirror()
     await group.a.members["quorum"].do(PairVerb.SPLIT)
     await group.a.members["quorum"].claim()
@@ -148,7 +148,7 @@ async def test_one_pair_that_is_in_use_keeps_all_from_being_deleted(group: Group
         assert not site.members["log"].reservations.is_in_use and not site.members["log"].disk.reservations.is_in_use
 
 
-async def test_p_vols_at_both_arrays_are_deleted_one_by_one(group: Group) -> None:
+async def test_group_delete_is_rejected_with_p_vols_at_both_arrays(group: Group) -> None:
     await group.a.members["data"].do(PairVerb.CREATE)
     await group.b.members["log"].do(PairVerb.CREATE)
     await group.quiet()
@@ -156,13 +156,15 @@ async def test_p_vols_at_both_arrays_are_deleted_one_by_one(group: Group) -> Non
     assert {pair for pair, epoch in group.a.epochs.items() if epoch} == {"data", "log"}
 
 
-# ------------------------------------------------------------------------------------------ losses and crashes
+# Link loss and crashes
 
 
 @CHANGES
 @pytest.mark.parametrize("crashed", [None, "a", "b"])
 @pytest.mark.parametrize("lost", ["proposal", "answer"])
-async def test_in_doubt_it_is_decided_as_voted(group: Group, verb: PairVerb, lost: str, crashed: str | None) -> None:
+async def test_in_doubt_change_commits_on_reconnect(
+    group: Group, verb: PairVerb, lost: str, crashed: str | None
+) -> None:
     await before(group, verb)
     epoch = group.a.epochs["log"] + 1
     trap = is_type(FrameType.PROPOSE) if lost == "proposal" else answers_group_proposal(group)
@@ -183,23 +185,25 @@ async def test_in_doubt_it_is_decided_as_voted(group: Group, verb: PairVerb, los
 @CHANGES
 @pytest.mark.parametrize("crashed", ["a", "b"])
 @pytest.mark.parametrize("turns", range(0, 64, 2))
-async def test_crash_at_any_moment(group: Group, verb: PairVerb, crashed: str, turns: int) -> None:
+async def test_crash_at_any_point_changes_all_pairs_or_none(
+    group: Group, verb: PairVerb, crashed: str, turns: int
+) -> None:
     await before(group, verb)
     site = {"a": group.a, "b": group.b}[crashed]
-    end = await group.crash_amid(site, verb, turns)
+    outcome = await group.crash_amid(site, verb, turns)
     for each in (group.a, group.b):
         assert len({member.disk.record.committed for member in each.members.values()}) == 1, "I9"
         each.impatient.clear()
     await site.start()
     await group.connect()
-    if end is None:
-        assert (group.a.states == SMPL) is (verb is PairVerb.DELETE), "what was told is decided"
+    if outcome is None:
+        assert (group.a.states == SMPL) is (verb is PairVerb.DELETE), "an acknowledged change must be committed"
     await check_all_or_none(group)
 
 
 @CHANGES
 @pytest.mark.parametrize("cut_after", range(18))
-async def test_wire_cut_anywhere(group: Group, verb: PairVerb, cut_after: int) -> None:
+async def test_link_loss_at_any_frame_changes_all_pairs_or_none(group: Group, verb: PairVerb, cut_after: int) -> None:
     await before(group, verb)
     group.wire.cut_at(runs_out(iter(range(cut_after))), delivered=bool(cut_after % 2))
     await refusal(group.b.do(verb))
@@ -220,16 +224,16 @@ async def test_transaction_that_fails_changes_no_pair(group: Group, verb: PairVe
     await group.quiet()
     assert group.a.epochs == group.b.epochs == epochs
     site.fails = None
-    group.wire.errors.clear()  # the array that could not answer has cut the link
+    group.wire.errors.clear()  # the array that could not reply has dropped the link
     await group.connect()
     await check_all_or_none(group)
 
 
-# ------------------------------------------------------------------------------------------ deleted by force
+# Forced delete
 
 
 @pytest.mark.parametrize("at", ["a", "b"])
-async def test_without_the_other_array_it_is_deleted_by_force_as_one(group: Group, at: str) -> None:
+async def test_forced_delete_while_disconnected_is_atomic_at_both_arrays(group: Group, at: str) -> None:
     await group.mirror()
     site, other = (group.a, group.b) if at == "a" else (group.b, group.a)
     group.wire.cut()
@@ -239,7 +243,7 @@ async def test_without_the_other_array_it_is_deleted_by_force_as_one(group: Grou
     assert site.states == SMPL and set(site.transactions[-1]) == set(PAIRS)
     seen = len(other.transactions)
     await group.connect()
-    assert other.states == SMPL and set(other.transactions[seen]) == set(PAIRS), "the other one follows as one"
+    assert other.states == SMPL and set(other.transactions[seen]) == set(PAIRS), "one transaction at the peer"
     await check_all_or_none(group)
 
 
@@ -257,4 +261,4 @@ async def test_split_brain_is_undone_by_deleting_one_side() -> None:
     await group.quiet()
     assert group.a.states == group.b.states == SMPL
     await check_all_or_none(group)
-    await group.wire.stop()  # and no check of I1: by force at both arrays, epoch 2 had two values
+    await group.wire.stop()  # skips the I1 check: two forced takeovers gave epoch 2 two values

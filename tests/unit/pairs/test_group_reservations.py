@@ -1,4 +1,4 @@
-"""Persistent reservations of a group's pairs: the tables are settled before the pairs move as one."""
+"""Persistent reservations in a consistency group: in-doubt updates are resolved before the group swaps."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -43,14 +43,14 @@ class Volume:
         assert await holder.reserve() is GOOD
 
     def log_in(self) -> None:
-        """Anew after a start of the arrays."""
+        """Log both hosts in again after an array restart."""
         self.at_a.log_in()
         self.at_b.log_in()
 
 
 @pytest.fixture
 async def group() -> AsyncIterator[Group]:
-    """In PSUS, the P-VOLs at A."""
+    """A group in PSUS with the P-VOLs at A."""
     group = Group({"data": False, "log": False, "quorum": True}, FenceLevel.DATA)
     await group.start()
     await group.suspend()
@@ -66,10 +66,10 @@ async def data(group: Group) -> AsyncIterator[Volume]:
 
 
 @pytest.mark.parametrize("grouped", [False, True], ids=["RESERVE", "claim for the group"])
-async def test_a_claim_excludes_registrations_of_its_own_volume_and_takes_the_others_tables_along(
+async def test_claim_conflicts_only_with_registrations_of_quorum_volume(
     group: Group, data: Volume, grouped: bool
 ) -> None:
-    """RESERVE and registrations exclude each other per logical unit (SPC-2 5.5.1); a swap alters no table."""
+    """RESERVE and registrations exclude each other per logical unit (SPC-2 5.5.1). A swap keeps all reservations."""
     quorum = group.b.members["quorum"]
     await data.holds(data.at_a)
     registered = host(quorum, "x", 0xE)
@@ -92,7 +92,7 @@ async def test_a_claim_excludes_registrations_of_its_own_volume_and_takes_the_ot
     assert await registered.register() is not GOOD
 
 
-async def test_a_swap_of_the_group_keeps_the_tables(group: Group, data: Volume) -> None:
+async def test_group_swap_keeps_reservations(group: Group, data: Volume) -> None:
     log = Volume.of(group, "log")
     await data.holds(data.at_a)
     await log.holds(log.at_b)
@@ -101,12 +101,12 @@ async def test_a_swap_of_the_group_keeps_the_tables(group: Group, data: Volume) 
     await group.until(PairState.PAIR)
     group.check_p_vols(group.b)
     assert (equal_tables(data), equal_tables(log)) == before
-    assert await data.at_b.preempt(data.at_a) is GOOD  # now B makes the entries
+    assert await data.at_b.preempt(data.at_a) is GOOD  # B is now the leader
     equal_tables(data)
 
 
-async def test_what_is_in_doubt_is_settled_before_the_group_moves(group: Group, data: Volume) -> None:
-    """The array that stops to lead the pairs has no vote out."""
+async def test_in_doubt_update_is_resolved_before_group_swap(group: Group, data: Volume) -> None:
+    """An array must have no update in doubt when it stops being the leader."""
     data.b.disk.fails = MediumFailure("the metadata's disk is full")
     assert await data.at_a.register() == NO_VOTE
     before = group.a.epochs
@@ -121,7 +121,7 @@ async def test_what_is_in_doubt_is_settled_before_the_group_moves(group: Group, 
 
 
 @pytest.mark.parametrize("delivered", [False, True])
-async def test_what_is_in_doubt_is_settled_when_the_link_is_back(group: Group, data: Volume, delivered: bool) -> None:
+async def test_in_doubt_update_is_resolved_on_reconnect(group: Group, data: Volume, delivered: bool) -> None:
     await data.holds(data.at_a)
     group.wire.cut_at(is_type(FrameType.RESERVATION), delivered=delivered)
     assert await data.at_b.preempt(data.at_a) == NO_VOTE
@@ -132,8 +132,8 @@ async def test_what_is_in_doubt_is_settled_when_the_link_is_back(group: Group, d
 
 
 @pytest.mark.parametrize("at", ["a", "b"])
-async def test_after_a_takeover_by_force_the_tables_there_count(group: Group, data: Volume, at: str) -> None:
-    """A vote that was out at the P-VOLs' array is settled by its operator's word; the half left behind adopts all."""
+async def test_reservations_of_array_that_forced_takeover_prevail(group: Group, data: Volume, at: str) -> None:
+    """A takeover at the P-VOLs' array commits its in-doubt update. The superseded replica adopts the peer's state."""
     await group.a.do(PairVerb.RESYNC)
     await group.until(PairState.PAIR)
     await data.holds(data.at_a)
@@ -147,14 +147,14 @@ async def test_after_a_takeover_by_force_the_tables_there_count(group: Group, da
     assert quorum.owner == quorum.nexus()
     assert data.a.lu.reservation.in_doubt is None or at == "b"
     assert await mine.keys() == ((3, [0xA]) if at == "a" else (2, [0xA, 0xB]))
-    assert await host(mine.site, "x", 0xE).register() is GOOD  # alone
+    assert await host(mine.site, "x", 0xE).register() is GOOD  # committed standalone
     await group.connect()
     assert len(equal_tables(data).registrations) == (2 if at == "a" else 3)
-    assert await data.at_a.out(CLEAR) is GOOD  # both decide again
+    assert await data.at_a.out(CLEAR) is GOOD  # committed by both arrays again
     equal_tables(data)
 
 
-async def test_by_force_owners_and_registrations_of_a_volume_exclude_each_other_too(group: Group) -> None:
+async def test_forced_takeover_with_claim_conflicts_with_registrations(group: Group) -> None:
     quorum = group.b.members["quorum"]
     assert await host(quorum, "x", 0xE).register() is GOOD
     group.wire.cut()
@@ -165,8 +165,8 @@ async def test_by_force_owners_and_registrations_of_a_volume_exclude_each_other_
 
 
 @pytest.mark.parametrize("turns", range(60))
-async def test_an_order_at_any_moment_of_the_reconnection(group: Group, data: Volume, turns: int) -> None:
-    """What the good side decides meanwhile, alone or with the other array's vote, is in force at both."""
+async def test_register_at_any_point_of_reconnect_leaves_equal_state(group: Group, data: Volume, turns: int) -> None:
+    """An update that the new P-VOL's array commits, standalone or with the peer's vote, must apply at both arrays."""
     await data.holds(data.at_a)
     group.wire.cut()
     await group.quiet()
@@ -182,7 +182,7 @@ async def test_an_order_at_any_moment_of_the_reconnection(group: Group, data: Vo
 
 
 @pytest.mark.parametrize("crashed", ["a", "b"])
-async def test_the_tables_of_a_group_survive_a_crash(group: Group, data: Volume, crashed: str) -> None:
+async def test_group_reservations_survive_crash(group: Group, data: Volume, crashed: str) -> None:
     await data.holds(data.at_b)
     before = equal_tables(data)
     site = {"a": group.a, "b": group.b}[crashed]

@@ -1,4 +1,4 @@
-"""What a host does to the logical unit at one array of a pair holds at both: mode pages, START STOP UNIT, resets."""
+"""Mode pages, START STOP UNIT and resets at one array of a pair take effect at both."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -39,13 +39,13 @@ async def quorum() -> AsyncIterator[Pair]:
         yield each
 
 
-async def protect(asker: Host, *, protected: bool = True) -> None:
-    """MODE SELECT of the control page, with everything else as it is."""
-    page = bytearray(asker.site.lu.mode_pages[ModePage.CONTROL])
+async def protect(requester: Host, *, protected: bool = True) -> None:
+    """Set or clear SWP in the control mode page with MODE SELECT, retrying on unit attentions."""
+    page = bytearray(requester.site.lu.mode_pages[ModePage.CONTROL])
     byte, bit = CONTROL_SWP
     page[byte] = page[byte] & ~bit | (bit if protected else 0)
     select = bytes((0x15, 0x10, 0, 0, 4 + len(page), 0))
-    while (answer := await asker.answer(select, bytes(4) + bytes(page))) is not GOOD:
+    while (answer := await requester.answer(select, bytes(4) + bytes(page))) is not GOOD:
         assert isinstance(answer, tuple) and answer[0] == UNIT_ATTENTION
 
 
@@ -58,7 +58,7 @@ async def reset(site: Site, function: TaskFunction = TaskFunction.LOGICAL_UNIT_R
     assert await site.server.manage_tasks(nexus, function, 0, 0) is TaskFunctionResponse.COMPLETE
 
 
-# ------------------------------------------------------------------------------------------------------ mode pages
+# Mode pages
 
 
 @pytest.mark.parametrize("where", ["a", "b"])
@@ -77,7 +77,7 @@ async def test_write_protection_holds_at_both_arrays(pair: Pair, where: str) -> 
     assert protected(pair) == (False, False)
 
 
-async def test_parameters_of_the_p_vol_hold_from_the_creation_until_the_end_of_the_pair() -> None:
+async def test_mode_pages_of_p_vol_are_shared_only_while_pair_exists() -> None:
     pair = Pair(quorum=False)
     await pair.start()
     await protect(host(pair.a, "setter", 0))
@@ -92,7 +92,7 @@ async def test_parameters_of_the_p_vol_hold_from_the_creation_until_the_end_of_t
     await pair.stop()
 
 
-async def test_without_the_link_the_p_vol_decides(pair: Pair) -> None:
+async def test_mode_pages_of_p_vol_prevail_on_reconnect(pair: Pair) -> None:
     pair.wire.cut()
     await pair.quiet()
     await protect(host(pair.b, "setter", 0))
@@ -106,7 +106,7 @@ async def test_without_the_link_the_p_vol_decides(pair: Pair) -> None:
     assert protected(pair) == (True, True)
 
 
-async def test_after_a_takeover_by_force_the_new_p_vol_decides(pair: Pair) -> None:
+async def test_mode_pages_of_new_p_vol_prevail_after_forced_takeover(pair: Pair) -> None:
     pair.wire.cut()
     await pair.quiet()
     await pair.b.do(PairVerb.TAKEOVER)
@@ -116,7 +116,7 @@ async def test_after_a_takeover_by_force_the_new_p_vol_decides(pair: Pair) -> No
 
 
 @pytest.mark.parametrize("where", ["a", "b"])
-async def test_restart_of_one_array_changes_nothing(pair: Pair, where: str) -> None:
+async def test_mode_pages_survive_restart_of_one_array(pair: Pair, where: str) -> None:
     await protect(host(pair.a, "setter", 0))
     site = pair.a if where == "a" else pair.b
     await site.crash()
@@ -126,8 +126,8 @@ async def test_restart_of_one_array_changes_nothing(pair: Pair, where: str) -> N
     assert protected(pair) == (True, True)
 
 
-async def test_changes_that_cross_end_alike(pair: Pair) -> None:
-    """Whichever comes last at the P-VOL's array."""
+async def test_concurrent_changes_at_both_arrays_converge(pair: Pair) -> None:
+    """The change that reaches the P-VOL's array last wins."""
     at_a, at_b = host(pair.a, "x", 0), host(pair.b, "y", 0)
     for _ in range(3):
         await asyncio.gather(protect(at_a), protect(at_b, protected=protected(pair) != (True, True)), reset(pair.b))
@@ -135,16 +135,16 @@ async def test_changes_that_cross_end_alike(pair: Pair) -> None:
         assert len(set(protected(pair))) == 1
 
 
-# ------------------------------------------------------------------------------------------------- stopped, and reset
+# START STOP UNIT and resets
 
 
 @pytest.mark.parametrize("where", ["a", "b"])
 async def test_a_stopped_unit_is_stopped_at_both_arrays(pair: Pair, where: str) -> None:
-    asker = host(pair.a if where == "a" else pair.b, "asker", 0)
+    requester = host(pair.a if where == "a" else pair.b, "requester", 0)
     hosts = host(pair.a, "x", 0), host(pair.b, "y", 0)
-    assert await asker.answer(STOP) is GOOD
+    assert await requester.answer(STOP) is GOOD
     assert [await each.answer(bytes(6)) for each in hosts] == [STOPPED, STOPPED]
-    assert await asker.answer(START) is GOOD
+    assert await requester.answer(START) is GOOD
     assert [await each.answer(bytes(6)) for each in hosts] == [GOOD, GOOD]
 
 
@@ -154,8 +154,10 @@ async def test_a_stopped_unit_is_stopped_at_both_arrays(pair: Pair, where: str) 
     ids=["LUN", "target"],
 )
 @pytest.mark.parametrize("where", ["a", "b"])
-async def test_a_reset_is_the_units(pair: Pair, where: str, function: TaskFunction, condition: int) -> None:
-    """It ends commands and SCSI-2 reservations at both arrays, and leaves the defaults; the P-VOL stays."""
+async def test_reset_takes_effect_at_both_arrays(
+    pair: Pair, where: str, function: TaskFunction, condition: int
+) -> None:
+    """A reset releases SCSI-2 reservations and restores the defaults at both arrays, but does not move the P-VOL."""
     sites = (pair.a, pair.b) if where == "a" else (pair.b, pair.a)
     there = host(sites[1], "there", 0)
     await protect(there)
@@ -170,11 +172,11 @@ async def test_a_reset_is_the_units(pair: Pair, where: str, function: TaskFuncti
     assert pair.a.replica.record.committed.epoch == epoch
 
 
-async def test_a_reset_ends_the_commands_at_the_other_array(pair: Pair) -> None:
+async def test_reset_aborts_commands_at_peer_and_waits_for_them(pair: Pair) -> None:
     reader = host(pair.b, "reader", 0)
     pair.b.disk.volume.hold_reads.clear()
     task = reader.task(bytes.fromhex("28000000000000010000"))
-    pair.b.lu.direct_volume = None  # so that it waits for the medium
+    pair.b.lu.direct_volume = None  # disable synchronous reads, so that the read stalls
     reading = asyncio.create_task(pair.b.server.execute(task))
     await pair.quiet()
     resetting = asyncio.create_task(reset(pair.a))
@@ -185,8 +187,8 @@ async def test_a_reset_ends_the_commands_at_the_other_array(pair: Pair) -> None:
     await reading
 
 
-async def test_no_answer_hangs_on_the_other_array(pair: Pair) -> None:
-    """The link goes down, or takes too long, while the reset is on its way."""
+async def test_reset_completes_if_peer_does_not_reply(pair: Pair) -> None:
+    """The link fails, or the wait for the peer times out, while the reset is in flight."""
     pair.wire.cut_at(is_type(FrameType.UNIT_CHANGE), delivered=False)
     await asyncio.wait_for(reset(pair.a), 5)
     await pair.connect()
@@ -202,8 +204,8 @@ async def test_no_answer_hangs_on_the_other_array(pair: Pair) -> None:
     await reading
 
 
-async def test_a_race_for_a_quorum_volume_is_not_disturbed_by_the_other_site(quorum: Pair) -> None:
-    """Each host resets the unit, then reserves it (Figure 12): the other one's RESERVE stands, and hears nothing."""
+async def test_reset_of_quorum_volume_does_not_affect_reserve_at_peer(quorum: Pair) -> None:
+    """Each host resets the unit and then reserves it (patent Figure 12). Its rival must get no unit attention."""
     await quorum.arm()
     there = host(quorum.b, "there", 0)
     assert await there.answer(RESERVE) is GOOD
@@ -221,6 +223,6 @@ async def test_a_race_for_a_quorum_volume_is_not_disturbed_by_the_other_site(quo
 @pytest.mark.parametrize(
     "payload", [b"", b"[]", b'{"pages": 1}', b'{"pages": {"x": ""}}', b'{"pages": {"8": "z"}}', b'{"reset": 1}']
 )
-async def test_frames_that_cannot_be_read(pair: Pair, kind: FrameType, payload: bytes) -> None:
+async def test_malformed_payload_raises_protocol_error(pair: Pair, kind: FrameType, payload: bytes) -> None:
     with pytest.raises(RemoteProtocolError):
         await pair.a.control.receive(Frame(kind, payload=payload))

@@ -1,8 +1,8 @@
-"""Seeded races: hosts claim, release and write at both arrays while the wire breaks and arrays crash.
+"""Seeded random races: hosts claim, release and write at both arrays during link loss and crashes.
 
-After every step: one value per epoch (I1), GOOD only for what is decided (I2), no second host told GOOD while the first
-one has no reason to doubt (I3). At the end, with everything whole again: both arrays agree, and every acknowledged
-write is read at the P-VOL, and is on both media (I4). A seed that fails is repeated with ``-k "[SEED]"``.
+Checked throughout: one value per epoch (I1), GOOD only for a committed claim (I2), and no GOOD for a second host while
+the first can rely on its ownership (I3). Checked after recovery: both arrays agree, and every acknowledged write is
+readable at the P-VOL and stored on both disks (I4). Repeat a failing seed with ``-k "[SEED]"``.
 """
 
 import asyncio
@@ -23,16 +23,17 @@ LBAS = (0, 1, 200, 900)
 
 
 class Race:
-    """One seed's story."""
+    """The scenario of one seed."""
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
         self.pair = Pair(self.random.choice([FenceLevel.NEVER, FenceLevel.DATA]))
-        self.told: list[str] = []
-        self.believers: dict[tuple[str, str], bool] = {}  # told GOOD last; True once the pair may have been armed since
+        self.history: list[str] = []
+        # Hosts whose last claim got GOOD. The value is True if the pair may have been armed since.
+        self.believers: dict[tuple[str, str], bool] = {}
         self.possible: dict[int, set[str]] = {lba: {""} for lba in LBAS}
         self.tasks: set[asyncio.Task[None]] = set()
-        self.under_way: set[str] = set()
+        self.in_flight: set[str] = set()
         self.split_in_doubt = False
         self.number = 0
 
@@ -46,10 +47,10 @@ class Race:
             (3, self.release),
             (3, self.split),
             (3, self.break_wire),
-            (4, self.mend),
+            (4, self.reconnect),
             (1, self.crash),
             (1, self.recover),
-            (2, self.lose_patience),
+            (2, self.time_out),
         ]
         weights = [weight for weight, _ in actions]
         for _ in range(STEPS):
@@ -63,11 +64,11 @@ class Race:
     def site(self) -> Site:
         return self.random.choice([self.pair.a, self.pair.b])
 
-    def spawn(self, story: Coroutine[None, None, None], name: str | None = None) -> None:
-        """Hosts do not wait for each other."""
-        self.tasks.add(asyncio.create_task(story, name=name))
+    def spawn(self, operation: Coroutine[None, None, None], name: str | None = None) -> None:
+        """Run a host operation concurrently with the others."""
+        self.tasks.add(asyncio.create_task(operation, name=name))
 
-    # ---- what hosts do
+    # Host actions
 
     async def claim(self) -> None:
         site, host = self.site(), self.random.choice(["one", "two"])
@@ -75,7 +76,7 @@ class Race:
             self.spawn(self.claims(site, host), f"{site.name} {host}")
 
     def busy(self, site: Site, host: str) -> bool:
-        """A host has one RESERVE or RELEASE under way, not two."""
+        """Return whether the host has a RESERVE or RELEASE in flight. A host sends only one at a time."""
         return any(task.get_name() == f"{site.name} {host}" and not task.done() for task in self.tasks)
 
     async def claims(self, site: Site, host: str) -> None:
@@ -85,24 +86,24 @@ class Race:
         try:
             await site.claim(host, epoch=control.status().epoch)
         except (PairRefused, VolumeError) as error:
-            self.told.append(f"{me} lost: {error}")
+            self.history.append(f"{me} lost: {error}")
             self.believers.pop(me, None)
             await control.withdraw(site.nexus(host))
             return
         if control is not site.control:
-            return  # crashed meanwhile: the session is gone, and the host hears nothing
-        self.told.append(f"{me} GOOD, epoch {site.replica.record.committed.epoch}")
-        decided = site.replica.record.committed
-        assert decided.is_owned_by(site.serial, site.nexus(host)), f"I2: GOOD, but {decided}: {self.told}"
+            return  # the array crashed, so the host gets no response
+        self.history.append(f"{me} GOOD, epoch {site.replica.record.committed.epoch}")
+        committed = site.replica.record.committed
+        assert committed.is_owned_by(site.serial, site.nexus(host)), f"I2: GOOD, but {committed}: {self.history}"
         for other, doubts in self.believers.items():
-            assert other == me or doubts, f"I3: {me} and {other} both believe: {self.told}"
+            assert other == me or doubts, f"I3: {me} and {other} both believe: {self.history}"
         self.believers = {me: self.split_in_doubt}
 
     async def release(self) -> None:
         site, host = self.site(), self.random.choice(["one", "two"])
         if self.busy(site, host):
             return
-        self.told.append(f"{site.name} {host} releases")
+        self.history.append(f"{site.name} {host} releases")
         self.believers.pop((site.name, host), None)
         self.spawn(site.control.on_release(site.nexus(host)), f"{site.name} {host}")
 
@@ -110,9 +111,9 @@ class Race:
         site, lba = self.site(), self.random.choice(LBAS)
         self.number += 1
         text = f"{self.number} by {site.name}"
-        earlier = self.possible[lba] - self.under_way  # of two writes that overlap, either may be the last
+        earlier = self.possible[lba] - self.in_flight  # either of two overlapping writes may be applied last
         self.possible[lba] = {*self.possible[lba], text}
-        self.under_way.add(text)
+        self.in_flight.add(text)
         host = self.random.choice(["one", "two"])
         self.spawn(self.writes(site, lba, text, host, earlier))
         if self.random.random() < 0.7:
@@ -123,19 +124,19 @@ class Race:
         try:
             good = await site.write(lba, text, host)
         except (CheckCondition, VolumeError):
-            return  # it may be there, or not, or come back with a copy
+            return  # a failed write may be applied, now or by a later copy
         finally:
-            self.under_way.discard(text)
+            self.in_flight.discard(text)
         if not good:
             self.possible[lba].discard(text)
         elif control is site.control:
-            self.told.append(f"write {text!r} acknowledged")
+            self.history.append(f"write {text!r} acknowledged")
             self.possible[lba] -= earlier
 
-    # ---- what operators and misfortune do
+    # Operator actions and faults
 
     async def split(self) -> None:
-        self.told.append("split")
+        self.history.append("split")
         self.believers = dict.fromkeys(self.believers, True)
         self.spawn(self.splits(self.site()))
 
@@ -150,15 +151,15 @@ class Race:
         self.believers = dict.fromkeys(self.believers, True)
 
     async def break_wire(self) -> None:
-        self.told.append("cut")
+        self.history.append("cut")
         count = iter(range(self.random.randrange(6)))
         self.pair.wire.cut_at(lambda frame: next(count, None) is None, delivered=self.random.random() < 0.5)
 
-    async def mend(self) -> None:
-        self.told.append("mend")
+    async def reconnect(self) -> None:
+        self.history.append("reconnect")
         await self.pair.wire.connect()
 
-    async def lose_patience(self) -> None:
+    async def time_out(self) -> None:
         site = self.site()
         site.impatient.set()
         await asyncio.sleep(0)
@@ -167,9 +168,9 @@ class Race:
 
     async def crash(self) -> None:
         site = self.site()
-        self.told.append(f"crash of {site.name}")
+        self.history.append(f"crash of {site.name}")
         for task in self.tasks:
-            task.cancel()  # the sessions of both arrays' hosts, for simplicity
+            task.cancel()  # for simplicity, end the sessions at both arrays
         await asyncio.gather(*self.tasks, return_exceptions=True)
         self.tasks.clear()
         await site.crash()
@@ -178,15 +179,15 @@ class Race:
     async def recover(self) -> None:
         await self.pair.connect()
         if self.pair.p_vol.replica.state is PairState.PSUE:
-            self.told.append("recover")
+            self.history.append("recover")
             with contextlib.suppress(PairRefused, AssertionError):
                 await asyncio.wait_for(self.pair.recover(), 5)
 
-    # ---- what must be true when everything is whole again
+    # Final checks after recovery
 
     async def end(self) -> None:
         pair = self.pair
-        await self.mend()
+        await self.reconnect()
         await pair.quiet()
         for site in (pair.a, pair.b):
             site.impatient.set()
@@ -198,8 +199,8 @@ class Race:
             site.impatient.clear()
         await pair.quiet()
         a, b = pair.a.replica, pair.b.replica
-        assert a.record.committed == b.record.committed, self.told
-        assert not a.is_in_doubt and not b.is_in_doubt, self.told
+        assert a.record.committed == b.record.committed, self.history
+        assert not a.is_in_doubt and not b.is_in_doubt, self.history
         if a.state is PairState.PSUE or b.state is PairState.PSUE:
             await pair.recover()
         if a.state is PairState.PSUS:
@@ -208,11 +209,11 @@ class Race:
         assert {a.role, b.role} == {PairRole.P_VOL, PairRole.S_VOL}
         for lba in LBAS:
             value = await pair.p_vol.read(lba)
-            assert value in self.possible[lba], f"I4: {value!r}, not one of {self.possible[lba]}: {self.told}"
+            assert value in self.possible[lba], f"I4: {value!r}, not one of {self.possible[lba]}: {self.history}"
             assert await pair.a.medium(lba) == await pair.b.medium(lba) == value
         await pair.stop()
 
 
 @pytest.mark.parametrize("seed", range(60))
-async def test_race(seed: int) -> None:
+async def test_random_race_keeps_invariants(seed: int) -> None:
     await asyncio.wait_for(Race(seed).run(), 60)

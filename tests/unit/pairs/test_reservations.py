@@ -1,4 +1,4 @@
-"""One persistent reservation for a pair: the same at both arrays, whatever is lost on the way (I7; SPC-4 5.13)."""
+"""A pair has one persistent reservation state, equal at both arrays under any failure (I7; SPC-4 5.13)."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -50,7 +50,7 @@ class Setting:
     b: Host
 
     async def restart(self, name: str) -> None:
-        """kill -9 of one array, and its start; the link is not up yet."""
+        """Crash and restart one array and log its host in again. The link stays down."""
         site = self.pair.a if name == "a" else self.pair.b
         await site.crash()
         site.disk.running.set()
@@ -73,11 +73,11 @@ async def at() -> AsyncIterator[Setting]:
     check_entries(pair)
 
 
-# ------------------------------------------------------------------------------------------------------- one table
+# Shared reservation state
 
 
 @pytest.mark.parametrize("first", ["a", "b"])
-async def test_what_one_array_reserves_the_other_enforces(at: Setting, first: str) -> None:
+async def test_reservation_made_at_one_array_is_enforced_at_both(at: Setting, first: str) -> None:
     holder, other = (at.a, at.b) if first == "a" else (at.b, at.a)
     assert await holder.register() is GOOD
     assert await holder.reserve() is GOOD
@@ -92,7 +92,7 @@ async def test_what_one_array_reserves_the_other_enforces(at: Setting, first: st
     assert equal_tables(at.pair).generation == 2
 
 
-async def test_equal_nexuses_of_the_two_arrays_are_different_ones(at: Setting) -> None:
+async def test_same_initiator_port_at_both_arrays_is_two_nexuses(at: Setting) -> None:
     """One initiator with a path to each array: the same name, ISID and relative target port."""
     paths = [host(at.pair.a, "c", 0xC), host(at.pair.b, "c", 0xC)]
     assert await paths[0].register() is GOOD
@@ -105,12 +105,12 @@ async def test_equal_nexuses_of_the_two_arrays_are_different_ones(at: Setting) -
         1,
         SECOND_ARRAY_PORT_OFFSET + 1,
     ]
-    # Each array's own ports are those of its VPD pages, the other one's are above them.
+    # Each array numbers its own ports as in its VPD pages, and the peer's ports above them.
     for path in paths:
         assert path.nexus in path.site.lu.reservation.persistent.registrations
 
 
-async def test_all_target_ports_are_those_of_the_array_that_was_asked(at: Setting) -> None:
+async def test_all_tg_pt_registers_only_ports_of_receiving_array(at: Setting) -> None:
     for site in (at.pair.a, at.pair.b):
         site.server.port_groups.replace(dict.fromkeys((1, 2), site.server.port_groups.state(1)))
     assert await at.b.out(REGISTER, 0xB, key=0, all_ports=True) is GOOD
@@ -118,8 +118,8 @@ async def test_all_target_ports_are_those_of_the_array_that_was_asked(at: Settin
     assert ports == [SECOND_ARRAY_PORT_OFFSET + 1, SECOND_ARRAY_PORT_OFFSET + 2]
 
 
-async def test_others_are_registered_and_given_the_reservation_by_name(at: Setting) -> None:
-    """SPEC_I_PT and REGISTER AND MOVE name initiator ports; a device's name does not say which port, at two arrays."""
+async def test_spec_i_pt_and_register_and_move_accept_initiator_port_ids(at: Setting) -> None:
+    """A TransportID with only a device name is rejected, because it is ambiguous across two arrays."""
     friend = host(at.pair.b, "friend", 0xB)
     port, device = TransportId(friend.nexus.initiator_name, friend.nexus.isid), TransportId("iqn.2026-11.x:y", None)
     for name, answer in ((device, (5, 0x2600)), (port, GOOD)):
@@ -134,28 +134,28 @@ async def test_others_are_registered_and_given_the_reservation_by_name(at: Setti
     equal_tables(at.pair)
 
 
-async def test_faults_of_a_list_are_told_through_the_other_array(at: Setting) -> None:
+async def test_invalid_pr_out_at_s_vol_returns_sense_data(at: Setting) -> None:
     assert await at.b.register() is GOOD
     assert await at.b.out(1, kind=0x33) == (5, 0x2400)  # RESERVE: scope and type
     assert await at.b.answer(bytes.fromhex("5f00000000000000") + b"\x08", bytes(8)) == (5, 0x1A00)
 
 
-# ----------------------------------------------------------------------------------------- preemption, both arrays
+# Preemption across arrays
 
 
 @pytest.mark.parametrize("preempts", ["a", "b"])
-async def test_the_preempted_hears_of_it_at_its_own_array(at: Setting, preempts: str) -> None:
+async def test_preempted_host_gets_unit_attention_at_its_own_array(at: Setting, preempts: str) -> None:
     winner, victim = (at.a, at.b) if preempts == "a" else (at.b, at.a)
     await at.holds(victim)
     assert await winner.preempt(victim) is GOOD
-    assert await victim.answer(READ) is CONFLICT  # the conflict goes before the unit attention
+    assert await victim.answer(READ) is CONFLICT  # the conflict takes precedence over the unit attention
     assert await victim.hears() == [0x2A05]
     assert await winner.hears() == []
     assert await winner.answer(READ) is GOOD
     equal_tables(at.pair)
 
 
-async def test_release_is_told_at_both_arrays(at: Setting) -> None:
+async def test_release_and_clear_raise_unit_attentions_at_peer(at: Setting) -> None:
     await at.holds(at.a)
     assert await at.a.out(RELEASE, kind=EXCLUSIVE_ACCESS) is GOOD
     assert await at.a.reserve(WRITE_EXCLUSIVE_REGISTRANTS_ONLY) is GOOD
@@ -168,7 +168,7 @@ async def test_release_is_told_at_both_arrays(at: Setting) -> None:
 
 @pytest.mark.parametrize("through", ["a", "b"])
 async def test_preempt_and_abort_waits_for_the_victims_writes_at_the_other_array(at: Setting, through: str) -> None:
-    """I6: the victim's write is under way at A when PREEMPT AND ABORT is given to either array."""
+    """I6: the victim's write is in flight at A when either array receives PREEMPT AND ABORT."""
     await at.holds(at.a)
     winner = at.b if through == "b" else host(at.pair.a, "c", 0xC)
     if winner is not at.b:
@@ -186,7 +186,7 @@ async def test_preempt_and_abort_waits_for_the_victims_writes_at_the_other_array
 
 
 async def test_preempt_and_abort_waits_for_writes_that_came_before_the_link_was_lost(at: Setting) -> None:
-    """I6: the victim's write has ended at A, which could not mirror it any more, but not yet on B's medium."""
+    """I6: the victim's write has completed standalone at A, but is still in flight on B's disk."""
     await at.holds(at.a)
     at.pair.b.disk.volume.hold.clear()
     write = asyncio.create_task(at.a.answer(WRITE, b"v" * 512))
@@ -215,9 +215,9 @@ async def test_preempt_and_abort_at_the_p_vol_waits_for_commands_at_the_s_vol(at
 
 
 async def test_preempt_and_abort_whose_own_session_ends_does_not_wait_for_itself(at: Setting) -> None:
-    """The nexus could never log in again: its login waits for the commands of the session before."""
+    """A deadlock would block the nexus forever, because a login waits for the commands of the previous session."""
     await at.holds(at.b)
-    at.pair.b.disk.running.clear()  # the vote
+    at.pair.b.disk.running.clear()  # stall B's vote
     preempting = asyncio.create_task(at.a.preempt(at.b, action=PREEMPT_AND_ABORT))
     await at.pair.quiet()
     ending = asyncio.create_task(at.a.site.server.nexus_lost(at.a.nexus))
@@ -226,11 +226,11 @@ async def test_preempt_and_abort_whose_own_session_ends_does_not_wait_for_itself
     at.pair.b.disk.running.set()
     async with asyncio.timeout(5):
         await asyncio.gather(preempting, ending)
-    assert {made.key for made in equal_tables(at.pair).registrations.values()} == {0xA}
+    assert {entry.key for entry in equal_tables(at.pair).registrations.values()} == {0xA}
 
 
-async def test_an_order_of_the_preempted_that_still_waits_is_dropped(at: Setting) -> None:
-    """B's REGISTER AND IGNORE came to A before it was preempted there: it must not come after that."""
+async def test_queued_pr_out_of_preempted_host_is_aborted(at: Setting) -> None:
+    """B's REGISTER AND IGNORE EXISTING KEY reaches A before the preemption commits, and must not run after it."""
     await at.holds(at.b)
     at.pair.a.disk.running.clear()
     preempting = asyncio.create_task(at.a.preempt(at.b, action=PREEMPT_AND_ABORT))
@@ -240,49 +240,49 @@ async def test_an_order_of_the_preempted_that_still_waits_is_dropped(at: Setting
     assert not preempting.done() and not late.done()
     at.pair.a.disk.running.set()
     assert await preempting is GOOD
-    await late  # aborted: whatever it says is not sent
-    assert {made.key for made in equal_tables(at.pair).registrations.values()} == {0xA}
+    await late  # aborted, so its status is never sent
+    assert {entry.key for entry in equal_tables(at.pair).registrations.values()} == {0xA}
 
 
-async def test_an_order_that_comes_after_the_preemption_is_not_dropped_with_those_before(at: Setting) -> None:
-    """B's host was preempted, and registers anew while A still makes that durable: GOOD only for what is in force."""
+async def test_pr_out_sent_after_preemption_is_not_aborted(at: Setting) -> None:
+    """B's host registers again while A is still saving the preemption. GOOD must mean that the key is registered."""
     await at.holds(at.b)
     preempting = asyncio.create_task(at.a.preempt(at.b, action=PREEMPT_AND_ABORT))
-    for _ in range(400):  # turns of the loop, of which the array needs a few
+    for _ in range(400):  # the array needs only a few loop iterations
         if not at.b.let_in:
             break
         await asyncio.sleep(0)
     at.pair.a.disk.running.clear()
     assert await at.b.hears() == [0x2A05]
-    anew = asyncio.create_task(at.b.out(REGISTER_AND_IGNORE, 0xBB))
+    registering = asyncio.create_task(at.b.out(REGISTER_AND_IGNORE, 0xBB))
     await at.pair.quiet()
-    assert not preempting.done() and not anew.done()
+    assert not preempting.done() and not registering.done()
     at.pair.a.disk.running.set()
     assert await preempting is GOOD
-    assert await anew is GOOD
-    assert {made.key for made in equal_tables(at.pair).registrations.values()} == {0xA, 0xBB}
+    assert await registering is GOOD
+    assert {entry.key for entry in equal_tables(at.pair).registrations.values()} == {0xA, 0xBB}
 
 
-# --------------------------------------------------------------------------------- without the other array's word
+# Without the peer's vote
 
 
-async def test_without_the_link_the_s_vols_array_changes_nothing(at: Setting) -> None:
+async def test_disconnected_s_vol_rejects_reservation_changes(at: Setting) -> None:
     await at.holds(at.b)
     at.pair.wire.cut()
     await at.pair.quiet()
-    stranger = host(at.pair.b, "x", 0xF)
-    assert await stranger.register() == UNREACHABLE
+    unregistered = host(at.pair.b, "x", 0xF)
+    assert await unregistered.register() == UNREACHABLE
     assert await at.b.out(CLEAR) == UNREACHABLE
     assert await at.b.keys() == (2, [0xA, 0xB])
-    assert await stranger.reserve() is CONFLICT  # true with any table
-    assert await at.b.reserve() is GOOD  # it holds it
+    assert await unregistered.reserve() is CONFLICT  # valid regardless of the peer's state
+    assert await at.b.reserve() is GOOD  # already the holder
     await at.pair.connect()
     assert await at.a.preempt(at.b) is GOOD
 
 
 @pytest.mark.parametrize("split", [False, True])
-async def test_without_the_link_the_p_vols_array_decides_alone(at: Setting, split: bool) -> None:
-    """Its hosts write on, and a cluster there has to fence those of the site that is lost."""
+async def test_disconnected_p_vol_commits_reservation_changes_standalone(at: Setting, split: bool) -> None:
+    """Its hosts keep writing, and their cluster must be able to fence the hosts of the lost site."""
     await at.holds(at.b)
     if split:
         await at.pair.a.do(PairVerb.SPLIT)
@@ -291,11 +291,11 @@ async def test_without_the_link_the_p_vols_array_decides_alone(at: Setting, spli
     assert at.a.let_in and await at.a.keys() == (3, [0xA])
     assert await host(at.pair.a, "x", 0xE).register() is GOOD
     await at.pair.connect()
-    assert {made.key for made in equal_tables(at.pair).registrations.values()} == {0xA, 0xE}
+    assert {entry.key for entry in equal_tables(at.pair).registrations.values()} == {0xA, 0xE}
     assert not at.b.let_in and await at.b.hears() == [0x2A05]
 
 
-async def test_a_p_vol_that_its_fence_level_stops_decides_nothing_alone(at: Setting) -> None:
+async def test_p_vol_blocked_by_fence_level_rejects_changes_until_takeover(at: Setting) -> None:
     await at.pair.a.do(PairVerb.DELETE)
     await at.pair.a.do(PairVerb.CREATE, fence=FenceLevel.DATA)
     await at.pair.until(PairState.PAIR)
@@ -309,11 +309,13 @@ async def test_a_p_vol_that_its_fence_level_stops_decides_nothing_alone(at: Sett
 @pytest.mark.parametrize("delivered", [False, True])
 @pytest.mark.parametrize("kind", [FrameType.RESERVE_OUT, FrameType.RESERVATION, FrameType.ANSWER, FrameType.ABORTED])
 @pytest.mark.parametrize("winner", ["a", "b"])
-async def test_cut_at_every_frame(at: Setting, winner: str, kind: FrameType, delivered: bool) -> None:
-    """The link breaks in the middle of PREEMPT AND ABORT: never two let in; afterwards both arrays know the outcome."""
+async def test_link_loss_at_any_frame_of_preempt_never_admits_two_hosts(
+    at: Setting, winner: str, kind: FrameType, delivered: bool
+) -> None:
+    """After the reconnect, both arrays must also agree on the outcome of the PREEMPT AND ABORT."""
     first, second = (at.a, at.b) if winner == "a" else (at.b, at.a)
     if kind is FrameType.RESERVE_OUT and winner == "a":
-        return  # there is none
+        return  # the leader does not forward its own requests
     await at.holds(second)
     watching = asyncio.create_task(watch(at.a, at.b))
     at.pair.wire.cut_at(is_type(kind), delivered=delivered)
@@ -324,8 +326,8 @@ async def test_cut_at_every_frame(at: Setting, winner: str, kind: FrameType, del
     else:
         assert answer in (NO_VOTE, UNREACHABLE)
     if at.pair.a.reservations.record.prepared is not None:
-        assert not at.a.let_in  # neither the old holder there, nor the new one
-        # The P-VOL's array decides alone; who lost its registration by that hears of it.
+        assert not at.a.let_in  # A admits neither the old nor the new holder while in doubt
+        # The P-VOL's array commits standalone; the preempted host gets a unit attention.
         reader = host(at.pair.a, "reader", 0xE)
         assert await reader.keys() == (3, [first.key])
     await at.pair.connect()
@@ -344,8 +346,10 @@ async def test_cut_at_every_frame(at: Setting, winner: str, kind: FrameType, del
 @pytest.mark.parametrize("turns", range(0, 32, 2))
 @pytest.mark.parametrize("crashed", ["a", "b"])
 @pytest.mark.parametrize("winner", ["a", "b"])
-async def test_crash_at_every_moment(at: Setting, winner: str, crashed: str, turns: int) -> None:
-    """kill -9 of either array while PREEMPT is decided: what was told GOOD is there, and the tables are equal."""
+async def test_crash_at_any_point_of_preempt_leaves_one_holder(
+    at: Setting, winner: str, crashed: str, turns: int
+) -> None:
+    """A PREEMPT that returned GOOD must survive, and both arrays must end with equal state."""
     first, second = (at.a, at.b) if winner == "a" else (at.b, at.a)
     await at.holds(second)
     preempting = asyncio.create_task(first.preempt(second))
@@ -361,7 +365,7 @@ async def test_crash_at_every_moment(at: Setting, winner: str, crashed: str, tur
     preempting.cancel()
 
 
-async def test_a_vote_that_the_other_array_cannot_save_stays_in_doubt(at: Setting) -> None:
+async def test_update_that_peer_cannot_save_stays_in_doubt(at: Setting) -> None:
     at.pair.b.disk.fails = MediumFailure("the metadata's disk is full")
     assert await at.a.register() == NO_VOTE
     assert await at.b.keys() == (0, [])
@@ -371,7 +375,7 @@ async def test_a_vote_that_the_other_array_cannot_save_stays_in_doubt(at: Settin
     equal_tables(at.pair)
 
 
-async def test_an_array_that_cannot_save_its_vote_asks_nobody(at: Setting) -> None:
+async def test_leader_that_cannot_save_its_vote_sends_no_proposal(at: Setting) -> None:
     at.pair.a.disk.fails = MediumFailure("the metadata's disk is full")
     assert await at.a.register() == (4, 0x4400)
     assert await at.b.register() == (4, 0x4400)
@@ -383,9 +387,8 @@ async def test_an_array_that_cannot_save_its_vote_asks_nobody(at: Setting) -> No
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
-async def test_streams_of_preempts_with_losses_and_crashes(at: Setting, seed: int) -> None:
-    """Two hosts preempt one another; the link and the arrays come and go. At the end all agree, and the last GOOD
-    counts."""
+async def test_repeated_preempts_with_link_loss_and_crashes_leave_one_holder(at: Setting, seed: int) -> None:
+    """Two hosts keep preempting each other. They must never both have access, and the arrays must agree at the end."""
     wire, pair = at.pair.wire, at.pair
     for each in (at.a, at.b):
         assert await each.register() is GOOD
@@ -398,7 +401,7 @@ async def test_streams_of_preempts_with_losses_and_crashes(at: Setting, seed: in
             answer = await mine.preempt(other)
             if answer is GOOD:
                 last[:] = [mine]
-            elif answer is CONFLICT:  # preempted: register anew, and try again
+            elif answer is CONFLICT:  # preempted: register again and retry
                 await mine.out(REGISTER_AND_IGNORE, mine.key)
             else:
                 assert answer in (NO_VOTE, UNREACHABLE, IN_DOUBT, (6, 0x2A05)), answer
@@ -413,7 +416,7 @@ async def test_streams_of_preempts_with_losses_and_crashes(at: Setting, seed: in
         if (seed + step) % 3 == 0:
             await at.restart("ab"[seed % 2])
         await pair.connect()
-    # A command of a crashed array ends with it.
+    # Commands at a crashed array never complete.
     await asyncio.wait(streams, timeout=1)
     for task in streams:
         task.cancel()
@@ -427,17 +430,17 @@ async def test_streams_of_preempts_with_losses_and_crashes(at: Setting, seed: in
     assert at.a.let_in + at.b.let_in == 1
 
 
-# -------------------------------------------------------------------------------------- what becomes of the pair
+# Pair state changes
 
 
-async def test_split_swap_and_restart_keep_the_table(at: Setting) -> None:
+async def test_split_swap_and_restart_keep_reservations(at: Setting) -> None:
     await at.holds(at.a)
     before = equal_tables(at.pair)
     await at.pair.a.do(PairVerb.SPLIT)
     await at.pair.until(PairState.PSUS)
     assert equal_tables(at.pair) == before
     third = host(at.pair.b, "third", 0xC)
-    assert await third.register() is GOOD  # suspended: both arrays still have one table
+    assert await third.register() is GOOD  # a suspended pair still shares its reservation state
     await at.pair.b.do(PairVerb.SWAP_RESYNC)
     await at.pair.until(PairState.PAIR)
     for name in "ab":
@@ -445,12 +448,12 @@ async def test_split_swap_and_restart_keep_the_table(at: Setting) -> None:
         await at.pair.connect()
     after = equal_tables(at.pair)
     assert after.holder == before.holder and after.generation == before.generation + 1
-    assert await at.b.preempt(at.a) is GOOD  # now B leads, and after a restart it is a pair in PSUE
+    assert await at.b.preempt(at.a) is GOOD  # B is now the leader, and the restart left the pair in PSUE
     assert await at.a.answer(READ) is CONFLICT
     equal_tables(at.pair)
 
 
-async def test_without_a_pair_there_is_no_table(at: Setting) -> None:
+async def test_forced_delete_clears_reservations(at: Setting) -> None:
     await at.holds(at.a)
     assert await refusal(at.pair.b.do(PairVerb.DELETE)) is Refusal.RESERVED
     await at.pair.a.do(PairVerb.DELETE, force=True)
@@ -465,7 +468,7 @@ async def test_without_a_pair_there_is_no_table(at: Setting) -> None:
     assert await at.b.register() is GOOD
 
 
-async def test_the_table_of_a_pair_that_was_deleted_meanwhile_does_not_come_back(at: Setting) -> None:
+async def test_reservations_of_pair_deleted_while_disconnected_do_not_return(at: Setting) -> None:
     await at.holds(at.b)
     at.pair.wire.cut()
     await at.pair.quiet()
@@ -478,10 +481,10 @@ async def test_the_table_of_a_pair_that_was_deleted_meanwhile_does_not_come_back
 
 
 @pytest.mark.parametrize("doubt", [False, True])
-async def test_after_a_takeover_by_force_the_good_side_goes_on_alone(at: Setting, doubt: bool) -> None:
+async def test_new_p_vol_commits_standalone_after_forced_takeover(at: Setting, doubt: bool) -> None:
     await at.holds(at.a)
     third = host(at.pair.b, "third", 0xC)
-    if doubt:  # A has voted for an entry that B never heard of
+    if doubt:  # A has voted for an update that B never received
         at.pair.wire.cut_at(is_type(FrameType.RESERVATION), delivered=False)
         assert await third.register() == NO_VOTE
     at.pair.wire.cut()
@@ -492,11 +495,11 @@ async def test_after_a_takeover_by_force_the_good_side_goes_on_alone(at: Setting
     await at.pair.connect()
     assert not at.a.let_in and await at.a.hears() == [0x2A05]
     equal_tables(at.pair)
-    assert await at.a.register() is GOOD  # both decide again
+    assert await at.a.register() is GOOD  # committed by both arrays again
     equal_tables(at.pair)
 
 
-async def test_a_takeover_at_the_p_vol_settles_what_was_in_doubt(at: Setting) -> None:
+async def test_takeover_at_p_vol_commits_in_doubt_update(at: Setting) -> None:
     await at.pair.a.do(PairVerb.DELETE)
     await at.pair.a.do(PairVerb.CREATE, fence=FenceLevel.DATA)
     await at.pair.until(PairState.PAIR)
@@ -511,21 +514,21 @@ async def test_a_takeover_at_the_p_vol_settles_what_was_in_doubt(at: Setting) ->
     equal_tables(at.pair)
 
 
-async def test_what_the_half_left_behind_decides_does_not_count(at: Setting) -> None:
-    """The outdated half's table is that of the past, whatever entry number it has."""
+async def test_updates_at_superseded_replica_are_discarded(at: Setting) -> None:
+    """The superseded replica's state is obsolete regardless of its update number."""
     await at.holds(at.a)
     at.pair.wire.cut()
     await at.pair.quiet()
     await at.pair.b.do(PairVerb.TAKEOVER)
     assert await at.b.out(CLEAR) is GOOD
-    assert await host(at.pair.a, "x", 0xE).register() is GOOD  # it has not heard of the takeover
+    assert await host(at.pair.a, "x", 0xE).register() is GOOD  # A is unaware of the takeover
     await at.pair.connect()
     assert not equal_tables(at.pair).registrations
 
 
 @pytest.mark.parametrize("turns", range(40))
-async def test_an_order_while_the_half_left_behind_comes_back(at: Setting, turns: int) -> None:
-    """The good side goes on alone until both have compared: what it decides after it told its table is told, too."""
+async def test_register_during_reconnect_reaches_superseded_replica(at: Setting, turns: int) -> None:
+    """B stays standalone until the handshake ends, so it must also send updates made after it sent its state."""
     await at.holds(at.a)
     at.pair.wire.cut()
     await at.pair.quiet()
@@ -536,13 +539,13 @@ async def test_an_order_while_the_half_left_behind_comes_back(at: Setting, turns
         await asyncio.sleep(0)
     assert await at.b.register() is GOOD
     await at.pair.quiet()
-    assert [made.key for made in equal_tables(at.pair).registrations.values()] == [0xB]
+    assert [entry.key for entry in equal_tables(at.pair).registrations.values()] == [0xB]
     assert await at.a.hears() == [0x2A05]
     assert await at.a.register() is GOOD
     assert await at.b.keys() == await at.a.keys()
 
 
-# ----------------------------------------------------------------------------- RESERVE, and owners of quorum pairs
+# RESERVE and owners of quorum pairs
 
 
 @pytest.fixture
@@ -573,21 +576,23 @@ async def test_an_owner_and_registrations_exclude_each_other(quorum: Setting) ->
 
 @pytest.mark.parametrize("turns", range(0, 40, 3))
 @pytest.mark.parametrize("claims", ["a", "b"])
-async def test_a_claim_and_a_registration_at_once(quorum: Setting, claims: str, turns: int) -> None:
+async def test_exactly_one_of_concurrent_claim_and_registration_succeeds(
+    quorum: Setting, claims: str, turns: int
+) -> None:
     site, other = (quorum.pair.a, quorum.b) if claims == "a" else (quorum.pair.b, quorum.a)
     claiming = asyncio.create_task(refusal(site.claim()))
     for _ in range(turns):
         await asyncio.sleep(0)
     registered = await other.register()
-    ends = (await claiming is None, registered is GOOD)
+    succeeded = (await claiming is None, registered is GOOD)
     await quorum.pair.quiet()
-    assert sorted(ends) == [False, True]
-    assert bool(equal_tables(quorum.pair).registrations) is ends[1]
-    assert (quorum.pair.a.replica.record.committed.owner is not None) is ends[0]
+    assert sorted(succeeded) == [False, True]
+    assert bool(equal_tables(quorum.pair).registrations) is succeeded[1]
+    assert (quorum.pair.a.replica.record.committed.owner is not None) is succeeded[0]
 
 
-async def test_reserve_at_one_array_keeps_registrations_from_both(at: Setting) -> None:
-    """SPC-2 5.5.1, across the pair; and the vote for what the other array refuses is taken back."""
+async def test_scsi2_reserve_at_one_array_blocks_registrations_at_both(at: Setting) -> None:
+    """SPC-2 5.5.1 applies across the pair. The leader must abort an update that its peer rejects."""
     for mine, other in ((at.a, at.b), (at.b, at.a)):
         assert await mine.answer(RESERVE_6) is GOOD
         for each in (mine, other):
@@ -599,8 +604,8 @@ async def test_reserve_at_one_array_keeps_registrations_from_both(at: Setting) -
     equal_tables(at.pair)
 
 
-async def test_reserve_while_a_registration_is_in_doubt(at: Setting) -> None:
-    """A has voted for B's registration: until that is decided A reserves nothing. B may, and then there is none."""
+async def test_scsi2_reserve_conflicts_at_leader_while_registration_is_in_doubt(at: Setting) -> None:
+    """B has not voted, so it may still accept a RESERVE. The in-doubt registration is then aborted."""
     at.pair.wire.cut_at(is_type(FrameType.RESERVATION), delivered=False)
     assert await at.b.register() == NO_VOTE
     await at.pair.quiet()
@@ -612,11 +617,11 @@ async def test_reserve_while_a_registration_is_in_doubt(at: Setting) -> None:
     assert await at.a.register() is CONFLICT
 
 
-# ------------------------------------------------------------------------------------------------- the other array
+# Frames from the peer
 
 
 @pytest.mark.parametrize("kind", [FrameType.RESERVE_OUT, FrameType.RESERVATION])
-async def test_a_payload_that_cannot_be_read_cuts_the_link(at: Setting, kind: FrameType) -> None:
+async def test_malformed_payload_drops_link(at: Setting, kind: FrameType) -> None:
     at.pair.wire.carry(at.pair.b, Frame(kind, at.pair.a.ldev, payload=b"{}"))
     await at.pair.quiet()
     (error,) = at.pair.wire.errors
@@ -624,7 +629,7 @@ async def test_a_payload_that_cannot_be_read_cuts_the_link(at: Setting, kind: Fr
     at.pair.wire.errors.clear()
 
 
-async def test_an_entry_out_of_another_epoch_is_refused(at: Setting) -> None:
+async def test_update_from_another_epoch_is_rejected(at: Setting) -> None:
     assert await at.a.register() is GOOD
     (first,) = [frame for frame in at.pair.wire.carried if frame.type is FrameType.RESERVATION]
     assert await at.a.out(CLEAR) is GOOD
@@ -633,16 +638,16 @@ async def test_an_entry_out_of_another_epoch_is_refused(at: Setting) -> None:
     assert not equal_tables(at.pair).registrations
 
 
-async def test_orders_beyond_the_limit_wait_at_their_own_array(at: Setting) -> None:
+async def test_requests_beyond_forwarding_limit_are_queued_and_succeed(at: Setting) -> None:
     hosts = [host(at.pair.b, f"h{number}", 0x100 + number) for number in range(40)]
     answers = await asyncio.gather(*(each.register() for each in hosts))
     assert set(answers) == {GOOD}
     assert len(equal_tables(at.pair).registrations) == 40
 
 
-async def test_an_order_in_the_name_of_this_arrays_own_nexus_cuts_the_link(at: Setting) -> None:
-    order = PrOutRequest(at.a.nexus, 1, PersistentReserveOut.REGISTER, 0, bytes(24), (1,), port_offset=0)
-    at.pair.wire.carry(at.pair.b, Frame(FrameType.RESERVE_OUT, at.pair.a.ldev, payload=order.encode().encode()))
+async def test_forwarded_request_with_receivers_own_nexus_drops_link(at: Setting) -> None:
+    request = PrOutRequest(at.a.nexus, 1, PersistentReserveOut.REGISTER, 0, bytes(24), (1,), port_offset=0)
+    at.pair.wire.carry(at.pair.b, Frame(FrameType.RESERVE_OUT, at.pair.a.ldev, payload=request.encode().encode()))
     await at.pair.quiet()
     (error,) = at.pair.wire.errors
     assert "I_T nexus of the receiving array" in str(error)

@@ -1,4 +1,4 @@
-"""A resync with the S-VOL's data, whose outcome is unknown: what the P-VOL acknowledges meanwhile would be replaced."""
+"""While a resync from the S-VOL is in doubt, the P-VOL rejects writes, because the resync could overwrite them."""
 
 import asyncio
 
@@ -13,7 +13,7 @@ from tests.support.pair_in_memory import Pair, answers_proposal, is_type, refusa
 
 @pytest.mark.parametrize("lost", ["proposal", "answer"])
 @pytest.mark.parametrize("state", [PairState.PSUS, PairState.PSUE])
-async def test_p_vol_acknowledges_nothing_while_its_data_may_have_been_given_up(state: PairState, lost: str) -> None:
+async def test_p_vol_rejects_writes_while_resync_from_s_vol_is_in_doubt(state: PairState, lost: str) -> None:
     pair = Pair(quorum=False)
     await pair.start()
     await pair.mirror()
@@ -30,9 +30,9 @@ async def test_p_vol_acknowledges_nothing_while_its_data_may_have_been_given_up(
     assert await refusal(pair.a.do(PairVerb.RECOVER, good_side=Side.S_VOL)) is Refusal.NO_VOTE
     with pytest.raises(NotReady, match="resync source is in doubt"):
         await pair.a.write(300, "not to be lost")
-    assert await pair.a.read(0) == "given up", "it goes on being read until the other array is heard"
+    assert await pair.a.read(0) == "given up", "reads continue until the peer reconnects"
     await pair.connect()
-    if lost == "answer":  # the other array has copied in vain
+    if lost == "answer":  # the peer committed the resync, and the link loss suspended it
         await pair.recover()
     assert await pair.a.read(0) == await pair.a.read(300) == ""
     assert await pair.a.write(300, "at both")
@@ -40,7 +40,7 @@ async def test_p_vol_acknowledges_nothing_while_its_data_may_have_been_given_up(
     await pair.stop()
 
 
-async def test_no_p_vol_of_a_group_either() -> None:
+async def test_all_p_vols_of_group_reject_writes_while_resync_is_in_doubt() -> None:
     group = Group()
     await group.start()
     await group.suspend()
@@ -52,8 +52,8 @@ async def test_no_p_vol_of_a_group_either() -> None:
     await group.stop()
 
 
-async def test_a_swap_entered_on_a_connection_that_is_gone_does_not_copy_on_the_next_before_it_has_met() -> None:
-    """What it reads there would wait for the meeting, and the meeting for the gate that the copy is inside."""
+async def test_swap_committed_on_closed_connection_does_not_copy_before_next_handshake() -> None:
+    """This would deadlock: the copy's reads wait for the handshake, which waits for the copy to leave the gate."""
     pair = Pair(quorum=False)
     await pair.start()
     await pair.arm()

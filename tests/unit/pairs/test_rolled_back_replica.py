@@ -1,4 +1,4 @@
-"""A half whose array came back with an earlier state serves nobody, and is copied to, until an operator decides."""
+"""A replica that was restored to an earlier state serves no hosts until an operator resyncs it."""
 
 from copy import deepcopy
 from dataclasses import replace
@@ -12,13 +12,13 @@ from storage_model.standards.scsi_sense import AscAscq
 from tests.support.pair_in_memory import Pair, Site, refusal
 
 
-async def restored(site: Site, pair: Pair, *, told_by: str) -> None:
-    """``site`` has the disk of a moment ago; ``told_by`` names whose counts show it: the other half hears of it."""
+async def restored(site: Site, pair: Pair, *, detected_by: str) -> None:
+    """Restore ``site`` from an earlier snapshot and reconnect. Only the array ``detected_by`` records the rollback."""
     volume = bytes(await site.disk.volume.read(0, site.disk.volume.size_bytes))
     record, pages = site.disk.record, deepcopy(site.disk.pages)
     await pair.p_vol.write(1, "new")
     await pair.p_vol.volume.flush()
-    await pair.p_vol.do(PairVerb.SPLIT)  # both media are flushed, and the marks forgotten
+    await pair.p_vol.do(PairVerb.SPLIT)  # flushes both disks and clears the dirty bits
     await pair.until(PairState.PSUS)
     await pair.p_vol.do(PairVerb.RESYNC)
     await pair.until(PairState.PAIR)
@@ -26,17 +26,17 @@ async def restored(site: Site, pair: Pair, *, told_by: str) -> None:
     site.disk.record, site.disk.pages = record, pages
     await site.disk.volume.write(0, volume)
     await site.start()
-    knows = pair.a if told_by == "a" else pair.b
-    await knows.replica.save_rolled_back({site.serial})
+    detector = pair.a if detected_by == "a" else pair.b
+    await detector.replica.save_rolled_back({site.serial})
     await pair.connect()
 
 
-@pytest.mark.parametrize("told_by", ["a", "b"])
-async def test_s_vol_that_was_turned_back_is_copied_as_a_whole(told_by: str) -> None:
+@pytest.mark.parametrize("detected_by", ["a", "b"])
+async def test_rolled_back_s_vol_gets_full_copy(detected_by: str) -> None:
     pair = Pair(quorum=False)
     await pair.start()
     await pair.mirror()
-    await restored(pair.b, pair, told_by=told_by)
+    await restored(pair.b, pair, detected_by=detected_by)
     assert await pair.b.medium(1) == ""
     assert pair.a.control.status().flags & StatusFlag.PEER_ROLLED_BACK
     assert pair.b.control.status().flags & StatusFlag.ROLLED_BACK
@@ -48,12 +48,12 @@ async def test_s_vol_that_was_turned_back_is_copied_as_a_whole(told_by: str) -> 
     await pair.stop()
 
 
-@pytest.mark.parametrize("told_by", ["a", "b"])
-async def test_p_vol_that_was_turned_back_serves_nobody_and_fetches_everything(told_by: str) -> None:
+@pytest.mark.parametrize("detected_by", ["a", "b"])
+async def test_rolled_back_p_vol_rejects_io_until_resynced_from_s_vol(detected_by: str) -> None:
     pair = Pair(quorum=False)
     await pair.start()
     await pair.mirror()
-    await restored(pair.a, pair, told_by=told_by)
+    await restored(pair.a, pair, detected_by=detected_by)
     for access in (pair.a.read(1), pair.a.write(1, "over it")):
         with pytest.raises(CheckCondition) as refused:
             await access
@@ -65,18 +65,18 @@ async def test_p_vol_that_was_turned_back_serves_nobody_and_fetches_everything(t
     await pair.stop()
 
 
-async def test_operator_may_insist_on_the_earlier_state() -> None:
+async def test_forced_resync_from_rolled_back_replica_is_accepted() -> None:
     pair = Pair(quorum=False)
     await pair.start()
     await pair.mirror()
-    await restored(pair.a, pair, told_by="b")
+    await restored(pair.a, pair, detected_by="b")
     await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL, force=True)
     await pair.until(PairState.PAIR)
     assert await pair.a.read(1) == "" == await pair.b.medium(1)
     await pair.stop()
 
 
-async def test_both_turned_back_wait_for_a_side_to_be_named() -> None:
+async def test_resync_needs_named_source_if_both_replicas_are_rolled_back() -> None:
     pair = Pair(quorum=False)
     await pair.start()
     await pair.arm()
@@ -89,7 +89,7 @@ async def test_both_turned_back_wait_for_a_side_to_be_named() -> None:
     await pair.stop()
 
 
-async def test_it_is_remembered_over_a_restart_and_not_promoted_by_force_alone() -> None:
+async def test_rollback_survives_restart_and_takeover_requires_force() -> None:
     pair = Pair(quorum=False)
     await pair.start()
     await pair.mirror()
@@ -103,8 +103,8 @@ async def test_it_is_remembered_over_a_restart_and_not_promoted_by_force_alone()
     await pair.stop()
 
 
-async def test_halves_that_were_made_alike_and_are_not_any_more_stay_apart() -> None:
-    """The other array's configuration was edited, and its metadata do not say what the pair was made with."""
+async def test_replicas_whose_configurations_diverged_stay_disconnected() -> None:
+    """The peer's configuration was edited, and its metadata does not record the pair's original parameters."""
     pair = Pair()
     await pair.start()
     await pair.arm()
@@ -115,5 +115,5 @@ async def test_halves_that_were_made_alike_and_are_not_any_more_stay_apart() -> 
     for site in (pair.a, pair.b):
         assert not site.replica.is_connected
         assert await refusal(site.do(PairVerb.RECOVER, good_side=Side.P_VOL)) is Refusal.VOLUMES_DIFFER
-    assert await refusal(pair.a.claim()) is Refusal.VOLUMES_DIFFER, "nobody wins what the other array does not guard"
+    assert await refusal(pair.a.claim()) is Refusal.VOLUMES_DIFFER, "the peer would not enforce the ownership"
     await pair.stop()

@@ -1,4 +1,4 @@
-"""When an array leaves the other one alone: it cannot save its state, and so can agree to nothing."""
+"""An array whose state saves are stalled cannot vote, so it drops the link to let its peer take over."""
 
 from dataclasses import dataclass, field
 from types import SimpleNamespace
@@ -13,13 +13,13 @@ from target.failover.self_fencing import SelfFencing
 
 @dataclass
 class Array:
-    """One with one pair, whose disk hosts wait for, or do not."""
+    """A fake array with one pair that records its ``set_offline`` calls."""
 
     pending_save: Generation | None = None
-    told: list[str] = field(default_factory=list)
+    offline_reasons: list[str] = field(default_factory=list)
 
     def set_offline(self, reason: str) -> None:
-        self.told.append(reason)
+        self.offline_reasons.append(reason)
 
     def watch(self, *, armed: bool = True, hangs: bool) -> SelfFencing:
         replica = SimpleNamespace(is_failover_ready=armed, watched_disk=SimpleNamespace(is_stalled=hangs))
@@ -28,34 +28,34 @@ class Array:
 
 
 @pytest.mark.parametrize(
-    ("hangs", "patience"), [(True, STALLED_STATE_SAVE_TIMEOUT_TICKS), (False, STATE_SAVE_TIMEOUT_TICKS)]
+    ("hangs", "timeout_ticks"), [(True, STALLED_STATE_SAVE_TIMEOUT_TICKS), (False, STATE_SAVE_TIMEOUT_TICKS)]
 )
-def test_it_comes_back_with_its_disk(hangs: bool, patience: int) -> None:
+def test_stalled_save_takes_link_offline_until_it_completes(hangs: bool, timeout_ticks: int) -> None:
     array = Array(Generation(1))
     watch = array.watch(hangs=hangs)
-    for _ in range(patience):
+    for _ in range(timeout_ticks):
         watch.tick()
-        assert not array.told
+        assert not array.offline_reasons
     for _ in range(3):
         watch.tick()
-    assert len(array.told) == 1 and array.told[0]
+    assert len(array.offline_reasons) == 1 and array.offline_reasons[0]
     array.pending_save = None
     watch.tick()
-    assert array.told[1:] == [""]
+    assert array.offline_reasons[1:] == [""]
 
 
-def test_it_stays_where_the_other_one_could_not_go_on() -> None:
+def test_link_stays_online_if_peer_is_not_failover_ready() -> None:
     array = Array(Generation(1))
     watch = array.watch(armed=False, hangs=True)
     for _ in range(2 * STATE_SAVE_TIMEOUT_TICKS):
         watch.tick()
-    assert not array.told
+    assert not array.offline_reasons
 
 
-def test_it_stays_while_its_saves_end_however_slowly() -> None:
+def test_link_stays_online_while_slow_saves_complete() -> None:
     array = Array()
     watch = array.watch(hangs=True)
     for number in range(2 * STATE_SAVE_TIMEOUT_TICKS):
         array.pending_save = Generation(number)
         watch.tick()
-    assert not array.told
+    assert not array.offline_reasons

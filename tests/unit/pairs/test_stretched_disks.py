@@ -1,4 +1,4 @@
-"""A stretched pair whose disk hangs, or cannot read: hosts at both arrays go on with the other half's."""
+"""When a disk of a stretched pair stalls or fails, hosts at both arrays continue on the other replica."""
 
 import asyncio
 import logging
@@ -20,22 +20,22 @@ _FLUSH = "35000000000000000000"
 _READ_1 = "28000000000100000100"
 
 
-def waits_in_vain(site: Site) -> None:
-    """As long as an array waits for a disk."""
+def expire_watchdog(site: Site) -> None:
+    """Tick the disk watchdog until it times out."""
     for _ in range(DISK_IO_TIMEOUT_TICKS + 1):
         site.replica.watched_disk.tick()
 
 
 async def hanging(pair: Stretched, site: Site) -> None:
-    """What is under way there goes on to hang."""
+    """Let pending I/O reach the site's stalled disk, then time out its watchdog."""
     await pair.quiet()
-    waits_in_vain(site)
+    expire_watchdog(site)
     await pair.quiet()
 
 
 @pytest.mark.parametrize("host", ["a", "b"])
-async def test_the_disk_of_the_p_vol_hangs(host: str) -> None:
-    """A write that hangs may land when the other half has newer data: it is copied over."""
+async def test_stalled_p_vol_disk_fails_over_to_peer(host: str) -> None:
+    """The stalled write may complete after the peer has newer data, so the resync must overwrite it."""
     async with stretched_pair() as pair:
         assert await write(pair.a, 1, "old")
         site, disk = {"a": pair.a, "b": pair.b}[host], pair.a.disk.volume
@@ -44,7 +44,7 @@ async def test_the_disk_of_the_p_vol_hangs(host: str) -> None:
         await hanging(pair, pair.a)
         outcome = await late
         assert outcome.status is ScsiStatus.CHECK_CONDITION and outcome.sense[12:14] == b"\x04\x0a"
-        await wait_until(lambda: pair.b.replica.role is PairRole.P_VOL, what="the other disk in its place")
+        await wait_until(lambda: pair.b.replica.role is PairRole.P_VOL, what="the failover to B")
         for where in (pair.a, pair.b):
             await try_on(pair, where, 1, f"new at {where.name}")
         assert await read(pair.a, 1) == "new at b"
@@ -54,8 +54,8 @@ async def test_the_disk_of_the_p_vol_hangs(host: str) -> None:
         assert await pair.a.medium(1) == await pair.b.medium(1) == "new at b"
 
 
-async def test_the_disk_of_the_s_vol_hangs() -> None:
-    """Only its own hosts read it: nobody else has to notice."""
+async def test_stalled_s_vol_disk_suspends_pair_and_both_sites_continue() -> None:
+    """Only hosts at B read this disk, so only B can detect the stall."""
     async with stretched_pair() as pair:
         assert await write(pair.a, 1, "old")
         disk = pair.b.disk.volume
@@ -73,15 +73,15 @@ async def test_the_disk_of_the_s_vol_hangs() -> None:
         assert pair.a.replica.role is PairRole.P_VOL and await pair.b.medium(1) == "new at b"
 
 
-async def test_both_disks_hang() -> None:
-    """Neither is the better one: hosts wait, or are told to come again, and nothing is lost."""
+async def test_write_waits_while_both_disks_are_stalled() -> None:
+    """Neither disk can replace the other, so hosts wait or retry, and no data is lost."""
     async with stretched_pair() as pair:
         for site in (pair.a, pair.b):
             site.disk.volume.hold.clear()
         writing = asyncio.create_task(try_on(pair, pair.a, 1, "new"))
         await pair.quiet()
         for site in (pair.b, pair.a):
-            waits_in_vain(site)
+            expire_watchdog(site)
             await pair.quiet()
         assert not writing.done()
         for site in (pair.a, pair.b):
@@ -91,8 +91,7 @@ async def test_both_disks_hang() -> None:
         assert await pair.a.medium(1) == await pair.b.medium(1) == "new"
 
 
-async def test_a_disk_hangs_when_the_link_is_lost() -> None:
-    """Its array leaves the witness's name to the other one."""
+async def test_array_with_stalled_disk_yields_tiebreak_after_link_loss() -> None:
     async with stretched_pair() as pair:
         disk = pair.a.disk.volume
         disk.hold.clear()
@@ -100,7 +99,7 @@ async def test_a_disk_hangs_when_the_link_is_lost() -> None:
         await pair.quiet()
         pair.registers.reach()
         pair.wire.cut()
-        waits_in_vain(pair.a)
+        expire_watchdog(pair.a)
         pair.registers.reach(pair.a, pair.b)
         assert await write(pair.b, 1, "b")
         disk.hold.set()
@@ -110,8 +109,8 @@ async def test_a_disk_hangs_when_the_link_is_lost() -> None:
         assert await read(pair.a, 1) == "b"
 
 
-async def test_no_pair_ends_before_what_its_disk_was_given_up_with() -> None:
-    """Without one nothing would be copied over it."""
+async def test_forced_delete_is_rejected_while_abandoned_write_is_in_flight() -> None:
+    """Without the pair, no resync would overwrite the abandoned write."""
     async with stretched_pair() as pair:
         disk = pair.a.disk.volume
         disk.hold.clear()
@@ -119,14 +118,14 @@ async def test_no_pair_ends_before_what_its_disk_was_given_up_with() -> None:
         await pair.quiet()
         pair.registers.reach()
         pair.wire.cut()
-        waits_in_vain(pair.a)
+        expire_watchdog(pair.a)
         assert await refusal(pair.a.do(PairVerb.DELETE, force=True)) is Refusal.BUSY
         disk.hold.set()
         await writing
 
 
-async def test_a_write_on_the_event_loop_holds_up_no_other_command() -> None:
-    """Whoever has called for it has gone on before the disk gets it."""
+async def test_submit_write_returns_before_disk_is_written() -> None:
+    """A write that stalls must not block other commands on the event loop."""
     pair = Stretched(Registers())
     for site in (pair.a, pair.b):
         site.disk.volume = DirectHeldVolume()
@@ -136,14 +135,14 @@ async def test_a_write_on_the_event_loop_holds_up_no_other_command() -> None:
     disk = pair.a.disk.volume
     assert isinstance(disk, DirectHeldVolume)
     disk.taken.clear()
-    soon = pair.a.volume.submit_write(BLOCK, block("new"), "done")
-    assert soon is not None and not disk.taken
-    assert await soon == "done" and disk.taken
+    completion = pair.a.volume.submit_write(BLOCK, block("new"), "done")
+    assert completion is not None and not disk.taken
+    assert await completion == "done" and disk.taken
     await pair.stop()
 
 
 def cannot_read(disk: HeldVolume, lba: int) -> None:
-    """Until it is written anew."""
+    """Make reads of ``lba`` fail until the block is rewritten."""
     real_read, real_write = disk.read, disk.write
 
     async def reading(offset_bytes: int, length_bytes: int) -> Buffer:
@@ -160,7 +159,7 @@ def cannot_read(disk: HeldVolume, lba: int) -> None:
 
 
 @pytest.mark.parametrize("bad", ["a", "b"])
-async def test_a_block_that_cannot_be_read(bad: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_unreadable_block_is_read_from_peer_and_repaired(bad: str, caplog: pytest.LogCaptureFixture) -> None:
     async with stretched_pair() as pair:
         assert await write(pair.a, 9, "data")
         site = {"a": pair.a, "b": pair.b}[bad]
@@ -172,11 +171,11 @@ async def test_a_block_that_cannot_be_read(bad: str, caplog: pytest.LogCaptureFi
         assert "cannot read 512 bytes at 4608 (EIO)" in line
         page = await execute(site, "28000000000800000800")
         assert bytes(page.data_in)[BLOCK : BLOCK + 4] == b"data"
-        assert await site.medium(9) == "data", "written anew"
+        assert await site.medium(9) == "data", "the block must be rewritten"
         assert pair.a.replica.state is pair.b.replica.state is PairState.PAIR
 
 
-async def test_a_block_that_neither_can_read() -> None:
+async def test_block_unreadable_at_both_replicas_returns_medium_error() -> None:
     async with stretched_pair() as pair:
         for site in (pair.a, pair.b):
             cannot_read(site.disk.volume, 9)
@@ -186,8 +185,8 @@ async def test_a_block_that_neither_can_read() -> None:
 
 
 @pytest.mark.parametrize("site_of", [lambda pair: pair.a, lambda pair: pair.b])
-async def test_a_disk_that_cannot_flush(site_of: Callable[[Stretched], Site]) -> None:
-    """No file system hears of it: one that does turns read-only."""
+async def test_flush_error_of_one_disk_is_hidden_from_hosts(site_of: Callable[[Stretched], Site]) -> None:
+    """A file system that gets a flush error remounts read-only."""
 
     async def fails() -> None:
         raise MediumFailure("EIO")
@@ -200,8 +199,8 @@ async def test_a_disk_that_cannot_flush(site_of: Callable[[Stretched], Site]) ->
         await wait_until(partial(_flushed, pair.b), what="a flush")
 
 
-async def test_a_p_vol_that_has_stopped_the_mirror_flushes_for_an_s_vol_that_does_not_know_yet() -> None:
-    """Each new try of a disk that cannot flush ends so: its array's hosts would be told to try again for ever."""
+async def test_suspended_p_vol_accepts_flush_from_s_vol_still_in_pair_state() -> None:
+    """Every resync of a disk that cannot flush ends in this state. Otherwise B's hosts would retry forever."""
     async with stretched_pair() as pair:
         await pair.a.control.group.replicas.stop_mirroring(pair.a.replica, "the other disk cannot flush")
         assert (pair.a.replica.state, pair.b.replica.state) == (PairState.PSUE, PairState.PAIR)
@@ -209,7 +208,7 @@ async def test_a_p_vol_that_has_stopped_the_mirror_flushes_for_an_s_vol_that_doe
 
 
 @pytest.mark.parametrize("bad", ["a", "b"])
-async def test_a_disk_that_is_full_is_tried_ever_more_rarely_until_it_has_room(bad: str) -> None:
+async def test_resync_to_full_disk_backs_off_until_space_is_available(bad: str) -> None:
     tries: dict[int, float] = {}
 
     async def full(offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
@@ -220,9 +219,9 @@ async def test_a_disk_that_is_full_is_tried_ever_more_rarely_until_it_has_room(b
         site = {"a": pair.a, "b": pair.b}[bad]
         site.disk.volume.write = full  # type: ignore[method-assign]
         await try_on(pair, pair.a, 1, "new")
-        await wait_until(lambda: len(tries) >= 7, what="copies in vain")
+        await wait_until(lambda: len(tries) >= 7, what="seven failed copies")
         *_, before, last = tries.values()
-        assert last - before > 0.08, "eight seconds of the arrays"
+        assert last - before > 0.08, "8 s of simulated time"
         await wait_until(
             lambda: pair.a.replica.state is pair.b.replica.state is PairState.PSUE, what="one state at both"
         )
@@ -231,12 +230,12 @@ async def test_a_disk_that_is_full_is_tried_ever_more_rarely_until_it_has_room(b
         assert await pair.a.medium(1) == await pair.b.medium(1) == "new"
 
 
-async def test_the_end_of_an_earlier_recovery_does_not_make_a_failing_disk_the_good_one() -> None:
-    """Seed 814101: it was copied from, and lost what only it had by then."""
+async def test_end_of_earlier_resync_keeps_disk_failed_flag() -> None:
+    """In simulator seed 814101, the failing disk became the resync source and lost the only copy of some data."""
     async with stretched_pair() as pair:
         pair.a.control.group.start_auto_resync()
         await pair.a.replica.handle_disk_error(MediumFailure("EIO"))
-        await wait_until(lambda: pair.b.replica.role is PairRole.P_VOL, what="the other disk in its place")
+        await wait_until(lambda: pair.b.replica.role is PairRole.P_VOL, what="the failover to B")
 
 
 async def _flushed(site: Site) -> bool:

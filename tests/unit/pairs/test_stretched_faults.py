@@ -1,4 +1,4 @@
-"""A stretched pair when something fails at the worst moment: each of these was a way to two volumes, or to none."""
+"""Regression tests for badly timed faults that once caused a split brain or an outage of a stretched pair."""
 
 import asyncio
 from dataclasses import replace
@@ -19,20 +19,20 @@ def _is_write(frame: Frame) -> bool:
     return frame.type in (FrameType.WRITE, FrameType.WRITES)
 
 
-def _next_answer(pair: Stretched, what: bytes = b"") -> Condition:
-    """The answer to the next PROPOSE of an epoch in which these words are."""
+def _next_answer(pair: Stretched, fragment: bytes = b"") -> Condition:
+    """Return a condition that matches the ANSWER to the next PROPOSE whose payload contains ``fragment``."""
     wire, answers = pair.wire, answers_proposal(pair.wire)
     before = len(wire.carried)
 
     def condition(frame: Frame) -> bool:
         proposals = [each for each in wire.carried[before:] if each.type is FrameType.PROPOSE]
-        return bool(proposals) and what in bytes(proposals[-1].payload) and answers(frame)
+        return bool(proposals) and fragment in bytes(proposals[-1].payload) and answers(frame)
 
     return condition
 
 
 async def _write_that_only_one_has(pair: Stretched) -> "asyncio.Task[bool]":
-    """Array A has it, and the link goes down with the frame."""
+    """Start a write that reaches only A, because the link fails at its frame."""
     assert await write(pair.a, 1, "old")
     pair.wire.cut_at(_is_write, delivered=False)
     writing = asyncio.create_task(write(pair.a, 1, "new"))
@@ -40,8 +40,8 @@ async def _write_that_only_one_has(pair: Stretched) -> "asyncio.Task[bool]":
     return writing
 
 
-async def test_the_first_arbiter_is_in_doubt() -> None:
-    """Array B relies on the register already, so that A must not go on without asking there."""
+async def test_only_one_array_takes_over_while_first_arbiter_is_in_doubt() -> None:
+    """B already relies on the witness register, so A must not take over without a tiebreak there."""
     async with stretched_pair(mirror=False) as pair:
         pair.wire.cut_at(_next_answer(pair, b"register-"), delivered=False)
         await pair.a.do(PairVerb.CREATE)
@@ -49,7 +49,7 @@ async def test_the_first_arbiter_is_in_doubt() -> None:
         assert await write(pair.a, 1, "a") is not await write(pair.b, 1, "b")
 
 
-async def test_a_register_that_only_the_other_array_knows_of() -> None:
+async def test_p_vol_waits_for_witness_while_switch_to_witness_is_in_doubt() -> None:
     async with stretched_pair() as pair:
         assert await write(pair.a, 1, "old")
         await pair.lose_witness()
@@ -66,12 +66,12 @@ async def test_a_register_that_only_the_other_array_knows_of() -> None:
         assert await write(pair.b, 1, "new")
         reading = asyncio.create_task(read(pair.a, 1))
         await pair.quiet()
-        assert not reading.done()  # the P-VOL's array would have gone on by itself a moment ago
+        assert not reading.done()  # under the previous arbiter, A would have taken over at once
         pair.registers.reach(pair.a, pair.b)
         assert await reading is None
 
 
-async def test_a_link_that_blinks_shows_no_write_that_one_array_has() -> None:
+async def test_link_flap_exposes_no_write_held_by_one_replica() -> None:
     async with stretched_pair() as pair:
         writing = await _write_that_only_one_has(pair)
         await pair.wire.connect()
@@ -80,8 +80,8 @@ async def test_a_link_that_blinks_shows_no_write_that_one_array_has() -> None:
         writing.cancel()
 
 
-async def test_an_array_killed_with_a_write_that_it_alone_has() -> None:
-    """Also where the witness is lost meanwhile: to agree on another arbiter must not make unequal copies equal."""
+async def test_replicas_converge_after_crash_with_unmirrored_write() -> None:
+    """The witness is lost too. Committing a new arbiter must not mark differing replicas as in sync."""
     async with stretched_pair() as pair:
         writing = await _write_that_only_one_has(pair)
         pair.registers.reach()
@@ -94,17 +94,17 @@ async def test_an_array_killed_with_a_write_that_it_alone_has() -> None:
         assert await pair.a.medium(1) == await pair.b.medium(1)
 
 
-async def test_marks_outlast_another_arbiter() -> None:
+async def test_dirty_bits_survive_arbiter_change() -> None:
     async with stretched_pair() as pair:
         await pair.b.disk.volume.write(512, block("rotten"))
         pair.a.control.verify()
-        await wait_until(lambda: len(pair.a.replica.dirty), what="what differs")
+        await wait_until(lambda: len(pair.a.replica.dirty), what="a dirty region")
         await pair.lose_witness()
         assert len(pair.a.replica.dirty) == 1
 
 
-async def test_the_loser_compares_with_nothing_old() -> None:
-    """One waits to be mirrored, the other one behind it for its blocks: both were let through before."""
+async def test_compare_and_write_at_tiebreak_loser_does_not_miscompare_on_stale_data() -> None:
+    """Both commands have passed the access check; the second waits for the first one's range lock."""
     async with stretched_pair() as pair:
         assert await write(pair.a, 5, "old")
         pair.registers.reach(pair.b)
@@ -117,7 +117,7 @@ async def test_the_loser_compares_with_nothing_old() -> None:
             assert outcome.status is ScsiStatus.CHECK_CONDITION and outcome.sense[2] & 0x0F != 0x0E
 
 
-async def test_an_array_that_stops_acknowledges_nothing_alone() -> None:
+async def test_write_during_hand_over_survives_at_peer() -> None:
     async with stretched_pair() as pair:
         pair.registers.reach(pair.b)
         await pair.a.control.group.hand_over()
@@ -133,7 +133,7 @@ async def test_an_array_that_stops_acknowledges_nothing_alone() -> None:
         assert await read(pair.a, 1) == "b"
 
 
-async def test_an_array_that_stops_names_the_other_one() -> None:
+async def test_hand_over_records_peer_as_winner_at_witness() -> None:
     async with stretched_pair() as pair:
         await pair.a.control.group.hand_over()
         assert list(pair.registers.names.values()) == [pair.b.serial]
@@ -141,17 +141,17 @@ async def test_an_array_that_stops_names_the_other_one() -> None:
         assert await write(pair.b, 1, "b")
 
 
-async def test_a_link_that_is_up_is_no_help_where_the_halves_do_not_meet() -> None:
+async def test_array_takes_over_if_link_is_up_but_peer_lacks_pair() -> None:
     async with stretched_pair() as pair:
         pair.wire.cut()
-        pair.b.offers = dict  # type: ignore[method-assign]  # it has come back without the pair
+        pair.b.offers = dict  # type: ignore[method-assign]  # B reconnects without the pair
         await pair.wire.connect()
-        await wait_until(lambda: pair.a.replica.state is PairState.PSUE, what="A goes on")
+        await wait_until(lambda: pair.a.replica.state is PairState.PSUE, what="A takes over")
         assert await write(pair.a, 1, "a")
 
 
-async def test_what_is_promised_for_other_pairs_holds_up_none_that_does_not_meet() -> None:
-    """Reads rely on leases, for which both arrays exchange beats as long as the link is up."""
+async def test_lease_grants_for_other_pairs_do_not_delay_takeover() -> None:
+    """Heartbeats renew the leases as long as the link is up, even if this pair's handshake has failed."""
     pair = Stretched(Registers())
     for site in (pair.a, pair.b):
         site.identity = replace(site.identity, uses_leases=True)
@@ -161,18 +161,18 @@ async def test_what_is_promised_for_other_pairs_holds_up_none_that_does_not_meet
     pair.b.offers = dict  # type: ignore[method-assign]
     await pair.wire.connect()
 
-    def goes_on() -> bool:
+    def has_taken_over() -> bool:
         assert pair.a.replica.peer.heartbeat is not None and pair.a.replica.peer.heartbeat.last_received
         pair.a.replica.peer.heartbeat.next_sequence()
         return pair.a.replica.state is PairState.PSUE
 
-    await wait_until(goes_on, within=5, what="A goes on")
+    await wait_until(has_taken_over, within=5, what="A takes over")
     assert await write(pair.a, 1, "a")
     await pair.stop()
 
 
-async def test_a_deletion_in_doubt_stays_one() -> None:
-    """At array B the volume is a disk of its own already, and has been written."""
+async def test_in_doubt_delete_is_completed_not_reverted() -> None:
+    """B has already committed the delete, and its volume may have been written as an independent disk."""
     async with stretched_pair() as pair:
         pair.wire.cut_at(_next_answer(pair), delivered=False)
         assert await refusal(pair.a.do(PairVerb.DELETE))
@@ -182,8 +182,8 @@ async def test_a_deletion_in_doubt_stays_one() -> None:
         assert (await read(pair.a, 1), await read(pair.b, 1)) == ("a", "b")
 
 
-async def test_the_disk_of_the_p_vol_fails() -> None:
-    """The other one takes its place; hosts hear that they have to try again."""
+async def test_failed_p_vol_disk_fails_over_to_peer() -> None:
+    """Hosts get only a retryable NOT READY, ALUA transition (2/04/0A)."""
     async with stretched_pair() as pair:
         assert await write(pair.a, 1, "old")
         pair.a.disk.volume.broken = True
@@ -193,12 +193,12 @@ async def test_the_disk_of_the_p_vol_fails() -> None:
         assert (await read(pair.a, 2), await read(pair.b, 1)) == ("b", "a")
 
 
-async def test_the_disk_of_the_p_vol_has_one_bad_block() -> None:
-    """Hosts that write elsewhere must not make it the only good copy, over and over; nor lose what they wrote."""
+async def test_bad_block_at_p_vol_fails_over_despite_concurrent_writes() -> None:
+    """Writes to other blocks must not keep making the failing disk the only current replica, and must not be lost."""
     acknowledged: list[int] = []
     moved = asyncio.Event()
 
-    async def goes_on(site: Site, lbas: range) -> None:
+    async def keep_writing(site: Site, lbas: range) -> None:
         for lba in lbas:
             if moved.is_set():
                 return
@@ -208,7 +208,7 @@ async def test_the_disk_of_the_p_vol_has_one_bad_block() -> None:
     async with stretched_pair() as pair:
         pair.a.disk.volume.bad_block = 1
         hosts = [((pair.a, pair.b)[first % 2], range(first, 1500, 20)) for first in range(2, 22)]
-        others = [asyncio.create_task(goes_on(*host)) for host in hosts]
+        others = [asyncio.create_task(keep_writing(*host)) for host in hosts]
         await try_on(pair, pair.a, 1, "a")
         assert pair.b.replica.role is PairRole.P_VOL
         moved.set()
@@ -216,7 +216,7 @@ async def test_the_disk_of_the_p_vol_has_one_bad_block() -> None:
         assert [lba for lba in acknowledged if await read(pair.b, lba) != str(lba)] == []
 
 
-async def test_the_disk_of_the_p_vol_fails_while_the_pair_cannot_be_changed() -> None:
+async def test_failed_p_vol_disk_is_not_resync_source_while_swap_is_blocked() -> None:
     async with stretched_pair() as pair:
         pair.a.replica.hooks.is_busy = lambda: True
         pair.a.disk.volume.broken = True
@@ -231,24 +231,24 @@ async def test_the_disk_of_the_p_vol_fails_while_the_pair_cannot_be_changed() ->
         assert {value.p_serial for value in copies} <= {pair.b.serial}, "nothing is copied from a disk that fails"
 
 
-async def test_a_half_that_is_not_good_leaves_the_name_to_the_other_one() -> None:
+async def test_replica_with_lost_writes_yields_tiebreak() -> None:
     async with stretched_pair() as pair:
         pair.wire.cut()
         await pair.b.replica.save_lost_writes([pair.b.serial])
         pair.registers.reach(pair.b)
-        await wait_until(lambda: pair.b.replica.state is PairState.PSUE, what="B steps back")
+        await wait_until(lambda: pair.b.replica.state is PairState.PSUE, what="B self-fences")
         pair.registers.reach(pair.a, pair.b)
         assert await write(pair.a, 1, "a")
 
 
-async def test_the_array_that_was_passed_over_registers_nobody() -> None:
-    """Else hosts at both arrays could be told that the disk is theirs alone."""
+async def test_fenced_array_rejects_registrations() -> None:
+    """Otherwise hosts at both arrays could each obtain an exclusive reservation."""
     async with stretched_pair() as pair:
         here, there = host(pair.a, "a", 0xA), host(pair.b, "b", 0xB)
         pair.registers.reach(pair.b)
         pair.wire.cut()
-        await wait_until(lambda: pair.b.replica.is_standalone, what="B goes on")
+        await wait_until(lambda: pair.b.replica.is_standalone, what="B takes over")
         pair.registers.reach(pair.a, pair.b)
-        await wait_until(lambda: pair.a.replica.is_fenced, what="A steps back")
+        await wait_until(lambda: pair.a.replica.is_fenced, what="A self-fences")
         assert await here.register() == UNREACHABLE
         assert await there.register() is GOOD and await there.reserve() is GOOD

@@ -1,4 +1,4 @@
-"""A group of stretched pairs, of which one has a disk that fails or hangs: all move, or all are suspended."""
+"""If one disk in a group of stretched pairs fails or stalls, all pairs fail over or all are suspended."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -18,7 +18,7 @@ from tests.support.stretched_in_memory import Registers, read, sleep, try_on
 
 
 class StretchedSite(GroupSite):
-    """One array."""
+    """An array whose pairs are all stretched."""
 
     registers: Registers
 
@@ -28,15 +28,15 @@ class StretchedSite(GroupSite):
         await super().start()
 
     def prepare(self) -> None:
-        """As an array does it: who would be asked is known before the halves start."""
-        beats = Heartbeat(asyncio.get_running_loop().time)
-        beats.last_received = beats.next_sequence()
+        """Enable automatic resync and failover before the replicas start, as a real array does."""
+        heartbeat = Heartbeat(asyncio.get_running_loop().time)
+        heartbeat.last_received = heartbeat.next_sequence()
         self.group.enable_auto_resync(sleep)
-        enable_failover(self.group, self.registers.seen_by(self.members["log"]), beats, sleep)
+        enable_failover(self.group, self.registers.seen_by(self.members["log"]), heartbeat, sleep)
 
 
 class StretchedGroup(Group):
-    """Of the pairs "data", "index" and "log"."""
+    """A group of the stretched pairs "data", "index" and "log"."""
 
     kind_of_site = StretchedSite
 
@@ -51,13 +51,13 @@ class StretchedGroup(Group):
         )
 
     async def write(self, text: str) -> None:
-        """Hosts at both arrays do, to every pair."""
+        """Write ``text`` to every pair from a host at each array."""
         hosts = [try_on(self, member, lba, text) for lba, member in enumerate(self.members)]
         async with asyncio.timeout(20):
             await asyncio.gather(*hosts)
 
     async def check(self, text: str) -> None:
-        """Both arrays show what was written at both."""
+        """Check that both arrays return ``text`` for the blocks written through either array."""
         size = len(self.a.members)
         for number, member in enumerate(self.members):
             for lba in (number, (number + size) % (2 * size)):
@@ -76,15 +76,14 @@ async def group() -> AsyncIterator[StretchedGroup]:
     await group.stop()
 
 
-def waits_in_vain(site: GroupSite) -> None:
-    """As long as an array waits for a disk."""
+def expire_watchdog(site: GroupSite) -> None:
+    """Tick the disk watchdogs until they time out."""
     for _ in range(DISK_IO_TIMEOUT_TICKS + 1):
         for member in site.members.values():
             member.replica.watched_disk.tick()
 
 
-async def test_the_disk_of_one_p_vol_fails(group: StretchedGroup) -> None:
-    """All move, in one epoch."""
+async def test_failed_disk_of_one_p_vol_fails_over_whole_group(group: StretchedGroup) -> None:
     disk = group.a.members["log"].disk.volume
     disk.broken = True
     await group.write("new")
@@ -93,12 +92,12 @@ async def test_the_disk_of_one_p_vol_fails(group: StretchedGroup) -> None:
     disk.broken = False
 
 
-async def test_the_disk_of_one_p_vol_hangs(group: StretchedGroup) -> None:
+async def test_stalled_disk_of_one_p_vol_fails_over_whole_group(group: StretchedGroup) -> None:
     disk = group.a.members["log"].disk.volume
     disk.hold.clear()
     writing = asyncio.create_task(group.write("new"))
     await disk.writing.wait()
-    waits_in_vain(group.a)
+    expire_watchdog(group.a)
     await writing
     group.check_p_vols(group.b)
     await group.check("new")
@@ -108,8 +107,7 @@ async def test_the_disk_of_one_p_vol_hangs(group: StretchedGroup) -> None:
     await group.check("new")
 
 
-async def test_the_disk_of_one_s_vol_fails(group: StretchedGroup) -> None:
-    """All are suspended, and hosts go on with the P-VOLs."""
+async def test_failed_disk_of_one_s_vol_suspends_whole_group(group: StretchedGroup) -> None:
     disk = group.b.members["log"].disk.volume
     disk.broken = True
     await group.write("new")
@@ -125,7 +123,7 @@ async def hang_s_vol_of_log(group: StretchedGroup) -> "asyncio.Task[str | None]"
     log.disk.volume.hold_reads.clear()
     reading = asyncio.create_task(read(log, 2))
     await group.quiet()
-    waits_in_vain(group.b)
+    expire_watchdog(group.b)
     return reading
 
 
@@ -134,7 +132,7 @@ async def stored(member: Site, lba: int) -> str:
     return bytes(await MemoryVolume.read(member.disk.volume, lba * 512, 512)).rstrip(b"\0").decode()
 
 
-async def test_the_disk_of_one_s_vol_hangs(group: StretchedGroup) -> None:
+async def test_stalled_disk_of_one_s_vol_stops_writes_to_all_s_vols(group: StretchedGroup) -> None:
     """After a write that one S-VOL lacks has been acknowledged, no S-VOL takes a write."""
     await (await hang_s_vol_of_log(group))
     await try_on(group, group.a.members["log"], 2, "new")
@@ -172,8 +170,8 @@ async def test_write_is_not_acknowledged_alone_before_the_whole_group_is_suspend
     group.b.members["log"].disk.volume.hold_reads.set()
 
 
-async def test_one_that_is_being_copied_does_not_take_the_others_past_their_arbiter(group: StretchedGroup) -> None:
-    """Hosts at the other array may read those by a lease."""
+async def test_pair_in_copy_does_not_let_group_bypass_tiebreak(group: StretchedGroup) -> None:
+    """Hosts at the peer may still read the other pairs under a lease."""
     data, log = group.a.members["data"], group.a.members["log"]
     await data.do(PairVerb.SPLIT)
     await try_on(group, data, 0, "to be copied")
@@ -189,7 +187,7 @@ async def test_one_that_is_being_copied_does_not_take_the_others_past_their_arbi
     group.b.members["data"].disk.volume.hold.set()
 
 
-async def test_who_stops_does_not_name_an_array_that_lacks_a_part_of_the_group(group: StretchedGroup) -> None:
+async def test_hand_over_does_not_yield_to_peer_that_lacks_part_of_group(group: StretchedGroup) -> None:
     await group.a.members["data"].do(PairVerb.SPLIT)
     await group.a.group.hand_over()
     await group.a.crash()

@@ -1,4 +1,4 @@
-"""A stretched pair, and what comes when its time is over: a witness's answer, a host's command, a loss of the link."""
+"""Late events in a stretched pair: witness replies, host commands and link loss notifications."""
 
 import asyncio
 
@@ -23,17 +23,17 @@ def keys(own: int, other: int) -> bytes:
     return own.to_bytes(8, "big") + other.to_bytes(8, "big") + bytes(8)
 
 
-async def _named_and_not_told(pair: Stretched) -> None:
-    """The link is cut; array B is named, and the answer is on its way."""
+async def _win_with_delayed_reply(pair: Stretched) -> None:
+    """Cut the link and let B win the tiebreak, with the witness's reply to B delayed."""
     pair.registers.answers[pair.b.serial].clear()
     pair.registers.reach(pair.b)
     pair.wire.cut()
-    await wait_until(lambda: pair.registers.names, what="the name of B")
+    await wait_until(lambda: pair.registers.names, what="B as the winner")
     pair.registers.reach(pair.a, pair.b)
 
 
-async def test_a_read_that_outlasts_a_parting() -> None:
-    """Array B reads what it had when it was alone, and hears that it counts when it has been copied to."""
+async def test_read_that_spans_partition_and_resync_returns_new_data() -> None:
+    """B reads the old data before the partition, and could otherwise have the read confirmed after the resync."""
     async with stretched_pair() as pair:
         assert await write(pair.a, 1, "old")
         held = pair.b.disk.volume.hold_reads
@@ -48,27 +48,27 @@ async def test_a_read_that_outlasts_a_parting() -> None:
         assert await reading == "new"
 
 
-async def test_an_answer_about_the_parting_before() -> None:
+async def test_witness_reply_from_previous_partition_is_ignored() -> None:
     async with stretched_pair() as pair:
         before = pair.a.replica.record.committed.arbiter
-        await _named_and_not_told(pair)
+        await _win_with_delayed_reply(pair)
         await pair.wire.connect()
         await wait_until(lambda: pair.a.replica.record.committed.arbiter not in ("", before), what="the next register")
         await pair.armed()
         pair.registers.reach(pair.a)
         pair.wire.cut()
-        await wait_until(lambda: pair.a.replica.state is PairState.PSUE, what="A goes on")
+        await wait_until(lambda: pair.a.replica.state is PairState.PSUE, what="A takes over")
         pair.registers.answers[pair.b.serial].set()
         await pair.quiet()
         assert pair.b.replica.role is PairRole.S_VOL
         assert await write(pair.a, 1, "a")
 
 
-async def test_an_answer_after_the_arrays_have_met() -> None:
-    """Array A hears that B is named, and B that it is: neither acts on that any more."""
+async def test_witness_reply_after_reconnect_is_ignored() -> None:
+    """Both arrays receive the reply that B has won, and neither may act on it."""
     async with stretched_pair() as pair:
         pair.registers.answers[pair.a.serial].clear()
-        await _named_and_not_told(pair)
+        await _win_with_delayed_reply(pair)
         await pair.wire.connect()
         for site in (pair.a, pair.b):
             pair.registers.answers[site.serial].set()
@@ -77,8 +77,8 @@ async def test_an_answer_after_the_arrays_have_met() -> None:
         assert (await read(pair.b, 1), await read(pair.a, 2)) == ("a", "b")
 
 
-async def test_an_array_that_takes_the_link_for_lost_when_it_is_back() -> None:
-    """Nobody suspends the pair for it, as the other array knows of no loss."""
+async def test_late_link_loss_notification_does_not_suspend_pair() -> None:
+    """The notification is for the previous connection, and the peer has seen no link loss."""
     async with stretched_pair() as pair:
         assert await write(pair.a, 1, "a")
         await pair.b.replica.handle_link_loss("a frame of the connection before was lost")
@@ -86,23 +86,23 @@ async def test_an_array_that_takes_the_link_for_lost_when_it_is_back() -> None:
         assert pair.a.replica.state is PairState.PAIR
 
 
-async def test_a_command_whose_host_has_gone_elsewhere(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It writes piece by piece, for a host that array A fences when it is alone."""
+async def test_preempt_and_abort_stops_forwarded_command_after_takeover(monkeypatch: pytest.MonkeyPatch) -> None:
+    """WRITE SAME runs in chunks at A for a host at B, which a host at A fences after the takeover."""
     monkeypatch.setattr("target.scsi.commands.provisioning.CHUNK_BYTES", 64 << 10)
     async with stretched_pair() as pair:
         for site, key in ((pair.a, 0xA), (pair.b, 0xB)):
             assert (await execute(site, _REGISTER, keys(0, key))).status is ScsiStatus.GOOD
         assert (await execute(pair.b, _RESERVE, keys(0xB, 0))).status is ScsiStatus.GOOD
-        medium = pair.a.disk.volume
-        medium.hold.clear()
+        disk = pair.a.disk.volume
+        disk.hold.clear()
         old = asyncio.create_task(execute(pair.b, _WRITE_SAME_ALL, block("old")))
-        await medium.writing.wait()
+        await disk.writing.wait()
         pair.registers.reach(pair.a)
         pair.wire.cut()
         fencing = asyncio.create_task(execute(pair.a, _PREEMPT_AND_ABORT, keys(0xA, 0xB)))
         await pair.quiet()
-        assert not fencing.done()  # the piece under way could still land
-        medium.hold.set()
+        assert not fencing.done()  # the chunk in flight could still be written
+        disk.hold.set()
         assert (await fencing).status is ScsiStatus.GOOD
         assert await write(pair.a, 1000, "new")
         await pair.quiet()
@@ -110,7 +110,7 @@ async def test_a_command_whose_host_has_gone_elsewhere(monkeypatch: pytest.Monke
         old.cancel()
 
 
-async def test_who_asks_while_it_is_found_out_waits() -> None:
+async def test_claim_waits_for_tiebreak() -> None:
     async with stretched_pair(quorum=True) as pair:
         pair.registers.reach(pair.a)
         pair.wire.cut()
@@ -118,7 +118,7 @@ async def test_who_asks_while_it_is_found_out_waits() -> None:
         assert await refusal(pair.a.claim()) is None
 
 
-async def test_what_is_allocated_is_asked_of_both() -> None:
+async def test_get_lba_status_fails_at_stale_replica() -> None:
     async with stretched_pair() as pair:
         pair.b.lu.is_thin = True
         pair.registers.reach(pair.a)
@@ -128,16 +128,16 @@ async def test_what_is_allocated_is_asked_of_both() -> None:
         assert (await execute(pair.b, _LBA_STATUS_600)).status is ScsiStatus.CHECK_CONDITION
 
 
-async def test_without_a_witness_the_other_site_says_that_it_is_no_path() -> None:
+async def test_s_vol_is_not_ready_after_link_loss_without_witness() -> None:
     async with stretched_pair() as pair:
         await pair.lose_witness()
         pair.wire.cut()
-        await wait_until(lambda: pair.b.replica.state is PairState.PSUE, what="B steps back")
+        await wait_until(lambda: pair.b.replica.state is PairState.PSUE, what="B self-fences")
         assert (await execute(pair.b, _TEST_UNIT_READY)).status is ScsiStatus.CHECK_CONDITION
 
 
-async def test_an_orderly_stop_ends_no_write() -> None:
-    """The link is still up when array A has given the volume up."""
+async def test_write_at_peer_succeeds_during_orderly_shutdown() -> None:
+    """The link is still up after A has handed the volume over."""
     async with stretched_pair() as pair:
         await pair.a.control.group.hand_over()
         writing = asyncio.create_task(write(pair.b, 1, "b"))
@@ -146,8 +146,8 @@ async def test_an_orderly_stop_ends_no_write() -> None:
         assert await writing
 
 
-async def test_a_read_asks_no_more_often_while_the_other_disk_is_slow() -> None:
-    """The S-VOL's array knows the new arbiter first; the P-VOL's is yet saving it, and cannot confirm a read before."""
+async def test_read_sends_one_confirm_while_peer_saves_new_epoch() -> None:
+    """B commits the new arbiter first. A cannot confirm a read until it has saved that epoch too."""
     async with stretched_pair() as pair:
         pair.b.disk.running.clear()
         pair.registers.reach()
@@ -155,16 +155,16 @@ async def test_a_read_asks_no_more_often_while_the_other_disk_is_slow() -> None:
         pair.a.disk.running.clear()
         pair.b.disk.running.set()
         await wait_until(lambda: pair.b.replica.has_nothing_prepared, what="the vote of B")
-        asked = len(pair.wire.carried)
+        before = len(pair.wire.carried)
         reading = asyncio.create_task(read(pair.b, 0))
         await pair.quiet()
-        assert len([frame for frame in pair.wire.carried[asked:] if frame.type is FrameType.CONFIRM]) == 1
+        assert len([frame for frame in pair.wire.carried[before:] if frame.type is FrameType.CONFIRM]) == 1
         pair.a.disk.running.set()
         assert await reading == ""
 
 
-async def test_an_array_that_goes_on_alone_when_they_have_met() -> None:
-    """Only it knows of an arbiter, by its own vote; the link is back before its disk has taken down what follows."""
+async def test_takeover_saved_only_after_reconnect_recovers() -> None:
+    """Only A has voted for the first arbiter. It wins the tiebreak, and the link returns before it has saved that."""
     async with stretched_pair(mirror=False) as pair:
 
         def first_arbiter(frame: Frame) -> bool:
@@ -173,7 +173,7 @@ async def test_an_array_that_goes_on_alone_when_they_have_met() -> None:
         pair.wire.cut_at(first_arbiter, delivered=False)
         pair.registers.answers[pair.a.serial].clear()
         await pair.a.do(PairVerb.CREATE)
-        await wait_until(lambda: pair.registers.names, what="the name of A")
+        await wait_until(lambda: pair.registers.names, what="A as the winner")
         pair.a.disk.running.clear()
         pair.registers.answers[pair.a.serial].set()
         await pair.quiet()

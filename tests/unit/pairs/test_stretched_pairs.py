@@ -1,4 +1,4 @@
-"""A stretched pair: hosts write at both arrays, and one of them goes on when they lose each other."""
+"""A stretched (active/active) pair: hosts write at both arrays, and one array takes over after a partition."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -36,7 +36,7 @@ async def test_compare_and_write_at_both_arrays_has_one_winner(pair: Stretched) 
     assert await read(pair.a, 5) == await read(pair.b, 5) == "ab"[good.index(True)]
 
 
-async def test_a_lost_link_stops_one_array_and_comes_back_by_itself(pair: Stretched) -> None:
+async def test_link_loss_fences_one_array_and_pair_resyncs_on_reconnect(pair: Stretched) -> None:
     pair.wire.cut()
     held = [asyncio.create_task(write(site, 1, site.name)) for site in (pair.a, pair.b)]
     assert await asyncio.gather(*held) == [True, False]
@@ -48,7 +48,7 @@ async def test_a_lost_link_stops_one_array_and_comes_back_by_itself(pair: Stretc
     assert await write(pair.b, 1, "b") and await read(pair.a, 1) == "b"
 
 
-async def test_the_array_that_is_left_goes_on(pair: Stretched) -> None:
+async def test_surviving_array_takes_over(pair: Stretched) -> None:
     assert await write(pair.a, 1, "before")
     await pair.a.crash()
     assert await write(pair.b, 2, "after")
@@ -60,18 +60,18 @@ async def test_the_array_that_is_left_goes_on(pair: Stretched) -> None:
     assert [await read(pair.a, lba) for lba in (1, 2)] == ["before", "after"]
 
 
-async def test_without_the_witness_the_p_vol_goes_on(pair: Stretched) -> None:
+async def test_p_vol_takes_over_if_witness_was_lost_first(pair: Stretched) -> None:
     await pair.lose_witness()
     pair.wire.cut()
     assert await write(pair.a, 1, "a")
     pair.registers.reach(pair.a, pair.b)
-    assert pair.b.replica.is_failover_ready  # and waits: it has agreed never to go on
+    assert pair.b.replica.is_failover_ready  # B keeps waiting, because it has agreed not to take over
     await pair.connect()
     await pair.armed()
     assert await read(pair.b, 1) == "a"
 
 
-async def test_an_operator_decides_where_nobody_else_can(pair: Stretched) -> None:
+async def test_forced_takeover_unblocks_s_vol_after_loss_of_witness_and_peer(pair: Stretched) -> None:
     await pair.lose_witness()
     await pair.a.crash()
     held = asyncio.create_task(write(pair.b, 1, "b"))
@@ -82,7 +82,7 @@ async def test_an_operator_decides_where_nobody_else_can(pair: Stretched) -> Non
     assert pair.b.replica.role is PairRole.P_VOL
 
 
-async def test_a_split_by_hand_ends_what_the_witness_decides(pair: Stretched) -> None:
+async def test_manual_split_disables_failover(pair: Stretched) -> None:
     await pair.a.do(PairVerb.SPLIT)
     await pair.until(PairState.PSUS)
     assert not pair.a.replica.is_failover_ready

@@ -1,4 +1,4 @@
-"""A stretched quorum volume: one host owns it, at either array, and nobody has to split the pair for the next one."""
+"""A stretched quorum volume has one owner at either array, and needs no split between owners."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -19,7 +19,7 @@ async def pair() -> AsyncIterator[Stretched]:
 
 
 def owners(pair: Stretched) -> list[tuple[object, object]]:
-    """By both arrays."""
+    """Return the owner and the pair state as recorded at A and at B."""
     return [(site.replica.record.committed.owner, site.replica.state) for site in (pair.a, pair.b)]
 
 
@@ -27,7 +27,7 @@ async def wins(site: Site) -> bool:
     return await refusal(site.claim()) is None
 
 
-async def test_one_of_two_that_ask_at_once(pair: Stretched) -> None:
+async def test_exactly_one_of_two_concurrent_claims_wins(pair: Stretched) -> None:
     won = await asyncio.gather(wins(pair.a), wins(pair.b))
     assert sorted(won) == [False, True]
     winner, loser = (pair.a, pair.b) if won[0] else (pair.b, pair.a)
@@ -36,9 +36,9 @@ async def test_one_of_two_that_ask_at_once(pair: Stretched) -> None:
     assert await read(loser, 1) == "owner"
 
 
-async def test_the_next_one_after_a_release(pair: Stretched) -> None:
+async def test_other_host_can_claim_after_release(pair: Stretched) -> None:
     assert await wins(pair.a)
-    assert await wins(pair.a)  # it repeats its RESERVE
+    assert await wins(pair.a)  # the owner repeats its RESERVE
     assert await refusal(pair.b.claim()) is Refusal.OWNED
     await pair.a.control.on_release(pair.a.nexus())
     assert await wins(pair.b)
@@ -46,10 +46,10 @@ async def test_the_next_one_after_a_release(pair: Stretched) -> None:
     assert pair.b.replica.role is PairRole.P_VOL and pair.a.replica.state is PairState.PAIR
 
 
-async def test_the_site_that_is_left_can_win(pair: Stretched) -> None:
+async def test_host_at_surviving_site_can_claim(pair: Stretched) -> None:
     assert await wins(pair.a) and await write(pair.a, 1, "a")
     await pair.a.crash()
-    await wait_until(lambda: pair.b.replica.role is PairRole.P_VOL, what="B goes on")
+    await wait_until(lambda: pair.b.replica.role is PairRole.P_VOL, what="B takes over")
     assert await wins(pair.b) and await write(pair.b, 1, "b")
     await pair.start_one(pair.a)
     await pair.connect()
@@ -58,7 +58,7 @@ async def test_the_site_that_is_left_can_win(pair: Stretched) -> None:
     assert await read(pair.a, 1) == "b"
 
 
-async def test_the_owner_keeps_it_where_its_array_goes_on(pair: Stretched) -> None:
+async def test_owner_keeps_volume_if_its_array_takes_over(pair: Stretched) -> None:
     assert await wins(pair.a)
     pair.wire.cut()
     assert await write(pair.a, 1, "a")
@@ -68,8 +68,8 @@ async def test_the_owner_keeps_it_where_its_array_goes_on(pair: Stretched) -> No
 
 
 @pytest.mark.parametrize("lost", ["array", "link"])
-async def test_the_owners_disk_fails(pair: Stretched, lost: str) -> None:
-    """The P-VOL moves to the other array, and the volume stays the owner's until its array is lost as well."""
+async def test_owner_keeps_volume_after_its_disk_fails(pair: Stretched, lost: str) -> None:
+    """The P-VOL moves to the peer, and the ownership ends only when the owner's array is lost too."""
     assert await wins(pair.a) and await write(pair.a, 1, "before")
     pair.a.disk.volume.broken = True
     await try_on(pair, pair.a, 1, "after")
@@ -84,7 +84,7 @@ async def test_the_owners_disk_fails(pair: Stretched, lost: str) -> None:
     assert await wins(pair.b) and await write(pair.b, 1, "b")
 
 
-async def test_a_p_vol_that_may_have_moved_is_not_read_before_there_is_an_arbiter_either() -> None:
+async def test_p_vol_with_role_in_doubt_is_not_read_before_arbiter_selection() -> None:
     async with stretched_pair(mirror=False, quorum=True) as pair:
         pair.registers.reach()
         await Pair.mirror(pair)

@@ -1,4 +1,4 @@
-"""Whoever has reserved a stretched volume is alone with it, until it hears otherwise: whatever is lost meanwhile."""
+"""Under random faults, the holder of a SCSI-2 reservation has exclusive access until one of its commands fails."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -18,12 +18,12 @@ LOST = TaskOutcome(ScsiStatus.TASK_ABORTED)
 
 
 class Hosts:
-    """Two at each array. Each reserves the volume, and writes and reads it, again and again."""
+    """Two hosts at each array, each of which repeatedly reserves, writes, reads and releases the volume."""
 
     def __init__(self, pair: Stretched) -> None:
         self.pair = pair
         self.turns = 0
-        """How often one was alone with the volume from its RESERVE to its RELEASE."""
+        """The number of completed RESERVE to RELEASE cycles."""
         self._there: dict[int, Host] = {}
         self.working: list[asyncio.Task[None]] = []
         for number in range(4):
@@ -48,14 +48,14 @@ class Hosts:
             for count in range(3):
                 mine = f"{number}.{me.tag}.{count}".encode().ljust(512, b"\0")
                 if (await run(WRITE, mine)).status is not GOOD:
-                    break  # it has been told that it is not alone
+                    break  # the host may have lost the reservation
                 read = await run(READ)
                 assert read.status is not GOOD or bytes(read.data_in) == mine
             else:
                 self.turns += (await run(RELEASE)).status is GOOD
 
     async def log_out(self, number: int) -> None:
-        """And in again, as the same nexus."""
+        """Log the host out, and in again with the same nexus."""
         before = self._there.pop(number)
         await before.site.server.nexus_lost(before.nexus)
         self._log_in(number)
@@ -64,14 +64,14 @@ class Hosts:
         me = self._there[number]
         await me.site.server.manage_tasks(me.nexus, TaskFunction.LOGICAL_UNIT_RESET, 0, 0)
 
-    def beat(self) -> None:
-        """The arrays have heard each other a moment ago."""
+    def exchange_heartbeats(self) -> None:
+        """Simulate a heartbeat in each direction."""
         here, there = self.pair.a.replica.peer.heartbeat, self.pair.b.replica.peer.heartbeat
         assert here is not None and there is not None
         here.last_received, there.last_received = there.next_sequence(), here.next_sequence()
 
     async def restart(self, number: int) -> None:
-        """Its array."""
+        """Crash and restart the array of host ``number``."""
         site = self.site(number)
         gone = [each for each in self._there if self.site(each) is site]
         for each in gone:
@@ -83,7 +83,7 @@ class Hosts:
         await self.pair.connect()
 
     async def cut(self, number: int) -> None:
-        """The link; its array goes on alone if that takes long enough."""
+        """Cut the link briefly. Only the array of host ``number`` reaches the witness, so only it can take over."""
         self.pair.registers.reach(self.site(number))
         self.pair.wire.cut()
         for _ in range(1 + number):
@@ -100,14 +100,14 @@ async def hosts() -> AsyncIterator[Hosts]:
 
 
 @pytest.mark.parametrize("seed", range(6))
-async def test_nobody_writes_between(hosts: Hosts, seed: int) -> None:
+async def test_no_other_host_writes_while_reservation_is_held(hosts: Hosts, seed: int) -> None:
     random = Random(seed)
     for _ in range(6):
         for _ in range(random.randrange(300)):
             await asyncio.sleep(0)
-        hosts.beat()
-        happens = random.choice((hosts.log_out, hosts.reset, hosts.restart, hosts.cut))
-        await happens(random.randrange(4))
+        hosts.exchange_heartbeats()
+        fault = random.choice((hosts.log_out, hosts.reset, hosts.restart, hosts.cut))
+        await fault(random.randrange(4))
     for task in hosts.working:
         if task.done():
             task.result()

@@ -1,4 +1,4 @@
-"""An operator's takeover by force while the witness is lost: the other array hears of it, and two do not go on."""
+"""A forced takeover of a stretched pair is published at the witness, so that the peer stops serving hosts."""
 
 from collections.abc import AsyncIterator
 
@@ -18,21 +18,21 @@ async def pair() -> AsyncIterator[Stretched]:
 
 
 async def stops(site: Site) -> None:
-    """Its hosts are refused, for good."""
+    """Wait until the site rejects both reads and writes."""
 
     async def refused() -> bool:
         return await read(site, 1) is None and not await write(site, 1, "late")
 
-    await wait_until(refused, what=f"array {site.name} serves nobody")
+    await wait_until(refused, what=f"array {site.name} rejects I/O")
 
 
-async def test_the_other_array_finds_the_witness_and_not_the_link(pair: Stretched) -> None:
+async def test_restarted_peer_learns_of_takeover_from_witness(pair: Stretched) -> None:
     pair.registers.reach()
     await pair.b.crash()
     await pair.a.do(PairVerb.TAKEOVER)
     assert await write(pair.a, 1, "a")
     pair.registers.reach(pair.a, pair.b)
-    await wait_until(lambda: pair.a.serial in pair.registers.names.values(), what="the word at the witness")
+    await wait_until(lambda: pair.a.serial in pair.registers.names.values(), what="the takeover at the witness")
     await pair.start_one(pair.b)
     assert not await write(pair.b, 1, "b")
     assert await read(pair.a, 1) == "a"
@@ -41,7 +41,7 @@ async def test_the_other_array_finds_the_witness_and_not_the_link(pair: Stretche
     assert await read(pair.b, 1) == "a"
 
 
-async def test_an_array_that_was_first_gives_way_to_the_operators_word(pair: Stretched) -> None:
+async def test_tiebreak_winner_yields_to_forced_takeover(pair: Stretched) -> None:
     pair.both_alone = True
     pair.registers.reach(pair.b)
     pair.wire.cut()
@@ -55,7 +55,7 @@ async def test_an_array_that_was_first_gives_way_to_the_operators_word(pair: Str
     assert (await read(pair.a, 1), await read(pair.b, 1)) == ("a", None)
 
 
-async def test_an_array_that_needed_no_witness_gives_way_as_well(pair: Stretched) -> None:
+async def test_p_vol_arbiter_yields_to_forced_takeover(pair: Stretched) -> None:
     await pair.lose_witness()
     await pair.a.crash()
     await pair.b.do(PairVerb.TAKEOVER)
@@ -66,7 +66,7 @@ async def test_an_array_that_needed_no_witness_gives_way_as_well(pair: Stretched
     assert await read(pair.b, 1) == "b"
 
 
-async def test_the_last_word_counts(pair: Stretched) -> None:
+async def test_latest_forced_takeover_wins(pair: Stretched) -> None:
     pair.both_alone = True
     pair.wire.cut()
     assert await write(pair.a, 1, "a")
@@ -76,11 +76,11 @@ async def test_the_last_word_counts(pair: Stretched) -> None:
         assert site.replica.role is PairRole.P_VOL and await write(site, 1, site.name)
 
 
-async def test_nothing_is_copied_over_a_half_that_has_not_heard_of_it_yet(pair: Stretched) -> None:
-    """That it has no data of its own is true only of the moment in which it said so."""
+async def test_no_resync_overwrites_replica_that_is_unaware_of_takeover(pair: Stretched) -> None:
+    """A's status shows no unreplicated writes, but A can accept more until it learns of the takeover."""
     await pair.lose_witness()
     pair.wire.cut()
-    await wait_until(lambda: pair.a.replica.state is PairState.PSUE, what="array A goes on")
+    await wait_until(lambda: pair.a.replica.state is PairState.PSUE, what="array A takes over")
     await pair.b.do(PairVerb.TAKEOVER, force=True)
     with pair.wire.slow_from(pair.b):
         await pair.wire.connect()

@@ -1,7 +1,7 @@
-"""A swap asked of the other array by one whose S-VOL a split had opened: no write there is lost with what comes of it.
+"""A swap requested at a writable S-VOL loses none of the S-VOL's writes, whatever its outcome.
 
-The request says whether the S-VOL was written. Until it is known what becomes of it the S-VOL takes no writes, also
-after a crash; once nothing can come of it any more, it takes them again.
+The request states whether the S-VOL was written. The S-VOL therefore rejects writes until the outcome is known, even
+after a crash, and accepts them again once the request can no longer commit.
 """
 
 import asyncio
@@ -21,7 +21,7 @@ from tests.support.pair_in_memory import Pair, Site, is_type, refusal
 
 @pytest.fixture
 async def pair() -> AsyncIterator[Pair]:
-    """Suspended, the S-VOL at B open for writes."""
+    """A pair in PSUS with a writable S-VOL at B."""
     pair = Pair(quorum=False)
     await pair.start()
     await pair.mirror()
@@ -51,8 +51,8 @@ async def is_open(site: Site) -> bool:
         return False
 
 
-async def write_under_way(stage: Pair | Group, site: Site) -> tuple[BlockRange, "asyncio.Task[bool]"]:
-    """Inside the gate; it goes on when the range is released."""
+async def start_blocked_write(stage: Pair | Group, site: Site) -> tuple[BlockRange, "asyncio.Task[bool]"]:
+    """Start a write that waits inside the gate. Return the range lock that blocks it, and its task."""
     held = site.replica.range_lock.try_acquire_exclusive(0, 1 << 20)
     assert held is not None
     writing = asyncio.create_task(site.write(6, "at A"))
@@ -65,7 +65,7 @@ def doubts(site: Site) -> bool:
 
 
 @pytest.mark.parametrize("crashed", [False, True])
-async def test_no_write_is_lost_with_a_swap_that_is_voted_for(pair: Pair, crashed: bool) -> None:
+async def test_s_vol_rejects_writes_until_in_doubt_swap_commits(pair: Pair, crashed: bool) -> None:
     a, b = pair.a, pair.b
     pair.wire.cut_at(is_type(FrameType.PROPOSE), delivered=False)
     assert await refusal(b.do(PairVerb.SWAP_RESYNC)) is Refusal.NO_VOTE
@@ -80,7 +80,7 @@ async def test_no_write_is_lost_with_a_swap_that_is_voted_for(pair: Pair, crashe
 
 
 @pytest.mark.parametrize("crashed", [False, True])
-async def test_no_write_is_lost_with_a_swap_of_a_group_that_is_voted_for(group: Group, crashed: bool) -> None:
+async def test_s_vols_of_group_reject_writes_until_in_doubt_swap_commits(group: Group, crashed: bool) -> None:
     group.wire.cut_at(is_type(FrameType.PROPOSE), delivered=False)
     assert await refusal(group.b.do(PairVerb.SWAP_RESYNC)) is Refusal.NO_VOTE
     if crashed:
@@ -93,14 +93,14 @@ async def test_no_write_is_lost_with_a_swap_of_a_group_that_is_voted_for(group: 
     group.check_p_vols(group.b)
 
 
-async def test_the_doubt_is_durable_before_the_swap_is_asked_for(pair: Pair, group: Group) -> None:
+async def test_doubt_is_durable_before_swap_request_is_sent(pair: Pair, group: Group) -> None:
     pair.wire.cut_at(is_type(FrameType.REQUEST), delivered=False)
     pair.b.disk.running.clear()
-    asking = asyncio.create_task(refusal(pair.b.do(PairVerb.SWAP_RESYNC)))
+    request = asyncio.create_task(refusal(pair.b.do(PairVerb.SWAP_RESYNC)))
     await pair.quiet()
     assert pair.wire.up, "nothing was sent"
     pair.b.disk.running.set()
-    assert await asking is Refusal.NO_VOTE
+    assert await request is Refusal.NO_VOTE
     assert pair.b.disk.record.swap_in_doubt
     before = len(group.b.transactions)
     group.wire.cut_at(is_type(FrameType.REQUEST), delivered=False)
@@ -109,7 +109,7 @@ async def test_the_doubt_is_durable_before_the_swap_is_asked_for(pair: Pair, gro
     assert all(record.swap_in_doubt for record in saved.values()) and len(saved) == 3, "in one transaction"
 
 
-async def test_an_s_vol_that_takes_no_writes_saves_nothing(pair: Pair) -> None:
+async def test_read_only_s_vol_does_not_record_doubt(pair: Pair) -> None:
     await pair.a.do(PairVerb.RESYNC)
     await pair.until(PairState.PAIR)
     await pair.a.do(PairVerb.SPLIT)
@@ -121,14 +121,14 @@ async def test_an_s_vol_that_takes_no_writes_saves_nothing(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize("crashed", ["", "a", "b"])
-async def test_the_s_vol_is_open_again_when_the_request_has_not_arrived(pair: Pair, crashed: str) -> None:
+async def test_s_vol_is_writable_after_reconnect_if_request_was_lost(pair: Pair, crashed: str) -> None:
     pair.wire.cut_at(is_type(FrameType.REQUEST), delivered=False)
     assert await refusal(pair.b.do(PairVerb.SWAP_RESYNC)) is Refusal.NO_VOTE
     if crashed:
         site = pair.a if crashed == "a" else pair.b
         await site.crash()
         await site.start()
-    assert not await is_open(pair.b), "nobody has told B"
+    assert not await is_open(pair.b), "B cannot know the outcome yet"
     await pair.connect()
     assert await is_open(pair.b) and not doubts(pair.b)
     await pair.b.crash()
@@ -136,7 +136,7 @@ async def test_the_s_vol_is_open_again_when_the_request_has_not_arrived(pair: Pa
     assert await is_open(pair.b), "that is durable, too"
 
 
-async def test_a_groups_s_vols_are_open_again_when_the_request_has_not_arrived(group: Group) -> None:
+async def test_s_vols_of_group_are_writable_after_reconnect_if_request_was_lost(group: Group) -> None:
     group.wire.cut_at(is_type(FrameType.REQUEST), delivered=False)
     assert await refusal(group.b.do(PairVerb.SWAP_RESYNC)) is Refusal.NO_VOTE
     members = group.b.members.values()
@@ -145,14 +145,14 @@ async def test_a_groups_s_vols_are_open_again_when_the_request_has_not_arrived(g
     assert [await is_open(member) for member in members] == [True] * 3
 
 
-async def test_a_request_of_an_earlier_connection_is_not_voted_for(pair: Pair) -> None:
-    """It says that the S-VOL was not written, and it was, as soon as A had told that it had no vote out."""
+async def test_request_from_earlier_connection_is_dropped(pair: Pair) -> None:
+    """The request states that the S-VOL is unwritten, but B accepts writes again once A reports no pending vote."""
     a, b = pair.a, pair.b
-    held, writing = await write_under_way(pair, a)
-    asking = asyncio.create_task(refusal(b.do(PairVerb.SWAP_RESYNC)))
-    await pair.quiet()  # it waits at A for the write inside the gate
+    held, writing = await start_blocked_write(pair, a)
+    request = asyncio.create_task(refusal(b.do(PairVerb.SWAP_RESYNC)))
+    await pair.quiet()  # the request waits at A for the write inside the gate
     pair.wire.cut()
-    assert await asking is Refusal.NO_VOTE
+    assert await request is Refusal.NO_VOTE
     await pair.connect()
     assert await is_open(b)
     a.replica.range_lock.release(held)
@@ -162,13 +162,13 @@ async def test_a_request_of_an_earlier_connection_is_not_voted_for(pair: Pair) -
     assert await refusal(b.do(PairVerb.SWAP_RESYNC)) is Refusal.BOTH_WRITTEN
 
 
-async def test_a_groups_request_of_an_earlier_connection_is_not_voted_for(group: Group) -> None:
+async def test_group_request_from_earlier_connection_is_dropped(group: Group) -> None:
     a, b = group.a.members["index"], group.b.members["index"]
-    held, writing = await write_under_way(group, a)
-    asking = asyncio.create_task(refusal(group.b.do(PairVerb.SWAP_RESYNC)))
+    held, writing = await start_blocked_write(group, a)
+    request = asyncio.create_task(refusal(group.b.do(PairVerb.SWAP_RESYNC)))
     await group.quiet()
     group.wire.cut()
-    assert await asking is Refusal.NO_VOTE
+    assert await request is Refusal.NO_VOTE
     await group.connect()
     assert not group.a.in_doubt
     assert await is_open(b)
@@ -178,22 +178,22 @@ async def test_a_groups_request_of_an_earlier_connection_is_not_voted_for(group:
     assert not group.a.in_doubt
 
 
-async def test_an_answer_that_nobody_waits_for_any_more_opens_the_s_vol(pair: Pair) -> None:
+async def test_rejection_that_arrives_after_timeout_makes_s_vol_writable(pair: Pair) -> None:
     a, b = pair.a, pair.b
-    held, writing = await write_under_way(pair, a)
-    asking = asyncio.create_task(refusal(b.do(PairVerb.SWAP_RESYNC)))
+    held, writing = await start_blocked_write(pair, a)
+    request = asyncio.create_task(refusal(b.do(PairVerb.SWAP_RESYNC)))
     await pair.quiet()
     b.impatient.set()
-    assert await asking is Refusal.NO_VOTE
+    assert await request is Refusal.NO_VOTE
     assert not await is_open(b), "A may vote for it yet"
     a.impatient.set()
     await pair.quiet()
-    assert await is_open(b) and not doubts(b), "A has given up before its vote"
+    assert await is_open(b) and not doubts(b), "A timed out before its vote"
     a.replica.range_lock.release(held)
     assert await writing
 
 
-async def test_a_refusal_does_not_open_it_while_another_request_is_unanswered(pair: Pair) -> None:
+async def test_rejection_keeps_s_vol_read_only_while_another_request_is_pending(pair: Pair) -> None:
     a, b = pair.a, pair.b
     held = a.replica.range_lock.try_acquire_exclusive(0, 1 << 20)
     assert held is not None
@@ -214,10 +214,7 @@ async def test_a_refusal_does_not_open_it_while_another_request_is_unanswered(pa
 
 
 async def test_a_vote_that_could_not_be_saved_leaves_no_doubt() -> None:
-    """When the link opened, the vote might yet have become durable.
-
-    The owner's claim needs nobody else's vote meanwhile.
-    """
+    """At the reconnect, A's vote could still become durable. The owner's claim needs no vote from the peer."""
     pair = Pair()
     a, b = pair.a, pair.b
     await pair.start()
@@ -230,7 +227,7 @@ async def test_a_vote_that_could_not_be_saved_leaves_no_doubt() -> None:
     assert await refusal(b.claim()) is Refusal.NO_VOTE
     a.disk.running.clear()
     claiming = asyncio.create_task(a.claim())
-    await pair.quiet()  # it waits for the disk
+    await pair.quiet()  # the claim waits for the disk
     await pair.connect()
     assert not b.replica.record.is_s_vol_writable
     a.disk.fails = MediumFailure("the metadata cannot be written")
@@ -243,7 +240,7 @@ async def test_a_vote_that_could_not_be_saved_leaves_no_doubt() -> None:
     await pair.stop()
 
 
-async def test_a_swap_is_for_the_epoch_in_which_it_was_asked_for(pair: Pair) -> None:
+async def test_swap_request_is_rejected_if_epoch_has_changed(pair: Pair) -> None:
     a, b = pair.a, pair.b
     a.disk.running.clear()
     resyncing = asyncio.create_task(refusal(a.do(PairVerb.RESYNC)))
@@ -257,7 +254,7 @@ async def test_a_swap_is_for_the_epoch_in_which_it_was_asked_for(pair: Pair) -> 
     assert b.replica.role is PairRole.S_VOL and not doubts(b)
 
 
-async def test_a_request_that_cannot_be_noted_is_not_sent(pair: Pair) -> None:
+async def test_request_is_not_sent_if_doubt_cannot_be_saved(pair: Pair) -> None:
     b = pair.b
     pair.wire.cut_at(is_type(FrameType.REQUEST), delivered=False)
     b.disk.fails = MediumFailure("the metadata cannot be written")

@@ -1,6 +1,6 @@
-"""What hosts wrote and were told GOOD for is never lost, whatever breaks; what is refused or aborted lands nowhere.
+"""Acknowledged writes survive any failure, and rejected or aborted writes reach neither replica.
 
-The data path of a pair whose two arrays are joined by a wire that breaks where it hurts most: I4, I5, I8, I10; ¶26.
+The tests cut the link at the worst points of the data path. They cover invariants I4, I5, I8 and I10, and patent ¶26.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ async def pair() -> AsyncIterator[Pair]:
     await pair.stop()
 
 
-# ---------------------------------------------------------------------------------------------------- writes
+# Writes
 
 
 @pytest.mark.parametrize("direction", ["swap", "resync"])
@@ -43,7 +43,7 @@ async def test_link_lost_anywhere_in_a_resync_loses_no_acknowledged_write(
     pair.wire.cut_at(lambda frame: next(frames, None) is None, delivered=bool(cut_after % 2))
     await refusal(pair.b.claim() if direction == "swap" else pair.a.claim())
     await pair.quiet()
-    for site in (pair.a, pair.b):  # whoever may write meanwhile: what is acknowledged counts
+    for site in (pair.a, pair.b):  # either site may accept the write; if acknowledged, it must survive
         try:
             if await site.write(201, f"meanwhile at {site.name}"):
                 assert await site.read(201) == f"meanwhile at {site.name}"
@@ -75,8 +75,8 @@ async def test_new_owner_never_reads_stale_data(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize("released", [False, True])
-async def test_unfinished_copy_is_neither_read_nor_written_nor_forgotten(pair: Pair, released: bool) -> None:
-    """A swap's copy breaks off: only the new S-VOL has the region. A RELEASE in PSUE must not hide that."""
+async def test_region_of_interrupted_swap_copy_is_not_ready_until_resync(pair: Pair, released: bool) -> None:
+    """Only the new S-VOL has the region's data. A RELEASE in PSUE must not hide that."""
     await pair.arm()
     await pair.a.write(7, "acknowledged by A")
     pair.wire.cut_at(lambda frame: frame.type is FrameType.READ, delivered=False)
@@ -97,8 +97,8 @@ async def test_unfinished_copy_is_neither_read_nor_written_nor_forgotten(pair: P
     assert await pair.b.read(7) == "acknowledged by A"
 
 
-async def test_after_a_finished_swap_the_p_vol_writes_alone_by_fence_level_never(pair: Pair) -> None:
-    """It has everything: the loss of the link is an ordinary PSUE, also after a restart."""
+async def test_p_vol_writes_standalone_after_completed_swap_at_fence_level_never(pair: Pair) -> None:
+    """The new P-VOL is consistent, so link loss causes an ordinary PSUE, also after a restart."""
     await pair.arm()
     await pair.a.write(7, "by A")
     await pair.b.claim()
@@ -116,7 +116,7 @@ async def test_after_a_finished_swap_the_p_vol_writes_alone_by_fence_level_never
     assert await pair.a.medium(8) == "after the restart"
 
 
-async def test_open_s_vol_takes_no_write_that_a_swap_in_doubt_would_discard(pair: Pair) -> None:
+async def test_writable_s_vol_rejects_writes_while_swap_is_in_doubt(pair: Pair) -> None:
     await pair.mirror()
     await pair.a.do(PairVerb.SPLIT, s_vol_writable=True)
     await pair.quiet()
@@ -126,14 +126,14 @@ async def test_open_s_vol_takes_no_write_that_a_swap_in_doubt_would_discard(pair
     with pytest.raises(CheckCondition):
         await pair.b.write(1, "would be lost")
     await pair.quiet()
-    await pair.connect()  # A proposes again what it voted for
+    await pair.connect()  # A repeats its in-doubt proposal
     await pair.until(PairState.PAIR)
     assert pair.p_vol is pair.b
     assert await pair.b.read(200) == "at the P-VOL"
     assert await pair.b.write(1, "as the P-VOL")
 
 
-async def test_refused_swap_leaves_the_s_vol_open(pair: Pair) -> None:
+async def test_rejected_swap_leaves_s_vol_writable(pair: Pair) -> None:
     await pair.mirror()
     await pair.a.do(PairVerb.SPLIT, s_vol_writable=True)
     await pair.quiet()
@@ -143,8 +143,8 @@ async def test_refused_swap_leaves_the_s_vol_open(pair: Pair) -> None:
     assert await pair.b.write(2, "still open")
 
 
-async def test_write_that_waits_inside_the_gate_counts(pair: Pair) -> None:
-    """It is neither made nor marked yet when the swap is asked for, and acknowledged before it is decided."""
+async def test_write_waiting_for_range_lock_makes_swap_fail_as_both_written(pair: Pair) -> None:
+    """The write has no dirty bit yet when the swap is requested, but is acknowledged before the swap is decided."""
     await pair.mirror()
     await pair.a.do(PairVerb.SPLIT, s_vol_writable=True)
     await pair.until(PairState.PSUS)
@@ -161,7 +161,7 @@ async def test_write_that_waits_inside_the_gate_counts(pair: Pair) -> None:
     assert await pair.a.read(6) == "at A"
 
 
-async def test_write_frozen_while_the_roles_move_is_refused(pair: Pair) -> None:
+async def test_write_blocked_during_role_swap_is_rejected(pair: Pair) -> None:
     await pair.arm()
     pair.a.disk.running.clear()
     claiming = asyncio.create_task(refusal(pair.b.claim()))
@@ -176,7 +176,7 @@ async def test_write_frozen_while_the_roles_move_is_refused(pair: Pair) -> None:
     assert await pair.a.medium(0) == await pair.b.medium(0) == ""
 
 
-async def test_write_frozen_while_another_host_of_the_site_wins_is_aborted(pair: Pair) -> None:
+async def test_blocked_write_is_aborted_if_another_local_host_becomes_owner(pair: Pair) -> None:
     await pair.arm()
     await pair.a.claim("one")
     await pair.until(PairState.PAIR)
@@ -195,7 +195,7 @@ async def test_write_frozen_while_another_host_of_the_site_wins_is_aborted(pair:
     assert await pair.a.medium(0) == ""
 
 
-async def test_write_frozen_by_a_change_that_fails_goes_on(pair: Pair) -> None:
+async def test_write_blocked_by_failed_split_resumes(pair: Pair) -> None:
     await pair.mirror()
     pair.wire.cut_at(is_type(FrameType.PROPOSE), delivered=False)
     pair.a.disk.running.clear()
@@ -214,7 +214,7 @@ async def test_write_frozen_by_a_change_that_fails_goes_on(pair: Pair) -> None:
     assert await pair.b.read(0) == "waited"
 
 
-async def test_writes_under_way_end_before_the_vote(pair: Pair) -> None:
+async def test_in_flight_writes_complete_before_split_is_proposed(pair: Pair) -> None:
     await pair.mirror()
     pair.b.disk.volume.hold.clear()
     writing = asyncio.create_task(pair.a.write(0, "under way"))
@@ -228,15 +228,15 @@ async def test_writes_under_way_end_before_the_vote(pair: Pair) -> None:
     assert await pair.b.medium(0) == "under way"
 
 
-async def test_write_of_a_lost_connection_does_not_land_in_a_later_epoch(pair: Pair) -> None:
-    """B's medium is slow; the link breaks and comes back, B becomes the P-VOL. The old write must not come on top."""
+async def test_write_from_lost_connection_is_not_applied_in_later_epoch(pair: Pair) -> None:
+    """B's disk stalls, the link flaps, and B becomes the P-VOL. The old write must not overwrite newer data."""
     await pair.mirror()
     pair.b.disk.volume.hold.clear()
     pair.b.disk.volume.writing.clear()
     writing = asyncio.create_task(pair.a.write(0, "old, never acknowledged"))
     await asyncio.wait_for(pair.b.disk.volume.writing.wait(), 5)
     pair.wire.cut()
-    assert await writing  # fence level never: A has it, alone
+    assert await writing  # fence level never: A completes the write standalone
     await pair.connect()
     swapping = asyncio.create_task(refusal(pair.b.do(PairVerb.SWAP_RECOVER, good_side=Side.S_VOL)))
     await pair.quiet()
@@ -249,7 +249,7 @@ async def test_write_of_a_lost_connection_does_not_land_in_a_later_epoch(pair: P
     assert await pair.a.medium(0) == await pair.b.medium(0) == "new"
 
 
-async def test_fetched_region_does_not_land_after_the_pair_is_gone(pair: Pair) -> None:
+async def test_forced_delete_waits_for_write_of_fetched_region(pair: Pair) -> None:
     await pair.arm()
     await pair.a.write(7, "by A")
     pair.b.disk.volume.hold.clear()
@@ -264,8 +264,8 @@ async def test_fetched_region_does_not_land_after_the_pair_is_gone(pair: Pair) -
     assert await deleting is None
 
 
-async def test_flush_does_not_meet_a_split_half_way() -> None:
-    """Its FLUSH would be of an epoch that is over at B: refused by fence level data, or the pair suspended."""
+async def test_flush_during_split_waits_for_commit() -> None:
+    """A FLUSH frame would carry an epoch that has ended at B, and so fail the flush or suspend the pair."""
     pair = Pair(FenceLevel.DATA)
     await pair.start()
     await pair.mirror()
@@ -285,7 +285,7 @@ async def test_flush_does_not_meet_a_split_half_way() -> None:
     await pair.stop()
 
 
-async def test_write_that_the_s_vol_refuses_is_not_taken_for_mirrored(pair: Pair) -> None:
+async def test_write_rejected_by_s_vol_suspends_pair_and_is_resynced(pair: Pair) -> None:
     await pair.mirror()
     await pair.b.replica.suspend("for a reason of its own")
     assert await pair.a.write(0, "alone")
@@ -295,11 +295,11 @@ async def test_write_that_the_s_vol_refuses_is_not_taken_for_mirrored(pair: Pair
     assert await pair.b.medium(0) == "alone"
 
 
-async def test_copy_does_not_overtake_a_write_with_what_was_there_before(pair: Pair) -> None:
+async def test_copy_does_not_overwrite_concurrent_write_with_old_data(pair: Pair) -> None:
     await pair.a.write(0, "before")
     pair.a.disk.volume.hold_reads.clear()
     await pair.a.do(PairVerb.CREATE)
-    await pair.quiet()  # the copy task has read the region, and not sent it
+    await pair.quiet()  # the copy task has read the region but not yet sent it
     writing = asyncio.create_task(pair.a.write(0, "written meanwhile"))
     await pair.quiet()
     pair.a.disk.volume.hold_reads.set()
@@ -309,7 +309,7 @@ async def test_copy_does_not_overtake_a_write_with_what_was_there_before(pair: P
 
 
 @pytest.mark.parametrize("fence", FenceLevel)
-async def test_write_without_the_link_by_fence_level(fence: FenceLevel) -> None:
+async def test_write_after_link_loss_follows_fence_level(fence: FenceLevel) -> None:
     pair = Pair(fence)
     await pair.start()
     await pair.mirror()
@@ -330,10 +330,10 @@ async def test_write_without_the_link_by_fence_level(fence: FenceLevel) -> None:
 
 
 @pytest.mark.parametrize("fence", [FenceLevel.DATA, FenceLevel.STATUS])
-async def test_write_that_the_fence_level_stops_is_to_be_retried_while_the_link_may_come_back(
+async def test_write_blocked_by_fence_level_is_retryable_during_grace_period(
     fence: FenceLevel,
 ) -> None:
-    """A blink of the link is no I/O error; a loss that lasts is."""
+    """A link flap must not cause an I/O error; a lasting link loss must."""
     pair, now = Pair(fence), [100.0]
     await pair.start()
     await pair.mirror()
@@ -342,14 +342,14 @@ async def test_write_that_the_fence_level_stops_is_to_be_retried_while_the_link_
     for now[0] in (100.0, 119.9):
         with pytest.raises(InTransition):
             await pair.a.write(0, "alone")
-    assert await pair.a.medium(1) == "" and await pair.a.read(1) == "", "reads go on"
+    assert await pair.a.medium(1) == "" and await pair.a.read(1) == "", "reads must still succeed"
     now[0] = 120.0
     with pytest.raises(ReplicationRefused):
         await pair.a.write(0, "alone")
     await pair.stop()
 
 
-async def test_write_that_does_not_fit_its_frame_is_refused_by_the_s_vol(pair: Pair) -> None:
+async def test_s_vol_rejects_write_frame_with_wrong_payload_length(pair: Pair) -> None:
     await pair.mirror()
     epoch = pair.a.replica.record.committed.epoch
     frame = Frame(FrameType.WRITE, 20, 0, epoch, 0, 512, payload=b"x" * 1024)
@@ -358,7 +358,7 @@ async def test_write_that_does_not_fit_its_frame_is_refused_by_the_s_vol(pair: P
     assert await pair.b.medium(0) == ""
 
 
-async def test_request_in_anothers_name_cuts_the_link(pair: Pair) -> None:
+async def test_request_with_wrong_array_serial_drops_link(pair: Pair) -> None:
     await pair.arm()
     frame = Frame(FrameType.REQUEST, 10)
     frame.payload = PairRequest(PairVerb.RESYNC, pair.a.serial, claim=pair.a.nexus()).encode().encode()
@@ -370,10 +370,10 @@ async def test_request_in_anothers_name_cuts_the_link(pair: Pair) -> None:
     assert pair.a.owner is None
 
 
-# --------------------------------------------------------------------------------------------- the pair's life
+# Pair life cycle
 
 
-async def test_forced_delete_without_the_link_is_learned_at_reconnection(pair: Pair) -> None:
+async def test_forced_delete_while_disconnected_reaches_peer_on_reconnect(pair: Pair) -> None:
     await pair.arm()
     pair.wire.cut()
     await pair.quiet()
@@ -385,9 +385,9 @@ async def test_forced_delete_without_the_link_is_learned_at_reconnection(pair: P
     assert pair.a.replica.record.committed == pair.b.replica.record.committed
 
 
-async def test_release_in_mid_copy_arms_the_pair_when_it_is_equal(pair: Pair) -> None:
+async def test_release_during_copy_arms_pair_once_copy_completes(pair: Pair) -> None:
     await pair.arm()
-    lbas = range(0, 6 * 256, 256)  # more regions apart from each other than the copy task has under way at once
+    lbas = range(0, 6 * 256, 256)  # more non-adjacent regions than the copy task keeps in flight
     for lba in lbas:
         await pair.a.write(lba, "by A")
     pair.b.disk.volume.hold.clear()
@@ -405,8 +405,8 @@ async def test_release_in_mid_copy_arms_the_pair_when_it_is_equal(pair: Pair) ->
         assert await pair.b.medium(lba) == "by A"
 
 
-async def test_split_decided_across_a_break_leaves_the_s_vol_without_marks_of_its_own(pair: Pair) -> None:
-    """Else its next swap resync would be refused: both sides written, although only one was."""
+async def test_split_committed_after_link_loss_leaves_s_vol_without_dirty_regions(pair: Pair) -> None:
+    """Otherwise the next swap resync would fail with BOTH_WRITTEN, although only one replica was written."""
     await pair.arm()
     await pair.a.write(300, "changed")
     pair.b.disk.volume.hold.clear()
@@ -425,7 +425,7 @@ async def test_split_decided_across_a_break_leaves_the_s_vol_without_marks_of_it
     assert await pair.b.read(300) == "changed"
 
 
-async def test_decision_made_while_the_link_goes_down_ends_in_psue(pair: Pair) -> None:
+async def test_commit_during_link_loss_ends_in_psue(pair: Pair) -> None:
     await pair.arm()
     pair.b.disk.running.clear()
     claiming = asyncio.create_task(refusal(pair.b.claim()))
@@ -442,8 +442,8 @@ async def test_decision_made_while_the_link_goes_down_ends_in_psue(pair: Pair) -
 
 
 @pytest.mark.parametrize("at", ["a", "b"])
-async def test_deletion_by_force_that_takes_too_long_is_not_called_back(pair: Pair, at: str) -> None:
-    """It may be durable by then: memory, which whatever is saved next is made of, has to follow."""
+async def test_forced_delete_that_times_out_still_completes(pair: Pair, at: str) -> None:
+    """The deletion may already be durable. The in-memory record must follow, because the next save is built on it."""
     await pair.mirror()
     pair.wire.cut()
     await pair.quiet()

@@ -1,4 +1,4 @@
-"""Reads of a stretched pair: told when the other array confirms them, or while a lease holds."""
+"""Reads of a stretched pair complete after the peer confirms them, or at once under a lease."""
 
 import asyncio
 import time
@@ -42,8 +42,8 @@ async def leased() -> AsyncIterator[Stretched]:
     await pair.stop()
 
 
-def asked(pair: Stretched) -> list[int]:
-    """How long the payloads of the questions are that either array asks from now on."""
+def record_confirms(pair: Stretched) -> list[int]:
+    """Return a list that collects the payload length of every CONFIRM frame from now on."""
     seen: list[int] = []
 
     def note(frame: object) -> bool:
@@ -55,15 +55,15 @@ def asked(pair: Stretched) -> list[int]:
     return seen
 
 
-def soon(site: Site, lba: int) -> "Completion[str] | None":
-    later = site.volume.submit_read(lba * BLOCK, BLOCK, lambda data: bytes(data).rstrip(b"\0").decode())
-    assert later is None or isinstance(later, Completion)
-    return later
+def submit_read(site: Site, lba: int) -> "Completion[str] | None":
+    completion = site.volume.submit_read(lba * BLOCK, BLOCK, lambda data: bytes(data).rstrip(b"\0").decode())
+    assert completion is None or isinstance(completion, Completion)
+    return completion
 
 
-async def text(later: "Completion[str] | None") -> str:
-    assert later is not None
-    return await later
+async def text(completion: "Completion[str] | None") -> str:
+    assert completion is not None
+    return await completion
 
 
 async def texts(*reads: "Completion[str] | None") -> list[str]:
@@ -71,16 +71,16 @@ async def texts(*reads: "Completion[str] | None") -> list[str]:
 
 
 @pytest.mark.parametrize("name", ["a", "b"])
-async def test_those_of_one_turn_are_one_question(pair: Stretched, name: str) -> None:
-    site, questions = getattr(pair, name), asked(pair)
-    assert await texts(*(soon(site, 1) for _ in range(5))) == ["old"] * 5
-    assert questions == [0 if name == "a" else 5 * 12], "only the P-VOL's array knows of writes under way"
+async def test_reads_of_one_loop_iteration_share_one_confirm_frame(pair: Stretched, name: str) -> None:
+    site, confirms = getattr(pair, name), record_confirms(pair)
+    assert await texts(*(submit_read(site, 1) for _ in range(5))) == ["old"] * 5
+    assert confirms == [0 if name == "a" else 5 * 12], "only the P-VOL's array tracks in-flight writes"
 
 
-async def test_none_goes_beside_a_write_at_the_p_vol(pair: Stretched) -> None:
+async def test_read_does_not_overlap_write_in_flight_at_p_vol(pair: Stretched) -> None:
     held = await pair.a.replica.range_lock.acquire_exclusive(BLOCK, 2 * BLOCK)
-    assert soon(pair.a, 1) is None and soon(pair.a, 2) is not None
-    reading = asyncio.create_task(text(soon(pair.b, 1)))
+    assert submit_read(pair.a, 1) is None and submit_read(pair.a, 2) is not None
+    reading = asyncio.create_task(text(submit_read(pair.b, 1)))
     await pair.quiet()
     assert not reading.done()
     pair.a.replica.range_lock.release(held)
@@ -88,46 +88,45 @@ async def test_none_goes_beside_a_write_at_the_p_vol(pair: Stretched) -> None:
 
 
 @pytest.mark.parametrize("name", ["a", "b"])
-async def test_one_that_is_not_confirmed_is_read_anew(pair: Stretched, name: str) -> None:
-    """Of the array that goes on, or when both have met again."""
+async def test_unconfirmed_read_is_repeated_after_takeover(pair: Stretched, name: str) -> None:
     site = getattr(pair, name)
     pair.registers.reach(site)
     pair.wire.cut_at(lambda frame: frame.type is FrameType.CONFIRM, delivered=False)
-    reading = asyncio.create_task(text(soon(site, 1)))
+    reading = asyncio.create_task(text(submit_read(site, 1)))
     assert await asyncio.wait_for(reading, 10) == "old"
     assert site.replica.state is PairState.PSUE
 
 
-async def test_a_lease_needs_no_question(leased: Stretched) -> None:
-    questions = asked(leased)
+async def test_read_under_lease_needs_no_confirm_frame(leased: Stretched) -> None:
+    confirms = record_confirms(leased)
     for site in (leased.a, leased.b):
         assert site.replica.peer.heartbeat is not None and site.volume.read_now(BLOCK, BLOCK) is None, (
-            "nobody has promised yet"
+            "no lease has been granted yet"
         )
         site.replica.peer.heartbeat.on_ack(site.replica.peer.heartbeat.next_sequence())
         assert site.volume.read_now(BLOCK, BLOCK) == block("old")
-    assert not questions
+    assert not confirms
     held = await leased.a.replica.range_lock.acquire_exclusive(BLOCK, 2 * BLOCK)
-    assert leased.a.volume.read_now(BLOCK, BLOCK) is None, "the S-VOL may not have it yet"
-    assert leased.b.volume.read_now(BLOCK, BLOCK) == block("old"), "the S-VOL gets nothing that the P-VOL has not"
+    assert leased.a.volume.read_now(BLOCK, BLOCK) is None, "the S-VOL may not have the write yet"
+    assert leased.b.volume.read_now(BLOCK, BLOCK) == block("old"), "the S-VOL is never ahead of the P-VOL"
     leased.a.replica.range_lock.release(held)
 
 
 class Clock:
     def __init__(self) -> None:
-        self.now, self.asked = time.monotonic(), 0
+        self.now, self.calls = time.monotonic(), 0
 
     def __call__(self) -> float:
-        self.asked += 1
+        self.calls += 1
         return self.now
 
 
-async def test_nobody_goes_on_while_he_promises_not_to(leased: Stretched, monkeypatch: pytest.MonkeyPatch) -> None:
-    beats, clock = leased.a.replica.peer.heartbeat, Clock()
-    monkeypatch.setattr(beats, "_clock", clock)
+async def test_takeover_waits_until_granted_lease_expires(leased: Stretched, monkeypatch: pytest.MonkeyPatch) -> None:
+    heartbeat, clock = leased.a.replica.peer.heartbeat, Clock()
+    monkeypatch.setattr(heartbeat, "_clock", clock)
     leased.registers.reach(leased.a)
     leased.wire.cut()
-    await wait_until(lambda: clock.asked > 100, what="the moment at which it would ask the witness")
+    await wait_until(lambda: clock.calls > 100, what="the time at which A would contact the witness")
     assert not leased.registers.names
     clock.now += LEASE_GRANT_SECONDS
-    await wait_until(lambda: leased.a.replica.state is PairState.PSUE, what="A goes on")
+    await wait_until(lambda: leased.a.replica.state is PairState.PSUE, what="the takeover by A")

@@ -1,4 +1,4 @@
-"""What a copy sends: what differs and not more, runs in one frame, holes as holes; what a crash leaves to do."""
+"""The copy task: it sends only dirty regions, merges adjacent ones, preserves holes and resumes after a crash."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -24,7 +24,7 @@ async def pair() -> AsyncIterator[Pair]:
 
 
 def data_sent(pair: Pair) -> int:
-    """Bytes of volume data that went over the wire in either direction."""
+    """Return the bytes of volume data sent over the link in either direction."""
     kinds = (FrameType.WRITE, FrameType.ANSWER)
     return sum(len(frame.payload) for frame in pair.wire.carried if frame.type in kinds and len(frame.payload) > 512)
 
@@ -35,15 +35,15 @@ async def write_regions(site: Site, *regions: int) -> None:
 
 
 def stop_after(chunks: int, site: Site) -> asyncio.Event:
-    """A copy of this array's stands still after so many chunks, until the event."""
-    turns, going_on = iter(range(chunks)), asyncio.Event()
+    """Stall the site's copy after ``chunks`` chunks, until the returned event is set."""
+    turns, resume = iter(range(chunks)), asyncio.Event()
 
     async def spend(count: int) -> None:
         if next(turns, None) is None:
-            await going_on.wait()
+            await resume.wait()
 
     site.replica.copy.wait_for_throttle = spend  # type: ignore[method-assign]
-    return going_on
+    return resume
 
 
 async def equal(pair: Pair) -> bool:
@@ -53,7 +53,7 @@ async def equal(pair: Pair) -> bool:
 
 @pytest.mark.parametrize("direction", [PairVerb.RESYNC, PairVerb.SWAP_RESYNC])
 @pytest.mark.parametrize("regions", [(), (5,), (0, 3, 11), tuple(range(REGIONS))])
-async def test_a_resync_costs_what_changed(pair: Pair, direction: PairVerb, regions: tuple[int, ...]) -> None:
+async def test_resync_transfers_only_dirty_regions(pair: Pair, direction: PairVerb, regions: tuple[int, ...]) -> None:
     await pair.arm()
     await write_regions(pair.a, *regions)
     pair.wire.carried.clear()
@@ -67,7 +67,9 @@ async def test_a_resync_costs_what_changed(pair: Pair, direction: PairVerb, regi
     assert progress.sent_bytes + progress.fetched_bytes == len(regions) * REGION_BYTES
 
 
-async def test_neighbours_travel_together_and_holes_as_holes(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_adjacent_regions_share_a_frame_and_holes_have_no_payload(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(throttle, "INITIAL_WINDOW_REGIONS", 64)
     await write_regions(pair.a, 2, 3, 4, 9)
     await pair.a.do(PairVerb.CREATE)
@@ -81,7 +83,7 @@ async def test_neighbours_travel_together_and_holes_as_holes(pair: Pair, monkeyp
     assert await equal(pair)
 
 
-async def test_what_the_s_vol_has_is_replaced_by_the_p_vols_holes(pair: Pair) -> None:
+async def test_initial_copy_replaces_s_vol_data_with_p_vol_holes(pair: Pair) -> None:
     await write_regions(pair.b, 0, 7)
     await pair.a.do(PairVerb.CREATE)
     await pair.until(PairState.PAIR)
@@ -98,10 +100,10 @@ async def test_hole_at_the_s_vol_is_fetched_as_a_hole(pair: Pair) -> None:
     assert data_sent(pair) == 0 and await equal(pair)
 
 
-async def test_run_that_is_read_from_the_peer_comes_in_frames_of_bounded_length(
+async def test_read_from_peer_is_split_into_frames_of_bounded_length(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """And the peer reads no more at once, whatever is asked for."""
+    """The peer also rejects a READ frame that exceeds the limit."""
     turn = asyncio.Event()
 
     async def spend(count: int) -> None:
@@ -123,8 +125,8 @@ async def test_run_that_is_read_from_the_peer_comes_in_frames_of_bounded_length(
     turn.set()
 
 
-async def test_hole_that_is_written_before_its_turn_is_not_sent_as_a_hole(pair: Pair) -> None:
-    """The copy has looked at the volume; a host writes; the copy must not punch the S-VOL's new data away."""
+async def test_hole_written_during_copy_is_not_sent_as_a_hole(pair: Pair) -> None:
+    """A host writes after the copy has scanned for holes. The copy must not unmap the new data at the S-VOL."""
     pair.a.replica.copy.throttle.bytes_per_second = 1
     turn = asyncio.Event()
 
@@ -143,12 +145,12 @@ async def test_hole_that_is_written_before_its_turn_is_not_sent_as_a_hole(pair: 
 
 
 @pytest.mark.parametrize("victim", ["a", "b"])
-async def test_a_crash_in_mid_resync_repeats_only_what_was_left(
+async def test_resync_after_crash_copies_only_remaining_regions(
     pair: Pair, victim: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(copy_task, "CHECKPOINT_SECONDS", 0.0)
     await pair.arm()
-    changed = range(0, REGIONS, 2)  # no neighbours: a frame each
+    changed = range(0, REGIONS, 2)  # not adjacent, so one frame each
     await write_regions(pair.a, *changed)
     never = stop_after(4, pair.a)
     await pair.a.do(PairVerb.RESYNC)
@@ -172,7 +174,7 @@ async def test_a_crash_in_mid_resync_repeats_only_what_was_left(
     assert await equal(pair)
 
 
-async def test_host_writes_do_not_wait_for_the_limit(pair: Pair) -> None:
+async def test_host_writes_do_not_wait_for_copy_throttle(pair: Pair) -> None:
     await pair.arm()
     await write_regions(pair.a, *range(REGIONS))
     stop_after(0, pair.a)
@@ -183,7 +185,7 @@ async def test_host_writes_do_not_wait_for_the_limit(pair: Pair) -> None:
     assert pair.a.replica.state is PairState.PSUS
 
 
-async def test_copy_that_the_limit_holds_back_can_be_read_where_it_has_not_been(pair: Pair) -> None:
+async def test_uncopied_region_is_fetched_on_read_while_copy_is_throttled(pair: Pair) -> None:
     await pair.arm()
     await write_regions(pair.a, *range(REGIONS))
     never = stop_after(0, pair.b)
@@ -196,7 +198,7 @@ async def test_copy_that_the_limit_holds_back_can_be_read_where_it_has_not_been(
     assert await equal(pair)
 
 
-async def test_end_of_a_copy_says_in_the_log_what_it_cost(pair: Pair, caplog: pytest.LogCaptureFixture) -> None:
+async def test_completed_copy_logs_regions_bytes_and_duration(pair: Pair, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO")
     await pair.arm()
     await write_regions(pair.a, 3)
@@ -207,18 +209,18 @@ async def test_end_of_a_copy_says_in_the_log_what_it_cost(pair: Pair, caplog: py
 
 
 @pytest.mark.parametrize("turns", [4, 6, 9, 12])
-async def test_last_flush_that_a_change_overtakes_suspends_no_epoch(pair: Pair, turns: int) -> None:
-    """The other array calls it stale: behind its vote, with which the copy that flushes is over."""
+async def test_final_flush_overtaken_by_state_change_does_not_suspend_pair(pair: Pair, turns: int) -> None:
+    """The peer rejects the flush as stale, because it has already voted for the change that ends the copy."""
     await pair.arm()
     await write_regions(pair.a, 3)
     primary = pair.b.control.pair.p_vol
-    forget_equal, begun = primary.checkpoint, asyncio.Event()
+    checkpoint, begun = primary.checkpoint, asyncio.Event()
 
     async def forget_late() -> None:
         begun.set()
         for _ in range(turns):
             await asyncio.sleep(0)
-        await forget_equal()
+        await checkpoint()
 
     primary.checkpoint = forget_late  # type: ignore[method-assign]
     await pair.b.claim()
@@ -229,13 +231,13 @@ async def test_last_flush_that_a_change_overtakes_suspends_no_epoch(pair: Pair, 
     assert PairState.PSUE not in [record.state for site in (pair.a, pair.b) for record in site.disk.records]
 
 
-async def test_the_copied_medium_is_flushed_all_along_and_marks_go_with_a_checkpoint(
+async def test_copy_flushes_periodically_but_clears_dirty_bits_only_at_checkpoint(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Less than a second: flushes of the S-VOL, but no checkpoint before the end, so that the marks are still there."""
+    """The copy takes under a second, so the S-VOL is flushed but no checkpoint occurs before the end."""
     monkeypatch.setattr(copy_task, "FLUSH_REGIONS", 2)
     await pair.arm()
-    changed = range(0, REGIONS, 2)  # no neighbours: a chunk each
+    changed = range(0, REGIONS, 2)  # not adjacent, so one chunk each
     await write_regions(pair.a, *changed)
     never = stop_after(4, pair.a)
     pair.wire.carried.clear()
@@ -250,8 +252,8 @@ async def test_the_copied_medium_is_flushed_all_along_and_marks_go_with_a_checkp
 
 
 @pytest.mark.parametrize("ends", ["flushed", "cut"])
-async def test_copy_does_not_run_away_from_a_flush(pair: Pair, ends: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is copied beside it is limited, so that the next one does not take longer than the link waits for it."""
+async def test_copy_pauses_while_flush_is_stalled(pair: Pair, ends: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Unflushed data is limited so that the next flush does not exceed the link's request timeout."""
     monkeypatch.setattr(copy_task, "MAX_UNFLUSHED_REGIONS", 1)
     monkeypatch.setattr(copy_task, "CHUNK_REGIONS", 1)
     monkeypatch.setattr(copy_task, "MAX_CHUNKS_IN_FLIGHT", 1)
@@ -286,7 +288,7 @@ async def test_chunks_are_small_while_a_host_writes(pair: Pair, monkeypatch: pyt
     async def spend(count: int) -> None:
         chunks.append(count // REGION_BYTES)
         if len(chunks) == 1:
-            pair.a.replica.host_gate.enter_nowait()  # as a host's write does
+            pair.a.replica.host_gate.enter_nowait()  # simulate a host write in flight
         if len(chunks) == 4:
             pair.a.replica.host_gate.leave()
 

@@ -1,4 +1,4 @@
-"""Marks are durable before the write that they announce, in few saves; what may be forgotten and what may not."""
+"""The write-intent bitmap: dirty bits are durable before the write, saves are batched, and checkpoints clear bits."""
 
 import asyncio
 from collections.abc import Mapping
@@ -11,19 +11,19 @@ from target.remote_copy import dirty_regions
 from target.remote_copy.dirty_regions import DirtyRegions
 
 
-class Medium:
-    """Saves when it is let; counts."""
+class BitmapStore:
+    """A bitmap store that counts its saves and stalls them while ``running`` is clear."""
 
     def __init__(self) -> None:
         self.pages: dict[int, bytes] = {}
         self.saves = 0
-        self.let = asyncio.Event()
-        self.let.set()
+        self.running = asyncio.Event()
+        self.running.set()
         self.fails = False
 
     async def save(self, pages: Mapping[int, bytes]) -> None:
         await asyncio.sleep(0)
-        await self.let.wait()
+        await self.running.wait()
         self.saves += 1
         if self.fails:
             raise MediumFailure("full")
@@ -42,19 +42,20 @@ SIZE = 5000 * REGION_BYTES
 
 
 @pytest.fixture
-def medium() -> Medium:
-    return Medium()
+def store() -> BitmapStore:
+    return BitmapStore()
 
 
 @pytest.fixture(autouse=True)
 def nothing_ahead(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Disable premarking, except in tests whose name contains "ahead"."""
     if "ahead" not in request.node.name:
         monkeypatch.setattr(dirty_regions, "FIRST_PREMARK_REGIONS", 1)
 
 
 @pytest.fixture
-def marks(medium: Medium) -> DirtyRegions:
-    return DirtyRegions(DirtyBitmap(SIZE), medium)
+def dirty(store: BitmapStore) -> DirtyRegions:
+    return DirtyRegions(DirtyBitmap(SIZE), store)
 
 
 async def turns(count: int = 5) -> None:
@@ -63,308 +64,314 @@ async def turns(count: int = 5) -> None:
 
 
 @pytest.mark.parametrize("kind", ["begin_write", "mark_out_of_sync"])
-async def test_mark_is_durable_on_return_and_not_before(marks: DirtyRegions, medium: Medium, kind: str) -> None:
-    medium.let.clear()
-    marking = asyncio.create_task(getattr(marks, kind)(range(3, 5)))
+async def test_dirty_bit_is_durable_before_call_returns(dirty: DirtyRegions, store: BitmapStore, kind: str) -> None:
+    store.running.clear()
+    marking = asyncio.create_task(getattr(dirty, kind)(range(3, 5)))
     await turns()
     assert not marking.done()
-    medium.let.set()
+    store.running.set()
     await marking
-    assert list(medium.restarted(SIZE).bitmap) == [3, 4]
+    assert list(store.restarted(SIZE).bitmap) == [3, 4]
 
 
-async def test_after_a_restart_every_mark_is_lasting(marks: DirtyRegions, medium: Medium) -> None:
-    await marks.begin_write(range(1))
-    await marks.mark_out_of_sync(range(7, 8))
-    assert len(marks) == 1 and not marks.is_out_of_sync(0)
-    again = medium.restarted(SIZE)
+async def test_every_dirty_region_is_out_of_sync_after_restart(dirty: DirtyRegions, store: BitmapStore) -> None:
+    await dirty.begin_write(range(1))
+    await dirty.mark_out_of_sync(range(7, 8))
+    assert len(dirty) == 1 and not dirty.is_out_of_sync(0)
+    again = store.restarted(SIZE)
     assert len(again) == 2 and again.is_out_of_sync(0) and again.is_out_of_sync(7)
 
 
-async def test_writes_that_meet_share_a_save(marks: DirtyRegions, medium: Medium) -> None:
-    medium.let.clear()
-    writes = [asyncio.create_task(marks.begin_write(range(region, region + 1))) for region in range(50)]
+async def test_concurrent_writes_share_a_save(dirty: DirtyRegions, store: BitmapStore) -> None:
+    store.running.clear()
+    writes = [asyncio.create_task(dirty.begin_write(range(region, region + 1))) for region in range(50)]
     await turns()
-    medium.let.set()
+    store.running.set()
     await asyncio.gather(*writes)
-    assert medium.saves <= 2  # the first one's, and one for all that came while it was under way
-    assert len(medium.restarted(SIZE)) == 50
+    assert store.saves <= 2  # one for the first write, and one for all that arrived during that save
+    assert len(store.restarted(SIZE)) == 50
 
 
-async def test_write_that_joins_a_mark_being_saved_waits_for_it(marks: DirtyRegions, medium: Medium) -> None:
-    medium.let.clear()
-    first = asyncio.create_task(marks.begin_write(range(1)))
+async def test_write_waits_for_pending_save_of_its_dirty_bit(dirty: DirtyRegions, store: BitmapStore) -> None:
+    store.running.clear()
+    first = asyncio.create_task(dirty.begin_write(range(1)))
     await turns()
-    second = asyncio.create_task(marks.begin_write(range(1)))
+    second = asyncio.create_task(dirty.begin_write(range(1)))
     await turns()
     assert not second.done()
-    medium.let.set()
+    store.running.set()
     await asyncio.gather(first, second)
 
 
-async def test_region_written_again_costs_no_save(marks: DirtyRegions, medium: Medium) -> None:
+async def test_region_written_again_costs_no_save(dirty: DirtyRegions, store: BitmapStore) -> None:
     for _ in range(10):
-        await marks.begin_write(range(3))
-        marks.end_write(range(3), equal=True)
-    assert medium.saves == 1
-    assert len(marks) == 0 and len(marks.bitmap) == 3
+        await dirty.begin_write(range(3))
+        dirty.end_write(range(3), equal=True)
+    assert store.saves == 1
+    assert len(dirty) == 0 and len(dirty.bitmap) == 3
 
 
-async def test_write_that_one_half_missed_leaves_a_lasting_mark(marks: DirtyRegions) -> None:
-    await marks.begin_write(range(2))
-    await marks.begin_write(range(1))  # another one in region 0, at the same time
-    marks.end_write(range(2), equal=False)
-    marks.end_write(range(1), equal=True)  # it cannot make equal again what the first one left unequal
-    assert [region for region in range(3) if marks.is_out_of_sync(region)] == [0, 1]
-    marks.begin_checkpoint()
-    marks.end_checkpoint()
-    assert list(marks.bitmap) == [0, 1]
+async def test_write_missed_by_one_replica_leaves_region_out_of_sync(dirty: DirtyRegions) -> None:
+    await dirty.begin_write(range(2))
+    await dirty.begin_write(range(1))  # a concurrent write to region 0
+    dirty.end_write(range(2), equal=False)
+    dirty.end_write(range(1), equal=True)  # its success must not undo the failure of the first write
+    assert [region for region in range(3) if dirty.is_out_of_sync(region)] == [0, 1]
+    dirty.begin_checkpoint()
+    dirty.end_checkpoint()
+    assert list(dirty.bitmap) == [0, 1]
 
 
-async def test_mirrored_write_in_a_region_that_differs_keeps_the_mark(marks: DirtyRegions) -> None:
-    await marks.mark_out_of_sync(range(1))
-    await marks.begin_write(range(1))
-    marks.end_write(range(1), equal=True)
-    assert marks.is_out_of_sync(0)
+async def test_mirrored_write_leaves_out_of_sync_region_out_of_sync(dirty: DirtyRegions) -> None:
+    await dirty.mark_out_of_sync(range(1))
+    await dirty.begin_write(range(1))
+    dirty.end_write(range(1), equal=True)
+    assert dirty.is_out_of_sync(0)
 
 
-async def test_unmirrored_write_makes_a_passing_mark_lasting_and_durable(marks: DirtyRegions, medium: Medium) -> None:
-    await marks.begin_write(range(1))
-    marks.end_write(range(1), equal=True)
-    await marks.mark_out_of_sync(range(1))
-    assert marks.is_out_of_sync(0)
-    assert medium.restarted(SIZE).is_out_of_sync(0)
+async def test_unmirrored_write_turns_write_intent_into_durable_out_of_sync(
+    dirty: DirtyRegions, store: BitmapStore
+) -> None:
+    await dirty.begin_write(range(1))
+    dirty.end_write(range(1), equal=True)
+    await dirty.mark_out_of_sync(range(1))
+    assert dirty.is_out_of_sync(0)
+    assert store.restarted(SIZE).is_out_of_sync(0)
 
 
-async def test_copied_region_is_equal(marks: DirtyRegions) -> None:
-    await marks.mark_out_of_sync(range(2))
-    marks.on_copied(0)
-    assert not marks.is_out_of_sync(0) and marks.is_out_of_sync(1) and len(marks) == 1
+async def test_copied_region_is_in_sync(dirty: DirtyRegions) -> None:
+    await dirty.mark_out_of_sync(range(2))
+    dirty.on_copied(0)
+    assert not dirty.is_out_of_sync(0) and dirty.is_out_of_sync(1) and len(dirty) == 1
 
 
-async def test_flush_of_both_media_lets_forget_what_is_equal(marks: DirtyRegions) -> None:
-    await marks.mark_out_of_sync(range(5, 6))
-    await marks.begin_write(range(2))
-    marks.end_write(range(2), equal=True)
-    marks.begin_checkpoint()
-    marks.end_checkpoint()
-    assert list(marks.bitmap) == [5]
-    await marks.begin_write(range(1))
-    assert 0 in marks.bitmap
+async def test_checkpoint_clears_only_regions_that_are_in_sync(dirty: DirtyRegions) -> None:
+    await dirty.mark_out_of_sync(range(5, 6))
+    await dirty.begin_write(range(2))
+    dirty.end_write(range(2), equal=True)
+    dirty.begin_checkpoint()
+    dirty.end_checkpoint()
+    assert list(dirty.bitmap) == [5]
+    await dirty.begin_write(range(1))
+    assert 0 in dirty.bitmap
 
 
-async def test_next_lasting_passes_over_what_is_passing(marks: DirtyRegions) -> None:
-    await marks.begin_write(range(2))
-    await marks.mark_out_of_sync(range(2, 3))
-    await marks.begin_write(range(3, 4))
-    assert marks.next_out_of_sync(0) == 2
-    assert marks.next_out_of_sync(3) is None
+async def test_next_out_of_sync_skips_write_intent_regions(dirty: DirtyRegions) -> None:
+    await dirty.begin_write(range(2))
+    await dirty.mark_out_of_sync(range(2, 3))
+    await dirty.begin_write(range(3, 4))
+    assert dirty.next_out_of_sync(0) == 2
+    assert dirty.next_out_of_sync(3) is None
 
 
-async def test_crowd_of_passing_marks_is_forgotten_but_for_those_under_way(
-    marks: DirtyRegions, medium: Medium, monkeypatch: pytest.MonkeyPatch
+async def test_excess_write_intents_are_cleared_except_those_in_flight(
+    dirty: DirtyRegions, store: BitmapStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dirty_regions, "MAX_INTENT_REGIONS", 8)
-    await marks.begin_write(range(3))  # under way for as long as the test
+    await dirty.begin_write(range(3))  # stays in flight for the whole test
     for region in range(10, 16):
-        assert not marks.needs_checkpoint
-        await marks.begin_write(range(region, region + 1))
-        marks.end_write(range(region, region + 1), equal=True)
-    assert marks.needs_checkpoint
-    marks.begin_checkpoint()
-    marks.end_checkpoint()
-    assert list(marks.bitmap) == [0, 1, 2]
-    assert len(marks) == 0
-    await marks.begin_write(range(10, 11))  # forgotten meanwhile: marked, and saved, anew
-    assert 10 in medium.restarted(SIZE).bitmap
+        assert not dirty.needs_checkpoint
+        await dirty.begin_write(range(region, region + 1))
+        dirty.end_write(range(region, region + 1), equal=True)
+    assert dirty.needs_checkpoint
+    dirty.begin_checkpoint()
+    dirty.end_checkpoint()
+    assert list(dirty.bitmap) == [0, 1, 2]
+    assert len(dirty) == 0
+    await dirty.begin_write(range(10, 11))  # cleared by the checkpoint, so it is set and saved again
+    assert 10 in store.restarted(SIZE).bitmap
 
 
-@pytest.mark.parametrize("meanwhile", ["mirrored", "alone"])
-async def test_region_written_while_the_media_are_flushed_keeps_its_mark(marks: DirtyRegions, meanwhile: str) -> None:
+@pytest.mark.parametrize("write_mode", ["mirrored", "alone"])
+async def test_region_written_during_checkpoint_stays_dirty(dirty: DirtyRegions, write_mode: str) -> None:
     for region in range(3):
-        await marks.begin_write(range(region, region + 1))
-        marks.end_write(range(region, region + 1), equal=True)
-    marks.begin_checkpoint()
-    if meanwhile == "mirrored":
-        await marks.begin_write(range(1, 2))
-        marks.end_write(range(1, 2), equal=True)
+        await dirty.begin_write(range(region, region + 1))
+        dirty.end_write(range(region, region + 1), equal=True)
+    dirty.begin_checkpoint()
+    if write_mode == "mirrored":
+        await dirty.begin_write(range(1, 2))
+        dirty.end_write(range(1, 2), equal=True)
     else:
-        await marks.mark_out_of_sync(range(1, 2))
-        marks.on_copied(1)
-    marks.end_checkpoint()
-    assert list(marks.bitmap) == [1]  # the flush under way may have come too early for it
+        await dirty.mark_out_of_sync(range(1, 2))
+        dirty.on_copied(1)
+    dirty.end_checkpoint()
+    assert list(dirty.bitmap) == [1]  # the checkpoint's flush may have preceded the write
 
 
-async def test_copied_region_stays_marked_until_the_media_are_flushed(marks: DirtyRegions) -> None:
-    await marks.mark_out_of_sync(range(1))
-    marks.on_copied(0)
-    assert list(marks.bitmap) == [0]
-    marks.begin_checkpoint()
-    marks.end_checkpoint()
-    assert list(marks.bitmap) == []
+async def test_copied_region_stays_dirty_until_checkpoint(dirty: DirtyRegions) -> None:
+    await dirty.mark_out_of_sync(range(1))
+    dirty.on_copied(0)
+    assert list(dirty.bitmap) == [0]
+    dirty.begin_checkpoint()
+    dirty.end_checkpoint()
+    assert list(dirty.bitmap) == []
 
 
-async def test_merge_and_reset_are_durable(marks: DirtyRegions, medium: Medium) -> None:
+async def test_merge_and_reset_are_durable(dirty: DirtyRegions, store: BitmapStore) -> None:
     other = DirtyBitmap(SIZE)
     other.set_dirty(4999)
-    await marks.begin_write(range(1))
-    await marks.merge(other.to_bytes())
-    assert [region for region in (0, 4999) if marks.is_out_of_sync(region)] == [0, 4999]
-    assert len(medium.restarted(SIZE)) == 2
-    await marks.reset(marked=True)
-    assert len(medium.restarted(SIZE)) == 5000
-    await marks.reset(marked=False)
-    assert len(medium.restarted(SIZE)) == 0
+    await dirty.begin_write(range(1))
+    await dirty.merge(other.to_bytes())
+    assert [region for region in (0, 4999) if dirty.is_out_of_sync(region)] == [0, 4999]
+    assert len(store.restarted(SIZE)) == 2
+    await dirty.reset(marked=True)
+    assert len(store.restarted(SIZE)) == 5000
+    await dirty.reset(marked=False)
+    assert len(store.restarted(SIZE)) == 0
     with pytest.raises(ValueError, match="bytes"):
-        await marks.merge(b"")
+        await dirty.merge(b"")
 
 
 @pytest.mark.parametrize("kind", ["begin_write", "mark_out_of_sync"])
-async def test_failed_save_is_told_and_made_up_for_by_the_next(marks: DirtyRegions, medium: Medium, kind: str) -> None:
-    medium.fails = True
+async def test_failed_save_raises_and_is_retried_by_next_write(
+    dirty: DirtyRegions, store: BitmapStore, kind: str
+) -> None:
+    store.fails = True
     with pytest.raises(MediumFailure):
-        await getattr(marks, kind)(range(1))
-    medium.fails = False
-    assert medium.restarted(SIZE).bitmap.next_dirty(0) is None
-    await getattr(marks, kind)(range(1))  # already marked here, yet not on the medium
-    assert 0 in medium.restarted(SIZE).bitmap
+        await getattr(dirty, kind)(range(1))
+    store.fails = False
+    assert store.restarted(SIZE).bitmap.next_dirty(0) is None
+    await getattr(dirty, kind)(range(1))  # the bit is already set in memory, but not durable
+    assert 0 in store.restarted(SIZE).bitmap
 
 
-async def test_failed_save_fails_everybody_who_waits_for_it_or_is_repeated(marks: DirtyRegions, medium: Medium) -> None:
-    medium.let.clear()
-    writes = [asyncio.create_task(marks.begin_write(range(region, region + 1))) for region in range(3)]
+async def test_failing_store_fails_all_waiting_writes(dirty: DirtyRegions, store: BitmapStore) -> None:
+    store.running.clear()
+    writes = [asyncio.create_task(dirty.begin_write(range(region, region + 1))) for region in range(3)]
     await turns()
-    medium.fails = True
-    medium.let.set()
+    store.fails = True
+    store.running.set()
     ends = await asyncio.gather(*writes, return_exceptions=True)
     assert all(isinstance(end, MediumFailure) for end in ends)
 
 
-async def test_write_that_never_started_does_not_count_as_under_way(marks: DirtyRegions, medium: Medium) -> None:
-    medium.fails = True
+async def test_write_that_failed_to_begin_does_not_count_as_in_flight(dirty: DirtyRegions, store: BitmapStore) -> None:
+    store.fails = True
     with pytest.raises(MediumFailure):
-        await marks.begin_write(range(1))
-    medium.fails = False
-    assert not marks.is_out_of_sync(0)
-    await marks.begin_write(range(1))
-    marks.end_write(range(1), equal=True)
-    marks.begin_checkpoint()
-    marks.end_checkpoint()
-    assert len(marks.bitmap) == 0
+        await dirty.begin_write(range(1))
+    store.fails = False
+    assert not dirty.is_out_of_sync(0)
+    await dirty.begin_write(range(1))
+    dirty.end_write(range(1), equal=True)
+    dirty.begin_checkpoint()
+    dirty.end_checkpoint()
+    assert len(dirty.bitmap) == 0
 
 
-async def test_cancelled_write_lets_the_next_one_save(marks: DirtyRegions, medium: Medium) -> None:
-    medium.let.clear()
-    cancelled = asyncio.create_task(marks.begin_write(range(1)))
+async def test_cancelled_write_lets_the_next_one_save(dirty: DirtyRegions, store: BitmapStore) -> None:
+    store.running.clear()
+    cancelled = asyncio.create_task(dirty.begin_write(range(1)))
     await turns()
     cancelled.cancel()
     await asyncio.gather(cancelled, return_exceptions=True)
-    medium.let.set()
-    await asyncio.wait_for(marks.begin_write(range(1)), 5)
-    assert 0 in medium.restarted(SIZE).bitmap
+    store.running.set()
+    await asyncio.wait_for(dirty.begin_write(range(1)), 5)
+    assert 0 in store.restarted(SIZE).bitmap
 
 
-async def test_writes_in_order_mark_ahead(marks: DirtyRegions, medium: Medium) -> None:
+async def test_sequential_writes_set_dirty_bits_ahead(dirty: DirtyRegions, store: BitmapStore) -> None:
     for region in range(100, 164):
-        await marks.begin_write(range(region, region + 1))
-        marks.end_write(range(region, region + 1), equal=True)
-        assert medium.restarted(SIZE).is_out_of_sync(region)
-    assert medium.saves == 5  # the first region alone, then 16 at a time
-    assert len(marks) == 0
+        await dirty.begin_write(range(region, region + 1))
+        dirty.end_write(range(region, region + 1), equal=True)
+        assert store.restarted(SIZE).is_out_of_sync(region)
+    assert store.saves == 5  # the first region alone, then 16 at a time
+    assert len(dirty) == 0
 
 
-async def test_what_is_marked_ahead_is_equal_until_it_is_written_alone(marks: DirtyRegions, medium: Medium) -> None:
-    await marks.begin_write(range(2))
-    marks.end_write(range(2), equal=True)
-    assert 10 in medium.restarted(SIZE).bitmap
-    assert not marks.is_out_of_sync(10)
-    await marks.mark_out_of_sync(range(10, 11))
-    assert marks.is_out_of_sync(10) and medium.saves == 1
-    marks.begin_checkpoint()
-    marks.end_checkpoint()
-    assert list(marks.bitmap) == [10]
+async def test_region_marked_ahead_is_in_sync_until_unmirrored_write(dirty: DirtyRegions, store: BitmapStore) -> None:
+    await dirty.begin_write(range(2))
+    dirty.end_write(range(2), equal=True)
+    assert 10 in store.restarted(SIZE).bitmap
+    assert not dirty.is_out_of_sync(10)
+    await dirty.mark_out_of_sync(range(10, 11))
+    assert dirty.is_out_of_sync(10) and store.saves == 1
+    dirty.begin_checkpoint()
+    dirty.end_checkpoint()
+    assert list(dirty.bitmap) == [10]
 
 
-async def test_scattered_writes_and_the_end_of_the_volume_mark_nothing_ahead_of_them(marks: DirtyRegions) -> None:
+async def test_random_writes_and_writes_at_end_of_volume_set_no_bits_ahead(dirty: DirtyRegions) -> None:
     for region in (5, 100, 4998, 4999):
-        await marks.begin_write(range(region, region + 1))
-    assert list(marks.bitmap) == [5, 100, 4998, 4999]
+        await dirty.begin_write(range(region, region + 1))
+    assert list(dirty.bitmap) == [5, 100, 4998, 4999]
 
 
-async def test_begin_marked_does_not_trust_a_mark_that_is_being_saved(marks: DirtyRegions, medium: Medium) -> None:
-    medium.let.clear()
-    first = asyncio.create_task(marks.begin_write(range(1)))
+async def test_try_begin_write_fails_while_dirty_bit_is_being_saved(dirty: DirtyRegions, store: BitmapStore) -> None:
+    store.running.clear()
+    first = asyncio.create_task(dirty.begin_write(range(1)))
     await turns()
-    assert not marks.try_begin_write(range(1))
-    medium.let.set()
+    assert not dirty.try_begin_write(range(1))
+    store.running.set()
     await first
-    assert marks.try_begin_write(range(1)) and not marks.try_begin_write(range(2))
+    assert dirty.try_begin_write(range(1)) and not dirty.try_begin_write(range(2))
 
 
-async def test_a_durable_mark_is_trusted_while_another_is_being_saved(marks: DirtyRegions, medium: Medium) -> None:
-    await marks.begin_write(range(1))
-    medium.let.clear()
-    other = asyncio.create_task(marks.begin_write(range(7, 8)))
+async def test_durable_dirty_bit_is_usable_while_another_is_being_saved(
+    dirty: DirtyRegions, store: BitmapStore
+) -> None:
+    await dirty.begin_write(range(1))
+    store.running.clear()
+    other = asyncio.create_task(dirty.begin_write(range(7, 8)))
     await turns()
-    assert marks.try_begin_write(range(1)) and not marks.try_begin_write(range(7, 8))
-    third = asyncio.create_task(marks.mark_out_of_sync(range(1)))
+    assert dirty.try_begin_write(range(1)) and not dirty.try_begin_write(range(7, 8))
+    third = asyncio.create_task(dirty.mark_out_of_sync(range(1)))
     await turns()
-    assert third.done(), "its mark is on the medium"
-    medium.let.set()
+    assert third.done(), "its dirty bit is already durable"
+    store.running.set()
     await other
 
 
-async def test_no_mark_is_trusted_while_all_of_them_are_being_saved(marks: DirtyRegions, medium: Medium) -> None:
-    await marks.begin_write(range(1))
-    medium.let.clear()
-    renewing = asyncio.create_task(marks.reset(marked=True))
+async def test_no_dirty_bit_is_usable_while_reset_is_being_saved(dirty: DirtyRegions, store: BitmapStore) -> None:
+    await dirty.begin_write(range(1))
+    store.running.clear()
+    renewing = asyncio.create_task(dirty.reset(marked=True))
     await turns()
-    assert not marks.try_begin_write(range(1)) and not marks.try_begin_write(range(9, 10))
-    medium.let.set()
+    assert not dirty.try_begin_write(range(1)) and not dirty.try_begin_write(range(9, 10))
+    store.running.set()
     await renewing
-    assert marks.try_begin_write(range(1)) and marks.try_begin_write(range(9, 10))
+    assert dirty.try_begin_write(range(1)) and dirty.try_begin_write(range(9, 10))
 
 
-async def test_a_mark_whose_save_failed_is_trusted_after_the_next(marks: DirtyRegions, medium: Medium) -> None:
-    medium.fails = True
-    for attempt in (marks.begin_write(range(1)), marks.reset(marked=True)):
+async def test_dirty_bit_whose_save_failed_is_usable_after_next_save(dirty: DirtyRegions, store: BitmapStore) -> None:
+    store.fails = True
+    for attempt in (dirty.begin_write(range(1)), dirty.reset(marked=True)):
         with pytest.raises(MediumFailure):
             await attempt
-        assert not marks.try_begin_write(range(1))
-    medium.fails = False
-    await marks.save()
-    assert marks.try_begin_write(range(1)) and medium.restarted(SIZE).is_out_of_sync(0)
+        assert not dirty.try_begin_write(range(1))
+    store.fails = False
+    await dirty.save()
+    assert dirty.try_begin_write(range(1)) and store.restarted(SIZE).is_out_of_sync(0)
 
 
-async def written(marks: DirtyRegions, region: int) -> bool:
-    """A mirrored write of one region; True if it did not have to wait for a mark."""
+async def written(dirty: DirtyRegions, region: int) -> bool:
+    """Simulate a mirrored write of one region. Return True if it did not wait for a bitmap save."""
     one = range(region, region + 1)
-    ready = marks.try_begin_write(one)
+    ready = dirty.try_begin_write(one)
     if not ready:
-        await marks.begin_write(one)
-    marks.end_write(one, equal=True)
-    if marks.needs_premark:
-        await marks.premark()
+        await dirty.begin_write(one)
+    dirty.end_write(one, equal=True)
+    if dirty.needs_premark:
+        await dirty.premark()
     return ready
 
 
-async def test_writes_that_go_on_in_order_find_their_marks_ahead(marks: DirtyRegions, medium: Medium) -> None:
-    waited = [region for region in range(100, 1000) if not await written(marks, region)]
+async def test_long_sequential_write_finds_its_dirty_bits_set_ahead(dirty: DirtyRegions, store: BitmapStore) -> None:
+    waited = [region for region in range(100, 1000) if not await written(dirty, region)]
     assert waited == [100, 101]
-    assert medium.saves == 17  # of the first two, the third nine regions later, and then one for each 64 regions
-    assert len(marks) == 0 and 1040 in medium.restarted(SIZE).bitmap
+    assert store.saves == 17  # two for the first two writes, one nine regions later, then one per 64 regions
+    assert len(dirty) == 0 and 1040 in store.restarted(SIZE).bitmap
 
 
-async def test_no_mark_ahead_beyond_the_volume_and_none_trusted_that_failed(
-    marks: DirtyRegions, medium: Medium
+async def test_marking_ahead_stops_at_end_of_volume_and_ignores_failed_saves(
+    dirty: DirtyRegions, store: BitmapStore
 ) -> None:
-    assert not await written(marks, 4900) and not await written(marks, 4901)
-    medium.fails = True
+    assert not await written(dirty, 4900) and not await written(dirty, 4901)
+    store.fails = True
     for region in range(4902, 4917):
-        assert await written(marks, region)
+        assert await written(dirty, region)
     with pytest.raises(MediumFailure):
-        await written(marks, 4917)
-    medium.fails = False
-    assert not await written(marks, 4917)
-    waited = [region for region in range(4918, 5000) if not await written(marks, region)]
-    assert waited == [] and max(marks.bitmap) == 4999
+        await written(dirty, 4917)
+    store.fails = False
+    assert not await written(dirty, 4917)
+    waited = [region for region in range(4918, 5000) if not await written(dirty, region)]
+    assert waited == [] and max(dirty.bitmap) == 4999

@@ -1,4 +1,4 @@
-"""Plain writes of hosts at the S-VOL of a stretched pair: the P-VOL has them first, and their data cross once."""
+"""Fast-path writes at the S-VOL of a stretched pair: applied at the P-VOL first, with one transfer of the data."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -35,7 +35,7 @@ async def pair() -> AsyncIterator[Stretched]:
 
 @pytest.fixture
 def frames(pair: Stretched) -> list[Frame]:
-    """What either array sends from now on."""
+    """A list that collects every frame sent by either array from now on."""
     seen: list[Frame] = []
 
     def note(frame: Frame) -> bool:
@@ -47,34 +47,34 @@ def frames(pair: Stretched) -> list[Frame]:
 
 
 def write(pair: Stretched, lba: int, text: str, *, more: bool = False) -> "Completion[int]":
-    soon = pair.b.volume.submit_write(lba * BLOCK, block(text), lba, more=more)
-    assert isinstance(soon, Completion)
-    return soon
+    completion = pair.b.volume.submit_write(lba * BLOCK, block(text), lba, more=more)
+    assert isinstance(completion, Completion)
+    return completion
 
 
 async def outcomes(*writes: "Completion[int]") -> list[int | BaseException]:
     return await asyncio.gather(*map(_awaited, writes), return_exceptions=True)
 
 
-async def _awaited(soon: "Completion[int]") -> int:
-    return await asyncio.wait_for(_wait(soon), 10)
+async def _awaited(completion: "Completion[int]") -> int:
+    return await asyncio.wait_for(_wait(completion), 10)
 
 
-async def _wait(soon: "Completion[int]") -> int:
-    return await soon
+async def _wait(completion: "Completion[int]") -> int:
+    return await completion
 
 
 def texts(pair: Stretched, lba: int) -> set[str]:
-    contents = [medium(site).contents[lba * BLOCK :][:BLOCK] for site in (pair.a, pair.b)]
+    contents = [backing_store(site).contents[lba * BLOCK :][:BLOCK] for site in (pair.a, pair.b)]
     return {bytes(data).rstrip(b"\0").decode() for data in contents}
 
 
-def medium(site: Site) -> PlainVolume:
+def backing_store(site: Site) -> PlainVolume:
     assert isinstance(site.disk.volume, PlainVolume)
     return site.disk.volume
 
 
-async def test_their_data_cross_the_link_once(pair: Stretched, frames: list[Frame]) -> None:
+async def test_forwarded_data_crosses_link_once(pair: Stretched, frames: list[Frame]) -> None:
     written = [write(pair, lba, f"{lba}", more=True) for lba in range(1, 9, 2)]
     assert await outcomes(*written) == [1, 3, 5, 7]
     assert all(texts(pair, lba) == {f"{lba}"} for lba in range(1, 9, 2))
@@ -88,27 +88,27 @@ async def test_their_data_cross_the_link_once(pair: Stretched, frames: list[Fram
     )
 
 
-async def test_both_have_it_when_its_host_is_told(pair: Stretched) -> None:
+async def test_both_replicas_have_data_when_write_completes(pair: Stretched) -> None:
     seen: list[set[str]] = []
-    soon = write(pair, 1, "new")
-    soon.callback = lambda result: seen.append(texts(pair, 1))
+    completion = write(pair, 1, "new")
+    completion.callback = lambda result: seen.append(texts(pair, 1))
     await wait_until(lambda: seen, what="the answer")
     assert seen == [{"new"}]
 
 
-async def test_a_full_burst_leaves_at_once(pair: Stretched, frames: list[Frame]) -> None:
+async def test_full_batch_is_sent_as_its_own_frame(pair: Stretched, frames: list[Frame]) -> None:
     written = [write(pair, 2 * number, "many", more=True) for number in range(MAX_BATCH_WRITES + 1)]
     await outcomes(*written)
     assert [frame.length_bytes for frame in frames if frame.type is FrameType.FORWARD_WRITES] == [MAX_BATCH_WRITES, 1]
 
 
-async def test_writes_of_one_block_are_made_as_they_came(pair: Stretched) -> None:
+async def test_writes_to_one_block_are_applied_in_order(pair: Stretched) -> None:
     written = [write(pair, 1, f"{number}", more=True) for number in range(5)]
     assert await outcomes(*written) == [1] * 5
     assert texts(pair, 1) == {"4"}
 
 
-async def test_a_write_waits_for_those_of_the_other_arrays_hosts(pair: Stretched) -> None:
+async def test_forwarded_write_waits_for_overlapping_write_at_p_vol(pair: Stretched) -> None:
     held = await pair.a.replica.range_lock.acquire_exclusive(BLOCK, 2 * BLOCK)
     written = [write(pair, lba, "b", more=True) for lba in (1, 5)]
     await pair.quiet()
@@ -118,7 +118,7 @@ async def test_a_write_waits_for_those_of_the_other_arrays_hosts(pair: Stretched
     assert texts(pair, 1) == {"b"}
 
 
-async def test_a_disk_that_hangs_leaves_room_on_the_link_for_other_pairs(pair: Stretched, frames: list[Frame]) -> None:
+async def test_at_most_64_frames_are_in_flight_while_p_vol_is_stalled(pair: Stretched, frames: list[Frame]) -> None:
     held = await pair.a.replica.range_lock.acquire_exclusive(0, 200 * BLOCK)
     written = []
     for lba in range(1, 101):
@@ -132,7 +132,7 @@ async def test_a_disk_that_hangs_leaves_room_on_the_link_for_other_pairs(pair: S
     assert all(texts(pair, lba) == {f"{lba}"} for lba in range(1, 101))
 
 
-async def test_an_array_that_keeps_to_no_limit_is_refused_until_there_is_room(pair: Stretched) -> None:
+async def test_frames_beyond_receiver_limit_are_rejected_until_backlog_drains(pair: Stretched) -> None:
     replica, answers = pair.b.replica, list[object]()
     assert replica.peer.heartbeat is not None
     held = await pair.a.replica.range_lock.acquire_exclusive(0, 2 * BLOCK)
@@ -149,12 +149,12 @@ async def test_an_array_that_keeps_to_no_limit_is_refused_until_there_is_room(pa
 
 
 @pytest.mark.parametrize("waits", [False, True])
-async def test_an_error_that_nobody_expects_is_answered_and_logged(
+async def test_unexpected_exception_fails_write_and_is_logged(
     pair: Stretched, waits: bool, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if waits:
-        monkeypatch.setattr(medium(pair.a), "can_write_now", lambda *_: False)
-    monkeypatch.setattr(medium(pair.a), "write" if waits else "write_now", lambda *_, **__: 1 / 0)
+        monkeypatch.setattr(backing_store(pair.a), "can_write_now", lambda *_: False)
+    monkeypatch.setattr(backing_store(pair.a), "write" if waits else "write_now", lambda *_, **__: 1 / 0)
     (outcome,) = await outcomes(write(pair, 1, "lost"))
     assert isinstance(outcome, MediumFailure)
     assert "ZeroDivisionError" in caplog.text
@@ -162,8 +162,10 @@ async def test_an_error_that_nobody_expects_is_answered_and_logged(
 
 @pytest.mark.parametrize("kind", [FrameType.FORWARD_WRITES, FrameType.FORWARDED, FrameType.ANSWER])
 @pytest.mark.parametrize("delivered", [False, True])
-async def test_cut_at_every_frame(pair: Stretched, kind: FrameType, delivered: bool) -> None:
-    """GOOD for what the array has that goes on; whoever hears nothing of it sends it again."""
+async def test_link_loss_at_any_frame_loses_no_acknowledged_write(
+    pair: Stretched, kind: FrameType, delivered: bool
+) -> None:
+    """The write either completes and survives the failover, or fails with a retryable error."""
     pair.wire.cut_at(lambda frame: frame.type is kind, delivered=delivered)
     (outcome,) = await outcomes(write(pair, 1, "new"))
     assert outcome == 1 or isinstance(outcome, InTransition)
@@ -173,15 +175,15 @@ async def test_cut_at_every_frame(pair: Stretched, kind: FrameType, delivered: b
     assert outcome != 1 or texts(pair, 1) == {"new"}
 
 
-async def test_none_of_them_goes_where_more_is_to_be_done(pair: Stretched) -> None:
-    """A command that needs the unit for itself: each write is carried out by itself, in its turn."""
+async def test_batch_is_not_started_while_lu_range_lock_is_held(pair: Stretched) -> None:
+    """While a command holds the LU's range lock, each write must take the general path."""
     held = await pair.a.lu.range_lock.acquire_exclusive(0, 1)
     assert [type(outcome) for outcome in await outcomes(write(pair, 1, "new"))] == [NotStarted]
     pair.a.lu.range_lock.release(held)
     assert texts(pair, 1) == {""}
 
 
-async def test_an_array_that_refuses_them_is_seldom_tried(pair: Stretched) -> None:
+async def test_rejected_batch_disables_fast_path_for_64_writes(pair: Stretched) -> None:
     held = await pair.a.lu.range_lock.acquire_exclusive(0, 1)
     assert [type(outcome) for outcome in await outcomes(write(pair, 1, "new"))] == [NotStarted]
     pair.a.lu.range_lock.release(held)
@@ -191,9 +193,8 @@ async def test_an_array_that_refuses_them_is_seldom_tried(pair: Stretched) -> No
     assert tried == 64
 
 
-async def test_a_disk_holds_them_up_and_a_command_begins_that_needs_their_blocks(pair: Stretched) -> None:
-    """COMPARE AND WRITE finds what was forwarded before it."""
-    disk, can = medium(pair.a), iter((True, True))
+async def test_compare_and_write_waits_for_stalled_forwarded_writes(pair: Stretched) -> None:
+    disk, can = backing_store(pair.a), iter((True, True))
     disk.can_write_now = lambda offset_bytes, data: next(can, False)  # type: ignore[method-assign]
     disk.hold.clear()
     written = [write(pair, lba, "b", more=True) for lba in (1, 5)]
@@ -207,48 +208,46 @@ async def test_a_disk_holds_them_up_and_a_command_begins_that_needs_their_blocks
     assert texts(pair, 5) == {"c"}
 
 
-async def test_an_old_one_is_not_begun(pair: Stretched) -> None:
-    """Its host may have tried at the other array meanwhile."""
+async def test_stale_forwarded_write_is_not_started(pair: Stretched) -> None:
+    """The host may already have retried the write at the other array."""
     assert pair.b.replica.peer.heartbeat is not None
     pair.b.replica.peer.heartbeat.last_received = 0
     assert [type(outcome) for outcome in await outcomes(write(pair, 1, "new"))] == [NotStarted]
     assert texts(pair, 1) == {""}
 
 
-async def test_one_that_has_waited_here_is_as_old_as_it_is(pair: Stretched) -> None:
-    """A disk hangs, and what it holds up takes all the room. What waits behind that leaves when its host has long given
-    it up."""
+async def test_write_queued_at_s_vol_becomes_stale(pair: Stretched) -> None:
+    """Stalled writes exhaust the in-flight limit. A queued write is sent long after its host has aborted it."""
     held = await pair.a.replica.range_lock.acquire_exclusive(0, 200 * BLOCK)
     before = []
     for lba in range(1, 65):
         before.append(write(pair, lba, "before"))
         await pair.quiet()
     late = write(pair, 100, "late")
-    beats_pass(pair)
+    expire_heartbeats(pair)
     pair.a.replica.range_lock.release(held)
     assert await outcomes(*before) == [*range(1, 65)]
     assert [type(outcome) for outcome in await outcomes(late)] == [NotStarted]
     assert texts(pair, 100) == {""}
 
 
-async def test_an_old_one_is_not_made_another_way(pair: Stretched) -> None:
-    """It is handed over by itself, and no younger then."""
+async def test_stale_write_stays_stale_on_general_path(pair: Stretched) -> None:
+    """Forwarding the write again as a single command must not reset its age."""
     assert pair.b.replica.peer.heartbeat is not None
     pair.b.replica.peer.heartbeat.last_received = 0
 
-    def next_beat(frame: Frame) -> bool:
+    def next_heartbeat(frame: Frame) -> bool:
         if frame.type is FrameType.FORWARD_WRITES:
-            beat(pair)
+            deliver_heartbeat(pair)
         return False
 
-    pair.wire.cut_at(next_beat, delivered=True)
+    pair.wire.cut_at(next_heartbeat, delivered=True)
     task = ScsiTask(pair.b.nexus(), 0, 1, bytes.fromhex("2a000000000000000100"), block("late"))
     assert (await asyncio.wait_for(execute_batched(pair.b.server, task), 10)).status is ScsiStatus.BUSY
     assert texts(pair, 0) == {"marked"}
 
 
-async def test_an_old_one_whose_turn_comes_late(pair: Stretched) -> None:
-    """It has waited for an ordered one."""
+async def test_write_that_goes_stale_behind_ordered_task_gets_busy(pair: Stretched) -> None:
     held = await pair.a.replica.range_lock.acquire_exclusive(0, BLOCK)
     tasks = [
         ScsiTask(pair.b.nexus(), 0, tag, bytes.fromhex(f"2a000000000{lba}00000100"), block("b"), attribute=attribute)
@@ -256,39 +255,37 @@ async def test_an_old_one_whose_turn_comes_late(pair: Stretched) -> None:
     ]
     ordered, late = [asyncio.create_task(pair.b.server.execute(task)) for task in tasks]
     await pair.quiet()
-    beats_pass(pair)
+    expire_heartbeats(pair)
     pair.a.replica.range_lock.release(held)
     assert (await asyncio.wait_for(ordered, 10)).status is ScsiStatus.GOOD
     assert (await asyncio.wait_for(late, 10)).status is ScsiStatus.BUSY
     assert texts(pair, 1) == {""}
 
 
-def beat(pair: Stretched) -> None:
-    """Array B hears that A is there."""
+def deliver_heartbeat(pair: Stretched) -> None:
+    """Deliver one heartbeat from A to B."""
     assert pair.a.replica.peer.heartbeat is not None and pair.b.replica.peer.heartbeat is not None
     pair.b.replica.peer.heartbeat.last_received = pair.a.replica.peer.heartbeat.next_sequence()
 
 
-def beats_pass(pair: Stretched) -> None:
-    """More than an array remembers."""
+def expire_heartbeats(pair: Stretched) -> None:
+    """Deliver more heartbeats than an array keeps in its history."""
     for _ in range(20):
-        beat(pair)
+        deliver_heartbeat(pair)
 
 
 @pytest.mark.parametrize("fault", [MediumFailure("broken"), SpaceExhausted("full")])
-async def test_the_fault_of_the_other_medium_is_told(pair: Stretched, fault: Exception) -> None:
-    medium(pair.a).fault = fault
+async def test_disk_error_at_p_vol_fails_forwarded_write(pair: Stretched, fault: Exception) -> None:
+    backing_store(pair.a).fault = fault
     (outcome,) = await outcomes(write(pair, 1, "new"))
     assert type(outcome) in (type(fault), InTransition)
-    medium(pair.a).fault = None
+    backing_store(pair.a).fault = None
 
 
 @pytest.mark.parametrize("name", ["a", "b"])
-async def test_hosts_try_again_where_the_other_volume_takes_the_place_of_one_that_fails(
-    pair: Stretched, name: str
-) -> None:
-    """MEDIUM ERROR would turn their file systems read-only."""
-    medium(pair.a).fault, medium(pair.a).broken = MediumFailure("broken"), True
+async def test_write_is_retryable_while_peer_takes_over_from_failed_disk(pair: Stretched, name: str) -> None:
+    """MEDIUM ERROR would make the hosts remount their file systems read-only."""
+    backing_store(pair.a).fault, backing_store(pair.a).broken = MediumFailure("broken"), True
     site, answers = (pair.a, pair.b)[name == "b"], set[str]()
 
     async def good() -> bool:
@@ -298,10 +295,10 @@ async def test_hosts_try_again_where_the_other_volume_takes_the_place_of_one_tha
 
     await wait_until(good, what="the write at the other array's volume")
     assert answers == {"02040a", ""}
-    assert bytes(medium(pair.b).contents[BLOCK : 2 * BLOCK]) == block("new")
+    assert bytes(backing_store(pair.b).contents[BLOCK : 2 * BLOCK]) == block("new")
 
 
-def test_a_payload_that_is_not_whole() -> None:
+def test_malformed_forwarded_writes_payload_is_rejected() -> None:
     good = encode_forwarded_writes([ForwardedWrite(1, 0, b"ab"), ForwardedWrite(2, 8, b"c")])
     assert [bytes(write.data) for write in decode_forwarded_writes(good, 2)] == [b"ab", b"c"]
     for payload, count in ((good[:-1], 2), (good + b"x", 2), (good, 0), (good, 3), (b"", 1), (good, 1 << 31)):
@@ -309,6 +306,6 @@ def test_a_payload_that_is_not_whole() -> None:
             decode_forwarded_writes(payload, count)
 
 
-async def test_numbers_that_nobody_gave(pair: Stretched) -> None:
+async def test_forwarded_frame_with_unknown_write_number_is_rejected(pair: Stretched) -> None:
     frame = pair.a.replica.make_frame(FrameType.FORWARDED, length_bytes=1, payload=bytes((0, 0, 0, 9)))
     assert (await pair.b.control.pair.s_vol.receive(frame)).flags == Answer.MEDIUM_FAILURE

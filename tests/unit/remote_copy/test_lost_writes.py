@@ -1,4 +1,4 @@
-"""A disk that loses acknowledged writes, told once: the half is bad at both arrays until it has been copied to."""
+"""A disk loses acknowledged writes and reports it once: both arrays record the replica as failed until a resync."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -17,14 +17,14 @@ from tests.support.volatile_volume import VolatileVolume
 
 
 class LosingVolume(VolatileVolume):
-    """Implements ``CachedVolume``: while ``bad``, a flush loses what was written since the last one.
+    """A ``CachedVolume`` whose flush, while ``bad`` is set, fails and loses all writes since the previous flush.
 
-    ``untold``: the disk has failed, and whoever flushes next is the first to hear it.
+    ``error_pending`` simulates a past writeback error that only the next flush reports.
     """
 
     def __init__(self) -> None:
         super().__init__()
-        self.bad = self.untold = False
+        self.bad = self.error_pending = False
         self._dirty: list[tuple[int, int]] = []
         self._writes = UnflushedWrites()
 
@@ -33,7 +33,7 @@ class LosingVolume(VolatileVolume):
         return bool(self._writes.lost_ranges)
 
     def clear_lost_writes(self) -> None:
-        self.untold = False
+        self.error_pending = False
         self._writes.clear_lost()
 
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
@@ -51,11 +51,11 @@ class LosingVolume(VolatileVolume):
         self._writes.record_write(offset_bytes, length_bytes)
 
     async def flush(self) -> None:
-        dirty, self._dirty = self._dirty, []  # clean from now on, whatever becomes of it
-        if self.bad or self.untold:
-            self.untold = False
+        dirty, self._dirty = self._dirty, []  # like the page cache, treat the data as clean even if the flush fails
+        if self.bad or self.error_pending:
+            self.error_pending = False
             self._writes.mark_all_lost(self.size_bytes)
-            for offset, length in self._writes.lost_ranges:  # out of the page cache at once
+            for offset, length in self._writes.lost_ranges:  # evict the lost data from the page cache at once
                 await MemoryVolume.write(self, offset, self._medium[offset : offset + length])
             raise MediumFailure("simulated")
         number = self._writes.begin_flush()
@@ -74,7 +74,7 @@ def losing(site: Site) -> LosingVolume:
 
 
 class LosingPair(Pair):
-    """Both disks can lose writes."""
+    """A pair in which both disks can lose writes."""
 
     def __init__(self, fence: FenceLevel) -> None:
         super().__init__(fence, quorum=False)
@@ -100,11 +100,11 @@ async def outcome(work: Awaitable[object]) -> type[Exception] | None:
     return None
 
 
-MEET: dict[str, Callable[[LosingPair], Awaitable[object]]] = {
+FLUSH_TRIGGERS: dict[str, Callable[[LosingPair], Awaitable[object]]] = {
     "a host at the S-VOL's array flushes": lambda pair: pair.b.volume.flush(),
     "a host at the P-VOL's array flushes": lambda pair: pair.a.volume.flush(),
     "a host writes with FUA": lambda pair: pair.a.volume.write(0, block("with FUA"), fua=True),
-    "the marks are crowded": lambda pair: pair.a.control.pair.p_vol.checkpoint(),
+    "a bitmap checkpoint runs": lambda pair: pair.a.control.pair.p_vol.checkpoint(),
     "an operator splits the pair": lambda pair: refusal(pair.a.do(PairVerb.SPLIT)),
     "the bad array stops": lambda pair: next(
         outcome(pair.site(name).replica.flush()) for name, volume in pair.volumes.items() if volume.bad
@@ -112,16 +112,16 @@ MEET: dict[str, Callable[[LosingPair], Awaitable[object]]] = {
 }
 
 
-@pytest.mark.parametrize("met", MEET)
+@pytest.mark.parametrize("trigger", FLUSH_TRIGGERS)
 @pytest.mark.parametrize("bad", ["a", "b"])
-async def test_the_half_whose_disk_lost_writes_is_bad_whoever_met_the_error(
-    pair: LosingPair, bad: str, met: str
+async def test_replica_that_lost_writes_is_failed_whichever_flush_detects_it(
+    pair: LosingPair, bad: str, trigger: str
 ) -> None:
     await pair.mirror()
     assert await pair.a.write(7, "acknowledged")
     pair.volumes[bad].bad = True
-    await outcome(MEET[met](pair))
-    pair.volumes[bad].bad = False  # told once, and the disk seems to work again
+    await outcome(FLUSH_TRIGGERS[trigger](pair))
+    pair.volumes[bad].bad = False  # after one error the disk appears to work again
     await pair.quiet()
     assert (pair.a.replica.state, pair.b.replica.state) == (PairState.PSUE, PairState.PSUE)
     lost = (pair.site(bad).serial,)
@@ -143,10 +143,8 @@ async def test_the_half_whose_disk_lost_writes_is_bad_whoever_met_the_error(
 
 
 @pytest.mark.parametrize("bad", ["a", "b"])
-async def test_a_flush_that_fails_and_loses_nothing_suspends_the_pair_at_both_arrays(
-    pair: LosingPair, bad: str
-) -> None:
-    """With nobody writing, the other array would not meet it (seed 3359095193 of the simulator)."""
+async def test_failed_flush_without_data_loss_suspends_pair_at_both_arrays(pair: LosingPair, bad: str) -> None:
+    """Without host writes, the peer would not detect the failure itself (simulator seed 3359095193)."""
     await pair.mirror()
     await pair.a.volume.flush()
     pair.volumes[bad].bad = True
@@ -157,7 +155,7 @@ async def test_a_flush_that_fails_and_loses_nothing_suspends_the_pair_at_both_ar
     assert not pair.a.replica.record.disk_failed and not pair.b.replica.record.disk_failed
 
 
-async def test_a_flush_after_the_s_vols_error_is_good_only_where_the_fence_level_lets_it_be(pair: LosingPair) -> None:
+async def test_flush_after_s_vol_disk_error_follows_fence_level(pair: LosingPair) -> None:
     await pair.mirror()
     assert await pair.a.write(7, "acknowledged")
     pair.volumes["b"].bad = True
@@ -168,7 +166,7 @@ async def test_a_flush_after_the_s_vols_error_is_good_only_where_the_fence_level
 
 
 @pytest.mark.parametrize("bad", ["a", "b"])
-async def test_a_half_that_lost_writes_is_not_good_after_a_restart(pair: LosingPair, bad: str) -> None:
+async def test_replica_that_lost_writes_stays_failed_after_restart(pair: LosingPair, bad: str) -> None:
     await pair.mirror()
     assert await pair.a.write(7, "acknowledged")
     site = pair.site(bad)
@@ -178,7 +176,7 @@ async def test_a_half_that_lost_writes_is_not_good_after_a_restart(pair: LosingP
     assert await outcome(site.volume.flush()) is MediumFailure
     pair.volumes[bad].bad = False
     await site.crash()
-    pair.volumes[bad].clear_lost_writes()  # the process has known it
+    pair.volumes[bad].clear_lost_writes()  # the lost ranges were only in the memory of the crashed process
     await site.start()
     assert await refusal(site.do(PairVerb.TAKEOVER)) is Refusal.OUTDATED
     await pair.connect()
@@ -191,13 +189,13 @@ async def test_a_half_that_lost_writes_is_not_good_after_a_restart(pair: LosingP
 
 
 @pytest.mark.parametrize("bad", ["a", "b"])
-async def test_the_first_resync_after_a_disk_was_mended_meets_no_error_from_before(pair: LosingPair, bad: str) -> None:
+async def test_first_resync_after_disk_repair_ignores_old_writeback_error(pair: LosingPair, bad: str) -> None:
     await pair.mirror()
     assert await pair.a.write(7, "acknowledged")
     volume = pair.volumes[bad]
     volume.bad = True
     assert await outcome(pair.site(bad).volume.flush()) is MediumFailure
-    volume.bad, volume.untold = False, True  # it went on to fail while nobody flushed
+    volume.bad, volume.error_pending = False, True  # the disk failed again, and no flush has reported it
     await pair.quiet()
     await pair.a.do(PairVerb.RECOVER, good_side=Side.S_VOL if bad == "a" else Side.P_VOL)
     await pair.quiet()
@@ -205,20 +203,20 @@ async def test_the_first_resync_after_a_disk_was_mended_meets_no_error_from_befo
     assert await pair.a.medium(7) == await pair.b.medium(7) == "acknowledged"
 
 
-async def test_an_operator_who_insists_for_another_reason_still_hears_of_a_loss(pair: LosingPair) -> None:
+async def test_forced_resync_still_detects_unreported_loss(pair: LosingPair) -> None:
     await pair.mirror()
     assert await pair.a.write(7, "acknowledged")
     pair.wire.cut()
     await pair.quiet()
     await pair.connect()
-    pair.volumes["a"].untold = True
+    pair.volumes["a"].error_pending = True
     await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL, force=True)
     await pair.quiet()
     assert pair.a.replica.state is pair.b.replica.state is PairState.PSUE
     assert pair.a.replica.record.disk_failed == (pair.a.serial,)
 
 
-async def test_an_operator_may_insist_on_the_bad_half(pair: LosingPair) -> None:
+async def test_forced_resync_from_failed_replica_is_accepted(pair: LosingPair) -> None:
     await pair.mirror()
     assert await pair.a.write(7, "acknowledged")
     pair.volumes["a"].bad = True
@@ -232,10 +230,8 @@ async def test_an_operator_may_insist_on_the_bad_half(pair: LosingPair) -> None:
 
 
 @pytest.mark.parametrize("source", ["a", "b"])
-async def test_what_is_copied_from_a_half_that_lost_writes_is_on_its_disk_as_well(
-    pair: LosingPair, source: str
-) -> None:
-    """It was read from the page cache, maybe, which took it for written (seed 1126 of the simulator)."""
+async def test_data_copied_from_failed_replica_is_rewritten_to_its_disk(pair: LosingPair, source: str) -> None:
+    """The data may come from a page cache that wrongly treats it as written (simulator seed 1126)."""
     await pair.mirror()
     assert await pair.a.write(7, "acknowledged")
     volume, site = pair.volumes[source], pair.site(source)
@@ -250,8 +246,8 @@ async def test_what_is_copied_from_a_half_that_lost_writes_is_on_its_disk_as_wel
     assert await pair.a.medium(7) == await pair.b.medium(7) == "in the page cache"
 
 
-async def test_what_a_swap_has_fetched_and_the_disk_lost_is_not_read_from_there(pair: LosingPair) -> None:
-    """The old P-VOL has it, flushed (seed 1408 of the simulator)."""
+async def test_fetched_data_lost_by_new_p_vol_is_not_read_locally(pair: LosingPair) -> None:
+    """The former P-VOL has a flushed copy (simulator seed 1408)."""
     await pair.mirror()
     await pair.a.do(PairVerb.SPLIT)
     await pair.quiet()
@@ -268,8 +264,8 @@ async def test_what_a_swap_has_fetched_and_the_disk_lost_is_not_read_from_there(
     assert await pair.b.read(7) == "flushed"
 
 
-async def test_an_operator_who_has_not_heard_of_the_loss_has_not_insisted(pair: LosingPair) -> None:
-    """The S-VOL's array knows, and could not tell it yet (seed 1517 of the simulator)."""
+async def test_unforced_resync_from_replica_with_unannounced_loss_suspends_pair(pair: LosingPair) -> None:
+    """The S-VOL's array has detected the loss but not yet sent its status to the peer (simulator seed 1517)."""
     await pair.mirror()
     pair.wire.cut()
     await pair.quiet()
@@ -285,7 +281,7 @@ async def test_an_operator_who_has_not_heard_of_the_loss_has_not_insisted(pair: 
     assert pair.b.replica.record.disk_failed == (pair.b.serial,)
 
 
-async def test_a_copy_hears_that_its_source_has_lost_writes(pair: LosingPair) -> None:
+async def test_resync_from_source_that_lost_writes_suspends_pair(pair: LosingPair) -> None:
     await pair.mirror()
     await pair.a.do(PairVerb.SPLIT)
     assert await pair.a.write(7, "acknowledged")
@@ -298,7 +294,7 @@ async def test_a_copy_hears_that_its_source_has_lost_writes(pair: LosingPair) ->
 
 
 @pytest.mark.parametrize("bad", ["a", "b"])
-async def test_a_group_is_suspended_as_one(bad: str) -> None:
+async def test_lost_writes_in_one_pair_suspend_whole_group(bad: str) -> None:
     group = Group({"data": False, "log": False})
     site = group.a if bad == "a" else group.b
     volume = losing(site.members["log"])
@@ -327,21 +323,19 @@ async def lose_at_a(pair: LosingPair) -> None:
     assert pair.a.replica.record.disk_failed == (pair.a.serial,)
 
 
-@pytest.mark.parametrize("apart", [False, True])
-async def test_a_half_is_good_again_when_hosts_have_written_anew_what_it_had_lost(
-    pair: LosingPair, apart: bool
-) -> None:
-    """The other array hears of it at once, or at the next meeting, and does not bring the loss up again."""
+@pytest.mark.parametrize("disconnected", [False, True])
+async def test_replica_recovers_when_lost_ranges_are_rewritten(pair: LosingPair, disconnected: bool) -> None:
+    """The peer is updated at once or in the next handshake, and must not restore the disk-failed flag."""
     await pair.mirror()
     await lose_at_a(pair)
     assert pair.b.replica.record.disk_failed == (pair.a.serial,)
-    if apart:
+    if disconnected:
         pair.wire.cut()
         await pair.quiet()
     await pair.volumes["a"].write(7 * BLOCK, block("anew"))
     await pair.a.replica.dirty.mark_out_of_sync(range(1))
     await pair.a.replica.flush()
-    if apart:
+    if disconnected:
         await pair.connect()
     await pair.quiet()
     for site in (pair.a, pair.b):
@@ -352,7 +346,7 @@ async def test_a_half_is_good_again_when_hosts_have_written_anew_what_it_had_los
     assert await pair.a.medium(7) == await pair.b.medium(7) == "anew"
 
 
-async def test_a_half_that_loses_more_while_it_is_called_good_again_stays_bad(pair: LosingPair) -> None:
+async def test_replica_that_loses_more_writes_during_recovery_stays_failed(pair: LosingPair) -> None:
     await pair.mirror()
     await lose_at_a(pair)
     replica, volume = pair.a.replica, pair.volumes["a"]
@@ -371,8 +365,8 @@ async def test_a_half_that_loses_more_while_it_is_called_good_again_stays_bad(pa
     assert replica.record.disk_failed == pair.b.replica.record.disk_failed == (pair.a.serial,)
 
 
-async def test_what_was_lost_before_a_restart_is_not_healed_by_what_is_written_after_it(pair: LosingPair) -> None:
-    """The volume does not know any more where that was."""
+async def test_loss_before_restart_is_not_repaired_by_later_writes(pair: LosingPair) -> None:
+    """After the restart, the volume no longer has the lost ranges."""
     await pair.mirror()
     await lose_at_a(pair)
     await pair.a.crash()
@@ -388,21 +382,21 @@ async def test_what_was_lost_before_a_restart_is_not_healed_by_what_is_written_a
     assert pair.a.replica.record.disk_failed == (pair.a.serial,)
 
 
-@pytest.mark.parametrize("asked", ["a", "b"])
-async def test_no_pair_begins_with_the_data_of_a_volume_that_has_lost_some(pair: LosingPair, asked: str) -> None:
-    volume, site = pair.volumes["a"], pair.site(asked)
+@pytest.mark.parametrize("requester", ["a", "b"])
+async def test_create_from_volume_with_lost_writes_is_rejected(pair: LosingPair, requester: str) -> None:
+    volume, site = pair.volumes["a"], pair.site(requester)
     volume.bad = True
     await volume.write(0, block("not flushed"))
     assert await outcome(volume.flush()) is MediumFailure
     volume.bad = False
-    assert await refusal(site.do(PairVerb.CREATE, remote_p_vol=asked == "b")) is Refusal.LOST_WRITES
+    assert await refusal(site.do(PairVerb.CREATE, remote_p_vol=requester == "b")) is Refusal.LOST_WRITES
     assert pair.a.replica.state is pair.b.replica.state is PairState.SMPL
-    await site.do(PairVerb.CREATE, remote_p_vol=asked == "a")
+    await site.do(PairVerb.CREATE, remote_p_vol=requester == "a")
     await pair.until(PairState.PAIR)
     await volume.flush()
 
 
-async def test_the_order_that_status_gives_is_accepted_where_the_only_complete_half_has_lost_writes(
+async def test_recovery_hint_works_if_only_consistent_replica_lost_writes(
     pair: LosingPair,
 ) -> None:
     await pair.volumes["a"].write(0, block("not flushed"))

@@ -1,6 +1,6 @@
-"""The owner of a quorum volume is a host: it keeps what it owns when it comes back as another I_T nexus.
+"""The owner of a quorum volume is a host, which keeps its ownership when it logs in with a new I_T nexus.
 
-open-iscsi counts its ISID up with each login, libiscsi draws one. One nexus at a time acts for the owner.
+open-iscsi increments its ISID at each login, and libiscsi picks a random one. One nexus at a time acts as the owner.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ RESERVE, RELEASE, WRITE = bytes([0x16, 0, 0, 0, 0, 0]), bytes([0x17, 0, 0, 0, 0,
 
 
 class Login:
-    """One session of a host, as the device server knows it."""
+    """One session of a host at the device server."""
 
     def __init__(self, site: Site, number: int, host: str = "") -> None:
         self.site = site
@@ -52,7 +52,7 @@ async def pair() -> AsyncIterator[Pair]:
 
 
 async def owner_at(pair: Pair, name: str = "a") -> Login:
-    """Reserved and won, by the first login of a host there; the pair is in PAIR."""
+    """Log a host in at the named site, reserve and claim the volume, and wait for PAIR."""
     login = Login(pair.a if name == "a" else pair.b, 1)
     assert await login.run(RESERVE) is GOOD
     assert await login.claim() is None
@@ -75,10 +75,10 @@ async def test_new_login_of_the_owner_is_the_owner(pair: Pair, site: str, first:
     assert old.site.replica.record.committed.epoch == epoch
 
 
-async def test_another_login_of_the_same_name_is_nobody_while_the_owner_is_there(pair: Pair) -> None:
-    """Two machines may have one name by mistake: there are never two winners."""
+async def test_second_login_with_same_name_is_not_owner_while_owner_is_logged_in(pair: Pair) -> None:
+    """Two machines may share an initiator name by mistake. They must not both win."""
     old, new = await owner_at(pair), Login(pair.a, 2)
-    pair.a.lu.reservation.clear()  # as a reset does, so that only the ownership is in its way
+    pair.a.lu.reservation.clear()  # like a reset, so that only the ownership blocks the new login
     assert await new.run(WRITE) is CONFLICT
     assert await new.claim() is Refusal.MIRRORING
     await pair.a.control.withdraw(new.nexus)
@@ -91,12 +91,12 @@ async def test_another_login_of_the_same_name_is_nobody_while_the_owner_is_there
     assert await old.run(WRITE) is GOOD
 
 
-async def test_of_several_new_logins_one_is_the_owner_until_it_is_gone(pair: Pair) -> None:
+async def test_first_of_several_new_logins_is_owner_until_it_logs_out(pair: Pair) -> None:
     old, second, third = await owner_at(pair), Login(pair.a, 2), Login(pair.a, 3)
     await old.out()
     assert await second.run(WRITE) is GOOD
     pair.a.lu.reservation.clear()
-    again = Login(pair.a, 1)  # the very nexus that won
+    again = Login(pair.a, 1)  # the same nexus that won the claim
     assert (await third.run(WRITE), await again.run(WRITE)) == (CONFLICT, CONFLICT)
     assert await again.claim() is Refusal.OWNED
     await pair.a.control.withdraw(again.nexus)
@@ -109,12 +109,12 @@ async def test_of_several_new_logins_one_is_the_owner_until_it_is_gone(pair: Pai
 async def test_same_name_at_the_other_array_is_another_host(pair: Pair) -> None:
     old = await owner_at(pair)
     await old.out()
-    stranger = Login(pair.b, 2, "host-a")
-    assert await stranger.run(WRITE) is CONFLICT
-    assert await stranger.claim() is Refusal.MIRRORING
+    namesake = Login(pair.b, 2, "host-a")
+    assert await namesake.run(WRITE) is CONFLICT
+    assert await namesake.claim() is Refusal.MIRRORING
 
 
-async def test_commands_of_the_old_login_end_before_the_new_one_is_let_in(pair: Pair) -> None:
+async def test_new_login_gets_busy_until_commands_of_old_login_complete(pair: Pair) -> None:
     old = await owner_at(pair)
     pair.a.disk.volume.hold.clear()
     writing = asyncio.create_task(old.run(WRITE))
@@ -131,7 +131,7 @@ async def test_commands_of_the_old_login_end_before_the_new_one_is_let_in(pair: 
 
 
 @pytest.mark.parametrize("released", [False, True])
-async def test_new_login_after_a_restart_of_the_array(pair: Pair, released: bool) -> None:
+async def test_new_login_is_owner_after_array_restart(pair: Pair, released: bool) -> None:
     old = await owner_at(pair)
     await pair.a.crash()
     await pair.a.start()
@@ -160,7 +160,7 @@ async def test_new_login_keeps_the_volume_without_the_link(pair: Pair) -> None:
     assert await new.run(WRITE) is GOOD
 
 
-async def test_release_of_the_new_login_is_the_owners(pair: Pair) -> None:
+async def test_release_from_new_login_ends_ownership(pair: Pair) -> None:
     old = await owner_at(pair)
     await old.out()
     assert await Login(pair.a, 2).run(RELEASE) is GOOD
@@ -168,8 +168,8 @@ async def test_release_of_the_new_login_is_the_owners(pair: Pair) -> None:
     assert pair.a.owner is None
 
 
-async def test_release_without_the_link_is_made_up_for_after_a_restart(pair: Pair) -> None:
-    """What is remembered of the new login is known again as the owner's."""
+async def test_release_while_disconnected_is_applied_after_restart(pair: Pair) -> None:
+    """The persisted withdrawal of the new login must still be matched to the owner."""
     old = await owner_at(pair)
     await old.out()
     pair.wire.cut()
@@ -181,7 +181,7 @@ async def test_release_without_the_link_is_made_up_for_after_a_restart(pair: Pai
     assert pair.a.owner is None
 
 
-async def test_late_withdrawal_of_a_former_login_takes_nothing_from_the_next(pair: Pair) -> None:
+async def test_late_withdrawal_of_old_login_does_not_affect_new_login(pair: Pair) -> None:
     old = await owner_at(pair)
     await old.out()
     new = Login(pair.a, 2)
@@ -200,7 +200,7 @@ async def test_the_reservation_moves_over_to_the_new_login(pair: Pair) -> None:
     assert await third.run(RESERVE) is GOOD
 
 
-async def test_owner_of_a_forced_takeover_need_not_be_logged_in_as_it_was_named(pair: Pair) -> None:
+async def test_owner_named_in_forced_takeover_may_log_in_with_another_isid(pair: Pair) -> None:
     pair.wire.cut()
     await pair.quiet()
     named = ITNexus("iqn.2026-11.org.pairvol:host-b", bytes(6))

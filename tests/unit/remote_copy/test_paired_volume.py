@@ -1,4 +1,4 @@
-"""Reads and writes of a paired volume that end at once: only where nothing has to be asked, fetched or marked."""
+"""Fast-path I/O of a paired volume, allowed only if no confirmation, fetch or bitmap save is needed."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -35,38 +35,38 @@ def written_now(pair: Pair, text: str) -> bool:
     return False
 
 
-async def test_without_a_pair_the_volume_is_as_direct_as_its_own(pair: Pair) -> None:
+async def test_unpaired_volume_allows_synchronous_io(pair: Pair) -> None:
     assert written_now(pair, "simplex")
     assert pair.a.volume.read_now(0, BLOCK) == block("simplex")
     assert pair.a.volume.file_range_now(0, BLOCK) == FileRange(-1, 0, BLOCK)
 
 
-async def test_a_mirrored_write_is_never_made_without_the_other_array(pair: Pair) -> None:
+async def test_mirrored_write_never_completes_synchronously(pair: Pair) -> None:
     await pair.mirror()
     assert not written_now(pair, "here only")
     assert pair.a.volume.read_now(0, BLOCK) == bytes(BLOCK)
 
 
-async def test_a_suspended_pair_marks_before_it_writes(pair: Pair) -> None:
+async def test_write_to_suspended_pair_does_not_complete_before_bitmap_save(pair: Pair) -> None:
     await pair.mirror()
     await pair.a.do(PairVerb.SPLIT)
     await pair.until(PairState.PSUS)
     assert not written_now(pair, "unmarked")
 
 
-async def test_nothing_passes_a_closed_gate(pair: Pair) -> None:
+async def test_closed_gate_blocks_synchronous_write(pair: Pair) -> None:
     await pair.a.replica.host_gate.close()
     assert not written_now(pair, "past the gate")
     pair.a.replica.host_gate.open()
     assert written_now(pair, "after it")
 
 
-async def test_what_only_the_other_half_has_is_not_read_from_this_one(pair: Pair) -> None:
+async def test_unfetched_region_is_not_read_locally(pair: Pair) -> None:
     await pair.mirror()
     await pair.a.do(PairVerb.SPLIT)
     await pair.until(PairState.PSUS)
     assert await pair.a.write(1, "newer")
-    pair.a.disk.volume.hold_reads.clear()  # what the new P-VOL lacks does not come yet
+    pair.a.disk.volume.hold_reads.clear()  # stall the fetch by the new P-VOL
     await pair.b.do(PairVerb.SWAP_RESYNC)
     await pair.quiet()
     assert (pair.b.replica.role, pair.b.replica.state) == (PairRole.P_VOL, PairState.COPY)
@@ -77,8 +77,8 @@ async def test_what_only_the_other_half_has_is_not_read_from_this_one(pair: Pair
     assert pair.b.volume.read_now(BLOCK, BLOCK) == block("newer")
 
 
-async def test_a_vote_that_is_out_ends_direct_reads(pair: Pair) -> None:
-    """The P-VOL may have moved, and newer data with it: from the vote until its outcome is known."""
+async def test_in_doubt_swap_disables_synchronous_reads(pair: Pair) -> None:
+    """Until the outcome is known, the peer may be the P-VOL and have newer data."""
     await pair.mirror()
     await pair.a.do(PairVerb.SPLIT)
     await pair.until(PairState.PSUS)
@@ -99,55 +99,53 @@ async def test_a_vote_that_is_out_ends_direct_reads(pair: Pair) -> None:
 
 @pytest.fixture
 async def marked(pair: Pair) -> Pair:
-    """In PAIR, with the mark of the first region on the medium."""
+    """A pair in PAIR whose first region has a durable dirty bit."""
     await pair.mirror()
     assert await pair.a.write(0, "first")
     return pair
 
 
-def soon(pair: Pair, text: str) -> Awaitable[str] | None:
+def submit_write(pair: Pair, text: str) -> Awaitable[str] | None:
     return pair.a.volume.submit_write(0, block(text), "written")
 
 
-async def test_a_settled_write_is_made_here_at_once_and_waits_for_the_other_array_only(marked: Pair) -> None:
+async def test_fast_path_write_is_applied_locally_and_waits_only_for_peer(marked: Pair) -> None:
     pair = marked
     pair.b.disk.volume.hold.clear()
-    rest = soon(pair, "second")
-    assert rest is not None and pair.a.volume.read_now(0, BLOCK) == block("second")
-    ended = asyncio.ensure_future(rest)
+    completion = submit_write(pair, "second")
+    assert completion is not None and pair.a.volume.read_now(0, BLOCK) == block("second")
+    ended = asyncio.ensure_future(completion)
     await pair.quiet()
     assert not ended.done() and pair.a.replica.host_gate.in_flight == 1
-    assert soon(pair, "over the first") is None, "its blocks are taken"
+    assert submit_write(pair, "over the first") is None, "its blocks are locked"
     pair.b.disk.volume.hold.set()
     assert await ended == "written"
     assert pair.b.volume.read_now(0, BLOCK) == block("second")
     assert not pair.a.replica.host_gate.in_flight and not len(pair.a.replica.dirty)
 
 
-async def test_a_write_that_is_alone_is_on_its_way_before_it_is_made_here(
-    marked: Pair, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Both arrays write it at the same time."""
+async def test_single_write_is_sent_before_it_is_applied_locally(marked: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    """This lets both arrays write in parallel."""
     order: list[str] = []
-    ask, write_now = marked.a.replica.link.send_request, DirectHeldVolume.write_now
+    send_request, write_now = marked.a.replica.link.send_request, DirectHeldVolume.write_now
 
     def written(volume: DirectHeldVolume, *write: Any) -> None:
         order.append("made" if volume is marked.a.disk.volume else "made there")
         write_now(volume, *write)
 
-    def sent(*asked: Any) -> None:
+    def sent(*arguments: Any) -> None:
         order.append("sent")
-        ask(*asked)
+        send_request(*arguments)
 
     monkeypatch.setattr(marked.a.replica.link, "send_request", sent)
     monkeypatch.setattr(DirectHeldVolume, "write_now", written)
-    rest = soon(marked, "second")
-    assert rest is not None and order == ["sent", "made"]
-    assert await rest == "written"
+    completion = submit_write(marked, "second")
+    assert completion is not None and order == ["sent", "made"]
+    assert await completion == "written"
 
 
 @pytest.mark.parametrize("without", ["mark", "pair", "link", "medium"])
-async def test_a_write_that_has_more_to_wait_for_is_not_begun(
+async def test_fast_path_write_is_not_started_without_its_preconditions(
     pair: Pair, without: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if without != "pair":
@@ -160,63 +158,59 @@ async def test_a_write_that_has_more_to_wait_for_is_not_begun(
     if without == "medium":
         monkeypatch.setattr(DirectHeldVolume, "can_write_now", lambda *ignored: False)
     before = pair.a.volume.read_now(0, BLOCK)
-    assert soon(pair, "second") is None
+    assert submit_write(pair, "second") is None
     assert pair.a.volume.read_now(0, BLOCK) == before
     assert not pair.a.replica.host_gate.in_flight and not pair.a.replica.range_lock.exclusive
 
 
-async def test_a_settled_write_that_the_medium_refuses_suspends_the_pair(
-    marked: Pair, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Some of it may be there, and whoever asked need not try again: a retry that succeeds would leave the mark."""
+async def test_fast_path_write_that_fails_locally_suspends_pair(marked: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The write may be partly applied. The host may not retry, and a successful retry would not clear the dirty bit."""
 
     def fails(*ignored: object) -> bool:
         raise MediumFailure("simulated")
 
     replica = marked.a.replica
-    with monkeypatch.context() as medium:
-        medium.setattr(DirectHeldVolume, "write_now", fails)
-        rest = soon(marked, "second")
-    assert rest is not None
+    with monkeypatch.context() as patch:
+        patch.setattr(DirectHeldVolume, "write_now", fails)
+        completion = submit_write(marked, "second")
+    assert completion is not None
     with pytest.raises(MediumFailure):
-        await rest
+        await completion
     assert replica.state is PairState.PSUE and replica.dirty.is_out_of_sync(0)
     assert not replica.host_gate.in_flight and not replica.range_lock.exclusive
 
 
-async def test_a_settled_write_that_cannot_be_sent_suspends_the_pair(
-    marked: Pair, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_fast_path_write_that_cannot_be_sent_suspends_pair(marked: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     replica = marked.a.replica
-    ask = replica.link.send_request
+    send_request = replica.link.send_request
 
-    def fails(frame: Frame, heard: Callable[[Frame | LinkDown], None]) -> None:
+    def fails(frame: Frame, on_reply: Callable[[Frame | LinkDown], None]) -> None:
         if frame.type is FrameType.WRITE:
             raise MemoryError
-        ask(frame, heard)
+        send_request(frame, on_reply)
 
     monkeypatch.setattr(replica.link, "send_request", fails)
-    rest = soon(marked, "second")
-    assert rest is not None and await rest == "written", "fence level never"
-    assert replica.state is PairState.PSUE and replica.dirty.is_out_of_sync(0), "it is at this half only"
+    completion = submit_write(marked, "second")
+    assert completion is not None and await completion == "written", "fence level never"
+    assert replica.state is PairState.PSUE and replica.dirty.is_out_of_sync(0), "only this replica has the write"
     assert not replica.host_gate.in_flight and not replica.range_lock.exclusive
 
 
-async def test_a_settled_write_whose_answer_is_lost_suspends_the_pair(marked: Pair) -> None:
+async def test_fast_path_write_whose_reply_is_lost_suspends_pair(marked: Pair) -> None:
     pair = marked
-    rest = soon(pair, "second")
-    assert rest is not None
+    completion = submit_write(pair, "second")
+    assert completion is not None
     pair.wire.cut()
-    assert await rest == "written", "fence level never"
+    assert await completion == "written", "fence level never"
     assert pair.a.replica.state is PairState.PSUE and pair.a.replica.dirty.is_out_of_sync(0)
     assert not pair.a.replica.host_gate.in_flight and not pair.a.replica.range_lock.exclusive
 
 
-async def test_a_settled_write_that_nobody_waits_for_any_more_suspends_the_pair_all_the_same(marked: Pair) -> None:
+async def test_link_loss_suspends_pair_even_if_write_waiter_was_cancelled(marked: Pair) -> None:
     pair = marked
-    rest = soon(pair, "second")
-    assert rest is not None
-    waiter = asyncio.ensure_future(rest)
+    completion = submit_write(pair, "second")
+    assert completion is not None
+    waiter = asyncio.ensure_future(completion)
     await asyncio.sleep(0)
     waiter.cancel()
     pair.wire.cut()
@@ -225,16 +219,16 @@ async def test_a_settled_write_that_nobody_waits_for_any_more_suspends_the_pair_
     assert not pair.a.replica.host_gate.in_flight and not pair.a.replica.range_lock.exclusive
 
 
-async def test_a_settled_write_keeps_its_result_for_who_comes_late(marked: Pair) -> None:
-    rest = soon(marked, "second")
+async def test_fast_path_write_can_be_awaited_after_completion(marked: Pair) -> None:
+    completion = submit_write(marked, "second")
     await marked.quiet()
-    assert rest is not None and await rest == "written"
+    assert completion is not None and await completion == "written"
 
 
-async def test_a_settled_write_waits_for_whoever_has_its_blocks(pair: Pair) -> None:
-    """The quick way of a mirrored write gives way to the slow one; order and data are those of the hosts."""
+async def test_write_waits_for_range_lock(pair: Pair) -> None:
+    """The fast path falls back to the general path, which preserves the hosts' write order."""
     await pair.mirror()
-    assert await pair.a.write(0, "first")  # marks the region
+    assert await pair.a.write(0, "first")  # sets the region's dirty bit
     held = pair.a.replica.range_lock.try_acquire_exclusive(0, BLOCK)
     assert held is not None
     second = asyncio.create_task(pair.a.write(0, "second"))
@@ -246,7 +240,7 @@ async def test_a_settled_write_waits_for_whoever_has_its_blocks(pair: Pair) -> N
         assert site.volume.read_now(0, BLOCK) == block("second")
 
 
-async def test_a_settled_write_waits_at_a_closed_gate(pair: Pair) -> None:
+async def test_write_waits_at_closed_gate(pair: Pair) -> None:
     await pair.mirror()
     assert await pair.a.write(0, "first")
     await pair.a.replica.host_gate.close()
@@ -259,13 +253,13 @@ async def test_a_settled_write_waits_at_a_closed_gate(pair: Pair) -> None:
 
 
 def replicated(pair: Pair, **fields: Any) -> Frame:
-    """A WRITE as the P-VOL's array sends it."""
+    """Return a WRITE frame from the P-VOL's array, with ``fields`` overridden."""
     data = block("replicated")
     frame = Frame(FrameType.WRITE, 10, 1, pair.b.replica.record.committed.epoch, 0, len(data), payload=data)
     return replace(frame, **fields)
 
 
-async def test_the_s_vol_takes_a_write_at_once(pair: Pair) -> None:
+async def test_s_vol_applies_simple_write_synchronously(pair: Pair) -> None:
     await pair.mirror()
     assert pair.b.control.pair.s_vol.try_apply_write(replicated(pair))
     assert pair.b.volume.read_now(0, BLOCK) == block("replicated")
@@ -283,14 +277,14 @@ async def test_the_s_vol_takes_a_write_at_once(pair: Pair) -> None:
     ],
     ids=str,
 )
-async def test_the_s_vol_takes_at_once_what_needs_no_second_look(pair: Pair, fields: dict[str, Any]) -> None:
+async def test_s_vol_fast_path_declines_flagged_or_invalid_write(pair: Pair, fields: dict[str, Any]) -> None:
     await pair.mirror()
     assert not pair.b.control.pair.s_vol.try_apply_write(replicated(pair, **fields))
     assert await pair.b.volume.read(0, BLOCK) == bytes(BLOCK)
 
 
-async def test_the_s_vol_takes_a_long_write_in_pieces(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A volume takes no more than that without a thread."""
+async def test_s_vol_applies_long_write_in_pieces(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A volume limits the length of a write that it executes without a worker thread."""
     await pair.mirror()
     monkeypatch.setattr(s_vol, "_MAX_INLINE_WRITE_BYTES", BLOCK)
     volume, payload = pair.b.disk.volume, b"".join(map(block, "abc"))[: 2 * BLOCK + 512]
@@ -302,25 +296,25 @@ async def test_the_s_vol_takes_a_long_write_in_pieces(pair: Pair, monkeypatch: p
 
 
 @pytest.mark.parametrize("ahead", [-1, 1])
-async def test_the_s_vol_takes_no_write_of_another_epoch(pair: Pair, ahead: int) -> None:
+async def test_s_vol_fast_path_declines_write_of_another_epoch(pair: Pair, ahead: int) -> None:
     await pair.mirror()
     epoch = pair.b.replica.record.committed.epoch + ahead
     assert not pair.b.control.pair.s_vol.try_apply_write(replicated(pair, epoch=epoch))
 
 
-async def test_a_suspended_s_vol_takes_no_write(pair: Pair) -> None:
+async def test_suspended_s_vol_declines_replicated_write(pair: Pair) -> None:
     await pair.mirror()
     await pair.a.do(PairVerb.SPLIT)
     await pair.until(PairState.PSUS)
     assert not pair.b.control.pair.s_vol.try_apply_write(replicated(pair))
 
 
-async def test_a_p_vol_takes_no_write_of_the_other_array(pair: Pair) -> None:
+async def test_p_vol_declines_replicated_write(pair: Pair) -> None:
     await pair.mirror()
     assert not pair.a.control.pair.s_vol.try_apply_write(replicated(pair))
 
 
-async def test_the_s_vol_takes_no_write_past_a_closed_gate(pair: Pair) -> None:
+async def test_s_vol_fast_path_declines_write_at_closed_gate(pair: Pair) -> None:
     await pair.mirror()
     await pair.b.replica.peer_gate.close()
     assert not pair.b.control.pair.s_vol.try_apply_write(replicated(pair))

@@ -1,4 +1,4 @@
-"""An array loses what it had in its page cache: nothing that the other one has is replaced by older data."""
+"""An array loses its page cache in a power failure: the peer's data must never be replaced by older data."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -17,7 +17,7 @@ from tests.support.volatile_volume import VolatilePair, VolatileVolume
 WRITE_SAME_UNMAP = bytes.fromhex("41080000000000000100")
 PER_REGION = REGION_BYTES // BLOCK
 FETCHED, LEFT = 0, 5 * PER_REGION
-"""Blocks in a region that is fetched, and in one that the limit to the rate holds back."""
+"""An LBA in a region that is fetched, and one in a region that the throttle holds back."""
 
 
 @pytest.fixture
@@ -36,32 +36,32 @@ async def group() -> AsyncIterator[Group]:
 
 
 def hold_copies_back(site: Site) -> asyncio.Event:
-    """Until the event is set."""
-    turn = asyncio.Event()
+    """Stall the site's copy until the returned event is set."""
+    resume = asyncio.Event()
 
     async def spend(count: int) -> None:
-        await turn.wait()
+        await resume.wait()
 
     site.replica.copy.wait_for_throttle = spend  # type: ignore[method-assign]
-    return turn
+    return resume
 
 
 async def swap_that_still_fetches(pair: VolatilePair) -> asyncio.Event:
-    """B has the P-VOL, and of what A wrote alone only what its hosts ask for."""
+    """Swap the P-VOL to B with the copy stalled, so that B fetches A's changes only on host access."""
     await pair.arm()
     assert await pair.a.write(FETCHED, "old")
     await pair.a.volume.flush()
     assert await pair.a.write(LEFT, "left")
-    turn = hold_copies_back(pair.b)
+    resume = hold_copies_back(pair.b)
     await pair.b.do(PairVerb.SWAP_RESYNC)
     await pair.until(PairState.COPY)
-    return turn
+    return resume
 
 
-async def fetch_the_rest(pair: Pair, turn: asyncio.Event) -> None:
-    """Out of PSUE, as an operator does it: nobody but the old P-VOL has everything."""
+async def fetch_the_rest(pair: Pair, resume: asyncio.Event) -> None:
+    """Resync out of PSUE from the former P-VOL, which is the only consistent replica."""
     assert pair.b.replica.state is PairState.PSUE
-    turn.set()
+    resume.set()
     assert await refusal(pair.b.do(PairVerb.RECOVER, good_side=Side.P_VOL)) is Refusal.INCOMPLETE
     await pair.b.do(PairVerb.RECOVER, good_side=Side.S_VOL)
     await pair.until(PairState.PAIR)
@@ -74,7 +74,7 @@ async def check_equal(pair: VolatilePair) -> None:
 @pytest.mark.parametrize("turns", [0, 50])
 @pytest.mark.parametrize("victims", ["a", "b", "ab"])
 async def test_write_acknowledged_while_a_swap_fetches_survives(pair: VolatilePair, victims: str, turns: int) -> None:
-    turn = await swap_that_still_fetches(pair)
+    resume = await swap_that_still_fetches(pair)
     assert await pair.b.read(FETCHED) == "old"
     assert await pair.b.write(FETCHED, "acknowledged")
     assert await pair.b.write(3 * PER_REGION, "where nothing differed")
@@ -82,36 +82,36 @@ async def test_write_acknowledged_while_a_swap_fetches_survives(pair: VolatilePa
         await asyncio.sleep(0)
     for victim in victims:
         await pair.lose_power(victim)
-    await fetch_the_rest(pair, turn)
+    await fetch_the_rest(pair, resume)
     assert await pair.b.read(FETCHED) == "acknowledged"
     assert await pair.b.read(3 * PER_REGION) == "where nothing differed"
     await check_equal(pair)
 
 
 async def test_hole_acknowledged_while_a_swap_fetches_survives_the_sources_loss_of_power(pair: VolatilePair) -> None:
-    turn = await swap_that_still_fetches(pair)
+    resume = await swap_that_still_fetches(pair)
     await pair.b.volume.unmap(0, REGION_BYTES)
     await pair.lose_power("a")
-    await fetch_the_rest(pair, turn)
+    await fetch_the_rest(pair, resume)
     assert await pair.b.read(FETCHED) == ""
     await check_equal(pair)
 
 
-async def test_what_was_read_after_a_swap_is_not_older_when_the_source_has_lost_power(pair: VolatilePair) -> None:
-    """A host has seen it at the new P-VOL, which has not failed."""
-    turn = await swap_that_still_fetches(pair)
+async def test_data_read_after_swap_survives_power_loss_at_source(pair: VolatilePair) -> None:
+    """A host has already read the data at the new P-VOL, which has not failed."""
+    resume = await swap_that_still_fetches(pair)
     assert await pair.b.read(LEFT) == "left"  # never flushed by a host
     await pair.lose_power("a")
     assert await pair.b.read(LEFT) == "left"
-    await fetch_the_rest(pair, turn)
+    await fetch_the_rest(pair, resume)
     assert await pair.b.read(LEFT) == "left"
 
 
-async def test_a_flush_is_refused_while_what_was_acknowledged_is_only_at_an_array_out_of_reach(
+async def test_flush_fails_while_acknowledged_data_is_only_at_unreachable_peer(
     pair: VolatilePair,
 ) -> None:
-    """It is in the page cache there, or was (seed 500000309 of the simulator)."""
-    turn = await swap_that_still_fetches(pair)
+    """The data is in the peer's page cache, or already lost (simulator seed 500000309)."""
+    resume = await swap_that_still_fetches(pair)
     await pair.b.volume.flush()
     pair.wire.cut()
     await pair.quiet()
@@ -119,11 +119,11 @@ async def test_a_flush_is_refused_while_what_was_acknowledged_is_only_at_an_arra
     with pytest.raises(NotReady, match="resync the pair first"):
         await pair.b.volume.flush()
     await pair.connect()
-    await fetch_the_rest(pair, turn)
+    await fetch_the_rest(pair, resume)
     await pair.b.volume.flush()
 
 
-async def test_halves_taken_for_equal_are_so_on_their_media(pair: VolatilePair) -> None:
+async def test_create_without_copy_flushes_both_replicas(pair: VolatilePair) -> None:
     for site in (pair.a, pair.b):
         assert await site.write(FETCHED, "the same")
     await pair.a.do(PairVerb.CREATE, no_copy=True)
@@ -134,8 +134,8 @@ async def test_halves_taken_for_equal_are_so_on_their_media(pair: VolatilePair) 
     await check_equal(pair)
 
 
-async def test_a_flush_at_the_s_vol_is_of_both_media(pair: VolatilePair) -> None:
-    """A host with paths to both arrays may flush on one what it has written on the other."""
+async def test_flush_at_s_vol_also_flushes_p_vol(pair: VolatilePair) -> None:
+    """A multipath host may write through one array and flush through the other."""
     pair.b.replica.hooks.has_peer_paths = lambda: True
     await pair.mirror()
     assert await pair.a.write(FETCHED, "flushed at B")
@@ -145,7 +145,7 @@ async def test_a_flush_at_the_s_vol_is_of_both_media(pair: VolatilePair) -> None
     assert await pair.a.read(FETCHED) == "flushed at B"
 
 
-async def test_a_flush_at_the_s_vol_does_not_hold_up_a_change_that_waits_for_it(pair: VolatilePair) -> None:
+async def test_flush_at_s_vol_does_not_deadlock_with_split(pair: VolatilePair) -> None:
     pair.b.replica.hooks.has_peer_paths = lambda: True
     await pair.mirror()
     pair.volumes["b"].hold_flush.clear()
@@ -159,12 +159,12 @@ async def test_a_flush_at_the_s_vol_does_not_hold_up_a_change_that_waits_for_it(
     async with asyncio.timeout(5):
         await asyncio.gather(*flushes, *splits, late, return_exceptions=True)
     assert (pair.a.replica.state, pair.b.replica.state) == (PairState.PSUS, PairState.PSUS)
-    with pytest.raises(CheckCondition):  # what is written at A now is in A's cache only
+    with pytest.raises(CheckCondition):  # B can no longer flush A's cache
         await pair.b.volume.flush()
 
 
-async def test_fence_level_data_a_flush_that_the_other_array_has_missed_is_refused_again_and_again() -> None:
-    """Else what was acknowledged is at the P-VOL alone, and not at the S-VOL that another host may take over."""
+async def test_flush_missed_by_peer_fails_until_resync_at_fence_level_data() -> None:
+    """Otherwise acknowledged data would be missing from the S-VOL, which another host may take over."""
     pair = VolatilePair(FenceLevel.DATA)
     await pair.start()
     await pair.mirror()
@@ -180,18 +180,18 @@ async def test_fence_level_data_a_flush_that_the_other_array_has_missed_is_refus
     await pair.stop()
 
 
-async def test_a_local_flush_that_fails_once_leaves_its_marks(
+async def test_local_flush_that_fails_once_keeps_dirty_bits(
     pair: VolatilePair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The operating system tells it once; what could not be written is gone, and the next flush is without it."""
+    """The kernel reports a writeback error once and drops the data, so the next flush succeeds without it."""
 
     async def fails(self: VolatileVolume) -> None:
         raise MediumFailure("simulated")
 
     await pair.mirror()
     assert await pair.a.write(FETCHED, "acknowledged")
-    with monkeypatch.context() as medium:
-        medium.setattr(VolatileVolume, "flush", fails)
+    with monkeypatch.context() as patch:
+        patch.setattr(VolatileVolume, "flush", fails)
         with pytest.raises(MediumFailure):
             await pair.a.volume.flush()
     await pair.a.volume.flush()
@@ -228,14 +228,14 @@ async def test_source_flushes_once_before_it_is_fetched_from(pair: VolatilePair)
     assert await asyncio.wait_for(pair.b.read(0), 5) == "region 0"
 
 
-async def test_write_under_way_as_the_last_region_is_fetched_survives(pair: VolatilePair) -> None:
-    """It began while B fetched, and is acknowledged when the pair is equal: then B is as good as A."""
-    turn = await swap_that_still_fetches(pair)
+async def test_write_in_flight_while_last_region_is_fetched_survives(pair: VolatilePair) -> None:
+    """The write starts during the fetch and may complete in PAIR, when B must be a valid resync source."""
+    resume = await swap_that_still_fetches(pair)
     pair.volumes["b"].hold.clear()
     writing = asyncio.create_task(pair.b.write(3 * PER_REGION, "acknowledged"))
     await pair.quiet()
     pair.volumes["b"].hold.set()
-    turn.set()
+    resume.set()
     assert await writing
     await pair.until(PairState.PAIR)
     assert await pair.b.write(4 * PER_REGION, "mirrored")
@@ -248,7 +248,7 @@ async def test_write_under_way_as_the_last_region_is_fetched_survives(pair: Vola
 
 
 async def test_write_that_the_source_missed_is_not_acknowledged(pair: VolatilePair) -> None:
-    turn = await swap_that_still_fetches(pair)
+    resume = await swap_that_still_fetches(pair)
     pair.volumes["a"].hold.clear()
     writing = asyncio.create_task(pair.b.write(FETCHED, "in doubt"))
     await pair.volumes["a"].writing.wait()
@@ -256,12 +256,12 @@ async def test_write_that_the_source_missed_is_not_acknowledged(pair: VolatilePa
     with pytest.raises((CheckCondition, VolumeError)):
         await writing
     pair.volumes["a"].hold.set()
-    await fetch_the_rest(pair, turn)
+    await fetch_the_rest(pair, resume)
     await check_equal(pair)
 
 
 async def split_before_the_last_flush(pair: VolatilePair) -> None:
-    """Everything is copied, and a block that was written after the last flush began is in the page caches only."""
+    """Split at the end of a copy, with one write still unflushed, and then lose that write at B in a power failure."""
     await pair.arm()
     assert await pair.a.write(FETCHED, "old")
     pair.volumes["b"].hold_flush.clear()
@@ -298,7 +298,7 @@ async def test_swap_after_a_split_out_of_copy_fetches_what_the_s_vol_has_lost(pa
     await check_equal(pair)
 
 
-async def test_swap_after_a_split_of_equal_halves_takes_what_the_s_vol_has_written(pair: VolatilePair) -> None:
+async def test_swap_after_split_in_pair_state_keeps_s_vol_writes(pair: VolatilePair) -> None:
     await pair.mirror()
     assert await pair.a.write(FETCHED, "mirrored")
     await pair.a.do(PairVerb.SPLIT, s_vol_writable=True)
@@ -311,7 +311,7 @@ async def test_swap_after_a_split_of_equal_halves_takes_what_the_s_vol_has_writt
     await check_equal(pair)
 
 
-async def test_swap_of_a_group_after_a_split_out_of_copy_does_not_discard_either(group: Group) -> None:
+async def test_group_swap_after_split_out_of_copy_is_rejected_as_both_written(group: Group) -> None:
     a, b = group.a.members["data"], group.b.members["data"]
     volume = b.disk.volume = VolatileVolume()
     await group.start()

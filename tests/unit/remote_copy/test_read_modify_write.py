@@ -1,8 +1,8 @@
-"""COMPARE AND WRITE, ORWRITE and parts of blocks on a pair: one step at the P-VOL, in one order at both halves.
+"""COMPARE AND WRITE, ORWRITE and partial-block writes are atomic at the P-VOL and ordered alike at both replicas.
 
-Only the P-VOL's array carries them out, so that one unit's range lock makes them indivisible. Their write is mirrored
-like any other, under the range lock of the half: overlapping ones one after the other. What is left to guard against
-is a pair that moves between the comparison and the write.
+Only the P-VOL's array executes them, so the range lock of one logical unit makes them atomic. The write is mirrored
+like any other, and the replica's range lock serializes overlapping writes. The remaining risk is a change of role or
+owner between the read and the write.
 """
 
 import asyncio
@@ -21,7 +21,7 @@ ORWRITE = bytes((0x8B, 0)) + bytes(11) + b"\x01"
 
 WRITE_SAME = bytes((0x93, 0)) + bytes(11) + b"\x01"
 PART_OF_A_BLOCK = b"part"
-"""Data-Out of a WRITE that ends inside a block: the rest of it is read and written again (RFC 7143 §11.4.5.1)."""
+"""Data-Out of a WRITE that ends inside a block, which needs a read-modify-write (RFC 7143 §11.4.5.1)."""
 WRITE_SAME_UNMAP = bytes((0x93, 0x08)) + bytes(11) + b"\x01"
 
 
@@ -44,7 +44,7 @@ async def hosts(pair: Pair) -> tuple[Host, Host, Host]:
     return made
 
 
-async def test_of_many_at_once_one_wins_each_round_and_the_halves_are_equal(pair: Pair) -> None:
+async def test_concurrent_compare_and_writes_have_one_winner_and_equal_replicas(pair: Pair) -> None:
     first, second, _ = await hosts(pair)
     value = 0
     for _ in range(10):
@@ -55,8 +55,8 @@ async def test_of_many_at_once_one_wins_each_round_and_the_halves_are_equal(pair
     assert await pair.a.medium(0) == await pair.b.medium(0) == str(value)
 
 
-async def test_a_chain_and_plain_writes_are_mirrored_in_their_order(pair: Pair) -> None:
-    """Each command waits for the mirrored write of the one before: the frames carry the chain as it was compared."""
+async def test_chained_compare_and_writes_are_mirrored_in_order(pair: Pair) -> None:
+    """Each command waits for the previous command's mirrored write, so the frames follow the comparison order."""
     first, second, _ = await hosts(pair)
     chain = [first.answer(COMPARE_AND_WRITE, swap(str(n), str(n + 1))) for n in range(5)]
     answers = await asyncio.gather(*chain, second.answer(WRITE, block("last")))
@@ -67,7 +67,7 @@ async def test_a_chain_and_plain_writes_are_mirrored_in_their_order(pair: Pair) 
     assert await pair.a.medium(0) == await pair.b.medium(0)
 
 
-async def test_bits_set_at_once_are_all_there_at_both(pair: Pair) -> None:
+async def test_concurrent_orwrites_set_all_bits_at_both_replicas(pair: Pair) -> None:
     first, second, _ = await hosts(pair)
     bits = [bytes([1 << n]).ljust(512, b"\0") for n in range(8)]
     answers = await asyncio.gather(*((first, second)[n % 2].answer(ORWRITE, bits[n]) for n in range(8)))
@@ -76,7 +76,7 @@ async def test_bits_set_at_once_are_all_there_at_both(pair: Pair) -> None:
         assert bytes(await site.disk.volume.read(0, 1)) == b"\xff"
 
 
-async def test_part_of_a_block_is_the_same_at_both(pair: Pair) -> None:
+async def test_partial_block_write_is_equal_at_both_replicas(pair: Pair) -> None:
     first, second, _ = await hosts(pair)
     answers = await asyncio.gather(first.answer(WRITE, PART_OF_A_BLOCK), second.answer(ORWRITE, b"\0" * 8 + b"more"))
     assert set(answers) == {GOOD}
@@ -84,7 +84,7 @@ async def test_part_of_a_block_is_the_same_at_both(pair: Pair) -> None:
         assert bytes(await site.disk.volume.read(0, 16)) == b"part\0\0\0\0more\0\0\0\0"
 
 
-async def test_the_s_vol_compares_nothing(pair: Pair) -> None:
+async def test_s_vol_rejects_compare_and_write_and_orwrite(pair: Pair) -> None:
     _, _, other_site = await hosts(pair)
     assert await other_site.answer(COMPARE_AND_WRITE, swap("0", "1")) == PROTECTED
     assert await other_site.answer(ORWRITE, block("1")) == PROTECTED
@@ -93,8 +93,8 @@ async def test_the_s_vol_compares_nothing(pair: Pair) -> None:
 @pytest.mark.parametrize(
     ("cdb", "data"), [(COMPARE_AND_WRITE, swap("0", "1")), (ORWRITE, block("1")), (WRITE, PART_OF_A_BLOCK)]
 )
-async def test_a_pair_that_goes_to_the_other_site_and_back_meanwhile(pair: Pair, cdb: bytes, data: bytes) -> None:
-    """What was compared is of the past: the other site has written since."""
+async def test_read_modify_write_is_aborted_if_p_vol_swaps_away_and_back(pair: Pair, cdb: bytes, data: bytes) -> None:
+    """The data that the command read is stale, because the other site has written since."""
     first, _, other_site = await hosts(pair)
     pair.a.disk.volume.hold_reads.clear()
     slow = asyncio.create_task(first.answer(cdb, data))
@@ -124,8 +124,8 @@ async def test_a_pair_that_goes_to_the_other_site_and_back_meanwhile(pair: Pair,
     ],
     ids=["write", "part-of-a-block", "compare-and-write", "orwrite", "write-same", "write-same-unmap"],
 )
-async def test_what_waited_behind_another_command_is_not_the_new_owners(cdb: bytes, data: bytes) -> None:
-    """The former owner's command was let through, and waits for its blocks while somebody else becomes the owner."""
+async def test_queued_command_of_former_owner_is_aborted(cdb: bytes, data: bytes) -> None:
+    """The command has passed the access check and waits for the range lock while the owner changes."""
     pair = Pair(quorum=True)
     await pair.start()
     await pair.mirror()
@@ -149,7 +149,7 @@ async def test_what_waited_behind_another_command_is_not_the_new_owners(cdb: byt
     await pair.stop()
 
 
-async def test_a_swap_between_comparison_and_write(pair: Pair) -> None:
+async def test_swap_between_compare_and_write_fails_the_command(pair: Pair) -> None:
     first, _, _ = await hosts(pair)
     pair.a.disk.volume.hold_reads.clear()
     slow = asyncio.create_task(first.answer(COMPARE_AND_WRITE, swap("0", "1")))

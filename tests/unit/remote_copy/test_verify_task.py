@@ -1,4 +1,4 @@
-"""Both copies are compared while hosts write: what differs is found, counted and marked; what is written is not."""
+"""Online verification: differing regions are counted and marked out of sync; regions being written are not."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -26,12 +26,12 @@ async def pair() -> AsyncIterator[Pair]:
     await pair.stop()
 
 
-async def spoil(pair: Pair, *regions: int) -> None:
+async def corrupt_s_vol(pair: Pair, *regions: int) -> None:
     for region in regions:
         await pair.b.disk.volume.write(region * REGION_BYTES + 7 * BLOCK, block("rot"))
 
 
-async def test_equal_copies(pair: Pair) -> None:
+async def test_equal_replicas_have_no_differences(pair: Pair) -> None:
     await pair.a.write(5, "mirrored")
     progress = pair.a.control.verify()
     await pair.quiet()
@@ -42,8 +42,8 @@ async def test_equal_copies(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize("good", ["P-VOL", "S-VOL"])
-async def test_what_differs_is_marked_and_the_next_resync_repairs_it(pair: Pair, good: str) -> None:
-    await spoil(pair, 0, 7, REGIONS - 1)
+async def test_differing_regions_are_marked_dirty_and_repaired_by_resync(pair: Pair, good: str) -> None:
+    await corrupt_s_vol(pair, 0, 7, REGIONS - 1)
     progress = pair.a.control.verify()
     await pair.quiet()
     assert (progress.compared, progress.differing) == (REGIONS, 3)
@@ -52,12 +52,12 @@ async def test_what_differs_is_marked_and_the_next_resync_repairs_it(pair: Pair,
     await pair.until(PairState.PSUS)
     await (pair.a if good == "P-VOL" else pair.b).do(PairVerb.RESYNC if good == "P-VOL" else PairVerb.SWAP_RESYNC)
     await pair.until(PairState.PAIR)
-    for region in (0, 7, REGIONS - 1):  # written at neither side: it is the P-VOL of the split that counts
+    for region in (0, 7, REGIONS - 1):  # neither side was written, so the P-VOL at the split is the source
         assert await pair.b.medium(region * PER_REGION + 7) == await pair.a.medium(region * PER_REGION + 7) == ""
 
 
-async def test_marks_of_a_comparison_survive_the_lazy_clearing(pair: Pair) -> None:
-    await spoil(pair, 3)
+async def test_regions_marked_by_verify_survive_checkpoint(pair: Pair) -> None:
+    await corrupt_s_vol(pair, 3)
     pair.a.control.verify()
     await pair.quiet()
     await pair.a.write(3 * PER_REGION, "mirrored")
@@ -65,7 +65,7 @@ async def test_marks_of_a_comparison_survive_the_lazy_clearing(pair: Pair) -> No
     assert list(pair.a.replica.dirty.bitmap) == [3]
 
 
-async def test_region_with_a_write_under_way_is_passed_over_and_not_called_different(pair: Pair) -> None:
+async def test_region_with_write_in_flight_counts_as_busy_not_differing(pair: Pair) -> None:
     pair.b.disk.volume.hold.clear()
     writing = asyncio.create_task(pair.a.write(0, "at the P-VOL, not yet at the S-VOL"))
     await pair.quiet()
@@ -92,7 +92,7 @@ async def test_busy_region_is_tried_again(pair: Pair) -> None:
     assert (progress.compared, progress.busy, progress.differing) == (REGIONS, 0, 0)
 
 
-async def test_host_writes_go_on_beside_it(pair: Pair) -> None:
+async def test_verify_blocks_host_writes_only_in_current_chunk(pair: Pair) -> None:
     pair.b.disk.volume.hold_reads.clear()
     progress = pair.a.control.verify()
     await pair.quiet()
@@ -106,7 +106,7 @@ async def test_host_writes_go_on_beside_it(pair: Pair) -> None:
     assert (progress.compared, progress.differing) == (REGIONS, 0)
 
 
-async def test_only_one_at_a_time_at_the_p_vol_in_pair(pair: Pair) -> None:
+async def test_verify_requires_p_vol_in_pair_state_and_no_running_verify(pair: Pair) -> None:
     assert refusal(pair.b) is Refusal.IS_S_VOL
     pair.a.control.verify()
     assert refusal(pair.a) is Refusal.BUSY
@@ -125,9 +125,9 @@ def refusal(site: Site) -> Refusal:
     return refused.value.refusal
 
 
-async def test_status_tells_how_far_it_is(pair: Pair) -> None:
+async def test_status_reports_verify_progress(pair: Pair) -> None:
     assert pair.a.control.status().verify is VerifyState.NONE
-    await spoil(pair, 3)
+    await corrupt_s_vol(pair, 3)
     pair.b.disk.volume.hold_reads.clear()
     pair.a.control.verify()
     await pair.quiet()
@@ -144,7 +144,7 @@ async def test_status_tells_how_far_it_is(pair: Pair) -> None:
     assert pair.a.control.status().verify is VerifyState.ABORTED
 
 
-async def test_rate_of_one_pair_is_changed_while_it_is_compared(pair: Pair) -> None:
+async def test_copy_rate_change_applies_to_running_verify(pair: Pair) -> None:
     now = [100.0]
 
     async def sleep(seconds: float) -> None:
@@ -158,17 +158,17 @@ async def test_rate_of_one_pair_is_changed_while_it_is_compared(pair: Pair) -> N
     progress = pair.a.control.verify()
     await pair.quiet()
     assert progress.is_done and progress.compared == REGIONS
-    assert now[0] < 110, "the wait for the old rate was given up"
+    assert now[0] < 110, "the wait at the old rate must be abandoned"
     assert pair.a.control.status().copy_rate == 4 * REGION_BYTES
-    assert shared.bytes_per_second == REGION_BYTES // 100, "others may go by it"
+    assert shared.bytes_per_second == REGION_BYTES // 100, "other pairs may share this throttle"
 
 
-@pytest.mark.parametrize("what", ["link", "split"])
-async def test_it_ends_with_what_it_needs(pair: Pair, what: str) -> None:
-    if what == "link":
+@pytest.mark.parametrize("cause", ["link", "split"])
+async def test_verify_aborts_on_link_loss_or_split(pair: Pair, cause: str) -> None:
+    if cause == "link":
         pair.wire.cut_at(lambda frame: frame.type is FrameType.DIGEST, delivered=True)
     progress = pair.a.control.verify()
-    if what == "split":
+    if cause == "split":
         await pair.a.do(PairVerb.SPLIT)
     await pair.quiet()
     assert progress.is_done and progress.abort_reason

@@ -1,4 +1,4 @@
-"""Writes of one turn of the event loop go to the other array together; each is told for itself."""
+"""Writes of one event loop iteration are sent to the peer as a batch, and complete individually."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -18,7 +18,7 @@ from tests.support.pair_in_memory import BLOCK, Pair, block
 
 @pytest.fixture
 async def pair() -> AsyncIterator[Pair]:
-    """In PAIR, the first regions marked on the medium, and one write under way: so those that follow are collected."""
+    """A pair in PAIR with three durable dirty bits and one write in flight, so that further writes are batched."""
     pair = Pair(quorum=False)
     for site in (pair.a, pair.b):
         site.disk.volume = DirectHeldVolume()
@@ -36,20 +36,20 @@ async def pair() -> AsyncIterator[Pair]:
 
 
 def write(pair: Pair, offset_bytes: int, data: bytes) -> Awaitable[int]:
-    rest = pair.a.volume.submit_write(offset_bytes, data, offset_bytes)
-    assert rest is not None
-    return rest
+    completion = pair.a.volume.submit_write(offset_bytes, data, offset_bytes)
+    assert completion is not None
+    return completion
 
 
 @pytest.fixture
 def sent(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> list[Frame]:
-    """What the P-VOL's array has asked the other one to write."""
+    """A list that collects the requests that the P-VOL's array sends to its peer."""
     frames: list[Frame] = []
-    ask = pair.a.replica.link.send_request
+    send_request = pair.a.replica.link.send_request
 
-    def recorded(frame: Frame, heard: Callable[[Frame | LinkDown], None]) -> None:
+    def recorded(frame: Frame, on_reply: Callable[[Frame | LinkDown], None]) -> None:
         frames.append(frame)
-        ask(frame, heard)
+        send_request(frame, on_reply)
 
     monkeypatch.setattr(pair.a.replica.link, "send_request", recorded)
     return frames
@@ -60,9 +60,9 @@ async def ended(pair: Pair, writes: list[Awaitable[int]]) -> list[int | BaseExce
     return await asyncio.gather(*writes, return_exceptions=True)
 
 
-async def test_writes_that_adjoin_are_one_write(pair: Pair, sent: list[Frame]) -> None:
+async def test_adjacent_writes_are_merged(pair: Pair, sent: list[Frame]) -> None:
     writes = [write(pair, number * BLOCK, block(str(number))) for number in range(3)]
-    assert not sent and len(pair.a.replica.range_lock.exclusive) == 2, "theirs, and that of the write under way"
+    assert not sent and len(pair.a.replica.range_lock.exclusive) == 2, "the batch and the write in flight"
     await asyncio.sleep(0)
     (frame,) = sent
     assert (frame.type, frame.offset_bytes, frame.length_bytes) == (FrameType.WRITE, 0, 3 * BLOCK)
@@ -70,20 +70,20 @@ async def test_writes_that_adjoin_are_one_write(pair: Pair, sent: list[Frame]) -
     assert pair.b.volume.read_now(0, 3 * BLOCK) == b"".join(block(str(number)) for number in range(3))
 
 
-async def test_others_are_one_frame(pair: Pair, sent: list[Frame]) -> None:
-    places = [5 * BLOCK, 0, REGION_BYTES, REGION_BYTES + BLOCK]
-    writes = [write(pair, place, block(str(place))) for place in places]
+async def test_non_adjacent_writes_share_one_frame(pair: Pair, sent: list[Frame]) -> None:
+    offsets = [5 * BLOCK, 0, REGION_BYTES, REGION_BYTES + BLOCK]
+    writes = [write(pair, offset, block(str(offset))) for offset in offsets]
     await asyncio.sleep(0)
     (frame,) = sent
     assert frame.type is FrameType.WRITES
-    assert [(place, len(data)) for place, data in decode_writes(frame)] == [
+    assert [(offset, len(data)) for offset, data in decode_writes(frame)] == [
         (5 * BLOCK, BLOCK),
         (0, BLOCK),
         (REGION_BYTES, 2 * BLOCK),
     ]
-    assert await ended(pair, writes) == places
-    for place in places:
-        assert pair.b.volume.read_now(place, BLOCK) == block(str(place))
+    assert await ended(pair, writes) == offsets
+    for offset in offsets:
+        assert pair.b.volume.read_now(offset, BLOCK) == block(str(offset))
     assert (
         not pair.a.replica.host_gate.in_flight
         and not pair.a.replica.range_lock.exclusive
@@ -91,7 +91,7 @@ async def test_others_are_one_frame(pair: Pair, sent: list[Frame]) -> None:
     )
 
 
-async def test_a_full_burst_leaves_at_once(pair: Pair, sent: list[Frame]) -> None:
+async def test_full_batch_is_sent_at_once(pair: Pair, sent: list[Frame]) -> None:
     writes = [write(pair, number * 2 * BLOCK, block("many")) for number in range(MAX_BATCH_WRITES + 1)]
     assert [frame.length_bytes for frame in sent] == [MAX_BATCH_WRITES]
     await asyncio.sleep(0)
@@ -99,7 +99,7 @@ async def test_a_full_burst_leaves_at_once(pair: Pair, sent: list[Frame]) -> Non
     await ended(pair, writes)
 
 
-async def test_a_long_write_leaves_alone_and_uncopied(pair: Pair, sent: list[Frame]) -> None:
+async def test_long_write_is_sent_alone_without_copying(pair: Pair, sent: list[Frame]) -> None:
     data = bytes(MAX_BATCH_BYTES)
     writes = [write(pair, REGION_BYTES - BLOCK, block("before")), write(pair, REGION_BYTES, data)]
     assert [frame.length_bytes for frame in sent] == [BLOCK, MAX_BATCH_BYTES]
@@ -107,20 +107,22 @@ async def test_a_long_write_leaves_alone_and_uncopied(pair: Pair, sent: list[Fra
     await ended(pair, writes)
 
 
-async def test_no_write_overtakes_one_of_its_blocks_in_a_burst(pair: Pair) -> None:
+async def test_overlapping_write_does_not_join_batch(pair: Pair) -> None:
     first = write(pair, 0, block("first"))
     assert pair.a.volume.submit_write(0, block("second"), 0) is None
     assert pair.a.volume.submit_write(BLOCK, block("beside"), 0) is not None
     assert await ended(pair, [first]) == [0]
 
 
-async def test_a_burst_that_the_medium_fails_is_at_one_half_only(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_local_error_in_batch_fails_only_that_write_and_suspends_pair(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def fails(*ignored: object) -> bool:
         raise MediumFailure("simulated")
 
     before = write(pair, 0, block("before"))
-    with monkeypatch.context() as medium:
-        medium.setattr(DirectHeldVolume, "write_now", fails)
+    with monkeypatch.context() as patch:
+        patch.setattr(DirectHeldVolume, "write_now", fails)
         failed = write(pair, BLOCK, block("failed"))
     after = write(pair, 4 * BLOCK, block("after"))
     outcomes = await ended(pair, [before, failed, after])
@@ -130,42 +132,42 @@ async def test_a_burst_that_the_medium_fails_is_at_one_half_only(pair: Pair, mon
     assert not replica.host_gate.in_flight and not replica.range_lock.exclusive
 
 
-async def test_a_medium_that_makes_wait_leaves_the_burst_as_it_was(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_write_that_would_block_leaves_batch_unchanged(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     first = write(pair, 0, block("first"))
     held = [(taken.first, taken.end) for taken in pair.a.replica.range_lock.exclusive]
-    with monkeypatch.context() as medium:
-        medium.setattr(DirectHeldVolume, "can_write_now", lambda *ignored: False)
-        for place in (BLOCK, 9 * BLOCK, REGION_BYTES):
-            assert pair.a.volume.submit_write(place, block("later"), 0) is None
+    with monkeypatch.context() as patch:
+        patch.setattr(DirectHeldVolume, "can_write_now", lambda *ignored: False)
+        for offset in (BLOCK, 9 * BLOCK, REGION_BYTES):
+            assert pair.a.volume.submit_write(offset, block("later"), 0) is None
     assert [(taken.first, taken.end) for taken in pair.a.replica.range_lock.exclusive] == held
     assert await ended(pair, [first]) == [0]
-    assert not len(pair.a.replica.dirty), "the counts of the regions are as they were"
+    assert not len(pair.a.replica.dirty), "the regions' in-flight counts must be unchanged"
 
 
-async def test_nobody_waits_for_the_marks_that_a_burst_makes_due(pair: Pair) -> None:
-    """What was written is marked; who is acknowledged later has no need of more."""
-    let = asyncio.Event()
+async def test_batch_completes_without_waiting_for_premark(pair: Pair) -> None:
+    """The batch's own regions are already dirty; premarking serves only later writes."""
+    resume = asyncio.Event()
     pair.a.replica.dirty.needs_premark = True
     real = pair.a.replica.dirty.premark
 
     async def mark_ahead() -> None:
-        await let.wait()
+        await resume.wait()
         await real()
 
-    pair.a.replica.dirty.premark = mark_ahead  # type: ignore[method-assign]  # a slow one
+    pair.a.replica.dirty.premark = mark_ahead  # type: ignore[method-assign]  # a slow premark
     assert await ended(pair, [write(pair, 0, block("first"))]) == [0]
-    assert pair.a.replica.host_gate.in_flight, "but a change of the pair does"
-    let.set()
+    assert pair.a.replica.host_gate.in_flight, "a pair state change must wait for the premark"
+    resume.set()
     await pair.quiet()
     assert not pair.a.replica.host_gate.in_flight
 
 
-async def test_an_answer_of_a_later_version_suspends_the_pair(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One that has no name here: what is held for the write must not stay held."""
-    ask = pair.a.replica.link.send_request
+async def test_unknown_reply_code_suspends_pair(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A newer peer may send such a code. The write must still release its gate entry and range lock."""
+    send_request = pair.a.replica.link.send_request
 
-    def answered_otherwise(frame: Frame, heard: Callable[[Frame | LinkDown], None]) -> None:
-        ask(frame, lambda reply: heard(replace(reply, flags=99) if isinstance(reply, Frame) else reply))
+    def answered_otherwise(frame: Frame, on_reply: Callable[[Frame | LinkDown], None]) -> None:
+        send_request(frame, lambda reply: on_reply(replace(reply, flags=99) if isinstance(reply, Frame) else reply))
 
     monkeypatch.setattr(pair.a.replica.link, "send_request", answered_otherwise)
     assert await ended(pair, [write(pair, 0, block("first"))]) == [0]
@@ -174,16 +176,16 @@ async def test_an_answer_of_a_later_version_suspends_the_pair(pair: Pair, monkey
     assert not pair.a.replica.host_gate.in_flight and not pair.a.replica.range_lock.exclusive
 
 
-async def test_the_s_vol_writes_a_burst_side_by_side(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where its medium makes each write wait, they must not wait for one another: the link gives up on late answers."""
-    under_way: list[int] = []
-    all_are = asyncio.Event()
+async def test_s_vol_applies_batch_concurrently(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a slow disk, serial writes would add up and could exceed the link's request timeout."""
+    in_flight: list[int] = []
+    all_started = asyncio.Event()
 
     async def slow(volume: DirectHeldVolume, offset_bytes: int, data: bytes, *, fua: bool = False) -> None:
-        under_way.append(offset_bytes)
-        if len(under_way) == 3:
-            all_are.set()
-        await all_are.wait()
+        in_flight.append(offset_bytes)
+        if len(in_flight) == 3:
+            all_started.set()
+        await all_started.wait()
 
     writes = [write(pair, number * 2 * BLOCK, block("many")) for number in range(3)]
     monkeypatch.setattr(DirectHeldVolume, "can_write_now", lambda *ignored: False)
@@ -203,9 +205,7 @@ async def test_the_s_vol_writes_a_burst_side_by_side(pair: Pair, monkeypatch: py
     ],
     ids=["empty", "too few extents", "too little data", "beyond the end", "a hole", "too many"],
 )
-async def test_the_s_vol_refuses_a_burst_that_cannot_be_right(
-    pair: Pair, length: int, payload: bytes, flags: int
-) -> None:
+async def test_s_vol_rejects_malformed_batch(pair: Pair, length: int, payload: bytes, flags: int) -> None:
     pair.b.disk.volume.hold.set()
     await pair.quiet()
     before = pair.b.volume.read_now(0, 2 * REGION_BYTES)
@@ -215,5 +215,5 @@ async def test_the_s_vol_refuses_a_burst_that_cannot_be_right(
     assert pair.b.volume.read_now(0, 2 * REGION_BYTES) == before
 
 
-def test_a_loss_of_the_link_without_a_reason_is_no_success() -> None:
+def test_link_loss_without_message_is_still_a_failure() -> None:
     assert describe_mirror_failure(LinkDown()) and not describe_mirror_failure(Frame(FrameType.ANSWER))
