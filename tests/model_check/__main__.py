@@ -1,4 +1,4 @@
-"""``scripts/explore``: the command line of the exhaustive exploration."""
+"""Command line of the model checker, ``scripts/explore``."""
 
 import argparse
 import contextlib
@@ -23,32 +23,31 @@ _VARIANT_SECONDS = 300.0
 def _arguments() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="scripts/explore",
-        description="Explores, breadth first, every order in which two arrays, their link and the hosts' shims can "
-        "act: deliveries, losses of the link, crashes, late answers, splits, releases, writes, a backup that is put "
-        "back, a disk that fails. The code is the product's own; only disks, sockets and clocks are replaced. Each "
-        "scope bounds how often each misfortune happens and, where that leaves too much, how many events there are; "
-        "within these bounds every order is gone through, in some 15 minutes on two processors. The invariants are "
-        "checked in every state, and a violation is told by its shortest trace.",
-        epilog="exit status: 0 nothing was found (with --variants: each was caught), 1 otherwise, 2 wrong arguments, "
+        description="Model checker: searches breadth first through the interleavings of two arrays, their link and the "
+        "hosts' shims. Events include deliveries, link loss, crashes, timeouts, splits, releases, writes, restores "
+        "from backup and disk failures. It runs the product code with simulated disks, sockets and clocks. Each scope "
+        "limits the number of faults and, if necessary, the depth. The search is exhaustive within these bounds and "
+        "takes about 15 minutes on two processors. A violated invariant is reported with its shortest trace.",
+        epilog="exit status: 0 no violation (with --variants: all mutants caught), 1 otherwise, 2 invalid arguments, "
         "130 interrupted. A search takes about half a kilobyte of memory for each state.",
     )
-    parser.add_argument("--scope", action="append", choices=SCOPES, help="one of several to explore (default: all)")
+    parser.add_argument("--scope", action="append", choices=SCOPES, help="scope to check; repeatable (default: all)")
+    parser.add_argument("--minutes", type=float, help="time limit for all scopes together (default: no limit)")
+    parser.add_argument("--states", type=int, default=0, help="maximum states per scope (default: no limit)")
     parser.add_argument(
-        "--minutes", type=float, help="for all scopes together: cuts what is not complete by then (default: no limit)"
+        "--depth", type=int, help="maximum events per trace, 0 for no limit (default: set by the scope)"
     )
-    parser.add_argument("--states", type=int, default=0, help="of one scope at most (default: no limit)")
-    parser.add_argument("--depth", type=int, help="events from the beginning, 0: no bound (default: each scope's own)")
     parser.add_argument(
-        "--processes", type=int, default=min(2, os.cpu_count() or 1), help="searches at a time (default: %(default)s)"
+        "--processes", type=int, default=min(2, os.cpu_count() or 1), help="parallel searches (default: %(default)s)"
     )
     parser.add_argument(
         "--any-order",
         action="store_true",
-        help="of the scopes in which what is under way comes in turn: every order of up to 20 events instead",
+        help="for scopes that deliver messages in a fixed order, check every order of up to 20 events instead",
     )
-    parser.add_argument("--variant", choices=VARIANTS, help="break this rule, and show that it is found")
-    parser.add_argument("--variants", action="store_true", help="break each rule in turn")
-    parser.add_argument("--list", action="store_true", help="say what the scopes and variants are")
+    parser.add_argument("--variant", choices=VARIANTS, help="apply this mutant and print the violation that it causes")
+    parser.add_argument("--variants", action="store_true", help="check that every mutant is caught")
+    parser.add_argument("--list", action="store_true", help="list the scopes, mutants and invariants")
     return parser
 
 
@@ -61,9 +60,9 @@ def _list() -> None:
         spent = ", ".join(f"{name} {count}" for name, count in scope.spent)
         _say(f"scope {scope.name}: {scope.about}: {scope.bound} ({spent})")
     for variant in VARIANTS.values():
-        _say(f"variant {variant.name}: {variant.about}")
-    for name, words in CHECKED.items():
-        _say(f"checked {name}: {words}")
+        _say(f"mutant {variant.name}: {variant.about}")
+    for name, description in CHECKED.items():
+        _say(f"checked {name}: {description}")
 
 
 def _tell_violation(name: str, violation: Violation) -> None:
@@ -97,17 +96,20 @@ def _outcome_words(outcome: Outcome) -> str:
     if outcome.complete:
         how = "complete to its bound"
     else:
-        how = f"incomplete, {outcome.frontier:,} states left to go on from"
+        how = f"incomplete, {outcome.frontier:,} states not yet expanded"
     return (
-        f"{outcome.scope.name}: {outcome.states:,} states ({outcome.configurations:,} apart from budgets and ghosts), "
-        f"{outcome.transitions:,} transitions, depth {outcome.depth}, {outcome.ends:,} states with an end of a race, "
-        f"{outcome.seconds:.0f} s, {outcome.array_states:,} states of single arrays, {outcome.audited} ways run again; "
+        f"{outcome.scope.name}: {outcome.states:,} states ({outcome.configurations:,} ignoring budgets and ghosts), "
+        f"{outcome.transitions:,} transitions, depth {outcome.depth}, {outcome.ends:,} states with a decided race, "
+        f"{outcome.seconds:.0f} s, {outcome.array_states:,} single-array states, {outcome.audited} paths audited; "
         f"{how}"
     )
 
 
 def _summary(outcomes: list[Outcome], seconds: float, *, own_bounds: bool) -> int:
-    """The last lines, and the exit status. A bound of ours within which no race ends would be a bound too small."""
+    """Print the summary and return the exit status.
+
+    A scope fails if no RESERVE race is decided within its default bound, because that bound is then too small.
+    """
     bad = [outcome.scope.name for outcome in outcomes if outcome.violation is not None]
     cut = [outcome.scope.name for outcome in outcomes if not outcome.complete and outcome.violation is None]
     races = [outcome for outcome in outcomes if own_bounds and outcome.scope.budget.reserves]
@@ -115,14 +117,14 @@ def _summary(outcomes: list[Outcome], seconds: float, *, own_bounds: bool) -> in
     if cut:
         _say(f"not complete to their bounds: {', '.join(cut)}")
     if endless:
-        _say(f"no race has an end within the bounds of: {', '.join(endless)}")
+        _say(f"no RESERVE race is decided within the bounds of: {', '.join(endless)}")
     megabytes = resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss / 1024
     _say(
         f"{sum(outcome.complete for outcome in outcomes)} of {len(outcomes)} scopes complete to their bounds, "
         f"{sum(outcome.states for outcome in outcomes):,} distinct states, "
         f"{sum(outcome.transitions for outcome in outcomes):,} transitions, depth up to "
-        f"{max(outcome.depth for outcome in outcomes)}, {sum(outcome.ends for outcome in outcomes):,} states with an "
-        f"end of a race, {seconds:.0f} s, {megabytes:.0f} MiB the largest search; checked {', '.join(CHECKED)}: "
+        f"{max(outcome.depth for outcome in outcomes)}, {sum(outcome.ends for outcome in outcomes):,} states with a "
+        f"decided race, {seconds:.0f} s, {megabytes:.0f} MiB peak memory; checked {', '.join(CHECKED)}: "
         + (f"VIOLATED in {', '.join(bad)}" if bad else "no violation")
     )
     return _FAILED if bad or endless else 0
@@ -147,7 +149,7 @@ def _break_all(seconds: float) -> int:
         else:
             _say(f"{name}: caught after {outcome.violation.length} steps, {outcome.states:,} states: {variant.about}")
             _say(f"    {outcome.violation.invariant}")
-    _say(f"{len(VARIANTS) - len(missed)} of {len(VARIANTS)} known-bad variants caught")
+    _say(f"{len(VARIANTS) - len(missed)} of {len(VARIANTS)} mutants caught")
     return _FAILED if missed else 0
 
 
@@ -158,11 +160,11 @@ def _broken(name: str, seconds: float) -> Outcome:
 
 def _check(options: argparse.Namespace) -> str:
     if (options.minutes is not None and options.minutes <= 0) or options.states < 0 or (options.depth or 0) < 0:
-        return "--minutes must be above 0, --states and --depth not below"
+        return "--minutes must be greater than 0; --states and --depth must not be negative"
     if not 1 <= options.processes <= 64:
         return "--processes must be 1 to 64"
     if options.scope and (options.variant or options.variants):
-        return "a variant has a scope of its own: --scope cannot be given with it"
+        return "--scope cannot be combined with --variant or --variants: each mutant has its own scope"
     return ""
 
 
@@ -172,9 +174,9 @@ def _terminated(number: int, frame: FrameType | None) -> None:
 
 def main() -> int:
     options = _arguments().parse_args()
-    wrong = _check(options)
-    if wrong:
-        print(f"scripts/explore: {wrong}", file=sys.stderr)
+    problem = _check(options)
+    if problem:
+        print(f"scripts/explore: {problem}", file=sys.stderr)
         return _USAGE
     signal.signal(signal.SIGTERM, _terminated)
     try:

@@ -1,8 +1,8 @@
-"""One real array without its sockets and disks: device server, pair control and votes, stepped by hand.
+"""A real array (device server, pair control, two-phase commit) without sockets or disks, run one input at a time.
 
-What takes time at an array is an input here. The metadata store's write is pending until it is told to be durable; who
-waits for a decision gives up when told to; frames and commands arrive when they are delivered. The medium and the
-bitmap are written at once. A crash is not an input: a new machine is made of the :class:`DiskImage` that was left.
+Everything that takes time is an explicit input: the completion of a metadata write, the timeout of a pending request,
+and the arrival of a frame or command. The backing store and the bitmap are written immediately. A crash is modelled by
+creating a new machine from the old one's :class:`DiskImage`.
 """
 
 import asyncio
@@ -39,24 +39,24 @@ from tests.model_check.stepped_loop import TURNS_MAX, SteppedLoop
 
 SERIALS = ("30095", "30096")
 PAIRS = ("quorum0", "data0", "log0")
-"""An image has the first few of these; the very first is the quorum volume."""
+"""Pair names. An image uses a prefix of this list; the first pair is the quorum pair."""
 GROUP = "db"
 LUN = 0
 LINK = -1
-"""In an :class:`Output`: it goes to the other array."""
+"""Value of ``Output.to`` for a frame sent to the peer."""
 _UNIT_ATTENTIONS_MAX = 4
 _LOGINS = 3
-"""How many ISIDs a host counts through: enough that a new login has neither the old one's nor the owner's."""
+"""Number of ISIDs that a host cycles through, enough for a new login to differ from the last one and the owner's."""
 
 log = logging.getLogger("pairvol")
 
 
 @dataclass(frozen=True, slots=True)
 class DiskImage:
-    """All that survives a crash: the quorum pair's record, its bitmap, and its volume, whose content is one number.
+    """The state that survives a crash: the quorum pair's record, dirty bit and volume content (one number).
 
-    ``others`` has the same of further pairs. ``noticed``: the array knows of the one restore that there was, by the
-    state counts of both.
+    ``others`` holds the images of further pairs. ``noticed`` is true once the array has detected, from the generation
+    numbers, that one of the arrays was restored from a backup.
     """
 
     record: PairRecord
@@ -65,14 +65,14 @@ class DiskImage:
     noticed: bool = False
     others: "tuple[DiskImage, ...]" = ()
     flushed: int = -1
-    """What of the content a loss of power leaves; -1: all."""
+    """The content that survives a power loss; -1 if all writes survive."""
     lost_power: bool = False
     witness_mark: int = 0
-    """See ``witness.registers.MarkStore``."""
+    """The persisted witness generation."""
 
     @property
     def pairs(self) -> "tuple[DiskImage, ...]":
-        """All of them, the quorum pair first."""
+        """The images of all pairs, the quorum pair first."""
         return (self, *self.others)
 
     @property
@@ -81,19 +81,19 @@ class DiskImage:
 
 
 class Output(NamedTuple):
-    """What an array says: a frame to the other one (``to`` is LINK), or the outcome of a command to a session."""
+    """A frame for the peer (``to`` is LINK) or a command outcome for a host (``to`` is the host number)."""
 
     to: int
     what: str
     data: bytes
     told_epoch: int = 0
-    """The epoch that the frame says to be voted for or decided; 0 for none."""
+    """The epoch that the frame reports as prepared or committed; 0 for none."""
     durable_epoch: int = 0
-    """What this array has durably voted for or adopted when it says so."""
+    """The highest epoch that was durably prepared or committed when the frame was sent."""
 
 
 class Command(NamedTuple):
-    """A SCSI command on its way; ``tag`` 0 is the host's own session, which has one command at a time."""
+    """A SCSI command in flight. Tag 0 denotes the host's own session, which has one command at a time."""
 
     what: str
     tag: int
@@ -103,79 +103,79 @@ class Command(NamedTuple):
 
 
 class View(NamedTuple):
-    """What the explorer has to know of an array at rest."""
+    """The parts of an array's state that the model checker inspects between inputs."""
 
     image: DiskImage
     content: int
-    """What is read of the quorum volume: a disk that fails may not have it."""
+    """The value that a read of the quorum volume returns. A failing disk may not have stored it."""
     noting_loss: bool
-    """Its disk has lost writes, and the array is about to note it: a crash in this very moment is not explored."""
+    """Whether the array is about to record that its disk lost writes. Crashes in this window are not explored."""
     pending_save: DiskImage | None
-    """With what is not durable yet: a crash may lose it, or just not."""
+    """The image including the metadata write in progress, which a crash may or may not preserve."""
     waiting: int
-    """How many wait for a decision and could give up."""
+    """Number of requests that are waiting for a commit and can time out."""
     records: tuple[PairRecord, ...]
-    """What the halves go by, of the quorum pair first."""
+    """The in-memory pair records, the quorum pair first."""
     owner: ITNexus | None
-    """Who may update the quorum volume here now, as its owner at the P-VOL."""
+    """The owner that may currently write the quorum volume, if this array has the P-VOL."""
     role: PairRole
     fetches: bool
-    """What is read here would be fetched from the other array first."""
+    """Whether a read would first fetch the block from the peer."""
     holder: ITNexus | None
     link_up: bool
     losing: bool
-    """The loss of the link is still being dealt with: no new one yet."""
+    """Whether a link loss is still being handled, which prevents reconnecting."""
     busy: tuple[int, ...]
-    """Sessions with commands under way."""
+    """The hosts that have commands in flight."""
     starting: bool
-    """Neither link nor portals are open yet."""
+    """Whether the array is still starting, with link and portals closed."""
     resting: bool
-    """False after an input that ended early."""
+    """False if the last input was interrupted with callbacks still ready to run."""
     idle: bool
     errors: tuple[str, ...]
     writers: tuple[ITNexus, ...]
-    """Whose writes are under way."""
+    """The I_T nexuses that have writes in flight."""
     logins: tuple[tuple[int, int], ...]
-    """Which login of each host is the last one."""
+    """(host, number of its latest login) for each host."""
     stretched: "StretchedView | None" = None
 
 
 class StretchedView(NamedTuple):
-    """What is asked of an array whose pair hosts at both sites write."""
+    """The additional state that the model checker inspects for a stretched pair."""
 
     whole: bool
-    """It mirrors, and knows whom to ask if the other array is lost."""
+    """Whether the pair is connected and failover-ready, with the witness as arbiter."""
     alone: bool
-    """It has gone on without the other one."""
+    """Whether the array has taken over and is standalone."""
     asks: bool
-    """It waits for the witness's answer."""
+    """Whether a request to the witness is pending."""
     ticks: int
-    """How many of its tasks wait for time to pass."""
+    """Number of sleeping tasks."""
     here: bool
-    """It believes that it reaches the witness."""
+    """Whether the array considers the witness usable."""
     news: bool
-    """That is not yet told to the other array."""
+    """Whether the witness status has changed since the last heartbeat to the peer."""
     looks: bool
-    """It is about to look for the witness in any case."""
+    """Whether the array is due to poll the witness."""
     leased: bool
-    """It would answer a read without a word of the other array."""
+    """Whether the array holds a lease, so that it would serve a read without confirmation from the peer."""
     promises: bool
-    """It does not go on alone before its clock has."""
+    """Whether the array has granted a lease, which must expire before it can take over."""
 
 
 def nexus_of(host: int, site: int, *, control: bool = False, login: int = 1) -> ITNexus:
-    """The host's own session, or that of its shim. open-iscsi counts the ISID of the host's up with each login."""
+    """Return the I_T nexus of the host or, with ``control``, of its shim. As in open-iscsi, the ISID counts logins."""
     what = "shim" if control else "host"
     return ITNexus(f"iqn.2026-11.org.pairvol:{what}-{host}-{'ab'[site]}", bytes.fromhex("00023d0000") + bytes([login]))
 
 
 def is_host(nexus: ITNexus | None, host: int, site: int) -> bool:
-    """True if it is one of the host's, whichever login made it."""
+    """Return True if the nexus belongs to any login of the host."""
     return nexus is not None and nexus.initiator_name == nexus_of(host, site).initiator_name
 
 
 class _Member:
-    """One pair at this array, as the logical unit ``lun``; :meth:`save` is its ``MarkStore``."""
+    """One pair at this array, exported as logical unit ``lun``. Also serves as the pair's bitmap store."""
 
     def __init__(
         self, lun: int, identity: PairIdentity, image: DiskImage, group: PairGroup, link: LinkEnd, volume: NumberVolume
@@ -191,7 +191,7 @@ class _Member:
         self.unit = LogicalUnit(lun, paired, UnitIdentity(str(lun + 1)), self.control)
 
     async def save(self, pages: Mapping[int, bytes]) -> None:
-        """``MarkStore``: at once."""
+        """Store the bitmap pages immediately."""
         self.pages.update(pages)
 
     def image(self, record: PairRecord) -> DiskImage:
@@ -200,15 +200,14 @@ class _Member:
 
 
 def ldev(lun: int, site: int) -> int:
-    """The number of a volume, by which the other array's frames name it."""
+    """Return the LDEV number by which the peer's frames address the volume."""
     return 10 + 2 * lun + site
 
 
 class ArrayMachine:
-    """One array, started from an image. An input is the name of a method below and its arguments.
+    """One array, started from an image. An input is the name of one of its methods followed by the arguments.
 
-    ``grouped`` of its pairs belong to one consistency group; each of the others is alone. ``recovers``: after a fault
-    they mirror again by themselves.
+    The first ``grouped`` pairs form a consistency group. ``recovers`` enables automatic resync after a fault.
     """
 
     def __init__(
@@ -250,12 +249,12 @@ class ArrayMachine:
         self._hosts = {host: nexus_of(host, site) for host in hosts}
         for host, nexus in self._hosts.items():
             if owner is not None and owner.nexus == nexus:
-                self._hosts[host] = nexus_of(host, site, login=2)  # who owned the volume comes back as another nexus
+                self._hosts[host] = nexus_of(host, site, login=2)  # the previous owner logs in as a new nexus
             for each in (self._hosts[host], nexus_of(host, site, control=True)):
                 self._names[each] = host
                 self.server.nexus_established(each)
         for member in self.members.values():
-            member.unit.unit_attentions.pending.clear()  # told at their logins
+            member.unit.unit_attentions.pending.clear()  # already reported at login
         self.starting = self._spawn(self._start())
         self.loop.run_until_quiet()
 
@@ -272,11 +271,11 @@ class ArrayMachine:
             )
 
     def volume(self, image: DiskImage) -> NumberVolume:
-        """What a pair's half lies on."""
+        """Create the backing store of a replica."""
         return NumberVolume(image.content)
 
     def identity(self, name: str, lun: int, fence: FenceLevel) -> PairIdentity:
-        """What the configuration says of a pair."""
+        """Return the configured identity of a pair."""
         site = self.site
         return PairIdentity(name, "", name, SERIALS[site], SERIALS[1 - site], ldev(lun, site), lun == LUN, fence)
 
@@ -287,10 +286,9 @@ class ArrayMachine:
     # ----------------------------------------------------------------------------------------------------------- inputs
 
     def apply(self, step: tuple[Any, ...]) -> tuple[Output, ...]:
-        """One input, until the array is at rest; what it said meanwhile.
+        """Apply one input, run the loop until it is idle, and return the outputs.
 
-        ``("early", turns, *step)`` ends after so many turns of the loop: the next input comes before the array is at
-        rest.
+        ``("early", turns, *step)`` stops after ``turns`` loop iterations, so that the next input interrupts the work.
         """
         name, *arguments = step
         turns = TURNS_MAX
@@ -303,15 +301,18 @@ class ArrayMachine:
             asyncio.events._set_running_loop(None)
         self.loop.turn(turns)
         for member in self.members.values():
-            member.unit.tasks.all()  # who looks at a run of writes takes it apart: so do it always at the same moment
+            member.unit.tasks.all()  # listing tasks splits up batched writes, so always do it at this point
         outputs, self.outputs = self.outputs, []
         return tuple(outputs)
 
     def rest(self) -> None:
-        """No input: the array comes to rest."""
+        """Do nothing, so that :meth:`apply` only finishes the interrupted work."""
 
     def link_opened(self, turned_back: str = "") -> None:
-        """The other array's HELLO is here; it shows that the array with this serial number has an earlier state."""
+        """Receive the peer's HELLO.
+
+        ``turned_back`` is the serial number of an array that it shows to be rolled back.
+        """
         self.link.is_up = True
         if turned_back:
             self.meeting = self._spawn(self._meet_turned_back(turned_back))
@@ -319,14 +320,14 @@ class ArrayMachine:
             self._meet()
 
     async def _meet_turned_back(self, serial: str) -> None:
-        """Durable first, as ``Peer`` does it."""
+        """Persist the rollback before the handshake, as ``Peer`` does."""
         for member in self.members.values():
             await member.replica.save_rolled_back((serial,))
         self.noticed, self.meeting = True, None
         self._meet()
 
     def _meet(self) -> None:
-        offers = {
+        advertised = {
             name: AdvertisedPair(
                 name,
                 ldev(member.unit.lun, 1 - self.site),
@@ -341,10 +342,10 @@ class ArrayMachine:
             for name, member in self.members.items()
         }
         for group in self.groups:
-            group.on_link_up(offers)
+            group.on_link_up(advertised)
 
     def link_lost(self) -> None:
-        """The connection is gone, as this end sees it."""
+        """Handle the loss of the connection at this end."""
         self.link.fail()
         self.losing = self._spawn(self._lose_link())
 
@@ -354,7 +355,7 @@ class ArrayMachine:
         await asyncio.gather(*(member.control.on_link_down("the link is cut") for member in self.members.values()))
 
     def frame(self, data: bytes) -> None:
-        """A frame of the other array arrives."""
+        """Receive a frame from the peer."""
         (frame,) = FrameStream().receive_data(data)
         if frame.type is FrameType.ANSWER:
             self.link.answered(frame)
@@ -363,11 +364,11 @@ class ArrayMachine:
         self.link.handling(frame.request, self._spawn(self._receive(frame)))
 
     def disk_fails(self) -> None:
-        """The quorum volume's disk keeps nothing any more, until a flush finds out."""
+        """Make the quorum volume's disk lose all writes until a flush detects the failure."""
         self.members[PAIRS[0]].volume.fails()
 
     def saved(self) -> None:
-        """What was being saved is durable."""
+        """Complete the pending metadata write."""
         assert self.pending_save is not None
         records, future = self.pending_save
         self.records |= records
@@ -375,20 +376,20 @@ class ArrayMachine:
         future.set_result(None)
 
     def impatient(self, number: int) -> None:
-        """One that waits for a decision gives up: so many seconds have passed."""
+        """Time out one request that is waiting for a commit."""
         _awaken(self.waiting[number])
 
     def command(self, host: int, command: Command) -> None:
-        """A SCSI command arrives; the shim's own session has tags above 0."""
+        """Receive a SCSI command. Tags above 0 belong to the shim's control session."""
         nexus = nexus_of(host, self.site, control=True) if command.tag else self._hosts[host]
         self.sessions.append(self._spawn(self._execute(nexus, command)))
 
     def reset(self, host: int) -> None:
-        """LOGICAL UNIT RESET."""
+        """Receive a LOGICAL UNIT RESET."""
         self.sessions.append(self._spawn(self._reset(self._hosts[host])))
 
     def gone(self, host: int) -> None:
-        """The host's sessions have ended with its shim; it logs in anew, and waits for no command of the old one."""
+        """End the host's sessions after a shim crash, and log in again without waiting for the host's old commands."""
         self.relogin(host)
         old = self._hosts[host]
         self.sessions.append(self._spawn(self.server.nexus_lost(old)))
@@ -398,13 +399,13 @@ class ArrayMachine:
         self.unit.unit_attentions.pending.pop(new, None)
 
     def relogin(self, host: int) -> None:
-        """The shim's own session was dropped and opened again: reinstatement waits for the commands of the old one."""
+        """Reinstate the shim's control session. The new session waits for the commands of the old one."""
         self._log_in_again(nexus_of(host, self.site, control=True))
 
-    # ------------------------------------------------------------------------------------- ports of the code under test
+    # ------------------------------------------------------------------------------ interfaces used by the product code
 
     async def save_pairs(self, records: Mapping[str, PairRecord]) -> None:
-        """``RecordStore``: one at a time, and to its end also if whoever asked for it has given up."""
+        """Implement ``RecordStore``. Writes are serialized, and finish even if the caller is cancelled."""
         while self.pending_save is not None:
             await asyncio.shield(self.pending_save[1])
         future = self.loop.create_future()
@@ -423,10 +424,10 @@ class ArrayMachine:
             raise TimeoutError
         return task.result()
 
-    # ----------------------------------------------------------------------------------------------------- what it does
+    # ---------------------------------------------------------------------------------------------------------- outputs
 
     def carry(self, frame: Frame) -> None:
-        """Send a frame to the other array."""
+        """Send a frame to the peer."""
         data = b"".join(bytes(part) for part in frame.encode())
         known = [0]
         for record in self.records.values():
@@ -440,27 +441,27 @@ class ArrayMachine:
         while self.meeting is not None:
             await asyncio.shield(self.meeting)
         member = next((each for each in self.members.values() if ldev(each.unit.lun, self.site) == frame.pair), None)
-        if member is None:  # as ``Peer`` does it: the halves of a stretched pair may not have met yet
+        if member is None:  # as in ``Peer``: a stretched pair may not have finished its handshake yet
             self.link.send(Frame(FrameType.ANSWER, request=frame.request, flags=Answer.NO_SUCH_PAIR))
             return
         try:
             epoch, content = frame.epoch, member.volume.content
             await member.control.receive(frame)
             if frame.type is FrameType.WRITE and member.volume.content != content:
-                assert epoch == member.replica.record.committed.epoch, "I5: a write of a past epoch has landed"
+                assert epoch == member.replica.record.committed.epoch, "I5: a write from an old epoch was applied"
         except Exception as error:
-            self.loop.errors.append(f"a frame of the other array ends with {error!r}")
+            self.loop.errors.append(f"handling a frame from the peer raised {error!r}")
 
     async def _execute(self, nexus: ITNexus, command: Command) -> None:
         login = self._logins.get(nexus)
         if login is not None:
             await login.done.wait()
             if login.dropped:
-                return  # its session is gone before it was there
+                return  # the session was replaced before its login completed
         for _ in range(_UNIT_ATTENTIONS_MAX):
             task = ScsiTask(nexus, command.lun, command.tag, command.cdb, command.data, 4096)
             outcome = await self.carry_out(task)
-            if command.tag or not _is_unit_attention(outcome):  # the shim's own code deals with its own
+            if command.tag or not _is_unit_attention(outcome):  # the shim handles unit attentions itself
                 break
         if not task.is_aborted:
             head = bytes([command.tag, outcome.status, len(outcome.sense)])
@@ -468,7 +469,7 @@ class ArrayMachine:
             self.outputs.append(Output(self._names[nexus], command.what, data))
 
     async def carry_out(self, task: ScsiTask) -> TaskOutcome:
-        """As a transport does it."""
+        """Execute a task as a transport would."""
         return await self.server.execute(task)
 
     async def _reset(self, nexus: ITNexus) -> None:
@@ -489,21 +490,21 @@ class ArrayMachine:
         self.server.nexus_established(nexus)
         self.unit.unit_attentions.pending.pop(nexus, None)
 
-    # ---------------------------------------------------------------------------------------------------- how it stands
+    # ------------------------------------------------------------------------------------------------- state inspection
 
     def image(self, *, with_pending: bool) -> DiskImage:
-        """What a crash now would leave."""
+        """Return the image that a crash would leave now, with or without the pending metadata write."""
         saving = self.pending_save[0] if with_pending and self.pending_save is not None else {}
         first, *others = (member.image((self.records | saving)[name]) for name, member in self.members.items())
         return replace(first, others=tuple(others), noticed=self.noticed)
 
     def digest(self) -> bytes:
-        """See :class:`Fingerprint`."""
+        """Return the fingerprint of the array's state."""
         self.sessions = [task for task in self.sessions if not task.done()]
         return Fingerprint({"TaskSet": _tasks_of}).digest(self.roots())
 
     def roots(self) -> tuple[Any, ...]:
-        """All that decides what this array will do is found from here."""
+        """Return the objects from which all state that affects the array's behaviour is reachable."""
         return (
             self.image(with_pending=False),
             self.pending_save,
@@ -529,7 +530,7 @@ class ArrayMachine:
         idle = not self.loop.tasks and not self.loop.ready
         sessions = self.unit.tasks.all()
         valid = not replica.record.is_owner_in_doubt
-        # While a decision is made durable nobody writes: the gate is closed, and who waits there must look again.
+        # No host can write while a commit is being persisted: the gate is closed, and waiters check again.
         valid &= not replica.host_gate.close_count or replica.host_gate.in_flight > 0
         return View(
             image=image,
@@ -555,7 +556,7 @@ class ArrayMachine:
 
 
 class _Login:
-    """A session that replaces one whose commands have yet to end; ``dropped`` before that by the next one."""
+    """A login that waits for the old session's commands to end. ``dropped`` is set if a newer login replaces it."""
 
     def __init__(self) -> None:
         self.done = asyncio.Event()
@@ -580,7 +581,7 @@ def _unit_state(unit: LogicalUnit) -> Any:
 
 
 def _tasks_of(tasks: TaskSet) -> Any:
-    """By position: the set's own keys are addresses."""
+    """Describe a task set by position, because its keys are memory addresses."""
     place = {key: number for number, key in enumerate(tasks._tasks)}
     watchers = [(sorted(place[key] for key in waiting), notify) for waiting, notify in tasks._watchers]
     return list(tasks._tasks.values()), watchers

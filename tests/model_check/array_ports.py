@@ -1,4 +1,4 @@
-"""What one array has of the world: its end of the link to the other array, and a medium that takes no time."""
+"""Fakes for an array's I/O: its end of the replication link and backing stores without latency."""
 
 import asyncio
 from asyncio import Future
@@ -14,7 +14,7 @@ BLOCK = 512
 
 
 class LinkEnd:
-    """``ReplicationLink`` as the transport does it; numbers are used again as soon as nobody can mean the old ones."""
+    """A fake ``ReplicationLink``. Request numbers are reused as early as possible, so that equal states match."""
 
     def __init__(self, loop: SteppedLoop, carry: Callable[[Frame], None]) -> None:
         self._loop = loop
@@ -44,13 +44,13 @@ class LinkEnd:
         if frame.type is FrameType.ANSWER:
             number = self._asked.pop(frame.request, None)
             if number is None:
-                return  # the connection that the request came by is gone
+                return  # the request's connection has been lost
             frame.request = number
         if self.is_up:
             self._carry(frame)
 
     def asked(self, number: int) -> int:
-        """The number under which the handler of a request answers."""
+        """Register an incoming request and return the local number that its handler replies to."""
         self._handlers = {ours: task for ours, task in self._handlers.items() if not task.done()}
         ours = next(ours for ours in range(1, 1 << 16) if ours not in self._handlers and ours not in self._asked)
         self._asked[ours] = number
@@ -60,16 +60,16 @@ class LinkEnd:
         self._handlers[ours] = task
 
     def answered(self, frame: Frame) -> None:
-        heard = self._waiting.pop(frame.request, None)
-        if heard is not None:
-            heard(frame)
+        on_reply = self._waiting.pop(frame.request, None)
+        if on_reply is not None:
+            on_reply(frame)
 
     def fail(self) -> None:
         self.is_up = False
         waiting, self._waiting = self._waiting, {}
         self._asked.clear()
-        for heard in waiting.values():
-            self._loop.call_soon(heard, LinkDown("the link is down"))
+        for on_reply in waiting.values():
+            self._loop.call_soon(on_reply, LinkDown("the link is down"))
 
 
 def _tell(future: "Future[Frame]", reply: Frame | LinkDown) -> None:
@@ -83,14 +83,14 @@ def _tell(future: "Future[Frame]", reply: Frame | LinkDown) -> None:
 
 
 class NumberVolume:
-    """One block whose content is a number; the medium takes no time. Implements ``CachedVolume``.
+    """A ``CachedVolume`` of one block whose content is a number, without latency.
 
-    What is written is on the disk at once, so that a crash leaves it. Only where the disk :meth:`fails` the next flush
-    finds that nothing of it was kept since.
+    Writes reach the disk immediately and survive a crash. After :meth:`fails`, the next flush reports that all writes
+    since then were lost.
     """
 
     flushed = -1
-    """What a loss of power leaves; -1: all."""
+    """The content that survives a power loss; -1 if all writes survive."""
 
     def __init__(self, content: int) -> None:
         self.content = self.disk = content
@@ -100,7 +100,7 @@ class NumberVolume:
         self._anew = False
 
     def fails(self) -> None:
-        """From now on the disk keeps nothing, until a flush says so."""
+        """Lose all writes from now until a flush reports the failure."""
         self._kept = self.disk
 
     def clear_lost_writes(self) -> None:
@@ -123,10 +123,10 @@ class NumberVolume:
         self._put(data[0])
 
     def read_now(self, offset_bytes: int, length_bytes: int) -> None:
-        """Reads may wait, as what they wait for is explored."""
+        """Decline the synchronous path, so that the waits of the asynchronous one are explored."""
 
     def file_range_now(self, offset_bytes: int, length_bytes: int) -> None:
-        """There is no file."""
+        """Return None, because there is no backing file."""
 
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         self._put(0)
@@ -146,7 +146,7 @@ class NumberVolume:
 
 
 class PlainNumber(NumberVolume):
-    """Plain writes may be begun by transports. Implements ``VectoredVolume``."""
+    """A ``VectoredVolume``, which lets transports start writes on the fast path."""
 
     def readv_now(self, offset_bytes: int, places: list[memoryview]) -> bool:
         return False
@@ -156,7 +156,7 @@ class PlainNumber(NumberVolume):
 
 
 class CachedNumber(NumberVolume):
-    """With a page cache: what is written and not flushed goes with the power of the machine."""
+    """A volume with a page cache: a power loss discards unflushed writes."""
 
     def __init__(self, content: int) -> None:
         super().__init__(content)
@@ -173,7 +173,7 @@ class CachedNumber(NumberVolume):
 
 
 class SlowNumber(NumberVolume):
-    """What a read has found it tells when time has passed."""
+    """A volume whose reads take their data immediately but return it after a delay."""
 
     def __init__(self, content: int, pass_time: Callable[[float], Awaitable[None]]) -> None:
         super().__init__(content)

@@ -1,8 +1,8 @@
-"""Is the table right? Paths are run again without it, on machines that live through all of their own history.
+"""Audit of the memoized transition tables: replay whole paths on fresh machines.
 
-A table's state may have been reached by many histories, of which it computed one. If the fingerprint left out anything
-that matters, another history would lead on to another end: an audit takes states that the search has found, repeats the
-whole way to each on new machines, and compares every word and every fingerprint with the table's.
+Many histories can lead to one table state, but its transitions were computed from only one of them. If the fingerprint
+omitted relevant state, another history would behave differently. An audit replays the path to a state and compares
+every output and fingerprint with the table.
 """
 
 from typing import Any, Generic, TypeVar, cast
@@ -16,11 +16,11 @@ Seen = TypeVar("Seen")
 
 
 class Unfaithful(AssertionError):
-    """A machine does something else than its table says."""
+    """A machine's behaviour differs from its transition table."""
 
 
 class Witness(Generic[Root, Out, Seen]):
-    """An automaton with one machine beside it, for one path."""
+    """An automaton that runs a live machine alongside its table for one path and compares the two."""
 
     def __init__(self, table: Automaton[Root, Out, Seen]) -> None:
         self._table = table
@@ -34,35 +34,35 @@ class Witness(Generic[Root, Out, Seen]):
 
     def step(self, state: int, step: Step) -> tuple[int, tuple[Out, ...]]:
         assert self._machine is not None
-        said = self._machine.apply(step)
+        outputs = self._machine.apply(step)
         after, known = self._table.step(state, step)
-        return self._compare(after, known, said), said
+        return self._compare(after, known, outputs), outputs
 
-    def _compare(self, state: int, known: tuple[Out, ...], said: tuple[Out, ...]) -> int:
+    def _compare(self, state: int, known: tuple[Out, ...], outputs: tuple[Out, ...]) -> int:
         assert self._machine is not None
-        if known != said:
-            raise Unfaithful(f"said {said}, and the table has {known}")
+        if known != outputs:
+            raise Unfaithful(f"the machine output {outputs}, but the table has {known}")
         if self._machine.digest() != self._table.digests[state]:
-            raise Unfaithful("another state than the table's")
+            raise Unfaithful("the machine's fingerprint differs from the table's")
         return state
 
     def end(self) -> None:
-        """The path is over."""
+        """Discard the live machine."""
         if self._machine is not None:
             self._machine.loop.abandon()
 
 
 def audit(world: World, choices: list[int]) -> None:
-    """Take the way that these choices make from the world's first state. Raises Unfaithful."""
+    """Replay the choices from the initial state. Raise ``Unfaithful`` if a machine differs from its table."""
     tables = world.arrays, world.shims
-    witnesses: list[Witness[Any, Any, Any]] = [Witness(cast(Any, table)) for table in (*world.arrays, *world.shims)]
+    replays: list[Witness[Any, Any, Any]] = [Witness(cast(Any, table)) for table in (*world.arrays, *world.shims)]
     try:
-        world.arrays = cast(Any, tuple(witnesses[:2]))
-        world.shims = cast(Any, tuple(witnesses[2:]))
+        world.arrays = cast(Any, tuple(replays[:2]))
+        world.shims = cast(Any, tuple(replays[2:]))
         state = world.first()
         for choice in choices:
             state = world.step(state, list(world.events(state))[choice])
     finally:
         world.arrays, world.shims = tables
-        for witness in witnesses:
-            witness.end()
+        for replay in replays:
+            replay.end()

@@ -1,8 +1,8 @@
-"""A machine of coroutines as a table: states by number, each step computed once.
+"""Memoized transition table of a coroutine-based machine, with numbered states.
 
-Coroutines cannot be copied, so that a state is reached by making a new machine from what lies on its disk and
-repeating its inputs. What makes this cheap is that the machines share nothing: one array's step depends on its own
-state and input alone, so it is computed once for all the states of the whole system that it occurs in.
+Coroutines cannot be copied, so a state is recreated by starting a new machine from its disk image and replaying its
+inputs. This is cheap because machines share nothing: a step depends only on one machine's state and input, so it is
+computed once for all system states in which it occurs.
 """
 
 from collections import OrderedDict
@@ -15,12 +15,14 @@ Seen = TypeVar("Seen", covariant=True)
 Root = TypeVar("Root")
 
 LIVING_MAX = 1500
-"""Machines kept as they stand, so that a step on from there need not repeat their history. A state has as many of them
-as ways have led to it: each is good for one step. They take about 50 MB."""
+"""Maximum number of live machines cached to avoid replays (about 50 MB).
+
+A state has one cached machine per transition that led to it, and each machine can be used for one step.
+"""
 
 
 class Machine(Protocol[Out, Seen]):
-    """Deterministic, and at rest between steps."""
+    """A deterministic machine that runs only during a step."""
 
     @property
     def loop(self) -> Any: ...
@@ -33,7 +35,7 @@ class Machine(Protocol[Out, Seen]):
 
 
 class Automaton(Generic[Root, Out, Seen]):
-    """``make`` gives a machine freshly started from a root."""
+    """The transition table of one machine. ``make`` starts a fresh machine from a root, such as a disk image."""
 
     def __init__(self, make: Callable[[Root], Machine[Out, Seen]]) -> None:
         self.make = make
@@ -51,18 +53,18 @@ class Automaton(Generic[Root, Out, Seen]):
 
     @property
     def steps(self) -> int:
-        """How many were computed."""
+        """Number of transitions computed so far."""
         return len(self._steps)
 
     def start(self, root: Root) -> int:
-        """The state right after a start."""
+        """Return the state of a machine freshly started from ``root``."""
         number = self._roots.get(root)
         if number is None:
             number = self._roots[root] = self._enter(self.make(root), (-1, root))
         return number
 
     def step(self, state: int, step: Step) -> tuple[int, tuple[Out, ...]]:
-        """The state after ``step``, and what the machine said."""
+        """Return the state after ``step`` and the machine's outputs."""
         key = state, step
         known = self._steps.get(key)
         if known is None:
@@ -72,11 +74,11 @@ class Automaton(Generic[Root, Out, Seen]):
         return known
 
     def machine(self, state: int) -> Machine[Out, Seen]:
-        """A machine in this state, for the caller to keep."""
+        """Return a live machine in this state. The caller owns it."""
         return self._take(state) if state in self._living else self._repeat(state)
 
     def close(self) -> None:
-        """No step will be asked for any more."""
+        """Discard all cached machines."""
         while self._living:
             self._take(next(iter(self._living))).loop.abandon()
 

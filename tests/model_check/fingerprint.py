@@ -1,9 +1,9 @@
-"""A digest of everything that decides what a machine will do: its objects, and where its coroutines stand.
+"""Digest of all state that determines a machine's behaviour: its objects and its suspended coroutines.
 
-Two machines of one kind with the same digest go on alike. Objects are named by the order in which they are met, so that
-addresses do not matter; a coroutine is its place in the code, its locals and what lies on its stack (the position of a
-``for`` loop is only there); a future is its result and who waits for it. What is left out is what cannot decide
-anything: names of tasks, loggers, and what ``_NEUTRAL`` lists with the reason.
+Two machines of one kind with equal digests behave identically. Objects are numbered in traversal order, so addresses do
+not matter. A coroutine is described by its instruction pointer, locals and value stack (which holds the position of a
+``for`` loop), and a future by its result and callbacks. Task names, loggers and the attributes in ``_NEUTRAL`` are
+omitted because they do not affect behaviour.
 """
 
 import asyncio
@@ -33,41 +33,39 @@ _OPAQUE = frozenset(
     "SteppedLoop Logger LogicalUnit DeviceServer ArrayMachine StretchedArray MarkedArray HostMachine Context "
     "TimerHandle".split()
 )
-"""Met on the way; what of them may change is among the roots."""
+"""Names of types that are not traversed. Their mutable state is listed explicitly among the roots."""
 _NEUTRAL = {
-    "BackgroundTasks": frozenset({"_tasks"}),  # kept alive by it; the tasks themselves are met elsewhere
+    "BackgroundTasks": frozenset({"_tasks"}),  # only keeps tasks alive; they are traversed elsewhere
     "DirtyRegions": frozenset(
         {"_last_ticket", "_saved_ticket"}
-    ),  # tickets: equal at rest, since the marks are saved at once
-    "DirtyBitmap": frozenset({"_unsaved"}),  # the pages in which the bits are not those of the disk
+    ),  # equal between inputs, because the bitmap is saved immediately
+    "DirtyBitmap": frozenset({"_unsaved"}),  # the pages that differ from the disk
     "ShimPortal": frozenset("receive_buffer _tasks _limits _unauthenticated_log _session_log _conflict_log".split()),
-    "CopyControl": frozenset({"progress"}),  # of copies: for status and log
-    "ArbiterSelection": frozenset({"_failed_polls"}),  # where time is not counted, once is as good as often
+    "CopyControl": frozenset({"progress"}),  # only for status and log
+    "ArbiterSelection": frozenset({"_failed_polls"}),  # without a clock, one failed poll equals many
     "Tiebreak": frozenset({"_result_text"}),  # for status
     "CopyTask": frozenset({"progress"}),
 }
 _PAST = {"_wait": frozenset({"f"})}
-"""By name of a coroutine: locals that are not read again. asyncio.wait leaves there the last member of a set of tasks,
-which is in no order."""
+"""Dead locals, by coroutine name. ``asyncio.wait`` leaves an arbitrary member of its task set in ``f``."""
 _SLOTS: dict[type, tuple[str, ...]] = {}
 _WALKS: dict[type, str] = {}
-"""By type: the name of the method that walks such an object."""
+"""Cache of the name of the traversal method for each type."""
 _ATOMS = frozenset({int, float, str, bytes, bool, type(None)})
 _PLAIN = frozenset({"_atom", "_enum", "_buffer", "_tuple", "_set", "_value"})
-"""Walks of what has no identity that matters."""
+"""Traversal methods for objects whose identity does not matter."""
 _VALUES: dict[Any, str] = {}
-"""For all fingerprints: the description of values that hold only atoms and such values. The same few come again and
-again, and to walk them was a third of the work."""
+"""Shared cache of the descriptions of deeply immutable values. Traversing them took a third of the time."""
 _VALUES_MAX = 100_000
 
 
 class Fingerprint:
-    """Walks the objects once; ``special`` replaces an object of a named type by another description of it."""
+    """One traversal of an object graph. ``special`` maps a type name to a function that describes its instances."""
 
     def __init__(self, special: dict[str, Callable[[Any], Any]] | None = None) -> None:
         self._special = special or {}
         self._numbers: dict[int, int] = {}
-        self._kept: list[Any] = []  # what was made on the way must not lend its address to another
+        self._kept: list[Any] = []  # keeps temporary objects alive, so that their ids are not reused
         self._parts: list[str] = []
 
     def digest(self, roots: Iterable[Any]) -> bytes:
@@ -107,15 +105,15 @@ class Fingerprint:
         self._parts.append(")")
 
     def _set(self, things: "set[Any] | frozenset[Any]") -> None:
-        """Members with a value in order; of others only how many, since who holds them is met elsewhere."""
+        """Describe a set by its size and sorted members. Members without a value are traversed through their owners."""
         named = sorted(repr(thing) for thing in things if not _is_anonymous(thing))
         self._parts.append(f"{{{len(things)} {named}}}")
 
     def _value(self, thing: Any) -> None:
-        """What cannot change: whether two places hold the same one, or equal ones, is an accident of their history."""
+        """Describe a frozen dataclass by value, because sharing of equal instances is an accident of history."""
         try:
             known = _VALUES.get(thing)
-        except TypeError:  # it holds what can change
+        except TypeError:  # it contains a mutable object
             known = ""
         if known:
             self._parts.append(known)
@@ -130,7 +128,7 @@ class Fingerprint:
             _VALUES[thing] = "\0".join(described)
 
     def _object(self, thing: Any, walk: str) -> None:
-        """Everything that can be met twice: the second time it is a number."""
+        """Describe an object with identity: in full on the first visit, and by its number afterwards."""
         number = self._numbers.get(id(thing))
         if number is not None:
             self._parts.append(f"#{number}")
@@ -189,9 +187,9 @@ class Fingerprint:
         self._parts.append("stack")
         stack = gc.get_referents(coroutine)
         if stack and stack[-1] is None:
-            stack.pop()  # the exception being handled comes last, and no exception is None or not there, by chance
+            stack.pop()  # the last referent is the current exception; if there is none, it may be None or absent
         for thing in past:
-            stack.remove(thing)  # locals are among them
+            stack.remove(thing)  # the referents include the locals
         for hidden in stack:
             if not isinstance(hidden, (FrameType, CodeType, FunctionType)) and hidden is not local:
                 self._walk(hidden)
@@ -222,7 +220,7 @@ class Fingerprint:
         found = [(slot, getattr(thing, slot)) for slot in slots if hasattr(thing, slot)]
         found += sorted(getattr(thing, "__dict__", {}).items())
         if not found:
-            for part in gc.get_referents(thing):  # awaitables of the interpreter: what they wait for
+            for part in gc.get_referents(thing):  # built-in awaitables: traverse the awaited object
                 if not isinstance(part, type):
                     self._walk(part)
         parts, walk = self._parts, self._walk

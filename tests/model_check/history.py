@@ -1,7 +1,7 @@
-"""What hosts have seen of one block: is there an order in which one disk could have answered so? (Linearizability)
+"""Online linearizability checker for one block.
 
-Decided as it happens, by keeping every explanation that is left. An *explanation* is the value that the block has, and
-of each command that is not over whether it has been carried out, and with which result.
+It tracks every *explanation* that is consistent with the results so far. An explanation consists of the block's value
+and, for each unfinished command, whether it has taken effect and with which result.
 """
 
 from collections.abc import Iterable
@@ -12,16 +12,16 @@ GOOD, MISCOMPARE = 1, 0
 
 
 class Operation(NamedTuple):
-    """``number`` is what it writes. COMPARE AND WRITE expects the value ``expected``.
+    """One command. ``number`` identifies it and is the value written; COMPARE AND WRITE expects ``expected``.
 
-    ``given_up``: its host has heard nothing, or that it may be tried again. So it may yet be carried out, once.
+    ``given_up`` means that the host got no response or a retryable error, so the command may still take effect once.
     """
 
     number: int
     kind: str
     expected: int = 0
     result: int | None = None
-    """None: it was not carried out."""
+    """None until the command has taken effect."""
     given_up: bool = False
 
 
@@ -29,7 +29,7 @@ Explanation = tuple[int, tuple[Operation, ...]]
 
 
 class Histories:
-    """Each set of explanations has a number; 0 is that of an untouched block, and there is none for the empty set."""
+    """Numbered, non-empty sets of explanations. History 0 is that of an untouched block."""
 
     def __init__(self) -> None:
         self._numbers: dict[frozenset[Explanation], int] = {}
@@ -37,11 +37,14 @@ class Histories:
         self._number([(0, ())])
 
     def begin(self, history: int, operation: Operation) -> int:
-        """A host sends a command."""
+        """Return the history after a host sends a command."""
         return self._number((value, (*others, operation)) for value, others in self._sets[history])
 
     def end(self, history: int, number: int, result: int) -> int | None:
-        """Its host was answered: with the value read, or GOOD, or MISCOMPARE. None: no disk could answer so."""
+        """Return the history after a command completes, or None if its result is not linearizable.
+
+        ``result`` is the value read, GOOD or MISCOMPARE.
+        """
         left = []
         for value, operations in self._sets[history]:
             mine = next(each for each in operations if each.number == number)
@@ -50,21 +53,21 @@ class Histories:
         return self._number(left) if left else None
 
     def give_up(self, history: int, number: int) -> int:
-        """Its host does not know what became of it."""
+        """Return the history after a host abandons a command without learning its result."""
         return self._number(
             (value, tuple(_given_up(each) if each.number == number else each for each in operations))
             for value, operations in self._sets[history]
         )
 
     def forget(self, history: int, number: int) -> int:
-        """Its host has tried again, and that is done: it must not be carried out any more."""
+        """Return the history in which an abandoned command can no longer take effect, because its retry completed."""
         return self._number(
             (value, tuple(each for each in operations if each.number != number))
             for value, operations in self._sets[history]
         )
 
     def values(self, history: int) -> set[int]:
-        """What a read could find now."""
+        """Return the values that a read could return now."""
         return {value for value, _ in self._sets[history]}
 
     def _number(self, explanations: Iterable[Explanation]) -> int:
@@ -92,7 +95,7 @@ def _given_up(operation: Operation) -> Operation:
 
 
 def _without_past(operations: tuple[Operation, ...]) -> tuple[Operation, ...]:
-    """Nobody asks any more for the result of what was given up, and a read changes nothing."""
+    """Drop abandoned operations that no longer matter: reads, and those that have already taken effect."""
     over = [each for each in operations if each.given_up and (each.result is not None or each.kind == READ)]
     return tuple(each for each in operations if each not in over) if over else operations
 

@@ -1,6 +1,6 @@
-"""One host's shim: the real portal with its arbitration, between a host and an array that are not there.
+"""One host's shim: the real portal and arbitration code between a simulated host and a simulated array.
 
-Its inputs are what the array answers, and what does not come: an answer in time, a session, patience of the host.
+Its inputs are the array's responses, command timeouts, session loss and aborts by the host.
 """
 
 import asyncio
@@ -27,7 +27,7 @@ DEADLINE_SECONDS = 3.0
 
 
 class Told(NamedTuple):
-    """What the host hears of its RESERVE."""
+    """The result of a RESERVE, as reported to the host."""
 
     won: bool
     epoch: int
@@ -36,31 +36,31 @@ class Told(NamedTuple):
 
 
 class Dropped(NamedTuple):
-    """The shim hangs up its own session and logs in again."""
+    """Output: the shim drops its control session and logs in again."""
 
 
 HostOutput = Command | Told | Dropped
 
 
 class HostView(NamedTuple):
-    """What the explorer has to know of a shim at rest."""
+    """The parts of a shim's state that the model checker inspects between inputs."""
 
     asking: str
-    """The command that it waits for, or nothing."""
+    """Name of the command that the shim is waiting for, or the empty string."""
     timers: int
     arbitrating: bool
     errors: tuple[str, ...]
 
 
 class HostMachine:
-    """A shim that has just started, with no session in arbitration."""
+    """A shim, initially with no RESERVE in arbitration."""
 
     def __init__(self, host: int, site: int) -> None:
         self.loop = SteppedLoop.make()
         self.outputs: list[HostOutput] = []
         self.asked: dict[int, tuple[Future[ScsiOutcome], float, str]] = {}
         self.held: dict[int, bool] = {}
-        """RESERVEs in arbitration by ITT; True while the host wants the answer."""
+        """RESERVEs in arbitration by ITT; the value is True while the host is waiting for the response."""
         self._host, self._site = host, site
         self._connection = SimpleNamespace(
             relay=SimpleNamespace(target_name=_TARGET, is_reserve_pending=lambda itt: self.held[itt]),
@@ -75,7 +75,7 @@ class HostMachine:
             asyncio.events._set_running_loop(None)
 
     def apply(self, step: tuple[Any, ...]) -> tuple[HostOutput, ...]:
-        """One input, until the shim is at rest; what it said meanwhile."""
+        """Apply one input, run the loop until it is idle, and return the outputs."""
         name, *arguments = step
         asyncio.events._set_running_loop(self.loop)
         try:
@@ -89,41 +89,41 @@ class HostMachine:
     # ----------------------------------------------------------------------------------------------------------- inputs
 
     def granted(self, login: int) -> None:
-        """The array has answered the host's RESERVE with GOOD (112); the answer is held."""
+        """Start arbitration: the array has returned GOOD for the host's RESERVE (step 112), and the shim holds it."""
         nexus = nexus_of(self._host, self._site, login=login)
         itt = next(itt for itt in range(1, 256) if itt not in self.held)
         self.held[itt] = True
         self._portal.handle(cast(RelayedConnection, self._connection), ArbitrationNeeded(nexus, LUN, itt))
 
     def abandoned(self) -> None:
-        """The host has aborted its RESERVE, or is gone."""
+        """Mark all held RESERVEs as abandoned, because the host aborted them or disconnected."""
         self.held = dict.fromkeys(self.held, False)
 
     def answer(self, data: bytes) -> None:
-        """The array's outcome of a command."""
+        """Receive the outcome of a command from the array."""
         tag, status, sense_length = data[:3]
         future, _, _ = self.asked.pop(tag)
         if not future.done():
             future.set_result(ScsiOutcome(status, data[3 : 3 + sense_length], data[3 + sense_length :]))
 
     def timeout(self) -> None:
-        """No answer in time."""
+        """Time out the oldest pending command."""
         future, seconds, _ = next(entry for entry in self.asked.values() if not entry[0].done())
         self.loop.now += seconds
         future.set_exception(CommandTimeout("no answer in time"))
 
     def timer(self) -> None:
-        """The pause before the next try is over."""
+        """End the delay before the next retry."""
         self.loop.fire_timer()
 
     def lost(self) -> None:
-        """The array is gone, and with it the session."""
+        """Fail all pending commands because the session to the array was lost."""
         asked, self.asked = self.asked, {}
         for future, _, _ in asked.values():
             if not future.done():
                 future.set_exception(SessionLost("the connection was lost"))
 
-    # ----------------------------------------------------------------------------------------------------- what it does
+    # ---------------------------------------------------------------------------------------------------------- outputs
 
     def _decided(self, itt: int, decision: Decision) -> None:
         if not decision.is_arbitrated:
@@ -131,10 +131,10 @@ class HostMachine:
         if self.held.pop(itt):
             self.outputs.append(Told(decision.has_won, decision.epoch, decision.is_withdrawn, decision.reason))
         elif decision.has_won:
-            self.loop.errors.append("a RESERVE that nobody wants was won")
+            self.loop.errors.append("an abandoned RESERVE won the arbitration")
 
     def digest(self) -> bytes:
-        """See :class:`Fingerprint`."""
+        """Return the fingerprint of the shim's state."""
         left = {"LoopDeadline": lambda deadline: max(0.0, cast(LoopDeadline, deadline).remaining())}
         return Fingerprint(left).digest(
             (
@@ -153,7 +153,7 @@ class HostMachine:
 
 
 class _Control:
-    """The shim's own session, as ``ControlSession`` offers it."""
+    """A fake ``ControlSession`` that turns commands into outputs of the machine."""
 
     target_port = 1
 

@@ -1,6 +1,7 @@
-"""An array of a stretched pair that finds out by its marks whether the witness, or it itself, was turned back.
+"""An array of a stretched pair that uses witness generations to detect a rollback of the witness or of itself.
 
-A look at the witness is one moment here: the marks that are there come with it. Registers are named as ever.
+A poll of the witness is one atomic input that carries the stored generations. Requests for registers work as in
+``StretchedArray``.
 """
 
 from asyncio import Task
@@ -14,11 +15,11 @@ from tests.model_check.array_machine import SERIALS, DiskImage, Output
 from tests.model_check.stretched_array import WITNESS, Kind, StretchedArray
 
 MARK = "/mark/"
-"""In the names of keys of the witness that are marks."""
+"""Substring that identifies the witness keys that hold generations."""
 
 
 class _LookedOnce(Exception):
-    """The next look is another event."""
+    """Raised to end the polling loop after one poll; the next poll is a separate event."""
 
 
 async def _once(seconds: float) -> None:
@@ -26,12 +27,12 @@ async def _once(seconds: float) -> None:
 
 
 class MarkedArray(StretchedArray):
-    """Implements ``MarkStore``, and ``KeyValueStore`` for its ``registers``."""
+    """An array that also acts as the generation store and the ``KeyValueStore`` of its ``registers``."""
 
     def __init__(self, site: int, image: DiskImage, hosts: tuple[int, ...], kind: Kind) -> None:
         self.saved_mark = image.witness_mark
         self.found: dict[str, str] = {}
-        """The marks, as they were at the last look."""
+        """The witness generations seen by the last poll."""
         self.looks = True
         serials = SERIALS[site], SERIALS[1 - site]
         self.registers = WitnessRegisters(self, self, serials, super().new_register, _once, self.together)
@@ -42,7 +43,7 @@ class MarkedArray(StretchedArray):
     # ----------------------------------------------------------------------------------------------------------- inputs
 
     def look(self, *marks: tuple[str, str]) -> None:
-        """At the witness, which has these; this array's own is counted on."""
+        """Poll the witness, which holds the generations ``marks``, and advance this array's own generation."""
         self.found, self.looks = dict(marks), False
         self.looking = self._spawn(self._look())
 
@@ -52,17 +53,17 @@ class MarkedArray(StretchedArray):
         self.is_usable = self.registers.is_usable
 
     def tick(self, number: int) -> None:
-        """One that is not enrolled looks again and again."""
+        """Wake a sleeping task, and schedule another poll if the array is not enrolled at the witness."""
         super().tick(number)
         self.looks |= self.link.is_up and not self.mark and self.looking is not None and self.looking.done()
 
     def link_opened(self, turned_back: str = "") -> None:
-        """Now the witness may be enrolled anew."""
+        """Open the link and schedule a poll, because the array may now enroll at the witness again."""
         super().link_opened(turned_back)
         self.looks = True
 
     def hear(self, frame: Frame) -> None:
-        """The other array tells its mark, too: whether that is there has to be seen."""
+        """Receive a heartbeat. A new peer generation may require a poll to verify it at the witness."""
         super().hear(frame)
         self.looks |= frame.length_bytes != self.heard_mark and not (
             self.is_usable and self.is_usable_by_peer and self.heard_mark
@@ -70,10 +71,10 @@ class MarkedArray(StretchedArray):
         self.heard_mark = frame.length_bytes
         self.registers.on_peer_heartbeat(frame.length_bytes, there=self.is_usable_by_peer)
 
-    # ------------------------------------------------------------------------------------- ports of the code under test
+    # ------------------------------------------------------------------------------ interfaces used by the product code
 
     async def together(self) -> bool:
-        """As ``Peer`` asks it."""
+        """Return True if the peer is connected and, if failover-ready, confirms the epoch, as in ``Peer``."""
         return self.link.is_up and (not self.replica.is_failover_ready or await self.replica.confirm_epoch())
 
     async def set_if_absent(self, register: str, serial: str) -> str | None:
@@ -83,7 +84,7 @@ class MarkedArray(StretchedArray):
         return self.found.get(key)
 
     async def compare_and_swap(self, key: str, old: str | None, new: str) -> str | None:
-        """Only while it looks: then nobody else does."""
+        """Compare and swap on the polled snapshot. This is safe because a poll is atomic."""
         if self.found.get(key) == old:
             self.found[key] = new
             self.outputs.append(Output(WITNESS, key, new.encode()))
@@ -101,7 +102,7 @@ class MarkedArray(StretchedArray):
     async def save_witness_generation(self, mark: int) -> None:
         self.saved_mark = mark
 
-    # ---------------------------------------------------------------------------------------------------- how it stands
+    # ------------------------------------------------------------------------------------------------- state inspection
 
     @property
     def mark(self) -> int:

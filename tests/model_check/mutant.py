@@ -1,4 +1,4 @@
-"""One known-bad variant: functions of the product are replaced in this process for as long as a search runs."""
+"""The type of a mutant: patches that replace product functions in this process for the duration of a search."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -13,7 +13,7 @@ Patches = list[tuple[Any, str, Any]]
 
 @dataclass(frozen=True, slots=True)
 class Variant:
-    """``patches`` makes (owner, attribute, replacement) of each function that is replaced."""
+    """A deliberate bug. ``patches`` returns (owner, attribute, replacement) for each replaced function."""
 
     name: str
     about: str
@@ -22,7 +22,7 @@ class Variant:
 
     @contextmanager
     def in_place(self) -> Iterator[None]:
-        """The product is broken inside."""
+        """Apply the patches for the duration of the context."""
         patchers = [patch.object(*where) for where in self.patches()]
         for patcher in patchers:
             patcher.start()

@@ -1,8 +1,7 @@
-"""Known-bad arrays and shims: each breaks one rule, and the explorer must catch it.
+"""Mutants of the array and the shim. Each breaks one rule, and the model checker must catch it.
 
-A checker that cannot fail proves nothing. The product knows nothing of this: a variant replaces functions of it in this
-process for as long as a search runs. ``scope`` is the one, of those of a full run, in which the shortest way to the
-violation is looked for, within its bound.
+They show that the checker is able to fail. A mutant patches product functions in this process only, so the product
+needs no hooks. Its ``scope`` is one of the regular scopes and reaches the violation within its bound.
 """
 
 from asyncio import create_task
@@ -45,34 +44,34 @@ _GROUP = SCOPES["group-crash"]
 
 
 def _resync_is_a_no_op() -> Patches:
-    honest = PairControl.request
+    original = PairControl.request
 
     async def request(self: PairControl, request: PairRequest) -> int:
         if request.verb in (PairVerb.RESYNC, PairVerb.SWAP_RESYNC) and self.replica.state in MIRRORED_STATES:
             return self.replica.record.committed.epoch
-        return await honest(self, request)
+        return await original(self, request)
 
     return [(PairControl, "request", request)]
 
 
 def _good_before_the_peers_vote() -> Patches:
-    honest = Votes.propose
+    original = Votes.propose
 
     async def propose(self: Votes, values: EpochsByPair) -> None:
         for name in values:
-            self._pairs[name].tasks.add(create_task(honest(self, values)))
+            self._pairs[name].tasks.add(create_task(original(self, values)))
         await self.apply(values, {})
 
     return [(Votes, "propose", propose)]
 
 
 def _saved_behind(is_meant: Callable[[PairRecord], bool]) -> Patches:
-    """Such records hold before they are durable."""
-    honest = ReplicaGroup._save
+    """Return patches that apply the records selected by ``is_meant`` before they are durable."""
+    original = ReplicaGroup._save
 
     async def save(self: ReplicaGroup, before: RecordsByPair, records: RecordsByPair, *rest: Any) -> None:
         if not any(is_meant(record) for record in records.values()):
-            return await honest(self, before, records, *rest)
+            return await original(self, before, records, *rest)
         for name, record in records.items():
             self[name].apply_record(record)
         self._kept = create_task(self._store.save_pairs(records))  # type: ignore[attr-defined]
@@ -89,29 +88,29 @@ def _decision_told_before_durable() -> Patches:
 
 
 def _epoch_is_not_checked() -> Patches:
-    honest = PairControl.request
+    original = PairControl.request
 
     async def request(self: PairControl, request: PairRequest) -> int:
-        return await honest(self, replace(request, expected_epoch=0))
+        return await original(self, replace(request, expected_epoch=0))
 
     return [(PairControl, "request", request)]
 
 
 def _promise_is_forgotten() -> Patches:
-    honest = PairControl.start
+    original = PairControl.start
 
     async def start(self: PairControl) -> None:
         self.replica.set_record(replace(self.replica.record, prepared=None))
-        await honest(self)
+        await original(self)
 
     return [(PairControl, "start", start)]
 
 
 def _change_never_ends() -> Patches:
-    honest = Votes.handle_proposal
+    original = Votes.handle_proposal
 
     async def give_vote(self: Votes, frame: Frame) -> Frame:
-        reply = await honest(self, frame)
+        reply = await original(self, frame)
         await next(iter(self._replicas.values())).change_lock.acquire()
         return reply
 
@@ -151,16 +150,16 @@ def _withdrawn_claims_count() -> Patches:
 def _old_login_is_not_awaited() -> Patches:
     return [
         (ActiveNexuses, "is_active", lambda self, nexus: self._server.is_logged_in(nexus)),
-        (ActiveNexuses, "reserve_for", lambda self, nexus: None),  # which would keep it out all the same
+        (ActiveNexuses, "reserve_for", lambda self, nexus: None),  # the reservation would also block the new login
     ]
 
 
 def _withdrawals_are_forgotten() -> Patches:
-    honest = PairControl.start
+    original = PairControl.start
 
     async def start(self: PairControl) -> None:
         self.replica.saving.withdrawn_claims.clear()
-        await honest(self)
+        await original(self)
 
     return [(PairControl, "start", start)]
 
@@ -191,21 +190,21 @@ def _doubt_grants_writes() -> Patches:
 
 
 def _suspension_is_not_told() -> Patches:
-    honest = Handshake.send_status
+    original = Handshake.send_status
 
     def tell(self: Handshake) -> None:
-        if self._replica.peer.pair is None:  # as the link opens, and never again
-            honest(self)
+        if self._replica.peer.pair is None:  # only once, when the link comes up
+            original(self)
 
     return [(Handshake, "send_status", tell)]
 
 
 def _outdated_is_promoted() -> Patches:
-    honest = pair_request.next_epoch
+    original = pair_request.next_epoch
 
     def next_epoch(record: PairRecord, request: PairRequest, **others: Any) -> PairEpoch:
         force = request.force or request.verb is PairVerb.TAKEOVER
-        return honest(record, replace(request, force=force), **others)
+        return original(record, replace(request, force=force), **others)
 
     return [(requests, "next_epoch", next_epoch)]
 
@@ -219,11 +218,11 @@ def _swap_doubt_is_not_durable() -> Patches:
 
 
 def _decided_by_halves() -> Patches:
-    honest = ReplicaGroup._save
+    original = ReplicaGroup._save
 
     async def save(self: ReplicaGroup, before: RecordsByPair, records: RecordsByPair, *rest: Any) -> None:
         if any(record.prepared for record in records.values()):
-            await honest(self, before, records, *rest)
+            await original(self, before, records, *rest)
             return
         for name, record in records.items():
             await self._store.save_pairs({name: record})
@@ -234,10 +233,10 @@ def _decided_by_halves() -> Patches:
 
 
 def _later_force_wins() -> Patches:
-    honest = Handshake.try_reconcile
+    original = Handshake.try_reconcile
 
-    def reconcilable(self: Handshake, told: PeerStatus) -> bool:
-        return honest(self, told) or told.committed.epoch != self._replica.record.committed.epoch
+    def reconcilable(self: Handshake, status: PeerStatus) -> bool:
+        return original(self, status) or status.committed.epoch != self._replica.record.committed.epoch
 
     return [(Handshake, "try_reconcile", reconcilable)]
 
@@ -248,54 +247,52 @@ async def _nothing_is_saved(self: Replica, serials: Collection[str], **_: Any) -
 
 _ALL = (
     Variant("resync-is-a-no-op", "resync succeeds as a no-op in COPY and PAIR", _RACE, _resync_is_a_no_op),
-    Variant("good-before-vote", "GOOD before the other array has voted", _RACE, _good_before_the_peers_vote),
-    Variant("vote-told-early", "the leader tells its vote before it is durable", _RACE, _told_before_durable),
+    Variant("good-before-vote", "GOOD is returned before the peer has voted", _RACE, _good_before_the_peers_vote),
+    Variant("vote-told-early", "the leader sends its vote before it is durable", _RACE, _told_before_durable),
     Variant(
         "decision-told-early", "the voter answers before its vote is durable", _RACE, _decision_told_before_durable
     ),
     Variant(
-        "epoch-unchecked", "a late resync is accepted although the epoch has moved", _RELEASE, _epoch_is_not_checked
+        "epoch-unchecked", "a late resync is accepted although the epoch has changed", _RELEASE, _epoch_is_not_checked
     ),
-    Variant("promise-forgotten", "a restarted array forgets for what it voted", _CRASH, _promise_is_forgotten),
+    Variant("promise-forgotten", "a restarted array loses its prepared epoch", _CRASH, _promise_is_forgotten),
     Variant("two-votes", "an array votes for a second value while the first is in doubt", _CUT, _two_votes),
-    Variant("change-never-ends", "a lock is not given back: the next change waits for ever", _CUT, _change_never_ends),
-    Variant("reservation-kept", "the loser's reservation is not given back", _RACE, _reservation_is_kept),
+    Variant("change-never-ends", "a lock is never released, so the next change hangs", _CUT, _change_never_ends),
+    Variant("reservation-kept", "the loser's reservation is not released", _RACE, _reservation_is_kept),
+    Variant("reservation-lost", "an older attempt releases the winner's reservation", _AGAIN, _claim_reserves_nothing),
+    Variant("withdrawal-ignored", "a withdrawn claim can still be committed", _IMPATIENT, _withdrawn_claims_count),
     Variant(
-        "reservation-lost", "an older attempt gives the winner's reservation back", _AGAIN, _claim_reserves_nothing
+        "withdrawal-forgotten", "a restarted array forgets withdrawn claims", _FORGOTTEN, _withdrawals_are_forgotten
     ),
-    Variant("withdrawal-ignored", "a claim that lost may yet be decided", _IMPATIENT, _withdrawn_claims_count),
+    Variant("doubt-grants-writes", "the old owner can write while ownership is in doubt", _CUT, _doubt_grants_writes),
     Variant(
-        "withdrawal-forgotten", "a restarted array forgets whom it refused", _FORGOTTEN, _withdrawals_are_forgotten
+        "suspended-writes-unmarked", "suspended writes set no dirty bit", _WRITES, _suspended_writes_are_not_marked
     ),
-    Variant("doubt-grants-writes", "the old owner goes on while a vote for another is out", _CUT, _doubt_grants_writes),
+    Variant("marks-not-merged", "a swap drops the old P-VOL's dirty bits", _WRITES, _marks_are_not_merged),
     Variant(
-        "suspended-writes-unmarked", "writes while suspended leave no mark", _WRITES, _suspended_writes_are_not_marked
-    ),
-    Variant("marks-not-merged", "a swap forgets the old P-VOL's marks", _WRITES, _marks_are_not_merged),
-    Variant(
-        "mirror-skipped", "a write is acknowledged without the other copy", _WRITES, _acknowledged_without_the_mirror
+        "mirror-skipped", "a write is acknowledged without being mirrored", _WRITES, _acknowledged_without_the_mirror
     ),
     Variant(
         "suspension-untold",
-        "a suspension that became durable late is not told",
+        "a suspension that becomes durable late is not sent to the peer",
         _SWAP,
         _suspension_is_not_told,
     ),
     Variant(
         "outdated-promoted",
-        "a half that a takeover left behind is promoted, without force",
+        "a superseded replica is promoted without force",
         _TAKEOVERS,
         _outdated_is_promoted,
     ),
     Variant(
         "later-force-wins",
-        "of two takeovers by force the one with the higher epoch counts at both arrays",
+        "after two forced takeovers, both arrays adopt the higher epoch",
         _BOTH_BY_FORCE,
         _later_force_wins,
     ),
     Variant(
         "old-login-not-awaited",
-        "the owner's new login is let in while commands of the old one are under way",
+        "the owner's new login gets access while commands of the old one are in flight",
         _NEW_LOGIN,
         _old_login_is_not_awaited,
     ),
@@ -307,22 +304,22 @@ _ALL = (
     ),
     Variant(
         "behind-promoted",
-        "a half that knows it is behind is promoted by a takeover without a second word",
+        "a takeover promotes a replica that is known to be stale, without force",
         SCOPES["behind"],
         lambda: [(PairRecord, "is_stale", lambda self, serial: False)],
     ),
     Variant(
         "earlier-state-is-good",
-        "an array that came back with an earlier state is believed",
+        "an array that was restored from a backup is trusted",
         SCOPES["restored"],
         lambda: [(Replica, "save_rolled_back", _nothing_is_saved)],
     ),
     Variant(
         "loss-forgotten",
-        "a half whose disk has lost writes counts as good",
+        "a replica whose disk lost writes counts as up to date",
         SCOPES["lost-writes"],
         lambda: [(Replica, "save_lost_writes", _nothing_is_saved)],
     ),
-    Variant("group-by-halves", "a group is decided pair by pair, not in one transaction", _GROUP, _decided_by_halves),
+    Variant("group-by-halves", "a group commits pair by pair instead of atomically", _GROUP, _decided_by_halves),
 )
 VARIANTS = {variant.name: variant for variant in (*_ALL, *STRETCHED)}

@@ -1,7 +1,7 @@
-"""What becomes of a state of a stretched pair if nothing fails any more: it is well in the end, from wherever it is.
+"""Liveness checks for a stretched pair: from any state, the system must recover once faults stop.
 
-The arrays of a stretched pair are never idle, so that no state is an end by itself. From each one the way on is gone
-in one order, in which everybody has his turn. Ways meet soon: from there on it is known how they end.
+The arrays of a stretched pair are never idle, so no state is terminal. Each checked state is therefore run forward
+under one fair schedule. These runs soon reach states whose outcome is already known.
 """
 
 from collections.abc import Iterator
@@ -16,16 +16,15 @@ if TYPE_CHECKING:
     from tests.model_check.stretched_world import StretchedWorld
 
 _ROUNDS = 40
-"""So often time passes at most."""
+"""Maximum number of rounds in which sleeping tasks are woken."""
 _EVENTS = 2_000
-"""The longest way has some 200."""
+"""Maximum number of events in a run. The longest correct run has about 200."""
 _TASKS = 3
-"""No array has more that wait for time to pass: who goes on, who would be asked next, when the mirror begins anew."""
+"""Maximum number of sleeping tasks per array: tiebreak, arbiter selection and automatic resync."""
 
 
 class Lasting(NamedTuple):
-    """What is not mended on the way: the link stays cut, or an array dead, and its end of the link with it; or neither
-    array reaches the witness."""
+    """The faults that persist during a run: link loss, a dead array (by site), or a witness unreachable for both."""
 
     cut: bool = False
     dead: int = -1
@@ -33,55 +32,55 @@ class Lasting(NamedTuple):
 
 
 class Outlook:
-    """Remembers from which states all ended well."""
+    """Liveness checker, with a cache of the states that are known to recover."""
 
     def __init__(self, world: "StretchedWorld") -> None:
         self._world = world
         self._well: dict[Lasting, set[int]] = {}
 
     def end(self, state: State, lasting: Lasting) -> State:
-        """What becomes of it."""
+        """Run forward from ``state`` and return the final state."""
         for after in self._way_on(state, lasting):
             state = after
         return state
 
     def check_whole(self, state: State) -> None:
-        """Raises Broken unless it mirrors again once all is mended, and nobody waits."""
+        """Raise ``Broken`` unless mirroring resumes and no command is left waiting once all faults are repaired."""
         end = self._new_end(state, Lasting())
         if end is None:
             return
         if not self._is_whole(end):
-            raise Broken(f"S4: when all is mended the pair does not mirror again: {self._words(end)}")
+            raise Broken(f"S4: mirroring does not resume after all faults are repaired: {self._words(end)}")
         self._check_owner(end)
 
     def _check_owner(self, end: State) -> None:
-        """Where the P-VOL is not at its array any more, the other one has gone on without it: then anybody may win."""
+        """Check S5. Ownership may be lost only if the P-VOL has moved away from the owner's site."""
         decided = self._world.view(end, 0).records[0].committed
         for _, number in end.good[-1:]:
             at_home = decided.p_serial == SERIALS[self._world.scope.sites[number]]
             if at_home and decided.owner is None and not self._world.scope.budget.releases:
-                raise Broken(f"S5: host {number + 1} was told GOOD, and does not own the pair any more")
+                raise Broken(f"S5: host {number + 1} got GOOD but no longer owns the pair")
 
     def check_served(self, state: State, lasting: Lasting) -> None:
-        """Raises Broken unless some array goes on."""
+        """Raise ``Broken`` unless an array takes over."""
         end = self._new_end(state, lasting)
         if end is not None and not any(self._world.sight(end, site).alone for site in (0, 1) if site != lasting.dead):
-            raise Broken(f"S3: one fault, and nobody serves hosts: {self._words(end)}")
+            raise Broken(f"S3: no array serves hosts after a single fault: {self._words(end)}")
 
     def _new_end(self, state: State, lasting: Lasting) -> State | None:
-        """None: it is known to be good."""
-        well = self._well.setdefault(lasting, set())
+        """Return the final state, or None if the run reaches a state that is known to recover."""
+        known_good = self._well.setdefault(lasting, set())
         passed: list[int] = []
         for after in self._way_on(state, lasting):
             key = hash((after[:4], after.good, after.beyond._replace(history=0, faults=0)))
-            if key in well:
-                well.update(passed)
+            if key in known_good:
+                known_good.update(passed)
                 return None
             passed.append(key)
             state = after
             if len(passed) > _EVENTS:
-                raise Broken(f"S4: the arrays tell each other the same for ever: {self._words(state)}")
-        well.update(passed)  # else the search ends here
+                raise Broken(f"S4: livelock, the arrays never stop exchanging messages: {self._words(state)}")
+        known_good.update(passed)  # if the caller's check fails, the search ends anyway
         return state
 
     def _is_whole(self, state: State) -> bool:
@@ -98,7 +97,7 @@ class Outlook:
         return "; ".join(replicas)
 
     def _way_on(self, state: State, lasting: Lasting) -> Iterator[State]:
-        """State after state, until time changes nothing any more."""
+        """Yield the states of a fair schedule until waking the sleeping tasks changes nothing."""
         world = self._world
         state = state._replace(beyond=state.beyond._replace(reached=(not lasting.blind,) * 2, paused=()))
         yield state

@@ -1,4 +1,4 @@
-"""Breadth-first search through a world: every state once, the shortest way to a violation."""
+"""Breadth-first search that visits each state once and finds the shortest trace to a violation."""
 
 import contextlib
 import struct
@@ -25,20 +25,20 @@ Progress = Callable[["Search"], None]
 
 @dataclass(slots=True)
 class Limits:
-    """Where a search ends that has not seen everything."""
+    """Limits that end a search early."""
 
     depth: int | None = None
-    """Steps from the beginning: None is the scope's own bound, 0 no bound."""
+    """Maximum number of steps. None selects the scope's bound; 0 means no bound."""
     states: int = 0
-    """0: no limit, as for the seconds."""
+    """Maximum number of states. 0 means no limit, as for ``seconds``."""
     seconds: float = 0.0
     audits: int = 100
-    """The way to so many states is run again without the tables."""
+    """Number of paths to replay on fresh machines after the search."""
 
 
 @dataclass(slots=True)
 class Violation:
-    """An invariant and the shortest way to break it."""
+    """A violated invariant and the shortest trace that violates it."""
 
     invariant: str
     trace: list[str]
@@ -47,9 +47,10 @@ class Violation:
 
 @dataclass(slots=True)
 class Outcome:
-    """What a search has seen. ``complete``: all within its bound; ``frontier``: what was seen and not gone on from.
+    """The result of a search.
 
-    ``ends``: states in which a race has been won and lost, see ``Scope.is_end``.
+    ``complete`` is true if all states within the bound were visited. ``frontier`` counts states found but not expanded,
+    and ``ends`` counts states with a decided RESERVE race (``Scope.is_end``).
     """
 
     scope: Scope
@@ -68,7 +69,7 @@ class Outcome:
 
 
 class _Parts:
-    """Parts of states by number: a state is six numbers, so that millions fit, and none is taken for another."""
+    """Interning table for parts of states. A state is stored as six numbers, compactly and without hash collisions."""
 
     def __init__(self) -> None:
         self._numbers: dict[Any, int] = {}
@@ -87,7 +88,7 @@ class _Parts:
 
 @dataclass(slots=True)
 class Search:
-    """One scope's search; ``run`` may be called once."""
+    """The search of one scope. ``run`` may be called only once."""
 
     scope: Scope
     limits: Limits = field(default_factory=Limits)
@@ -113,7 +114,7 @@ class Search:
         return len(self._seen)
 
     def run(self) -> Outcome:
-        """To the end, a limit, or the first violation."""
+        """Search until all states are visited, a limit is reached or an invariant is violated."""
         with timeless():
             try:
                 return self._run()
@@ -173,7 +174,7 @@ class Search:
         return _KEY.pack(*first.arrays, *map(self._parts.number, parts))
 
     def _key(self, state: State, before: State, known: tuple[int, ...]) -> bytes:
-        """``known`` are the numbers of ``before``: what a step leaves as it was need not be looked up again."""
+        """Return the packed key of ``state``, reusing the numbers ``known`` of ``before`` for unchanged parts."""
         number = self._parts.number
         arrays, frames, ends, hosts, budget, *ghost = state
         _, _, wire, people, left, ghosts = known
@@ -188,7 +189,7 @@ class Search:
         return _KEY.pack(*arrays, wire, people, left, ghosts)
 
     def _enter(self, key: bytes, parent: int, choice: int) -> bool:
-        """True if it was not seen before."""
+        """Record a state and return True if it is new."""
         seen = self._seen
         if key in seen:
             return False
@@ -205,11 +206,11 @@ class Search:
         return State((a, b), frames, ends, part(hosts), part(budget), *part(ghosts))
 
     def _audit(self) -> int:
-        """See ``audit``: of states that lie evenly over all that was found, the deepest among them."""
-        ways = min(self.limits.audits, self.states)
-        for number in range(1, ways + 1):
-            audit(self.world, self._way(self.states * number // ways - 1))
-        return ways
+        """Audit the paths to evenly spaced states, including the deepest, and return the number of paths."""
+        paths = min(self.limits.audits, self.states)
+        for number in range(1, paths + 1):
+            audit(self.world, self._way(self.states * number // paths - 1))
+        return paths
 
     def _outcome(self, violation: Violation | None, *, complete: bool = False) -> Outcome:
         self.seconds = time.monotonic() - self._started
@@ -233,7 +234,7 @@ class Search:
     # -------------------------------------------------------------------------------------------------------- the trace
 
     def _way(self, index: int) -> list[int]:
-        """The choices that lead to a state."""
+        """Return the choices that lead to a state."""
         choices = []
         while index:
             choices.append(self._choices[index])
@@ -250,10 +251,10 @@ class Search:
         state = world.first()
         for number, choice in enumerate(choices, 1):
             event = list(world.events(state))[choice]
-            words = event_words(event, _delivered(state, event), self.scope.sites)
-            with contextlib.suppress(Broken):  # the last one
+            description = event_words(event, _delivered(state, event), self.scope.sites)
+            with contextlib.suppress(Broken):  # raised by the last step
                 state = world.step(state, event)
-            yield "; ".join([f"{number:3} {words}", *said(world.says)])
+            yield "; ".join([f"{number:3} {description}", *said(world.says)])
 
 
 def _delivered(state: State, event: Event) -> Any:

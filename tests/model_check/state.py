@@ -1,6 +1,6 @@
-"""One state of the whole system, as data: machines as numbers of their tables, messages under way, and ghosts.
+"""One state of the whole system: the machines' state numbers, the messages in flight, and ghost variables.
 
-A ghost is what no machine knows and an invariant needs: who was told what, which write was acknowledged last.
+Ghost variables exist only for the invariants, for example which host got GOOD and which write was acknowledged last.
 """
 
 from typing import Any, NamedTuple
@@ -11,9 +11,10 @@ Messages = tuple[bytes, ...]
 
 
 class Host(NamedTuple):
-    """``does``: what it waits for, "" when it is idle. ``heard``: what it was told last of its RESERVE.
+    """One host and its shim.
 
-    ``commands`` and ``answers`` are under way between its shim and the array; a string stands for the end of a session.
+    ``does`` is the host's pending command ("" if idle) and ``heard`` the result of its last RESERVE. ``commands`` and
+    ``answers`` are in flight between the shim and the array; a string in ``commands`` marks the end of a session.
     """
 
     shim: int
@@ -24,7 +25,7 @@ class Host(NamedTuple):
     reserves: int = 0
     writing: int = 0
     earlier: tuple[int, ...] = ()
-    """What could be read before the write under way began."""
+    """The values that were readable before the pending write began."""
 
     def with_commands(self, commands: "tuple[Command | str, ...]") -> "Host":
         return Host(self[0], commands, *self[2:])
@@ -34,7 +35,7 @@ class Host(NamedTuple):
 
 
 class State(NamedTuple):
-    """``frames`` are under way to A and to B; ``ends`` says which arrays hold an end of the connection."""
+    """A system state. ``frames`` are in flight to A and to B; ``ends`` shows which arrays have the connection open."""
 
     arrays: tuple[int, int]
     frames: tuple[Messages, Messages]
@@ -42,16 +43,16 @@ class State(NamedTuple):
     hosts: tuple[Host, ...]
     budget: tuple[int, ...]
     good: tuple[tuple[int, int], ...] = ()
-    """(epoch, host) of every GOOD that a host was told."""
+    """(epoch, host) for every RESERVE that completed with GOOD."""
     possible: tuple[int, ...] = (0,)
-    """What a read may return: the write acknowledged last, and those that were not."""
+    """The values that a read may return: the last acknowledged write and any unacknowledged writes."""
     written: int = 0
     restored: int = -1
-    """The site whose array has come back with an earlier state."""
+    """The site whose array was restored from a backup, or -1."""
     beyond: Any = None
-    """Of a stretched pair: what is at the witness, and what hosts have seen (``stretched_world.Beyond``)."""
+    """For a stretched pair, the witness state and the hosts' history (``stretched_world.Beyond``)."""
 
-    # As _replace does it, six times as fast: these are made a million times.
+    # These methods are six times as fast as _replace, and are called millions of times.
 
     def with_arrays(self, arrays: tuple[int, int]) -> "State":
         return State(arrays, self[1], self[2], self[3], self[4], self[5], self[6], self[7], self[8], self[9])

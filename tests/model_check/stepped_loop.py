@@ -1,8 +1,7 @@
-"""An event loop without a selector and without a clock: it runs what is ready, in order, until nothing is.
+"""A deterministic event loop without selector or real clock, which runs ready callbacks in order.
 
-One loop is one process of the system. Everything that takes time in the real one (a medium, a message, a timer) is a
-future of the machine around the loop, which the explorer resolves when it pleases; so the same inputs always make the
-same run, and a state can be reached again by repeating them.
+Each loop represents one process. Disk I/O, messages and timers are futures that the model checker resolves explicitly.
+The same inputs therefore always give the same run, and replaying them recreates a state.
 """
 
 import asyncio
@@ -14,19 +13,19 @@ from contextvars import Context
 from typing import Any
 
 TURNS_MAX = 10_000
-"""One run has at most so many turns: a machine that never comes to rest is an error."""
+"""Maximum number of loop iterations per input. A machine that never becomes idle is an error."""
 
 
 class Restless(AssertionError):
-    """The machine does not come to rest."""
+    """The loop did not become idle within ``TURNS_MAX`` iterations."""
 
 
 class SteppedLoop(asyncio.AbstractEventLoop):
-    """What asyncio's futures, tasks and locks need of a loop; ``tasks`` are those that live, the oldest first."""
+    """The subset of an event loop that futures, tasks and locks need. ``tasks`` lists live tasks, oldest first."""
 
     @classmethod
     def make(cls) -> "SteppedLoop":
-        """Make a loop, though it lacks some of asyncio's methods: nobody asks this one for them."""
+        """Create a loop. The abstract methods that it lacks are never called."""
         return cls()
 
     def __init__(self) -> None:
@@ -38,15 +37,13 @@ class SteppedLoop(asyncio.AbstractEventLoop):
         self._task_number = 0
 
     def run_until_quiet(self) -> None:
-        """Until nothing is ready any more."""
+        """Run until no callback is ready. Raise ``Restless`` if that takes too long."""
         self.turn(TURNS_MAX)
         if self.ready:
             raise Restless(f"{TURNS_MAX} turns of the loop were not enough")
 
     def turn(self, turns: int) -> None:
-        """So many turns, if there is as much to do: in each, what was ready when it began. Then asyncio would look for
-        new input.
-        """
+        """Run up to ``turns`` iterations. As in asyncio, each runs only the callbacks that were ready at its start."""
         events._set_running_loop(self)
         try:
             for _ in range(turns):
@@ -70,13 +67,13 @@ class SteppedLoop(asyncio.AbstractEventLoop):
         return [task for reference in living.values() if (task := reference()) is not None]
 
     def abandon(self) -> None:
-        """The machine is not needed any more: its tasks end, and what they do meanwhile matters to nobody."""
+        """Cancel all tasks and run them to completion, to dispose of the machine."""
         for task in self.tasks:
             task.cancel()
         self.run_until_quiet()
         assert not self.tasks, "a task survives its cancellation"
 
-    # -------------------------------------------------------------------------------------- what asyncio asks of a loop
+    # ------------------------------------------------------------------------------------------------ asyncio interface
 
     def time(self) -> float:
         return self.now
@@ -122,7 +119,7 @@ class SteppedLoop(asyncio.AbstractEventLoop):
         self.timers = [other for other in self.timers if other is not handle]
 
     def fire_timer(self) -> None:
-        """The oldest timer is due."""
+        """Fire the oldest timer."""
         handle = self.timers.pop(0)
         self.now = max(self.now, handle.when())
         self.ready.append(handle)

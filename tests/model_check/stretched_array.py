@@ -1,8 +1,8 @@
-"""One real array with a stretched pair: time passes for it when it is told to, and the witness's answers are inputs.
+"""A real array with a stretched pair, for which timers and the witness's replies are explicit inputs.
 
-Nothing is counted in seconds. Who waits for time to pass may go on at any moment, or never, as an array that is paused.
-So every order is explored in which the arrays can notice the loss of the link, ask the witness, and look again.
-Only leases, promises and the age of commands go by a clock, which is set on by events of its own.
+A sleeping task may wake at any moment or never, as in a paused array. This covers every order in which the arrays
+detect link loss, run the tiebreak and poll again. Only leases, lease grants and the age of forwarded commands use a
+clock, which separate events advance.
 """
 
 import itertools
@@ -31,17 +31,17 @@ from tests.model_check.array_ports import BLOCK, CachedNumber, NumberVolume, Pla
 from tests.support.plain_write import execute_batched
 
 WITNESS = -2
-"""In an :class:`Output`: it goes to the witness. ``what`` is the register, ``data`` the name that it shall have."""
+"""Value of ``Output.to`` for a witness request. ``what`` is then the register and ``data`` the proposed value."""
 
 
 HOSTS_PATIENCE = 5.0
-"""Seconds without an answer, before a host tries another path."""
+"""Seconds that a host waits for a response before it tries another path."""
 CLOCK_STEP = 1.3
-"""Seconds: a lease lasts longer than one step, a promise less than two."""
+"""Seconds per clock event. A lease lasts longer than one step, and a lease grant less than two."""
 
 
 class _Moment(float):
-    """Time that has passed, however often: its sum is one moment as well."""
+    """A duration that absorbs addition, so that accumulated waiting time does not create new states."""
 
     def __add__(self, other: object) -> "_Moment":
         return self
@@ -53,12 +53,12 @@ _MOMENT = _Moment(1.0)
 
 
 async def _not_needed(watcher: object) -> None:
-    """Nobody takes over by force here, and no disk fails."""
+    """Replace a background task that is not needed, because these scopes have no forced takeover or disk failure."""
 
 
 @contextmanager
 def timeless() -> Iterator[None]:
-    """Inside, the arrays' code counts neither seconds nor attempts: else no state would come twice."""
+    """Patch the product to count neither seconds nor attempts; otherwise no state would ever repeat."""
     endless = itertools.repeat(None)
     patches: list[tuple[Any, str, Any]] = [
         (tiebreak, "TIEBREAK_RETRY_SECONDS", _MOMENT),
@@ -78,25 +78,25 @@ def timeless() -> Iterator[None]:
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """What the arrays are configured with."""
+    """The configuration of the arrays in a stretched scope."""
 
     quorum: bool = False
     cached: bool = False
-    """Its disk has a page cache."""
+    """Whether the disk has a page cache."""
     plain: bool = False
-    """See ``Scope.plain``."""
+    """Whether writes use the fast path."""
     marked: bool = False
-    """See ``MarkedArray``."""
+    """Whether the array uses witness generations (``MarkedArray``)."""
     leased: bool = False
     slow: bool = False
-    """See ``Scope.slow``."""
+    """Whether disk reads at B are delayed."""
 
 
 class StretchedArray(ArrayMachine):
-    """Implements ``StretchedWitness`` for its own group."""
+    """An array with a stretched pair. It also acts as the witness client of its own group."""
 
     looks = False
-    """It is about to :meth:`look`, whatever it will find."""
+    """Whether a :meth:`look` is due, regardless of the witness's reachability."""
 
     def __init__(self, site: int, image: DiskImage, hosts: tuple[int, ...], kind: Kind) -> None:
         self.kind = kind
@@ -110,7 +110,7 @@ class StretchedArray(ArrayMachine):
         super().__init__(site, image, hosts, FenceLevel.NEVER)
 
     def identity(self, name: str, lun: int, fence: FenceLevel) -> PairIdentity:
-        """What the configuration says of a pair."""
+        """Return the configured identity of the stretched pair."""
         return replace(
             super().identity(name, lun, fence),
             is_stretched=True,
@@ -119,14 +119,14 @@ class StretchedArray(ArrayMachine):
         )
 
     def volume(self, image: DiskImage) -> NumberVolume:
-        """What a pair's half lies on."""
+        """Create the backing store that ``kind`` selects."""
         if self.kind.slow and self.site:
             return SlowNumber(image.content, self.pass_time)
         kind = CachedNumber if self.kind.cached else PlainNumber if self.kind.plain else NumberVolume
         return kind(image.content)
 
     async def _start(self) -> None:
-        """As the array and ``Peer`` do it."""
+        """Enable resync and failover, and self-fence after a power loss, as the real array and ``Peer`` do."""
         for member in self.members.values():
             member.control.attach(PeerCommands(self.server, member.unit))
         for group in self.groups:
@@ -140,17 +140,17 @@ class StretchedArray(ArrayMachine):
     # ----------------------------------------------------------------------------------------------------------- inputs
 
     def link_opened(self, turned_back: str = "") -> None:
-        """As ``Peer`` does it."""
+        """Open the link and send a heartbeat, as ``Peer`` does."""
         super().link_opened(turned_back)
         self.beat()
 
     def link_lost(self) -> None:
-        """The connection is gone, as this end sees it."""
+        """Handle the loss of the connection at this end."""
         self.beats.on_disconnected()
         super().link_lost()
 
     def beat(self) -> None:
-        """Tell the other array that this one is there, and whether it reaches the witness."""
+        """Send a heartbeat that reports whether this array can use the witness."""
         self.told = self.is_usable, self.mark
         if self.link.is_up:
             heard = self.beats.last_received if self.kind.leased else 0
@@ -159,7 +159,7 @@ class StretchedArray(ArrayMachine):
             )
 
     def frame(self, data: bytes) -> None:
-        """A frame of the other array arrives."""
+        """Receive a frame from the peer."""
         (frame,) = FrameStream().receive_data(data)
         if frame.type is FrameType.HEARTBEAT:
             self.hear(frame)
@@ -167,62 +167,62 @@ class StretchedArray(ArrayMachine):
             super().frame(data)
 
     def hear(self, frame: Frame) -> None:
-        """What :meth:`beat` tells."""
+        """Receive a heartbeat."""
         self.is_usable_by_peer, self.beats.last_received = bool(frame.flags), frame.epoch
         self.beats.on_ack(frame.offset_bytes)
 
     def clock(self) -> None:
-        """Its clock goes on, as that of the other array does."""
+        """Advance the clock by one step. The world advances both arrays' clocks together."""
         self.now += CLOCK_STEP
 
     def elapse(self) -> None:
-        """So much time has passed that a host tries elsewhere. The array has sent beats all the while."""
+        """Advance the clock by a host's command timeout and send a heartbeat."""
         self.now += HOSTS_PATIENCE
         self.beat()
 
     def tick(self, number: int) -> None:
-        """Time has passed for one that waits for it."""
+        """Wake one sleeping task."""
         self.sleeping[number][1].set_result(None)
 
     def look(self, *marks: tuple[str, str]) -> None:
-        """This array notices that it reaches the witness, or that it does not any more."""
+        """Detect that the witness has become reachable or unreachable."""
         self.is_usable = not self.is_usable
 
     async def read(self, register: str) -> str | None:
-        """See ``operators_word.TakeoverRegisters``: nothing is written there."""
+        """Return an empty register, because these scopes have no forced takeovers."""
         return ""
 
     async def set_if_absent(self, register: str, serial: str) -> str | None:
-        """See ``arbitration.Witness``."""
+        """Try to claim a register. Return its value, or None on timeout."""
         answer = await self.ask(register, serial)
         return None if answer is None else answer.value
 
     async def ask(self, register: str, serial: str, guard: str = "", expected: str = "") -> GuardedResult | None:
-        """See ``KeyValueStore.create``: the answer is an input. None: it does not come, or not in time."""
+        """Send a guarded create request to the witness and wait for the reply. Return None on timeout."""
         assert self.asked is None, "an array asks the witness one thing at a time"
         self.asked = self.loop.create_future()
         self.outputs.append(Output(WITNESS, register, "\0".join((serial, guard, expected)).encode()))
         return await self.asked
 
     def witness_answers(self, name: GuardedResult | None) -> None:
-        """See :meth:`ask`."""
+        """Complete the pending :meth:`ask` with a reply, or with None for a timeout."""
         asked, self.asked = self.asked, None
         assert asked is not None
         if not asked.done():
             asked.set_result(name)
 
     async def carry_out(self, task: ScsiTask) -> TaskOutcome:
-        """As a transport does it."""
+        """Execute a task as a transport would, on the fast path if configured."""
         return await (execute_batched(self.server, task) if self.kind.plain else super().carry_out(task))
 
-    # ------------------------------------------------------------------------------------- ports of the code under test
+    # ------------------------------------------------------------------------------ interfaces used by the product code
 
     def new_register(self) -> str:
-        """A name that no other array was told: a vote for it makes the next number a higher one."""
+        """Return an unused register name. It contains the next epoch number, which increases with each vote."""
         return f"{self.replica.next_standalone_epoch}{'ab'[self.site]}"
 
     async def pass_time(self, seconds: float) -> None:
-        """Until :meth:`tick`."""
+        """Sleep until :meth:`tick` wakes the caller."""
         waiter: Future[None] = self.loop.create_future()
         entry = seconds, waiter
         place = sum(other <= seconds for other, _ in self.sleeping)
@@ -232,15 +232,15 @@ class StretchedArray(ArrayMachine):
         finally:
             self.sleeping.remove(entry)
 
-    # ---------------------------------------------------------------------------------------------------- how it stands
+    # ------------------------------------------------------------------------------------------------- state inspection
 
     @property
     def mark(self) -> int:
-        """What the other array is told with each beat, if this one has marks at the witness."""
+        """The witness generation sent with each heartbeat; 0 if generations are not used."""
         return 0
 
     def roots(self) -> tuple[Any, ...]:
-        """All that decides what this array will do is found from here."""
+        """Return the objects from which all state that affects the array's behaviour is reachable."""
         return (
             *super().roots(),
             self.sleeping,

@@ -1,4 +1,4 @@
-"""What must hold in every state of a system with a stretched pair, beside what holds for any pair."""
+"""Additional invariants for stretched pairs."""
 
 import itertools
 
@@ -13,7 +13,7 @@ _DEATHS = PLACES["crashes"], PLACES["darks"]
 
 
 class StretchedChecker(Checker):
-    """S2, what hosts are told, is judged as they are told it (``StretchedWorld``)."""
+    """Invariant checker for stretched pairs. ``StretchedWorld`` checks command results for S2 as they arrive."""
 
     def __init__(self, world: StretchedWorld) -> None:
         super().__init__(world)
@@ -23,16 +23,16 @@ class StretchedChecker(Checker):
         self._looks_out = True
 
     def check_state(self, before: State, after: State) -> None:
-        """What must hold in a state that was not seen yet. Raises Broken."""
+        """Check the invariants on a newly found state. Raise ``Broken`` on a violation."""
         self._looks_out = next(self._states) % self._stretched.scope.outlooks == 0
         super().check_state(before, after)
         a, b = (self._stretched.sight(after, site) for site in (0, 1))
         if a.alone and b.alone:
-            raise Broken("S1: both arrays go on alone")
+            raise Broken("S1: both arrays are standalone")
         if (a.alone and b.leased) or (b.alone and a.leased):
-            raise Broken("S6: one array goes on alone, and the other one reads by its lease")
+            raise Broken("S6: one array is standalone while its peer still serves reads under a lease")
         if not after.beyond.faults and len({host for _, host in after.good}) > 1:
-            raise Broken("S5: two hosts were told GOOD, and nothing has failed")
+            raise Broken("S5: two hosts got GOOD although no fault occurred")
         if after.beyond.faults != 1 or not self._looks_out:
             return
         if any(before.budget[place] != after.budget[place] for place in _DEATHS):
@@ -41,17 +41,19 @@ class StretchedChecker(Checker):
             self._outlook.check_served(after, Lasting(cut=True))
 
     def _check_reads(self, state: State) -> None:
-        """Who goes on alone would answer a read at once; so would both, if nothing is on its way between them."""
+        """Check the content of each array that would serve a read: standalone, or mirroring with no frame in flight."""
         views = self._world.view(state, 0), self._world.view(state, 1)
         sights = self._stretched.sight(state, 0), self._stretched.sight(state, 1)
         settled = all(sight.whole for sight in sights) and not any(state.frames)
         for site in (0, 1):
             possible = self._stretched.histories.values(state.beyond.history)
             if (sights[site].alone or settled) and views[site].content not in possible:
-                how = "goes on alone" if sights[site].alone else "mirrors"
-                raise Broken(f"S2: array {'AB'[site]} {how} with {views[site].content}, and a read may find {possible}")
+                how = "is standalone" if sights[site].alone else "mirrors"
+                raise Broken(
+                    f"S2: array {'AB'[site]} {how} with {views[site].content}, but reads must be in {possible}"
+                )
 
     def _check_rest(self, state: State) -> None:
-        """An array is never idle: it looks for the witness. So what becomes of the state is gone through."""
-        if self._looks_out and state.restored < 0:  # else an operator has to say which half is good
+        """Check liveness by running forward, because an array that polls the witness is never quiescent."""
+        if self._looks_out and state.restored < 0:  # after a restore, an operator must choose the resync source
             self._outlook.check_whole(state)

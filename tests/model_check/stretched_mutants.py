@@ -1,4 +1,4 @@
-"""Known-bad arrays of a stretched pair: see ``variants``."""
+"""Mutants for stretched pairs. The module ``mutants`` describes the mechanism."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -44,20 +44,20 @@ def _goes_on_without_asking() -> Patches:
 
 
 def _silence_is_consent() -> Patches:
-    honest = StretchedArray.set_if_absent
+    original = StretchedArray.set_if_absent
 
     async def named(self: StretchedArray, register: str, serial: str) -> str | None:
-        name = await honest(self, register, serial)
+        name = await original(self, register, serial)
         return serial if name is None and self.replica.role is PairRole.P_VOL else name
 
     return [(StretchedArray, "set_if_absent", named)]
 
 
 def _silence_is_refusal() -> Patches:
-    honest = StretchedArray.set_if_absent
+    original = StretchedArray.set_if_absent
 
     async def named(self: StretchedArray, register: str, serial: str) -> str | None:
-        return await honest(self, register, serial) or SERIALS[1 - self.site]
+        return await original(self, register, serial) or SERIALS[1 - self.site]
 
     return [(StretchedArray, "set_if_absent", named)]
 
@@ -70,21 +70,21 @@ def _only_what_is_decided() -> Patches:
 
 
 def _owner_is_forgotten() -> Patches:
-    honest = pair_request.next_epoch
+    original = pair_request.next_epoch
 
     def next_epoch(record: PairRecord, request: PairRequest, **others: Any) -> PairEpoch:
-        value = honest(record, request, **others)
+        value = original(record, request, **others)
         return replace(value, owner=None) if request.verb is PairVerb.RECOVER else value
 
     return [(requests, "next_epoch", next_epoch)]
 
 
 def _owner_is_passed_over() -> Patches:
-    honest = pair_request.next_epoch
+    original = pair_request.next_epoch
 
     def next_epoch(record: PairRecord, request: PairRequest, **others: Any) -> PairEpoch:
-        nobodys = replace(record, committed=replace(record.committed, owner=None))
-        return honest(nobodys if request.claim is not None else record, request, **others)
+        unowned = replace(record, committed=replace(record.committed, owner=None))
+        return original(unowned if request.claim is not None else record, request, **others)
 
     return [(requests, "next_epoch", next_epoch)]
 
@@ -97,35 +97,35 @@ def _reads_unconfirmed() -> Patches:
 
 
 def _confirmed_before_the_read() -> Patches:
-    honest = ConfirmedReads.read
+    original = ConfirmedReads.read
 
     async def read(self: ConfirmedReads, source: _Source, offset: int, length: int) -> Any:
         async def nothing(offset: int, length: int) -> bytes:
             return b"nothing"
 
-        confirmed = await honest(self, nothing, offset, length)
+        confirmed = await original(self, nothing, offset, length)
         return confirmed and await source(offset, length)
 
     return [(ConfirmedReads, "read", read)]
 
 
 def _forwarded_twice() -> Patches:
-    honest = CommandForwarder.forward
+    original = CommandForwarder.forward
 
     async def forward(self: CommandForwarder, command: ForwardedCommand, **how: Any) -> ForwardedOutcome | None:
-        outcome = await honest(self, command, **how)
+        outcome = await original(self, command, **how)
         return None if outcome is not None and outcome.status is ScsiStatus.BUSY else outcome
 
     return [(CommandForwarder, "forward", forward)]
 
 
 def _gate_held_while_forwarding() -> Patches:
-    honest = CommandForwarder.forward
+    original = CommandForwarder.forward
 
     async def forward(self: CommandForwarder, command: ForwardedCommand, **how: Any) -> ForwardedOutcome | None:
         await self._replica.host_gate.enter()
         try:
-            return await honest(self, command, **how)
+            return await original(self, command, **how)
         finally:
             self._replica.host_gate.leave()
 
@@ -140,11 +140,11 @@ def _marks_are_not_merged() -> Patches:
 
 
 def _power_loss_is_forgotten() -> Patches:
-    honest = ReplicaGroup.self_fence
+    original = ReplicaGroup.self_fence
 
     async def step_back(self: ReplicaGroup, serial: str, register: str = "") -> None:
         if self.is_partitioned:
-            await honest(self, serial, register)
+            await original(self, serial, register)
 
     return [(ReplicaGroup, "self_fence", step_back)]
 
@@ -157,10 +157,10 @@ def _marks_do_not_count() -> Patches:
 
 
 def _last_mark_may_be_missing() -> Patches:
-    honest = WitnessRegisters.set_if_absent
+    original = WitnessRegisters.set_if_absent
 
     async def named(self: WitnessRegisters, register: str, value: str) -> str | None:
-        if name := await honest(self, register, value):
+        if name := await original(self, register, value):
             return name
         return (
             await self._store.create_guarded(
@@ -180,31 +180,31 @@ def _lease_from_the_answer() -> Patches:
 
 
 def _promises_are_forgotten() -> Patches:
-    honest = Heartbeat.__init__
+    original = Heartbeat.__init__
 
     def start(self: Heartbeat, clock: Callable[[], float]) -> None:
-        honest(self, clock)
+        original(self, clock)
         self.release_grant()
 
     return [(Heartbeat, "__init__", start)]
 
 
 def _reads_what_is_under_way() -> Patches:
-    honest = ConfirmedReads.read
+    original = ConfirmedReads.read
 
     async def read(self: ConfirmedReads, source: _Source, offset: int, length: int) -> Any:
         data = await source(offset, length)
-        return data if self.is_covered_by_lease(offset, 0) else await honest(self, source, offset, length)
+        return data if self.is_covered_by_lease(offset, 0) else await original(self, source, offset, length)
 
     return [(ConfirmedReads, "read", read)]
 
 
 def _confirmed_in_another_epoch() -> Patches:
-    honest = ConfirmedReads.read
+    original = ConfirmedReads.read
 
     async def read(self: ConfirmedReads, source: _Source, offset: int, length: int) -> Any:
         data = await source(offset, length)
-        return await honest(self, lambda *_: asyncio.sleep(0, data), offset, length)
+        return await original(self, lambda *_: asyncio.sleep(0, data), offset, length)
 
     return [(ConfirmedReads, "read", read)]
 
@@ -237,10 +237,10 @@ def _read_then_put() -> Patches:
 
 
 def _name_is_not_buried() -> Patches:
-    honest = Tiebreak._resolve_with_peer
+    original = Tiebreak._resolve_with_peer
 
     async def over(self: Tiebreak, armed: list[Replica], reason: str) -> bool:
-        return not armed[0].peer.is_suspended or await honest(self, armed, reason)
+        return not armed[0].peer.is_suspended or await original(self, armed, reason)
 
     return [(Tiebreak, "_resolve_with_peer", over)]
 
@@ -261,79 +261,80 @@ def _builds_on_what_is_decided() -> Patches:
 
 
 def _loser_keeps_its_owner() -> Patches:
-    def news_of(records: RecordsByPair, told: EpochsByPair) -> CatchUp:
-        kept = {
+    def news_of(records: RecordsByPair, reported: EpochsByPair) -> CatchUp:
+        retained = {
             name: replace(value, owner=records[name].committed.owner)
-            for name, value in told.items()
+            for name, value in reported.items()
             if value.superseded
         }
-        return agreement.plan_catch_up(records, {**told, **kept})
+        return agreement.plan_catch_up(records, {**reported, **retained})
 
     return [(reconnection, "plan_catch_up", news_of)]
 
 
 STRETCHED = (
-    Variant("goes-on-without-asking", "an array goes on alone without the witness's word", SCOPES["stretched-link"],
+    Variant("goes-on-without-asking", "an array takes over without winning the tiebreak", SCOPES["stretched-link"],
             _goes_on_without_asking),
-    Variant("silence-is-consent", "the P-VOL's array goes on where the witness does not answer",
+    Variant("silence-is-consent", "the P-VOL's array takes over if the witness does not reply",
             SCOPES["stretched-blind"], _silence_is_consent),
-    Variant("silence-is-refusal", "an array steps back where the witness does not answer in time",
+    Variant("silence-is-refusal", "an array self-fences if a witness request times out",
             SCOPES["stretched-unheard"], _silence_is_refusal),
-    Variant("only-what-is-decided", "an array asks the arbiter that it knows to be decided, and not that of its vote",
+    Variant("only-what-is-decided", "the tiebreak uses only the committed arbiter and ignores the prepared one",
             SCOPES["stretched-sight"], _only_what_is_decided),
-    Variant("register-used-again", "one register serves every parting", SCOPES["stretched-again"],
+    Variant("register-used-again", "the same register is used for every partition", SCOPES["stretched-again"],
             lambda: [(StretchedArray, "new_register", lambda self: "register")]),
-    Variant("old-answer-counts", "the witness's answer counts, though the arrays have met since it was asked",
+    Variant("old-answer-counts", "a witness reply is used although the arrays have reconnected since the request",
             SCOPES["stretched-link"], lambda: [(Tiebreak, "_is_unchanged", lambda *_: True)]),
-    Variant("owner-forgotten", "the pair mirrors again after a fault, and nobody owns it",
+    Variant("owner-forgotten", "the resync after a fault drops the owner",
             SCOPES["stretched-owner"], _owner_is_forgotten),
     Variant("owner-passed-over", "the later RESERVE wins as well", SCOPES["stretched-race"], _owner_is_passed_over),
-    Variant("reads-unconfirmed", "a read is answered without the other array's word", SCOPES["stretched-write"],
+    Variant("reads-unconfirmed", "a read is served without confirmation from the peer", SCOPES["stretched-write"],
             _reads_unconfirmed),
-    Variant("confirmed-before-read", "the other array is asked before the medium is read, and not after",
+    Variant("confirmed-before-read", "the peer confirms a read before the disk read instead of after it",
             SCOPES["stretched-forward"], _confirmed_before_the_read),
-    Variant("forwarded-twice", "who goes on carries out what it had forwarded", SCOPES["stretched-compare"],
+    Variant("forwarded-twice", "a forwarded command is rerun after a takeover", SCOPES["stretched-compare"],
             _forwarded_twice),
-    Variant("gate-held", "a forwarded command is inside the S-VOL's gate", SCOPES["stretched-forward"],
+    Variant("gate-held", "a forwarded command holds the S-VOL's write gate", SCOPES["stretched-forward"],
             _gate_held_while_forwarding),
-    Variant("survivors-marks-only", "only the survivor's marks are copied", SCOPES["stretched-crash"],
+    Variant("survivors-marks-only", "only the survivor's dirty regions are copied", SCOPES["stretched-crash"],
             _marks_are_not_merged),
-    Variant("power-loss-forgotten", "an array that lost its power counts as equal", SCOPES["stretched-power"],
+    Variant("power-loss-forgotten", "an array that lost power counts as up to date", SCOPES["stretched-power"],
             _power_loss_is_forgotten),
-    Variant("late-write-counts", "a forwarded write is made however late it comes", SCOPES["stretched-detour"],
+    Variant("late-write-counts", "a forwarded write is applied regardless of its age", SCOPES["stretched-detour"],
             lambda: [(Heartbeat, "is_fresh", lambda *_: True)]),
-    Variant("younger-each-time", "a write that was refused for its age counts as new when it is forwarded again",
+    Variant("younger-each-time", "a write rejected as too old counts as new when it is forwarded again",
             SCOPES["stretched-plain"], lambda: [(PairControl, "peer_heartbeat", None)]),
-    Variant("restored-witness-counts", "the witness is believed, whatever it has forgotten",
+    Variant("restored-witness-counts", "a witness that was restored from a backup is trusted",
             SCOPES["stretched-witness-restored"], _marks_do_not_count),
-    Variant("last-mark-missing", "a witness that lacks the last mark counts, though it had that",
+    Variant("last-mark-missing", "a witness that lost its latest generation is trusted",
             SCOPES["stretched-witness-restored"], _last_mark_may_be_missing),
-    Variant("restored-array-counts", "an array with an earlier state asks for what is over",
+    Variant("restored-array-counts", "a restored array runs the tiebreak on an obsolete register",
             SCOPES["stretched-restored"], _marks_do_not_count),
-    Variant("promise-broken", "an array asks the witness as soon as the link is dead", SCOPES["stretched-lease"],
+    Variant("promise-broken", "the tiebreak ignores a granted lease", SCOPES["stretched-lease"],
             lambda: [(Heartbeat, "has_granted_lease", False)]),
-    Variant("lease-from-the-answer", "a lease counts from the answer to a beat", SCOPES["stretched-lease"],
+    Variant("lease-from-the-answer", "a lease starts at the heartbeat's acknowledgement", SCOPES["stretched-lease"],
             _lease_from_the_answer),
-    Variant("promises-forgotten", "an array that starts asks at once", SCOPES["stretched-lease-crash"],
+    Variant("promises-forgotten", "a restarted array ignores the leases it granted", SCOPES["stretched-lease-crash"],
             _promises_are_forgotten),
-    Variant("lease-ended-by-a-timer", "a lease holds until the array has noticed that the link is silent",
-            SCOPES["stretched-lease"], lambda: [(Heartbeat, "has_lease", property(lambda self: self._lease_start > -inf))]),
-    Variant("reads-what-is-under-way", "the P-VOL shows a write that the S-VOL has not got yet",
+    Variant("lease-ended-by-a-timer", "a lease lasts until the array detects the link loss",
+            SCOPES["stretched-lease"],
+            lambda: [(Heartbeat, "has_lease", property(lambda self: self._lease_start > -inf))]),
+    Variant("reads-what-is-under-way", "the P-VOL returns data that the S-VOL has not received yet",
             SCOPES["stretched-lease-read"], _reads_what_is_under_way),
-    Variant("confirmed-in-another-epoch", "what was read while the arrays were apart is confirmed after the resync",
+    Variant("confirmed-in-another-epoch", "data read during a partition is confirmed after the resync",
             SCOPES["stretched-slow-read"], _confirmed_in_another_epoch),
-    Variant("s-vol-armed-first", "after a copy the S-VOL may ask the witness before the P-VOL knows that it has to",
+    Variant("s-vol-armed-first", "after a copy, the S-VOL becomes failover-ready before the P-VOL",
             SCOPES["stretched-flapping"], _s_vol_is_armed_first),
-    Variant("read-then-put", "an array reads the register, and then puts its name", SCOPES["stretched-link"],
+    Variant("read-then-put", "a register is read and then set, not atomically", SCOPES["stretched-link"],
             _read_then_put),
-    Variant("name-not-buried", "the link was back before the name was of use: the register stays the arbiter",
+    Variant("name-not-buried", "a register stays the arbiter after a tiebreak that a reconnect interrupted",
             SCOPES["stretched-twice"], _name_is_not_buried),
-    Variant("asks-in-doubt", "an array that may have agreed never to go on asks the witness",
+    Variant("asks-in-doubt", "an array runs the tiebreak although its prepared epoch forbids a takeover",
             SCOPES["stretched-swap-blind"], _asks_in_doubt),
-    Variant("builds-on-what-is-decided", "who goes on passes over its own vote", SCOPES["stretched-owner"],
+    Variant("builds-on-what-is-decided", "a takeover ignores the prepared epoch", SCOPES["stretched-owner"],
             _builds_on_what_is_decided),
-    Variant("loser-keeps-its-owner", "the loser takes the winner's epoch without its owner",
+    Variant("loser-keeps-its-owner", "the loser adopts the winner's epoch but keeps its own owner",
             SCOPES["stretched-owner"], _loser_keeps_its_owner),
-    Variant("old-proposal-waits", "a proposal that is past waits for the locks of an array that leads by now",
+    Variant("old-proposal-waits", "an obsolete proposal waits for the locks of an array that has become the leader",
             SCOPES["stretched-crossed"], lambda: [(Votes, "_is_obsolete", lambda *_: False)]),
 )  # fmt: skip

@@ -1,7 +1,7 @@
-"""The system with a stretched pair: hosts at both arrays read and write one block, and a witness has registers.
+"""The system model for a stretched pair: hosts at both arrays use one block, and a witness holds registers.
 
-A request to the witness may be carried out late, or be answered late, or both never: then the array hears that nobody
-knows. What was sent may still arrive when its array has given it up, or has crashed.
+A witness request may be executed late, answered late, or time out with an unknown result. It may still reach the
+witness after its array has timed out or crashed.
 """
 
 from collections.abc import Iterator
@@ -25,22 +25,25 @@ from tests.model_check.wording import decoded
 from tests.model_check.world import FIN, HELLO, OPERATOR, Broken, Event, World
 
 Names = tuple[tuple[str, str], ...]
-"""What the witness has."""
+"""The contents of the witness, as sorted (key, value) pairs."""
 
 
 class Request(NamedTuple):
-    """To the witness, of one array; ``answer`` is on its way back, if there is one."""
+    """An array's request to the witness. ``answer``, if set, is the reply in flight."""
 
     register: str
     serial: str
     guard: str = ""
     expected: str = ""
-    """What ``guard`` must have; "": nothing."""
+    """The value that the key ``guard`` must have; "" if it must be absent."""
     answer: GuardedResult | None = None
 
 
 class Beyond(NamedTuple):
-    """``names`` has the registers that have one. ``late``: requests whose array does not wait for them any more."""
+    """The additional state of a stretched system.
+
+    ``names`` holds the contents of the witness, and ``late`` the requests that their arrays no longer wait for.
+    """
 
     names: Names = ()
     requests: tuple[Request | None, Request | None] = (None, None)
@@ -48,13 +51,13 @@ class Beyond(NamedTuple):
     reached: tuple[bool, bool] = (True, True)
     history: int = 0
     paused: tuple[int, ...] = ()
-    """Arrays of which nothing runs."""
+    """The sites whose arrays are paused."""
     in_line: tuple[Messages, Messages] = ((), ())
-    """What is forwarded to A and to B, and has yet to leave the other array."""
+    """Forwarded frames for A and for B that are still held in the sender's queue."""
     faults: int = 0
-    """Since all was well: none, one, or more."""
+    """Faults since the system was last healthy: 0, 1, or 2 for more than one."""
     detours: tuple[tuple[int, int], ...] = ()
-    """Writes that were given up, each with the one that is the same again; 0: it is yet to come."""
+    """(timed-out write, its retry) by write number. The retry is 0 until it has been sent."""
 
 
 _IN_TURN = frozenset("deliver rest saved command answer timer arrive hear unheard beat look".split())
@@ -62,13 +65,13 @@ _FAULTS = frozenset("cuts crashes restores darks pauses blinds forgets".split())
 _COMMANDS = frozenset("reserve write".split())
 _OF_HOSTS = frozenset("command answer timer reserve write read compare".split())
 _FROM_OUTSIDE = frozenset("crash restore dark arrive stray".split())
-"""What happens to an array that is paused, too."""
+"""Events that can occur even while the array is paused."""
 _FORWARDED = FrameType.FORWARD, FrameType.FORWARD_WRITES
 _BLIND = (False, False), (False, True), (True, False)
 
 
 class StretchedWorld(World):
-    """See ``World``."""
+    """A ``World`` with a stretched pair, a witness and a linearizability check."""
 
     def __init__(self, scope: Any) -> None:
         self._marked = bool(scope.budget.forgets or scope.budget.restores)
@@ -91,7 +94,7 @@ class StretchedWorld(World):
         return Automaton(lambda image: make(site, image, hosts, kind))
 
     def first(self) -> State:
-        """Both arrays have met, mirror, and have an arbiter."""
+        """Return the initial state: connected and mirroring, with an arbiter, after the fault ``scope.before``."""
         arrays = tuple(self.arrays[site].start(self.scope.image(site)) for site in (0, 1))
         hosts = tuple(Host(self.shims[host].start(self.scope.sites[host])) for host in self.scope.hosts)
         state = State(
@@ -104,7 +107,7 @@ class StretchedWorld(World):
         elif self.scope.before == "cut":
             state = outlook.end(outlook.end(self._cut(state, 0, 0), Lasting(cut=True)), Lasting())
         self._backup = state.beyond.names
-        if self.scope.budget.forgets:  # each array has counted on its mark since, as it does all the time
+        if self.scope.budget.forgets:  # advance both witness generations past the backup, as regular polls do
             state = outlook.end(self._look(self._look(state, 0), 1), Lasting())
         return state._replace(budget=self.scope.budget.counts(), beyond=Beyond(state.beyond.names))
 
@@ -113,7 +116,7 @@ class StretchedWorld(World):
         assert sight is not None
         return sight
 
-    # --------------------------------------------------------------------------------------------- what may happen next
+    # --------------------------------------------------------------------------------------------------- enabled events
 
     def _all_events(self, state: State) -> Iterator[Event]:
         if not self.scope.in_turn:
@@ -137,7 +140,7 @@ class StretchedWorld(World):
             yield from (("pause", site) for site in (0, 1))
 
     def site_of(self, event: Event) -> int:
-        """The array that does something then; -1: none."""
+        """Return the site of the array that the event concerns, or -1 for none."""
         if event[0] in _OF_HOSTS:
             return self.scope.sites[event[1]]
         return event[1] if len(event) > 1 and isinstance(event[1], int) else -1
@@ -161,7 +164,7 @@ class StretchedWorld(World):
             yield from (("dark", site, kept) for site in (0, 1) for kept in self._kept(state, site))
 
     def promised(self, state: State) -> bool:
-        """True while it makes a difference that clocks go on."""
+        """Return True while a lease grant is outstanding, so that advancing the clocks has an effect."""
         return any(self.sight(state, site).promises for site in (0, 1))
 
     def _in_line(self, state: State) -> Iterator[Event]:
@@ -208,15 +211,15 @@ class StretchedWorld(World):
         state = super()._spend(state, kind)
         if kind not in _FAULTS:
             return state
-        well = known and all(state.beyond.reached) and all(self.sight(state, site).whole for site in (0, 1))
-        return self._beyond(state, faults=1 if well else 2)
+        healthy = known and all(state.beyond.reached) and all(self.sight(state, site).whole for site in (0, 1))
+        return self._beyond(state, faults=1 if healthy else 2)
 
     def _wait(self, state: State, site: int) -> State:
         frames = state.frames[site]
         frame = _forwarded(frames)
         assert frame is not None
-        place = frames.index(frame)
-        state = self._spend(state, "holds").with_frames(site, (*frames[:place], *frames[place + 1 :]))
+        index = frames.index(frame)
+        state = self._spend(state, "holds").with_frames(site, (*frames[:index], *frames[index + 1 :]))
         return self._put_in_line(state, site, (*state.beyond.in_line[site], frame))
 
     def _leave(self, state: State, site: int) -> State:
@@ -273,7 +276,7 @@ class StretchedWorld(World):
         return self._beyond(state, names=tuple(sorted((dict(state.beyond.names) | {key: value}).items())))
 
     def _named(self, state: State, request: Request) -> tuple[State, GuardedResult]:
-        """The register takes the name, unless it has one."""
+        """Execute a request at the witness: set the register if it is empty and the guard matches."""
         names = dict(state.beyond.names)
         guard = names.get(request.guard, "")
         if guard == request.expected and request.register not in names:
@@ -295,7 +298,7 @@ class StretchedWorld(World):
         return self._array_step(self._given_up(state, site), site, ("witness_answers", None))
 
     def _given_up(self, state: State, site: int) -> State:
-        """Nobody waits any more for what the array has asked the witness."""
+        """Abandon the array's witness request. An undelivered request may still arrive later."""
         request = state.beyond.requests[site]
         if request is None:
             return state
@@ -318,7 +321,7 @@ class StretchedWorld(World):
         state = self._put_in_line(self._wake(self._given_up(state, site), site), 1 - site, ())
         return super()._start_again(state, site, image)
 
-    # ---------------------------------------------------------------------------------------------------- what hosts do
+    # ----------------------------------------------------------------------------------------------------- host actions
 
     def _read(self, state: State, number: int) -> State:
         cdb = bytes([0x28, 0, 0, 0, 0, 0, 0, 0, 1, 0])
@@ -335,7 +338,7 @@ class StretchedWorld(World):
         )
 
     def _detour(self, state: State, number: int) -> State:
-        """The array of the host hears nothing of it; what comes of it may come late."""
+        """Time out a host's write without informing its array, so that the write may still be applied late."""
         given_up = state.hosts[number].writing
         history = self.histories.give_up(state.beyond.history, given_up)
         detours = (*state.beyond.detours, (given_up, 0))
@@ -346,7 +349,7 @@ class StretchedWorld(World):
         return state
 
     def _begins(self, state: State, number: int, kind: str, command: Command) -> State:
-        """Each write has a number of its own, which is what it writes; a read has its host's."""
+        """Start a command. A write is identified by the unique value that it writes, a read by its host."""
         operation = Operation(-1 - number if command.what == READ else state.written + 1, command.what)
         state = self._host(state, number, writing=operation.number)
         state = state._replace(written=max(state.written, operation.number))
@@ -381,9 +384,7 @@ class StretchedWorld(World):
                     history = self.histories.forget(history, given_up)
             after = self.histories.end(history, host.writing, result)
         if after is None:
-            raise Broken(
-                f"S2: host {output.to + 1}'s {output.what} ends with {result}, and no single disk could answer so"
-            )
+            raise Broken(f"S2: host {output.to + 1}'s {output.what} returned {result}, which is not linearizable")
         return self._host(self._beyond(state, history=after), output.to, does="", writing=0)
 
     def _session_lost(self, state: State, number: int) -> State:
@@ -393,7 +394,7 @@ class StretchedWorld(World):
         return super()._session_lost(state, number)
 
     def under_way(self, state: State) -> Iterator[Event]:
-        """What comes of itself: no fault, no new command, nobody who waits for time to pass."""
+        """Yield the events that occur by themselves, which excludes faults, new commands and waking array tasks."""
         yield from (event for event in self._of_arrays(state) if event[0] != "cut")
         yield from (event for event in self._of_witness(state) if event[0] in ("beat", "look", "arrive", "hear"))
         yield from self._in_line(state)
@@ -402,5 +403,5 @@ class StretchedWorld(World):
 
 
 def _forwarded(frames: Messages) -> bytes | None:
-    """The first of them that the other array forwards for its hosts."""
+    """Return the first frame that carries a forwarded host command, or None."""
     return next((each for each in frames if each not in (HELLO, FIN) and decoded(each).type in _FORWARDED), None)

@@ -1,4 +1,4 @@
-"""``scripts/explore`` as a command: what it prints, and its exit status."""
+"""Output and exit status of ``scripts/explore``."""
 
 import signal
 import subprocess
@@ -16,7 +16,7 @@ def explore(*arguments: str) -> "subprocess.CompletedProcess[str]":
 
 
 @pytest.mark.slow
-def test_search_ends_with_a_line_of_figures_and_names_what_is_cut() -> None:
+def test_summary_gives_statistics_and_names_incomplete_scopes() -> None:
     run = explore("--scope", "start", "--scope", "again", "--states", "1500")
     assert (run.returncode, run.stderr) == (0, "")
     cut, last = run.stdout.splitlines()[-2:]
@@ -25,7 +25,7 @@ def test_search_ends_with_a_line_of_figures_and_names_what_is_cut() -> None:
     assert "distinct states" in last and "transitions" in last and "I1" in last
 
 
-def test_violation_is_told_step_by_step_and_ends_with_1() -> None:
+def test_violation_prints_trace_and_exits_with_1() -> None:
     run = explore("--variant", "good-before-vote")
     assert run.returncode == 1
     head, *trace = run.stdout.splitlines()
@@ -33,10 +33,10 @@ def test_violation_is_told_step_by_step_and_ends_with_1() -> None:
     assert trace[0].startswith("  1 host ")
 
 
-def test_list_names_scopes_and_variants() -> None:
+def test_list_names_scopes_and_mutants() -> None:
     run = explore("--list")
     assert run.returncode == 0
-    assert "scope start: Figure 7" in run.stdout and "variant two-votes: " in run.stdout
+    assert "scope start: Figure 7" in run.stdout and "mutant two-votes: " in run.stdout
 
 
 @pytest.mark.parametrize(
@@ -50,7 +50,7 @@ def test_list_names_scopes_and_variants() -> None:
     ],
 )
 @pytest.mark.slow
-def test_wrong_arguments_are_told_and_end_with_2(arguments: list[str]) -> None:
+def test_invalid_arguments_print_error_and_exit_with_2(arguments: list[str]) -> None:
     run = explore(*arguments)
     assert (run.returncode, run.stdout) == (2, "")
     assert run.stderr
@@ -59,7 +59,7 @@ def test_wrong_arguments_are_told_and_end_with_2(arguments: list[str]) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_interrupt_ends_with_130_and_leaves_no_process(number: signal.Signals) -> None:
-    command = [*COMMAND, "--scope", "group-stray", "--scope", "three-hosts"]  # for a minute, if nobody interrupts
+    command = [*COMMAND, "--scope", "group-stray", "--scope", "three-hosts"]  # takes a minute unless interrupted
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, start_new_session=True) as process:
         assert process.stdout is not None
         assert ": " in process.stdout.readline()  # the searches hold the pipe open as long as they live

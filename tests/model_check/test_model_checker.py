@@ -1,4 +1,4 @@
-"""The explorer in small: small bounds are right, each known-bad variant is caught, and its tables are true."""
+"""Short runs of the model checker: small scopes pass, mutants are caught, and the transition tables are accurate."""
 
 import asyncio
 from dataclasses import replace
@@ -31,7 +31,7 @@ def test_small_bound_is_explored_to_the_end_without_a_violation(scope: Scope) ->
     assert outcome.complete and outcome.states > 200 and outcome.audited == 20
 
 
-def test_bound_is_complete_although_the_budget_is_not() -> None:
+def test_depth_limited_search_is_complete_with_unexpanded_states() -> None:
     whole = searched(SCOPES["race"], Limits(audits=0))
     bounded = searched(replace(SCOPES["race"], depth=20), Limits(audits=0))
     assert bounded.complete and (bounded.depth, bool(bounded.frontier)) == (20, True)
@@ -39,14 +39,14 @@ def test_bound_is_complete_although_the_budget_is_not() -> None:
     assert searched(SCOPES["race"], Limits(depth=20, audits=0)).states == bounded.states
 
 
-def test_search_that_is_cut_is_not_complete() -> None:
+def test_search_stopped_by_state_limit_is_incomplete() -> None:
     outcome = searched(SCOPES["start"], Limits(states=1_500, audits=0))
     assert not outcome.complete and outcome.frontier
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name, scope in SCOPES.items() if not scope.stretched])
-def test_every_scope_begins_well(name: str) -> None:
+def test_first_600_states_of_unstretched_scope_have_no_violation(name: str) -> None:
     outcome = searched(SCOPES[name], Limits(states=600, audits=2))
     assert outcome.violation is None, told(outcome)
     assert outcome.states >= 600 or outcome.complete
@@ -61,7 +61,7 @@ def test_small_scope_of_a_stretched_pair_is_explored_to_the_end(name: str) -> No
 
 
 @pytest.mark.slow
-def test_stretched_pair_is_written_and_read_while_the_link_breaks() -> None:
+def test_stretched_io_during_link_loss_has_no_violation() -> None:
     outcome = searched(SCOPES["stretched-forward"], Limits(states=1_000, audits=5))
     assert outcome.violation is None, told(outcome)
     assert outcome.states >= 1_000
@@ -76,14 +76,14 @@ SOON = frozenset(
     "goes-on-without-asking silence-is-refusal owner-passed-over forwarded-twice gate-held younger-each-time "
     "last-mark-missing promise-broken promises-forgotten read-then-put".split()
 )
-"""Of a stretched pair; ``scripts/explore --variants`` has time for the others."""
+"""The stretched-pair mutants that are caught quickly. ``scripts/explore --variants`` checks the others too."""
 
 
 @pytest.mark.parametrize(
     "name", [name for name, variant in VARIANTS.items() if name in SOON or not variant.scope.stretched]
 )
 @pytest.mark.slow
-def test_known_bad_variant_is_caught(name: str) -> None:
+def test_mutant_is_caught(name: str) -> None:
     variant = VARIANTS[name]
     with variant.in_place():
         outcome = searched(variant.scope, Limits(states=60_000, audits=0))
@@ -93,30 +93,30 @@ def test_known_bad_variant_is_caught(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", [name for name, variant in VARIANTS.items() if variant.scope.stretched])
-def test_known_bad_variant_still_finds_what_it_breaks(name: str) -> None:
+def test_stretched_mutant_patches_attributes_that_exist(name: str) -> None:
     with VARIANTS[name].in_place():
         pass
 
 
-def test_trace_tells_who_does_what_and_what_it_said() -> None:
+def test_trace_shows_events_and_outputs() -> None:
     with VARIANTS["resync-is-a-no-op"].in_place():
         outcome = searched(VARIANTS["resync-is-a-no-op"].scope, Limits(audits=0))
     assert outcome.violation is not None
     trace = outcome.violation.trace
-    assert "sends RESERVE; array" in trace[0] and "is told GOOD" in trace[-1]
+    assert "sends RESERVE; array" in trace[0] and "gets GOOD" in trace[-1]
     assert any("sends PROPOSE epoch 3" in line for line in trace)
 
 
 @pytest.mark.slow
-def test_two_searches_are_the_same() -> None:
+def test_search_is_deterministic() -> None:
     first, second = (searched(SMALL[0], Limits(states=3_000, audits=0)) for _ in range(2))
     assert replace(first, seconds=0) == replace(second, seconds=0)
 
 
-# ------------------------------------------------------------------------------------------- what it stands upon
+# ------------------------------------------------------------------------------------------------------ building blocks
 
 
-def test_crash_keeps_what_was_saved_and_nothing_else() -> None:
+def test_crash_discards_volatile_reservation() -> None:
     scope = SCOPES["start"]
     array: Automaton[DiskImage, Output, View] = Automaton(lambda image: ArrayMachine(0, image, (0,), FenceLevel.DATA))
     state = array.start(scope.image(0))
@@ -125,7 +125,7 @@ def test_crash_keeps_what_was_saved_and_nothing_else() -> None:
     assert array.start(array.views[state].image) == array.start(scope.image(0)) != state
 
 
-def test_fingerprint_sees_where_a_coroutine_stands() -> None:
+def test_fingerprint_depends_on_coroutine_progress() -> None:
     async def story(pause: "asyncio.Future[None]") -> None:
         for number in range(3):
             if number:
@@ -146,7 +146,7 @@ def test_fingerprint_sees_where_a_coroutine_stands() -> None:
     assert after(0) == after(0) != after(1)
 
 
-def test_fingerprint_sees_the_position_of_an_iterator_that_only_the_stack_has() -> None:
+def test_fingerprint_depends_on_position_of_iterator_on_the_stack() -> None:
     class Pause:
         def __await__(self):
             yield
@@ -164,12 +164,12 @@ def test_fingerprint_sees_the_position_of_an_iterator_that_only_the_stack_has() 
     assert len(digests) == 3
 
 
-def test_fingerprint_does_not_see_addresses_of_tasks_that_are_waited_for_together() -> None:
+def test_fingerprint_ignores_addresses_of_tasks_in_asyncio_wait() -> None:
     loops = []
 
     def digest() -> bytes:
         loop = SteppedLoop.make()
-        loops.append(loop)  # alive, so that the next one's tasks are elsewhere
+        loops.append(loop)  # keep it alive, so that the next loop's tasks get other addresses
         pause = loop.create_future()
 
         async def pausing() -> None:
@@ -188,7 +188,7 @@ def test_fingerprint_does_not_see_addresses_of_tasks_that_are_waited_for_togethe
     assert len(digests) == 1
 
 
-def test_loop_that_never_rests_is_an_error() -> None:
+def test_loop_that_never_becomes_idle_raises() -> None:
     loop = SteppedLoop.make()
 
     def again() -> None:

@@ -1,4 +1,4 @@
-"""Events, frames and outcomes in words, for the trace of a violation."""
+"""Descriptions of events, frames and outcomes for the trace of a violation."""
 
 from collections.abc import Callable
 from typing import Any
@@ -34,15 +34,15 @@ def owner_words(nexus: ITNexus | None) -> str:
 
 def epoch_words(value: PairEpoch) -> str:
     p_vol = _SITES[value.p_serial != "30095"] if value.p_serial else "nowhere"
-    words = f"epoch {value.epoch}: {value.state.name}, P-VOL at {p_vol}"
-    return f"{words}, {owner_words(value.owner.nexus if value.owner else None)}"
+    text = f"epoch {value.epoch}: {value.state.name}, P-VOL at {p_vol}"
+    return f"{text}, {owner_words(value.owner.nexus if value.owner else None)}"
 
 
 def record_words(record: PairRecord) -> str:
-    words = epoch_words(record.committed)
+    text = epoch_words(record.committed)
     if record.state is not record.committed.state:
-        words += f", now {record.state.name}"
-    return words + (f"; voted for {epoch_words(record.prepared)}" if record.prepared is not None else "")
+        text += f", now {record.state.name}"
+    return text + (f"; voted for {epoch_words(record.prepared)}" if record.prepared is not None else "")
 
 
 def frame_words(data: bytes) -> str:
@@ -83,14 +83,14 @@ def command_words(command: Command) -> str:
     return f"{command.what}, expected epoch {PairControlOut.decode(command.cdb).expected_epoch}"
 
 
-def _array(says: tuple[int, Output]) -> str:
-    site, output = says
+def _array(entry: tuple[int, Output]) -> str:
+    site, output = entry
     if output.to == LINK:
         return f"array {_SITES[site]} sends {frame_words(output.data)}"
     if output.to < LINK:
         *_, kind, name = ("register", *output.what.split("/"))
         if kind == "mark":
-            return f"array {_SITES[site]} counts its mark at the witness on to {output.data.decode()}"
+            return f"array {_SITES[site]} advances its witness generation to {output.data.decode()}"
         return f"array {_SITES[site]} asks the witness for register {name}"
     whom = f"host {output.to + 1}" if output.to < 90 else "the operator"
     read = output.what == READ and output.data[1] == ScsiStatus.GOOD
@@ -98,21 +98,21 @@ def _array(says: tuple[int, Output]) -> str:
     return f"array {_SITES[site]} answers {whom}'s {output.what}: {outcome}"
 
 
-def _shim(says: tuple[int, HostOutput]) -> str:
-    number, output = says
+def _shim(entry: tuple[int, HostOutput]) -> str:
+    number, output = entry
     if isinstance(output, Command):
         return f"shim {number + 1} sends {command_words(output)}"
     if isinstance(output, Dropped):
-        return f"shim {number + 1} hangs up and logs in again"
+        return f"shim {number + 1} drops its session and logs in again"
     assert isinstance(output, Told)
     answer = f"GOOD, epoch {output.epoch}" if output.won else "RESERVATION CONFLICT"
-    return f"host {number + 1} is told {answer} ({output.reason})"
+    return f"host {number + 1} gets {answer} ({output.reason})"
 
 
-def said(says: list[tuple[str, Any]]) -> list[str]:
-    """What the machines said in one step."""
-    words: dict[str, Callable[[Any], str]] = {"array": _array, "shim": _shim, "crashed": _crashed}
-    return [words[kind](what) for kind, what in says]
+def said(outputs: list[tuple[str, Any]]) -> list[str]:
+    """Describe the outputs of all machines in one step."""
+    text: dict[str, Callable[[Any], str]] = {"array": _array, "shim": _shim, "crashed": _crashed}
+    return [text[kind](what) for kind, what in outputs]
 
 
 def _crashed(record: PairRecord) -> str:
@@ -121,9 +121,9 @@ def _crashed(record: PairRecord) -> str:
 
 _PLAIN = {
     "connect": "the arrays connect",
-    "rest": "array {site} comes to rest",
-    "saved": "array {site}: what it was saving is durable",
-    "impatient": "array {site}: a request has waited long enough for its decision",
+    "rest": "array {site} finishes its pending work",
+    "saved": "array {site} completes its metadata write",
+    "impatient": "array {site}: a request times out waiting for its commit",
     "reserve": "host {host} sends RESERVE",
     "release": "host {host} sends RELEASE",
     "write": "host {host} sends WRITE",
@@ -131,32 +131,32 @@ _PLAIN = {
     "compare": "host {host} sends COMPARE AND WRITE",
     "reset": "host {host} sends LOGICAL UNIT RESET",
     "abandon": "host {host} aborts its RESERVE",
-    "die": "the shim of host {host} dies and starts again",
-    "late": "shim {host} has no answer in time",
-    "timer": "shim {host} tries again",
+    "die": "the shim of host {host} crashes and restarts",
+    "late": "shim {host}: a command times out",
+    "timer": "shim {host} retries",
     "pause": "array {site} is paused",
-    "wake": "array {site} goes on",
-    "wait": "what is forwarded to array {site} waits for its turn on the link",
-    "leave": "what was forwarded to array {site} has its turn",
-    "tick": "at array {site} time passes",
-    "beat": "array {site} tells whether it reaches the witness",
-    "ping": "array {site} sends a beat",
-    "clocks": "the clocks of both arrays go on",
-    "look": "array {site} notices whether it reaches the witness",
+    "wake": "array {site} resumes",
+    "wait": "a command forwarded to array {site} is held in the send queue",
+    "leave": "the held command for array {site} is sent",
+    "tick": "a timer fires at array {site}",
+    "beat": "array {site} sends a heartbeat with its witness status",
+    "ping": "array {site} sends a heartbeat",
+    "clocks": "the clocks of both arrays advance",
+    "look": "array {site} polls the witness",
     "reach": "both arrays reach the witness again",
-    "arrive": "the witness carries out the request of array {site}",
-    "hear": "array {site} hears from the witness",
-    "unheard": "array {site} has no answer from the witness in time",
+    "arrive": "the witness executes the request of array {site}",
+    "hear": "array {site} receives the witness's reply",
+    "unheard": "array {site}: the witness request times out",
     "forget": "the witness is restored from a backup",
-    "stray": "the witness carries out a request that nobody waits for",
-    "detour": "host {host} has no answer for seconds, and gives its WRITE up",
-    "lose": "the disk at array {site} keeps nothing from now on",
+    "stray": "the witness executes an abandoned request",
+    "detour": "host {host} times out its WRITE",
+    "lose": "the disk at array {site} starts losing writes",
 }
 _OF_THE_LINK = {b"HELLO": "HELLO: the link is up", b"FIN": "the end of the connection"}
 
 
 def event_words(event: tuple[Any, ...], message: Any, sites: tuple[int, ...]) -> str:
-    """``message`` is what the event delivers, if it does; ``sites`` has the site of each host."""
+    """Describe an event. ``message`` is the message that it delivers, if any; ``sites`` gives each host's site."""
     name, *rest = event
     match name:
         case "early":
@@ -171,15 +171,15 @@ def event_words(event: tuple[Any, ...], message: Any, sites: tuple[int, ...]) ->
         case "answer":
             return f"shim {rest[0] + 1} receives {outcome_words(message)}"
         case "crash":
-            durable = " (what it was saving is durable)" if rest[1] else ""
-            return f"array {_SITES[rest[0]]} crashes{durable} and starts again; {_still(rest[2])}"
+            durable = " (after its metadata write)" if rest[1] else ""
+            return f"array {_SITES[rest[0]]} crashes{durable} and restarts; {_still(rest[2])}"
         case "dark":
-            return f"array {_SITES[rest[0]]} loses its power and starts again; {_still(rest[1])}"
+            return f"array {_SITES[rest[0]]} loses power and restarts; {_still(rest[1])}"
         case "restore":
-            return f"array {_SITES[rest[0]]} comes back with the state of the beginning; {_still(rest[1])}"
+            return f"array {_SITES[rest[0]]} is restored to its initial state; {_still(rest[1])}"
         case "blind":
             return (
-                f"the witness is out of reach for {' and '.join(_SITES[site] for site in (0, 1) if not rest[0][site])}"
+                f"the witness is unreachable for {' and '.join(_SITES[site] for site in (0, 1) if not rest[0][site])}"
             )
         case "cut":
             return f"array {_SITES[rest[0]]} loses the link; {_still(rest[1])}"
@@ -188,4 +188,4 @@ def event_words(event: tuple[Any, ...], message: Any, sites: tuple[int, ...]) ->
 
 
 def _still(frames: int) -> str:
-    return f"{frames} of its frames under way arrive yet"
+    return f"{frames} of its frames in flight will still arrive"

@@ -1,4 +1,4 @@
-"""Searches in processes of their own, as many at a time as there are processors."""
+"""Parallel searches in worker processes."""
 
 import gc
 import logging
@@ -20,17 +20,17 @@ _POLL_SECONDS = 0.5
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """Progress of one search, in words."""
+    """A progress message from one search."""
 
     text: str
 
 
 class WorkerDied(Exception):
-    """A search ended without an outcome."""
+    """A worker process exited without an outcome."""
 
 
 def searched(scope: Scope, limits: Limits, tell: Callable[[str], None] = lambda text: None) -> Outcome:
-    """In this process."""
+    """Search a scope in this process and return the outcome, reporting progress every 10 seconds."""
     told_at = 0.0
 
     def progress(search: Search) -> None:
@@ -42,7 +42,7 @@ def searched(scope: Scope, limits: Limits, tell: Callable[[str], None] = lambda 
                 f" depth {search.depth}, frontier {search.frontier:,}"
             )
 
-    logging.disable(logging.CRITICAL)  # what the arrays have to say of link losses would fill the disk
+    logging.disable(logging.CRITICAL)  # the arrays' link-loss messages would fill the disk
     try:
         return Search(scope, limits, progress).run()
     finally:
@@ -50,8 +50,8 @@ def searched(scope: Scope, limits: Limits, tell: Callable[[str], None] = lambda 
 
 
 def _work(scope: Scope, limits: Limits, results: "multiprocessing.Queue[Line | Outcome]") -> None:
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent ends us
-    gc.set_threshold(100_000)  # nearly all that a search makes it keeps
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent terminates its workers
+    gc.set_threshold(100_000)  # nearly all allocated objects stay alive
     results.put(Line(f"{scope.name}: {scope.about}; {scope.bound}"))
     results.put(searched(scope, limits, lambda text: results.put(Line(text))))
 
@@ -63,9 +63,10 @@ def search_all(
     tell: Callable[[str], None],
     found: Callable[[Outcome], None],
 ) -> None:
-    """``limits.seconds``, if any, is for all of them together; what one scope leaves over is for those after it.
+    """Search the scopes in up to ``processes`` workers, and call ``found`` with each outcome.
 
-    Calls ``found`` with each outcome. Raises WorkerDied; leaves no process, whatever it ends with.
+    ``limits.seconds``, if set, is shared: time that one scope does not use goes to later ones. Raise ``WorkerDied`` if
+    a worker exits without an outcome. No worker outlives the call.
     """
     spawning = multiprocessing.get_context("spawn")
     results: multiprocessing.Queue[Line | Outcome] = spawning.Queue()

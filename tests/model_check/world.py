@@ -1,7 +1,7 @@
-"""The whole system: two arrays, the wire between them, the hosts with their shims, and what may happen next.
+"""The system model: two arrays, their link, the hosts with their shims, and the events enabled in each state.
 
-The link is TCP: frames of a connection arrive in order or not at all, none twice; either end
-may notice its loss first, while what had been sent before still reaches the other.
+The link behaves like TCP: frames arrive in order and at most once. Either end may detect a connection loss first, while
+frames that it has already sent still reach the other end.
 """
 
 from collections.abc import Iterator
@@ -30,10 +30,10 @@ from tests.model_check.state import Host, State
 
 HELLO, FIN = b"HELLO", b"FIN"
 OPERATOR = 99
-"""The session of the operator's pairctl, at either array."""
+"""The host number of the operator's pairctl session, at either array."""
 
 EARLY_TURNS = 4
-"""An input may come after none, one, two or three turns of an array's loop."""
+"""An early input arrives after 0 to 3 iterations of the array's loop."""
 _INPUTS = frozenset({"deliver", "saved", "command", "reserve", "release", "write", "reset", "impatient", "operate"})
 
 Event = tuple[Any, ...]
@@ -49,18 +49,18 @@ _OPERATIONS = {
     "split of one": ("strays", PairControlOut(PairOut.SPLIT)),
     "resync of one": ("strays", PairControlOut(PairOut.RESYNC)),
 }
-"""By name: what they spend of the budget, and the command; those "of one" are for the second pair alone."""
+"""Operator commands by name, as (budget kind, command). Those ending in "of one" address only the second pair."""
 
 _ROLES = {"takeover": PairRole.S_VOL, "opening": PairRole.P_VOL}
-"""Where alone an operation is of interest."""
+"""Operations that are explored only at a replica with the given role."""
 
 
 class Broken(Exception):
-    """An invariant does not hold."""
+    """An invariant is violated."""
 
 
 class World:
-    """Steps from state to state; ``says`` collects what was said in the last one, for a person."""
+    """The transition function of the system. ``says`` collects the outputs of the last step for the trace."""
 
     def __init__(self, scope: Scope) -> None:
         self.scope = scope
@@ -78,7 +78,7 @@ class World:
         return Automaton(lambda site: HostMachine(host, site))
 
     def first(self) -> State:
-        """Both arrays are started and connected, and nothing is under way."""
+        """Return the initial state: both arrays started and connected, with nothing in flight."""
         arrays = tuple(self.arrays[site].start(self.scope.image(site)) for site in (0, 1))
         hosts = tuple(Host(self.shims[host].start(self.scope.sites[host])) for host in self.scope.hosts)
         state = State((arrays[0], arrays[1]), ((), ()), (False, False), hosts, self.scope.budget.counts())
@@ -88,7 +88,7 @@ class World:
         return state
 
     def close(self) -> None:
-        """No machine is needed any more."""
+        """Discard all cached machines."""
         for array in self.arrays:
             array.close()
         for shim in self.shims:
@@ -100,10 +100,10 @@ class World:
     def shim_view(self, state: State, host: int) -> HostView:
         return self.shims[host].views[state.hosts[host].shim]
 
-    # --------------------------------------------------------------------------------------------- what may happen next
+    # --------------------------------------------------------------------------------------------------- enabled events
 
     def events(self, state: State) -> Iterator[Event]:
-        """All of them, in an order that does not change."""
+        """Yield all enabled events in a deterministic order."""
         early = state.budget[PLACES["early"]]
         for event in self._all_events(state):
             yield event
@@ -149,7 +149,7 @@ class World:
                 yield from (("cut", site, kept) for kept in self._kept(state, site))
 
     def _kept(self, state: State, site: int) -> range:
-        """How many of the frames under way from here still arrive when this end is lost."""
+        """Return the possible numbers of this site's in-flight frames that still arrive if it disconnects now."""
         return range(len(state.frames[1 - site]) + 1) if all(state.ends) else range(1)
 
     def _of_host(self, state: State, number: int) -> Iterator[Event]:
@@ -174,7 +174,7 @@ class World:
                 yield ("reserve", number)
             if left[PLACES["releases"]] and host.heard == "GOOD":
                 yield ("release", number)
-            # An array that came back cannot know it before it hears the other one: what it takes until then is lost.
+            # A restored array learns of its rollback only from the peer; writes accepted before that would be lost.
             if left[PLACES["writes"]] and (state.restored != site or array.image.noticed):
                 yield ("write", number)
             if left[PLACES["resets"]]:
@@ -183,7 +183,7 @@ class World:
     # --------------------------------------------------------------------------------------------------------- one step
 
     def step(self, state: State, event: Event) -> State:
-        """The state after ``event``. Raises Broken."""
+        """Return the state after ``event``. Raise ``Broken`` on a violation."""
         self.says = []
         name, *arguments = event
         after: State = getattr(self, "_" + name)(state, *arguments)
@@ -200,9 +200,9 @@ class World:
         return self._array_step(state, site, ("rest",))
 
     def _spend(self, state: State, kind: str) -> State:
-        place = PLACES[kind]
+        index = PLACES[kind]
         budget = state.budget
-        return state._replace(budget=(*budget[:place], budget[place] - 1, *budget[place + 1 :]))
+        return state._replace(budget=(*budget[:index], budget[index] - 1, *budget[index + 1 :]))
 
     def _connect(self, state: State) -> State:
         return state._replace(frames=((HELLO,), (HELLO,)), ends=(True, True))
@@ -226,12 +226,12 @@ class World:
         return self._lose_end(self._hang_up(state, site, kept), site)
 
     def _hang_up(self, state: State, site: int, kept: int) -> State:
-        """This end is lost; the other one notices after what still arrives."""
+        """Close this site's end of the link. The peer receives ``kept`` more frames and then FIN."""
         other = 1 - site
         if state.ends[other]:
             frames = state.frames[other]
-            under_way = frames if FIN in frames else (*frames[:kept], FIN)
-            state = state.with_frames(other, under_way)
+            in_flight = frames if FIN in frames else (*frames[:kept], FIN)
+            state = state.with_frames(other, in_flight)
         return state
 
     def _crash(self, state: State, site: int, durable: bool, kept: int) -> State:
@@ -261,9 +261,9 @@ class World:
 
     def _session_lost(self, state: State, number: int) -> State:
         host = state.hosts[number]
-        heard = "" if host.does else host.heard  # the array knows whom it refused; but a RELEASE on its way is gone
+        heard = "" if host.does else host.heard  # the array remembers rejections, but a pending RELEASE is lost
         if host.does != "RESERVE" or not self.shim_view(state, number).arbitrating:
-            # What was asked of the array is not answered any more; the host sees its session end, and asks anew.
+            # The pending command gets no response. The host sees its session end and may send another.
             host = host._replace(does="", earlier=(), writing=0)
         else:
             state = self._shim_step(state.with_host(number, host), number, ("abandoned",))
@@ -285,7 +285,7 @@ class World:
         command = Command(name.upper(), 0, asked.encode(), lun=int(one))
         return self._array_step(self._spend(state, kind), site, ("command", OPERATOR, command))
 
-    # ---------------------------------------------------------------------------------------------------- what hosts do
+    # ----------------------------------------------------------------------------------------------------- host actions
 
     def _host(self, state: State, number: int, **changes: Any) -> State:
         return state.with_host(number, state.hosts[number]._replace(**changes))
@@ -300,12 +300,12 @@ class World:
         return state
 
     def _check_let_in(self, number: int, site: int, holder: ITNexus | None) -> None:
-        """Nothing was under way when the owner wrote: it is let in, whichever login it comes by."""
+        """Check that an idle array did not reject its owner's write, whichever login the owner used."""
         if holder is not None and not is_host(holder, number, site):
             return
         for output in (says[1] for kind, says in self.says if kind == "array"):
             if output.to == number and output.data[1] == ScsiStatus.RESERVATION_CONFLICT:
-                raise Broken(f"owner: host {number + 1} owns the volume, and may not write")
+                raise Broken(f"owner: host {number + 1} owns the volume but its write was rejected")
 
     def _reserve(self, state: State, number: int) -> State:
         state = self._host(state, number, reserves=state.hosts[number].reserves + 1, heard="")
@@ -316,8 +316,8 @@ class World:
 
     def _write(self, state: State, number: int) -> State:
         value = state.written + 1
-        under_way = {host.writing for host in state.hosts if host.writing}
-        earlier = tuple(other for other in state.possible if other not in under_way)
+        in_flight = {host.writing for host in state.hosts if host.writing}
+        earlier = tuple(other for other in state.possible if other not in in_flight)
         state = self._host(state, number, writing=value, earlier=earlier)
         state = state._replace(written=value, possible=(*state.possible, value))
         cdb = bytes([0x2A, 0, 0, 0, 0, 0, 0, 0, 1, 0])
@@ -355,7 +355,7 @@ class World:
     def _timer(self, state: State, number: int) -> State:
         return self._shim_step(state, number, ("timer",))
 
-    # ------------------------------------------------------------------------------------------------ what machines say
+    # -------------------------------------------------------------------------------------------------- machine outputs
 
     def _array_step(self, state: State, site: int, step: Event) -> State:
         if self._turns is not None:
@@ -366,7 +366,7 @@ class World:
             self.says.append(("array", (site, output)))
             if output.to == LINK:
                 if output.told_epoch > output.durable_epoch:
-                    raise Broken(f"I1: array {'AB'[site]} tells epoch {output.told_epoch}, which is not durable there")
+                    raise Broken(f"I1: array {'AB'[site]} sends epoch {output.told_epoch}, which is not durable there")
                 other = 1 - site
                 if all(state.ends) and FIN not in state.frames[other]:
                     state = state.with_frames(other, (*state.frames[other], output.data))
@@ -389,7 +389,7 @@ class World:
             login = dict(self.view(state, self.scope.sites[number]).logins)[number]
             return self._shim_step(state, number, ("granted", login))
         if output.what == "RESERVE" and status == ScsiStatus.BUSY:
-            return self._host(state, number, does="")  # its last session is not quite over: it may try again
+            return self._host(state, number, does="")  # its previous session is still ending; it may retry
         if output.what == "RESERVE":
             return self._host(state, number, does="", heard="CONFLICT")
         if output.what == "WRITE":
@@ -402,7 +402,7 @@ class World:
         elif status in (ScsiStatus.RESERVATION_CONFLICT, ScsiStatus.BUSY):
             possible = tuple(value for value in state.possible if value != host.writing)
         else:
-            return state  # it may be there, or not
+            return state  # the write may or may not have been applied
         return state._replace(possible=possible)
 
     def _shim_step(self, state: State, number: int, step: Event) -> State:
@@ -421,22 +421,22 @@ class World:
                 state = self._told(state, number, output)
         return state
 
-    def _told(self, state: State, number: int, told: Told) -> State:
-        state = self._host(state, number, does="", heard="GOOD" if told.won else "CONFLICT")
+    def _told(self, state: State, number: int, result: Told) -> State:
+        state = self._host(state, number, does="", heard="GOOD" if result.won else "CONFLICT")
         site = self.scope.sites[number]
         holder = self.view(state, site).holder
-        if told.won:
+        if result.won:
             if not is_host(holder, number, site) and not self.scope.budget.resets:
-                raise Broken(f"loser: host {number + 1} was told GOOD, and its reservation is gone")
+                raise Broken(f"loser: host {number + 1} got GOOD, but its reservation is gone")
             for epoch, other in state.good:
-                if epoch == told.epoch and other != number:
-                    raise Broken(f"I3: hosts {other + 1} and {number + 1} were both told GOOD for epoch {epoch}")
-            if (told.epoch, number) not in state.good:
-                state = state._replace(good=tuple(sorted((*state.good, (told.epoch, number)))))
-        elif told.given_back and is_host(holder, number, site):
-            raise Broken(f"loser: host {number + 1} was told RESERVATION CONFLICT, and its reservation is still there")
+                if epoch == result.epoch and other != number:
+                    raise Broken(f"I3: hosts {other + 1} and {number + 1} both got GOOD for epoch {epoch}")
+            if (result.epoch, number) not in state.good:
+                state = state._replace(good=tuple(sorted((*state.good, (result.epoch, number)))))
+        elif result.given_back and is_host(holder, number, site):
+            raise Broken(f"loser: host {number + 1} got RESERVATION CONFLICT but still holds the reservation")
         return state
 
 
-def _put(values: tuple[Any, ...], place: int, value: Any) -> Any:
-    return (*values[:place], value, *values[place + 1 :])
+def _put(values: tuple[Any, ...], index: int, value: Any) -> Any:
+    return (*values[:index], value, *values[index + 1 :])
