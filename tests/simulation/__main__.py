@@ -1,4 +1,4 @@
-"""``scripts/simulate``: the command line of the simulator."""
+"""Command line of the simulator, ``scripts/simulate``."""
 
 import argparse
 import asyncio
@@ -28,24 +28,24 @@ _JOBS_MAX = 64
 def _arguments() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="scripts/simulate",
-        description="Two arrays, three hosts with their shims and an operator in one process, under virtual time, with "
-        "a simulated network, simulated disks, and everything that goes wrong with them. Checkers outside of the "
-        "system look for lost writes, stale reads, two owners, unequal copies. A seed is a run, always the same.",
-        epilog="exit status: 0 nothing found, 1 a seed failed, 2 wrong arguments, 130 interrupted",
+        description="Deterministic simulator: runs two arrays, three hosts with their shims and an operator in one "
+        "process under virtual time, and injects network, disk and process faults. Independent checkers look for lost "
+        "writes, stale reads, two owners and diverged replicas. The same seed always gives the same run.",
+        epilog="exit status: 0 no violation, 1 a seed failed, 2 invalid arguments, 130 interrupted",
     )
-    parser.add_argument("--seeds", type=int, metavar="N", help="so many seeds, from a random one on (default: 100)")
+    parser.add_argument("--seeds", type=int, metavar="N", help="number of consecutive seeds to run (default: 100)")
     parser.add_argument(
-        "--seed", type=int, metavar="S", help="this one alone, with its digest; with --seeds: the first"
+        "--seed", type=int, metavar="S", help="run only this seed; with --seeds, the first seed (default: random)"
     )
-    parser.add_argument("--minutes", type=float, metavar="M", help="begin no seed after so long (default: no bound)")
-    parser.add_argument("--stretched", action="store_true", help="hosts at both arrays of a stretched pair, a witness")
+    parser.add_argument("--minutes", type=float, metavar="M", help="start no seed after M minutes (default: no limit)")
+    parser.add_argument("--stretched", action="store_true", help="simulate a stretched pair with a witness")
     parser.add_argument(
         "--variant",
         metavar="NAME",
-        help=f"a known-bad system: {', '.join(VARIANTS)}; with --stretched: {', '.join(STRETCHED_VARIANTS)}",
+        help=f"apply a mutant: {', '.join(VARIANTS)}; with --stretched: {', '.join(STRETCHED_VARIANTS)}",
     )
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, metavar="N", help="processes (default: CPUs)")
-    parser.add_argument("--log", type=int, metavar="LINES", help="of --seed: the last lines of what happened")
+    parser.add_argument("--log", type=int, metavar="LINES", help="with --seed, print the last LINES journal lines")
     return parser
 
 
@@ -55,19 +55,19 @@ def _check(options: argparse.Namespace) -> str:
     if options.seed is not None and not 0 <= options.seed < SEEDS:
         return f"--seed must be from 0 to {SEEDS - 1}"
     if options.minutes is not None and not 0 < options.minutes < math.inf:
-        return "--minutes must be above 0"
+        return "--minutes must be a finite number greater than 0"
     variants = STRETCHED_VARIANTS if options.stretched else VARIANTS
     if options.variant is not None and options.variant not in variants:
         return f"--variant {options.variant}: not one of {', '.join(variants)}"
     if not 1 <= options.jobs <= _JOBS_MAX:
         return f"--jobs must be from 1 to {_JOBS_MAX}"
     if options.log is not None and (options.seed is None or options.seeds is not None or options.log < 0):
-        return "--log goes with a single --seed"
+        return "--log requires --seed and a count of 0 or more, and cannot be combined with --seeds"
     return ""
 
 
 def _one(options: argparse.Namespace) -> int:
-    """A single seed, told in full."""
+    """Run a single seed, print its digest and any violation, and return the exit status."""
     lines = _TAIL_LINES if options.log is None else options.log
     with variant(options.variant):
         run = run_stretched if options.stretched else run_seed
@@ -85,7 +85,7 @@ def _many(options: argparse.Namespace) -> int:
     first = random.SystemRandom().randrange(SEEDS) if options.seed is None else options.seed
     count = 100 if options.seeds is None else options.seeds
     print(f"first seed {first}", flush=True)
-    begun = told = time.monotonic()
+    begun = reported_at = time.monotonic()
     end = math.inf if options.minutes is None else begun + 60 * options.minutes
     faults: Counter[str] = Counter()
     outcomes: Counter[str] = Counter()
@@ -98,41 +98,41 @@ def _many(options: argparse.Namespace) -> int:
         faults.update(result.faults)
         outcomes.update(result.outcomes)
         if result.violations:
-            print(f"seed {result.seed} failed, the {done}. that was run\n")
+            print(f"seed {result.seed} failed (run {done} of {count})\n")
             _one(argparse.Namespace(seed=result.seed, variant=options.variant, stretched=options.stretched, log=None))
             name = f" --variant {options.variant}" if options.variant else ""
             name += " --stretched" * options.stretched
-            print(f"again: scripts/simulate --seed {result.seed}{name}", flush=True)
+            print(f"to reproduce: scripts/simulate --seed {result.seed}{name}", flush=True)
             return _FAILED
         if time.monotonic() > end:
             break
-        if time.monotonic() - told > _PROGRESS_SECONDS:
-            told = time.monotonic()
+        if time.monotonic() - reported_at > _PROGRESS_SECONDS:
+            reported_at = time.monotonic()
             print(f"{done} of {count} seeds", flush=True)
     seconds = time.monotonic() - begun
     print(f"{done} seeds, {events} events in {seconds:.1f} s: {events / seconds:.0f} events a second")
     print(
-        f"{checked} blocks read and checked, {explained} answers by tables of reservations; "
+        f"{checked} blocks read and checked, {explained} results checked against reservation state; "
         + ", ".join(f"{kind} {n}" for kind, n in sorted(outcomes.items()))
     )
     print("faults: " + ", ".join(f"{kind} {number}" for kind, number in sorted(faults.items())), flush=True)
     if done < count:
-        print(f"CUT SHORT: {done} of {count} seeds were run, then --minutes {options.minutes:g} were over", flush=True)
+        print(f"CUT SHORT: {done} of {count} seeds ran before --minutes {options.minutes:g} expired", flush=True)
     return 0
 
 
 def _interrupted(number: int, frame: FrameType | None) -> None:
-    if asyncio._get_running_loop() is not None:  # a simulated process might swallow it, or make a violation of it
+    if asyncio._get_running_loop() is not None:  # a simulated process could swallow it or report a violation
         os._exit(_INTERRUPTED)
-    warnings.simplefilter("ignore")  # a coroutine that was just made, say, will never be awaited
+    warnings.simplefilter("ignore")  # e.g. about coroutines that were never awaited
     raise KeyboardInterrupt
 
 
 def main(arguments: list[str] | None = None) -> int:
     options = _arguments().parse_args(arguments)
-    wrong = _check(options)
-    if wrong:
-        print(f"scripts/simulate: {wrong}", file=sys.stderr)
+    problem = _check(options)
+    if problem:
+        print(f"scripts/simulate: {problem}", file=sys.stderr)
         return _USAGE
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, _interrupted)

@@ -1,4 +1,4 @@
-"""One simulated array: the real composition, with a simulated disk in the place of files."""
+"""A simulated array: the real ``Array`` with a simulated disk instead of files."""
 
 import asyncio
 import errno
@@ -44,19 +44,19 @@ _LIMITS: tuple[tuple[tuple[Any, str, float], ...], ...] = (
     ((copy_task, "CHUNK_REGIONS", 1), (copy_task, "BUSY_CHUNK_REGIONS", 1)),
     ((copy_task, "MAX_SCAN_REGIONS", 2),),
 )
-"""Volumes of a few regions never reach these limits of the data path: so they may be small as well."""
+"""Groups of data-path limits with reduced values, because volumes of a few regions never reach the real ones."""
 
 
 def _no_passage() -> NoReturn:
-    raise OSError(errno.EMFILE, "simulated sockets are none of the kernel's")
+    raise OSError(errno.EMFILE, "simulated sockets do not support splice")
 
 
 @contextmanager
 def substituted(random: Random, etcd: SimulatedEtcd | None = None) -> Iterator[None]:
-    """Inside, arrays get simulated parts in place of those that they take from their surroundings without asking."""
+    """Replace the product's non-injected dependencies with simulated ones, and reduce a random set of limits."""
     parts: list[tuple[Any, str, Any]] = [
         (target.array, "BitmapFile", SimulatedBitmapFile),
-        (target.array, "get_volume_id", lambda medium: ""),  # the hosts here never look which disk they have
+        (target.array, "get_volume_id", lambda medium: ""),  # simulated hosts never check the WWID
         (initiator_shim.portal, "SplicePipe", _no_passage),
         (target.runtime.memory_tuning.MallocTrimmer, "schedule_trim", lambda self: None),
     ]
@@ -71,7 +71,7 @@ def substituted(random: Random, etcd: SimulatedEtcd | None = None) -> Iterator[N
 
 
 class _Composed(Array):
-    """The composition root, but for what it opens."""
+    """The real ``Array``, with its state directory and volumes on a simulated disk."""
 
     def __init__(self, config: ArrayConfig, disk: Disk) -> None:
         super().__init__(config)
@@ -94,7 +94,7 @@ class _Composed(Array):
 
 
 class SimulatedArray:
-    """A machine with a disk on which an array runs, or does not."""
+    """A machine with a disk, on which an array process can be started and killed."""
 
     def __init__(
         self,
@@ -130,11 +130,11 @@ class SimulatedArray:
 
     @property
     def controls(self) -> dict[str, PairControl]:
-        """The live halves; none while the array does not run."""
+        """The pair controls by name; empty while the array is not running."""
         return self._array.controls if self._array is not None else {}
 
     def start(self, loop: VirtualLoop) -> None:
-        """Boot, and start the array's process."""
+        """Boot the machine if it is down, and start the array process."""
         if not self.machine.up:
             self._network.boot(self.machine)
         self.process = Process(self.name, self.machine, loop)
@@ -142,7 +142,7 @@ class SimulatedArray:
         _ = self.process.start(self._serve())
 
     async def _serve(self) -> None:
-        """A start that its disk does not allow is tried again, as a supervisor would."""
+        """Start the array, retrying after disk errors as a supervisor would."""
         while True:
             self._array = _Composed(self._config(), self.disk)
             try:
@@ -154,8 +154,8 @@ class SimulatedArray:
                 return
 
     def kill(self, *, power: bool) -> None:
-        """By a signal, or by the loss of power."""
-        self.disk.crash(power=power)  # first: what is under way there is forgotten with the process
+        """Kill the array process. With ``power``, the machine loses power as well."""
+        self.disk.crash(power=power)  # first, because killing the process discards its pending I/O
         if self.process is not None:
             self._network.kill(self.process, power=power)
         if power:

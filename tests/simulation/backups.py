@@ -1,7 +1,7 @@
-"""An old state directory in the place of the present one, as when a backup or a snapshot of a machine comes back.
+"""Fault injection that restores an array's disk from an earlier backup or snapshot.
 
-Only where the array has had nothing but S-VOLs since: with a P-VOL it loses what hosts were told is safe, and no other
-array can give that back.
+It applies only to an array that has had only S-VOLs since the backup. Rolling back a P-VOL could lose acknowledged
+writes that the peer cannot restore.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ class _Backup:
 
 
 class Backups:
-    """The last one of each array."""
+    """The latest backup of each array."""
 
     def __init__(
         self,
@@ -42,7 +42,7 @@ class Backups:
         self._kept: dict[str, _Backup] = {}
 
     async def keep(self) -> None:
-        """From time to time a new one of each array, unless the last one is still of use."""
+        """Periodically back up each array whose last backup cannot be restored."""
         while True:
             await asyncio.sleep(BACKUP_SECONDS)
             for array in self._arrays:
@@ -50,7 +50,7 @@ class Backups:
                     self._take(array)
 
     def _take(self, array: SimulatedArray) -> None:
-        """If it has S-VOLs only, and knows it."""
+        """Back up the array if it has only S-VOLs and its records are current."""
         records = array.disk.records
         if all(
             pair in records
@@ -61,7 +61,7 @@ class Backups:
             self._kept[array.name] = _Backup(self._journal.clock(), array.disk.image())
 
     def fits(self, array: SimulatedArray) -> bool:
-        """True if there is one, and the other array has heard since that this one moved on."""
+        """Return True if the array has a restorable backup and the peer has since seen a newer generation of it."""
         backup = self._kept.get(array.name)
         if backup is None or not all(self._s_vol_since(array, pair, backup.taken) for pair in self._pairs):
             return False
@@ -69,7 +69,7 @@ class Backups:
         return other.disk.counts.peer > backup.image.counts.own
 
     def _s_vol_since(self, array: SimulatedArray, pair: str, since: float | None) -> bool:
-        """``since`` None: it is one now."""
+        """Return True if the array has had a read-only S-VOL ever since ``since``, or has one now if that is None."""
         history = self._ledger.history[pair]
         first = next((n for n, entry in enumerate(history) if since is not None and entry.since > since), len(history))
         return all(
@@ -80,7 +80,7 @@ class Backups:
         )
 
     def restore(self, array: SimulatedArray) -> None:
-        """While it has no power."""
+        """Restore the array's backup and inform the checkers. The array must be powered off."""
         backup = self._kept.pop(array.name)
         array.disk.restore(backup.image)
         self._ledger.turned_back(array.serial, backup.image.records)

@@ -1,4 +1,4 @@
-"""Many seeds, on as many processes as are wanted."""
+"""Parallel execution of many seeds."""
 
 import multiprocessing
 import signal
@@ -13,19 +13,19 @@ SEEDS = 1 << 32
 
 
 def run(job: tuple[int, str | None, bool]) -> Result:
-    """One seed, of the system or of a variant of it."""
+    """Run one job, given as (seed, mutant name or None, stretched)."""
     seed, name, stretched = job
     with variant(name):
         return run_stretched(seed) if stretched else run_seed(seed)
 
 
 def results(first: int, count: int, name: str | None, jobs: int, *, stretched: bool = False) -> Iterator[Result]:
-    """In the order in which they end. The workers end with the iteration, however it ends."""
+    """Yield the results of ``count`` seeds in order of completion. No worker outlives the iteration."""
     wanted = [((first + number) % SEEDS, name, stretched) for number in range(count)]
     if jobs == 1 or count == 1:
         yield from map(run, wanted)
         return
-    # Ctrl-C is the parent's, who ends its workers: they inherit that it is blocked.
+    # The workers inherit a blocked SIGINT, so only the parent handles Ctrl-C and terminates them.
     signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT,))
     try:
         pool = multiprocessing.get_context("spawn").Pool(min(jobs, count))

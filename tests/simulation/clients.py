@@ -1,4 +1,4 @@
-"""Sessions of simulated initiators: opened again when they are lost, and CDBs for what hosts ask."""
+"""iSCSI clients for simulated hosts, which reconnect automatically, and CDB builders."""
 
 import asyncio
 from dataclasses import dataclass
@@ -16,9 +16,9 @@ _LOGIN_SECONDS = 4.0
 
 @dataclass
 class Client:
-    """One initiator port, and where it logs in. A command port (``command_port.CommandExecutor``).
+    """One initiator port and its target portal. Implements ``CommandExecutor``.
 
-    ``counts``: it counts its ISID up with each login, as open-iscsi does, and is another nexus each time.
+    With ``counts``, each login increments the ISID, as in open-iscsi, and so creates a new I_T nexus.
     """
 
     name: str
@@ -39,7 +39,7 @@ class Client:
     async def execute(
         self, lun: int, cdb: bytes, data_out: Buffer = b"", data_in_length: int = 0, timeout: float = 8.0
     ) -> ScsiOutcome:
-        """Raises SessionError; then a new session is made before the next command, which ends what is left of this."""
+        """Execute a command. On ``SessionError``, close the session so that the next command logs in again."""
         session = await self.session()
         try:
             return await session.execute(lun, cdb, data_out, data_in_length, timeout)
@@ -59,7 +59,7 @@ class Client:
             return self._session
 
     async def log_out(self) -> None:
-        """The next command logs in again."""
+        """Log out. The next command logs in again."""
         if self._session is not None:
             await self._session.logout()
 

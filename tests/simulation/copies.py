@@ -1,4 +1,4 @@
-"""Checks the two copies themselves: where they differ, a mark says so."""
+"""Checker for replica contents: every region that differs must be dirty at one of the arrays."""
 
 from collections.abc import Mapping
 
@@ -9,7 +9,7 @@ from tests.simulation.journal import Journal
 
 
 class Copies:
-    """Looks at both arrays' disks and, where they run, at their marks in memory."""
+    """Compares both arrays' volumes against their dirty bitmaps (in memory if running, otherwise on disk)."""
 
     def __init__(self, journal: Journal, arrays: tuple[SimulatedArray, SimulatedArray], pairs: tuple[str, ...]) -> None:
         self._journal = journal
@@ -19,11 +19,11 @@ class Copies:
         self._unheard: Mapping[str, int] = {}
 
     def turned_back(self, epochs: Mapping[str, int]) -> None:
-        """One copy is an earlier one: until the pair goes on from these epochs, nobody need know where they differ."""
+        """Skip the check up to these epochs, because a restored replica differs in regions that are not dirty."""
         self._unheard = epochs
 
     def check(self) -> None:
-        """At any moment of a pair that both arrays see in the same epoch."""
+        """Check each pair for which both arrays have committed the same epoch. May be called at any time."""
         for pair in self._pairs:
             one, other = (array.disk.records.get(pair) for array in self._arrays)
             if one is None or other is None or one.committed != other.committed or one.state is PairState.SMPL:
@@ -31,19 +31,19 @@ class Copies:
             if one.committed.epoch <= self._unheard.get(pair, -1):
                 continue
             volumes = [array.disk.volumes.get(pair) for array in self._arrays]
-            marks = [self._marks(array, pair) for array in self._arrays]
-            if volumes[0] is None or volumes[1] is None or any(marked is None for marked in marks):
+            bitmaps = [self._marks(array, pair) for array in self._arrays]
+            if volumes[0] is None or volumes[1] is None or any(marked is None for marked in bitmaps):
                 continue
             self.compared += 1
             for region in self._differing(volumes[0].live, volumes[1].live):
-                if not any(marked is not None and region in marked for marked in marks):
+                if not any(marked is not None and region in marked for marked in bitmaps):
                     self._journal.violated(
                         f"{pair}: region {region} differs in epoch {one.committed.epoch}, {one.state.name} and"
-                        f" {other.state.name}, and neither array has marked it"
+                        f" {other.state.name}, but is not dirty at either array"
                     )
 
     def check_equal(self) -> None:
-        """In PAIR, when nothing is under way."""
+        """Check that the replicas are identical. All pairs must be idle and in PAIR."""
         for pair in self._pairs:
             one, other = (array.disk.volumes[pair].live for array in self._arrays)
             for region in self._differing(one, other):

@@ -1,4 +1,4 @@
-"""An application whose writes depend on one another: a database's log, and its data, on two volumes of one group."""
+"""A workload of dependent writes, like a database's log and data on two volumes of one consistency group."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -12,11 +12,11 @@ from tests.simulation.groups import DATA, LOG, Epochs, Groups, lba_of
 _THINK = 0.02
 
 WriteStep = Callable[[str, range, int], Awaitable[ScsiOutcome]]
-"""Write a step of it to a pair's blocks, past the caches; raises SessionError."""
+"""Callback (pair, LBAs, step) that writes one step with FUA. Raises ``SessionError``."""
 
 
 class Dependents:
-    """One host's. A step that is not acknowledged is written again: nothing that depends on it may come before."""
+    """One host's dependent writes. Each write is retried until it is acknowledged, and only then is the next sent."""
 
     def __init__(self, writer: int, serial: str, random: Random, groups: Groups) -> None:
         self._writer = writer
@@ -28,7 +28,7 @@ class Dependents:
         self._epochs: Epochs | None = None
 
     async def run(self, write: WriteStep, may_work: Callable[[], bool]) -> None:
-        """While ``may_work()``."""
+        """Write until cancelled, pausing while ``may_work()`` is false."""
         while True:
             await asyncio.sleep(_THINK * self._random.expovariate(1.0))
             if not may_work():

@@ -1,9 +1,9 @@
-"""What an array keeps: volumes, metadata and bitmaps on a simulated disk, with everything that a crash does to them.
+"""Simulated disk for an array's volumes, metadata and bitmaps, with realistic crash behaviour.
 
-A write reaches the page cache, and the medium by a flush or FUA. When the power fails, of what was not flushed any
-blocks may be there or not, in any combination; of a transaction or a page that was being saved, all or nothing. When
-only the process is killed, the page cache stays. A flush that fails loses any of these blocks as well: it takes them
-for written from then on, as Linux does, and reads them from the page cache until that needs the room.
+A write goes to the page cache and becomes durable on a flush or with FUA. A power loss keeps an arbitrary subset of the
+unflushed blocks; a metadata transaction or bitmap page is atomic. Killing the process keeps the page cache. A failed
+flush also loses an arbitrary subset: as in Linux, those blocks count as clean and remain readable from the page cache
+until they are evicted.
 """
 
 import asyncio
@@ -28,22 +28,22 @@ from target.volumes.unflushed_writes import UnflushedWrites
 from tests.simulation.event_loop import PROCESS
 from tests.simulation.journal import Journal
 
-BLOCK = 4096  # whole pages: so plain commands go in runs
+BLOCK = 4096  # whole pages, so that fast-path commands are batched
 
 
 def numbered(value: int, count: int) -> bytes:
-    """The data of a write: its number in each block."""
+    """Return ``count`` blocks that each contain the write number ``value``."""
     return value.to_bytes(8).ljust(BLOCK, b"\0") * count
 
 
 def number_of(block: bytes) -> int:
-    """The reverse."""
+    """Return the write number that a block contains."""
     return int.from_bytes(block[:8])
 
 
 @dataclass
 class _Save:
-    """One transaction or page write, on its way."""
+    """A pending metadata transaction or bitmap write."""
 
     apply: Callable[[], None]
     torn: Callable[[Random], None]
@@ -53,7 +53,7 @@ class _Save:
 
 @dataclass(frozen=True)
 class Image:
-    """All that a disk had on its medium at one moment."""
+    """A snapshot of a disk's durable contents."""
 
     volumes: Mapping[str, bytes]
     bitmaps: Mapping[str, bytes]
@@ -78,42 +78,42 @@ class Disk:
         self.counts = Generation()
         self.witness_mark = 0
         self.running: int | None = None
-        """At which boot of its machine an array ran last, unless that has ended well."""
+        """The machine's boot count when the array last started; None after a clean shutdown."""
         self.identity = f"{random.getrandbits(64):016x}"
         self.writers: list[_Writer] = []
         self.stalled_until = 0.0
         self.failing = False
         self.flush_fails = False
-        """The next flush will, and then it is False again."""
+        """Whether the next flush fails. That flush resets the flag."""
         self.slowness = 1.0
         self.tardy = 0.0
-        """The chance of a write to need retries inside of the drive, while others pass it."""
+        """Probability that a write is delayed by retries in the drive, so that later writes overtake it."""
         self.saved: Callable[[Mapping[str, PairRecord]], None] = lambda records: None
-        """Told of the pair records of each transaction at the moment when it is durable."""
+        """Called with the pair records of each transaction when it becomes durable."""
         self.saved_table: Callable[[str, ReservationRecord], None] = lambda pair, record: None
-        """Told of each table of persistent reservations at the moment when it is durable."""
+        """Called with each persistent reservation record when it becomes durable."""
         self.landed: Callable[[str, int], None] = lambda volume, value: None
-        """Told of each write of a host that reaches the page cache: the volume, the write's number."""
+        """Called with the volume name and write number when a host's write reaches the page cache."""
         self.lost: Callable[[str], None] = lambda volume: None
-        """Told of each volume of which a flush has failed."""
+        """Called with the volume name when a flush fails."""
 
     @property
     def stalled(self) -> bool:
         return self.stalled_until > self.journal.clock()
 
     def delay(self, seconds: float) -> float:
-        """How long an operation takes that usually takes so many seconds."""
+        """Return a random duration for an operation with a nominal mean of ``seconds``, including any stall."""
         now = self.journal.clock()
         return max(0.0, self.stalled_until - now) + seconds * self.slowness * self.random.expovariate(1.0)
 
     def image(self) -> Image:
-        """For :meth:`restore`."""
+        """Return a snapshot for :meth:`restore`."""
         volumes = {name: volume.durable for name, volume in self.volumes.items()}
         bitmaps = {name: bytes(pages) for name, pages in self.bitmaps.items()}
         return Image(volumes, bitmaps, {**self.records}, {**self.reservations}, {**self.peers}, self.counts)
 
     def restore(self, image: Image) -> None:
-        """Everything is as it was. The array does not run, and its machine has lost its power."""
+        """Restore a snapshot. The array's machine must be powered off."""
         for name, volume in self.volumes.items():
             volume.restore(image.volumes.get(name, bytes(volume.size_bytes)))
         self.bitmaps = {name: bytearray(pages) for name, pages in image.bitmaps.items()}
@@ -121,7 +121,7 @@ class Disk:
         self.peers, self.counts = dict(image.peers), image.counts
 
     def crash(self, *, power: bool) -> None:
-        """The array's process is gone, and with ``power`` the page cache as well."""
+        """Apply the effects of a process crash and, with ``power``, the loss of the page cache."""
         for writer in self.writers:
             writer.crash()
         self.writers.clear()
@@ -130,7 +130,7 @@ class Disk:
 
 
 class _Writer:
-    """A thread that makes one thing after the other durable."""
+    """A simulated writer thread that makes saves durable one at a time."""
 
     def __init__(self, disk: Disk, seconds: float) -> None:
         self._disk = disk
@@ -170,9 +170,9 @@ class _Writer:
 
 
 class SimulatedVolume:
-    """Implements the ports ``Volume`` and ``CachedVolume``, and of ``DirectVolume`` the writes: about every other one.
+    """A simulated ``Volume`` and ``CachedVolume`` that also takes about half of all writes synchronously.
 
-    Of eight numbers in a row all, then none: so writes that are made at once are mirrored together.
+    Eligibility alternates every eight write numbers, so that concurrent writes are mirrored as one batch.
     """
 
     def __init__(self, disk: Disk, name: str, size_bytes: int) -> None:
@@ -190,32 +190,32 @@ class SimulatedVolume:
 
     @property
     def has_lost_writes(self) -> bool:
-        """True while something is lost, as ``FileVolume`` counts it."""
+        """Whether a failed flush has lost writes, tracked as in ``FileVolume``."""
         return bool(self._writes.lost_ranges)
 
     def clear_lost_writes(self) -> None:
-        """Forget what is lost, as ``FileVolume`` does."""
+        """Clear the record of lost writes, as ``FileVolume`` does."""
         self._writes.clear_lost()
 
     def write_anew(self) -> None:
-        """Make all of it durable, like a host that reads everything, writes it again, and flushes."""
+        """Make the whole volume durable, as if a host had read it, rewritten it and flushed."""
         self._durable[:] = self.live
         self._unflushed.clear()
         self._writes.clear_lost()
 
     @property
     def durable(self) -> bytes:
-        """What the medium has."""
+        """The contents that would be certain to survive a power loss."""
         return bytes(self._durable)
 
     def restore(self, data: bytes) -> None:
-        """The medium has this, and nothing is on its way."""
+        """Replace both the durable and the cached contents with ``data``."""
         self._durable[:] = self.live[:] = data
         self._find_mapped()
 
     @property
     def idle(self) -> bool:
-        """No write is under way."""
+        """Whether no write is in flight."""
         return not self._under_way
 
     async def read(self, offset_bytes: int, length_bytes: int) -> bytes:
@@ -253,10 +253,10 @@ class SimulatedVolume:
         return True
 
     def read_now(self, offset_bytes: int, length_bytes: int) -> None:
-        """Reads always wait."""
+        """Return None, so that reads take the asynchronous path."""
 
     def file_range_now(self, offset_bytes: int, length_bytes: int) -> None:
-        """There is no file."""
+        """Return None, because there is no backing file."""
 
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         await self._write(offset_bytes, bytes(length_bytes), fua=False)
@@ -278,8 +278,8 @@ class SimulatedVolume:
             await self.flush()
 
     def _put(self, offset: int, data: bytes, whole_bytes: int = 0) -> None:
-        """``whole_bytes``: of the write that it is a part of."""
-        if max(len(data), whole_bytes) < REGION_BYTES:  # what is copied comes in whole regions
+        """Write to the page cache. ``whole_bytes`` is the size of the whole write if ``data`` is only part of it."""
+        if max(len(data), whole_bytes) < REGION_BYTES:  # a host's write; a resync copies whole regions
             self._disk.landed(self._name, number_of(data))
         self.live[offset : offset + len(data)] = data
         self._writes.record_write(offset, len(data))
@@ -306,7 +306,7 @@ class SimulatedVolume:
             raise MediumFailure("simulated: lost before")
 
     def _lose(self) -> None:
-        """What cannot be written back is clean from now on; some of it is read from the medium the next time."""
+        """Simulate a failed writeback: lose some unflushed blocks, and possibly evict the page cache."""
         self._flush_in_part()
         if self._disk.random.random() < 0.5:
             self._evict()
@@ -314,7 +314,7 @@ class SimulatedVolume:
         self._disk.lost(self._name)
 
     def _flush_in_part(self) -> None:
-        """Any blocks of what was not flushed are on the medium."""
+        """Make a random subset of the unflushed blocks durable and discard the rest."""
         random = self._disk.random
         for _, offset, data in self._unflushed:
             for start in range(0, len(data), BLOCK):
@@ -323,7 +323,7 @@ class SimulatedVolume:
         self._unflushed.clear()
 
     def _evict(self) -> None:
-        """Out of the page cache: what is read is on the medium."""
+        """Drop the page cache, so that reads return the durable contents."""
         self.live[:] = self._durable
         for region in range(len(self._mapped)):
             self._mapped[region] = any(self.live[region * REGION_BYTES : (region + 1) * REGION_BYTES])
@@ -344,7 +344,7 @@ class SimulatedVolume:
         await self.flush()
 
     def crash(self, *, power: bool) -> None:
-        """Writes under way leave some of their blocks, and the power takes any blocks that were not flushed."""
+        """Apply random blocks of in-flight writes. With ``power``, also lose random unflushed blocks."""
         random = self._disk.random
         for offset, data in self._under_way.values():
             for start in range(0, len(data), BLOCK):
@@ -356,7 +356,7 @@ class SimulatedVolume:
         if power:
             self._flush_in_part()
             self._evict()
-        self._writes = UnflushedWrites()  # the process has known it
+        self._writes = UnflushedWrites()  # this state lived in the process
 
     def _find_mapped(self) -> None:
         for region in range(len(self._mapped)):
@@ -365,7 +365,7 @@ class SimulatedVolume:
 
 @dataclass(frozen=True)
 class Place:
-    """A file's name on a disk; what ``Path`` is to an array on a real one."""
+    """A path on a simulated disk, used in place of ``Path``."""
 
     disk: Disk
     parts: tuple[str, ...] = field(default=())
@@ -375,7 +375,7 @@ class Place:
 
 
 class SimulatedBitmapFile:
-    """Stands for ``target.volumes.bitmap_file.BitmapFile``."""
+    """A simulated ``target.volumes.bitmap_file.BitmapFile``."""
 
     def __init__(self, place: Place) -> None:
         self._disk = place.disk
@@ -385,7 +385,7 @@ class SimulatedBitmapFile:
     def load(self, bitmap: DirtyBitmap, *, paired: bool, new_from: int | None = None) -> bool:
         saved = self._disk.bitmaps.get(self._name)
         if saved is None:
-            assert not paired, "no bitmap is ever lost here"
+            assert not paired, "the simulator never loses a bitmap"
             self._disk.bitmaps[self._name] = bytearray(len(bitmap.to_bytes()))
             return False
         bitmap.load(bytes(saved))
@@ -407,11 +407,11 @@ class SimulatedBitmapFile:
             await self._writer.save(apply, torn)
 
     def close(self) -> None:
-        """Nothing is left to do."""
+        """Do nothing, because no file is open."""
 
 
 class SimulatedMetadata:
-    """Stands for ``target.state.metadata_store.MetadataStore``, as far as an array with pairs asks it."""
+    """The subset of ``target.state.metadata_store.MetadataStore`` that an array with pairs uses, simulated."""
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
@@ -449,7 +449,7 @@ class SimulatedMetadata:
         return {}
 
     def save_pair_parameters(self, name: str, terms: PairParameters, turned_back: tuple[str, ...]) -> None:
-        """Nobody edits a configuration here."""
+        """Do nothing, because the configuration never changes in a simulation."""
 
     def wwid_for(self, medium: str) -> str:
         return medium
@@ -458,20 +458,20 @@ class SimulatedMetadata:
         return {}
 
     async def save_operation(self, medium: str, operation: MediumOperation | None) -> None:
-        raise AssertionError("nobody sanitizes here")
+        raise AssertionError("the simulator never sends SANITIZE")
 
     def load_pair(self, name: str) -> PairRecord:
         return self._disk.records.get(name, PairRecord())
 
     async def save_pairs(self, records: Mapping[str, PairRecord]) -> None:
-        kept = {name: PairRecord.decode(record.encode()) for name, record in records.items()}
+        stored = {name: PairRecord.decode(record.encode()) for name, record in records.items()}
 
         def apply() -> None:
-            self._disk.records.update(kept)
-            for name, record in kept.items():
+            self._disk.records.update(stored)
+            for name, record in stored.items():
                 if record.state is PairState.SMPL:
                     self._disk.reservations.pop(name, None)
-            self._disk.saved(kept)
+            self._disk.saved(stored)
 
         await self._commit(apply)
 
@@ -496,13 +496,13 @@ class SimulatedMetadata:
         return PersistentReservation()
 
     async def save_reservation(self, medium: str, reservation: PersistentReservation | None) -> None:
-        raise AssertionError("there are no persistent reservations here")
+        raise AssertionError("the simulator has no persistent reservations on unpaired volumes")
 
     def load_lun_identities(self) -> list[tuple[ITNexus, dict[int, str]]]:
         return []
 
     async def save_lun_identities(self, known: Mapping[ITNexus, Mapping[int, str]]) -> None:
-        """Each volume keeps its LUN here."""
+        """Do nothing, because LUNs never change in a simulation."""
 
     def load_files(self) -> dict[str, bool]:
         return {}
@@ -517,11 +517,11 @@ class SimulatedMetadata:
         assert not media, "volumes have no files here"
 
     def close(self) -> None:
-        """Nothing is left to do."""
+        """Do nothing, because no file is open."""
 
 
 def as_path(place: Place) -> Path:
-    """For the types: an array only appends names to it."""
+    """Cast a ``Place`` to ``Path``. This is safe because the array only appends names to it."""
     path: Any = place
     result: Path = path
     return result

@@ -1,8 +1,8 @@
-"""An event loop whose clock is virtual: it jumps to the next timer when nothing is ready, and never waits.
+"""An event loop with a virtual clock, which jumps to the next timer whenever no callback is ready.
 
-Whatever runs belongs to a :class:`Process` by its context, so that a process can be stopped as by SIGSTOP and killed as
-by SIGKILL: its callbacks are held or dropped, whoever made them. Each has a clock of its own, which stands still while
-its whole machine is paused.
+Every callback belongs to a :class:`Process` through its context. A process can thus be paused (SIGSTOP) or killed
+(SIGKILL) by holding or dropping its callbacks. Each process has its own clock, which stops while its whole machine is
+paused.
 """
 
 import asyncio
@@ -23,15 +23,15 @@ PROCESS: ContextVar["Process | None"] = ContextVar("PROCESS", default=None)
 _CLOSING_TRIES = 8
 _PRUNED_EVERY = 128
 _HANDLES_MAX = 400_000
-"""One run has at most so many callbacks: more is a loop without end."""
+"""Maximum number of callbacks in one run. Exceeding it is treated as a livelock."""
 
 
 class Stuck(Exception):
-    """Nothing is left to run, or the run does not come to an end."""
+    """The run has deadlocked or livelocked."""
 
 
 class Process:
-    """What a kill ends at once. ``context`` is that of everything it runs."""
+    """A simulated process. All of its tasks and callbacks run in ``context``."""
 
     def __init__(self, name: str, machine: "Machine", loop: "VirtualLoop") -> None:
         self.name = name
@@ -39,7 +39,7 @@ class Process:
         self.alive = True
         self.paused = False
         self.lag = 0.0
-        """For so many seconds its clock has stood still."""
+        """Total seconds for which the process's clock has been stopped."""
         self._held: deque[asyncio.Handle] = deque()
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self._loop = loop
@@ -48,17 +48,17 @@ class Process:
         machine.processes.append(self)
 
     def start(self, coroutine: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
-        """A task of this process."""
+        """Start a task in this process."""
         return self._loop.create_task(coroutine, context=self.context)
 
     def keep(self, task: "asyncio.Task[Any]") -> None:
-        """Called by the loop for each new task."""
+        """Register a new task, so that :meth:`kill` can close it."""
         self._tasks[task] = None
         if len(self._tasks) % _PRUNED_EVERY == 0:
             self._tasks = {task: None for task in self._tasks if not task.done()}
 
     def hold(self, handle: asyncio.Handle) -> None:
-        """A callback that is due while the process does not run."""
+        """Defer a callback while the process is paused, or drop it if the process is dead."""
         if self.alive:
             self._held.append(handle)
 
@@ -66,16 +66,16 @@ class Process:
         self.paused = True
 
     def resume(self) -> None:
-        """Everything that came due meanwhile is due now."""
+        """Resume the process and schedule the callbacks that were held."""
         self.paused = False
         self._loop.add_ready(self._held)
         self._held.clear()
 
     def kill(self) -> None:
-        """Nothing of it runs any more. Its coroutines are closed here, in order, and not whenever memory is freed."""
+        """Kill the process. Its coroutines are closed here, in order, rather than by the garbage collector."""
         self.alive = False
         self._held.clear()
-        while self._tasks:  # a ``finally`` may begin another one
+        while self._tasks:  # a ``finally`` block may start another task
             task = next(iter(self._tasks))
             del self._tasks[task]
             if not task.done():
@@ -90,19 +90,19 @@ def _lag() -> float:
 
 
 def _when(timer: asyncio.TimerHandle, lag: float) -> float:
-    """Never early by its own clock, however that is rounded."""
+    """Return the timer's deadline in global time, padded so that rounding never makes it fire early."""
     return timer.when() + (lag and lag + 1e-9)
 
 
 def _close(coroutine: Any) -> None:
-    for _ in range(_CLOSING_TRIES):  # one that waits in a ``finally`` ignores the first ones
+    for _ in range(_CLOSING_TRIES):  # a coroutine that awaits in ``finally`` survives the first close()
         with contextlib.suppress(BaseException):
             coroutine.close()
             return
 
 
 class VirtualLoop(asyncio.BaseEventLoop):
-    """Runs callbacks in the order in which they came due; no threads, no I/O, no wall clock."""
+    """An event loop that runs callbacks in order of their due time, without threads, I/O or wall clock."""
 
     def __init__(self, connect: Callable[..., Any], listen: Callable[..., Any]) -> None:
         super().__init__()
@@ -113,18 +113,18 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._connect = connect
         self._listen = listen
         self.handled = 0
-        """Callbacks that were run."""
+        """Number of callbacks run so far."""
 
     def now(self) -> float:
-        """Virtual seconds since the start."""
+        """Return the global virtual time in seconds."""
         return self._now
 
     def time(self) -> float:
-        """The same by the clock of the process that asks."""
+        """Return the time on the calling process's clock."""
         return self._now - _lag()
 
     def happen_at(self, when: float, callback: Callable[[], object], context: Context) -> None:
-        """From outside of the process, whatever its clock says: when it is :meth:`now`."""
+        """Schedule an external event at global time ``when``, regardless of the process's own clock."""
         self._set(when, asyncio.TimerHandle(-inf, callback, (), self, context))
 
     def _set(self, when: float, timer: asyncio.TimerHandle) -> None:
@@ -154,7 +154,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         return self.call_at(self.time() + delay, callback, *args, context=context)
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
-        """It is left where it is until its time."""
+        """Do nothing: a cancelled timer stays in the heap until it is due."""
 
     def create_task(
         self,
@@ -171,7 +171,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     @contextlib.contextmanager
     def as_running(self) -> Iterator[None]:
-        """For what is ended when the loop no longer runs: what looks for a loop there gets no real one, left open."""
+        """Make this the running loop during cleanup, so that no coroutine creates and leaks a real loop."""
         asyncio._set_running_loop(self)
         try:
             yield
@@ -187,7 +187,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
             while timers and timers[0][2].cancelled():
                 heapq.heappop(timers)
             if not timers:
-                raise Stuck("nothing is left to wait for")
+                raise Stuck("deadlock: no callback or timer is pending")
             self._now = max(self._now, timers[0][0])
             while timers and timers[0][0] <= self._now:
                 queue.append(heapq.heappop(timers)[2])

@@ -1,4 +1,4 @@
-"""What goes wrong: one fault after the other, of the kinds that the run has drawn, each undone after a while."""
+"""Fault injection: a random sequence of faults from a per-seed subset of kinds, each undone after a random time."""
 
 import asyncio
 import heapq
@@ -18,9 +18,12 @@ Undo = Callable[[], None]
 
 
 class Faults:
-    """``clock_jump`` moves the wall clock by so many seconds; ``lost_power`` hears which array lost it. ``apart``: the
-    arrays may be apart for long. ``backups``: one of them may come back with an earlier state. ``lossy``: nothing else
-    happens but that flushes fail."""
+    """The fault injector.
+
+    ``clock_jump`` shifts the wall clock by a number of seconds, and ``lost_power`` receives the serial number of an
+    array that lost power. ``apart`` enables long partitions, ``backups`` enables restores from backup, and ``lossy``
+    selects only failed flushes.
+    """
 
     def __init__(
         self,
@@ -68,7 +71,7 @@ class Faults:
         self._kinds = {kind: kinds[kind] for kind in kinds if random.random() < 0.55}
         if apart:
             self._kinds["link down"] = self._link_down
-        if backups is not None:  # beside a few others, or it would be rare
+        if backups is not None:  # keep only three other kinds, or restores would be rare
             self._kinds = dict(list(self._kinds.items())[:3])
             self._kinds["array turned back"] = lambda: self._array_turned_back(backups)
         if lossy:
@@ -78,7 +81,7 @@ class Faults:
         self._over = False
 
     async def run(self, seconds: float, mean_pause: float) -> None:
-        """Until the time is up; then :meth:`heal`."""
+        """Inject faults for ``seconds``, on average ``mean_pause`` seconds apart. Call :meth:`heal` afterwards."""
         end = self._loop.time() + seconds
         while self._kinds and self._loop.time() < end:
             next_fault = self._loop.time() + mean_pause * self._random.expovariate(1.0)
@@ -94,7 +97,7 @@ class Faults:
         await asyncio.sleep(max(0.0, when - self._loop.time()))
 
     def decided(self, *_: object) -> None:
-        """An epoch was decided: the time just after that is when a fault does the most harm."""
+        """Possibly schedule a fault just after an epoch is committed, when it does the most harm."""
         if self._kinds and self._random.random() < self._at_decisions:
             kind = self._random.choice(tuple(self._kinds))
             self._loop.call_later(self._soon * self._random.expovariate(1.0), self._strike, kind, context=Context())
@@ -104,7 +107,7 @@ class Faults:
             self._kinds[kind]()
 
     def fetching(self, pair: str, before: PairEpoch, value: PairEpoch) -> None:
-        """A swap was decided: the array that is fetched from may lose its power meanwhile."""
+        """After a swap that fetches from the S-VOL, usually schedule a power loss at the source array."""
         if value.state is PairState.COPY and value.source is Side.S_VOL and self._random.random() < 0.8:
             (source,) = (array for array in self._arrays if array.serial != value.p_serial)
             self._loop.call_later(0.8 * self._random.random(), self._darken, source, context=Context())
@@ -114,7 +117,7 @@ class Faults:
             self._array_down(array, power=True)
 
     def heal(self) -> None:
-        """Undo everything at once; nothing happens any more."""
+        """Undo all active faults and inject no more."""
         self._over = True
         while self._undone:
             heapq.heappop(self._undone)[2]()
@@ -153,7 +156,7 @@ class Faults:
         self._begin("link one-way", "link", lambda: self._link_heal(one, other), 8.0)
 
     def _link_down(self) -> None:
-        """Both arrays hear of it at once: long enough for an operator to take over at one of them."""
+        """Reset the link and refuse connections, for long enough that an operator may force a takeover."""
         one, other = (array.name for array in self._arrays)
         if "link" in self._busy:
             return
@@ -217,7 +220,7 @@ class Faults:
         self._begin(kind, array.name, lambda: array.start(self._loop), 4.0)
 
     def _array_turned_back(self, backups: Backups) -> None:
-        """Its disk has an earlier state when the power is back."""
+        """Cut an array's power and restore its disk from a backup before it restarts."""
         array = next((each for each in self._arrays if each.name not in self._busy and backups.fits(each)), None)
         if array is None:
             return
@@ -268,7 +271,7 @@ class Faults:
         array.disk.stalled_until = self._loop.time() + seconds
 
     def _flush_fails(self) -> None:
-        """The next one, whoever asks; then the disk is as good as new, but for what it has lost."""
+        """Make an array's next flush fail. The disk then works again, but may have lost writes."""
         array = self._random.choice(self._arrays)
         self._journal.fault("flush fails", array.name)
         array.disk.flush_fails = True

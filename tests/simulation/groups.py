@@ -1,8 +1,8 @@
-"""Checks consistency groups (I9): decided as one, suspended as one, and each suspended S-VOL an image of that moment.
+"""Checker for consistency groups (I9): atomic commits, atomic suspension and crash-consistent S-VOLs.
 
-An array keeps what concerns several pairs in one transaction: each is looked at when it is durable. The image is seen
-by writes that depend on one another: a step is written to the log, and when that is acknowledged to the data; the next
-step begins when that is acknowledged as well. So the log has as many steps as the data, or one more.
+Each metadata transaction is checked when it becomes durable. Crash consistency is checked with dependent writes: each
+step is written to the log volume and, once acknowledged, to the data volume. The log must therefore be at the same step
+as the data or one step ahead.
 """
 
 from collections.abc import Callable, Mapping
@@ -18,17 +18,17 @@ _SUSPENDED = (PairState.PSUS, PairState.PSUE)
 
 
 def lba_of(writer: int) -> int:
-    """The block of the log, and of the data, that only this writer writes."""
+    """Return the LBA that belongs to this writer on the log and data volumes."""
     return 64 + 2 * writer
 
 
 Epochs = tuple[int, int]
-"""The epochs of the log's pair and of the data's."""
+"""The epochs of the log pair and the data pair."""
 
 
 @dataclass(frozen=True)
 class _Done:
-    """The last step of a writer that is acknowledged on both, while both pairs were in PAIR in these epochs."""
+    """A writer's last step that was acknowledged on both volumes while both pairs were in PAIR in ``epochs``."""
 
     step: int
     serial: str
@@ -36,8 +36,11 @@ class _Done:
 
 
 class Groups:
-    """``pairs`` is the group; ``number_at`` reads the number that an array's volume has at an LBA;
-    ``mirrors`` tells whether an array has the P-VOL of a pair that mirrors, which it may know before it is durable."""
+    """The checker for the group ``pairs``.
+
+    ``number_at(serial, pair, lba)`` returns the write number in a block. ``mirrors(pair, serial)`` returns whether the
+    array has the P-VOL of a mirroring pair, according to its in-memory state.
+    """
 
     def __init__(
         self,
@@ -58,14 +61,14 @@ class Groups:
         self._steps: dict[int, int] = {0: 0}
         self._done: dict[int, _Done] = {}
         self._suspended: tuple[str, Epochs] | None = None
-        """The array with the P-VOLs, and the epochs, in which log and data were suspended as one."""
+        """The P-VOL array's serial number and the epochs, while log and data are suspended together."""
         self.images = 0
-        """Looks at steps of a suspended group's S-VOLs."""
+        """Number of crash-consistency checks performed."""
 
-    # ----------------------------------------------------------------------------------------- what arrays make durable
+    # ---------------------------------------------------------------------------------------------------- durable state
 
     def saved(self, serial: str, before: Mapping[str, PairRecord], records: Mapping[str, PairRecord]) -> None:
-        """One transaction of an array: what it changes, and what there was."""
+        """Check one transaction of an array, given the previous and the new records."""
         changed = {pair: record for pair, record in records.items() if pair in self._pairs}
         if not changed or len(self._pairs) < 2:
             return
@@ -73,7 +76,7 @@ class Groups:
         self._check_suspension(serial, {pair: before[pair] for pair in self._pairs}, changed)
 
     def _check_ballots(self, serial: str, changed: Mapping[str, PairRecord]) -> None:
-        """Votes and decisions of a group come with those of all its pairs that they are about."""
+        """Check that an array commits all pairs of a group proposal together."""
         votes = {pair: r.prepared for pair, r in changed.items() if r.prepared is not None and r.prepared.group}
         if votes and (next(iter(votes)), next(iter(votes.values())).epoch) not in self._ballots:
             for pair, value in votes.items():
@@ -81,19 +84,19 @@ class Groups:
         for pair, record in changed.items():
             ballot = self._ballots.get((pair, record.committed.epoch), {})
             if ballot.get(pair) != record.committed:
-                continue  # decided alone, or by an operator's force in its place
+                continue  # committed individually, or replaced by a forced takeover
             for other, value in ballot.items():
                 epoch = self._ledger.record(other, serial).committed.epoch
                 if epoch < value.epoch and not self._ledger.truth(other).superseded:
                     self._journal.violated(
-                        f"array {serial} has epoch {value.epoch - 1} of {other}, but of {pair}, which was decided with"
-                        f" the next one, epoch {record.committed.epoch}"
+                        f"array {serial} committed part of a group proposal: {other} lacks epoch {value.epoch},"
+                        f" but {pair} has epoch {record.committed.epoch}"
                     )
 
     def _check_suspension(
         self, serial: str, before: Mapping[str, PairRecord], changed: Mapping[str, PairRecord]
     ) -> None:
-        """A fault at the P-VOLs takes all pairs that mirror from there along: what follows is at none of the S-VOLs."""
+        """Check that a fault suspends all of the array's mirroring P-VOLs together, and track the suspension."""
         faulty = {
             pair
             for pair, record in changed.items()
@@ -112,7 +115,7 @@ class Groups:
         }
         if left:
             self._journal.violated(
-                f"array {serial} suspends {sorted(faulty)} by an error, and {sorted(left)} mirrors on"
+                f"array {serial} suspends {sorted(faulty)} after an error, but {sorted(left)} keep mirroring"
             )
         if LOG not in self._pairs or not {LOG, DATA} & changed.keys():
             return
@@ -128,30 +131,30 @@ class Groups:
         elif not (log.state in _SUSPENDED and data.state in _SUSPENDED and log.state is data.state):
             self._mirrors_again()
 
-    # -------------------------------------------------------------------------------------------- writes in their order
+    # ------------------------------------------------------------------------------------------------- dependent writes
 
     def step(self, value: int, step: int) -> None:
-        """The number of a write, and whose step of its writer it is."""
+        """Record that write number ``value`` carries ``step``."""
         self._steps[value] = step
 
     def mirroring(self, serial: str) -> Epochs | None:
-        """In which epochs both pairs are in PAIR, with their P-VOLs at an array."""
+        """Return the epochs if both pairs are in PAIR with their P-VOLs at this array, otherwise None."""
         log, data = (self._ledger.record(pair, serial) for pair in (LOG, DATA))
         whole = all(each.state is PairState.PAIR and each.committed.p_serial == serial for each in (log, data))
         return (log.committed.epoch, data.committed.epoch) if whole else None
 
     def done(self, writer: int, step: int, serial: str, logged: Epochs | None) -> None:
-        """Acknowledged on log and data; ``logged`` is what :meth:`mirroring` said when it was on the log."""
+        """Record a step acknowledged on both volumes. ``logged`` is :meth:`mirroring` as of the log write."""
         if logged is not None and self.mirroring(serial) == logged:
             self._done[writer] = _Done(step, serial, logged)
 
     def _mirrors_again(self) -> None:
-        """Or is about to: the last look at the image."""
+        """Check the suspended S-VOLs one last time before mirroring resumes."""
         self.check()
         self._suspended = None
 
     def check(self) -> None:
-        """While the group is suspended: the S-VOLs."""
+        """Check that the S-VOLs are crash-consistent, if the group is suspended."""
         if self._suspended is None:
             return
         serial, epochs = self._suspended
@@ -163,6 +166,6 @@ class Groups:
             self.images += 1
             if not data <= log <= data + 1:
                 self._journal.violated(
-                    f"the suspended S-VOLs at array {other} are no image of one moment: the log is at step {log}, the"
-                    f" data at step {data}, acknowledged were {done.step}"
+                    f"the suspended S-VOLs at array {other} are not crash-consistent: the log is at step {log}, the"
+                    f" data at step {data}, and the last acknowledged step is {done.step}"
                 )

@@ -1,4 +1,4 @@
-"""A cluster node: the real shim, and in the place of cluster software and applications a random workload."""
+"""A simulated cluster node: the real shim, with a random workload in place of cluster software and applications."""
 
 import asyncio
 import itertools
@@ -32,7 +32,7 @@ SHIM = 3261
 WORKERS = 2
 _WRITERS = 3 * WORKERS
 _DEADLINE = 3.0
-_REFUSED_WRITES = 0.15  # the S-VOL is tried now and then
+_REFUSED_WRITES = 0.15  # write probability after a rejection, e.g. at an S-VOL
 _READ_ATTEMPTS = 3
 _REGION = REGION_BYTES // BLOCK
 _SHARED = range(4)  # blocks of the quorum volume that the owner writes
@@ -41,7 +41,7 @@ _CONFLICT = ScsiStatus.RESERVATION_CONFLICT
 
 @dataclass
 class Workload:
-    """How often what is done; seconds are means."""
+    """Parameters of a host's workload. The think times are means in seconds; the other fields are probabilities."""
 
     think: float
     cluster_think: float
@@ -53,7 +53,7 @@ class Workload:
 
 
 class Host:
-    """One machine; ``challenge`` makes its cluster software try for the quorum volume at once."""
+    """One host machine, with a shim process and a process for the cluster software and applications."""
 
     def __init__(
         self,
@@ -91,7 +91,7 @@ class Host:
         self._challenged: asyncio.Event
         self._client: Client
         self._quorum: Client
-        """The session of the cluster software, which may be the one above."""
+        """The cluster software's session, which may be the same as ``_client``."""
         self._owner = False
         self._boots = 0
         self._groups = groups
@@ -115,7 +115,7 @@ class Host:
         self.shim = None
 
     def crash(self) -> None:
-        """The machine loses its power."""
+        """Cut the machine's power."""
         for process in list(self.machine.processes):
             self._network.kill(process, power=True)
         self.machine.up = False
@@ -127,7 +127,7 @@ class Host:
         self.start_cluster(loop)
 
     async def _run_shim(self) -> None:
-        """Run the shim as its command composes it; one that cannot reach its array at the start is started again."""
+        """Run the shim, composed as by its command line. Retry the start until the array is reachable."""
         array = Address(self.array, PORTAL)
         isid = b"\x80" + self._random.randbytes(5)
 
@@ -163,7 +163,7 @@ class Host:
 
     @staticmethod
     def _units(index: int) -> list[range]:
-        """Blocks that only one worker writes; one of the ranges lies across two regions."""
+        """Return the block ranges that only this worker writes. For some workers, one spans a region boundary."""
         units = [range(region * _REGION + 2 * index + 1, region * _REGION + 2 * index + 3) for region in range(5)]
         if index < REGIONS["data0"] - 1:
             border = (index + 1) * _REGION
@@ -192,16 +192,16 @@ class Host:
                 await asyncio.sleep(0.3 * random.random())
 
     async def _write_some(self, units: list[range]) -> ScsiOutcome:
-        """One, or several at once, which may adjoin: the array mirrors them together. Raises SessionError."""
+        """Send one write, or several concurrent ones that the array can batch. Raise ``SessionError``."""
         random = self._random
         if random.random() < 0.7:
             return await self.write("data0", random.choice(units), fua=random.random() < 0.1)
-        places = [range(lba, lba + 1) for unit in random.sample(units, 3) for lba in unit]
-        outcomes = await asyncio.gather(*(self.write("data0", place) for place in places), return_exceptions=True)
+        blocks = [range(lba, lba + 1) for unit in random.sample(units, 3) for lba in unit]
+        outcomes = await asyncio.gather(*(self.write("data0", block) for block in blocks), return_exceptions=True)
         for outcome in outcomes:
             if isinstance(outcome, BaseException):
                 raise outcome
-        return outcomes[0]  # type: ignore[return-value]  # the others are raised
+        return outcomes[0]  # type: ignore[return-value]  # exceptions were raised above
 
     async def _write_step(self, pair: str, lbas: range, step: int) -> ScsiOutcome:
         return await self.write(pair, lbas, fua=True, step=step)
@@ -210,7 +210,7 @@ class Host:
         return self._quorum if pair == "quorum0" else self._client
 
     async def write(self, pair: str, lbas: range, *, fua: bool = False, step: int | None = None) -> ScsiOutcome:
-        """A numbered write, checked. Raises SessionError."""
+        """Send a uniquely numbered write and report it to the checkers. Raise ``SessionError``."""
         client = self._port(pair)
         await client.session()
         value, begin = next(self._numbers), self._journal.clock()
@@ -246,7 +246,7 @@ class Host:
             self._journal.note(self.name, "has flushed", pair)
 
     async def read(self, pair: str, lbas: range) -> None:
-        """Raises SessionError."""
+        """Read blocks and report the result to the checkers. Raise ``SessionError``."""
         client = self._port(pair)
         await client.session()
         reads = self._registers.begin_read(pair, self.serial, lbas)
@@ -267,21 +267,21 @@ class Host:
         await self._readiness.check(self._client, pair, self.serial, standing, result)
 
     async def read_all(self, pair: str) -> None:
-        """At the end: every block that anybody may have written."""
+        """Read and check the whole volume, at the end of a run."""
         regions = range(REGIONS[pair])
         for first in (region * _REGION for region in regions):
             for attempt in range(_READ_ATTEMPTS):
                 try:
                     await self.read(pair, range(first, first + _REGION))
                     break
-                except SessionError:  # it was shared with a command of before the healing, whose time is up only now
+                except SessionError:  # a command from before the repair timed out and closed the session
                     if attempt == _READ_ATTEMPTS - 1:
                         raise
 
     # ------------------------------------------------------------------------------------------------ the quorum volume
 
     def challenge(self) -> None:
-        """The heartbeat is lost."""
+        """Simulate the loss of the cluster heartbeat, which makes this host race for the quorum volume."""
         if self.cluster is not None and self.cluster.alive and hasattr(self, "_challenged"):
             self._challenged.set()
 
@@ -314,7 +314,7 @@ class Host:
         elif chance < workload.stray + workload.reset:
             await self._reset()
         elif self._owner and chance < workload.stray + workload.reset + workload.new_login:
-            await self._quorum.log_out()  # it is the owner all the same
+            await self._quorum.log_out()  # the host remains the owner
         elif not self._owner or chance < workload.stray + workload.reset + 0.3:
             await self._reserve()
         elif chance > 1 - workload.release:
@@ -339,9 +339,9 @@ class Host:
         begin = self._journal.clock()
         self._owner = False
         outcome = await execute_with_ua_retry(self._quorum, LUNS["quorum0"], RESERVE, b"", 0, 8.0)
-        words = "GOOD" if outcome.status == ScsiStatus.GOOD else f"status {outcome.status:02X}h"
-        self._journal.note(self.name, "reserves:", words)
-        self._journal.outcomes[f"RESERVE {words}"] += 1
+        text = "GOOD" if outcome.status == ScsiStatus.GOOD else f"status {outcome.status:02X}h"
+        self._journal.note(self.name, "reserves:", text)
+        self._journal.outcomes[f"RESERVE {text}"] += 1
         if outcome.status == ScsiStatus.GOOD:
             self._owner = True
             self._ledger.reserved("quorum0", self.serial, self._quorum.nexus, begin, self._journal.clock())

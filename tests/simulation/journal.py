@@ -1,4 +1,4 @@
-"""What happened in a run, in order: readable, and as one digest."""
+"""The ordered record of a run's events, available as text and as a digest."""
 
 import hashlib
 from collections import Counter
@@ -8,7 +8,7 @@ _LINE = 240
 
 
 class Journal:
-    """``clock`` gives virtual seconds. Entries are formatted only when somebody wants to read them."""
+    """The events, counters and violations of a run. ``clock`` returns virtual seconds; formatting is lazy."""
 
     def __init__(self) -> None:
         self.clock: Callable[[], float] = lambda: 0.0
@@ -26,14 +26,14 @@ class Journal:
         self.note("FAULT", kind, *what)
 
     def violated(self, text: str) -> None:
-        """The run ends at once: what follows would only be confusing."""
+        """Record a violation. The first one ends the run, because later ones would be its consequences."""
         self.note("VIOLATION", text)
         if not self.violations:
             self.violations.append(text)
             self.ended()
 
     def digest(self) -> str:
-        """Digest the entries: equal for equal seeds, whichever process ran them."""
+        """Return a hash of the entries except log lines. A seed gives the same digest in every process."""
         state = hashlib.sha256()
         for entry in self.entries:
             if entry[1] != "log":
@@ -41,7 +41,7 @@ class Journal:
         return state.hexdigest()
 
     def tail(self, count: int) -> list[str]:
-        """The last entries that a person wants to see."""
+        """Return the last ``count`` entries as text, omitting network traffic."""
         chosen = [entry for entry in self.entries if entry[1] != "net"]
         lines = (
             f"{entry[0]:10.4f}  {' '.join(str(part) for part in entry[1:])}" for entry in chosen[len(chosen) - count :]

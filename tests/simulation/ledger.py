@@ -1,7 +1,7 @@
-"""Checks what the arrays make durable: one value per epoch, votes that are kept, decisions that both have voted for.
+"""Checker for the commit protocol: one value per epoch, no retracted votes, no commit without both votes.
 
-It sees each pair record at the moment when it is durable, and so knows better than any array what is decided: an
-epoch is decided from the moment when both arrays have it durably, as a vote or as a decision.
+It sees each pair record as it becomes durable, and so knows the true state before either array does. An epoch counts as
+committed once both arrays have stored it, as prepared or committed.
 """
 
 from collections.abc import Callable, Mapping
@@ -16,21 +16,21 @@ from tests.simulation.journal import Journal
 
 @dataclass
 class Span:
-    """While the arrays are apart; ``end`` is when they were no longer."""
+    """A period of split brain, which lasts until ``end``."""
 
     end: float = inf
 
 
 @dataclass(frozen=True)
 class Decided:
-    """From ``since`` on, this is the latest epoch."""
+    """An epoch and the time at which it was committed."""
 
     since: float
     value: PairEpoch
 
 
 class Ledger:
-    """``decided`` is told of each epoch in its order: the pair, the epoch before, the new one."""
+    """The true history of epochs. Listeners in ``decided`` receive (pair, previous epoch, new epoch) in order."""
 
     def __init__(self, journal: Journal, serials: tuple[str, str], pairs: tuple[str, ...]) -> None:
         self._journal = journal
@@ -46,60 +46,61 @@ class Ledger:
         self.history: dict[str, list[Decided]] = {pair: [Decided(0.0, PairEpoch())] for pair in pairs}
         self.decided: list[Callable[[str, PairEpoch, PairEpoch], None]] = []
         self.parted: list[Callable[[str], None]] = []
-        """Told of each pair of which both arrays have gone on alone: a split brain."""
+        """Listeners called with the pair when a split brain begins."""
         self.incomplete: list[Callable[[str, str], None]] = []
-        """Told of each half that is promoted although it never had everything: the pair, and the array."""
+        """Listeners called with (pair, serial) when an inconsistent replica is promoted."""
 
     def truth(self, pair: str) -> PairEpoch:
-        """The latest decided epoch."""
+        """Return the latest committed epoch."""
         return self.history[pair][-1].value
 
     def record(self, pair: str, serial: str) -> PairRecord:
-        """What an array durably knows."""
+        """Return an array's durable record of the pair."""
         return self._records[pair, serial]
 
     def whole(self, pair: str) -> bool:
-        """True once the P-VOL has durably everything: its halves have been equal since the latest epoch began."""
+        """Return True if the P-VOL has durably recorded that it has been in sync in the latest epoch."""
         value = self.truth(pair)
         record = self._records.get((pair, value.p_serial), PairRecord())
         return record.committed == value and record.was_in_sync
 
     def forced(self, pair: str, serial: str, *, incomplete: bool = False) -> None:
-        """An operator takes a pair over by force: from here on the word counts as the other array's vote.
+        """Register a forced takeover, which replaces the peer's vote.
 
-        ``incomplete``: also where the half is known to be outdated, or was never complete.
+        With ``incomplete``, the takeover may also promote a superseded or inconsistent replica.
         """
         self._words[pair, serial] = incomplete
 
     def given_up(self, pair: str, serial: str) -> None:
-        """An operator deletes a pair by force: as with :meth:`forced`."""
+        """Register a forced deletion, which replaces the peer's vote."""
         self._deletions.add((pair, serial))
 
     def apart(self, pair: str) -> bool:
-        """True while both arrays have gone on alone, and know of different epochs."""
+        """Return True while the pair is in split brain."""
         spans = self._apart[pair]
         return bool(spans) and spans[-1].end == inf
 
     def left_behind(self, pair: str, serial: str, begin: float) -> bool:
-        """True if an array was outdated by force at some moment since ``begin``: nobody has told it, maybe.
+        """Return True if a forced takeover had superseded the array, perhaps unknown to it, at any time since
+        ``begin``.
 
-        Both are while the arrays are apart: each was told by an operator that the other one does not count.
+        During a split brain this is true of both arrays.
         """
         apart = any(span.end >= begin for span in self._apart[pair])
         return apart or any(value.superseded == serial for value in self._during(pair, begin, self._journal.clock()))
 
     def turned_back(self, serial: str, records: Mapping[str, PairRecord]) -> None:
-        """An array has an earlier state again; what it has voted for counts all the same."""
+        """Register that an array was restored to these records. Its earlier votes still count."""
         for pair, record in records.items():
             self._records[pair, serial] = record
 
     def saved(self, serial: str, pair: str, record: PairRecord) -> None:
-        """An array's record is durable."""
+        """Check and register a pair record that has become durable."""
         before = self._records[pair, serial]
         accepted = f", vote {record.prepared.epoch}" if record.prepared is not None else ""
         self._journal.note(serial, pair, _words(record.committed), "now", record.state.name + accepted)
         if record.committed.epoch < before.committed.epoch:
-            self._journal.violated(f"{pair}: array {serial} goes back to epoch {record.committed.epoch}")
+            self._journal.violated(f"{pair}: array {serial} rolled back to epoch {record.committed.epoch}")
         self._records[pair, serial] = record
         if record.committed.epoch > before.committed.epoch:
             if self._is_forced(serial, pair, record.committed):
@@ -110,7 +111,7 @@ class Ledger:
         self._votes_of(serial, pair, record)
         if record.committed.epoch > self.truth(pair).epoch:
             self._journal.violated(
-                f"{pair}: array {serial} holds epoch {record.committed.epoch} for decided, without the other one's vote"
+                f"{pair}: array {serial} committed epoch {record.committed.epoch} without the peer's vote"
             )
 
     def _is_forced(self, serial: str, pair: str, value: PairEpoch) -> bool:
@@ -118,12 +119,12 @@ class Ledger:
         return alone and self._values.get((pair, value.epoch)) != value
 
     def _force(self, serial: str, pair: str, before: PairRecord, value: PairEpoch) -> None:
-        """An outdated half that has not heard of it may be taken over as well: there is nobody who could forbid it."""
+        """Check and register a forced takeover. It may promote a replica that does not know that it is superseded."""
         incomplete = self._words.pop((pair, serial))
         own_side = Side.P_VOL if before.committed.p_serial == serial else Side.S_VOL
         whole = before.was_in_sync or before.committed.source is own_side
         if (before.committed.superseded == serial or not whole) and not incomplete:
-            what = "which is outdated" if whole else "whose half was never complete"
+            what = "which is superseded" if whole else "whose replica is inconsistent"
             self._journal.violated(f"{pair}: epoch {value.epoch} promotes array {serial}, {what}")
         self._go_alone(serial, pair, value)
         if not whole:
@@ -132,12 +133,12 @@ class Ledger:
                 listener(pair, serial)
 
     def _is_deletion(self, serial: str, pair: str, value: PairEpoch) -> bool:
-        """Not where it hears of that of the other array, or votes for one."""
+        """Return True if this is the array's own forced deletion, rather than one that it adopted or voted for."""
         alone = (pair, serial) in self._deletions and value.state is PairState.SMPL
         return alone and self._values.get((pair, value.epoch)) != value
 
     def _go_alone(self, serial: str, pair: str, value: PairEpoch) -> None:
-        """It needs no other vote. What the array left behind has voted for alone can never be decided any more."""
+        """Commit an epoch without the peer's vote. Any epoch that only the peer has prepared becomes void."""
         self._by_force.setdefault((pair, value.epoch), []).append(value)
         other = next(each for each in self._serials if each != serial)
         self._alone[pair, serial] = value
@@ -153,7 +154,7 @@ class Ledger:
             self._decide(pair, value)
 
     def _join(self, pair: str) -> None:
-        """One of them has heard of the other's epoch, and follows."""
+        """End a split brain if both arrays now have the same committed epoch."""
         one, other = (self._records[pair, serial] for serial in self._serials)
         if not self.apart(pair) or one.committed != other.committed:
             return
@@ -164,20 +165,20 @@ class Ledger:
 
     def _votes_of(self, serial: str, pair: str, record: PairRecord) -> None:
         if self.apart(pair):
-            return  # nobody counts them
+            return  # votes are not counted during a split brain
         for value in (record.committed, record.prepared):
             if value is not None:
                 self._vote(serial, pair, value)
         self._count(pair, record)
 
     def _vote(self, serial: str, pair: str, value: PairEpoch) -> None:
-        """Only the leader proposes, and never two values: so nobody can vote for another one, but one left behind."""
+        """Register a vote and check that its epoch has only one value, except after a forced takeover."""
         alone = self._by_force.get((pair, value.epoch), ())
         if value in alone or (alone and value != self._records[pair, serial].committed):
             return
         known = self._values.setdefault((pair, value.epoch), value)
         if known != value and known.group and self._by_force and known.epoch > self.truth(pair).epoch:
-            # A vote of a group, of which another pair was taken over by force, is void (``storage_model.pair.agreement``).
+            # A forced takeover of one pair voids the group's proposal (``storage_model.pair.agreement``).
             self._votes -= {(pair, each, known.epoch) for each in self._serials}
             known = self._values[pair, value.epoch] = value
         self._votes.add((pair, serial, value.epoch))
@@ -191,7 +192,9 @@ class Ledger:
             if all((pair, serial, value.epoch) in self._votes for serial in self._serials):
                 outdated = self.truth(pair).superseded
                 if outdated and value.p_serial == outdated and value.state is not PairState.COPY:
-                    self._journal.violated(f"{pair}: epoch {value.epoch} promotes array {outdated}, which is outdated")
+                    self._journal.violated(
+                        f"{pair}: epoch {value.epoch} promotes array {outdated}, which is superseded"
+                    )
                 self._decide(pair, value)
 
     def _decide(self, pair: str, value: PairEpoch) -> None:
@@ -201,7 +204,7 @@ class Ledger:
         for listener in self.decided:
             listener(pair, before, value)
 
-    # --------------------------------------------------------------------------------------------- what hosts were told
+    # -------------------------------------------------------------------------------------------- results seen by hosts
 
     def _during(self, pair: str, begin: float, end: float) -> list[PairEpoch]:
         history = self.history[pair]
@@ -213,17 +216,17 @@ class Ledger:
         ]
 
     def reserved(self, pair: str, serial: str, nexus: ITNexus, begin: float, end: float) -> None:
-        """A host was told GOOD by its shim: it was the decided owner at some moment since it had asked."""
+        """Check that a host whose RESERVE returned GOOD was the committed owner at some time during the command."""
         if self.left_behind(pair, serial, begin):
             return
         epochs = self._during(pair, begin, end)
         if not any(_owned_by_host(value, serial, nexus) for value in epochs):
             self._journal.violated(
-                f"{pair}: {nexus.initiator_name} was told GOOD, but the owner was {[str(v.owner) for v in epochs]}"
+                f"{pair}: {nexus.initiator_name} got GOOD, but the owner was {[str(v.owner) for v in epochs]}"
             )
 
     def written(self, pair: str, serial: str, nexus: ITNexus, begin: float, end: float) -> None:
-        """A write to the quorum volume was acknowledged: nobody else owned it all the time."""
+        """Check that no other host owned the quorum volume throughout an acknowledged write."""
         if self.left_behind(pair, serial, begin):
             return
         epochs = self._during(pair, begin, end)
@@ -234,7 +237,7 @@ class Ledger:
 
 
 def _owned_by_host(value: PairEpoch, serial: str, nexus: ITNexus) -> bool:
-    """Whichever login of it has won."""
+    """Return True if any login of the nexus's host owns the epoch."""
     owner = value.owner
     return owner is not None and (owner.serial, owner.nexus.initiator_name) == (serial, nexus.initiator_name)
 

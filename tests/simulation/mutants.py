@@ -1,7 +1,6 @@
-"""Known-bad variants of the system: parts of it exchanged for wrong ones, to show that the checkers find each.
+"""Mutants for the simulator: deliberate bugs that show that its checkers are able to fail.
 
-A checker that cannot fail proves nothing. None of this exists outside of the simulation: methods are replaced while a
-seed runs.
+A mutant replaces product methods only while a seed runs, so the product needs no hooks.
 """
 
 import asyncio
@@ -151,8 +150,8 @@ def _merged(original: Method) -> Method:
 
 
 def _always_reconcilable(original: Method) -> Method:
-    def reconcilable(self: Any, told: Any) -> bool:
-        original(self, told)
+    def reconcilable(self: Any, status: Any) -> bool:
+        original(self, status)
         self._replica.peer.note_superseded_writes(has_any=False)
         return True
 
@@ -305,16 +304,16 @@ VARIANTS: dict[str, tuple[Patch, ...]] = {
     "flush-error-told-once": ((UnflushedWrites, "mark_all_lost", _told_once), (Replica, "flush", _told_to_nobody_else)),
     "quorum-open-to-all": ((host_access, "_quorum_write_status", _open_to_all),),
 }
-"""By name: whose methods they are, and what makes the wrong one out of the right one."""
+"""Patches by mutant name: (owner, attribute, function that turns the original into the faulty version)."""
 
 
 @contextmanager
 def variant(name: str | None) -> Iterator[None]:
-    """Everything inside runs with the wrong parts; None: with none."""
+    """Apply the named mutant for the duration of the context. None applies no patches."""
     with ExitStack() as undo:
-        for owner, attribute, wrong in {**VARIANTS, **STRETCHED_VARIANTS}[name] if name is not None else ():
+        for owner, attribute, mutate in {**VARIANTS, **STRETCHED_VARIANTS}[name] if name is not None else ():
             original = getattr(owner, attribute)
-            setattr(owner, attribute, wrong(original))
+            setattr(owner, attribute, mutate(original))
             undo.callback(setattr, owner, attribute, original)
         undo.callback(_background.clear)
         yield

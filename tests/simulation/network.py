@@ -1,7 +1,7 @@
-"""Machines, and TCP connections between them as transports in memory: delays, partitions, resets, half-open ends.
+"""Simulated machines and in-memory TCP connections, with delays, partitions, resets and half-open connections.
 
-Inside one connection nothing is reordered or lost, as TCP has it: what a partition holds up arrives when it heals. Two
-connections may overtake each other.
+As in TCP, a connection neither reorders nor drops data: data held up by a partition arrives when the partition heals.
+There is no ordering between connections.
 """
 
 import asyncio
@@ -20,11 +20,11 @@ if TYPE_CHECKING:
 
 _SYN_SECONDS = (1.0, 2.0, 4.0, 8.0)
 _SEGMENT_SPLIT = 0.03
-_FIN, _RESET = b"FIN", b"RST"  # told from data by identity
+_FIN, _RESET = b"FIN", b"RST"  # distinguished from data by identity
 
 
 class Machine:
-    """What loses its power as a whole. ``sites`` says which machines are near each other."""
+    """A machine, whose processes all lose power together."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -44,7 +44,7 @@ class Path:
 
 
 class _Socket:
-    """What is left of a file descriptor: system calls on it fail, so that everything goes through the transport."""
+    """A stub socket. Its file descriptor is invalid, so that all I/O must go through the transport."""
 
     def __init__(self, name: tuple[str, int]) -> None:
         self._name = name
@@ -59,11 +59,11 @@ class _Socket:
         return nullcontext(self)
 
     def listen(self, backlog: int) -> None:
-        """It does, and everybody who comes is accepted."""
+        """Do nothing, because every connection is accepted."""
 
 
 class Listener:
-    """Stands for ``asyncio.Server``."""
+    """A simulated ``asyncio.Server``."""
 
     def __init__(self, network: "Network", process: Process, factory: Callable[[], Any], name: tuple[str, int]) -> None:
         self.process = process
@@ -73,7 +73,7 @@ class Listener:
         self._network = network
 
     async def start_serving(self) -> None:
-        """It has been from the start: nothing comes in between."""
+        """Do nothing, because the listener accepts connections from its creation."""
 
     def close(self) -> None:
         self._network.listeners.pop(self.name, None)
@@ -90,7 +90,7 @@ class _Pipe:
 
 
 class Endpoint(asyncio.Transport):
-    """One end of a connection. ``gone``: its process was killed, and nothing at that end knows of it any more."""
+    """One end of a connection. ``gone`` is set once its process has been killed."""
 
     def __init__(self, network: "Network", process: Process, own: tuple[str, int], peer: tuple[str, int]) -> None:
         super().__init__({"sockname": own, "peername": peer, "socket": _Socket(own)})
@@ -129,7 +129,7 @@ class Endpoint(asyncio.Transport):
             self.network.loop.call_soon(self.drain, context=self.process.context)
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Nothing is ever held back for want of room."""
+        """Do nothing, because the send buffer is unlimited."""
 
     def get_write_buffer_size(self) -> int:
         return 0
@@ -155,7 +155,7 @@ class Endpoint(asyncio.Transport):
     # ------------------------------------------------------------------------------------------------------ the network
 
     def accept(self, factory: Callable[[], Any]) -> None:
-        """In the process of the listener."""
+        """Create the protocol for an accepted connection. Runs in the listener's process."""
         self.protocol = factory()
         self.protocol.connection_made(self)
 
@@ -164,7 +164,7 @@ class Endpoint(asyncio.Transport):
         self.drain()
 
     def drain(self) -> None:
-        """Hand over what has arrived."""
+        """Deliver arrived data to the protocol, unless the path is blocked or reading is paused."""
         pipe = self.peer.outgoing
         while pipe.arrived and pipe.queue:
             if pipe.path.blocked:
@@ -179,7 +179,7 @@ class Endpoint(asyncio.Transport):
     def _take(self, data: bytes) -> None:
         if self.closed:
             if data is not _FIN and data is not _RESET:
-                self.network.reset(self.peer, self.outgoing)  # nobody is here who would read it
+                self.network.reset(self.peer, self.outgoing)  # data for a closed socket causes a reset
             return
         if data is _RESET:
             self._lose(ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET)))
@@ -273,7 +273,7 @@ class Network:
         return path.delay * (0.5 + self.random.random())
 
     def send(self, sender: Endpoint, data: bytes) -> None:
-        """In order behind what is under way; sometimes in two pieces."""
+        """Queue data for in-order delivery, occasionally split into two segments."""
         receiver, pipe = sender.peer, sender.outgoing
         if receiver.gone:
             receiver.unheard = True
@@ -290,7 +290,7 @@ class Network:
             self.loop.happen_at(pipe.last_due, receiver.arrive, context=receiver.process.context)
 
     def reset(self, receiver: Endpoint, pipe: _Pipe) -> None:
-        """What is under way is lost, and the receiver is told that the connection is no more."""
+        """Discard the data in flight and send a reset to the receiver."""
         pipe.queue.clear()
         pipe.arrived = 0
         if not receiver.gone:
@@ -304,11 +304,11 @@ class Network:
         self.path(source, destination).blocked = True
 
     def refuse(self, one: str, other: str, *, refused: bool) -> None:
-        """No new connection between two machines."""
+        """Start or stop refusing new connections between two machines."""
         self.path(one, other).refused = self.path(other, one).refused = refused
 
     def unblock(self, source: str, destination: str) -> None:
-        """What waited arrives now."""
+        """Unblock one direction and deliver the data that was held up."""
         path = self.path(source, destination)
         path.blocked = False
         stalled, path.stalled = path.stalled, {}
@@ -317,14 +317,14 @@ class Network:
             self.loop.call_soon(receiver.drain, context=receiver.process.context)
 
     def reset_between(self, one: str, other: str) -> None:
-        """Every connection between two machines is reset at both ends."""
+        """Reset both ends of every connection between two machines."""
         for endpoint in list(self.endpoints):
             name, peer = endpoint.process.machine.name, endpoint.peer.process.machine.name
             if {name, peer} == {one, other} and not endpoint.closed:
                 self.reset(endpoint, endpoint.peer.outgoing)
 
     def kill(self, process: Process, *, power: bool) -> None:
-        """The process is gone. Its peers are told by the kernel; not if the machine lost its power."""
+        """Kill a process. Its peers get a FIN or a reset, unless the machine lost power."""
         process.kill()
         for name in [name for name, listener in self.listeners.items() if listener.process is process]:
             del self.listeners[name]
@@ -344,7 +344,7 @@ class Network:
                 self.send(endpoint, _FIN)
 
     def boot(self, machine: Machine) -> None:
-        """The machine has power again, and answers for connections that it has never heard of."""
+        """Power a machine on, and reset the old connections on which it was sent data while down."""
         machine.up = True
         machine.boots += 1
         for endpoint in list(self.endpoints):

@@ -1,4 +1,4 @@
-"""The person with pairctl: makes pairs, splits, resyncs, swaps and deletes them, and repairs what a fault broke."""
+"""A simulated pairctl operator, who creates, splits, resyncs, swaps, deletes and repairs pairs at random."""
 
 import asyncio
 from collections.abc import Callable
@@ -23,14 +23,14 @@ _SECONDS = 5.0
 _GOOD = {PairRole.P_VOL: PairOption.GOOD_P_VOL, PairRole.S_VOL: PairOption.GOOD_S_VOL}
 _AFTER_FORCE = StatusFlag.SUPERSEDED | StatusFlag.PEER_SUPERSEDED | StatusFlag.SPLIT_BRAIN
 _RESULTS = {int(result): result.name for result in TakeoverResult}
-_GIVES_THE_P_VOL_UP = 0.03  # in a repair, though it may be complete: the S-VOL's data is wanted
-_AT_THE_P_VOL = 0.1  # there it only opens what the fence level holds back
+_GIVES_THE_P_VOL_UP = 0.03  # probability that a repair names the S-VOL as the resync source
+_AT_THE_P_VOL = 0.1  # a forced takeover at the P-VOL only lifts the fence level's write block
 
 
 def _fits_a_group(command: PairControlOut) -> bool:
-    """True if the command may be given for the whole group.
+    """Return True if the command may be applied to the whole group.
 
-    One that names a side may only where that is the default: another pair's good side was not looked at.
+    It may name only the default resync source, because the operator has not inspected the other pairs.
     """
     match command.service_action:
         case PairOut.SPLIT | PairOut.SWAP_RESYNC:
@@ -42,7 +42,7 @@ def _fits_a_group(command: PairControlOut) -> bool:
 
 @dataclass
 class Habits:
-    """What the operator does how often; ``think`` in seconds is a mean, the others are chances at each look."""
+    """The operator's behaviour. ``think`` is a mean in seconds; the other numbers are probabilities per poll."""
 
     think: float
     split: float
@@ -52,17 +52,17 @@ class Habits:
     delete: float
     repair: float
     group: float
-    """To mean the whole group, where a pair is spoken of."""
+    """Probability of applying a command to the whole group."""
     force: float
-    """To take over by force where the other array cannot be reached."""
+    """Probability of a forced takeover while the peer is unreachable."""
     split_brain: float
-    """And at both arrays, or at one that is outdated; only if it is above 0."""
+    """Probability of also forcing a takeover at the second array or at a superseded replica."""
     stays: bool = False
-    """To leave the P-VOLs where they are."""
+    """Whether the operator avoids swapping split pairs."""
 
 
 class Operator:
-    """Works on both arrays, over its own sessions. ``calm``: only brings pairs to PAIR."""
+    """An operator with a session to each array. While ``calm`` is set, it only brings pairs to PAIR."""
 
     def __init__(
         self,
@@ -75,14 +75,14 @@ class Operator:
     ) -> None:
         self.calm = False
         self.write_anew: Callable[[str], None] = lambda pair: None
-        """Has hosts copy the volumes of a pair, at both arrays, each onto itself."""
+        """Callback that rewrites a pair's volumes in place at both arrays, to clear lost writes."""
         self._random = random
         self._journal = journal
         self._registers = registers
         self._ledger = ledger
         self._pairs = pairs
         self._forced: dict[str, str] = {}
-        """Where, until the pair is seen to mirror again: only in some worlds an operator takes over at both arrays."""
+        """The array of each pair's forced takeover, until it mirrors again. Prevents unintended split brain."""
         self._habits = habits
         self._clients: dict[str, Client] = {}
 
@@ -104,7 +104,7 @@ class Operator:
 
     async def _act(self, array: str, pair: str, status: PairStatus) -> None:
         mirrors = status.state in (PairState.COPY, PairState.PAIR) and status.flags & StatusFlag.LINK_UP
-        if mirrors and self._forced.get(pair) == array:  # the other one may not have heard of the takeover yet
+        if mirrors and self._forced.get(pair) == array:  # only there: the peer may not know of the takeover yet
             del self._forced[pair]
         apart = not status.flags & StatusFlag.LINK_UP and status.state in (PairState.PSUS, PairState.PSUE)
         at_the_p_vol = max(_AT_THE_P_VOL, self._habits.split_brain)
@@ -127,16 +127,16 @@ class Operator:
                 await self._disturb(array, pair, status)
 
     async def _do(self, array: str, pair: str, command: PairControlOut, *, alone: bool = False) -> None:
-        named = self._habits.split_brain > 0 and command.options  # for a pair that is to be decided by itself
+        named = self._habits.split_brain > 0 and command.options  # an explicit resync source applies to one pair only
         if not alone and not named and _fits_a_group(command) and self._random.random() < self._habits.group:
             command = replace(command, options=command.options | PairOption.GROUP)
-        words = f"{command.service_action.name} {command.options!r}"
-        self._journal.note("operator", "asks", array, pair, words)
+        text = f"{command.service_action.name} {command.options!r}"
+        self._journal.note("operator", "asks", array, pair, text)
         self._journal.outcomes[f"operator {command.service_action.name}"] += 1
         await send_pair_control(self._clients[array], LUNS[pair], command, b"", _SECONDS)
 
     async def _create(self, array: str, pair: str, command: PairControlOut) -> None:
-        """Refused for lost writes, which may be at both arrays: another look finds them written anew."""
+        """Create the pair. If that is rejected because of lost writes, rewrite the volumes for the next attempt."""
         try:
             await self._do(array, pair, command)
         except PairRefused as refused:
@@ -145,7 +145,7 @@ class Operator:
             raise
 
     async def _force(self, array: str, pair: str) -> None:
-        """``pairctl takeover --force``, of the pair or of its group. What only the other array has is given up."""
+        """Run ``pairctl takeover --force`` on one pair or all, discarding writes that only the peer has."""
         units = await find_pairs(self._clients[array], _SECONDS)
         if self._random.random() < 0.5:
             units = [unit for unit in units if unit.status.pair_name == pair]
@@ -155,8 +155,8 @@ class Operator:
         for unit in units:
             self._forced[unit.status.pair_name] = array
             self._ledger.forced(unit.status.pair_name, SERIALS[array], incomplete=incomplete)
-        tell = partial(self._journal.note, "operator", "is told:")
-        results = await take_over(self._clients[array], units, _SECONDS, tell, force=True, incomplete=incomplete)
+        report = partial(self._journal.note, "operator", "is told:")
+        results = await take_over(self._clients[array], units, _SECONDS, report, force=True, incomplete=incomplete)
         self._journal.note("operator", "has taken over at", array, results)
         for number in results.values():
             self._journal.outcomes[f"operator TAKEOVER {_RESULTS.get(number, 'refused')}"] += 1
@@ -168,12 +168,12 @@ class Operator:
         return self._habits.split_brain > 0 and StatusFlag.SPLIT_BRAIN in status.flags
 
     async def _give_up(self, array: str, pair: str) -> None:
-        """``pairctl delete --force``, where the arrays cannot be joined: another look creates the pair anew."""
+        """Run ``pairctl delete --force`` to end a split brain. A later poll recreates the pair."""
         self._ledger.given_up(pair, SERIALS[array])
         await self._do(array, pair, PairControlOut(PairOut.DELETE, PairOption.FORCE), alone=True)
 
     async def _choose(self, array: str, pair: str, verb: PairOut, status: PairStatus) -> None:
-        """Resync what a forced takeover has left: refused before a side is named, and any side may be."""
+        """Resync after a forced takeover, either without a resync source or with a random one."""
         if self._random.random() < 0.5:
             await self._do(array, pair, PairControlOut(verb), alone=True)
             return
@@ -183,18 +183,18 @@ class Operator:
         except PairRefused as refused:
             if refused.refusal is not Refusal.OUTDATED:
                 raise
-            # Complete, but for what its disk has lost.
+            # The replica is consistent except for the writes that its disk lost.
             options = _GOOD[good] | PairOption.FORCE
             await self._do(array, pair, PairControlOut(verb, options, expected_epoch=status.epoch), alone=True)
 
     async def _name(self, array: str, pair: str, verb: PairOut, status: PairStatus, good: PairRole) -> None:
-        """A side is named by its present role; the verb holds for the epoch in which that was seen."""
+        """Resync from the replica that has role ``good``, provided that the epoch is still that of ``status``."""
         serial = status.serial if good is status.role else status.peer_serial
         self._registers.named(pair, serial)
         await self._do(array, pair, PairControlOut(verb, _GOOD[good], expected_epoch=status.epoch), alone=True)
 
     async def _repair(self, array: str, pair: str, status: PairStatus) -> None:
-        """The P-VOL is good, unless the array says that only the S-VOL is complete."""
+        """Resync a pair in PSUE, normally from the P-VOL unless the array rejects it as the source."""
         if not self.calm and self._random.random() > self._habits.repair:
             return
         if not self.calm and self._random.random() < _GIVES_THE_P_VOL_UP:
@@ -216,7 +216,7 @@ class Operator:
             await self._take_the_s_vol(array, pair, verb, status)
 
     async def _take_the_s_vol(self, array: str, pair: str, verb: PairOut, status: PairStatus) -> None:
-        """By force where it has an earlier state, and the P-VOL was never complete: there is nothing better."""
+        """Resync from the S-VOL. Use force if it was rolled back, because the P-VOL is no better."""
         good = PairControlOut(verb, PairOption.GOOD_S_VOL, expected_epoch=status.epoch)
         try:
             await self._do(array, pair, good)
@@ -227,7 +227,7 @@ class Operator:
             await self._do(array, pair, replace(good, options=good.options | PairOption.FORCE), alone=True)
 
     async def _mend(self, array: str, pair: str, verb: PairOut, status: PairStatus) -> None:
-        """A disk has lost writes: the other half is good, unless it was never complete, or has lost some as well."""
+        """Resync after a disk lost writes: try each replica as the source, then force the consistent one."""
         lost = (Refusal.SUSPENDED_BY_ERROR, Refusal.OUTDATED, Refusal.INCOMPLETE)
         good = PairControlOut(verb, PairOption.GOOD_P_VOL, expected_epoch=status.epoch)
         try:
@@ -244,7 +244,7 @@ class Operator:
                 raise
             if refused.refusal is Refusal.INCOMPLETE:
                 complete = PairOption.GOOD_P_VOL
-            # It lacks no more than what nobody has flushed.
+            # That replica lacks only unflushed writes.
             await self._do(array, pair, replace(good, options=complete | PairOption.FORCE), alone=True)
 
     async def _resync(self, array: str, pair: str, status: PairStatus) -> None:
@@ -272,7 +272,7 @@ class Operator:
             await self._do(array, pair, PairControlOut(PairOut.SPLIT, options))
 
     def _split_chance(self, pair: str, status: PairStatus) -> float:
-        """Figure 10: a quorum pair is split for the next race."""
+        """Return the probability of a split. An unowned quorum pair is usually split to arm it (Figure 10)."""
         if pair == "quorum0" and status.owner is None:
             return 0.8
         return self._habits.split * (0.2 if status.state is PairState.COPY else 1.0)

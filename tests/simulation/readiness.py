@@ -1,4 +1,4 @@
-"""Checks TEST UNIT READY against READ: where a path says that it is ready, multipath software tries I/O for ever."""
+"""Checker that TEST UNIT READY agrees with READ. Multipath software retries I/O forever on a path that is ready."""
 
 from collections.abc import Sequence
 
@@ -14,14 +14,14 @@ _SECONDS = 8.0
 
 
 class Readiness:
-    """Checks that no half says it is ready and refuses reads."""
+    """Checks that no replica reports ready while it fails reads with NOT READY."""
 
     def __init__(self, journal: Journal, arrays: Sequence[SimulatedArray]) -> None:
         self._journal = journal
         self._arrays = {array.serial: array for array in arrays}
 
     def standing(self, pair: str, serial: str) -> object:
-        """What the half answers by; None: its array does not run."""
+        """Return the state that determines the replica's readiness, or None if its array is not running."""
         control = self._arrays[serial].controls.get(pair)
         if control is None:
             return None
@@ -29,9 +29,9 @@ class Readiness:
         return replica.record, replica.record.prepared, replica.is_connected
 
     async def check(self, client: Client, pair: str, serial: str, before: object, outcome: ScsiOutcome) -> None:
-        """After a READ that ended with ``outcome``; ``before`` is how the half stood when it was sent.
+        """If a READ failed with NOT READY, check that TEST UNIT READY fails too.
 
-        Raises SessionError.
+        ``before`` is the result of :meth:`standing` when the READ was sent. Raise ``SessionError``.
         """
         refused = outcome.status == ScsiStatus.CHECK_CONDITION
         if not refused or decode_sense(outcome.sense).sense_key != SenseKey.NOT_READY:
@@ -40,4 +40,4 @@ class Readiness:
         if answer.status != ScsiStatus.GOOD:
             self._journal.outcomes["not ready"] += 1
         elif before is not None and self.standing(pair, serial) == before:
-            self._journal.violated(f"{pair}: array {serial} says that it is ready, and refuses reads")
+            self._journal.violated(f"{pair}: array {serial} passes TEST UNIT READY but fails reads with NOT READY")

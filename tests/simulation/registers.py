@@ -1,8 +1,8 @@
-"""Checks what hosts read against what they were told of their writes: each block is a register.
+"""Checker for read results, which models each block as a register.
 
-A block may read as its last acknowledged write, or as any write that overlapped or followed it and whose outcome is
-unknown. Both halves of a pair are one register, until a split opens the S-VOL for writes; a resync makes them one again
-with the values of the side that is good.
+A read may return the last acknowledged write, or any concurrent or later write whose outcome is unknown. Both replicas
+share one register until a split makes the S-VOL writable or a forced takeover separates them. A resync merges them
+again, with the values of the resync source.
 """
 
 from collections.abc import Callable
@@ -14,11 +14,11 @@ from storage_model.pair.states import PairState, Side
 from tests.simulation.journal import Journal
 
 NAMED_SECONDS = 30.0
-"""So long an operator's word may take effect."""
+"""Seconds for which an operator's choice of resync source may still take effect."""
 
 
 class Outcome(Enum):
-    """What a host knows of its write."""
+    """The outcome of a write, as seen by its host."""
 
     ACKNOWLEDGED = "acknowledged"
     REFUSED = "refused before it touched the medium"
@@ -32,7 +32,7 @@ class _Block:
     writing: dict[int, None] = field(default_factory=dict)
     readers: dict[int, "Read"] = field(default_factory=dict)
     volatile: dict[int, None] = field(default_factory=dict)
-    """What was overwritten, but may be back after a loss of power: nobody has flushed since."""
+    """Overwritten values that a power loss can bring back, because there has been no flush since."""
     volatile_anything: bool = False
     acknowledged_at: int = 0
 
@@ -70,7 +70,7 @@ class _Block:
 
 
 class _Register:
-    """All blocks of one side, or of both."""
+    """The allowed values of all blocks of one replica, or of both."""
 
     def __init__(self, anything: bool = False) -> None:
         self._anything = anything
@@ -91,7 +91,7 @@ class _Register:
         return list(self._blocks.values())
 
     def lost_power(self, kept: set[int]) -> None:
-        """But for the blocks in ``kept``."""
+        """Allow the pre-flush values again in all blocks except those in ``kept``."""
         for lba, block in self._blocks.items():
             if lba not in kept:
                 block.lost_power()
@@ -106,7 +106,7 @@ class _Register:
 
 @dataclass
 class Write:
-    """A write under way: ``blocks`` get ``value``."""
+    """An in-flight write of ``value`` to ``lbas``."""
 
     pair: str
     serial: str
@@ -115,20 +115,20 @@ class Write:
     register: _Register
     overlapping: list[dict[int, None]]
     decisions: int
-    """How many epochs of the pair had been decided when it began."""
+    """Number of epochs of the pair that had been committed when the write began."""
     power_lost: bool = False
-    """The array lost its power meanwhile: an acknowledgement that comes now may be older."""
+    """Whether the array lost power during the write, so that its acknowledgement may predate the loss."""
     moved: bool = False
-    """The array's register has changed meanwhile, and maybe changed back."""
+    """Whether the array's register was replaced during the write, even if it was later restored."""
     image_lost: bool = False
-    """The S-VOL's array did."""
+    """Whether the S-VOL's array lost power during the write."""
     landed: set[str] = field(default_factory=set)
-    """Arrays that have it in their page cache."""
+    """Serial numbers of the arrays that have the write in their page cache."""
 
 
 @dataclass
 class Read:
-    """A read of one block under way; ``seen`` is all that it may find."""
+    """An in-flight read of one block. ``seen`` holds the values that it may return."""
 
     pair: str
     serial: str
@@ -141,10 +141,11 @@ class Read:
 
 
 class Registers:
-    """Knows what hosts may read of all pairs.
+    """The model of the values that hosts may read from each pair.
 
-    ``where`` tells the role and epoch of an array's half, as far as it runs. ``mirrors`` tells whether it is the P-VOL
-    of a pair in PAIR. ``strict``: after a forced takeover an operator has to name the good side in any case.
+    ``where(pair, serial)`` returns a token for the replica's role or epoch, or None if its reads need not be current.
+    ``mirrors(pair, serial)`` returns whether it is a mirroring P-VOL. With ``strict``, discarding a superseded
+    replica's unmirrored writes requires the operator to name the resync source.
     """
 
     def __init__(
@@ -165,28 +166,31 @@ class Registers:
         self._side = {(pair, serial): _Register() for pair in pairs for serial in serials}
         self._writes: dict[int, Write] = {}
         self._unknown: dict[int, Write] = {}
-        """Ended for their hosts, but maybe not at the array, until the host writes there again: its next session waits
-        for what is left of the one before."""
+        """Writes that failed at the host but may still be pending at the array.
+
+        An entry is removed when the host writes the block again, because a new session waits for the old one's
+        commands.
+        """
         self._acknowledged = {(pair, serial): 0 for pair in pairs for serial in serials}
         self._decisions = dict.fromkeys(pairs, 0)
         self._image = {pair: _Register() for pair in pairs}
-        """What the S-VOL has if mirroring stops now: all acknowledged writes, and any of those under way.
+        """The S-VOL's contents if mirroring stopped now: all acknowledged writes, and any of those in flight.
 
-        That holds while it is whole.
+        Valid only while the S-VOL is consistent.
         """
         self._image_behind: set[str] = set()
-        """Pairs whose S-VOL's array has lost its power in this epoch, which the P-VOL's may not have noticed."""
+        """Pairs whose S-VOL's array lost power in this epoch, possibly unnoticed by the P-VOL's array."""
         self._kept: dict[str, set[int]] = {}
-        """While a swap fetches: the blocks that its P-VOL has acknowledged, which the source's medium has as well."""
+        """During a swap's fetch, the blocks acknowledged by the new P-VOL, which are also durable at the source."""
         self._named: list[tuple[float, str, str]] = []
         self._parted: set[str] = set()
-        """Pairs whose halves both have writes of their own, by force, until an operator has named the good one."""
+        """Pairs in split brain, until the operator names the resync source."""
         self._alone: set[tuple[str, str]] = set()
-        """Pairs, and arrays that have acknowledged writes of them which were not mirrored, since they last were."""
+        """(pair, serial) of arrays that have acknowledged unmirrored writes since the pair last mirrored."""
         self._numbers = 0
         self.checked = 0
 
-    # ----------------------------------------------------------------------------------------------- what hosts do
+    # --------------------------------------------------------------------------------------------------------- host I/O
 
     def begin_write(self, pair: str, serial: str, lbas: range, value: int) -> Write:
         register = self._side[pair, serial]
@@ -212,7 +216,7 @@ class Registers:
         return write
 
     def landed(self, serial: str, pair: str, value: int) -> None:
-        """A host's write has reached the page cache of an array: in a later epoch, if it had to wait so long."""
+        """Record that a host's write reached an array's page cache, possibly in a later epoch than it began in."""
         if value in self._writes:
             self._writes[value].landed.add(serial)
         late = self._unknown.get(value)
@@ -245,11 +249,11 @@ class Registers:
                 self._alone.add((write.pair, write.serial))
 
     def begin_flush(self, pair: str, serial: str) -> tuple[int, object]:
-        """To be given to :meth:`end_flush`."""
+        """Return a token for :meth:`end_flush`."""
         return self._next(), self._where(pair, serial)
 
     def end_flush(self, pair: str, serial: str, begun: tuple[int, object]) -> None:
-        """What was acknowledged before it began is on both media now; at the S-VOL it means nothing."""
+        """Mark the writes acknowledged before the flush began as durable. A flush at an S-VOL has no effect."""
         number, where = begun
         if where is not None and self._where(pair, serial) == where:
             for block in self._side[pair, serial].blocks():
@@ -261,10 +265,10 @@ class Registers:
     def lost_power(
         self, serial: str, truth: Callable[[str], PairEpoch], whole: Callable[[str], bool], only: str | None = None
     ) -> None:
-        """An array's page cache is gone, or that of ``only`` one volume.
+        """Account for the loss of an array's page cache, or of that of the volume ``only``.
 
-        Of the S-VOL that must not matter, unless it has what nobody else has: after a swap, until the P-VOL is
-        ``whole``, what was acknowledged before.
+        A loss at the S-VOL must not affect reads, unless it has the only copy of earlier writes. That is the case after
+        a swap, until the new P-VOL is ``whole``.
         """
         for pair, side in self._side:
             if side != serial or only not in (None, pair):
@@ -302,7 +306,7 @@ class Registers:
         return reads
 
     def end_read(self, reads: list[Read], values: list[int] | None) -> None:
-        """None: it failed."""
+        """Check the values read, unless the read failed (None) or the replica changed its role during the read."""
         for read in reads:
             del read.register.block(read.lba).readers[read.number]
         first = reads[0]
@@ -314,63 +318,63 @@ class Registers:
             self.checked += 1
             if value not in read.seen and not read.anything:
                 self._journal.violated(
-                    f"{read.pair}: block {read.lba} at array {read.serial} reads {value}, may be {sorted(read.seen)}"
+                    f"{read.pair}: block {read.lba} at array {read.serial} read {value}, allowed: {sorted(read.seen)}"
                 )
 
-    # ------------------------------------------------------------------------------------------ what becomes of pairs
+    # ----------------------------------------------------------------------------------------------- pair state changes
 
     def named(self, pair: str, serial: str) -> None:
-        """An operator names the array whose data is good."""
+        """Record that an operator named this array as the resync source."""
         self._named.append((self._journal.clock(), pair, serial))
 
     def parted(self, pair: str) -> None:
-        """See ``Ledger.parted``."""
+        """Record the start of a split brain."""
         self._parted.add(pair)
 
     def incomplete(self, pair: str, serial: str) -> None:
-        """See ``Ledger.incomplete``: what it has may be of any time."""
+        """Allow any value at an inconsistent replica that was promoted."""
         self._side[pair, serial] = _Register(anything=True)
 
     def mirroring(self, pair: str, serial: str) -> None:
-        """COPY has become PAIR: the S-VOL has everything."""
+        """Record the transition from COPY to PAIR, after which the S-VOL has all data."""
         self._image[pair] = self._side[pair, serial].copy()
         if pair in self._image_behind:
             self._image[pair].lost_power(set())
         self._kept.pop(pair, None)
 
     def decided(self, pair: str, before: PairEpoch, value: PairEpoch) -> None:
-        """See ``Ledger.decided``."""
+        """Split, merge or reset the pair's registers for a newly committed epoch."""
         self._decisions[pair] += 1
         self._image_behind.discard(pair)
         p_vol, s_vol = self._roles(before if before.state is not PairState.SMPL else value)
         old = dict(self._side)
-        if value.superseded:  # what an operator has said before was not about this
-            self._named = [word for word in self._named if word[1] != pair]
+        if value.superseded:  # earlier choices of a resync source do not apply to this takeover
+            self._named = [entry for entry in self._named if entry[1] != pair]
         if value.state is PairState.SMPL:
-            if pair not in self._parted:  # else each half keeps what it has
+            if pair not in self._parted:  # in a split brain, each replica keeps its data
                 self._side[pair, s_vol] = _Register(anything=True)
-                if pair in self._kept:  # nor had the P-VOL fetched everything
+                if pair in self._kept:  # the P-VOL had not finished fetching either
                     self._side[pair, p_vol] = _Register(anything=True)
         elif before.state is PairState.SMPL and not value.superseded:
-            # Created; outdated, it is a takeover by an array that has not heard of the deletion.
+            # The pair was created. A superseding epoch would be a takeover by an array that missed the deletion.
             self._parted.discard(pair)
             self._side[pair, s_vol] = self._side[pair, p_vol]
         elif value.superseded and not before.superseded:
             if self._side[pair, p_vol] is self._side[pair, s_vol]:
                 self._side[pair, s_vol] = self._image[pair].copy()
-            if pair in self._kept and value.superseded == p_vol:  # it had not fetched everything, and never will
+            if pair in self._kept and value.superseded == p_vol:  # the P-VOL's fetch will never finish
                 self._side[pair, p_vol] = _Register(anything=True)
         elif value.state is PairState.COPY and self._side[pair, p_vol] is not self._side[pair, s_vol]:
             good = self._good(pair, before, value)
             self._parted.discard(pair)
             self._side[pair, p_vol] = self._side[pair, s_vol] = good
         elif value.state is PairState.COPY and self._gives_up(pair, p_vol, value):
-            given_up = self._side[pair, p_vol]  # the P-VOL's data since the pair broke off, but maybe nothing is
+            given_up = self._side[pair, p_vol]  # its writes since the suspension may or may not be discarded
             self._side[pair, p_vol] = self._side[pair, s_vol] = self._image[pair].copy()
             self._side[pair, p_vol].unite(given_up)
         elif value.state is PairState.PSUS and value.s_vol_writable and not before.s_vol_writable:
             self._side[pair, s_vol] = self._side[pair, p_vol].copy()
-            if not self._mirrors(pair, p_vol):  # it broke off after the vote: what was written since is at one array
+            if not self._mirrors(pair, p_vol):  # mirroring stopped after the vote; later writes are unmirrored
                 self._side[pair, s_vol].unite(self._image[pair])
         if value.state in (PairState.COPY, PairState.PAIR):
             self._alone -= {(pair, serial) for serial in self._serials}
@@ -382,20 +386,22 @@ class Registers:
         if value.state is not PairState.PSUS or before.state is not PairState.PSUS:
             for serial in self._serials:
                 self._acknowledged[pair, serial] = 0
-        for write in self._writes.values():  # those may land before or after
+        for write in self._writes.values():  # these may be applied before or after the change
             register = self._side[write.pair, write.serial]
             if write.pair == pair and register is not old[write.pair, write.serial]:
                 write.moved = True
                 for lba in write.lbas:
                     register.block(lba).allow(write.value)
         if fetches:
-            self._image[pair] = self._side[pair, self._roles(value)[1]].copy()  # whole from the beginning
+            self._image[pair] = self._side[
+                pair, self._roles(value)[1]
+            ].copy()  # the source is consistent from the start
 
     def _roles(self, value: PairEpoch) -> tuple[str, str]:
         return value.p_serial, next(serial for serial in self._serials if serial != value.p_serial)
 
     def _gives_up(self, pair: str, p_vol: str, value: PairEpoch) -> bool:
-        """The P-VOL's data, for that of the other half, which an operator has named."""
+        """Return True if the resync overwrites the P-VOL from the other replica, which an operator has named."""
         source = self._roles(value)[0 if value.source is Side.P_VOL else 1]
         return source != p_vol and bool(self._named_now(pair) - {p_vol})
 
@@ -404,7 +410,7 @@ class Registers:
         return {serial for when, name, serial in self._named if name == pair and when >= since}
 
     def _good(self, pair: str, before: PairEpoch, value: PairEpoch) -> _Register:
-        """After both sides may have been written: whose values hold now."""
+        """Check the choice of resync source for diverged replicas, and return the register that is valid from now."""
         p_vol, s_vol = self._roles(before)
         new_p_vol, new_s_vol = self._roles(value)
         chosen = new_p_vol if value.source is Side.P_VOL else new_s_vol
@@ -419,7 +425,7 @@ class Registers:
             written = {serial for serial in (p_vol, s_vol) if self._acknowledged[pair, serial]}
             allowed = named | (written if len(written) == 1 else set() if written else {p_vol, s_vol})
         if chosen not in allowed and pair in self._parted:
-            self._journal.violated(f"{pair}: epoch {value.epoch} ends a split brain of which nobody has named a side")
+            self._journal.violated(f"{pair}: epoch {value.epoch} ends a split brain without a named resync source")
         elif chosen not in allowed:
             self._journal.violated(f"{pair}: epoch {value.epoch} discards writes that were acknowledged at {p_vol}")
         register = self._side[pair, chosen]

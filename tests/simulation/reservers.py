@@ -1,4 +1,4 @@
-"""Cluster software that fences by persistent reservations: registers, reserves, preempts, reads what there is."""
+"""Simulated cluster software that fences with persistent reservations: register, reserve, preempt and read keys."""
 
 import asyncio
 from collections.abc import Callable
@@ -28,7 +28,7 @@ _Out = PersistentReserveOut
 
 @dataclass(frozen=True)
 class Fencing:
-    """How hosts use persistent reservations of a pair. ``think`` in seconds is a mean, ``preempt`` a chance."""
+    """Parameters of the reservation workload. ``think`` is a mean in seconds, ``preempt`` a probability."""
 
     pair: str
     think: float
@@ -36,7 +36,7 @@ class Fencing:
 
 
 class Reserver:
-    """One host's. ``client`` is its port, whose nexus is also the one that writes."""
+    """One host's reservation workload. It uses the same I_T nexus as the host's writes."""
 
     def __init__(
         self,
@@ -55,12 +55,12 @@ class Reserver:
         self._tables = tables
         self._made = 0
         self._key = 0
-        """Registered as far as is known; 0: not."""
+        """The key that the host believes is registered; 0 for none."""
         self._others: list[int] = []
         self._client: Client
 
     async def run(self, client: Client, may_work: Callable[[], bool]) -> None:
-        """While ``may_work()``."""
+        """Send commands until cancelled, pausing while ``may_work()`` is false."""
         self._client, self._key = client, 0
         while True:
             await asyncio.sleep(self._fencing.think * self._random.expovariate(1.0))
@@ -69,7 +69,7 @@ class Reserver:
             try:
                 await self._step()
             except SessionError:
-                self._key = 0  # nobody knows
+                self._key = 0  # the registration state is unknown
                 await asyncio.sleep(0.3 * self._random.random())
 
     async def _step(self) -> None:
@@ -96,7 +96,7 @@ class Reserver:
             await self._read_keys()
 
     async def _register(self) -> None:
-        """With a key that nobody has had."""
+        """Register a key that has never been used."""
         self._made += 1
         key = self._number << 32 | self._made
         ignoring = not self._key or self._random.random() < 0.3
@@ -113,11 +113,11 @@ class Reserver:
             await self._order(action, self._key, self._random.choice(victims), self._random.choice(_TYPES))
 
     async def _order(self, action: PersistentReserveOut, key: int, action_key: int = 0, kind: int = 0) -> Answer:
-        """PERSISTENT RESERVE OUT, checked. Raises SessionError."""
+        """Send a PERSISTENT RESERVE OUT and report it to the checker. Raise ``SessionError``."""
         await self._client.session()
         data = BasicParameters(key, action_key).encode()
-        order = PrOutRequest(self._client.nexus, 0, action, kind, data, (1,))
-        begun = self._tables.begin_order(self._fencing.pair, self._serial, order)
+        request = PrOutRequest(self._client.nexus, 0, action, kind, data, (1,))
+        begun = self._tables.begin_order(self._fencing.pair, self._serial, request)
         answer = Answer.NONE
         try:
             outcome = await self._execute(reserve_out_cdb(action, kind, len(data)), data, 0)
@@ -127,7 +127,7 @@ class Reserver:
             self._journal.outcomes[f"{action.name} {answer.name}"] += 1
             self._tables.end_order(begun, answer)
         if answer is Answer.CONFLICT:
-            await self._read_keys()  # it may be preempted, or another one reserves
+            await self._read_keys()  # this host was preempted, or another holds the reservation
         elif answer is not Answer.GOOD:
             await asyncio.sleep(0.3 * self._random.random())
         return answer
@@ -144,7 +144,7 @@ class Reserver:
         return outcome.data_in if good else None
 
     async def _read_keys(self) -> list[int]:
-        """The others' keys, checked."""
+        """Send READ KEYS, check the result, and return the other hosts' keys."""
         await self._client.session()
         begin = self._journal.clock()
         data = await self._read(PersistentReserveIn.READ_KEYS)
@@ -168,7 +168,7 @@ class Reserver:
         return held
 
     async def clear(self) -> None:
-        """At the end, when nothing is broken: keys are read, and anybody can register and clear."""
+        """Check at the end of a run that the host can read keys, register and clear."""
         for _ in range(_CLEARING_TRIES):
             self._key = 0
             try:
@@ -179,7 +179,7 @@ class Reserver:
             except SessionError:
                 pass
             await asyncio.sleep(0.5)
-        self._journal.violated(f"nothing is broken any more, but reservations of {self._fencing.pair} do not change")
+        self._journal.violated(f"{self._fencing.pair}: REGISTER or CLEAR still fails after all faults were repaired")
 
 
 def _answer(outcome: ScsiOutcome) -> Answer:

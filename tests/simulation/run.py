@@ -1,4 +1,4 @@
-"""What every simulated run has: virtual time, a network, a journal, and an end."""
+"""The base of every simulated run: virtual time, network, journal and cleanup."""
 
 import asyncio
 import gc
@@ -20,7 +20,7 @@ from tests.simulation.network import Network
 
 @dataclass
 class Result:
-    """What the run of one seed came to."""
+    """The result of running one seed."""
 
     seed: int
     violations: list[str]
@@ -35,7 +35,7 @@ class Result:
 
 
 class Run(ABC):
-    """``random`` draws everything; the same seed is the same run."""
+    """One run. All randomness derives from the seed, so the same seed gives the same run."""
 
     def __init__(self, seed: int, random: Random) -> None:
         self.seed = seed
@@ -49,17 +49,17 @@ class Run(ABC):
 
     @abstractmethod
     async def main(self) -> None:
-        """All of it."""
+        """Run the scenario."""
 
     def run(self) -> None:
-        """Until the end, or the first violation."""
+        """Run :meth:`main` until it returns or a violation occurs, then clean up."""
         loop = self.loop
 
         def wrong(_: object, context: dict[str, Any]) -> None:
             error = context.get("exception")
             task = context.get("future") or context.get("task")
             where = getattr(task.get_coro(), "__qualname__", "?") if isinstance(task, asyncio.Task) else ""
-            self.journal.violated(f"an error that nobody handles: {context['message']}: {where} {error!r}")
+            self.journal.violated(f"unhandled exception: {context['message']}: {where} {error!r}")
 
         loop.set_exception_handler(wrong)
         main = loop.create_task(self.main())
@@ -70,13 +70,13 @@ class Run(ABC):
             assert self.journal.violations
         except Stuck as stuck:
             self.journal.violated(str(stuck))
-        except Exception as error:  # the seed is told, and what led to it
-            self.journal.violated(f"the run could not be ended: {error!r}")
+        except Exception as error:  # as a violation, it is reported with its seed and journal
+            self.journal.violated(f"the run raised an exception: {error!r}")
         finally:
             self.close()
 
     def result(self, checked: int, explained: int, *, digest: bool, tail: int) -> Result:
-        """After :meth:`run`; ``tail``: so many of the last lines of the journal."""
+        """Return the result after :meth:`run`, with the last ``tail`` lines of the journal."""
         journal = self.journal
         return Result(
             self.seed,
@@ -105,11 +105,11 @@ class Run(ABC):
 
 
 def _ignore(_: object) -> None:
-    """For a callback whose answer nobody wants."""
+    """Discard a return value."""
 
 
 class _LogToJournal(logging.Handler):
-    """Errors are violations: nothing that is injected here is worth more than a warning to an array."""
+    """A logging handler that copies records into the journal."""
 
     def __init__(self, journal: Journal) -> None:
         super().__init__()
@@ -123,7 +123,7 @@ class _LogToJournal(logging.Handler):
 
 @contextmanager
 def surroundings(run: Run, *, verbose: bool) -> Iterator[None]:
-    """Logging, clocks, chance and the garbage collector are the simulator's while a seed runs."""
+    """Take over logging, the clocks and the global random generator, and disable garbage collection, for a run."""
     root, wall_clock, monotonic, chance = logging.getLogger(), time.time, time.monotonic, random.getstate()
     handler, level, disabled = _LogToJournal(run.journal), root.level, logging.root.manager.disable
     root.addHandler(handler)

@@ -1,4 +1,4 @@
-"""A stretched pair in the simulated system: hosts at both arrays, and what they saw must be possible for one volume."""
+"""Simulation of a stretched pair: hosts use both arrays, and their history must be linearizable."""
 
 import asyncio
 import itertools
@@ -29,19 +29,19 @@ BLOCKS = 6
 _HOSTS = (("host-a", "array-a"), ("host-b", "array-a"), ("host-c", "array-b"), ("host-d", "array-b"))
 _HEALING_SECONDS = 120.0
 _ONE_AT_A_TIME = 0.3
-"""In so many worlds each fault is healed before the next."""
+"""Fraction of runs in which each fault is repaired before the next."""
 _SLOWER = ("disk stalls", "link slow")
 _LONGEST_SECONDS = 8.1
 _SILENCE_SECONDS = 6.0
-"""Of all hosts at both arrays, with one fault: until it is noticed, and the other array has been asked for."""
+"""Longest time for which a single fault may stall all hosts: failure detection plus the tiebreak."""
 _LATEST_SECONDS = 6.0
-"""What is late has arrived by then."""
+"""Time after which all delayed messages have arrived."""
 _MISCOMPARE = 0xE
 _FLUSH = bytes((OperationCode.SYNCHRONIZE_CACHE_10,)) + bytes(9)
 
 
 class StretchedHost:
-    """One client with paths to one array; several commands at once."""
+    """A host with one session to one array, on which it sends three concurrent commands."""
 
     def __init__(self, name: str, array: str, world: "StretchedWorld") -> None:
         self.name = name
@@ -108,7 +108,7 @@ class StretchedHost:
 
 
 class _Faults(Faults):
-    """Those that a stretched pair has to survive, and the witness's."""
+    """The faults that a stretched pair must survive, including witness faults."""
 
     def __init__(self, world: "StretchedWorld") -> None:
         a, b = world.arrays
@@ -137,9 +137,9 @@ class _Faults(Faults):
             "witness down": self._witness_down,
             "witness restored": self._witness_restored,
         }
-        if not world.leased:  # no lease survives it
+        if not world.leased:  # leases are unsafe if a clock stops
             kinds["machine paused"] = self._machine_paused
-        if world.one_at_a_time:  # else it may be the only disk that has a write
+        if world.one_at_a_time:  # with other faults, the failing disk could hold the only copy of a write
             kinds |= {"disk fails": self._disk_fails, "flush fails": self._flush_fails}
         self._kinds = {kind: kinds[kind] for kind in kinds if random.random() < 0.5}
         self._witness = world.etcd
@@ -150,25 +150,25 @@ class _Faults(Faults):
         return _LONGEST_SECONDS - 0.1 if self._alone else super()._lasting(longest)
 
     async def one_at_a_time(self, count: int) -> None:
-        """Each when all is whole again: somebody always goes on."""
+        """Inject ``count`` faults, each after full recovery, and check that none stalls all hosts for too long."""
         kinds = [kind for kind in self._kinds if kind not in _SLOWER]
         self._at_decisions, self._alone = 0.0, True
         for kind in self._random.choices(kinds, k=count) if kinds else ():
             began = self._loop.time()
             self._kinds[kind]()
             await self._undo_until(began + _LONGEST_SECONDS)
-            await self._world.until_whole(f"the pair does not mirror after: {kind}")
+            await self._world.until_whole(f"mirroring did not resume after: {kind}")
             silence = self._world.silence(began)
             if silence > _SILENCE_SECONDS:
-                self._journal.violated(f"{kind}: nobody was answered for {silence:.1f} s")
+                self._journal.violated(f"{kind}: no host command completed for {silence:.1f} s")
 
     def _power_lost(self, array: SimulatedArray) -> None:
-        """While both have everything: what one has alone is gone with its page cache, as with any disk's."""
+        """Cut an array's power, but only while mirroring, because unmirrored cached writes would be lost."""
         if self._world.whole:
             self._array_down(array, power=True)
 
     def _machine_paused(self) -> None:
-        """As a virtual machine is: its clocks stand still."""
+        """Pause an array like a virtual machine, so that its clock stops too."""
         array = self._random.choice(self._arrays)
         process, began = array.process, self._loop.now()
         if array.name in self._busy or process is None:
@@ -182,7 +182,7 @@ class _Faults(Faults):
         self._begin("machine paused", array.name, wake, 7.0)
 
     def _witness_restored(self) -> None:
-        """Once: now, or when it does the most harm, just after an array was named."""
+        """Restore the witness, once per run: now, or just after a tiebreak, when it does the most harm."""
 
         def restore() -> None:
             if not (self._over or self._journal.faults["witness restored"]):
@@ -198,13 +198,13 @@ class _Faults(Faults):
         array = self._random.choice(self._arrays).name
         if WITNESS + array in self._busy:
             return
-        ways = [(array, WITNESS), (WITNESS, array)][: self._random.choice((1, 2))]
-        for way in ways:
-            self._network.block(*way)
+        directions = [(array, WITNESS), (WITNESS, array)][: self._random.choice((1, 2))]
+        for direction in directions:
+            self._network.block(*direction)
 
         def undo() -> None:
-            for way in ways:
-                self._network.unblock(*way)
+            for direction in directions:
+                self._network.unblock(*direction)
 
         self._begin("witness out of reach", WITNESS + array, undo, 8.0)
 
@@ -216,7 +216,7 @@ class _Faults(Faults):
 
 
 class StretchedWorld(Run):
-    """All parts of a run."""
+    """One run with a stretched pair: two arrays, four hosts, a witness and a fault injector."""
 
     def __init__(self, seed: int) -> None:
         random = Random(f"stretched {seed}")
@@ -243,7 +243,7 @@ class StretchedWorld(Run):
         for array in self.arrays:
             array.disk.slowness = random.choice((1.0, 1.0, 10.0))
         self.answered: list[float] = []
-        """When."""
+        """The completion times of host commands."""
         self.think = random.choice((0.1, 0.3) if self.one_at_a_time else (0.03, 0.06, 0.2))  # those runs are longer
         self.numbers = itertools.count(1)
         self.histories: list[list[Operation]] = [[] for _ in range(BLOCKS)]
@@ -254,30 +254,30 @@ class StretchedWorld(Run):
         for array in self.arrays:
             array.start(self.loop)
         await self._create()
-        await self.until_whole("the pair does not come to PAIR")
+        await self.until_whole("the new pair did not reach PAIR")
         working = [Process(host.name, host.machine, self.loop).start(host.run()) for host in self.hosts]
         await asyncio.sleep(0.5)
         await self.misfortunes()
         self.faults.heal()
         self.journal.note("everything is healed")
-        await self.until_whole("nothing is broken any more, but the pair does not mirror")
+        await self.until_whole("mirroring did not resume after all faults were repaired")
         await asyncio.sleep(1.0)
         for host in self.hosts:
             host.working = False
         await asyncio.gather(*working)
         await asyncio.sleep(_LATEST_SECONDS)
-        await self.until_whole("it does not stay so")
+        await self.until_whole("mirroring stopped again without a fault")
         self._check()
 
     async def misfortunes(self) -> None:
-        """While hosts work; all is healed afterwards."""
+        """Inject faults while the hosts run. The caller repairs all faults afterwards."""
         if self.one_at_a_time:
             await self.faults.one_at_a_time(3)
         else:
             await self.faults.run(self.random.choice((3.0, 8.0)), self.random.choice((0.3, 1.0, 3.0)))
 
     async def _create(self) -> None:
-        """An operator asks for the pair, until it is there."""
+        """Create the pair, retrying for up to 10 seconds."""
         for _ in range(100):
             await asyncio.sleep(0.1)
             array = self.arrays[0]
@@ -302,7 +302,7 @@ class StretchedWorld(Run):
 
     @property
     def whole(self) -> bool:
-        """Both mirror, and have an arbiter."""
+        """Whether both replicas are connected, failover-ready and not in doubt."""
         replicas = self._replicas()
         return len(replicas) == 2 and all(
             replica.is_failover_ready and replica.is_connected and not replica.is_in_doubt for replica in replicas
@@ -312,27 +312,27 @@ class StretchedWorld(Run):
         return [control.replica for array in self.arrays for control in array.controls.values()]
 
     def silence(self, since: float) -> float:
-        """The longest time from then on in which no host was answered."""
+        """Return the longest interval after ``since`` in which no host command completed, in seconds."""
         times = [since, *(at for at in self.answered if at > since), self.loop.time()]
         return max(after - before for before, after in itertools.pairwise(times))
 
     def _check(self) -> None:
         for lba, history in enumerate(self.histories):
-            if wrong := first_impossible(history):
-                lines = "\n    ".join(map(str, around(history, wrong)))
-                self.journal.violated(f"block {lba}: {wrong}; before it:\n    {lines}")
+            if impossible := first_impossible(history):
+                lines = "\n    ".join(map(str, around(history, impossible)))
+                self.journal.violated(f"block {lba}: {impossible}; before it:\n    {lines}")
         one, other = (bytes(array.disk.volumes[PAIR].live) for array in self.arrays)
         if one != other:
-            self.journal.violated("in PAIR, and the copies differ")
+            self.journal.violated("the replicas differ although the pair is in PAIR")
 
 
 def run_stretched(seed: int, *, verbose: bool = False, digest: bool = False, tail: int = 0) -> Result:
-    """One whole run; see ``world.run_seed``."""
+    """Run one seed with a stretched pair. The options are those of ``world.run_seed``."""
     return run_world(StretchedWorld(seed), verbose=verbose, digest=digest, tail=tail)
 
 
 def run_world(world: StretchedWorld, *, verbose: bool = False, digest: bool = False, tail: int = 0) -> Result:
-    """The same of one that was made by hand."""
+    """Run an existing world, such as a scripted one, and return its result."""
     with substituted(world.random, world.etcd), surroundings(world, verbose=verbose):
         world.run()
     return world.result(sum(map(len, world.histories)), 0, digest=digest, tail=tail)

@@ -1,4 +1,4 @@
-"""Known-bad systems of stretched pairs: each leaves out one thing that the real one does, and the simulator sees it."""
+"""Simulator mutants for stretched pairs. Each omits one safeguard, and the simulator must catch it."""
 
 from collections.abc import Callable
 from functools import partial
@@ -57,4 +57,4 @@ STRETCHED_VARIANTS: dict[str, tuple[Patch, ...]] = {
     "register-used-again": ((WitnessRegisters, "new_register", _one_register_for_ever),),
     "told-without-an-answer": ((ForwardedWrites, "_on_reply", _told_when_sent),),
 }
-"""By name: whose methods they are, and what makes the wrong one out of the right one."""
+"""Patches by mutant name: (owner, attribute, function that turns the original into the faulty version)."""

@@ -1,8 +1,8 @@
-"""Checks persistent reservations of pairs: one table at both arrays, and every answer explained by its history.
+"""Checker for replicated persistent reservations: both arrays share one state, whose history explains every result.
 
-As the :class:`Ledger` does of epochs, it sees each array's record of a table at the moment when it is durable, and so
-knows when an entry is decided: both arrays have it, as a vote or in force. What hosts are told must have been so at
-some moment while they waited; an entry must be what one of their orders made of the table before it.
+Like :class:`Ledger`, it sees each array's record as it becomes durable, and so knows when an update is committed. Each
+result that a host gets must match the state at some time during the command. Each update must be the effect of one PR
+OUT request on the previous state.
 """
 
 from collections.abc import Callable
@@ -21,7 +21,7 @@ from tests.simulation.journal import Journal
 
 
 class Answer(Enum):
-    """To a PERSISTENT RESERVE OUT."""
+    """The result of a PERSISTENT RESERVE OUT. NONE means that the outcome is unknown."""
 
     GOOD = "GOOD"
     CONFLICT = "RESERVATION CONFLICT"
@@ -31,7 +31,7 @@ class Answer(Enum):
 
 @dataclass(frozen=True)
 class _Moment:
-    """From ``since`` on, this is the table."""
+    """A reservation update and the time at which it was committed."""
 
     since: float
     entry: ReservationUpdate
@@ -39,7 +39,7 @@ class _Moment:
 
 @dataclass
 class _Doubt:
-    """A vote of one array: there hosts are kept out by either table until it knows that the vote is decided."""
+    """An update that is in doubt at one array, which denies access if either the old or the new state does."""
 
     before: ReservationUpdate
     entry: ReservationUpdate
@@ -49,8 +49,10 @@ class _Doubt:
 
 @dataclass
 class Order:
-    """A PERSISTENT RESERVE OUT of a host. ``made`` are the entries that it may have made, ``sole`` that it must have:
-    no other order can be their reason."""
+    """A host's PERSISTENT RESERVE OUT request.
+
+    ``made`` lists the updates that it may have caused. ``sole`` is an update that no other request can explain.
+    """
 
     pair: str
     serial: str
@@ -59,10 +61,10 @@ class Order:
     made: list[ReservationUpdate] = field(default_factory=list)
     sole: ReservationUpdate | None = None
     victims: frozenset[ITNexus] = frozenset()
-    """The nexuses that PREEMPT AND ABORT preempts, by the entry that it made."""
+    """The nexuses that the request preempted."""
 
     def change(self, state: PersistentReservation) -> ReservationChange | None:
-        """What it makes of a table; None if nothing, as it conflicts or is wrong."""
+        """Return the request's effect on ``state``, or None if it conflicts or is invalid."""
         try:
             return self.order.parse_action(lambda name: ())[0](state)
         except CheckCondition:
@@ -71,19 +73,19 @@ class Order:
 
 @dataclass(frozen=True)
 class _Fence:
-    """PREEMPT AND ABORT was answered GOOD at ``good``, and excludes ``nexus`` since the moment numbered ``first``."""
+    """A PREEMPT AND ABORT that returned GOOD at time ``good`` and excludes ``nexus`` from history index ``first``."""
 
     nexus: ITNexus
     first: int
     good: float
     unreached: str
-    """The S-VOL's array, if the link broke after its vote: then the other one answers alone."""
+    """The S-VOL's array, if the link failed after its vote so that the P-VOL's array replied alone."""
 
 
 class Tables:
-    """Knows the tables of the pairs ``pairs``; nexuses are named by the ports of the pair's table.
+    """The reservation history of ``pairs``. Nexuses use the pair-wide target port numbers.
 
-    ``accepts_unmirrored_writes``: does an array have the P-VOL of a pair, whose writes the S-VOL does not get?
+    ``writes_alone(pair, serial)`` returns whether the array has a P-VOL whose writes are not mirrored.
     """
 
     def __init__(
@@ -104,27 +106,27 @@ class Tables:
         self._fences: dict[str, list[_Fence]] = {pair: [] for pair in pairs}
         self._writers: dict[int, ITNexus] = {}
         self._alone = dict.fromkeys(pairs, "")
-        """The array that a takeover by force left behind."""
+        """Per pair, the array that a forced takeover has superseded."""
         self._cut_off = dict.fromkeys(pairs, "")
-        """The S-VOL's array, while that of the P-VOL has decided entries alone."""
+        """Per pair, the S-VOL's array while it lacks updates that the P-VOL's array committed alone."""
         self._met = {(pair, serial): -1.0 for pair in pairs for serial in serials}
-        """Until then it was left behind: what it told meanwhile may be the past."""
+        """The time at which each array last caught up. Its results before that may be stale."""
         self.connected: Callable[[str, str], bool] = lambda pair, serial: True
-        """Whether that array reaches the other half now."""
+        """Callback (pair, serial) that returns whether the array is connected to its peer."""
         self.checked = 0
-        """Answers that were compared with the table's history."""
+        """Number of results checked against the history."""
 
     def nexus(self, serial: str, nexus: ITNexus) -> ITNexus:
-        """Translate a nexus of one array to the one that the pair's table has for it."""
+        """Translate an array's nexus to the pair-wide target port numbers."""
         return replace(nexus, target_port=target_port_offset(serial, self._other(serial)) + nexus.target_port)
 
     def _other(self, serial: str) -> str:
         return next(other for other in self._serials if other != serial)
 
-    # --------------------------------------------------------------------------------------- what arrays make durable
+    # ---------------------------------------------------------------------------------------------------- durable state
 
     def saved(self, serial: str, pair: str, record: ReservationRecord) -> None:
-        """An array's record of a table is durable."""
+        """Check and register a reservation record that has become durable."""
         before = self._records[pair, serial]
         self._records[pair, serial] = record
         entry, vote = record.committed, record.prepared
@@ -134,11 +136,11 @@ class Tables:
             self._journal.note(serial, pair, "has reservations", *entry.version, entry.state)
         self._doubt(pair, before, record)
         if entry.version < before.committed.version and self._alone[pair] != serial:
-            self._journal.violated(f"{pair}: array {serial} goes back to reservations {entry.version}")
+            self._journal.violated(f"{pair}: array {serial} rolled back to reservation update {entry.version}")
         known = self._entries.setdefault((pair, entry.version), entry)
         if known != entry:
             self._journal.violated(
-                f"{pair}: two tables are entry {entry.version}: at array {serial} {entry.state}, before {known.state}"
+                f"{pair}: update {entry.version} has two values: at array {serial} {entry.state}, before {known.state}"
             )
         if entry.version > self._latest(pair).version:
             if self._alone[pair] != serial or self._voted(pair, serial, entry):
@@ -160,33 +162,33 @@ class Tables:
         return self._history[pair][-1].entry
 
     def _voted(self, pair: str, serial: str, entry: ReservationUpdate) -> bool:
-        """The other array has it as well: what an array that was left behind decides by itself does not count."""
+        """Return True if the peer has also prepared or committed the update."""
         other = self._records[pair, self._other(serial)]
         return entry in (other.committed, other.prepared and other.prepared.update)
 
     def _decide(self, pair: str, serial: str, last: ReservationUpdate, entry: ReservationUpdate) -> None:
-        """The second of the two has it. It is one order's work, done to the table before it."""
+        """Register a committed update, and check that a pending request produces it from the previous state."""
         if not self._voted(pair, serial, entry) and self._alone[pair] != self._other(serial):
             self._cut_off[pair] = self._other(serial)
             if not self._writes_alone(pair, serial):
                 self._journal.violated(
-                    f"{pair}: array {serial} holds reservations {entry.version} for decided, without the other one's vote"
+                    f"{pair}: array {serial} committed reservation update {entry.version} without the peer's vote"
                 )
         before = last.state
         made = [(order, order.change(before)) for order in self._orders[pair]]
         reasons = [(order, change) for order, change in made if change and change.state == entry.state]
         if not reasons:
-            self._journal.violated(f"{pair}: reservations {entry.version}, {entry.state}: no host's order makes these")
+            self._journal.violated(f"{pair}: no PR OUT request explains update {entry.version}: {entry.state}")
         for order, change in reasons:
             order.made.append(entry)
             order.victims = change.preempted
         if len(reasons) == 1:
             reasons[0][0].sole = entry
-            self._orders[pair].remove(reasons[0][0])  # it does not act again
+            self._orders[pair].remove(reasons[0][0])  # a request takes effect only once
         self._history[pair].append(_Moment(self._journal.clock(), entry))
 
     def decided(self, pair: str, before: PairEpoch, value: PairEpoch) -> None:
-        """See ``Ledger.decided``: without a pair there is no table."""
+        """Track forced takeovers for a newly committed epoch, and reset the state if the pair was deleted."""
         if pair not in self._history:
             return
         if before.superseded and not value.superseded:
@@ -198,15 +200,15 @@ class Tables:
             self._history[pair].append(_Moment(self._journal.clock(), ReservationUpdate()))
 
     def forgotten(self, serial: str, pair: str) -> None:
-        """An array's record of the pair is SMPL, durably."""
+        """Clear an array's reservation record after its pair record has durably become SMPL."""
         if (pair, serial) in self._records:
             self._doubt(pair, self._records[pair, serial], ReservationRecord())
             self._records[pair, serial] = ReservationRecord()
 
-    # ---------------------------------------------------------------------------------------------- what hosts are told
+    # -------------------------------------------------------------------------------------------- results seen by hosts
 
     def _during(self, pair: str, begin: float) -> list[PersistentReservation]:
-        """The tables from ``begin`` until now."""
+        """Return the reservation states from ``begin`` until now."""
         history = self._history[pair]
         first = len(history) - 1
         while first > 0 and history[first].since >= begin:
@@ -223,26 +225,26 @@ class Tables:
         return begun
 
     def end_order(self, order: Order, answer: Answer) -> None:
-        """Whoever gets no answer may find it carried out later."""
+        """Check the result of a request. A request with an unknown outcome may still take effect later."""
         if self._may_be_past(order.pair, order.serial, order.begin):
             return
         self.checked += answer is not Answer.NONE
-        words = f"{order.pair}: {order.order.service_action.name} by {order.order.requester.initiator_name}"
+        subject = f"{order.pair}: {order.order.service_action.name} by {order.order.requester.initiator_name}"
         if answer in (Answer.CONFLICT, Answer.REFUSED):
             if order in self._orders[order.pair]:
                 self._orders[order.pair].remove(order)
             if order.sole is not None:
-                self._journal.violated(f"{words} ended with {answer.value}, but has made {order.sole.version}")
+                self._journal.violated(f"{subject} ended with {answer.value}, but caused update {order.sole.version}")
         changes = [(state, order.change(state)) for state in self._during(order.pair, order.begin)]
         if answer is Answer.CONFLICT and all(change is not None for _, change in changes):
-            self._journal.violated(f"{words} conflicts with none of the tables meanwhile")
+            self._journal.violated(f"{subject} got RESERVATION CONFLICT, but no concurrent state conflicts with it")
         if answer is not Answer.GOOD:
             return
         if order in self._orders[order.pair]:
             self._orders[order.pair].remove(order)
         if not order.made and not any(change is not None and change.state is state for state, change in changes):
-            self._journal.violated(f"{words} was answered GOOD, but has made no entry")
-        self._check_at_both(order, words)
+            self._journal.violated(f"{subject} returned GOOD but caused no update")
+        self._check_at_both(order, subject)
         if order.order.service_action is PersistentReserveOut.PREEMPT_AND_ABORT and order.sole is not None:
             self._fence(order, order.sole)
 
@@ -256,7 +258,7 @@ class Tables:
                 and at < order.sole.version
                 and self._latest(order.pair).version >= order.sole.version
             ):
-                self._journal.violated(f"{words} was answered GOOD, but array {serial} has reservations {at}")
+                self._journal.violated(f"{words} returned GOOD, but array {serial} is still at update {at}")
 
     def _fence(self, order: Order, entry: ReservationUpdate) -> None:
         history = self._history[order.pair]
@@ -267,29 +269,31 @@ class Tables:
             self._fences[order.pair].append(_Fence(nexus, first, self._journal.clock(), unreached))
 
     def read_keys(self, pair: str, serial: str, begin: float, generation: int, keys: list[int]) -> None:
-        """What READ KEYS answered."""
+        """Check a READ KEYS result against the states since ``begin``."""
         if self._may_be_past(pair, serial, begin):
             return
         self.checked += 1
         states = self._during(pair, begin)
-        told = [(state.generation, [made.key for made in state.registrations.values()]) for state in states]
-        if not any(sorted(keys) == sorted(each) and (generation == g or not keys) for g, each in told):
-            self._journal.violated(f"{pair}: READ KEYS gives {generation}: {keys}, the tables meanwhile: {told}")
+        expected = [(state.generation, [made.key for made in state.registrations.values()]) for state in states]
+        if not any(sorted(keys) == sorted(each) and (generation == g or not keys) for g, each in expected):
+            self._journal.violated(f"{pair}: READ KEYS returned {generation}: {keys}, expected one of: {expected}")
 
     def read_reservation(self, pair: str, serial: str, begin: float, held: tuple[int, int] | None) -> None:
-        """What READ RESERVATION answered: key and type."""
+        """Check a READ RESERVATION result, (key, type) or None, against the states since ``begin``."""
         if self._may_be_past(pair, serial, begin):
             return
         self.checked += 1
         states = self._during(pair, begin)
-        told = [None if (kind := state.reservation_type) is None else (state.holder_key, int(kind)) for state in states]
-        if held not in told:
-            self._journal.violated(f"{pair}: READ RESERVATION gives {held}, the tables meanwhile: {told}")
+        expected = [
+            None if (kind := state.reservation_type) is None else (state.holder_key, int(kind)) for state in states
+        ]
+        if held not in expected:
+            self._journal.violated(f"{pair}: READ RESERVATION returned {held}, expected one of: {expected}")
 
-    # ----------------------------------------------------------------------------------------------- what is let in
+    # ---------------------------------------------------------------------------------------------------- access checks
 
     def accessed(self, pair: str, serial: str, nexus: ITNexus, begin: float, *, writes: bool, good: bool) -> None:
-        """A read or write by a nexus was answered GOOD, or else RESERVATION CONFLICT."""
+        """Check a read or write that returned GOOD or, if ``good`` is false, RESERVATION CONFLICT."""
         if pair not in self._history or self._may_be_past(pair, serial, begin):
             return
         self.checked += 1
@@ -303,11 +307,11 @@ class Tables:
             self._journal.violated(f"{pair}: {nexus.initiator_name} {what} with {how} by {states[-1]}")
 
     def begin_write(self, value: int, nexus: ITNexus) -> None:
-        """The number of a write, and who makes it."""
+        """Record which nexus sends write number ``value``."""
         self._writers[value] = nexus
 
     def landed(self, serial: str, pair: str, value: int) -> None:
-        """A host's write has reached the page cache of an array."""
+        """Check that a write that reached an array's page cache was not fenced by PREEMPT AND ABORT."""
         if serial in (self._alone.get(pair), self._cut_off.get(pair)):
             return
         for fence in self._fences.get(pair, ()):
@@ -316,18 +320,18 @@ class Tables:
             since = self._history[pair][fence.first :]
             if all(_keeps_out(moment.entry.state, fence.nexus, writes=True) for moment in since):
                 self._journal.violated(
-                    f"{pair}: write {value} of {fence.nexus.initiator_name} lands at array {serial}, although"
-                    f" PREEMPT AND ABORT was answered GOOD {self._journal.clock() - fence.good:.3f} s ago"
+                    f"{pair}: write {value} of {fence.nexus.initiator_name} reached array {serial}, although"
+                    f" PREEMPT AND ABORT returned GOOD {self._journal.clock() - fence.good:.3f} s ago"
                 )
 
     # ----------------------------------------------------------------------------------------------- at the end
 
     def check_equal(self) -> None:
-        """When all is healed and quiet."""
+        """Check that both arrays have the latest state. All faults must be repaired and the hosts idle."""
         for pair in self._history:
             one, other = (self._records[pair, serial] for serial in self._serials)
             if one != other or one.prepared is not None or one.committed != self._latest(pair):
-                self._journal.violated(f"{pair}: when all is healed the tables are {one} and {other}")
+                self._journal.violated(f"{pair}: reservations did not converge after all repairs: {one} and {other}")
 
 
 def _keeps_out(state: PersistentReservation, nexus: ITNexus, *, writes: bool) -> bool:

@@ -1,4 +1,4 @@
-"""``scripts/simulate`` as a command: what it prints, and its exit status."""
+"""Output and exit status of ``scripts/simulate``."""
 
 import re
 import signal
@@ -18,7 +18,7 @@ def simulate(*arguments: str) -> "subprocess.CompletedProcess[str]":
 
 
 @pytest.mark.slow
-def test_seeds_are_told_with_the_first_one_and_figures() -> None:
+def test_campaign_prints_first_seed_and_statistics() -> None:
     run = simulate("--seeds", "2", "--seed", "110", "--jobs", "2")
     assert (run.returncode, run.stderr) == (0, "")
     first, *_, figures, checked, faults = run.stdout.splitlines()
@@ -27,21 +27,21 @@ def test_seeds_are_told_with_the_first_one_and_figures() -> None:
     assert "blocks read and checked" in checked and faults.startswith("faults: ")
 
 
-def test_time_that_is_up_ends_it() -> None:
+def test_time_limit_cuts_campaign_short() -> None:
     run = simulate("--seeds", "400", "--seed", "114", "--minutes", "0.0001", "--jobs", "1")
     assert (run.returncode, run.stderr) == (0, "")
     assert re.search(r"^first seed \d+$", run.stdout, re.MULTILINE)
-    assert run.stdout.endswith("CUT SHORT: 1 of 400 seeds were run, then --minutes 0.0001 were over\n")
+    assert run.stdout.endswith("CUT SHORT: 1 of 400 seeds ran before --minutes 0.0001 expired\n")
 
 
-def test_violation_is_told_with_the_command_that_repeats_it() -> None:
+def test_violation_prints_command_that_reproduces_it() -> None:
     run = simulate("--seeds", "9", "--seed", "5", "--variant", "vote-told-before-durable", "--jobs", "1")
     assert (run.returncode, run.stderr) == (1, "")
-    assert "seed 5 failed, the 1. that was run" in run.stdout and "VIOLATION: " in run.stdout
-    assert run.stdout.endswith("again: scripts/simulate --seed 5 --variant vote-told-before-durable\n")
+    assert "seed 5 failed (run 1 of 9)" in run.stdout and "VIOLATION: " in run.stdout
+    assert run.stdout.endswith("to reproduce: scripts/simulate --seed 5 --variant vote-told-before-durable\n")
 
 
-def test_log_of_a_seed_has_as_many_lines_as_wanted() -> None:
+def test_log_option_prints_requested_number_of_lines() -> None:
     run = simulate("--seed", "110", "--log", "5")
     assert (run.returncode, run.stderr) == (0, "")
     *log, events, digest = run.stdout.splitlines()
@@ -64,17 +64,17 @@ def test_log_of_a_seed_has_as_many_lines_as_wanted() -> None:
         ["more"],
     ],
 )
-def test_wrong_arguments_are_told(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_arguments_print_error(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     try:
         status = main(arguments)
     except SystemExit as ended:  # by argparse
         status = int(ended.code or 0)
-    told = capsys.readouterr()
-    assert (status, told.out) == (2, "")
-    assert "scripts/simulate: " in told.err
+    output = capsys.readouterr()
+    assert (status, output.out) == (2, "")
+    assert "scripts/simulate: " in output.err
 
 
-def test_wrong_arguments_end_with_2() -> None:
+def test_invalid_arguments_exit_with_2() -> None:
     run = simulate("--seeds", "0")
     assert (run.returncode, run.stdout, run.stderr) == (2, "", "scripts/simulate: --seeds must be 1 or more\n")
 

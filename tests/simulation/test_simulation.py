@@ -1,4 +1,4 @@
-"""The simulator in small: seeds pass, are the same wherever they run, and each known-bad variant is caught."""
+"""Short runs of the simulator: seeds pass and are reproducible, mutants are caught, and the checkers are accurate."""
 
 import asyncio
 import gc
@@ -29,7 +29,7 @@ from tests.simulation.stretched_mutants import STRETCHED_VARIANTS
 from tests.simulation.world import World, run_seed
 
 CAUGHT_WITHIN = 60
-"""Seeds from the stated one on: changed code makes other runs out of the same seeds."""
+"""Number of seeds to try from the listed one, because code changes alter the run that a seed produces."""
 
 CAUGHT_BY = {
     "bitmap-cleared-on-send": 14,
@@ -72,7 +72,7 @@ def test_seed_passes(seed: int) -> None:
 
 STRETCHED_CAUGHT_BY = {
     "goes-on-without-asking": 0,
-    "reads-unconfirmed": 284,  # few seeds do; the explorer does not depend on luck
+    "reads-unconfirmed": 284,  # few seeds catch it; the model checker always does
     "power-loss-forgotten": 8,
     "register-used-again": 21,
     "told-without-an-answer": 0,
@@ -80,7 +80,7 @@ STRETCHED_CAUGHT_BY = {
 
 
 def test_seeds_of_a_stretched_pair_pass() -> None:
-    """Now and then a seed draws no fault, and which one changes with each frame that the arrays send more."""
+    """Some seeds inject no fault, and which ones depends on the exact frames that the arrays send."""
     results = [run_stretched(seed) for seed in range(30, 38)]
     assert [result for result in results if result.violations or result.checked <= 50] == []
     assert sum(bool(result.faults) for result in results) >= 6
@@ -88,7 +88,7 @@ def test_seeds_of_a_stretched_pair_pass() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", STRETCHED_VARIANTS)
-def test_known_bad_variant_of_a_stretched_pair_is_caught(name: str) -> None:
+def test_stretched_mutant_is_caught(name: str) -> None:
     with variant(name):
         first = STRETCHED_CAUGHT_BY[name]
         assert any(run_stretched(seed).violations for seed in range(first, first + CAUGHT_WITHIN))
@@ -96,7 +96,7 @@ def test_known_bad_variant_of_a_stretched_pair_is_caught(name: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", VARIANTS)
-def test_known_bad_variant_is_caught(name: str) -> None:
+def test_mutant_is_caught(name: str) -> None:
     results: list[Result] = []
     with variant(name):
         for seed in range(CAUGHT_BY[name], CAUGHT_BY[name] + CAUGHT_WITHIN):
@@ -107,8 +107,8 @@ def test_known_bad_variant_is_caught(name: str) -> None:
 
 
 @pytest.mark.parametrize(("length", "lands"), [(REGION_BYTES, False), (4 * BLOCK, True)])
-async def test_what_a_crash_leaves_of_a_copy_is_no_write_of_a_host(length: int, lands: bool) -> None:
-    """Seed 1324666027: an old write in it counted as one that had landed after PREEMPT AND ABORT."""
+async def test_resync_write_torn_by_crash_is_not_reported_as_host_write(length: int, lands: bool) -> None:
+    """Seed 1324666027: old data in a torn resync write was reported as a write after PREEMPT AND ABORT."""
     disk, landed = Disk("array-a", Random(1), Journal()), list[int]()
     disk.landed = lambda volume, number: landed.append(number)
     volume = SimulatedVolume(disk, "data0", 2 * REGION_BYTES)
@@ -122,10 +122,8 @@ async def test_what_a_crash_leaves_of_a_copy_is_no_write_of_a_host(length: int, 
 
 @pytest.mark.parametrize("whole", [False, True])
 @pytest.mark.parametrize("fetches", [False, True])
-def test_the_s_vols_loss_of_power_excuses_an_unflushed_write_only_while_it_has_what_the_p_vol_lacks(
-    whole: bool, fetches: bool
-) -> None:
-    """Nor then what the P-VOL has acknowledged while it fetched."""
+def test_s_vol_power_loss_may_lose_unflushed_write_only_until_p_vol_has_fetched_it(whole: bool, fetches: bool) -> None:
+    """A write that the new P-VOL acknowledged during the fetch must never be lost."""
     registers = Registers(Journal(), ("1", "2"), ("data",), lambda pair, serial: serial, lambda pair, serial: True)
     created = PairEpoch(1, "1", PairState.COPY)
     swapped = PairEpoch(3, "2", PairState.COPY, Side.S_VOL)
@@ -143,7 +141,7 @@ def test_the_s_vols_loss_of_power_excuses_an_unflushed_write_only_while_it_has_w
 
 
 @pytest.mark.parametrize("in_time", [False, True])
-def test_an_acknowledgement_from_before_the_s_vols_loss_of_power_proves_nothing_after_it(
+def test_unflushed_write_may_be_lost_after_s_vol_power_loss_and_takeover(
     in_time: bool,
 ) -> None:
     registers = Registers(Journal(), ("1", "2"), ("data",), lambda pair, serial: serial, lambda pair, serial: True)
@@ -151,7 +149,7 @@ def test_an_acknowledgement_from_before_the_s_vols_loss_of_power_proves_nothing_
     registers.decided("data", PairEpoch(), created)
     registers.mirroring("data", "2")
     write = registers.begin_write("data", "1", range(1), 7)
-    if in_time:  # nobody had flushed: the loss of power may take it as well
+    if in_time:  # unflushed, so the power loss may discard it too
         registers.end_write(write, Outcome.ACKNOWLEDGED)
     registers.lost_power("2", lambda pair: created, lambda pair: True)
     if not in_time:
@@ -162,10 +160,8 @@ def test_an_acknowledgement_from_before_the_s_vols_loss_of_power_proves_nothing_
 
 
 @pytest.mark.parametrize(("late", "again", "seen"), [(True, False, [0, 7]), (False, False, [0]), (True, True, [0])])
-def test_a_write_that_outlived_its_session_may_land_in_the_pairs_next_epoch(
-    late: bool, again: bool, seen: list[int]
-) -> None:
-    """It waited in the array while a swap was decided; but not beyond its host's next session."""
+def test_write_that_outlived_its_session_may_be_applied_in_next_epoch(late: bool, again: bool, seen: list[int]) -> None:
+    """The write can wait in the array during a swap, but not beyond its host's next session."""
     registers = Registers(Journal(), ("1", "2"), ("data",), lambda pair, serial: serial, lambda pair, serial: False)
     created, split = PairEpoch(1, "1", PairState.COPY), PairEpoch(2, "1", PairState.PSUS, s_vol_writable=True)
     registers.decided("data", PairEpoch(), created)
@@ -182,8 +178,8 @@ def test_a_write_that_outlived_its_session_may_land_in_the_pairs_next_epoch(
 
 
 @pytest.mark.parametrize("outlived", [False, True])
-def test_a_write_under_way_when_a_swap_is_decided_may_reach_both_arrays(outlived: bool) -> None:
-    """Seed 3485668925: it landed at the new P-VOL, travelled, was acknowledged; then the other array took over."""
+def test_write_in_flight_during_swap_may_reach_both_arrays(outlived: bool) -> None:
+    """Seed 3485668925: the write was mirrored from the new P-VOL and acknowledged, and then the peer took over."""
     registers = Registers(Journal(), ("1", "2"), ("data",), lambda pair, serial: serial, lambda pair, serial: True)
     created, split = PairEpoch(1, "1", PairState.COPY), PairEpoch(2, "1", PairState.PSUS, s_vol_writable=True)
     swapped = PairEpoch(3, "2", PairState.COPY, Side.S_VOL)
@@ -203,8 +199,8 @@ def test_a_write_under_way_when_a_swap_is_decided_may_reach_both_arrays(outlived
 
 
 @pytest.mark.parametrize("unnoticed", [False, True])
-def test_an_s_vol_that_lost_its_power_before_pair_may_be_named_good_for_what_it_has(unnoticed: bool) -> None:
-    """Seed 900003886: the P-VOL's array entered PAIR all the same, as it had not noticed."""
+def test_resync_from_s_vol_that_lost_power_may_lose_unflushed_write(unnoticed: bool) -> None:
+    """Seed 900003886: the P-VOL's array entered PAIR without noticing the power loss."""
     registers = Registers(Journal(), ("1", "2"), ("data",), lambda pair, serial: serial, lambda pair, serial: True)
     created = PairEpoch(1, "1", PairState.COPY)
     registers.decided("data", PairEpoch(), created)
@@ -223,8 +219,8 @@ def test_an_s_vol_that_lost_its_power_before_pair_may_be_named_good_for_what_it_
 
 
 @pytest.mark.parametrize("late", [False, True])
-def test_an_acknowledgement_from_before_a_split_and_a_swap_proves_nothing_after_them(late: bool) -> None:
-    """Seed 800002080 of a test: made at the opened S-VOL, whose data was given up while the answer was on its way."""
+def test_write_concurrent_with_split_may_be_discarded_by_swap(late: bool) -> None:
+    """Seed 800002080: the writable S-VOL's data was discarded while the acknowledgement was in flight."""
     registers = Registers(Journal(), ("1", "2"), ("data",), lambda pair, serial: serial, lambda pair, serial: True)
     created, split = PairEpoch(1, "1", PairState.COPY), PairEpoch(2, "1", PairState.PSUS, s_vol_writable=True)
     registers.decided("data", PairEpoch(), created)
@@ -243,8 +239,8 @@ def test_an_acknowledgement_from_before_a_split_and_a_swap_proves_nothing_after_
 
 
 @pytest.mark.parametrize("alone", [False, True])
-def test_a_split_that_is_decided_after_the_pair_broke_off_opens_the_s_vol_as_it_was_before(alone: bool) -> None:
-    """Seed 500004783: the P-VOL had voted, and wrote alone when the S-VOL's array decided."""
+def test_split_committed_after_mirroring_stopped_may_leave_old_data_on_s_vol(alone: bool) -> None:
+    """Seed 500004783: the P-VOL's array had voted, and was writing unmirrored when the S-VOL's array committed."""
     mirrors = [True]
     registers = Registers(
         Journal(), ("1", "2"), ("data",), lambda pair, serial: serial, lambda pair, serial: mirrors[0]
@@ -262,7 +258,7 @@ def test_a_split_that_is_decided_after_the_pair_broke_off_opens_the_s_vol_as_it_
 
 
 @pytest.mark.parametrize("fetched", [False, True])
-def test_a_p_vol_that_had_not_fetched_everything_is_anything_when_the_pair_is_deleted(fetched: bool) -> None:
+def test_p_vol_may_hold_any_data_if_pair_is_deleted_during_fetch(fetched: bool) -> None:
     registers = Registers(Journal(), ("1", "2"), ("data",), lambda pair, serial: serial, lambda pair, serial: False)
     created = PairEpoch(1, "1", PairState.COPY)
     swapped = PairEpoch(2, "2", PairState.COPY, Side.S_VOL)
@@ -276,7 +272,7 @@ def test_a_p_vol_that_had_not_fetched_everything_is_anything_when_the_pair_is_de
     assert read.anything is not fetched
 
 
-def test_a_p_vol_is_whole_from_pair_on() -> None:
+def test_swapped_p_vol_counts_as_complete_once_it_has_reached_pair() -> None:
     ledger, swapped = Ledger(Journal(), ("1", "2"), ("data",)), PairEpoch(3, "2", PairState.COPY, Side.S_VOL)
     ledger.saved("1", "data", PairRecord(prepared=swapped))
     ledger.saved("2", "data", PairRecord(swapped, PairState.COPY))
@@ -286,11 +282,8 @@ def test_a_p_vol_is_whole_from_pair_on() -> None:
         assert ledger.whole("data")
 
 
-def test_image_of_two_moments_is_found() -> None:
-    """The checker finds suspended S-VOLs that are images of two moments.
-
-    Known-bad variants are found before that, as they do not suspend in one transaction.
-    """
+def test_suspended_s_vols_that_are_not_crash_consistent_are_detected() -> None:
+    """No mutant reaches this check, because a non-atomic suspension is detected first."""
     journal, serials, pairs = Journal(), ("1", "2"), (DATA, LOG)
     ledger, numbers = Ledger(journal, serials, pairs), {LOG: 10, DATA: 11}
     groups = Groups(journal, ledger, serials, pairs, lambda serial, pair, lba: numbers[pair], lambda pair, serial: True)
@@ -308,12 +301,12 @@ def test_image_of_two_moments_is_found() -> None:
     assert groups.images == 1 and not journal.violations
     numbers[DATA] = 12  # the data of a step that the log does not have
     groups.check()
-    assert "no image of one moment" in journal.violations[0]
+    assert "not crash-consistent" in journal.violations[0]
 
 
 @pytest.mark.parametrize("named", ["", "1", "2"])
-def test_split_brain_that_ends_without_a_word_is_found(named: str) -> None:
-    """Both arrays were taken over by force; the one with the lower epoch follows, and then the pair is resynced."""
+def test_split_brain_resync_is_a_violation_unless_its_source_was_named(named: str) -> None:
+    """Both arrays force a takeover, the one with the lower epoch adopts the higher, and the pair is resynced."""
     journal, serials, pairs = Journal(), ("1", "2"), (DATA,)
     ledger = Ledger(journal, serials, pairs)
     registers = Registers(journal, serials, pairs, lambda pair, serial: None, lambda pair, serial: False)
@@ -342,8 +335,8 @@ def test_split_brain_that_ends_without_a_word_is_found(named: str) -> None:
     assert bool(journal.violations) is (named != "2")
 
 
-def test_one_array_alone_twice_is_no_split_brain() -> None:
-    """One takes over by force, and the other hears of it; the first deletes its half; only then the second acts."""
+def test_two_forced_epochs_at_one_array_are_not_a_split_brain() -> None:
+    """Array 2 forces a takeover, which array 1 adopts, and then a deletion. Only 1's takeover is a split brain."""
     journal, serials, pairs = Journal(), ("1", "2"), (DATA,)
     ledger = Ledger(journal, serials, pairs)
     parted: list[str] = []
@@ -383,13 +376,13 @@ def digest_elsewhere(seed: int, hash_seed: int) -> str:
     return last.removeprefix("digest ")
 
 
-def test_seed_is_the_same_run_in_every_process() -> None:
+def test_seed_gives_same_digest_in_every_process() -> None:
     one, other = (digest_elsewhere(120, hash_seed) for hash_seed in (1, 2))
     assert one == other
     assert run_seed(120, verbose=True, digest=True).digest == one
 
 
-def test_seed_is_the_same_run_whatever_ran_before() -> None:
+def test_seed_gives_same_digest_regardless_of_earlier_runs() -> None:
     digests = [run_seed(seed, digest=True).digest for seed in (110, 111, 110)]
     assert digests[0] == digests[2] != digests[1]
 
@@ -399,16 +392,16 @@ def surroundings() -> tuple[object, ...]:
     return time.time, time.monotonic, vars(target.array)["BitmapFile"], descriptors
 
 
-def test_run_leaves_its_surroundings_as_they_were() -> None:
+def test_run_restores_patched_globals_and_leaks_no_descriptors() -> None:
     before = surroundings()
     _ = run_seed(107)
     assert surroundings() == before
 
 
-def test_process_that_is_ended_as_it_stops_leaves_nothing_to_the_garbage_collector(
+def test_process_killed_at_end_of_run_leaves_nothing_to_garbage_collector(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Neither a real event loop, asked for as its coroutines are closed, nor what they begin on their way out."""
+    """Closing its coroutines must leak neither a real event loop nor the tasks started by ``finally`` blocks."""
     left: list[object] = []
     monkeypatch.setattr(sys, "unraisablehook", lambda unraisable: left.append(unraisable.object))
     world = World(107)

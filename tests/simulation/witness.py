@@ -1,4 +1,4 @@
-"""The witness's store on a machine of its own: requests are lost, late, or done though nobody hears."""
+"""A simulated etcd witness on its own machine. Requests can be lost or delayed, and replies can be lost."""
 
 import asyncio
 from collections.abc import Callable
@@ -19,20 +19,20 @@ _Data = dict[str, str]
 
 
 class SimulatedEtcd:
-    """It is backed up after each change."""
+    """The witness's key-value store, which is backed up after each change."""
 
     def __init__(self, network: Network, random: Random, journal: Journal) -> None:
         self.machine = network.machine(WITNESS)
         self.data: _Data = {}
         self.named: Callable[[], None] = lambda: None
-        """Called when a register has got its name, and the answer is on its way."""
+        """Called after a guarded create has passed its guard, while the reply is in flight."""
         self._network = network
         self._random = random
         self._journal = journal
         self._backups: list[_Data] = []
 
     def restore(self) -> None:
-        """What an administrator should not do: from a backup so old that both arrays can tell, or from none."""
+        """Replace the data with nothing, or with a backup so old that both arrays can detect the rollback."""
         old = [
             data for data in self._backups if all(int(data.get(key, 0)) < int(mark) - 1 for key, mark in self._marks())
         ]
@@ -46,7 +46,7 @@ class SimulatedEtcd:
         return SimulatedStore(self, machine)
 
     async def ask(self, machine: str, do: Callable[[_Data], T]) -> T:
-        """Raises StoreUnreachable; then it may have been done, or will be."""
+        """Run ``do`` on the store. Raise ``StoreUnreachable`` on timeout, in which case it may still take effect."""
         loop, random = asyncio.get_running_loop(), self._random
         there, back = self._network.path(machine, WITNESS), self._network.path(WITNESS, machine)
         answer: asyncio.Future[T] = loop.create_future()

@@ -1,4 +1,4 @@
-"""One run: everything put together out of one seed, disturbed, healed, and checked."""
+"""One run of the simulator: build the system from a seed, inject faults, repair them, and check the result."""
 
 import asyncio
 import itertools
@@ -27,13 +27,13 @@ from tests.simulation.tables import Tables
 
 _HEALING_SECONDS = 120.0
 _PAIRED_FIRST = 0.8
-"""In so many worlds the pairs mirror before anybody writes or anything breaks."""
+"""Fraction of runs in which the pairs reach PAIR before any write or fault."""
 _HOSTS = (("host-a", "array-a"), ("host-b", "array-b"), ("host-c", "array-b"))
 
 
 @dataclass(frozen=True)
 class Features:
-    """What only some worlds have. Drawn apart: what is new in one world leaves the others as they were."""
+    """The optional features of a run. They use their own random generator, so adding one leaves other runs intact."""
 
     fencing: Fencing | None
     pairs: tuple[str, ...]
@@ -41,19 +41,19 @@ class Features:
     force: float
     split_brain: float
     tardy: float | None
-    """Writes that are late are those that a preemption must not leave behind."""
+    """Probability of a delayed write, which PREEMPT AND ABORT must wait for. None selects a random value."""
     fetched_in_the_dark: bool
-    """After many a swap the array that is fetched from loses its power before all is fetched."""
+    """Whether the source array of a swap often loses power before the fetch is complete."""
     turned_back: bool
-    """An array with S-VOLs only may come back with an earlier state."""
+    """Whether an array with only S-VOLs may be restored from a backup."""
     new_login: float
-    """How often cluster software logs out and in again; its sessions are each another nexus then. 0: one nexus."""
+    """Probability that the cluster software logs in again as a new nexus. With 0, it keeps one nexus."""
     lossy: bool
-    """Disks lose writes, and nothing else is broken, so that nothing else makes the halves equal again."""
+    """Whether failed flushes are the only fault, so that no other resync hides the lost writes."""
 
     @classmethod
     def drawn(cls, seed: int) -> "Features":
-        random = Random(f"features of {seed}")  # a text: as it is the same under every hash seed
+        random = Random(f"features of {seed}")  # string seeds do not depend on PYTHONHASHSEED
         fencing = Fencing("data0", random.choice((0.02, 0.06)), random.choice((0.15, 0.5)))
         reserved = random.random() < 0.3
         apart, tardy = random.random() < 0.5, random.choice((0.02, 0.1, 0.3))
@@ -67,7 +67,7 @@ class Features:
             group = ()
         split_brain = random.choice((0.3, 1.0)) if force and not reserved and random.random() < 0.5 else 0.0
         dark = random.random() < 0.15
-        last = random.random()  # never both: each kind of world is what it was when its variants' seeds were found
+        last = random.random()  # one draw for three exclusive features, which keeps the mutants' seeds valid
         back = not (reserved or force or dark or LOG in pairs) and last < 0.3
         new_login = 0.05 if 0.65 < last < 0.85 else 0.0
         lossy = last > 0.9 and not force and not dark
@@ -76,7 +76,7 @@ class Features:
 
 
 class World(Run):
-    """All parts of a run, and their life."""
+    """One run with two arrays, three hosts, an operator, a fault injector and all checkers."""
 
     def __init__(self, seed: int) -> None:
         random = Random(seed)
@@ -165,7 +165,7 @@ class World(Run):
         )
 
     def _set_the_pace(self, tardy: float | None) -> None:
-        """Slow links and disks leave more time for something to happen in between."""
+        """Choose link and disk latencies. Higher latencies widen the race windows."""
         for path in (self.network.path(*SERIALS), self.network.path(*reversed(SERIALS))):
             path.delay = self.random.choice((0.0003, 0.0003, 0.005, 0.05))
         for array in self.arrays:
@@ -176,7 +176,7 @@ class World(Run):
     def _workload(self) -> Workload:
         random = self.random
         think, cluster_think = random.choice((0.01, 0.05, 0.3)), random.choice((0.2, 0.6, 1.5))
-        if self.features.turned_back:  # P-VOLs stay where they are, and not every region is marked all the time
+        if self.features.turned_back:  # low load, so that P-VOLs stay put and some regions stay clean
             think, cluster_think = 2.5, 6.0
         workload = Workload(
             think=think,
@@ -203,11 +203,11 @@ class World(Run):
             force=force,
             split_brain=self.features.split_brain,
         )
-        if LOG in self.features.pairs:  # of a group that is never whole nothing can be seen
+        if LOG in self.features.pairs:  # the group checks need a group that is often in PAIR
             habits = replace(habits, think=0.05, split=0.1, writable=0.0, delete=0.0, repair=1.0, group=0.9)
-        if self.features.turned_back:  # an array that never has S-VOLs only cannot be turned back here
+        if self.features.turned_back:  # a restore needs an array that has only S-VOLs
             habits = replace(habits, split=0.3, writable=0.0, resync=1.0, swap=1.0, delete=0.0, repair=1.0, stays=True)
-        if self.features.fetched_in_the_dark:  # few swaps have anything to fetch
+        if self.features.fetched_in_the_dark:  # otherwise few swaps have anything to fetch
             habits = replace(habits, think=0.1, split=0.8, writable=0.0, swap=0.6, delete=0.0, repair=1.0)
         return habits
 
@@ -250,21 +250,21 @@ class World(Run):
             array.disk.volumes[pair].write_anew()
 
     def _where(self, pair: str, serial: str) -> object:
-        """What makes reads there promise the latest data; None if they do not, or nobody knows."""
+        """Return a token for the replica's role or epoch if its reads must be current, otherwise None."""
         array = next(array for array in self.arrays if array.serial == serial)
         control = array.controls.get(pair)
         if control is None or control.replica.role is PairRole.S_VOL:
             return None
         truth = self.ledger.truth(pair)
         if control.replica.role is PairRole.P_VOL:
-            # Until it hears that the other half's data is good, it serves its own, in the place of which that will be.
+            # Until the P-VOL learns that the S-VOL is the resync source, it serves data that will be overwritten.
             unheard = control.replica.record.committed.epoch < truth.epoch and truth.source is Side.S_VOL
             return None if unheard and truth.p_serial == serial else control.replica.role
         epoch = control.replica.record.committed.epoch
-        return epoch if epoch == truth.epoch else None  # it may be half of a pair already
+        return epoch if epoch == truth.epoch else None  # otherwise it may already belong to a pair
 
     def _writes_alone(self, pair: str, serial: str) -> bool:
-        """By what is durable there: the P-VOL's array without the mirror."""
+        """Return True if, by its durable record, the array has the P-VOL and is not mirroring."""
         record = self.ledger.record(pair, serial)
         return record.committed.p_serial == serial and record.state not in MIRRORED_STATES
 
@@ -273,7 +273,7 @@ class World(Run):
         return control is not None and control.replica.is_connected
 
     def _mirrors(self, pair: str, serial: str) -> bool:
-        """The P-VOL of a pair in COPY or PAIR: what is acknowledged is at both arrays."""
+        """Return True if the array has the P-VOL in COPY or PAIR, so that acknowledged writes are at both arrays."""
         control = next(array for array in self.arrays if array.serial == serial).controls.get(pair)
         return (
             control is not None and control.replica.role is PairRole.P_VOL and control.replica.state in MIRRORED_STATES
@@ -298,7 +298,7 @@ class World(Run):
         keeper = self.loop.create_task(self.backups.keep()) if self.features.turned_back else None
         await asyncio.sleep(random.choice((0.5, 2.0)))
         seconds, pause = random.choice((2.0, 4.0)), random.choice((0.2, 0.5, 1.0))
-        if self.features.turned_back:  # time for a backup, and for what it does not know
+        if self.features.turned_back:  # time to take a backup and then diverge from it
             seconds, pause = 6.0, 0.3
         await self.faults.run(seconds, pause if LOG not in self.features.pairs else 2 * pause)
         self.faults.heal()
@@ -315,7 +315,7 @@ class World(Run):
         await self._read_everything()
 
     async def _pair(self) -> None:
-        """Or not, where that takes too long."""
+        """Wait up to 5 seconds for all pairs to reach PAIR, then start the workload."""
         self.operator.calm = True
         for _ in range(50):
             await asyncio.sleep(0.1)
@@ -332,7 +332,7 @@ class World(Run):
             self.groups.check()
 
     async def _lose_heartbeats(self) -> None:
-        """Figure 12: every node takes the others for dead, and tries for the quorum volume."""
+        """Periodically make all hosts lose the cluster heartbeat and race for the quorum volume (Figure 12)."""
         mean = self.random.choice((2.0, 6.0)) if not self.features.turned_back else 20.0
         while True:
             await asyncio.sleep(mean * self.random.expovariate(1.0))
@@ -341,7 +341,7 @@ class World(Run):
                 host.challenge()
 
     async def _settle(self) -> None:
-        """Everything works again: the pairs must come to PAIR, and stay there without anything under way."""
+        """Wait until all pairs have been idle in PAIR for three polls, after all faults are repaired."""
         self.journal.note("everything is healed")
         end = self.loop.time() + _HEALING_SECONDS
         quiet = 0
@@ -350,7 +350,7 @@ class World(Run):
             quiet = quiet + 1 if self._mirroring() else 0
             if self.loop.time() > end:
                 states = {name: {p: c.replica.state.name for p, c in a.controls.items()} for name, a in self._named()}
-                self.journal.violated(f"nothing is broken any more, but the pairs do not mirror: {states}")
+                self.journal.violated(f"mirroring did not resume after all faults were repaired: {states}")
                 return
 
     def _named(self) -> Iterator[tuple[str, SimulatedArray]]:
@@ -385,7 +385,7 @@ class World(Run):
 
 
 def run_seed(seed: int, *, verbose: bool = False, digest: bool = False, tail: int = 0) -> Result:
-    """One whole run. ``verbose``: the arrays' and shims' own logs are in the tail of what happened."""
+    """Run one seed. With ``verbose``, the journal includes the arrays' and shims' INFO and WARNING log lines."""
     world = World(seed)
     with substituted(world.random), surroundings(world, verbose=verbose):
         world.run()
