@@ -53,7 +53,7 @@ STRETCHED_VARIANTS: dict[str, tuple[Patch, ...]] = {
         (ConfirmedReads, "_queue_confirm", _nobody_asked),
         (ConfirmedReads, "_is_confirmed", _always_counts),
     ),
-    "power-loss-forgotten": ((SimulatedMetadata, "begin_running", _power_never_lost),),
+    "power-loss-forgotten": ((SimulatedMetadata, "record_startup", _power_never_lost),),
     "register-used-again": ((WitnessRegisters, "new_register", _one_register_for_ever),),
     "told-without-an-answer": ((ForwardedWrites, "_on_reply", _told_when_sent),),
 }
