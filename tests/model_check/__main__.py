@@ -11,13 +11,13 @@ import time
 from types import FrameType
 
 from tests.model_check.invariants import CHECKED
-from tests.model_check.mutants import VARIANTS
+from tests.model_check.mutants import MUTANTS
 from tests.model_check.scope import SCOPES
 from tests.model_check.search import Limits, Outcome, Violation
-from tests.model_check.workers import WorkerDied, search_all, searched
+from tests.model_check.workers import WorkerDied, run_search, search_all
 
 _FAILED, _USAGE, _INTERRUPTED = 1, 2, 130
-_VARIANT_SECONDS = 300.0
+_MUTANT_SECONDS = 300.0
 
 
 def _arguments() -> argparse.ArgumentParser:
@@ -45,30 +45,30 @@ def _arguments() -> argparse.ArgumentParser:
         action="store_true",
         help="for scopes that deliver messages in a fixed order, check every order of up to 20 events instead",
     )
-    parser.add_argument("--variant", choices=VARIANTS, help="apply this mutant and print the violation that it causes")
+    parser.add_argument("--variant", choices=MUTANTS, help="apply this mutant and print the violation that it causes")
     parser.add_argument("--variants", action="store_true", help="check that every mutant is caught")
     parser.add_argument("--list", action="store_true", help="list the scopes, mutants and invariants")
     return parser
 
 
-def _say(text: str) -> None:
+def _print(text: str) -> None:
     print(text, flush=True)
 
 
 def _list() -> None:
     for scope in SCOPES.values():
         spent = ", ".join(f"{name} {count}" for name, count in scope.spent)
-        _say(f"scope {scope.name}: {scope.about}: {scope.bound} ({spent})")
-    for variant in VARIANTS.values():
-        _say(f"mutant {variant.name}: {variant.about}")
+        _print(f"scope {scope.name}: {scope.about}: {scope.bound} ({spent})")
+    for mutant in MUTANTS.values():
+        _print(f"mutant {mutant.name}: {mutant.about}")
     for name, description in CHECKED.items():
-        _say(f"checked {name}: {description}")
+        _print(f"checked {name}: {description}")
 
 
-def _tell_violation(name: str, violation: Violation) -> None:
-    _say(f"{name}: VIOLATION after {violation.length} steps: {violation.invariant}")
+def _print_violation(name: str, violation: Violation) -> None:
+    _print(f"{name}: VIOLATION after {violation.length} steps: {violation.invariant}")
     for line in violation.trace:
-        _say(line)
+        _print(line)
 
 
 def _limits(options: argparse.Namespace) -> Limits:
@@ -83,16 +83,16 @@ def _explore(options: argparse.Namespace) -> int:
 
     def found(outcome: Outcome) -> None:
         outcomes.append(outcome)
-        _say(f"{len(outcomes)} of {len(scopes)} scopes done, {_outcome_words(outcome)}")
+        _print(f"{len(outcomes)} of {len(scopes)} scopes done, {_describe_outcome(outcome)}")
         if outcome.violation is not None:
-            _tell_violation(outcome.scope.name, outcome.violation)
+            _print_violation(outcome.scope.name, outcome.violation)
 
     began = time.monotonic()
-    search_all(scopes, _limits(options), options.processes, _say, found)
+    search_all(scopes, _limits(options), options.processes, _print, found)
     return _summary(outcomes, time.monotonic() - began, own_bounds=options.depth is None and not options.any_order)
 
 
-def _outcome_words(outcome: Outcome) -> str:
+def _describe_outcome(outcome: Outcome) -> str:
     if outcome.complete:
         how = "complete to its bound"
     else:
@@ -115,11 +115,11 @@ def _summary(outcomes: list[Outcome], seconds: float, *, own_bounds: bool) -> in
     races = [outcome for outcome in outcomes if own_bounds and outcome.scope.budget.reserves]
     endless = [outcome.scope.name for outcome in races if outcome.complete and not outcome.ends]
     if cut:
-        _say(f"not complete to their bounds: {', '.join(cut)}")
+        _print(f"not complete to their bounds: {', '.join(cut)}")
     if endless:
-        _say(f"no RESERVE race is decided within the bounds of: {', '.join(endless)}")
+        _print(f"no RESERVE race is decided within the bounds of: {', '.join(endless)}")
     megabytes = resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss / 1024
-    _say(
+    _print(
         f"{sum(outcome.complete for outcome in outcomes)} of {len(outcomes)} scopes complete to their bounds, "
         f"{sum(outcome.states for outcome in outcomes):,} distinct states, "
         f"{sum(outcome.transitions for outcome in outcomes):,} transitions, depth up to "
@@ -130,32 +130,32 @@ def _summary(outcomes: list[Outcome], seconds: float, *, own_bounds: bool) -> in
     return _FAILED if bad or endless else 0
 
 
-def _break_one(name: str, seconds: float) -> int:
-    outcome = _broken(name, seconds)
+def _run_mutant(name: str, seconds: float) -> int:
+    outcome = _search_mutant(name, seconds)
     if outcome.violation is None:
-        _say(f"{name}: NOT CAUGHT in {outcome.states:,} states")
+        _print(f"{name}: NOT CAUGHT in {outcome.states:,} states")
         return 0
-    _tell_violation(name, outcome.violation)
+    _print_violation(name, outcome.violation)
     return _FAILED
 
 
-def _break_all(seconds: float) -> int:
+def _run_all_mutants(seconds: float) -> int:
     missed = []
-    for name, variant in VARIANTS.items():
-        outcome = _broken(name, seconds)
+    for name, mutant in MUTANTS.items():
+        outcome = _search_mutant(name, seconds)
         if outcome.violation is None:
             missed.append(name)
-            _say(f"{name}: NOT CAUGHT in {outcome.states:,} states ({variant.about})")
+            _print(f"{name}: NOT CAUGHT in {outcome.states:,} states ({mutant.about})")
         else:
-            _say(f"{name}: caught after {outcome.violation.length} steps, {outcome.states:,} states: {variant.about}")
-            _say(f"    {outcome.violation.invariant}")
-    _say(f"{len(VARIANTS) - len(missed)} of {len(VARIANTS)} mutants caught")
+            _print(f"{name}: caught after {outcome.violation.length} steps, {outcome.states:,} states: {mutant.about}")
+            _print(f"    {outcome.violation.invariant}")
+    _print(f"{len(MUTANTS) - len(missed)} of {len(MUTANTS)} mutants caught")
     return _FAILED if missed else 0
 
 
-def _broken(name: str, seconds: float) -> Outcome:
-    with VARIANTS[name].in_place():
-        return searched(VARIANTS[name].scope, Limits(seconds=seconds, audits=0))
+def _search_mutant(name: str, seconds: float) -> Outcome:
+    with MUTANTS[name].applied():
+        return run_search(MUTANTS[name].scope, Limits(seconds=seconds, audits=0))
 
 
 def _check(options: argparse.Namespace) -> str:
@@ -183,11 +183,11 @@ def main() -> int:
         if options.list:
             _list()
             return 0
-        seconds = min(_VARIANT_SECONDS, (options.minutes or math.inf) * 60)
+        seconds = min(_MUTANT_SECONDS, (options.minutes or math.inf) * 60)
         if options.variant:
-            return _break_one(options.variant, seconds)
+            return _run_mutant(options.variant, seconds)
         if options.variants:
-            return _break_all(seconds)
+            return _run_all_mutants(seconds)
         return _explore(options)
     except WorkerDied as error:
         print(f"scripts/explore: {error}", file=sys.stderr)

@@ -86,7 +86,7 @@ class Output(NamedTuple):
     to: int
     what: str
     data: bytes
-    told_epoch: int = 0
+    sent_epoch: int = 0
     """The epoch that the frame reports as prepared or committed; 0 for none."""
     durable_epoch: int = 0
     """The highest epoch that was durably prepared or committed when the frame was sent."""
@@ -432,7 +432,7 @@ class ArrayMachine:
         known = [0]
         for record in self.records.values():
             known += [record.committed.epoch, record.prepared.epoch if record.prepared is not None else 0]
-        self.outputs.append(Output(LINK, frame.type.name, data, _told_epoch(frame), max(known)))
+        self.outputs.append(Output(LINK, frame.type.name, data, _sent_epoch(frame), max(known)))
 
     def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
         return self.loop.create_task(coroutine)
@@ -563,7 +563,7 @@ class _Login:
         self.dropped = False
 
 
-def _told_epoch(frame: Frame) -> int:
+def _sent_epoch(frame: Frame) -> int:
     if frame.type is FrameType.PAIR_STATUS:
         return PairEpoch.decode(decode_parts(frame.payload, 3)[0].decode()).epoch
     answers = frame.type is FrameType.ANSWER and frame.flags == Answer.DONE

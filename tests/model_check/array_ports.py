@@ -97,18 +97,18 @@ class NumberVolume:
         self.size_bytes = self.block_length = BLOCK
         self.has_lost_writes = False
         self._kept: int | None = None
-        self._anew = False
+        self._rewritten = False
 
     def fails(self) -> None:
         """Lose all writes from now until a flush reports the failure."""
         self._kept = self.disk
 
     def clear_lost_writes(self) -> None:
-        self.has_lost_writes = self._anew = False
+        self.has_lost_writes = self._rewritten = False
 
     def _put(self, content: int) -> None:
         self.content = self.disk = content
-        self._anew = self.has_lost_writes
+        self._rewritten = self.has_lost_writes
 
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
         return bytes([self.content]) * length_bytes
@@ -133,8 +133,8 @@ class NumberVolume:
 
     async def flush(self) -> None:
         if self._kept not in (None, self.content):
-            self.disk, self._kept, self.has_lost_writes, self._anew = self._kept, None, True, False
-        if self.has_lost_writes and not self._anew:
+            self.disk, self._kept, self.has_lost_writes, self._rewritten = self._kept, None, True, False
+        if self.has_lost_writes and not self._rewritten:
             raise MediumFailure("the disk has not kept what was written")
         self.clear_lost_writes()
 

@@ -15,11 +15,11 @@ Out = TypeVar("Out")
 Seen = TypeVar("Seen")
 
 
-class Unfaithful(AssertionError):
+class TableMismatch(AssertionError):
     """A machine's behaviour differs from its transition table."""
 
 
-class Witness(Generic[Root, Out, Seen]):
+class AuditedAutomaton(Generic[Root, Out, Seen]):
     """An automaton that runs a live machine alongside its table for one path and compares the two."""
 
     def __init__(self, table: Automaton[Root, Out, Seen]) -> None:
@@ -41,9 +41,9 @@ class Witness(Generic[Root, Out, Seen]):
     def _compare(self, state: int, known: tuple[Out, ...], outputs: tuple[Out, ...]) -> int:
         assert self._machine is not None
         if known != outputs:
-            raise Unfaithful(f"the machine output {outputs}, but the table has {known}")
+            raise TableMismatch(f"the machine output {outputs}, but the table has {known}")
         if self._machine.digest() != self._table.digests[state]:
-            raise Unfaithful("the machine's fingerprint differs from the table's")
+            raise TableMismatch("the machine's fingerprint differs from the table's")
         return state
 
     def end(self) -> None:
@@ -53,9 +53,11 @@ class Witness(Generic[Root, Out, Seen]):
 
 
 def audit(world: World, choices: list[int]) -> None:
-    """Replay the choices from the initial state. Raise ``Unfaithful`` if a machine differs from its table."""
+    """Replay the choices from the initial state. Raise ``TableMismatch`` if a machine differs from its table."""
     tables = world.arrays, world.shims
-    replays: list[Witness[Any, Any, Any]] = [Witness(cast(Any, table)) for table in (*world.arrays, *world.shims)]
+    replays: list[AuditedAutomaton[Any, Any, Any]] = [
+        AuditedAutomaton(cast(Any, table)) for table in (*world.arrays, *world.shims)
+    ]
     try:
         world.arrays = cast(Any, tuple(replays[:2]))
         world.shims = cast(Any, tuple(replays[2:]))

@@ -14,7 +14,7 @@ Out = TypeVar("Out", covariant=True)
 Seen = TypeVar("Seen", covariant=True)
 Root = TypeVar("Root")
 
-LIVING_MAX = 1500
+MAX_CACHED_MACHINES = 1500
 """Maximum number of live machines cached to avoid replays (about 50 MB).
 
 A state has one cached machine per transition that led to it, and each machine can be used for one step.
@@ -111,6 +111,6 @@ class Automaton(Generic[Root, Out, Seen]):
             self._history.append(history)
         self._living.setdefault(number, []).append(machine)
         self._alive += 1
-        if self._alive > LIVING_MAX:
+        if self._alive > MAX_CACHED_MACHINES:
             self._take(next(iter(self._living))).loop.abandon()
         return number

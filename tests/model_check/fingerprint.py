@@ -2,8 +2,8 @@
 
 Two machines of one kind with equal digests behave identically. Objects are numbered in traversal order, so addresses do
 not matter. A coroutine is described by its instruction pointer, locals and value stack (which holds the position of a
-``for`` loop), and a future by its result and callbacks. Task names, loggers and the attributes in ``_NEUTRAL`` are
-omitted because they do not affect behaviour.
+``for`` loop), and a future by its result and callbacks. Task names, loggers and the attributes in
+``_IGNORED_ATTRIBUTES`` are omitted because they do not affect behaviour.
 """
 
 import asyncio
@@ -34,7 +34,7 @@ _OPAQUE = frozenset(
     "TimerHandle".split()
 )
 """Names of types that are not traversed. Their mutable state is listed explicitly among the roots."""
-_NEUTRAL = {
+_IGNORED_ATTRIBUTES = {
     "BackgroundTasks": frozenset({"_tasks"}),  # only keeps tasks alive; they are traversed elsewhere
     "DirtyRegions": frozenset(
         {"_last_ticket", "_saved_ticket"}
@@ -46,7 +46,7 @@ _NEUTRAL = {
     "Tiebreak": frozenset({"_result_text"}),  # for status
     "CopyTask": frozenset({"progress"}),
 }
-_PAST = {"_wait": frozenset({"f"})}
+_DEAD_LOCALS = {"_wait": frozenset({"f"})}
 """Dead locals, by coroutine name. ``asyncio.wait`` leaves an arbitrary member of its task set in ``f``."""
 _SLOTS: dict[type, tuple[str, ...]] = {}
 _WALKS: dict[type, str] = {}
@@ -179,7 +179,7 @@ class Fingerprint:
             f"{frame.f_code.co_qualname if hasattr(frame.f_code, 'co_qualname') else ''} {frame.f_lasti}"
         )
         local = frame.f_locals
-        past = [local[name] for name in _PAST.get(frame.f_code.co_name, ()) if name in local]
+        past = [local[name] for name in _DEAD_LOCALS.get(frame.f_code.co_name, ()) if name in local]
         for name in sorted(local):
             if not any(local[name] is thing for thing in past):
                 self._parts.append(name)
@@ -213,7 +213,7 @@ class Fingerprint:
 
     def _attributes(self, thing: Any) -> None:
         kind = type(thing)
-        neutral = _NEUTRAL.get(kind.__name__, ())
+        neutral = _IGNORED_ATTRIBUTES.get(kind.__name__, ())
         slots = _SLOTS.get(kind)
         if slots is None:
             slots = _SLOTS[kind] = _slots_of(kind)

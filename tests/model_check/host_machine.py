@@ -26,7 +26,7 @@ _TARGET = "iqn.2026-11.org.pairvol:array"
 DEADLINE_SECONDS = 3.0
 
 
-class Told(NamedTuple):
+class ReserveResult(NamedTuple):
     """The result of a RESERVE, as reported to the host."""
 
     won: bool
@@ -39,7 +39,7 @@ class Dropped(NamedTuple):
     """Output: the shim drops its control session and logs in again."""
 
 
-HostOutput = Command | Told | Dropped
+HostOutput = Command | ReserveResult | Dropped
 
 
 class HostView(NamedTuple):
@@ -129,7 +129,7 @@ class HostMachine:
         if not decision.is_arbitrated:
             self.loop.errors.append(f"not arbitrated: {decision.reason}")
         if self.held.pop(itt):
-            self.outputs.append(Told(decision.has_won, decision.epoch, decision.is_withdrawn, decision.reason))
+            self.outputs.append(ReserveResult(decision.has_won, decision.epoch, decision.is_withdrawn, decision.reason))
         elif decision.has_won:
             self.loop.errors.append("an abandoned RESERVE won the arbitration")
 

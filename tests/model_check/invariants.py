@@ -7,8 +7,8 @@ from storage_model.pair.record import PairEpoch, PairRecord
 from storage_model.pair.states import PairRole, PairState
 from tests.model_check.array_machine import SERIALS, DiskImage, View, is_host
 from tests.model_check.state import State
-from tests.model_check.wording import epoch_words, owner_words
-from tests.model_check.world import Broken, World
+from tests.model_check.wording import describe_epoch, describe_owner
+from tests.model_check.world import InvariantViolated, World
 
 CHECKED = {
     "I1": "at most one value per epoch; a vote is never retracted, cast twice or sent before it is durable",
@@ -36,17 +36,17 @@ class Checker:
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self._judged: dict[tuple[int, int, bool], str] = {}
+        self._state_results: dict[tuple[int, int, bool], str] = {}
         self._moved: dict[tuple[int, int, int], str] = {}
 
     def check_step(self, before: State, after: State) -> None:
-        """Check the invariants on a transition, even if its target state is known. Raise ``Broken`` on a violation."""
+        """Check the invariants on a transition, even to a known state. Raise ``InvariantViolated``."""
         for site, (old, new) in enumerate(zip(before.arrays, after.arrays, strict=True)):
             if old != new and before.restored == after.restored:
                 self._check_move(site, old, new)
 
     def check_state(self, before: State, after: State) -> None:
-        """Check the invariants on a newly found state. Raise ``Broken`` on a violation."""
+        """Check the invariants on a newly found state. Raise ``InvariantViolated`` on a violation."""
         if before.arrays != after.arrays:
             self._check_both(after.arrays, restored=after.restored >= 0)
         if before.hosts != after.hosts or before.good != after.good:
@@ -62,26 +62,26 @@ class Checker:
             views = self._world.arrays[site].views
             violation = self._moved[key] = "" if before == after else _moved(site, views[before], views[after])
         if violation:
-            raise Broken(violation)
+            raise InvariantViolated(violation)
 
     def _check_both(self, arrays: tuple[int, int], *, restored: bool) -> None:
         key = *arrays, restored
-        violation = self._judged.get(key)
+        violation = self._state_results.get(key)
         if violation is None:
             views = self._world.arrays[0].views[arrays[0]], self._world.arrays[1].views[arrays[1]]
-            violation = self._judged[key] = _both(*views, restored=restored)
+            violation = self._state_results[key] = _both(*views, restored=restored)
         if violation:
-            raise Broken(violation)
+            raise InvariantViolated(violation)
 
     def _check_hosts(self, before: State, after: State) -> None:
         for number in self._world.scope.hosts:
             errors = self._world.shim_view(after, number).errors
             if errors:
-                raise Broken(f"shim {number + 1}: {errors[0]}")
+                raise InvariantViolated(f"shim {number + 1}: {errors[0]}")
         for epoch, number in set(after.good) - set(before.good):
             values = [self._world.view(after, site).image for site in (0, 1)]
             if not any(_won_by(image, epoch, number, self._world) for image in values):
-                raise Broken(f"I2: host {number + 1} got GOOD for epoch {epoch}, which it does not own")
+                raise InvariantViolated(f"I2: host {number + 1} got GOOD for epoch {epoch}, which it does not own")
 
     def _check_reads(self, state: State) -> None:
         for site in (0, 1):
@@ -92,7 +92,7 @@ class Checker:
                 continue
             source = self._world.view(state, 1 - site) if view.fetches else view
             if source.content not in state.possible:
-                raise Broken(
+                raise InvariantViolated(
                     f"I4: the P-VOL at {'AB'[site]} returns {source.content}, but only {state.possible} may be"
                     f" read: an acknowledged write is lost"
                 )
@@ -104,7 +104,7 @@ class Checker:
         if not all(view.resting and view.pending_save is None for view in (a, b)):
             return
         if not (a.idle and b.idle):
-            raise Broken("rest: an array is waiting although nothing is in flight")
+            raise InvariantViolated("rest: an array is waiting although nothing is in flight")
         for host, number in zip(state.hosts, self._world.scope.hosts, strict=True):
             if host.commands or host.answers or self._world.shim_view(state, number).arbitrating:
                 return
@@ -112,17 +112,21 @@ class Checker:
             if _by_force(one, other):
                 return
             if one.committed != other.committed or one.prepared or other.prepared:
-                raise Broken("rest: the arrays are connected and quiescent, but disagree or have an epoch in doubt")
+                raise InvariantViolated(
+                    "rest: the arrays are connected and quiescent, but disagree or have an epoch in doubt"
+                )
             if one.state is not other.state:
-                raise Broken(f"rest: {one.state.name} at A, {other.state.name} at B")
+                raise InvariantViolated(f"rest: {one.state.name} at A, {other.state.name} at B")
         contents = a.content, b.content, a.image.content, b.image.content
         if a.records[0].state is PairState.PAIR and len({*contents}) > 1:
-            raise Broken("I4: in PAIR and quiescent, A has {} and B {}, on their disks {} and {}".format(*contents))
+            raise InvariantViolated(
+                "I4: in PAIR and quiescent, A has {} and B {}, on their disks {} and {}".format(*contents)
+            )
         owner = a.records[0].committed.owner
         for host, number in zip(state.hosts, self._world.scope.hosts, strict=True):
             owns = owner is not None and is_host(owner.nexus, number, self._world.scope.sites[number])
             if owns and host.heard in ("CONFLICT", "RELEASE"):
-                raise Broken(f"loser: host {number + 1} owns the pair, but its last result was {host.heard}")
+                raise InvariantViolated(f"loser: host {number + 1} owns the pair, but its last result was {host.heard}")
 
 
 def _moved(site: int, before: View, after: View) -> str:
@@ -131,7 +135,7 @@ def _moved(site: int, before: View, after: View) -> str:
     if after.errors:
         return f"rest: array {name}: {after.errors[0]}"
     if after.owner is not None and len([each for each in after.writers if _of_one_host(each, after.owner)]) > 1:
-        return f"I3: {owner_words(after.owner)} has access while its previous session is still writing"
+        return f"I3: {describe_owner(after.owner)} has access while its previous session is still writing"
     forced = any(record.committed.superseded for record in after.image.records)
     moves = map(partial(_record_moved, site, forced), before.image.records, after.image.records)
     return next(filter(None, moves), "")
@@ -150,7 +154,7 @@ def _record_moved(site: int, forced: bool, old: PairRecord, new: PairRecord) -> 
     if knows and new.committed.superseded not in ("", serial):
         return f"I10: array {name} is known to be stale but is promoted without force"
     if old.committed.superseded == SERIALS[1 - site] and new.committed.superseded == serial:
-        return f"I10: array {name}, promoted by a forced takeover, is superseded by {epoch_words(new.committed)}"
+        return f"I10: array {name}, promoted by a forced takeover, is superseded by {describe_epoch(new.committed)}"
     vote = old.prepared
     if vote is None:
         return ""
@@ -163,8 +167,8 @@ def _record_moved(site: int, forced: bool, old: PairRecord, new: PairRecord) -> 
     if forced and vote.group and retained is None:
         return ""  # a forced takeover of another pair in the proposal voids the rest
     if retained != vote:
-        now = "none" if retained is None else epoch_words(retained)
-        return f"I1: array {name} had voted for {epoch_words(vote)}, and that vote becomes {now}"
+        now = "none" if retained is None else describe_epoch(retained)
+        return f"I1: array {name} had voted for {describe_epoch(vote)}, and that vote becomes {now}"
     return ""
 
 
@@ -183,23 +187,21 @@ def _both(a: View, b: View, *, restored: bool) -> str:
             and one.committed != other.committed
             and not _by_force(one, other)
         ):
-            return (
-                f"I1: two values of one epoch: {epoch_words(one.committed)} at A, {epoch_words(other.committed)} at B"
-            )
+            return f"I1: conflicting commits: A {describe_epoch(one.committed)}; B {describe_epoch(other.committed)}"
         for site, mine in enumerate((a, b)):
             value = mine.records[pair].committed
             alone = mine.stretched is not None and value.state is PairState.PSUE
             if value.superseded or alone or restored:
-                continue  # committed unilaterally, by a forced takeover or by the winner of the tiebreak
+                continue  # committed unilaterally, by a forced takeover or the tiebreak winner
             for record, whose in (((one, other)[site], "its own"), ((one, other)[1 - site], "the other array's")):
                 if not _voted(record, value):
-                    return f"I2: array {'AB'[site]} acts on {epoch_words(value)}, without {whose} durable vote"
+                    return f"I2: array {'AB'[site]} acts on {describe_epoch(value)}, without {whose} durable vote"
     for voter, view in ((a, b), (b, a)):
         if _is_torn(voter.image.records, view.image.records):
             return "I9: an array has committed only part of a group proposal"
     left_behind = any(view.stretched is not None and view.stretched.alone for view in (a, b))
     if a.owner is not None and b.owner is not None and not left_behind:  # a fenced array serves no I/O: see S1, S2
-        return f"I3: {owner_words(a.owner)} and {owner_words(b.owner)} are both valid"
+        return f"I3: {describe_owner(a.owner)} and {describe_owner(b.owner)} are both valid"
     return ""
 
 

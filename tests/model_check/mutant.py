@@ -12,7 +12,7 @@ Patches = list[tuple[Any, str, Any]]
 
 
 @dataclass(frozen=True, slots=True)
-class Variant:
+class Mutant:
     """A deliberate bug. ``patches`` returns (owner, attribute, replacement) for each replaced function."""
 
     name: str
@@ -21,7 +21,7 @@ class Variant:
     patches: Callable[[], Patches]
 
     @contextmanager
-    def in_place(self) -> Iterator[None]:
+    def applied(self) -> Iterator[None]:
         """Apply the patches for the duration of the context."""
         patchers = [patch.object(*where) for where in self.patches()]
         for patcher in patchers:

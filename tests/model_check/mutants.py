@@ -32,7 +32,7 @@ from target.remote_copy.replica_group import ReplicaGroup
 from target.scsi.commands import pair_control
 from target.scsi.unit.active_nexuses import ActiveNexuses
 from target.scsi.unit.logical_unit import LogicalUnit
-from tests.model_check.mutant import Patches, Variant
+from tests.model_check.mutant import Mutant, Patches
 from tests.model_check.scope import SCOPES
 from tests.model_check.stretched_mutants import STRETCHED
 
@@ -192,11 +192,11 @@ def _doubt_grants_writes() -> Patches:
 def _suspension_is_not_told() -> Patches:
     original = Handshake.send_status
 
-    def tell(self: Handshake) -> None:
+    def report(self: Handshake) -> None:
         if self._replica.peer.pair is None:  # only once, when the link comes up
             original(self)
 
-    return [(Handshake, "send_status", tell)]
+    return [(Handshake, "send_status", report)]
 
 
 def _outdated_is_promoted() -> Patches:
@@ -246,80 +246,76 @@ async def _nothing_is_saved(self: Replica, serials: Collection[str], **_: Any) -
 
 
 _ALL = (
-    Variant("resync-is-a-no-op", "resync succeeds as a no-op in COPY and PAIR", _RACE, _resync_is_a_no_op),
-    Variant("good-before-vote", "GOOD is returned before the peer has voted", _RACE, _good_before_the_peers_vote),
-    Variant("vote-told-early", "the leader sends its vote before it is durable", _RACE, _told_before_durable),
-    Variant(
-        "decision-told-early", "the voter answers before its vote is durable", _RACE, _decision_told_before_durable
-    ),
-    Variant(
+    Mutant("resync-is-a-no-op", "resync succeeds as a no-op in COPY and PAIR", _RACE, _resync_is_a_no_op),
+    Mutant("good-before-vote", "GOOD is returned before the peer has voted", _RACE, _good_before_the_peers_vote),
+    Mutant("vote-told-early", "the leader sends its vote before it is durable", _RACE, _told_before_durable),
+    Mutant("decision-told-early", "the voter answers before its vote is durable", _RACE, _decision_told_before_durable),
+    Mutant(
         "epoch-unchecked", "a late resync is accepted although the epoch has changed", _RELEASE, _epoch_is_not_checked
     ),
-    Variant("promise-forgotten", "a restarted array loses its prepared epoch", _CRASH, _promise_is_forgotten),
-    Variant("two-votes", "an array votes for a second value while the first is in doubt", _CUT, _two_votes),
-    Variant("change-never-ends", "a lock is never released, so the next change hangs", _CUT, _change_never_ends),
-    Variant("reservation-kept", "the loser's reservation is not released", _RACE, _reservation_is_kept),
-    Variant("reservation-lost", "an older attempt releases the winner's reservation", _AGAIN, _claim_reserves_nothing),
-    Variant("withdrawal-ignored", "a withdrawn claim can still be committed", _IMPATIENT, _withdrawn_claims_count),
-    Variant(
+    Mutant("promise-forgotten", "a restarted array loses its prepared epoch", _CRASH, _promise_is_forgotten),
+    Mutant("two-votes", "an array votes for a second value while the first is in doubt", _CUT, _two_votes),
+    Mutant("change-never-ends", "a lock is never released, so the next change hangs", _CUT, _change_never_ends),
+    Mutant("reservation-kept", "the loser's reservation is not released", _RACE, _reservation_is_kept),
+    Mutant("reservation-lost", "an older attempt releases the winner's reservation", _AGAIN, _claim_reserves_nothing),
+    Mutant("withdrawal-ignored", "a withdrawn claim can still be committed", _IMPATIENT, _withdrawn_claims_count),
+    Mutant(
         "withdrawal-forgotten", "a restarted array forgets withdrawn claims", _FORGOTTEN, _withdrawals_are_forgotten
     ),
-    Variant("doubt-grants-writes", "the old owner can write while ownership is in doubt", _CUT, _doubt_grants_writes),
-    Variant(
-        "suspended-writes-unmarked", "suspended writes set no dirty bit", _WRITES, _suspended_writes_are_not_marked
-    ),
-    Variant("marks-not-merged", "a swap drops the old P-VOL's dirty bits", _WRITES, _marks_are_not_merged),
-    Variant(
+    Mutant("doubt-grants-writes", "the old owner can write while ownership is in doubt", _CUT, _doubt_grants_writes),
+    Mutant("suspended-writes-unmarked", "suspended writes set no dirty bit", _WRITES, _suspended_writes_are_not_marked),
+    Mutant("marks-not-merged", "a swap drops the old P-VOL's dirty bits", _WRITES, _marks_are_not_merged),
+    Mutant(
         "mirror-skipped", "a write is acknowledged without being mirrored", _WRITES, _acknowledged_without_the_mirror
     ),
-    Variant(
+    Mutant(
         "suspension-untold",
         "a suspension that becomes durable late is not sent to the peer",
         _SWAP,
         _suspension_is_not_told,
     ),
-    Variant(
+    Mutant(
         "outdated-promoted",
         "a superseded replica is promoted without force",
         _TAKEOVERS,
         _outdated_is_promoted,
     ),
-    Variant(
+    Mutant(
         "later-force-wins",
         "after two forced takeovers, both arrays adopt the higher epoch",
         _BOTH_BY_FORCE,
         _later_force_wins,
     ),
-    Variant(
+    Mutant(
         "old-login-not-awaited",
         "the owner's new login gets access while commands of the old one are in flight",
         _NEW_LOGIN,
         _old_login_is_not_awaited,
     ),
-    Variant(
+    Mutant(
         "swap-doubt-not-durable",
         "a restarted array forgets that a swap is in doubt, and opens the S-VOL",
         _OPEN_S_VOL,
         _swap_doubt_is_not_durable,
     ),
-    Variant(
+    Mutant(
         "behind-promoted",
         "a takeover promotes a replica that is known to be stale, without force",
         SCOPES["behind"],
         lambda: [(PairRecord, "is_stale", lambda self, serial: False)],
     ),
-    Variant(
+    Mutant(
         "earlier-state-is-good",
         "an array that was restored from a backup is trusted",
         SCOPES["restored"],
         lambda: [(Replica, "save_rolled_back", _nothing_is_saved)],
     ),
-    Variant(
+    Mutant(
         "loss-forgotten",
         "a replica whose disk lost writes counts as up to date",
         SCOPES["lost-writes"],
         lambda: [(Replica, "save_lost_writes", _nothing_is_saved)],
     ),
-    Variant("group-by-halves", "a group commits pair by pair instead of atomically", _GROUP, _decided_by_halves),
+    Mutant("group-by-halves", "a group commits pair by pair instead of atomically", _GROUP, _decided_by_halves),
 )
-VARIANTS = {variant.name: variant for variant in (*_ALL, *STRETCHED)}
+MUTANTS = {mutant.name: mutant for mutant in (*_ALL, *STRETCHED)}

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from tests.model_check.array_machine import SERIALS
 from tests.model_check.state import State
-from tests.model_check.wording import record_words
-from tests.model_check.world import Broken
+from tests.model_check.wording import describe_record
+from tests.model_check.world import InvariantViolated
 
 if TYPE_CHECKING:
     from tests.model_check.stretched_world import StretchedWorld
@@ -23,7 +23,7 @@ _TASKS = 3
 """Maximum number of sleeping tasks per array: tiebreak, arbiter selection and automatic resync."""
 
 
-class Lasting(NamedTuple):
+class LastingFaults(NamedTuple):
     """The faults that persist during a run: link loss, a dead array (by site), or a witness unreachable for both."""
 
     cut: bool = False
@@ -31,26 +31,26 @@ class Lasting(NamedTuple):
     blind: bool = False
 
 
-class Outlook:
+class LivenessChecker:
     """Liveness checker, with a cache of the states that are known to recover."""
 
     def __init__(self, world: "StretchedWorld") -> None:
         self._world = world
-        self._well: dict[Lasting, set[int]] = {}
+        self._known_good: dict[LastingFaults, set[int]] = {}
 
-    def end(self, state: State, lasting: Lasting) -> State:
+    def end(self, state: State, lasting: LastingFaults) -> State:
         """Run forward from ``state`` and return the final state."""
-        for after in self._way_on(state, lasting):
+        for after in self._run_forward(state, lasting):
             state = after
         return state
 
-    def check_whole(self, state: State) -> None:
-        """Raise ``Broken`` unless mirroring resumes and no command is left waiting once all faults are repaired."""
-        end = self._new_end(state, Lasting())
+    def check_recovery(self, state: State) -> None:
+        """Raise ``InvariantViolated`` unless mirroring resumes and no command waits once all faults are repaired."""
+        end = self._new_end(state, LastingFaults())
         if end is None:
             return
-        if not self._is_whole(end):
-            raise Broken(f"S4: mirroring does not resume after all faults are repaired: {self._words(end)}")
+        if not self._is_recovered(end):
+            raise InvariantViolated(f"S4: mirroring does not resume after all faults are repaired: {self._words(end)}")
         self._check_owner(end)
 
     def _check_owner(self, end: State) -> None:
@@ -59,19 +59,21 @@ class Outlook:
         for _, number in end.good[-1:]:
             at_home = decided.p_serial == SERIALS[self._world.scope.sites[number]]
             if at_home and decided.owner is None and not self._world.scope.budget.releases:
-                raise Broken(f"S5: host {number + 1} got GOOD but no longer owns the pair")
+                raise InvariantViolated(f"S5: host {number + 1} got GOOD but no longer owns the pair")
 
-    def check_served(self, state: State, lasting: Lasting) -> None:
-        """Raise ``Broken`` unless an array takes over."""
+    def check_takeover(self, state: State, lasting: LastingFaults) -> None:
+        """Raise ``InvariantViolated`` unless an array takes over."""
         end = self._new_end(state, lasting)
-        if end is not None and not any(self._world.sight(end, site).alone for site in (0, 1) if site != lasting.dead):
-            raise Broken(f"S3: no array serves hosts after a single fault: {self._words(end)}")
+        if end is not None and not any(
+            self._world.stretched_view(end, site).alone for site in (0, 1) if site != lasting.dead
+        ):
+            raise InvariantViolated(f"S3: no array serves hosts after a single fault: {self._words(end)}")
 
-    def _new_end(self, state: State, lasting: Lasting) -> State | None:
+    def _new_end(self, state: State, lasting: LastingFaults) -> State | None:
         """Return the final state, or None if the run reaches a state that is known to recover."""
-        known_good = self._well.setdefault(lasting, set())
+        known_good = self._known_good.setdefault(lasting, set())
         passed: list[int] = []
-        for after in self._way_on(state, lasting):
+        for after in self._run_forward(state, lasting):
             key = hash((after[:4], after.good, after.beyond._replace(history=0, faults=0)))
             if key in known_good:
                 known_good.update(passed)
@@ -79,24 +81,26 @@ class Outlook:
             passed.append(key)
             state = after
             if len(passed) > _EVENTS:
-                raise Broken(f"S4: livelock, the arrays never stop exchanging messages: {self._words(state)}")
+                raise InvariantViolated(
+                    f"S4: livelock, the arrays never stop exchanging messages: {self._words(state)}"
+                )
         known_good.update(passed)  # if the caller's check fails, the search ends anyway
         return state
 
-    def _is_whole(self, state: State) -> bool:
+    def _is_recovered(self, state: State) -> bool:
         views = self._world.view(state, 0), self._world.view(state, 1)
         same = views[0].content == views[1].content and not any(view.busy or view.waiting for view in views)
-        return same and all(self._world.sight(state, site).whole for site in (0, 1))
+        return same and all(self._world.stretched_view(state, site).whole for site in (0, 1))
 
     def _words(self, state: State) -> str:
         replicas = []
         for site, name in enumerate("AB"):
             view = self._world.view(state, site)
             waits = f", {len(view.busy)} hosts wait" if view.busy else ""
-            replicas.append(f"{name} has {view.content} in {record_words(view.records[0])}{waits}")
+            replicas.append(f"{name} has {view.content} in {describe_record(view.records[0])}{waits}")
         return "; ".join(replicas)
 
-    def _way_on(self, state: State, lasting: Lasting) -> Iterator[State]:
+    def _run_forward(self, state: State, lasting: LastingFaults) -> Iterator[State]:
         """Yield the states of a fair schedule until waking the sleeping tasks changes nothing."""
         world = self._world
         state = state._replace(beyond=state.beyond._replace(reached=(not lasting.blind,) * 2, paused=()))
@@ -108,7 +112,7 @@ class Outlook:
                     while (event := self._next(state, lasting)) is not None:
                         state = world.step(state, event)
                         yield state
-                    if number < world.sight(state, site).ticks:
+                    if number < world.stretched_view(state, site).ticks:
                         state = world.step(state, ("tick", site, number))
                         yield state
             if not all(state.ends) and world.promised(state):
@@ -116,8 +120,8 @@ class Outlook:
             if state == before:
                 return
 
-    def _next(self, state: State, lasting: Lasting) -> tuple[object, ...] | None:
-        for event in self._world.under_way(state):
+    def _next(self, state: State, lasting: LastingFaults) -> tuple[object, ...] | None:
+        for event in self._world.spontaneous_events(state):
             if event[0] == "connect" and (lasting.cut or lasting.dead >= 0):
                 continue
             if lasting.dead < 0 or self._world.site_of(event) != lasting.dead:

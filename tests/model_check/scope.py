@@ -77,7 +77,7 @@ class Budget:
 
 
 KINDS = tuple(spec.name for spec in fields(Budget))
-PLACES = {name: place for place, name in enumerate(KINDS)}
+BUDGET_INDEX = {name: place for place, name in enumerate(KINDS)}
 
 
 @dataclass(frozen=True, slots=True)

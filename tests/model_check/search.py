@@ -15,8 +15,8 @@ from tests.model_check.state import State
 from tests.model_check.stretched_array import timeless
 from tests.model_check.stretched_invariants import StretchedChecker
 from tests.model_check.stretched_world import StretchedWorld
-from tests.model_check.wording import event_words, said
-from tests.model_check.world import Broken, Event, World
+from tests.model_check.wording import describe_event, describe_outputs
+from tests.model_check.world import Event, InvariantViolated, World
 
 _KEY = struct.Struct("=6I")
 _CLOCK_EVERY = 1024
@@ -145,7 +145,7 @@ class Search:
                             keys.append(key)
                             self.ends += self.scope.is_end([host.heard for host in after.hosts])
                             checker.check_state(before, after)
-                    except Broken as broken:
+                    except InvariantViolated as broken:
                         return self._outcome(self._violation(index, choice, str(broken)))
                 if not index % _CLOCK_EVERY:
                     self.frontier = len(following)
@@ -209,7 +209,7 @@ class Search:
         """Audit the paths to evenly spaced states, including the deepest, and return the number of paths."""
         paths = min(self.limits.audits, self.states)
         for number in range(1, paths + 1):
-            audit(self.world, self._way(self.states * number // paths - 1))
+            audit(self.world, self._path_to(self.states * number // paths - 1))
         return paths
 
     def _outcome(self, violation: Violation | None, *, complete: bool = False) -> Outcome:
@@ -233,7 +233,7 @@ class Search:
 
     # -------------------------------------------------------------------------------------------------------- the trace
 
-    def _way(self, index: int) -> list[int]:
+    def _path_to(self, index: int) -> list[int]:
         """Return the choices that lead to a state."""
         choices = []
         while index:
@@ -243,7 +243,7 @@ class Search:
         return choices
 
     def _violation(self, index: int, choice: int, invariant: str) -> Violation:
-        choices = [*self._way(index), choice]
+        choices = [*self._path_to(index), choice]
         return Violation(invariant, list(self._tell(choices)), len(choices))
 
     def _tell(self, choices: list[int]) -> Iterator[str]:
@@ -251,10 +251,10 @@ class Search:
         state = world.first()
         for number, choice in enumerate(choices, 1):
             event = list(world.events(state))[choice]
-            description = event_words(event, _delivered(state, event), self.scope.sites)
-            with contextlib.suppress(Broken):  # raised by the last step
+            description = describe_event(event, _delivered(state, event), self.scope.sites)
+            with contextlib.suppress(InvariantViolated):  # raised by the last step
                 state = world.step(state, event)
-            yield "; ".join([f"{number:3} {description}", *said(world.says)])
+            yield "; ".join([f"{number:3} {description}", *describe_outputs(world.outputs)])
 
 
 def _delivered(state: State, event: Event) -> Any:

@@ -16,7 +16,7 @@ TURNS_MAX = 10_000
 """Maximum number of loop iterations per input. A machine that never becomes idle is an error."""
 
 
-class Restless(AssertionError):
+class LoopNeverIdle(AssertionError):
     """The loop did not become idle within ``TURNS_MAX`` iterations."""
 
 
@@ -37,10 +37,10 @@ class SteppedLoop(asyncio.AbstractEventLoop):
         self._task_number = 0
 
     def run_until_quiet(self) -> None:
-        """Run until no callback is ready. Raise ``Restless`` if that takes too long."""
+        """Run until no callback is ready. Raise ``LoopNeverIdle`` if that takes too long."""
         self.turn(TURNS_MAX)
         if self.ready:
-            raise Restless(f"{TURNS_MAX} turns of the loop were not enough")
+            raise LoopNeverIdle(f"{TURNS_MAX} turns of the loop were not enough")
 
     def turn(self, turns: int) -> None:
         """Run up to ``turns`` iterations. As in asyncio, each runs only the callbacks that were ready at its start."""

@@ -34,7 +34,7 @@ WITNESS = -2
 """Value of ``Output.to`` for a witness request. ``what`` is then the register and ``data`` the proposed value."""
 
 
-HOSTS_PATIENCE = 5.0
+HOST_TIMEOUT_SECONDS = 5.0
 """Seconds that a host waits for a response before it tries another path."""
 CLOCK_STEP = 1.3
 """Seconds per clock event. A lease lasts longer than one step, and a lease grant less than two."""
@@ -177,7 +177,7 @@ class StretchedArray(ArrayMachine):
 
     def elapse(self) -> None:
         """Advance the clock by a host's command timeout and send a heartbeat."""
-        self.now += HOSTS_PATIENCE
+        self.now += HOST_TIMEOUT_SECONDS
         self.beat()
 
     def tick(self, number: int) -> None:
@@ -258,7 +258,7 @@ class StretchedArray(ArrayMachine):
         arbiter = replica.record.committed.arbiter
         has_arbiter = replica.is_failover_ready and arbiter != "" and not is_p_vol_arbiter(arbiter)
         parted = replica.group.is_partitioned
-        sight = StretchedView(
+        stretched_view = StretchedView(
             whole=has_arbiter and replica.is_connected and replica.has_nothing_prepared and not parted,
             alone=gone_on and not parted and not replica.is_rolled_back,
             asks=self.asked is not None,
@@ -269,4 +269,4 @@ class StretchedArray(ArrayMachine):
             leased=ConfirmedReads(replica, replica.volume.read).is_covered_by_lease(0, BLOCK),
             promises=self.kind.leased and self.beats.has_granted_lease,
         )
-        return super().view()._replace(stretched=sight)
+        return super().view()._replace(stretched=stretched_view)

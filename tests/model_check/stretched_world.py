@@ -17,12 +17,12 @@ from tests.model_check.array_ports import BLOCK
 from tests.model_check.automaton import Automaton
 from tests.model_check.history import COMPARE, GOOD, MISCOMPARE, READ, WRITE, Histories, Operation
 from tests.model_check.marked_array import MARK, MarkedArray
-from tests.model_check.outlook import Lasting, Outlook
-from tests.model_check.scope import PLACES
+from tests.model_check.outlook import LastingFaults, LivenessChecker
+from tests.model_check.scope import BUDGET_INDEX
 from tests.model_check.state import Host, Messages, State
 from tests.model_check.stretched_array import WITNESS, Kind, StretchedArray
 from tests.model_check.wording import decoded
-from tests.model_check.world import FIN, HELLO, OPERATOR, Broken, Event, World
+from tests.model_check.world import FIN, HELLO, OPERATOR, Event, InvariantViolated, World
 
 Names = tuple[tuple[str, str], ...]
 """The contents of the witness, as sorted (key, value) pairs."""
@@ -39,7 +39,7 @@ class Request(NamedTuple):
     answer: GuardedResult | None = None
 
 
-class Beyond(NamedTuple):
+class StretchedState(NamedTuple):
     """The additional state of a stretched system.
 
     ``names`` holds the contents of the witness, and ``late`` the requests that their arrays no longer wait for.
@@ -98,23 +98,23 @@ class StretchedWorld(World):
         arrays = tuple(self.arrays[site].start(self.scope.image(site)) for site in (0, 1))
         hosts = tuple(Host(self.shims[host].start(self.scope.sites[host])) for host in self.scope.hosts)
         state = State(
-            (arrays[0], arrays[1]), ((), ()), (False, False), hosts, self.scope.budget.counts(), beyond=Beyond()
+            (arrays[0], arrays[1]), ((), ()), (False, False), hosts, self.scope.budget.counts(), beyond=StretchedState()
         )
-        outlook = Outlook(self)
-        state = outlook.end(state, Lasting())
+        outlook = LivenessChecker(self)
+        state = outlook.end(state, LastingFaults())
         if self.scope.before == "blind":
-            state = outlook.end(state, Lasting(blind=True))
+            state = outlook.end(state, LastingFaults(blind=True))
         elif self.scope.before == "cut":
-            state = outlook.end(outlook.end(self._cut(state, 0, 0), Lasting(cut=True)), Lasting())
+            state = outlook.end(outlook.end(self._cut(state, 0, 0), LastingFaults(cut=True)), LastingFaults())
         self._backup = state.beyond.names
         if self.scope.budget.forgets:  # advance both witness generations past the backup, as regular polls do
-            state = outlook.end(self._look(self._look(state, 0), 1), Lasting())
-        return state._replace(budget=self.scope.budget.counts(), beyond=Beyond(state.beyond.names))
+            state = outlook.end(self._look(self._look(state, 0), 1), LastingFaults())
+        return state._replace(budget=self.scope.budget.counts(), beyond=StretchedState(state.beyond.names))
 
-    def sight(self, state: State, site: int) -> StretchedView:
-        sight = self.view(state, site).stretched
-        assert sight is not None
-        return sight
+    def stretched_view(self, state: State, site: int) -> StretchedView:
+        stretched_view = self.view(state, site).stretched
+        assert stretched_view is not None
+        return stretched_view
 
     # --------------------------------------------------------------------------------------------------- enabled events
 
@@ -136,7 +136,7 @@ class StretchedWorld(World):
         else:
             yield from (event for event in self._ticks(state) if event[1] not in paused)
         yield from (("wake", site) for site in paused)
-        if state.budget[PLACES["pauses"]]:
+        if state.budget[BUDGET_INDEX["pauses"]]:
             yield from (("pause", site) for site in (0, 1))
 
     def site_of(self, event: Event) -> int:
@@ -147,7 +147,7 @@ class StretchedWorld(World):
 
     def _ticks(self, state: State) -> Iterator[Event]:
         for site in (0, 1):
-            yield from (("tick", site, number) for number in range(self.sight(state, site).ticks))
+            yield from (("tick", site, number) for number in range(self.stretched_view(state, site).ticks))
 
     def _of_all(self, state: State) -> Iterator[Event]:
         yield from super()._all_events(state)
@@ -156,27 +156,27 @@ class StretchedWorld(World):
         yield from self._in_line(state)
         if self.promised(state):
             yield ("clocks",)
-        if state.budget[PLACES["pings"]] and all(state.ends):
+        if state.budget[BUDGET_INDEX["pings"]] and all(state.ends):
             yield from (("ping", site) for site in (0, 1))
-        if state.budget[PLACES["holds"]]:
+        if state.budget[BUDGET_INDEX["holds"]]:
             yield from (("wait", site) for site in (0, 1) if _forwarded(state.frames[site]) is not None)
-        if state.budget[PLACES["darks"]] and all(self.sight(state, site).whole for site in (0, 1)):
+        if state.budget[BUDGET_INDEX["darks"]] and all(self.stretched_view(state, site).whole for site in (0, 1)):
             yield from (("dark", site, kept) for site in (0, 1) for kept in self._kept(state, site))
 
     def promised(self, state: State) -> bool:
         """Return True while a lease grant is outstanding, so that advancing the clocks has an effect."""
-        return any(self.sight(state, site).promises for site in (0, 1))
+        return any(self.stretched_view(state, site).promises for site in (0, 1))
 
     def _in_line(self, state: State) -> Iterator[Event]:
         return (("leave", site) for site in (0, 1) if state.beyond.in_line[site])
 
     def _of_witness(self, state: State) -> Iterator[Event]:
-        beyond: Beyond = state.beyond
+        beyond: StretchedState = state.beyond
         for site, request in enumerate(beyond.requests):
-            sight = self.sight(state, site)
-            if sight.news:
+            stretched_view = self.stretched_view(state, site)
+            if stretched_view.news:
                 yield ("beat", site)
-            if sight.looks if self._marked else sight.here is not beyond.reached[site]:
+            if stretched_view.looks if self._marked else stretched_view.here is not beyond.reached[site]:
                 yield ("look", site)
             if request is None:
                 continue
@@ -184,14 +184,14 @@ class StretchedWorld(World):
                 yield ("hear", site)
             elif beyond.reached[site]:
                 yield ("arrive", site)
-            if not beyond.reached[site] or state.budget[PLACES["unheard"]]:
+            if not beyond.reached[site] or state.budget[BUDGET_INDEX["unheard"]]:
                 yield ("unheard", site)
         yield from (("stray", number) for number in range(len(beyond.late)))
         if not all(beyond.reached):
             yield ("reach",)
-        elif state.budget[PLACES["blinds"]]:
+        elif state.budget[BUDGET_INDEX["blinds"]]:
             yield from (("blind", reached) for reached in _BLIND)
-        if state.budget[PLACES["forgets"]]:
+        if state.budget[BUDGET_INDEX["forgets"]]:
             yield ("forget",)
 
     def _of_host(self, state: State, number: int) -> Iterator[Event]:
@@ -199,19 +199,19 @@ class StretchedWorld(World):
         yield from (event for event in super()._of_host(state, number) if event[0] not in _COMMANDS or event[0] == only)
         host = state.hosts[number]
         waits = host.does or "gone" in host.commands or self.view(state, self.scope.sites[number]).starting
-        if not waits and only in ("read", "compare") and state.budget[PLACES[only + "s"]]:
+        if not waits and only in ("read", "compare") and state.budget[BUDGET_INDEX[only + "s"]]:
             yield (only, number)
-        if host.does == WRITE and state.budget[PLACES["detours"]]:
+        if host.does == WRITE and state.budget[BUDGET_INDEX["detours"]]:
             yield ("detour", number)
 
     # --------------------------------------------------------------------------------------------------------- one step
 
     def _spend(self, state: State, kind: str) -> State:
-        known = state.restored < 0 and state.budget[PLACES["forgets"]] == self.scope.budget.forgets
+        known = state.restored < 0 and state.budget[BUDGET_INDEX["forgets"]] == self.scope.budget.forgets
         state = super()._spend(state, kind)
         if kind not in _FAULTS:
             return state
-        healthy = known and all(state.beyond.reached) and all(self.sight(state, site).whole for site in (0, 1))
+        healthy = known and all(state.beyond.reached) and all(self.stretched_view(state, site).whole for site in (0, 1))
         return self._beyond(state, faults=1 if healthy else 2)
 
     def _wait(self, state: State, site: int) -> State:
@@ -384,7 +384,9 @@ class StretchedWorld(World):
                     history = self.histories.forget(history, given_up)
             after = self.histories.end(history, host.writing, result)
         if after is None:
-            raise Broken(f"S2: host {output.to + 1}'s {output.what} returned {result}, which is not linearizable")
+            raise InvariantViolated(
+                f"S2: host {output.to + 1}'s {output.what} returned {result}, which is not linearizable"
+            )
         return self._host(self._beyond(state, history=after), output.to, does="", writing=0)
 
     def _session_lost(self, state: State, number: int) -> State:
@@ -393,7 +395,7 @@ class StretchedWorld(World):
             state = self._beyond(state, history=self.histories.give_up(state.beyond.history, host.writing))
         return super()._session_lost(state, number)
 
-    def under_way(self, state: State) -> Iterator[Event]:
+    def spontaneous_events(self, state: State) -> Iterator[Event]:
         """Yield the events that occur by themselves, which excludes faults, new commands and waking array tasks."""
         yield from (event for event in self._of_arrays(state) if event[0] != "cut")
         yield from (event for event in self._of_witness(state) if event[0] in ("beat", "look", "arrive", "hear"))

@@ -9,11 +9,11 @@ from storage_model.pair.states import FenceLevel
 from tests.model_check.array_machine import ArrayMachine, Command, DiskImage, Output, View
 from tests.model_check.automaton import Automaton
 from tests.model_check.fingerprint import Fingerprint
-from tests.model_check.mutants import VARIANTS
+from tests.model_check.mutants import MUTANTS
 from tests.model_check.scope import SCOPES, Budget, Scope
 from tests.model_check.search import Limits, Outcome
 from tests.model_check.stepped_loop import SteppedLoop
-from tests.model_check.workers import searched
+from tests.model_check.workers import run_search
 
 SMALL = (
     Scope("race", "", (0, 1), Budget(reserves=2, impatient=1)),
@@ -26,28 +26,28 @@ SMALL = (
 @pytest.mark.slow
 @pytest.mark.parametrize("scope", SMALL, ids=lambda scope: scope.name)
 def test_small_bound_is_explored_to_the_end_without_a_violation(scope: Scope) -> None:
-    outcome = searched(scope, Limits(audits=20))
+    outcome = run_search(scope, Limits(audits=20))
     assert outcome.violation is None, told(outcome)
     assert outcome.complete and outcome.states > 200 and outcome.audited == 20
 
 
 def test_depth_limited_search_is_complete_with_unexpanded_states() -> None:
-    whole = searched(SCOPES["race"], Limits(audits=0))
-    bounded = searched(replace(SCOPES["race"], depth=20), Limits(audits=0))
+    whole = run_search(SCOPES["race"], Limits(audits=0))
+    bounded = run_search(replace(SCOPES["race"], depth=20), Limits(audits=0))
     assert bounded.complete and (bounded.depth, bool(bounded.frontier)) == (20, True)
     assert 0 < bounded.ends < whole.ends and bounded.states < whole.states
-    assert searched(SCOPES["race"], Limits(depth=20, audits=0)).states == bounded.states
+    assert run_search(SCOPES["race"], Limits(depth=20, audits=0)).states == bounded.states
 
 
 def test_search_stopped_by_state_limit_is_incomplete() -> None:
-    outcome = searched(SCOPES["start"], Limits(states=1_500, audits=0))
+    outcome = run_search(SCOPES["start"], Limits(states=1_500, audits=0))
     assert not outcome.complete and outcome.frontier
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name, scope in SCOPES.items() if not scope.stretched])
 def test_first_600_states_of_unstretched_scope_have_no_violation(name: str) -> None:
-    outcome = searched(SCOPES[name], Limits(states=600, audits=2))
+    outcome = run_search(SCOPES[name], Limits(states=600, audits=2))
     assert outcome.violation is None, told(outcome)
     assert outcome.states >= 600 or outcome.complete
 
@@ -55,14 +55,14 @@ def test_first_600_states_of_unstretched_scope_have_no_violation(name: str) -> N
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["stretched-witness", "stretched-plain", "stretched-race"])
 def test_small_scope_of_a_stretched_pair_is_explored_to_the_end(name: str) -> None:
-    outcome = searched(SCOPES[name], Limits(audits=5))
+    outcome = run_search(SCOPES[name], Limits(audits=5))
     assert outcome.violation is None, told(outcome)
     assert outcome.complete and outcome.states > 300
 
 
 @pytest.mark.slow
 def test_stretched_io_during_link_loss_has_no_violation() -> None:
-    outcome = searched(SCOPES["stretched-forward"], Limits(states=1_000, audits=5))
+    outcome = run_search(SCOPES["stretched-forward"], Limits(states=1_000, audits=5))
     assert outcome.violation is None, told(outcome)
     assert outcome.states >= 1_000
 
@@ -72,7 +72,7 @@ def told(outcome: Outcome) -> str:
     return "\n".join([outcome.violation.invariant, *outcome.violation.trace])
 
 
-SOON = frozenset(
+QUICK_MUTANTS = frozenset(
     "goes-on-without-asking silence-is-refusal owner-passed-over forwarded-twice gate-held younger-each-time "
     "last-mark-missing promise-broken promises-forgotten read-then-put".split()
 )
@@ -80,27 +80,27 @@ SOON = frozenset(
 
 
 @pytest.mark.parametrize(
-    "name", [name for name, variant in VARIANTS.items() if name in SOON or not variant.scope.stretched]
+    "name", [name for name, mutant in MUTANTS.items() if name in QUICK_MUTANTS or not mutant.scope.stretched]
 )
 @pytest.mark.slow
 def test_mutant_is_caught(name: str) -> None:
-    variant = VARIANTS[name]
-    with variant.in_place():
-        outcome = searched(variant.scope, Limits(states=60_000, audits=0))
+    mutant = MUTANTS[name]
+    with mutant.applied():
+        outcome = run_search(mutant.scope, Limits(states=60_000, audits=0))
     assert outcome.violation is not None
-    assert variant.scope in SCOPES.values() and (not variant.scope.depth or outcome.depth < variant.scope.depth)
+    assert mutant.scope in SCOPES.values() and (not mutant.scope.depth or outcome.depth < mutant.scope.depth)
     assert len(outcome.violation.trace) == outcome.violation.length > 3
 
 
-@pytest.mark.parametrize("name", [name for name, variant in VARIANTS.items() if variant.scope.stretched])
+@pytest.mark.parametrize("name", [name for name, mutant in MUTANTS.items() if mutant.scope.stretched])
 def test_stretched_mutant_patches_attributes_that_exist(name: str) -> None:
-    with VARIANTS[name].in_place():
+    with MUTANTS[name].applied():
         pass
 
 
 def test_trace_shows_events_and_outputs() -> None:
-    with VARIANTS["resync-is-a-no-op"].in_place():
-        outcome = searched(VARIANTS["resync-is-a-no-op"].scope, Limits(audits=0))
+    with MUTANTS["resync-is-a-no-op"].applied():
+        outcome = run_search(MUTANTS["resync-is-a-no-op"].scope, Limits(audits=0))
     assert outcome.violation is not None
     trace = outcome.violation.trace
     assert "sends RESERVE; array" in trace[0] and "gets GOOD" in trace[-1]
@@ -109,7 +109,7 @@ def test_trace_shows_events_and_outputs() -> None:
 
 @pytest.mark.slow
 def test_search_is_deterministic() -> None:
-    first, second = (searched(SMALL[0], Limits(states=3_000, audits=0)) for _ in range(2))
+    first, second = (run_search(SMALL[0], Limits(states=3_000, audits=0)) for _ in range(2))
     assert replace(first, seconds=0) == replace(second, seconds=0)
 
 

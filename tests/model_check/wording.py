@@ -15,7 +15,7 @@ from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.model_check.array_machine import LINK, Command, Output
 from tests.model_check.history import READ
-from tests.model_check.host_machine import Dropped, HostOutput, Told
+from tests.model_check.host_machine import Dropped, HostOutput, ReserveResult
 
 _SITES = "AB"
 
@@ -25,34 +25,34 @@ def decoded(data: bytes) -> Frame:
     return frame
 
 
-def owner_words(nexus: ITNexus | None) -> str:
+def describe_owner(nexus: ITNexus | None) -> str:
     if nexus is None:
         return "no owner"
     _, number, site = nexus.initiator_name.rsplit("-", 2)
     return f"owner host {int(number) + 1} at {site.upper()}"
 
 
-def epoch_words(value: PairEpoch) -> str:
+def describe_epoch(value: PairEpoch) -> str:
     p_vol = _SITES[value.p_serial != "30095"] if value.p_serial else "nowhere"
     text = f"epoch {value.epoch}: {value.state.name}, P-VOL at {p_vol}"
-    return f"{text}, {owner_words(value.owner.nexus if value.owner else None)}"
+    return f"{text}, {describe_owner(value.owner.nexus if value.owner else None)}"
 
 
-def record_words(record: PairRecord) -> str:
-    text = epoch_words(record.committed)
+def describe_record(record: PairRecord) -> str:
+    text = describe_epoch(record.committed)
     if record.state is not record.committed.state:
         text += f", now {record.state.name}"
-    return text + (f"; voted for {epoch_words(record.prepared)}" if record.prepared is not None else "")
+    return text + (f"; voted for {describe_epoch(record.prepared)}" if record.prepared is not None else "")
 
 
-def frame_words(data: bytes) -> str:
+def describe_frame(data: bytes) -> str:
     frame = decoded(data)
     match frame.type:
         case FrameType.PROPOSE:
-            return "PROPOSE " + " and ".join(map(epoch_words, Proposal.decode(frame.payload).epochs.values()))
+            return "PROPOSE " + " and ".join(map(describe_epoch, Proposal.decode(frame.payload).epochs.values()))
         case FrameType.PAIR_STATUS:
             decided = PairEpoch.decode(decode_parts(frame.payload, 3)[0].decode())
-            return f"PAIR STATUS {PairState(frame.length_bytes).name}, {epoch_words(decided)}"
+            return f"PAIR STATUS {PairState(frame.length_bytes).name}, {describe_epoch(decided)}"
         case FrameType.REQUEST:
             request, _ = decode_request(frame.payload)
             return f"REQUEST {request.verb.value}, expected epoch {request.expected_epoch}"
@@ -66,18 +66,18 @@ def frame_words(data: bytes) -> str:
     return f"{frame.type.name} in epoch {frame.epoch}"
 
 
-def outcome_words(data: bytes) -> str:
+def describe_outcome(data: bytes) -> str:
     status, sense_length = data[1], data[2]
     rest = data[3:]
     if status == ScsiStatus.GOOD and len(rest) > 40:
         pair = PairStatus.decode(rest)
-        return f"GOOD: {pair.role.label} in {pair.state.name}, epoch {pair.epoch}, {owner_words(pair.owner)}"
+        return f"GOOD: {pair.role.label} in {pair.state.name}, epoch {pair.epoch}, {describe_owner(pair.owner)}"
     if not sense_length:
         return ScsiStatus(status).name.replace("_", " ")
     return f"CHECK CONDITION, {PairRefused(status, decode_sense(rest[:sense_length]))}"
 
 
-def command_words(command: Command) -> str:
+def describe_command(command: Command) -> str:
     if not command.tag or command.what in ("REPORT PAIR STATUS", "WITHDRAW"):
         return command.what
     return f"{command.what}, expected epoch {PairControlOut.decode(command.cdb).expected_epoch}"
@@ -86,7 +86,7 @@ def command_words(command: Command) -> str:
 def _array(entry: tuple[int, Output]) -> str:
     site, output = entry
     if output.to == LINK:
-        return f"array {_SITES[site]} sends {frame_words(output.data)}"
+        return f"array {_SITES[site]} sends {describe_frame(output.data)}"
     if output.to < LINK:
         *_, kind, name = ("register", *output.what.split("/"))
         if kind == "mark":
@@ -94,29 +94,29 @@ def _array(entry: tuple[int, Output]) -> str:
         return f"array {_SITES[site]} asks the witness for register {name}"
     whom = f"host {output.to + 1}" if output.to < 90 else "the operator"
     read = output.what == READ and output.data[1] == ScsiStatus.GOOD
-    outcome = f"GOOD: {output.data[3]}" if read else outcome_words(output.data)
+    outcome = f"GOOD: {output.data[3]}" if read else describe_outcome(output.data)
     return f"array {_SITES[site]} answers {whom}'s {output.what}: {outcome}"
 
 
 def _shim(entry: tuple[int, HostOutput]) -> str:
     number, output = entry
     if isinstance(output, Command):
-        return f"shim {number + 1} sends {command_words(output)}"
+        return f"shim {number + 1} sends {describe_command(output)}"
     if isinstance(output, Dropped):
         return f"shim {number + 1} drops its session and logs in again"
-    assert isinstance(output, Told)
+    assert isinstance(output, ReserveResult)
     answer = f"GOOD, epoch {output.epoch}" if output.won else "RESERVATION CONFLICT"
     return f"host {number + 1} gets {answer} ({output.reason})"
 
 
-def said(outputs: list[tuple[str, Any]]) -> list[str]:
+def describe_outputs(outputs: list[tuple[str, Any]]) -> list[str]:
     """Describe the outputs of all machines in one step."""
     text: dict[str, Callable[[Any], str]] = {"array": _array, "shim": _shim, "crashed": _crashed}
     return [text[kind](what) for kind, what in outputs]
 
 
 def _crashed(record: PairRecord) -> str:
-    return f"its disk has {record_words(record)}"
+    return f"its disk has {describe_record(record)}"
 
 
 _PLAIN = {
@@ -155,21 +155,21 @@ _PLAIN = {
 _OF_THE_LINK = {b"HELLO": "HELLO: the link is up", b"FIN": "the end of the connection"}
 
 
-def event_words(event: tuple[Any, ...], message: Any, sites: tuple[int, ...]) -> str:
+def describe_event(event: tuple[Any, ...], message: Any, sites: tuple[int, ...]) -> str:
     """Describe an event. ``message`` is the message that it delivers, if any; ``sites`` gives each host's site."""
     name, *rest = event
     match name:
         case "early":
-            return f"{event_words(rest[1], message, sites)} (and is interrupted after {rest[0]} turns)"
+            return f"{describe_event(rest[1], message, sites)} (and is interrupted after {rest[0]} turns)"
         case "operate":
             return f"the operator sends {rest[0]} to array {_SITES[rest[1]]}"
         case "deliver":
-            return f"array {_SITES[rest[0]]} receives {_OF_THE_LINK.get(message) or frame_words(message)}"
+            return f"array {_SITES[rest[0]]} receives {_OF_THE_LINK.get(message) or describe_frame(message)}"
         case "command":
-            what = command_words(message) if isinstance(message, Command) else "end of its session"
+            what = describe_command(message) if isinstance(message, Command) else "end of its session"
             return f"array {_SITES[sites[rest[0]]]} receives host {rest[0] + 1}'s {what}"
         case "answer":
-            return f"shim {rest[0] + 1} receives {outcome_words(message)}"
+            return f"shim {rest[0] + 1} receives {describe_outcome(message)}"
         case "crash":
             durable = " (after its metadata write)" if rest[1] else ""
             return f"array {_SITES[rest[0]]} crashes{durable} and restarts; {_still(rest[2])}"

@@ -29,15 +29,15 @@ class WorkerDied(Exception):
     """A worker process exited without an outcome."""
 
 
-def searched(scope: Scope, limits: Limits, tell: Callable[[str], None] = lambda text: None) -> Outcome:
+def run_search(scope: Scope, limits: Limits, report: Callable[[str], None] = lambda text: None) -> Outcome:
     """Search a scope in this process and return the outcome, reporting progress every 10 seconds."""
-    told_at = 0.0
+    reported_at = 0.0
 
     def progress(search: Search) -> None:
-        nonlocal told_at
-        if search.seconds - told_at >= _PROGRESS_SECONDS:
-            told_at = search.seconds
-            tell(
+        nonlocal reported_at
+        if search.seconds - reported_at >= _PROGRESS_SECONDS:
+            reported_at = search.seconds
+            report(
                 f"{scope.name}: {search.states:,} states, {search.states / search.seconds:,.0f}/s,"
                 f" depth {search.depth}, frontier {search.frontier:,}"
             )
@@ -53,14 +53,14 @@ def _work(scope: Scope, limits: Limits, results: "multiprocessing.Queue[Line | O
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent terminates its workers
     gc.set_threshold(100_000)  # nearly all allocated objects stay alive
     results.put(Line(f"{scope.name}: {scope.about}; {scope.bound}"))
-    results.put(searched(scope, limits, lambda text: results.put(Line(text))))
+    results.put(run_search(scope, limits, lambda text: results.put(Line(text))))
 
 
 def search_all(
     scopes: Sequence[Scope],
     limits: Limits,
     processes: int,
-    tell: Callable[[str], None],
+    report: Callable[[str], None],
     found: Callable[[Outcome], None],
 ) -> None:
     """Search the scopes in up to ``processes`` workers, and call ``found`` with each outcome.
@@ -83,7 +83,7 @@ def search_all(
                 running[scope.name].start()
             message = _next(results, running)
             if isinstance(message, Line):
-                tell(message.text)
+                report(message.text)
             elif message is not None:
                 running.pop(message.scope.name).join()
                 found(message)

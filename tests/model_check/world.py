@@ -24,8 +24,8 @@ from tests.model_check.array_machine import (
 )
 from tests.model_check.array_ports import BLOCK
 from tests.model_check.automaton import Automaton
-from tests.model_check.host_machine import Dropped, HostMachine, HostOutput, HostView, Told
-from tests.model_check.scope import PLACES, Scope
+from tests.model_check.host_machine import Dropped, HostMachine, HostOutput, HostView, ReserveResult
+from tests.model_check.scope import BUDGET_INDEX, Scope
 from tests.model_check.state import Host, State
 
 HELLO, FIN = b"HELLO", b"FIN"
@@ -55,18 +55,18 @@ _ROLES = {"takeover": PairRole.S_VOL, "opening": PairRole.P_VOL}
 """Operations that are explored only at a replica with the given role."""
 
 
-class Broken(Exception):
+class InvariantViolated(Exception):
     """An invariant is violated."""
 
 
 class World:
-    """The transition function of the system. ``says`` collects the outputs of the last step for the trace."""
+    """The transition function of the system. ``outputs`` collects the outputs of the last step for the trace."""
 
     def __init__(self, scope: Scope) -> None:
         self.scope = scope
         self.arrays = tuple(self._array(site) for site in (0, 1))
         self.shims = tuple(self._shim(host) for host in scope.hosts)
-        self.says: list[tuple[str, Any]] = []
+        self.outputs: list[tuple[str, Any]] = []
         self._turns: int | None = None
 
     def _array(self, site: int) -> "Automaton[DiskImage, Output, View]":
@@ -104,7 +104,7 @@ class World:
 
     def events(self, state: State) -> Iterator[Event]:
         """Yield all enabled events in a deterministic order."""
-        early = state.budget[PLACES["early"]]
+        early = state.budget[BUDGET_INDEX["early"]]
         for event in self._all_events(state):
             yield event
             if early and event[0] in _INPUTS:
@@ -117,17 +117,17 @@ class World:
         left = state.budget
         for site in (0, 1):
             view = self.view(state, site)
-            if left[PLACES["crashes"]] and not view.noting_loss:
+            if left[BUDGET_INDEX["crashes"]] and not view.noting_loss:
                 for durable in (False, True) if view.pending_save is not None else (False,):
                     yield from (("crash", site, durable, kept) for kept in self._kept(state, site))
-            if left[PLACES["restores"]]:
+            if left[BUDGET_INDEX["restores"]]:
                 yield from (("restore", site, kept) for kept in self._kept(state, site))
-            if left[PLACES["losses"]]:
+            if left[BUDGET_INDEX["losses"]]:
                 yield ("lose", site)
-            if left[PLACES["impatient"]]:
+            if left[BUDGET_INDEX["impatient"]]:
                 yield from (("impatient", site, number) for number in range(view.waiting))
             for name, (kind, _) in _OPERATIONS.items():
-                if not left[PLACES[kind]] or OPERATOR in view.busy or view.starting:
+                if not left[BUDGET_INDEX[kind]] or OPERATOR in view.busy or view.starting:
                     continue
                 if view.role is _ROLES.get(name, view.role):
                     yield ("operate", name, site)
@@ -144,7 +144,7 @@ class World:
         if not any(state.ends):
             if not any(view.losing or view.starting for view in views):
                 yield ("connect",)
-        elif state.budget[PLACES["cuts"]] and all(state.ends):
+        elif state.budget[BUDGET_INDEX["cuts"]] and all(state.ends):
             for site in (0, 1):
                 yield from (("cut", site, kept) for kept in self._kept(state, site))
 
@@ -163,28 +163,28 @@ class World:
             yield ("answer", number)
         if view.timers:
             yield ("timer", number)
-        if view.asking and left[PLACES["late"]]:
+        if view.asking and left[BUDGET_INDEX["late"]]:
             yield ("late", number)
-        if left[PLACES["deaths"]] and (view.arbitrating or host.does) and "gone" not in host.commands:
+        if left[BUDGET_INDEX["deaths"]] and (view.arbitrating or host.does) and "gone" not in host.commands:
             yield ("die", number)
-        if host.does == "RESERVE" and view.arbitrating and left[PLACES["abandoned"]]:
+        if host.does == "RESERVE" and view.arbitrating and left[BUDGET_INDEX["abandoned"]]:
             yield ("abandon", number)
         if not host.does and "gone" not in host.commands and not starting:
-            if left[PLACES["reserves"]] and host.reserves < self.scope.own_reserves:
+            if left[BUDGET_INDEX["reserves"]] and host.reserves < self.scope.own_reserves:
                 yield ("reserve", number)
-            if left[PLACES["releases"]] and host.heard == "GOOD":
+            if left[BUDGET_INDEX["releases"]] and host.heard == "GOOD":
                 yield ("release", number)
             # A restored array learns of its rollback only from the peer; writes accepted before that would be lost.
-            if left[PLACES["writes"]] and (state.restored != site or array.image.noticed):
+            if left[BUDGET_INDEX["writes"]] and (state.restored != site or array.image.noticed):
                 yield ("write", number)
-            if left[PLACES["resets"]]:
+            if left[BUDGET_INDEX["resets"]]:
                 yield ("reset", number)
 
     # --------------------------------------------------------------------------------------------------------- one step
 
     def step(self, state: State, event: Event) -> State:
-        """Return the state after ``event``. Raise ``Broken`` on a violation."""
-        self.says = []
+        """Return the state after ``event``. Raise ``InvariantViolated`` on a violation."""
+        self.outputs = []
         name, *arguments = event
         after: State = getattr(self, "_" + name)(state, *arguments)
         return after
@@ -200,7 +200,7 @@ class World:
         return self._array_step(state, site, ("rest",))
 
     def _spend(self, state: State, kind: str) -> State:
-        index = PLACES[kind]
+        index = BUDGET_INDEX[kind]
         budget = state.budget
         return state._replace(budget=(*budget[:index], budget[index] - 1, *budget[index + 1 :]))
 
@@ -251,7 +251,7 @@ class World:
         return self._array_step(self._spend(state, "losses"), site, ("disk_fails",))
 
     def _start_again(self, state: State, site: int, image: DiskImage) -> State:
-        self.says.append(("crashed", image.record))
+        self.outputs.append(("crashed", image.record))
         arrays = _put(state.arrays, site, self.arrays[site].start(image))
         state = state._replace(arrays=arrays, ends=_put(state.ends, site, False), frames=_put(state.frames, site, ()))
         for number in self.scope.hosts:
@@ -303,9 +303,9 @@ class World:
         """Check that an idle array did not reject its owner's write, whichever login the owner used."""
         if holder is not None and not is_host(holder, number, site):
             return
-        for output in (says[1] for kind, says in self.says if kind == "array"):
+        for output in (outputs[1] for kind, outputs in self.outputs if kind == "array"):
             if output.to == number and output.data[1] == ScsiStatus.RESERVATION_CONFLICT:
-                raise Broken(f"owner: host {number + 1} owns the volume but its write was rejected")
+                raise InvariantViolated(f"owner: host {number + 1} owns the volume but its write was rejected")
 
     def _reserve(self, state: State, number: int) -> State:
         state = self._host(state, number, reserves=state.hosts[number].reserves + 1, heard="")
@@ -363,10 +363,12 @@ class World:
         after, outputs = self.arrays[site].step(state.arrays[site], step)
         state = state.with_arrays((state.arrays[0], after) if site else (after, state.arrays[1]))
         for output in outputs:
-            self.says.append(("array", (site, output)))
+            self.outputs.append(("array", (site, output)))
             if output.to == LINK:
-                if output.told_epoch > output.durable_epoch:
-                    raise Broken(f"I1: array {'AB'[site]} sends epoch {output.told_epoch}, which is not durable there")
+                if output.sent_epoch > output.durable_epoch:
+                    raise InvariantViolated(
+                        f"I1: array {'AB'[site]} sends epoch {output.sent_epoch}, which is not durable there"
+                    )
                 other = 1 - site
                 if all(state.ends) and FIN not in state.frames[other]:
                     state = state.with_frames(other, (*state.frames[other], output.data))
@@ -410,7 +412,7 @@ class World:
         after, outputs = self.shims[number].step(host.shim, step)
         state = state.with_host(number, Host(after, *host[1:]))
         for output in outputs:
-            self.says.append(("shim", (number, output)))
+            self.outputs.append(("shim", (number, output)))
             if isinstance(output, Command):
                 host = state.hosts[number]
                 state = state.with_host(number, host.with_commands((*host.commands, output)))
@@ -421,20 +423,22 @@ class World:
                 state = self._told(state, number, output)
         return state
 
-    def _told(self, state: State, number: int, result: Told) -> State:
+    def _told(self, state: State, number: int, result: ReserveResult) -> State:
         state = self._host(state, number, does="", heard="GOOD" if result.won else "CONFLICT")
         site = self.scope.sites[number]
         holder = self.view(state, site).holder
         if result.won:
             if not is_host(holder, number, site) and not self.scope.budget.resets:
-                raise Broken(f"loser: host {number + 1} got GOOD, but its reservation is gone")
+                raise InvariantViolated(f"loser: host {number + 1} got GOOD, but its reservation is gone")
             for epoch, other in state.good:
                 if epoch == result.epoch and other != number:
-                    raise Broken(f"I3: hosts {other + 1} and {number + 1} both got GOOD for epoch {epoch}")
+                    raise InvariantViolated(f"I3: hosts {other + 1} and {number + 1} both got GOOD for epoch {epoch}")
             if (result.epoch, number) not in state.good:
                 state = state._replace(good=tuple(sorted((*state.good, (result.epoch, number)))))
         elif result.given_back and is_host(holder, number, site):
-            raise Broken(f"loser: host {number + 1} got RESERVATION CONFLICT but still holds the reservation")
+            raise InvariantViolated(
+                f"loser: host {number + 1} got RESERVATION CONFLICT but still holds the reservation"
+            )
         return state
 
 

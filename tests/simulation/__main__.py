@@ -14,9 +14,9 @@ from collections import Counter
 from types import FrameType
 
 from tests.simulation.campaign import SEEDS, results
-from tests.simulation.mutants import VARIANTS, variant
+from tests.simulation.mutants import MUTANTS, apply_mutant
 from tests.simulation.stretched import run_stretched
-from tests.simulation.stretched_mutants import STRETCHED_VARIANTS
+from tests.simulation.stretched_mutants import STRETCHED_MUTANTS
 from tests.simulation.world import run_seed
 
 _FAILED, _USAGE, _INTERRUPTED = 1, 2, 130
@@ -42,7 +42,7 @@ def _arguments() -> argparse.ArgumentParser:
     parser.add_argument(
         "--variant",
         metavar="NAME",
-        help=f"apply a mutant: {', '.join(VARIANTS)}; with --stretched: {', '.join(STRETCHED_VARIANTS)}",
+        help=f"apply a mutant: {', '.join(MUTANTS)}; with --stretched: {', '.join(STRETCHED_MUTANTS)}",
     )
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, metavar="N", help="processes (default: CPUs)")
     parser.add_argument("--log", type=int, metavar="LINES", help="with --seed, print the last LINES journal lines")
@@ -56,9 +56,9 @@ def _check(options: argparse.Namespace) -> str:
         return f"--seed must be from 0 to {SEEDS - 1}"
     if options.minutes is not None and not 0 < options.minutes < math.inf:
         return "--minutes must be a finite number greater than 0"
-    variants = STRETCHED_VARIANTS if options.stretched else VARIANTS
-    if options.variant is not None and options.variant not in variants:
-        return f"--variant {options.variant}: not one of {', '.join(variants)}"
+    mutants = STRETCHED_MUTANTS if options.stretched else MUTANTS
+    if options.variant is not None and options.variant not in mutants:
+        return f"--variant {options.variant}: not one of {', '.join(mutants)}"
     if not 1 <= options.jobs <= _JOBS_MAX:
         return f"--jobs must be from 1 to {_JOBS_MAX}"
     if options.log is not None and (options.seed is None or options.seeds is not None or options.log < 0):
@@ -69,7 +69,7 @@ def _check(options: argparse.Namespace) -> str:
 def _one(options: argparse.Namespace) -> int:
     """Run a single seed, print its digest and any violation, and return the exit status."""
     lines = _TAIL_LINES if options.log is None else options.log
-    with variant(options.variant):
+    with apply_mutant(options.variant):
         run = run_stretched if options.stretched else run_seed
         result = run(options.seed, verbose=True, digest=True, tail=lines)
     if result.violations or options.log is not None:

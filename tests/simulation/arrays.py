@@ -47,7 +47,7 @@ _LIMITS: tuple[tuple[tuple[Any, str, float], ...], ...] = (
 """Groups of data-path limits with reduced values, because volumes of a few regions never reach the real ones."""
 
 
-def _no_passage() -> NoReturn:
+def _no_splice() -> NoReturn:
     raise OSError(errno.EMFILE, "simulated sockets do not support splice")
 
 
@@ -57,7 +57,7 @@ def substituted(random: Random, etcd: SimulatedEtcd | None = None) -> Iterator[N
     parts: list[tuple[Any, str, Any]] = [
         (target.array, "BitmapFile", SimulatedBitmapFile),
         (target.array, "get_volume_id", lambda medium: ""),  # simulated hosts never check the WWID
-        (initiator_shim.portal, "SplicePipe", _no_passage),
+        (initiator_shim.portal, "SplicePipe", _no_splice),
         (target.runtime.memory_tuning.MallocTrimmer, "schedule_trim", lambda self: None),
     ]
     if etcd is not None:

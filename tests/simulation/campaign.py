@@ -4,7 +4,7 @@ import multiprocessing
 import signal
 from collections.abc import Iterator
 
-from tests.simulation.mutants import variant
+from tests.simulation.mutants import apply_mutant
 from tests.simulation.run import Result
 from tests.simulation.stretched import run_stretched
 from tests.simulation.world import run_seed
@@ -15,7 +15,7 @@ SEEDS = 1 << 32
 def run(job: tuple[int, str | None, bool]) -> Result:
     """Run one job, given as (seed, mutant name or None, stretched)."""
     seed, name, stretched = job
-    with variant(name):
+    with apply_mutant(name):
         return run_stretched(seed) if stretched else run_seed(seed)
 
 

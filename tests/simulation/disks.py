@@ -184,7 +184,7 @@ class SimulatedVolume:
         self._durable = bytearray(size_bytes)
         self._mapped = [False] * -(-size_bytes // REGION_BYTES)
         self._unflushed: deque[tuple[int, int, bytes]] = deque()
-        self._under_way: dict[int, tuple[int, bytes]] = {}
+        self._in_flight: dict[int, tuple[int, bytes]] = {}
         self._count = 0
         self._writes = UnflushedWrites()
 
@@ -197,7 +197,7 @@ class SimulatedVolume:
         """Clear the record of lost writes, as ``FileVolume`` does."""
         self._writes.clear_lost()
 
-    def write_anew(self) -> None:
+    def rewrite_in_place(self) -> None:
         """Make the whole volume durable, as if a host had read it, rewritten it and flushed."""
         self._durable[:] = self.live
         self._unflushed.clear()
@@ -216,7 +216,7 @@ class SimulatedVolume:
     @property
     def idle(self) -> bool:
         """Whether no write is in flight."""
-        return not self._under_way
+        return not self._in_flight
 
     async def read(self, offset_bytes: int, length_bytes: int) -> bytes:
         if self._disk.random.random() < 0.3 or self._disk.stalled:
@@ -264,7 +264,7 @@ class SimulatedVolume:
     async def _write(self, offset: int, data: bytes, *, fua: bool) -> None:
         self._count += 1
         number = self._count
-        self._under_way[number] = (offset, data)
+        self._in_flight[number] = (offset, data)
         try:
             late = self._disk.random.random() < self._disk.tardy
             await asyncio.sleep(self._disk.delay(0.0002) + (2.0 * self._disk.random.random() if late else 0.0))
@@ -273,7 +273,7 @@ class SimulatedVolume:
             self._count += 1
             self._unflushed.append((self._count, offset, data))
         finally:
-            self._under_way.pop(number, None)
+            self._in_flight.pop(number, None)
         if fua:
             await self.flush()
 
@@ -346,13 +346,13 @@ class SimulatedVolume:
     def crash(self, *, power: bool) -> None:
         """Apply random blocks of in-flight writes. With ``power``, also lose random unflushed blocks."""
         random = self._disk.random
-        for offset, data in self._under_way.values():
+        for offset, data in self._in_flight.values():
             for start in range(0, len(data), BLOCK):
                 if random.random() < 0.5:
                     piece = data[start : start + BLOCK]
                     self._put(offset + start, piece, len(data))
                     self._unflushed.append((self._count, offset + start, piece))
-        self._under_way.clear()
+        self._in_flight.clear()
         if power:
             self._flush_in_part()
             self._evict()

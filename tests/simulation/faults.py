@@ -110,9 +110,9 @@ class Faults:
         """After a swap that fetches from the S-VOL, usually schedule a power loss at the source array."""
         if value.state is PairState.COPY and value.source is Side.S_VOL and self._random.random() < 0.8:
             (source,) = (array for array in self._arrays if array.serial != value.p_serial)
-            self._loop.call_later(0.8 * self._random.random(), self._darken, source, context=Context())
+            self._loop.call_later(0.8 * self._random.random(), self._cut_power, source, context=Context())
 
-    def _darken(self, array: SimulatedArray) -> None:
+    def _cut_power(self, array: SimulatedArray) -> None:
         if not self._over:
             self._array_down(array, power=True)
 

@@ -38,7 +38,7 @@ class Ledger:
         self._records = {(pair, serial): PairRecord() for pair in pairs for serial in serials}
         self._values: dict[tuple[str, int], PairEpoch] = {}
         self._votes: set[tuple[str, str, int]] = set()
-        self._words: dict[tuple[str, str], bool] = {}
+        self._takeovers: dict[tuple[str, str], bool] = {}
         self._deletions: set[tuple[str, str]] = set()
         self._by_force: dict[tuple[str, int], list[PairEpoch]] = {}
         self._alone: dict[tuple[str, str], PairEpoch] = {}
@@ -69,7 +69,7 @@ class Ledger:
 
         With ``incomplete``, the takeover may also promote a superseded or inconsistent replica.
         """
-        self._words[pair, serial] = incomplete
+        self._takeovers[pair, serial] = incomplete
 
     def given_up(self, pair: str, serial: str) -> None:
         """Register a forced deletion, which replaces the peer's vote."""
@@ -98,7 +98,7 @@ class Ledger:
         """Check and register a pair record that has become durable."""
         before = self._records[pair, serial]
         accepted = f", vote {record.prepared.epoch}" if record.prepared is not None else ""
-        self._journal.note(serial, pair, _words(record.committed), "now", record.state.name + accepted)
+        self._journal.note(serial, pair, _describe(record.committed), "now", record.state.name + accepted)
         if record.committed.epoch < before.committed.epoch:
             self._journal.violated(f"{pair}: array {serial} rolled back to epoch {record.committed.epoch}")
         self._records[pair, serial] = record
@@ -115,12 +115,12 @@ class Ledger:
             )
 
     def _is_forced(self, serial: str, pair: str, value: PairEpoch) -> bool:
-        alone = (pair, serial) in self._words and value.p_serial == serial and value.superseded not in ("", serial)
+        alone = (pair, serial) in self._takeovers and value.p_serial == serial and value.superseded not in ("", serial)
         return alone and self._values.get((pair, value.epoch)) != value
 
     def _force(self, serial: str, pair: str, before: PairRecord, value: PairEpoch) -> None:
         """Check and register a forced takeover. It may promote a replica that does not know that it is superseded."""
-        incomplete = self._words.pop((pair, serial))
+        incomplete = self._takeovers.pop((pair, serial))
         own_side = Side.P_VOL if before.committed.p_serial == serial else Side.S_VOL
         whole = before.was_in_sync or before.committed.source is own_side
         if (before.committed.superseded == serial or not whole) and not incomplete:
@@ -145,7 +145,7 @@ class Ledger:
         theirs = self._records[pair, other].committed
         if theirs == self._alone.get((pair, other)) and not self.apart(pair):
             self._apart[pair].append(Span())
-            self._journal.note(pair, "SPLIT BRAIN", _words(theirs), "and", _words(value))
+            self._journal.note(pair, "SPLIT BRAIN", _describe(theirs), "and", _describe(value))
             self._journal.outcomes["split brain"] += 1
             for listener in self.parted:
                 listener(pair)
@@ -159,7 +159,7 @@ class Ledger:
         if not self.apart(pair) or one.committed != other.committed:
             return
         self._apart[pair][-1].end = self._journal.clock()
-        self._journal.note(pair, "no longer apart:", _words(one.committed))
+        self._journal.note(pair, "no longer apart:", _describe(one.committed))
         for serial in self._serials:
             self._votes_of(serial, pair, self._records[pair, serial])
 
@@ -183,7 +183,9 @@ class Ledger:
             known = self._values[pair, value.epoch] = value
         self._votes.add((pair, serial, value.epoch))
         if known != value:
-            self._journal.violated(f"{pair}: epoch {value.epoch} has two values: {_words(known)} and {_words(value)}")
+            self._journal.violated(
+                f"{pair}: epoch {value.epoch} has two values: {_describe(known)} and {_describe(value)}"
+            )
 
     def _count(self, pair: str, record: PairRecord) -> None:
         for value in (record.committed, record.prepared):
@@ -200,7 +202,7 @@ class Ledger:
     def _decide(self, pair: str, value: PairEpoch) -> None:
         before = self.truth(pair)
         self.history[pair].append(Decided(self._journal.clock(), value))
-        self._journal.note(pair, "DECIDED", _words(value))
+        self._journal.note(pair, "DECIDED", _describe(value))
         for listener in self.decided:
             listener(pair, before, value)
 
@@ -242,7 +244,7 @@ def _owned_by_host(value: PairEpoch, serial: str, nexus: ITNexus) -> bool:
     return owner is not None and (owner.serial, owner.nexus.initiator_name) == (serial, nexus.initiator_name)
 
 
-def _words(value: PairEpoch) -> str:
+def _describe(value: PairEpoch) -> str:
     owner = f" owner {value.owner.nexus.initiator_name}" if value.owner is not None else ""
     good = f" good {value.source.name}"
     left = f" outdated {value.superseded}" if value.superseded else " forced" if value.is_forced else ""

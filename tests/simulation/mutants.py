@@ -31,7 +31,7 @@ from target.remote_copy.write_gate import WriteGate
 from target.scsi.unit.reservation_effects import LocalReservations
 from target.volumes.unflushed_writes import UnflushedWrites
 from tests.simulation.disks import SimulatedBitmapFile, SimulatedMetadata
-from tests.simulation.stretched_mutants import STRETCHED_VARIANTS, Patch
+from tests.simulation.stretched_mutants import STRETCHED_MUTANTS, Patch
 
 Method = Callable[..., Any]
 _background: list[Awaitable[Any]] = []
@@ -271,7 +271,7 @@ def _believed(original: Method) -> Method:
     return lambda self, hello: frozenset()
 
 
-VARIANTS: dict[str, tuple[Patch, ...]] = {
+MUTANTS: dict[str, tuple[Patch, ...]] = {
     "bitmap-cleared-on-send": ((DirtyRegions, "begin_write", _cleared_on_send),),
     "s-vol-acknowledges-early": ((SecondaryVolume, "_execute", _acknowledged_early),),
     "burst-written-in-part": ((SecondaryVolume, "_decode_writes", _first_of_a_burst),),
@@ -308,10 +308,10 @@ VARIANTS: dict[str, tuple[Patch, ...]] = {
 
 
 @contextmanager
-def variant(name: str | None) -> Iterator[None]:
+def apply_mutant(name: str | None) -> Iterator[None]:
     """Apply the named mutant for the duration of the context. None applies no patches."""
     with ExitStack() as undo:
-        for owner, attribute, mutate in {**VARIANTS, **STRETCHED_VARIANTS}[name] if name is not None else ():
+        for owner, attribute, mutate in {**MUTANTS, **STRETCHED_MUTANTS}[name] if name is not None else ():
             original = getattr(owner, attribute)
             setattr(owner, attribute, mutate(original))
             undo.callback(setattr, owner, attribute, original)

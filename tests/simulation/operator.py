@@ -23,8 +23,8 @@ _SECONDS = 5.0
 _GOOD = {PairRole.P_VOL: PairOption.GOOD_P_VOL, PairRole.S_VOL: PairOption.GOOD_S_VOL}
 _AFTER_FORCE = StatusFlag.SUPERSEDED | StatusFlag.PEER_SUPERSEDED | StatusFlag.SPLIT_BRAIN
 _RESULTS = {int(result): result.name for result in TakeoverResult}
-_GIVES_THE_P_VOL_UP = 0.03  # probability that a repair names the S-VOL as the resync source
-_AT_THE_P_VOL = 0.1  # a forced takeover at the P-VOL only lifts the fence level's write block
+_S_VOL_SOURCE_CHANCE = 0.03  # probability that a repair names the S-VOL as the resync source
+_P_VOL_TAKEOVER_CHANCE = 0.1  # a forced takeover at the P-VOL only lifts the fence level's write block
 
 
 def _fits_a_group(command: PairControlOut) -> bool:
@@ -74,7 +74,7 @@ class Operator:
         pairs: tuple[str, ...],
     ) -> None:
         self.calm = False
-        self.write_anew: Callable[[str], None] = lambda pair: None
+        self.rewrite_in_place: Callable[[str], None] = lambda pair: None
         """Callback that rewrites a pair's volumes in place at both arrays, to clear lost writes."""
         self._random = random
         self._journal = journal
@@ -107,10 +107,10 @@ class Operator:
         if mirrors and self._forced.get(pair) == array:  # only there: the peer may not know of the takeover yet
             del self._forced[pair]
         apart = not status.flags & StatusFlag.LINK_UP and status.state in (PairState.PSUS, PairState.PSUE)
-        at_the_p_vol = max(_AT_THE_P_VOL, self._habits.split_brain)
+        at_the_p_vol = max(_P_VOL_TAKEOVER_CHANCE, self._habits.split_brain)
         force = self._habits.force * (1.0 if status.role is PairRole.S_VOL else at_the_p_vol)
         if self._is_split_brain(status) and status.role is PairRole.P_VOL and not status.flags & StatusFlag.LINK_UP:
-            await self._give_up(array, pair)
+            await self._force_delete(array, pair)
             return
         if apart and not self.calm and force and self._random.random() < force:
             await self._force(array, pair)
@@ -141,7 +141,7 @@ class Operator:
             await self._do(array, pair, command)
         except PairRefused as refused:
             if refused.refusal is Refusal.LOST_WRITES:
-                self.write_anew(pair)
+                self.rewrite_in_place(pair)
             raise
 
     async def _force(self, array: str, pair: str) -> None:
@@ -149,9 +149,9 @@ class Operator:
         units = await find_pairs(self._clients[array], _SECONDS)
         if self._random.random() < 0.5:
             units = [unit for unit in units if unit.status.pair_name == pair]
-        if any(self._forced.get(name, array) != array for name in self._pairs) and not self._may_part():
+        if any(self._forced.get(name, array) != array for name in self._pairs) and not self._may_cause_split_brain():
             return
-        incomplete = self._may_part()
+        incomplete = self._may_cause_split_brain()
         for unit in units:
             self._forced[unit.status.pair_name] = array
             self._ledger.forced(unit.status.pair_name, SERIALS[array], incomplete=incomplete)
@@ -161,13 +161,13 @@ class Operator:
         for number in results.values():
             self._journal.outcomes[f"operator TAKEOVER {_RESULTS.get(number, 'refused')}"] += 1
 
-    def _may_part(self) -> bool:
+    def _may_cause_split_brain(self) -> bool:
         return self._habits.split_brain > 0 and self._random.random() < self._habits.split_brain
 
     def _is_split_brain(self, status: PairStatus) -> bool:
         return self._habits.split_brain > 0 and StatusFlag.SPLIT_BRAIN in status.flags
 
-    async def _give_up(self, array: str, pair: str) -> None:
+    async def _force_delete(self, array: str, pair: str) -> None:
         """Run ``pairctl delete --force`` to end a split brain. A later poll recreates the pair."""
         self._ledger.given_up(pair, SERIALS[array])
         await self._do(array, pair, PairControlOut(PairOut.DELETE, PairOption.FORCE), alone=True)
@@ -197,7 +197,7 @@ class Operator:
         """Resync a pair in PSUE, normally from the P-VOL unless the array rejects it as the source."""
         if not self.calm and self._random.random() > self._habits.repair:
             return
-        if not self.calm and self._random.random() < _GIVES_THE_P_VOL_UP:
+        if not self.calm and self._random.random() < _S_VOL_SOURCE_CHANCE:
             await self._name(array, pair, PairOut.RESYNC, status, PairRole.S_VOL)
             return
         swap = status.role is PairRole.S_VOL and self._random.random() < 0.3
@@ -206,7 +206,7 @@ class Operator:
             await self._choose(array, pair, verb, status)
             return
         if status.flags & (StatusFlag.DISK_FAILED | StatusFlag.PEER_DISK_FAILED):
-            await self._mend(array, pair, verb, status)
+            await self._repair_failed_disk(array, pair, verb, status)
             return
         try:
             await self._do(array, pair, PairControlOut(verb, PairOption.GOOD_P_VOL, expected_epoch=status.epoch))
@@ -226,7 +226,7 @@ class Operator:
             self._registers.named(pair, status.serial if status.role is PairRole.S_VOL else status.peer_serial)
             await self._do(array, pair, replace(good, options=good.options | PairOption.FORCE), alone=True)
 
-    async def _mend(self, array: str, pair: str, verb: PairOut, status: PairStatus) -> None:
+    async def _repair_failed_disk(self, array: str, pair: str, verb: PairOut, status: PairStatus) -> None:
         """Resync after a disk lost writes: try each replica as the source, then force the consistent one."""
         lost = (Refusal.SUSPENDED_BY_ERROR, Refusal.OUTDATED, Refusal.INCOMPLETE)
         good = PairControlOut(verb, PairOption.GOOD_P_VOL, expected_epoch=status.epoch)

@@ -81,14 +81,14 @@ class Reserver:
         if chance < self._fencing.preempt:
             await self._preempt()
         elif chance < 0.55:
-            answer = await self._order(_Out.RESERVE, self._key, kind=random.choice(_TYPES))
+            answer = await self._send_pr_out(_Out.RESERVE, self._key, kind=random.choice(_TYPES))
             if answer is Answer.CONFLICT and self._key and random.random() < 0.5:
                 await self._preempt()
         elif chance < 0.60:
             held = await self._read_reservation()
-            await self._order(_Out.RELEASE, self._key, kind=held[1] if held is not None else 1)
+            await self._send_pr_out(_Out.RELEASE, self._key, kind=held[1] if held is not None else 1)
         elif chance < 0.63:
-            await self._order(random.choice((_Out.CLEAR, _Out.REGISTER)), self._key)
+            await self._send_pr_out(random.choice((_Out.CLEAR, _Out.REGISTER)), self._key)
             self._key = 0
         elif chance < 0.70:
             await self._register()
@@ -102,7 +102,7 @@ class Reserver:
         ignoring = not self._key or self._random.random() < 0.3
         action = _Out.REGISTER_AND_IGNORE_EXISTING_KEY if ignoring else _Out.REGISTER
         old, self._key = self._key, 0
-        if await self._order(action, old, key) is Answer.GOOD:
+        if await self._send_pr_out(action, old, key) is Answer.GOOD:
             self._key = key
 
     async def _preempt(self) -> None:
@@ -110,14 +110,14 @@ class Reserver:
         if victims and self._key:
             self._others = []
             action = _Out.PREEMPT_AND_ABORT if self._random.random() < 0.8 else _Out.PREEMPT
-            await self._order(action, self._key, self._random.choice(victims), self._random.choice(_TYPES))
+            await self._send_pr_out(action, self._key, self._random.choice(victims), self._random.choice(_TYPES))
 
-    async def _order(self, action: PersistentReserveOut, key: int, action_key: int = 0, kind: int = 0) -> Answer:
+    async def _send_pr_out(self, action: PersistentReserveOut, key: int, action_key: int = 0, kind: int = 0) -> Answer:
         """Send a PERSISTENT RESERVE OUT and report it to the checker. Raise ``SessionError``."""
         await self._client.session()
         data = BasicParameters(key, action_key).encode()
         request = PrOutRequest(self._client.nexus, 0, action, kind, data, (1,))
-        begun = self._tables.begin_order(self._fencing.pair, self._serial, request)
+        begun = self._tables.begin_request(self._fencing.pair, self._serial, request)
         answer = Answer.NONE
         try:
             outcome = await self._execute(reserve_out_cdb(action, kind, len(data)), data, 0)
@@ -125,7 +125,7 @@ class Reserver:
         finally:
             self._journal.note(self._client.name, action.name, f"{key:x} {action_key:x} type {kind}:", answer.value)
             self._journal.outcomes[f"{action.name} {answer.name}"] += 1
-            self._tables.end_order(begun, answer)
+            self._tables.end_request(begun, answer)
         if answer is Answer.CONFLICT:
             await self._read_keys()  # this host was preempted, or another holds the reservation
         elif answer is not Answer.GOOD:
@@ -174,7 +174,7 @@ class Reserver:
             try:
                 await self._read_keys()
                 await self._register()
-                if self._key and await self._order(_Out.CLEAR, self._key) is Answer.GOOD:
+                if self._key and await self._send_pr_out(_Out.CLEAR, self._key) is Answer.GOOD:
                     return
             except SessionError:
                 pass

@@ -5,10 +5,10 @@ import asyncio
 from tests.simulation.stretched import PAIR, StretchedWorld
 
 
-class WakesBesideAnEmptyWitness(StretchedWorld):
+class ResumeAfterWitnessDataLoss(StretchedWorld):
     """B is paused during a link loss, A's takeover and the loss of the witness's data; its link still seems up."""
 
-    async def misfortunes(self) -> None:
+    async def inject_faults(self) -> None:
         a, b = self.arrays
         directions = (a.name, b.name), (b.name, a.name)
         assert b.process is not None
@@ -32,12 +32,12 @@ class WakesBesideAnEmptyWitness(StretchedWorld):
 class LosesWrites(StretchedWorld):
     """A flush fails at each array in turn, while many hosts read."""
 
-    async def misfortunes(self) -> None:
+    async def inject_faults(self) -> None:
         for array in (*self.arrays, *reversed(self.arrays)):
             array.disk.flush_fails = True
             while array.disk.flush_fails or self.whole:  # noqa: ASYNC110 (time is virtual)
                 await asyncio.sleep(0.005)
-            await self.until_whole("mirroring did not resume after the failed flush")
+            await self.wait_until_mirroring("mirroring did not resume after the failed flush")
 
 
 class PowerFailsInTurn(StretchedWorld):
@@ -46,11 +46,11 @@ class PowerFailsInTurn(StretchedWorld):
     The first self-fences at startup, without a tiebreak, and has the S-VOL when the second fails.
     """
 
-    async def misfortunes(self) -> None:
+    async def inject_faults(self) -> None:
         for array in self.arrays:
             began = self.loop.time()
             array.kill(power=True)
             await asyncio.sleep(8.0)
             assert self.silence(began) < 4.8, "expected 3.3 s, plus at most one late reply from the witness"
             array.start(self.loop)
-            await self.until_whole("mirroring did not resume after the power loss")
+            await self.wait_until_mirroring("mirroring did not resume after the power loss")

@@ -157,7 +157,7 @@ class _Faults(Faults):
             began = self._loop.time()
             self._kinds[kind]()
             await self._undo_until(began + _LONGEST_SECONDS)
-            await self._world.until_whole(f"mirroring did not resume after: {kind}")
+            await self._world.wait_until_mirroring(f"mirroring did not resume after: {kind}")
             silence = self._world.silence(began)
             if silence > _SILENCE_SECONDS:
                 self._journal.violated(f"{kind}: no host command completed for {silence:.1f} s")
@@ -254,22 +254,22 @@ class StretchedWorld(Run):
         for array in self.arrays:
             array.start(self.loop)
         await self._create()
-        await self.until_whole("the new pair did not reach PAIR")
+        await self.wait_until_mirroring("the new pair did not reach PAIR")
         working = [Process(host.name, host.machine, self.loop).start(host.run()) for host in self.hosts]
         await asyncio.sleep(0.5)
-        await self.misfortunes()
+        await self.inject_faults()
         self.faults.heal()
         self.journal.note("everything is healed")
-        await self.until_whole("mirroring did not resume after all faults were repaired")
+        await self.wait_until_mirroring("mirroring did not resume after all faults were repaired")
         await asyncio.sleep(1.0)
         for host in self.hosts:
             host.working = False
         await asyncio.gather(*working)
         await asyncio.sleep(_LATEST_SECONDS)
-        await self.until_whole("mirroring stopped again without a fault")
+        await self.wait_until_mirroring("mirroring stopped again without a fault")
         self._check()
 
-    async def misfortunes(self) -> None:
+    async def inject_faults(self) -> None:
         """Inject faults while the hosts run. The caller repairs all faults afterwards."""
         if self.one_at_a_time:
             await self.faults.one_at_a_time(3)
@@ -287,7 +287,7 @@ class StretchedWorld(Run):
                     await array.process.start(control.request(PairRequest(PairVerb.CREATE, control.serial)))
                     return
 
-    async def until_whole(self, otherwise: str) -> None:
+    async def wait_until_mirroring(self, otherwise: str) -> None:
         end = self.loop.time() + _HEALING_SECONDS
         while not (
             self.whole and all(not is_p_vol_arbiter(replica.record.committed.arbiter) for replica in self._replicas())

@@ -47,7 +47,7 @@ def _told_when_sent(original: Method) -> Method:
     return heard
 
 
-STRETCHED_VARIANTS: dict[str, tuple[Patch, ...]] = {
+STRETCHED_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "goes-on-without-asking": ((WitnessRegisters, "set_if_absent", _named_without_asking),),
     "reads-unconfirmed": (
         (ConfirmedReads, "_queue_confirm", _nobody_asked),

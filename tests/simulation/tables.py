@@ -48,7 +48,7 @@ class _Doubt:
 
 
 @dataclass
-class Order:
+class PendingRequest:
     """A host's PERSISTENT RESERVE OUT request.
 
     ``made`` lists the updates that it may have caused. ``sole`` is an update that no other request can explain.
@@ -102,7 +102,7 @@ class Tables:
         self._history = {pair: [_Moment(0.0, ReservationUpdate())] for pair in pairs}
         self._entries: dict[tuple[str, tuple[int, int]], ReservationUpdate] = {}
         self._doubts: dict[str, list[_Doubt]] = {pair: [] for pair in pairs}
-        self._orders: dict[str, list[Order]] = {pair: [] for pair in pairs}
+        self._requests: dict[str, list[PendingRequest]] = {pair: [] for pair in pairs}
         self._fences: dict[str, list[_Fence]] = {pair: [] for pair in pairs}
         self._writers: dict[int, ITNexus] = {}
         self._alone = dict.fromkeys(pairs, "")
@@ -175,7 +175,7 @@ class Tables:
                     f"{pair}: array {serial} committed reservation update {entry.version} without the peer's vote"
                 )
         before = last.state
-        made = [(order, order.change(before)) for order in self._orders[pair]]
+        made = [(order, order.change(before)) for order in self._requests[pair]]
         reasons = [(order, change) for order, change in made if change and change.state == entry.state]
         if not reasons:
             self._journal.violated(f"{pair}: no PR OUT request explains update {entry.version}: {entry.state}")
@@ -184,7 +184,7 @@ class Tables:
             order.victims = change.preempted
         if len(reasons) == 1:
             reasons[0][0].sole = entry
-            self._orders[pair].remove(reasons[0][0])  # a request takes effect only once
+            self._requests[pair].remove(reasons[0][0])  # a request takes effect only once
         self._history[pair].append(_Moment(self._journal.clock(), entry))
 
     def decided(self, pair: str, before: PairEpoch, value: PairEpoch) -> None:
@@ -218,21 +218,21 @@ class Tables:
     def _may_be_past(self, pair: str, serial: str, begin: float) -> bool:
         return serial in (self._alone[pair], self._cut_off[pair]) or self._met[pair, serial] >= begin
 
-    def begin_order(self, pair: str, serial: str, order: PrOutRequest) -> Order:
+    def begin_request(self, pair: str, serial: str, order: PrOutRequest) -> PendingRequest:
         placed = replace(order, port_offset=target_port_offset(serial, self._other(serial)))
-        begun = Order(pair, serial, placed, self._journal.clock())
-        self._orders[pair].append(begun)
+        begun = PendingRequest(pair, serial, placed, self._journal.clock())
+        self._requests[pair].append(begun)
         return begun
 
-    def end_order(self, order: Order, answer: Answer) -> None:
+    def end_request(self, order: PendingRequest, answer: Answer) -> None:
         """Check the result of a request. A request with an unknown outcome may still take effect later."""
         if self._may_be_past(order.pair, order.serial, order.begin):
             return
         self.checked += answer is not Answer.NONE
         subject = f"{order.pair}: {order.order.service_action.name} by {order.order.requester.initiator_name}"
         if answer in (Answer.CONFLICT, Answer.REFUSED):
-            if order in self._orders[order.pair]:
-                self._orders[order.pair].remove(order)
+            if order in self._requests[order.pair]:
+                self._requests[order.pair].remove(order)
             if order.sole is not None:
                 self._journal.violated(f"{subject} ended with {answer.value}, but caused update {order.sole.version}")
         changes = [(state, order.change(state)) for state in self._during(order.pair, order.begin)]
@@ -240,15 +240,15 @@ class Tables:
             self._journal.violated(f"{subject} got RESERVATION CONFLICT, but no concurrent state conflicts with it")
         if answer is not Answer.GOOD:
             return
-        if order in self._orders[order.pair]:
-            self._orders[order.pair].remove(order)
+        if order in self._requests[order.pair]:
+            self._requests[order.pair].remove(order)
         if not order.made and not any(change is not None and change.state is state for state, change in changes):
             self._journal.violated(f"{subject} returned GOOD but caused no update")
         self._check_at_both(order, subject)
         if order.order.service_action is PersistentReserveOut.PREEMPT_AND_ABORT and order.sole is not None:
             self._fence(order, order.sole)
 
-    def _check_at_both(self, order: Order, words: str) -> None:
+    def _check_at_both(self, order: PendingRequest, words: str) -> None:
         for serial in self._serials:
             if self._may_be_past(order.pair, serial, order.begin):
                 continue
@@ -260,7 +260,7 @@ class Tables:
             ):
                 self._journal.violated(f"{words} returned GOOD, but array {serial} is still at update {at}")
 
-    def _fence(self, order: Order, entry: ReservationUpdate) -> None:
+    def _fence(self, order: PendingRequest, entry: ReservationUpdate) -> None:
         history = self._history[order.pair]
         first = next(index for index, moment in enumerate(history) if moment.entry is entry)
         alone = self._writes_alone(order.pair, order.serial) and not self.connected(order.pair, order.serial)

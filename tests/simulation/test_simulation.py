@@ -21,11 +21,11 @@ from tests.simulation.event_loop import Process
 from tests.simulation.groups import DATA, LOG, Groups
 from tests.simulation.journal import Journal
 from tests.simulation.ledger import Ledger
-from tests.simulation.mutants import VARIANTS, variant
+from tests.simulation.mutants import MUTANTS, apply_mutant
 from tests.simulation.registers import Outcome, Registers
 from tests.simulation.run import Result
 from tests.simulation.stretched import run_stretched
-from tests.simulation.stretched_mutants import STRETCHED_VARIANTS
+from tests.simulation.stretched_mutants import STRETCHED_MUTANTS
 from tests.simulation.world import World, run_seed
 
 CAUGHT_WITHIN = 60
@@ -87,18 +87,18 @@ def test_seeds_of_a_stretched_pair_pass() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", STRETCHED_VARIANTS)
+@pytest.mark.parametrize("name", STRETCHED_MUTANTS)
 def test_stretched_mutant_is_caught(name: str) -> None:
-    with variant(name):
+    with apply_mutant(name):
         first = STRETCHED_CAUGHT_BY[name]
         assert any(run_stretched(seed).violations for seed in range(first, first + CAUGHT_WITHIN))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", VARIANTS)
+@pytest.mark.parametrize("name", MUTANTS)
 def test_mutant_is_caught(name: str) -> None:
     results: list[Result] = []
-    with variant(name):
+    with apply_mutant(name):
         for seed in range(CAUGHT_BY[name], CAUGHT_BY[name] + CAUGHT_WITHIN):
             results.append(run_seed(seed))
             if results[-1].violations:
@@ -367,7 +367,7 @@ def test_two_forced_epochs_at_one_array_are_not_a_split_brain() -> None:
     assert sorted(there.seen) == [7] and here.anything
 
 
-def digest_elsewhere(seed: int, hash_seed: int) -> str:
+def digest_in_subprocess(seed: int, hash_seed: int) -> str:
     command = [sys.executable, "-m", "tests.simulation", "--seed", str(seed)]
     environment = os.environ | {"PYTHONHASHSEED": str(hash_seed)}
     run = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=60, check=True)
@@ -377,7 +377,7 @@ def digest_elsewhere(seed: int, hash_seed: int) -> str:
 
 
 def test_seed_gives_same_digest_in_every_process() -> None:
-    one, other = (digest_elsewhere(120, hash_seed) for hash_seed in (1, 2))
+    one, other = (digest_in_subprocess(120, hash_seed) for hash_seed in (1, 2))
     assert one == other
     assert run_seed(120, verbose=True, digest=True).digest == one
 

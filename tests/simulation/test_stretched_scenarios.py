@@ -2,13 +2,13 @@
 
 import pytest
 
-from tests.simulation.stories import LosesWrites, PowerFailsInTurn, WakesBesideAnEmptyWitness
+from tests.simulation.stories import LosesWrites, PowerFailsInTurn, ResumeAfterWitnessDataLoss
 from tests.simulation.stretched import run_world
 
 
 @pytest.mark.parametrize("seed", [0, 2])
 def test_array_does_not_enroll_at_witness_over_link_that_only_seems_up(seed: int) -> None:
-    assert run_world(WakesBesideAnEmptyWitness(seed)).violations == []
+    assert run_world(ResumeAfterWitnessDataLoss(seed)).violations == []
 
 
 @pytest.mark.parametrize("seed", range(4))

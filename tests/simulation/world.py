@@ -42,7 +42,7 @@ class Features:
     split_brain: float
     tardy: float | None
     """Probability of a delayed write, which PREEMPT AND ABORT must wait for. None selects a random value."""
-    fetched_in_the_dark: bool
+    power_loss_during_fetch: bool
     """Whether the source array of a swap often loses power before the fetch is complete."""
     turned_back: bool
     """Whether an array with only S-VOLs may be restored from a backup."""
@@ -84,7 +84,7 @@ class World(Run):
         self.features = features = Features.drawn(seed)
         serials = (SERIALS["array-a"], SERIALS["array-b"])
         fence, copy_rate = random.choice(tuple(FenceLevel)), random.choice((0, 0, 1 << 20, 1 << 18))
-        copy_rate = 1 << 16 if features.fetched_in_the_dark else 0 if LOG in features.pairs else copy_rate
+        copy_rate = 1 << 16 if features.power_loss_during_fetch else 0 if LOG in features.pairs else copy_rate
         self.arrays = tuple(
             SimulatedArray(
                 name,
@@ -133,14 +133,14 @@ class World(Run):
         self.operator = Operator(
             random, self.journal, self.registers, self.ledger, self._habits(features.force), features.pairs
         )
-        self.operator.write_anew = self._write_anew
+        self.operator.rewrite_in_place = self._rewrite_in_place
         self.backups = Backups((a, b), features.pairs, self.ledger, self.copies, self.journal)
         self.faults = self._faults()
         self.ledger.decided.append(self.faults.decided)
-        if features.fetched_in_the_dark:
+        if features.power_loss_during_fetch:
             self.ledger.decided.append(self.faults.fetching)
         self.network.machine("operator")
-        self._set_the_pace(features.tardy)
+        self._choose_latencies(features.tardy)
 
     def _listen_to_disks(self) -> None:
         for array in self.arrays:
@@ -164,7 +164,7 @@ class World(Run):
             lossy=self.features.lossy,
         )
 
-    def _set_the_pace(self, tardy: float | None) -> None:
+    def _choose_latencies(self, tardy: float | None) -> None:
         """Choose link and disk latencies. Higher latencies widen the race windows."""
         for path in (self.network.path(*SERIALS), self.network.path(*reversed(SERIALS))):
             path.delay = self.random.choice((0.0003, 0.0003, 0.005, 0.05))
@@ -207,7 +207,7 @@ class World(Run):
             habits = replace(habits, think=0.05, split=0.1, writable=0.0, delete=0.0, repair=1.0, group=0.9)
         if self.features.turned_back:  # a restore needs an array that has only S-VOLs
             habits = replace(habits, split=0.3, writable=0.0, resync=1.0, swap=1.0, delete=0.0, repair=1.0, stays=True)
-        if self.features.fetched_in_the_dark:  # otherwise few swaps have anything to fetch
+        if self.features.power_loss_during_fetch:  # otherwise few swaps have anything to fetch
             habits = replace(habits, think=0.1, split=0.8, writable=0.0, swap=0.6, delete=0.0, repair=1.0)
         return habits
 
@@ -245,9 +245,9 @@ class World(Run):
         self.journal.note(serial, "has lost writes of", pair)
         self.registers.lost_power(serial, self.ledger.truth, self.ledger.whole, pair)
 
-    def _write_anew(self, pair: str) -> None:
+    def _rewrite_in_place(self, pair: str) -> None:
         for array in self.arrays:
-            array.disk.volumes[pair].write_anew()
+            array.disk.volumes[pair].rewrite_in_place()
 
     def _where(self, pair: str, serial: str) -> object:
         """Return a token for the replica's role or epoch if its reads must be current, otherwise None."""

@@ -12,7 +12,7 @@ from typing import Any
 
 from target.__main__ import main
 from target.volumes.file_volume import FileVolume
-from tests.simulation.mutants import VARIANTS as SIMULATED
+from tests.simulation.mutants import MUTANTS as SIMULATED
 from tests.simulation.stretched_mutants import Patch
 
 _EVERY = 50
