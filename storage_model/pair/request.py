@@ -48,7 +48,7 @@ class PairRequest:
     def encode(self) -> str:
         """Return the request as one line of JSON for the link."""
         claim = None if self.claim is None else nexus_to_json(self.claim)
-        # Always local to the leader.
+        # ``arbiter`` is omitted, because SELECT_ARBITER is never forwarded.
         fields = {name: getattr(self, name) for name in self.__slots__ if name != "arbiter"}
         fields.update(
             verb=self.verb.name, claim=claim, fence=self.fence and self.fence.name, good_side=self.good_side.name

@@ -70,7 +70,7 @@ class Side(IntEnum):
 
 
 class PairVerb(Enum):
-    """An operation that pair-control software can request."""
+    """An operation that changes a pair, requested by pair-control software or by the array itself."""
 
     CREATE = "create"
     SPLIT = "split"
