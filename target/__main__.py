@@ -197,7 +197,7 @@ def argument_parser() -> argparse.ArgumentParser:
 def _add_operation_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options for monitoring, tracing, checking and reloading."""
     parser.add_argument(
-        "--http", metavar="HOST:PORT", help="serve the web UI and metrics here; needs pairvol[web] (http.listen)"
+        "--http", metavar="HOST:PORT", help="serve the web UI and metrics here; needs the web extra (http.listen)"
     )
     parser.add_argument("--http-token-file", metavar="FILE", help="file with the web UI's password (http.token_file)")
     parser.add_argument("--http-other", metavar="URL", help="the peer's web UI, with the same password (http.other)")
@@ -360,7 +360,9 @@ async def _serve_web_ui(array: Array, config: WebConfig | None) -> AsyncIterator
     try:
         from target.web.server import WebServer
     except ImportError as error:
-        raise UserError(f"the web UI ([http], --http) needs {error.name}: pip install 'pairvol[web]'") from None
+        raise UserError(
+            f"the web UI ([http], --http) needs {error.name}: run pip install '.[web]' in the checkout"
+        ) from None
     server = WebServer(array, _load_web_token(config), config.peer_url)
     try:
         log.info("web UI: listening at %s", await server.start(config.address))
@@ -380,6 +382,7 @@ def _request_reload(options: argparse.Namespace) -> int:
         send_command(options.control_socket, "reload")
     except KeyboardInterrupt:  # the reload continues in the array
         return 128 + signal.SIGINT
+    print("configuration reloaded")
     return 0
 
 

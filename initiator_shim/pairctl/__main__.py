@@ -52,6 +52,7 @@ from initiator_shim.pairctl.progress import (
     is_copying_or_verifying,
     redraw,
 )
+from initiator_shim.pairctl.takeover import format_takeover_outcomes
 from initiator_shim.pairctl.verify_and_rate import is_verifying, set_copy_rate, start_verify, verify_outcome
 from storage_model.errors import PairvolError, UserError
 from storage_model.fault import parse_fault
@@ -143,8 +144,9 @@ async def _cmd_display(session: IscsiSession, args: argparse.Namespace) -> int:
     elif args.cli:
         print(format_cli_table(units, args.columns, local=args.local), end="")
     else:
-        text = format_pair_table(units) + format_remarks(units, all_units, peer_asked=bool(args.peer))
-        text += "".join(f"{line}\n" for line in await _fetch_problems(session, units, args))
+        problems = await _fetch_problems(session, units, args)
+        remarks = format_remarks(units, all_units, peer_asked=bool(args.peer), problems=problems)
+        text = format_pair_table(units) + remarks + "".join(f"{line}\n" for line in problems)
         print(text + (format_owners(units) + format_copy_details(units) if args.verbose else ""), end="")
     return OK
 
@@ -328,6 +330,8 @@ async def _cmd_takeover(session: IscsiSession, args: argparse.Namespace) -> int:
         after = await _refresh_status(session, units, args)
         pairs = [{"exit_status": results.get(unit.status.pair_name), **as_json(unit)} for unit in after]
         print(json.dumps(pairs, indent=2))
+    else:
+        print(format_takeover_outcomes(results), end="")
     return max(results.values())
 
 

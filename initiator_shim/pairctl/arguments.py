@@ -292,7 +292,8 @@ def _add_array_verbs(verbs: Subparsers) -> None:
     array = verbs.add_parser(
         "array",
         help="show the array, its volumes and its host sessions",
-        description="Show the array, its volumes and its host sessions, as far as the access rules allow.",
+        description="Show the array, its volumes and its host sessions, as far as the access rules allow. READ and"
+        " WRITTEN count commands and bytes since the first such query, or since startup if the array runs with --http.",
     )
     _add_follow_options(array)
     array.add_argument("--json", action="store_true", help="print a JSON object; with --follow, one per line")

@@ -40,7 +40,7 @@ def _unit_row(unit: UnitReport, before: UnitReport | None, seconds: float) -> tu
         suffix = "/s"
         reads = _per_second(reads, (before.reads, before.read_bytes), seconds)
         writes = _per_second(writes, (before.writes, before.written_bytes), seconds)
-    moved = [f"{number}{suffix}, {format_bytes(length)}{suffix}" for number, length in (reads, writes)]
+    moved = [f"{number} cmds{suffix}, {format_bytes(length)}{suffix}" for number, length in (reads, writes)]
     size = format_bytes(unit.size_bytes)
     return str(unit.lun), unit.volume, size, *moved, unit.pair or "-", unit.reserved or "-", unit.backing_store
 

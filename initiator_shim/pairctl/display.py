@@ -151,10 +151,13 @@ def format_role_and_state(status: PairStatus) -> str:
     return f"{status.role.label} {state_label(status.role, status.state)}"
 
 
-def format_remarks(shown: Sequence[PairUnit], all_units: Sequence[PairUnit], *, peer_asked: bool) -> str:
+def format_remarks(
+    shown: Sequence[PairUnit], all_units: Sequence[PairUnit], *, peer_asked: bool, problems: Sequence[str] = ()
+) -> str:
     """Return the remarks below the table: the problems of each pair in ``shown``, and whether (R) lines are inferred.
 
     ``all_units`` holds all of the array's pairs. If any of them is connected, the link itself is known to be up.
+    ``problems`` is the array's problem list, which distinguishes a link loss from a pair that the peer lacks.
     """
     connected_peers = {unit.status.peer_serial for unit in all_units if _is_peer_connected(unit.status)}
     lines = []
@@ -162,7 +165,7 @@ def format_remarks(shown: Sequence[PairUnit], all_units: Sequence[PairUnit], *, 
         if peer_asked and unit.peer is None:
             lines.append(f"{unit.status.pair_name}: the --peer array has no such pair")
         elif not _is_peer_connected(unit.status):
-            lines.append(_disconnected_remark(unit, unit.status.peer_serial in connected_peers))
+            lines.append(_disconnected_remark(unit, unit.status.peer_serial in connected_peers, problems))
         lines += _standalone_remarks(unit.status, unit.peer) + recovery_hints(unit.status)
         lines += [
             _stale_lun_remark(replica)
@@ -175,12 +178,14 @@ def format_remarks(shown: Sequence[PairUnit], all_units: Sequence[PairUnit], *, 
     return "".join(f"{line}\n" for line in lines)
 
 
-def _disconnected_remark(unit: PairUnit, link_up: bool) -> str:
+def _disconnected_remark(unit: PairUnit, link_up: bool, problems: Sequence[str]) -> str:
     name, peer = unit.status.pair_name, unit.status.peer_serial
-    if link_up:
+    if link_up or any(problem.startswith(f"array {peer} has no pair") for problem in problems):
         return f"{name}: the pair is not {'yet connected' if unit.peer else 'configured'} at array {peer}"
     down = f"the link to array {peer} is down{format_suspended_since(unit.status)}"
-    return f"{name}: {down}{'' if unit.peer else ', or the pair is not configured there'}"
+    if unit.peer or any(problem.startswith(f"no link to array {peer}") for problem in problems):
+        return f"{name}: {down}"
+    return f"{name}: {down}, or the pair is not configured there"
 
 
 def _stale_lun_remark(replica: PairStatus) -> str:
@@ -202,7 +207,7 @@ def _standalone_remarks(status: PairStatus, peer: PairStatus | None) -> list[str
     lines = []
     if flags & StatusFlag.SUPERSEDED:
         lines.append(f"{name}: superseded: array {status.peer_serial} took over without this replica")
-    if flags & StatusFlag.PEER_SUPERSEDED:
+    if flags & StatusFlag.PEER_SUPERSEDED and not flags & StatusFlag.SPLIT_BRAIN:
         lines.append(f"{name}: standalone: the replica at array {status.peer_serial} is superseded")
     if flags & StatusFlag.SPLIT_BRAIN:
         can_resync = any(each is not None and each.flags & _CAN_RESYNC_FLAGS for each in (status, peer))
@@ -221,12 +226,15 @@ def _split_brain_hint(status: PairStatus, can_resync: bool) -> str:
     ``can_resync`` is True if a resync is known to work. Otherwise the peer may have been changed by force too, which a
     disconnected array cannot detect, so both procedures are given.
     """
+    serials = status.serial, status.peer_serial
+    p_vol_array, s_vol_array = serials if status.role is PairRole.P_VOL else serials[::-1]
+    resync = f"resync --good p (keep the data of array {p_vol_array}) or --good s (keep that of array {s_vol_array})"
     if can_resync:
-        return "resync --good p or --good s"
+        return resync
     return (
-        f"if array {status.peer_serial} shows its replica as superseded, resync --good p or --good s once the arrays"
-        " reconnect; if it was also changed by force, run delete --force on an array that has the pair (this deletes"
-        " the pair on both and keeps the data), then create on the array that has the good data"
+        f"if array {status.peer_serial} shows its replica as superseded, {resync} once the arrays reconnect; if it was"
+        " also changed by force, run delete --force on an array that has the pair (this deletes the pair on both and"
+        " keeps the data), then create on the array that has the good data"
     )
 
 

@@ -255,7 +255,7 @@ async def _take_over_group(
 def _warn_of_data_loss(report: Reporter, status: PairStatus) -> None:
     if status.role is PairRole.S_VOL:
         cause = f"no contact with array {status.peer_serial}{format_suspended_since(status)}"
-        report(f"takeover {status.pair_name}: {cause}; any later writes on that array are missing here")
+        report(f"takeover {status.pair_name}: warning: {cause}; any later writes on that array are missing here")
 
 
 async def _send_takeover_step(

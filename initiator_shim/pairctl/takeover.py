@@ -4,6 +4,7 @@ The plan is based on the reported status. Each step is conditional on the epoch 
 of the pair makes the step fail instead of causing a second takeover.
 """
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum, IntEnum
 
@@ -28,6 +29,19 @@ class TakeoverResult(IntEnum):
     """The P-VOL accepts writes again after a forced takeover, without the peer."""
     SVOL_SSUS = 5
     """The split succeeded but the swap failed, so the S-VOL stays suspended."""
+
+
+_OUTCOMES: dict[int, str] = {
+    TakeoverResult.NOP: "no takeover needed: the local replica is already the P-VOL (exit status 0: nop takeover)",
+    TakeoverResult.SWAP: "takeover succeeded: the local replica is now the P-VOL (exit status 1: swap takeover)",
+    TakeoverResult.SVOL: "takeover succeeded: the local replica is now the P-VOL (exit status 2: SVOL takeover)",
+    TakeoverResult.PVOL_PSUE: "takeover succeeded: the P-VOL accepts writes again (exit status 4: PVOL-PSUE takeover)",
+}
+
+
+def format_takeover_outcomes(results: Mapping[str, int]) -> str:
+    """Return one line for each pair whose takeover did not fail. ``results`` maps pair names to exit statuses."""
+    return "".join(f"{name}: {_OUTCOMES[result]}\n" for name, result in results.items() if result in _OUTCOMES)
 
 
 class TakeoverMethod(Enum):

@@ -136,6 +136,7 @@ class Timeline:
             self._line(f"site {site}", f"{site.host}, {site.array}")
         self._line("pair roles", "P-VOL is the primary replica, S-VOL the secondary")
         self._line("pair states", "COPY copying, PAIR mirroring, PSUS and SSUS split, PSUE suspended by a fault")
+        self._line("epoch", "the number of a pair's latest change of roles, state or owner")
         for name, value in facts.items():
             self._line(name, str(value))
         self._print()

@@ -20,7 +20,7 @@ class BlockCipher:
             from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
         except ImportError:
             raise UserError(
-                "an encrypted volume needs the package cryptography (pip install 'pairvol[encryption]')"
+                "an encrypted volume needs the package cryptography: run pip install '.[encryption]' in the checkout"
             ) from None
         aes = algorithms.AES(key)
 

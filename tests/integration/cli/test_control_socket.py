@@ -44,7 +44,7 @@ async def succeed() -> None:
 async def test_accepted_reload_is_in_force_when_the_command_returns(served: Served, path: str) -> None:
     served.config.write_text(ARRAY + VOLUME.format(0, 2))
     result = run("--reload", "--control-socket", path)
-    assert (result.returncode, result.stdout, result.stderr) == (0, "", "")
+    assert (result.returncode, result.stdout, result.stderr) == (0, "configuration reloaded\n", "")
     assert await served.sense(0) == "6 2a09"
     assert await served.capacity(0) == 2 << 20
     assert "configuration reloaded" in await served.reload(VOLUME.format(0, 3)), "SIGHUP works beside the socket"

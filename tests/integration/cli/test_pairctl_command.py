@@ -288,7 +288,7 @@ async def test_errors_and_link_loss_are_explained(tmp_path: Path) -> None:
         assert status == 0
         assert output.splitlines()[2].split()[4:6] == ["-.S-VOL", "----"]
         down = r"data0: the link to array 30096 is down since 20\d\d-\d\d-\d\d \d\d:\d\d:\d\d"
-        assert re.fullmatch(f"{down}, or the pair is not configured there", output.splitlines()[3])
+        assert re.fullmatch(down, output.splitlines()[3])
         peer = f"iscsi://127.0.0.1:{arrays.b.port}"
         _, output, _ = await pairctl(arrays.a.port, "status", "--peer", peer)
         link_line, cause = output.splitlines()[3:]

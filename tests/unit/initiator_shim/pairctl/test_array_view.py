@@ -18,8 +18,8 @@ def test_first_report_shows_totals() -> None:
     assert format_array_report(REPORT) == [
         "iqn.example:array  serial 30095, version 0.1.0, up 1:01:01",
         "",
-        "LUN  VOLUME  SIZE      READ          WRITTEN     PAIR   RESERVED                  BACKING STORE",
-        "0    disk    64.0 MiB  10, 40.0 KiB  2, 1.0 KiB  data0  RESERVE by iqn.example:a  /srv/disk.img",
+        "LUN  VOLUME  SIZE      READ               WRITTEN          PAIR   RESERVED                  BACKING STORE",
+        "0    disk    64.0 MiB  10 cmds, 40.0 KiB  2 cmds, 1.0 KiB  data0  RESERVE by iqn.example:a  /srv/disk.img",
         "",
         "HOST           ADDRESS         PORTAL GROUP  UPTIME",
         "iqn.example:a  192.0.2.1:5000  2             0:01:01",
@@ -28,7 +28,7 @@ def test_first_report_shows_totals() -> None:
 
 def test_a_second_report_shows_rates() -> None:
     later = replace(REPORT, now=4663.0, units=(replace(DISK, reads=210, read_bytes=40960 + (2 << 20)),))
-    assert "100/s, 1.0 MiB/s  0/s, 0 B/s" in format_array_report(later, REPORT)[3]
+    assert "100 cmds/s, 1.0 MiB/s  0 cmds/s, 0 B/s" in format_array_report(later, REPORT)[3]
 
 
 def test_report_round_trips_and_malformed_input_is_rejected() -> None:

@@ -35,6 +35,7 @@ from initiator_shim.pairctl.takeover import (
     TakeoverMethod,
     TakeoverPlan,
     TakeoverResult,
+    format_takeover_outcomes,
     plan_takeover,
     takeover_exit_code,
 )
@@ -118,6 +119,15 @@ def test_remarks_explain_inferred_or_missing_peer_status(
     unit: PairUnit, others: list[PairUnit], peer_asked: bool, lines: list[str]
 ) -> None:
     assert format_remarks([unit], [unit, *others], peer_asked=peer_asked).splitlines() == lines
+
+
+def test_problem_list_distinguishes_link_loss_from_missing_pair() -> None:
+    units = [PairUnit(1, DISCONNECTED)]
+    for problem, remark in (
+        ("no link to array 30096: timed out", DOWN),
+        ("array 30096 has no pair quorum0", "quorum0: the pair is not configured at array 30096"),
+    ):
+        assert format_remarks(units, units, peer_asked=False, problems=[problem]).splitlines()[0] == remark
 
 
 def test_no_remarks_on_no_pairs() -> None:
@@ -421,12 +431,21 @@ def test_takeover_refusal_maps_to_its_cci_exit_code() -> None:
     assert takeover_exit_code(Refusal.NO_VOTE) == takeover_exit_code(None) == 221
 
 
+def test_only_successful_takeovers_print_an_outcome() -> None:
+    assert format_takeover_outcomes({"a": TakeoverResult.SWAP, "b": TakeoverResult.SVOL_SSUS, "c": 225}) == (
+        "a: takeover succeeded: the local replica is now the P-VOL (exit status 1: swap takeover)\n"
+    )
+
+
+RESYNC = "resync --good p (keep the data of array 30095) or --good s (keep that of array 30096)"
+
+
 def test_superseded_replica_and_split_brain_are_reported() -> None:
     superseded = replace(S_VOL, flags=S_VOL.flags | StatusFlag.SUPERSEDED | StatusFlag.SPLIT_BRAIN)
     text = format_remarks([PairUnit(1, superseded, P_VOL)], [], peer_asked=True)
     assert text == (
         "quorum0: superseded: array 30095 took over without this replica\n"
-        "quorum0: SPLIT BRAIN: each replica has data that the other lacks: resync --good p or --good s\n"
+        f"quorum0: SPLIT BRAIN: each replica has data that the other lacks: {RESYNC}\n"
     )
     assert as_json(PairUnit(1, superseded))["split_brain"] is True
 
@@ -483,13 +502,10 @@ def test_hint_after_two_forced_takeovers_is_to_recreate_the_pair() -> None:
     for peer in (None, partitioned):
         text = format_remarks([PairUnit(1, partitioned, peer)], [], peer_asked=True)
         assert "(this deletes the pair on both and keeps the data), then create" in text
-        assert (
-            "if array 30096 shows its replica as superseded, resync --good p or --good s once the arrays reconnect"
-            in text
-        )
+        assert f"if array 30096 shows its replica as superseded, {RESYNC} once the arrays reconnect" in text
     superseded = replace(S_VOL, flags=StatusFlag.CONFIGURED | StatusFlag.SUPERSEDED | StatusFlag.SPLIT_BRAIN)
     text = format_remarks([PairUnit(1, partitioned, superseded)], [], peer_asked=True)
-    assert text.endswith("lacks: resync --good p or --good s\n")
+    assert text.endswith(f"lacks: {RESYNC}\n") and "standalone" not in text
 
 
 @pytest.mark.parametrize("verb", ["delete", "split"])
