@@ -79,7 +79,10 @@ class Fault:
         return first if first < min(lba + blocks, self.lba + self.blocks) else None
 
     def consume_one(self) -> "Fault | None":
-        """Return the fault with one hit fewer remaining, or None if this hit was the last."""
+        """Return this fault with ``times`` reduced by one after it has fired, or None if it is now used up.
+
+        A fault without a ``times`` limit is returned unchanged.
+        """
         if self.times is None:
             return self
         return replace(self, times=self.times - 1) if self.times > 1 else None

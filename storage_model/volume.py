@@ -161,7 +161,7 @@ class CachedVolume(Protocol):
         ...
 
     def clear_lost_writes(self) -> None:
-        """Acknowledge the lost writes.
+        """Reset :attr:`has_lost_writes`, so that flushes and FUA writes can succeed again.
 
         The caller must either rewrite all data that may have been lost, including all unflushed writes, or no longer
         need that data.
@@ -171,23 +171,29 @@ class CachedVolume(Protocol):
 
 @runtime_checkable
 class MirroredVolume(Protocol):
-    """A replicated volume that can start I/O without a coroutine if only the peer's reply has to be awaited."""
+    """A replicated volume that can start a read or write without a coroutine, which saves CPU time.
+
+    This works when the operation has to wait only for the peer array's reply.
+    """
 
     @property
     def is_mirroring(self) -> bool | None:
-        """True if writes are replicated, False if they are local only, and None if they need the general path."""
+        """True if writes are replicated to the peer array, False if they go to the local disk only.
+
+        None if writes cannot use the fast path at the moment and must go through ``Volume.write``.
+        """
         ...
 
     @property
     def can_read_locally(self) -> bool:
-        """False while each read must be confirmed by the peer."""
+        """True if local data may be returned at once; False if the peer must confirm that each read is current."""
         ...
 
     def submit_read(self, offset_bytes: int, length_bytes: int, result: Callable[[Buffer], T]) -> Awaitable[T] | None:
-        """Start a read and return an awaitable, or None if the read was not started.
+        """Start a read and return an awaitable for it. Return None if the caller must use ``Volume.read`` instead.
 
-        The caller must await it immediately and to completion. It returns ``result(data)``, or raises
-        ``CheckCondition`` or ``VolumeError``.
+        The caller must await the awaitable immediately and to completion. Its value is ``result(data)``, where ``data``
+        is the data read. It may raise ``CheckCondition`` or ``VolumeError``.
         """
         ...
 

@@ -29,7 +29,10 @@ MAX_CONFIRM_EXTENTS = 256
 
 @dataclass(frozen=True, slots=True)
 class ForwardedCommand:
-    """A forwarded host command, which the sender admitted under reservation state ``reservation_version``."""
+    """A host's SCSI command that the S-VOL's array forwards to the P-VOL's array for execution.
+
+    ``reservation_version`` is the version of the reservation state against which the sender checked the command.
+    """
 
     cdb: bytes
     data_out: Buffer = field(default=b"", repr=False)
@@ -75,7 +78,7 @@ class ForwardedOutcome:
 
 
 class ForwardedWrite(NamedTuple):
-    """One write in a FORWARD_WRITES frame. ``number`` identifies the write until it is answered."""
+    """One write in a FORWARD_WRITES frame. A FORWARDED frame refers to the write by ``number`` to omit its data."""
 
     number: int
     offset_bytes: int
@@ -104,7 +107,7 @@ def decode_forwarded_writes(payload: Buffer, count: int) -> list[ForwardedWrite]
 
 
 def encode_extents(extents: Sequence[tuple[int, int]]) -> bytes:
-    """Encode the payload of CONFIRM."""
+    """Encode (byte offset, length) extents as the payload of a CONFIRM frame."""
     return b"".join(_EXTENT.pack(*extent) for extent in extents)
 
 

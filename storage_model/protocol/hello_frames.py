@@ -28,11 +28,12 @@ FEATURES = frozenset({KEY_FEATURE, STRETCHED_FEATURE})
 
 @dataclass(frozen=True, slots=True)
 class AdvertisedPair:
-    """A pair as advertised in HELLO or PAIRS: the settings that both replicas must share, and its LDEV at the sender.
+    """The description of one configured pair that an array sends to its peer in a HELLO or PAIRS frame.
 
-    ``group`` is the consistency group, or "" for none. ``fence`` is the fence level for a newly created pair.
-    ``volume_id`` is the volume's own identity, outside the pair. ``stretched`` means active/active: hosts write at both
-    arrays. ``leased`` means that reads are served under a lease, without confirmation from the peer.
+    ``ldev`` is the sender's number for its volume, and ``volume_id`` is that volume's own identity, outside the pair.
+    The other fields are the pair's settings. ``group`` is the consistency group, or "" for none. ``fence`` is the fence
+    level for a newly created pair. ``stretched`` means active/active: hosts write at both arrays. ``leased`` means that
+    reads are served under a lease, without confirmation from the peer.
     """
 
     name: str

@@ -50,8 +50,10 @@ class FrameType(IntEnum):
 
     HELLO = 1
     PING = 2
-    """Keepalive. On a slow link, ``request`` and ``received_bytes`` report a partially received request, so that its
-    sender does not time out that request or later ones. Both are 0 otherwise.
+    """Keepalive, which also reports progress while a large request is arriving over a slow link.
+
+    ``request`` is the ID of the partially received request, and ``received_bytes`` the amount received so far. The
+    array that sent the request then restarts its timeouts. Both fields are 0 if no request is arriving.
     """
     REFUSED = 3
     """The last frame before the sender disconnects. The payload is the reason."""
@@ -76,8 +78,9 @@ class FrameType(IntEnum):
     bitmap and the reservation state. ``flags``: :class:`PeerStatusFlag`.
     """
     READY = 23
-    """Check whether the receiver's volume can join a pair. Sent before the vote, because a vote is irrevocable.
-    ``flags``: :class:`ReadyFlag`.
+    """Check whether the receiver's volume can join a new pair. ``flags``: :class:`ReadyFlag`.
+
+    The check precedes the two-phase commit that creates the pair, because a vote cannot be taken back.
     """
     DIGEST = 24
     """Request the BLAKE2b digests of a byte range, 16 bytes per region."""
@@ -86,7 +89,10 @@ class FrameType(IntEnum):
     RESERVATION = 28
     """Request a vote on a reservation update. Payload: ReservationProposal."""
     ABORTED = 29
-    """A barrier that is answered once the commands aborted by earlier RESERVATION frames have ended."""
+    """A request that the receiver answers once the host commands aborted by earlier RESERVATION frames have ended.
+
+    PREEMPT AND ABORT sends it, because that command must not complete while preempted commands run at the peer.
+    """
     WRITES = 30
     """A batch of ``write_count`` writes. Payload: offset (8 bytes) and length (4) of each, then all their data."""
     PORT_GROUPS = 31
@@ -98,8 +104,10 @@ class FrameType(IntEnum):
     ANSWERS = 33
     """A combined DONE answer. The payload lists the request IDs, 4 bytes each."""
     GENERATION = 34
-    """Array-level notification that the sender's generation number (``storage_model.pair.generation``) is now
-    ``epoch``. If ``flags`` is 1, the receiver should advance its own number too.
+    """Notification of the sender's new generation number, which is carried in the ``epoch`` field.
+
+    Generation numbers belong to the array, not to a pair, and detect a restore from backup
+    (``storage_model.pair.generation``). If ``flags`` is 1, the receiver should advance its own number too.
     """
     PAIRS = 35
     """Array-level notification that the sender's pairs have changed since its last HELLO or PAIRS. Payload:
@@ -114,15 +122,20 @@ class FrameType(IntEnum):
     Payload and answer: ``forward_frames``.
     """
     CONFIRM = 39
-    """Check that the receiver is still mirroring to the sender and that the S-VOL is up to date for the ranges just
-    read. Payload: ``forward_frames``.
+    """A request from the S-VOL's array to confirm that the data it has just read for a host is current.
+
+    The P-VOL's array checks that it is still mirroring to the sender, and that the S-VOL is up to date for the byte
+    ranges that were read. Payload: ``forward_frames``.
     """
     FORWARD_WRITES = 41
     """A batch of ``write_count`` host writes forwarded by the S-VOL's array of a stretched pair, with
     ``heartbeat_ack``. Payload and answer: ``forward_frames``.
     """
     FORWARDED = 42
-    """Like WRITES, for writes that the receiver forwarded and still holds. Payload: their numbers, 4 bytes each."""
+    """Instruct the S-VOL's array to apply writes that it had forwarded with FORWARD_WRITES.
+
+    The receiver still holds the data, so the payload lists only the write numbers, 4 bytes each.
+    """
     HEARTBEAT = 40
     """Array-level heartbeat, sent twice a second. ``epoch`` is its sequence number. It also carries ``heartbeat_ack``
     and ``witness_generation`` (``target.witness.registers``). ``flags``: :class:`HeartbeatFlag`.
@@ -166,7 +179,7 @@ class PeerStatusFlag(IntFlag):
     WRITTEN = 1
     """The sender's replica has acknowledged writes that were not sent to the receiver."""
     NOTHING_PREPARED = 2
-    """The sender has no vote in doubt, and will not vote on a proposal from an earlier connection."""
+    """The sender has no prepared (in-doubt) epoch, and will not vote on a proposal from an earlier connection."""
     SENDER_ROLLED_BACK = 4
     """The sender's replica has been rolled back to an earlier state (``storage_model.pair.generation``)."""
     RECEIVER_ROLLED_BACK = 8
@@ -196,9 +209,11 @@ class Answer(IntEnum):
     MEDIUM_FAILURE = 2
     SPACE_EXHAUSTED = 3
     REFUSED = 4
-    """The request was rejected. For REQUEST and READY, the payload names the Refusal; for REQUEST it also reports
-    :attr:`PeerStatusFlag.NOTHING_PREPARED`. For PROPOSE, the peer did not vote. For RESERVE_OUT and RESERVATION, the
-    payload is the reason in JSON.
+    """The request was rejected. The details depend on the type of the request.
+
+    REQUEST and READY: the payload names the ``Refusal``. The answer to REQUEST also reports
+    :attr:`PeerStatusFlag.NOTHING_PREPARED`. PROPOSE: the peer did not vote for the proposal. RESERVE_OUT and
+    RESERVATION: the payload is the reason in JSON.
     """
     NO_SUCH_PAIR = 5
     DISK_STALLED = 6
@@ -243,7 +258,7 @@ class Frame:
 
     @property
     def received_bytes(self) -> int:
-        """PING: the number of bytes of the frame ``request`` that the sender has received so far."""
+        """In a PING: the number of bytes received so far of the partially received request with ID ``request``."""
         return self.length_bytes
 
     @property
@@ -421,7 +436,10 @@ class FrameStream:
             yield large.frame
 
     def _continue_partial(self, view: memoryview, position: int) -> tuple[int, Frame | None]:
-        """Append the bytes that the incomplete frame needs. Return the new position and the frame, if complete."""
+        """Complete the buffered partial frame with bytes from ``view``, starting at ``position``.
+
+        Return the next position in ``view`` and the frame, or None in its place if more bytes are needed.
+        """
         partial = self._partial
         stop = position + self._needed_bytes - len(partial)
         partial += view[position:stop]
@@ -433,10 +451,10 @@ class FrameStream:
         return stop, frame
 
     def _parse_frame(self, view: memoryview, start: int) -> tuple[Frame | None, int]:
-        """Parse the frame at ``start`` and return (frame, length).
+        """Parse the frame at offset ``start`` of ``view``. Return the frame and its total length in bytes.
 
-        If the frame is incomplete, return None and the length needed to continue. A large incomplete frame is moved to
-        ``_large``.
+        If the frame is incomplete, return None and the length that must be available before parsing again. With
+        ``can_preallocate``, a large incomplete frame gets a payload buffer of its own (``_large``).
         """
         if len(view) - start < HEADER_LENGTH:
             return None, HEADER_LENGTH

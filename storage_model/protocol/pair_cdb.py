@@ -52,7 +52,10 @@ class PairOut(IntEnum):
     SWAP_RESYNC = 0x03
     DELETE = 0x04
     WITHDRAW = 0x05
-    """Release the reservation, and any in-doubt or committed claim, of the I_T nexus in the parameter list."""
+    """Undo a host's attempt to reserve a quorum volume. The parameter list names the host's I_T nexus.
+
+    Releases that nexus's SCSI-2 reservation and withdraws its ownership claim, whether in doubt or committed.
+    """
     TAKEOVER = 0x06
     """Forced takeover: make this replica the P-VOL without the peer's vote, and supersede the peer's replica.
 
@@ -82,8 +85,11 @@ class PairOption(IntFlag):
     NO_COPY = 0x10
     """CREATE: skip the initial copy, because the caller knows that both volumes are identical (paircreate -nocopy)."""
     FORCE = 0x20
-    """DELETE: delete the pair on this array only, if the peer is unreachable. RESYNC, SWAP RESYNC, TAKEOVER: accept a
-    superseded or inconsistent replica as the resync source, or for promotion."""
+    """Override a safety check. DELETE: delete the pair on this array only, if the peer is unreachable.
+
+    RESYNC, SWAP RESYNC, TAKEOVER: allow a superseded or inconsistent replica to be the resync source or to become the
+    P-VOL.
+    """
     GROUP = 0x40
     """SPLIT, RESYNC, SWAP RESYNC, TAKEOVER: apply the command atomically to every pair of the consistency group.
 
@@ -194,7 +200,7 @@ _CLAIM_HEADER_LENGTH = 12
 
 
 def encode_claim(nexus: ITNexus) -> bytes:
-    """Return the parameter list that claims the quorum volume for ``nexus``."""
+    """Encode a claim: the parameter list that names ``nexus`` as the would-be owner of a quorum volume."""
     name = nexus.initiator_name.encode()
     return bytes(
         _CLAIM.build(

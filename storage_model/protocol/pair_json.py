@@ -7,7 +7,7 @@ from storage_model.protocol.pair_status import PairStatus, StatusFlag, VerifySta
 
 OTHER_SIDE: Final = {"p": "s", "s": "p"}
 INCONSISTENT_SIDES: Final = {StatusFlag.P_VOL_INCONSISTENT: "p", StatusFlag.S_VOL_INCONSISTENT: "s"}
-"""The side (``p`` or ``s``) that each flag marks as inconsistent."""
+"""For each "inconsistent" status flag, the replica that it refers to: ``p`` (P-VOL) or ``s`` (S-VOL)."""
 
 
 def pair_as_json(status: PairStatus) -> dict[str, object]:
@@ -82,15 +82,18 @@ def seconds_left(status: PairStatus) -> int | None:
 
 
 def good_side(status: PairStatus) -> str:
-    """Return the only side (``p`` or ``s``) that can be the resync source without force; "" if both or neither can."""
+    """Return the replica to recommend as the resync source: ``p`` (P-VOL), ``s`` (S-VOL), or "" for neither.
+
+    A replica is recommended if it is the only one that a resync accepts as its source without the force option.
+    """
     refused = sides_needing_force(status)
     return OTHER_SIDE[refused.pop()] if len(refused) == 1 else ""
 
 
 def sides_needing_force(status: PairStatus) -> set[str]:
-    """Return the sides (``p``, ``s``) that can be the resync source only with force.
+    """Return the replicas (``p``: P-VOL, ``s``: S-VOL) that a resync accepts as its source only if forced.
 
-    These are inconsistent replicas, replicas whose disk failed, and a rolled-back replica whose peer is not.
+    A replica needs force if it is inconsistent, if its disk failed, or if it alone was rolled back.
     """
     flags, own = status.flags, "p" if status.role is PairRole.P_VOL else "s"
     sides = {side for flag, side in INCONSISTENT_SIDES.items() if flag & flags}

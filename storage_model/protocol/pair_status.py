@@ -15,7 +15,7 @@ class StatusFlag(IntFlag):
 
     NONE = 0
     QUORUM = 0x01
-    """The volume is a quorum disk: a RESERVE must win an epoch to succeed."""
+    """The volume is a quorum disk: a host's RESERVE succeeds only once the pair has committed it as the owner."""
     LINK_UP = 0x02
     S_VOL_WRITABLE = 0x04
     IN_DOUBT = 0x08
@@ -23,7 +23,7 @@ class StatusFlag(IntFlag):
     CONFIGURED = 0x10
     """A pair is configured for the volume (names and the peer are valid even in SMPL)."""
     SUPERSEDED = 0x20
-    """The peer took over without this replica, which cannot be promoted until a resync names the source."""
+    """The peer took over without this replica. It cannot become the P-VOL until a resync selects the source."""
     PEER_SUPERSEDED = 0x40
     """This array took over without the peer's replica, by a forced takeover or by winning the tiebreak."""
     SPLIT_BRAIN = 0x80

@@ -158,9 +158,10 @@ class PersistentReservation:
         return nexus == self.holder
 
     def grants_access(self, nexus: ITNexus) -> bool:
-        """Return True if the nexus is a holder, or a registrant under a type that admits registrants.
+        """Return True if the persistent reservation allows ``nexus`` to read and write.
 
-        Such a nexus gets no conflicts, except for those in SPC-4 table 66.
+        That is the case for a holder, and for any registrant if the type is Registrants Only or All Registrants. Such a
+        nexus gets RESERVATION CONFLICT only in the cases of SPC-4 table 66.
         """
         if self.is_holder(nexus):
             return True
@@ -222,7 +223,7 @@ class PersistentReservation:
         )
 
     def _check_unregistered(self, nexuses: Collection[ITNexus], named: Collection[ITNexus]) -> list[ITNexus]:
-        """Return the additional nexuses named with SPEC_I_PT.
+        """Return the nexuses that REGISTER with SPEC_I_PT adds: those in ``named`` that are not in ``nexuses``.
 
         Raises ``CheckCondition`` if any of them is already registered (SPC-4 table 67, footnote b).
         """
@@ -371,11 +372,13 @@ class PersistentReservation:
         return ReservationChange(self._next_generation(registrations=registrations, holder=destination, aptpl=aptpl))
 
     def scsi2_reserve(self, nexus: ITNexus) -> ReservationChange | None:
-        """Execute SCSI-2 RESERVE for a stretched pair (SPC-2 7.21).
+        """Execute SCSI-2 RESERVE for a stretched pair (SPC-2 7.21). Return None for RESERVATION CONFLICT.
 
-        If registrations exist, the rules of :meth:`Reservation.reserve` apply. A repeated RESERVE by the holder returns
-        a new state object, so that it is recorded as a new update: a reservation from before the restart of the
-        holder's array expires.
+        If registrations exist, the command has no effect, and succeeds only for a nexus to which the persistent
+        reservation grants access.
+
+        A repeated RESERVE by the holder returns a new state object, so that it is replicated as a new update. This
+        renews the reservation: one that dates from before a restart of the holder's array expires.
         """
         if self.registrations:
             return ReservationChange(self) if self.grants_access(nexus) else None

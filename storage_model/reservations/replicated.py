@@ -113,14 +113,16 @@ class ReservationRecord:
 
     @property
     def scsi2_reserve_update(self) -> ReservationUpdate | None:
-        """The latest of :attr:`updates` that has a SCSI-2 reservation, or None."""
+        """The prepared update if its state has a SCSI-2 reservation, else the committed one if it has, else None."""
         return next((update for update in self.updates if update.state.scsi2_holder is not None), None)
 
 
 def translate_ports(state: PersistentReservation, port_offset: int) -> PersistentReservation:
-    """Convert between replicated port numbers and those of the array with port offset ``port_offset``.
+    """Return ``state`` with its target port numbers converted between the replicated and the local numbering.
 
-    In the local view, the peer's ports are above 8000h. The function is its own inverse.
+    The replicated state adds an offset to one array's port numbers, so that both arrays' ports are distinct.
+    ``port_offset`` is this array's offset. In the local numbering, the peer's ports are above 8000h. The same call
+    converts in either direction.
     """
     if not port_offset:
         return state
@@ -134,16 +136,16 @@ def translate_ports(state: PersistentReservation, port_offset: int) -> Persisten
 
 
 def translate_nexus(nexus: ITNexus, port_offset: int) -> ITNexus:
-    """Convert the target port of one nexus in the same way as :func:`translate_ports`."""
+    """Return ``nexus`` with its target port number converted between the replicated and the local numbering."""
     return replace(nexus, target_port=nexus.target_port ^ port_offset)
 
 
 def infer_unit_attentions(
     old: PersistentReservation, new: PersistentReservation
 ) -> tuple[tuple[tuple[ITNexus, AscAscq], ...], frozenset[ITNexus]]:
-    """Derive the side effects of missed updates from the old and the new state.
+    """Work out which hosts to notify when an array missed reservation updates and jumps from ``old`` to ``new``.
 
-    Returns the unit attentions, and the nexuses that lost their registration or their SCSI-2 reservation.
+    Returns the unit attentions to establish, and the nexuses that lost their registration or SCSI-2 reservation.
     """
     lost = frozenset(old.registrations.keys() - new.registrations.keys())
     attentions = [(nexus, AscAscq.REGISTRATIONS_PREEMPTED) for nexus in lost]

@@ -39,7 +39,11 @@ class Scsi2Action(IntEnum):
     RESERVE = 0x20
     RELEASE = 0x21
     END = 0x22
-    """Release after a reset or the loss of the holder. Applies only to the RESERVE of update number ``tag``."""
+    """Release the SCSI-2 reservation after a reset or after the loss of the holder's session.
+
+    The request's ``tag`` is the number of the update that made the reservation. If a later update has been committed,
+    the request has no effect.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,10 +70,11 @@ class PrOutRequest:
     def parse_action(
         self, isids: IsidLookup
     ) -> tuple[Callable[[PersistentReservation], ReservationChange | None], int]:
-        """Return a function that applies the request to a state, and the offset of the byte that holds APTPL.
+        """Parse the parameter list. Return a function that applies this request to a ``PersistentReservation``.
 
-        Raises ``CheckCondition`` for an invalid parameter list length. The returned function raises it for all other
-        errors, and returns None for RESERVATION CONFLICT.
+        The second return value is the offset of the APTPL bit's byte in the parameter list, for error reports. This
+        method raises ``CheckCondition`` only for an invalid parameter list length. The returned function raises it for
+        all other errors, and returns None for RESERVATION CONFLICT.
         """
         if isinstance(self.service_action, Scsi2Action):
             return self._apply_scsi2, 0
@@ -137,7 +142,11 @@ class PrOutRequest:
         )
 
     def _resolve_transport_ids(self, isids: IsidLookup, data: bytes, ports: Collection[int] | None) -> list[ITNexus]:
-        """Return the nexuses named with SPEC_I_PT, at ``ports`` or else at the receiving port (SPC-4 table 69)."""
+        """Return the I_T nexuses for the TransportIDs in ``data``, for REGISTER with SPEC_I_PT (SPC-4 table 69).
+
+        Each initiator port is combined with each target port in ``ports``. If ``ports`` is None, it is combined with
+        the target port that received the command.
+        """
         nexuses = []
         for name in decode_transport_ids(data, _FIRST_TRANSPORT_ID_BYTE):
             found = _resolve_isids(isids, name)

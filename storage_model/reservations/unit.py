@@ -23,9 +23,13 @@ class Reservation:
     """The current SCSI-2 and persistent reservation state of one logical unit.
 
     ``holder`` is the nexus with a local SCSI-2 reservation, or None. ``persistent`` is the committed persistent state.
-    ``in_doubt`` is a prepared state that the peer may already have committed. While it is set, a nexus needs access
-    under both states, so neither the old nor the new holder is admitted during a change of holder. ``is_reserved`` is
-    True if any of the three has a reservation; the data path checks only this flag.
+
+    ``in_doubt`` is a proposed next state, which the peer array may already have committed. While it is set, a nexus has
+    access only if both ``persistent`` and ``in_doubt`` allow it. During a change of holder, this blocks both the old
+    and the new holder.
+
+    ``is_reserved`` is True if ``holder``, ``persistent`` or ``in_doubt`` has a reservation. The data path checks only
+    this flag.
     """
 
     __slots__ = ("holder", "in_doubt", "is_reserved", "persistent")
@@ -92,9 +96,10 @@ class Reservation:
         return True
 
     def drop(self, nexus: ITNexus) -> bool:
-        """Release the SCSI-2 reservation after nexus loss or a lost arbitration. Return True if ``nexus`` held it.
+        """Release the SCSI-2 reservation of ``nexus`` without a RELEASE command. Return True if it was the holder.
 
-        Persistent reservations are not affected (SPC-4 5.13.1).
+        Used when the nexus is lost or its claim to a quorum volume fails. Persistent reservations are not affected
+        (SPC-4 5.13.1).
         """
         return self.release(nexus)
 

@@ -150,7 +150,10 @@ class PduStream:
         return self._segment is None and not self._head
 
     def _begin_long(self, view: memoryview) -> bool:
-        """If ``view`` starts one long PDU, copy its data directly to the destination buffer and return True."""
+        """Begin to receive a PDU whose data segment extends beyond ``view``, copying its data only once.
+
+        Return False, without consuming any bytes, if ``view`` holds a complete PDU or only part of a header.
+        """
         header_length = self._header_length(view[4])
         if len(view) < header_length:
             return False
@@ -193,7 +196,10 @@ class PduStream:
         return length, (-length & 3) + (DIGEST_LENGTH if self.data_digest else 0)
 
     def _parse_pdu(self, data: bytes, start: int, end: int, pdus: list[RawPdu]) -> int:
-        """Parse the PDU at ``start`` into ``pdus``. If it is incomplete, buffer its beginning and return 0."""
+        """Parse the PDU at offset ``start`` of ``data``, append it to ``pdus`` and return its length in bytes.
+
+        If the PDU is incomplete, keep the received part for the next call and return 0.
+        """
         segment_start = start + self._header_length(data[start + 4])
         if end < segment_start:
             self._head += data[start:]

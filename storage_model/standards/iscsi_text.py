@@ -21,7 +21,7 @@ MAX_PAIRS = 128  # pairvol's limit; the standard defines fewer than forty keys
 
 
 class Kind(Enum):
-    """The result function that combines the values of both sides of a negotiation (§6.2)."""
+    """The rule that derives a key's negotiated value from the initiator's and the target's values (§6.2)."""
 
     LIST = auto()  # the first of the offered values that the responder supports
     MINIMUM = auto()
@@ -129,7 +129,10 @@ def parse_pairs(data: Buffer, max_pairs: int = MAX_PAIRS) -> list[tuple[str, str
 
 
 def _decode_without_alias(raw: bytes) -> str:
-    """Decode the text without its alias, which some hosts send in a legacy encoding and is only informative (§13.7)."""
+    """Decode login text as UTF-8, leaving out the InitiatorAlias key.
+
+    Some hosts send the alias in a legacy encoding. It is only informative (§13.7), so it must not fail the login.
+    """
     items = (item for item in raw.split(b"\0") if not item.startswith(b"InitiatorAlias="))
     try:
         return b"\0".join(items).decode()

@@ -32,7 +32,7 @@ SUBPAGE_FORMAT = 0x40
 CACHING_WCE = (2, 0x04)
 CONTROL_D_SENSE = (2, 0x04)
 CONTROL_SWP = (4, 0x08)
-"""(byte, bit) of the changeable parameters."""
+"""The (byte offset, bit mask) in their mode pages of WCE, D_SENSE and SWP, which MODE SELECT may change."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -209,7 +209,11 @@ def scsi_ports(target_iqn: str, relative_target_ports: Iterable[int]) -> bytes:
 
 
 EXTENDED_INQUIRY_BODY = bytes((0x00, 0x07, 0x01, 0x01)) + b"\0" * 56
-"""SPC-4 7.8.7: GRP_CHK..REF_CHK 0; HEADSUP, ORDSUP, SIMPSUP; V_SUP (a volatile cache); LUICLR."""
+"""The body of the Extended INQUIRY Data VPD page (SPC-4 7.8.7).
+
+It reports no protection checks, the task attributes HEAD OF QUEUE, ORDERED and SIMPLE, a volatile cache (V_SUP), and
+LUICLR.
+"""
 
 BLOCK_LIMITS = c.Struct(
     "wsnz" / c.Int8ub,
@@ -242,7 +246,10 @@ def block_device_characteristics(*, block_erase: bool, cryptographic_erase: bool
 
 
 THIN_PROVISIONING_BODY = b"\x00\xe6\x02\x00"
-"""SBC-3 6.6.5: no threshold; LBPU, LBPWS, LBPWS10, LBPRZ (unmapped blocks read as zeros), ANC_SUP; thin provisioned."""
+"""The body of the Logical Block Provisioning VPD page for a thin LU (SBC-3 6.6.5).
+
+It reports no threshold, and sets LBPU, LBPWS, LBPWS10, LBPRZ (unmapped blocks read as zeros) and ANC_SUP.
+"""
 
 FULL_PROVISIONING_BODY = b"\x00\x00\x00\x00"
 """The Logical Block Provisioning page body for a fully provisioned LU, which cannot unmap (SBC-3 6.6.5)."""

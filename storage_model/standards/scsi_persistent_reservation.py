@@ -75,11 +75,14 @@ _CAPABILITIES = c.Struct(
 )
 
 ALL_TYPES = 0xEA01
-"""PERSISTENT RESERVATION TYPE MASK with all six (SPC-4 table 209)."""
+"""The PERSISTENT RESERVATION TYPE MASK that reports all six reservation types as supported (SPC-4 table 209)."""
 
 ALLOW_COMMANDS = 0b100
-"""SPC-4 table 208: TEST UNIT READY and RECEIVE COPY RESULTS are allowed under both kinds; MODE SENSE, READ BUFFER,
-REPORT SUPPORTED OPERATION CODES and TASK MANAGEMENT FUNCTIONS and READ DEFECT DATA under Write Exclusive."""
+"""The ALLOW COMMANDS field of REPORT CAPABILITIES: the commands that pass a reservation (SPC-4 table 208).
+
+TEST UNIT READY and RECEIVE COPY RESULTS pass both Write Exclusive and Exclusive Access. MODE SENSE, READ BUFFER, READ
+DEFECT DATA, REPORT SUPPORTED OPERATION CODES and REPORT SUPPORTED TASK MANAGEMENT FUNCTIONS pass Write Exclusive.
+"""
 
 
 @dataclass(frozen=True, slots=True)

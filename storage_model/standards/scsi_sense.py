@@ -170,7 +170,11 @@ def _encode_forwarded(sense: SenseData) -> bytes:
 
 
 def _command_specific(sense: SenseData) -> int:
-    """Return COMMAND-SPECIFIC INFORMATION: the offset of the forwarded status, and the segment (SPC-4 6.4.3.3)."""
+    """Return the COMMAND-SPECIFIC INFORMATION field for a failed EXTENDED COPY, otherwise 0 (SPC-4 6.4.3.3).
+
+    The field holds the number of the failed segment. If the copy source or destination returned the error, it also
+    holds the offset of that device's status within the sense data.
+    """
     if sense.segment is None:
         return 0
     offset = 0 if sense.segment.status is None else FIXED_LENGTH

@@ -37,9 +37,11 @@ class AccessRule:
         return fnmatchcase(normalise_name(name), normalise_name(self.initiator))
 
     def revokes_access(self, old: "AccessRule", luns: Collection[int]) -> bool:
-        """Return whether replacing ``old`` with this rule revokes one of ``luns``, write access or the CHAP user.
+        """Return True if an initiator admitted under the rule ``old`` loses access under this rule.
 
-        As on other targets, a new secret applies only from the next login, so it can be changed while hosts are active.
+        It does if one of ``luns`` becomes hidden, if it becomes read-only, or if a new CHAP user name is required. A
+        changed secret does not count: as on other targets, it applies from the next login, so it can be changed while
+        hosts are active.
         """
         if self.chap is not None and (old.chap is None or self.chap.user != old.chap.user):
             return True

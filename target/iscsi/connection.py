@@ -210,7 +210,10 @@ class Connection:
         return self._tasks.split_batch(tags, headers)
 
     def complete_batch(self, tags: Sequence[int], *, silently: bool) -> None:
-        """Release the tags of a write batch and, unless ``silently``, send GOOD status for each write."""
+        """Free the task tags of a finished fast-path write batch, and send GOOD status for each write.
+
+        With ``silently``, no status is sent.
+        """
         assert self._tasks is not None
         self._tasks.complete_batch(tags, silently=silently or self.phase is not _FULL_FEATURE)
 
@@ -351,7 +354,10 @@ class Connection:
             )
 
     def request_probe(self) -> None:
-        """Ping the initiator soon: this session blocks a newer one of the same host, which may have lost power."""
+        """Schedule a NOP-In ping to check that the initiator is still alive.
+
+        Used when this session's reservation blocks a newer session of the same host, which may have lost power.
+        """
         self._is_probe_requested = True
 
     def accept_login(self, tsih: int) -> None:
@@ -384,7 +390,9 @@ class Connection:
     ) -> None:
         """Create the fast path that :meth:`run_fast_path` uses. Has no effect in a discovery session.
 
-        The three callbacks report on writes that complete asynchronously; :class:`PendingWrites` describes them.
+        The callbacks report on write batches that complete asynchronously. ``on_batch_done`` is called when a batch
+        completes as a whole, and ``on_command_done`` for each command of a batch that was split. ``on_retry`` receives
+        commands that must be executed again individually.
         """
         parameters, tasks = self._login.parameters, self._tasks
         if tasks is not None:
@@ -420,7 +428,10 @@ class Connection:
         return not self._tasks
 
     def abort_queued(self, luns: Collection[int]) -> None:
-        """Abort commands for ``luns`` that have not reached the device server, on behalf of another I_T nexus."""
+        """Abort this connection's commands for ``luns`` that have not reached the device server yet.
+
+        Called when a request from another I_T nexus, such as a reset, aborts this session's commands.
+        """
         if self._tasks is not None:
             self._tasks.abort_queued(lambda command: command.lun in luns)
 

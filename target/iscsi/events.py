@@ -81,14 +81,14 @@ class ScsiTarget(Protocol):
     def begin(self, task: ScsiTask) -> TaskResult: ...
 
     def fast_path_unit(self, nexus: ITNexus, lun: int) -> FastPathUnit | None:
-        """Return the logical unit's fast-path view, or None if this nexus must use the general path."""
+        """Return the LU state that the fast path needs for READ and WRITE, or None if the nexus cannot use it."""
         ...
 
     def register_stalled(self, tasks: Sequence[ScsiTask]) -> Callable[[], None]:
-        """Register tasks of one logical unit that are blocked in synchronous disk I/O while other commands proceed.
+        """Add commands that are blocked in synchronous disk I/O to their LU's task set, so that aborts find them.
 
-        The registration ends when :meth:`begin` returns or, for fast-path commands, when the caller invokes the
-        returned function.
+        All ``tasks`` belong to one logical unit. A command started by :meth:`begin` leaves the task set when that call
+        returns. For fast-path commands, call the returned function once the I/O has ended.
         """
         ...
 

@@ -57,7 +57,7 @@ class FastPathProvider(Protocol):
     """The part of the device server that the fast path needs."""
 
     def fast_path_unit(self, nexus: ITNexus, lun: int) -> FastPathUnit | None:
-        """Return the logical unit's fast-path view, valid for one batch, or None if the general path is required."""
+        """Return the LU state needed for one batch of READs and WRITEs, or None if the fast path cannot be used."""
         ...
 
 
@@ -91,18 +91,19 @@ class FastPath:
         self._end_cursor: _Cursor = (0, 0, 0, 0)
         self._write_cursor = self._end_cursor  # start of the write operation that may block on the disk
         self.on_written: Callable[[bool], None] | None = None
-        """Set after :meth:`detach`. Called with whether the stalled write succeeded."""
+        """A callback for the end of the stalled write that :meth:`detach` left behind. Gets True on success."""
         self.command_count = 0
         """The number of commands in the last batch."""
         self.partial_pdu_bytes = 0
-        """The full length of the incomplete PDU that follows the last batch, if it may be eligible; otherwise 0.
+        """The total length of the PDU after the last batch, if only part of that PDU has been received.
 
-        The caller should pass that PDU in again once it is complete.
+        0 if there is no such PDU or it cannot use the fast path. The caller should pass the PDU to :meth:`process`
+        again once it is complete.
         """
         self.deferred_read_bytes = 0
-        """The length of the READ PDUs that follow the last batch and cannot complete immediately; otherwise 0.
+        """The total length of the READ PDUs at which the last batch stopped because they would have to wait, or 0.
 
-        The caller sends them down the general path and may then pass in the remaining bytes again.
+        The caller executes those PDUs on the general path, and may then pass the bytes after them to :meth:`process`.
         """
 
     def process(self, received: memoryview, now: float) -> tuple[int, Sequence[Buffer]]:
@@ -175,7 +176,10 @@ class FastPath:
         return (self._response_buffer[: begin[1]],), batch, end[0]
 
     def _cursor_after(self, before: _Cursor, *, reads: bool = False) -> _Cursor:
-        """Return the cursor after the operation at ``before``; with ``reads``, also skip the reads that follow it."""
+        """Return the batch position after the volume operation that starts at position ``before``.
+
+        With ``reads``, also skip the read operations that directly follow that operation.
+        """
         cursors = [before for *_, before in self._operations] + [self._end_cursor]
         after = cursors.index(before) + 1
         while reads and after < len(self._operations) and self._operations[after][1] == _READ:

@@ -61,7 +61,11 @@ class DigestFastPath:
         return self._wire_offsets[consumed], self._add_digests(responses)
 
     def detach(self, received: memoryview) -> tuple[Sequence[Buffer], PendingWrites, int]:
-        """Abandon a stalled batch like :meth:`FastPath.detach`, adding digests and translating the offset."""
+        """Abandon a batch whose write is stalled on the disk, so that the connection can continue.
+
+        Return the responses (with digests) of the commands before the stalled write, the stalled commands, and the
+        offset in ``received`` at which unprocessed data begins.
+        """
         responses, batch, end = self._fast_path.detach(self._stripped)
         return self._add_digests(responses), batch, self._wire_offsets[end]
 

@@ -161,10 +161,10 @@ class LoginNegotiation:
         return None if self.is_discovery else ITNexus(self.initiator_name, self.isid, self._target.tpgt)
 
     def _redirect(self, stage: Stage) -> None:
-        """Raise LoginRedirected if the redirection is due. Discovery sessions are never redirected.
+        """Raise LoginRedirected to send the initiator to another portal, unless CHAP must finish first.
 
-        An initiator need only accept a redirection after authentication (§11.13.5). So it is sent after CHAP if CHAP is
-        required, and otherwise in the first response.
+        An initiator need only accept a redirection after authentication (§11.13.5). Without CHAP, the first response
+        redirects. Discovery sessions are never redirected.
         """
         if not self.is_discovery and (
             self.rule.chap is None or self.is_complete or stage is not Stage.SECURITY_NEGOTIATION
@@ -226,7 +226,11 @@ class LoginNegotiation:
                 )
 
     def _build_declarations(self, stage: Stage, pairs: dict[str, str]) -> list[tuple[str, str]]:
-        """Return the target's declarations: portal group tag and alias first, MaxRecvDataSegmentLength in its stage."""
+        """Return the keys that the target declares in this Login Response.
+
+        The first call also identifies the initiator. The first response of a normal session declares the portal group
+        tag and the alias. MaxRecvDataSegmentLength is declared once, in the operational negotiation stage.
+        """
         declarations: list[tuple[str, str]] = []
         if not self._is_identified:
             self._identify(pairs)
@@ -280,7 +284,10 @@ class LoginNegotiation:
             )
 
     def _can_transit(self) -> bool:
-        """Return whether to accept the T bit (not during CHAP). Raises if CHAP is required but was not offered."""
+        """Return True if the login may move to its next stage (T bit), False while CHAP is still in progress.
+
+        Raises RemoteProtocolError if CHAP is required but the initiator did not offer it.
+        """
         if self._is_authenticated:
             return True
         if self._chap is None:

@@ -249,10 +249,11 @@ class OutstandingCommands:
             outgoing.send_raw(response)
 
     def _disable_zero_copy(self, raw: RawPdu) -> bool:
-        """Disable zero-copy send for this connection at its first non-SIMPLE command (SAM-5 8.6).
+        """Stop using zero-copy send on this connection, because the command ``raw`` is not SIMPLE (SAM-5 8.6).
 
-        Return True if that command must be retried, because its ExpStatSN shows that the initiator has not yet received
-        all earlier zero-copy data.
+        Zero-copy data is read from the file only when it is transmitted, so this command could change the data of an
+        earlier read. Return True if the initiator must retry the command for that reason: its ExpStatSN shows that it
+        has not yet received all zero-copy data.
         """
         self._can_zero_copy = False
         for command in self._commands.values():
@@ -349,7 +350,10 @@ class OutstandingCommands:
         self.complete(command, TaskOutcome(ScsiStatus.CHECK_CONDITION, sense=sense))
 
     def next_commands(self) -> list[Command]:
-        """Dequeue the commands that may start now, stopping once they reserve ``_MAX_BATCH_BYTES`` of Data-In."""
+        """Dequeue and return the commands that may start now, and reserve buffer space for their Data-In.
+
+        One call stops after ``_MAX_BATCH_BYTES`` of Data-In, so that responses are sent in between.
+        """
         started: list[Command] = []
         ready, limits, usage, batch = self._ready, self._limits, self._buffer_usage, 0
         while ready and batch < _MAX_BATCH_BYTES and not self.is_writing_paused:

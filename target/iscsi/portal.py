@@ -81,7 +81,10 @@ class IscsiPortal:
         self._heap_trimmer = MallocTrimmer()
 
     def is_sole_sender(self, connection: PortalConnection) -> bool:
-        """Record a receive on ``connection``. Return True if no other connection has received data for a while."""
+        """Count a receive on ``connection``. Return True if many receives in a row were on this connection alone.
+
+        The caller then busy-polls that connection's socket, because no other initiator is active.
+        """
         if connection is not self._last_sender:
             self._last_sender, self._consecutive_receives = connection, 0
         self._consecutive_receives += 1
@@ -202,7 +205,8 @@ class IscsiPortal:
     def recheck_access(self, luns: Collection[int]) -> None:
         """Apply new access rules: end sessions that lose access, and update the LUN masks of the others.
 
-        ``luns`` are the LUNs that exist both before and after the change.
+        ``luns`` are the LUNs that exist both before and after the change. A session that can no longer see one of them
+        is ended.
         """
         for connection in list(self._connections):
             connection.recheck_access(luns)
@@ -234,7 +238,10 @@ class IscsiPortal:
                 connection.abort_queued((lun,))
 
     def probe_nexus(self, nexus: ITNexus) -> None:
-        """Check by NOP-In whether ``nexus`` is alive, because it blocks a newer nexus of the same host."""
+        """Ping the session of ``nexus`` with a NOP-In, if it has one. The session ends if there is no reply.
+
+        Used when the reservation of ``nexus`` blocks a newer session of the same host.
+        """
         connection = self.sessions.get(SessionKey(nexus.initiator_name, nexus.isid, nexus.target_port))
         if connection is not None:
             connection.request_probe()

@@ -9,7 +9,7 @@ from typing import Final
 from storage_model.standards.iscsi_codes import BHS_LENGTH
 
 BUFFER_BYTES: Final = BHS_LENGTH + (256 << 10)
-"""The size of a write PDU with FirstBurstLength bytes of data. With digests, only shorter PDUs are retained."""
+"""The size of a receive buffer: one BHS and 256 KiB of immediate data. Digests reduce the data that fits."""
 _MAX_SHORT_PDU_BYTES: Final = 8 << 10
 _RECEIVE_BYTES: Final = 128 << 10
 """The default receive size. For long writes it is rounded down to whole PDUs, but to at least one."""
@@ -24,7 +24,7 @@ class ReceiveBuffers:
         self.shared = _new_buffer()
 
     def take(self) -> memoryview:
-        """Take the shared buffer for private use and replace it with another."""
+        """Hand the shared receive buffer to the caller for private use, and install another as the shared one."""
         taken, self.shared = self.shared, self._spare.pop() if self._spare else _new_buffer()
         return taken
 
@@ -76,7 +76,10 @@ class ConnectionBuffer:
         return private[: self._pdu_bytes]
 
     def save_partial(self, beginning: memoryview, pdu_bytes: int) -> None:
-        """Retain the start of an incomplete PDU of ``pdu_bytes`` in total, from the end of :meth:`commit`'s result."""
+        """Keep ``beginning``, the received part of an incomplete PDU, until the rest arrives.
+
+        ``pdu_bytes`` is the length of the whole PDU.
+        """
         if pdu_bytes <= _MAX_SHORT_PDU_BYTES:
             self._short_partial, self._receive_bytes = bytes(beginning), _RECEIVE_BYTES
             return

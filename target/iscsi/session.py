@@ -50,7 +50,10 @@ class CommandWindow(Generic[T]):
         return not self._out_of_order and self.active < self._size
 
     def try_accept(self, cmd_sn: int) -> bool:
-        """Consume ``cmd_sn`` and return True if it is next and deliverable now. Otherwise use :meth:`receive`."""
+        """Advance ExpCmdSN and return True if the command ``cmd_sn`` is next in order and can be delivered at once.
+
+        This is a shortcut for the common case. If it returns False, pass the command to :meth:`receive`.
+        """
         if cmd_sn != self.exp_cmd_sn or self._out_of_order or self.active >= self._size:
             return False
         self.exp_cmd_sn = (cmd_sn + 1) & 0xFFFFFFFF
@@ -73,7 +76,7 @@ class CommandWindow(Generic[T]):
         return self._deliver()
 
     def cancel(self, cmd_sn: int) -> list[T]:
-        """Mark ``cmd_sn`` as received but never deliver its item. Return the items that this unblocks."""
+        """Skip ``cmd_sn``, whose command was aborted. Return the later items that can now be delivered, in order."""
         if self.is_in_window(cmd_sn):
             self._out_of_order[cmd_sn] = None
         return self._deliver()

@@ -33,10 +33,10 @@ class TaskManagementRequests:
     def receive(
         self, pdu: TaskManagementRequestPdu, tasks: OutstandingCommands, deliver: Callable[[RawPdu], None]
     ) -> TaskManagementReceived | TaskFunctionResponse:
-        """Accept a request. Return an event for the device server, or the response if the request is handled here.
+        """Accept a task management request. Return its response, or an event if the device server must execute it.
 
-        ``deliver`` receives the PDUs that aborting a missing CmdSN unblocks. Raises RemoteProtocolError with a
-        RejectReason.
+        ABORT TASK for a command that never arrived closes a gap in the CmdSN sequence. The PDUs that were waiting
+        behind that gap are passed to ``deliver``. Raises RemoteProtocolError with a RejectReason.
         """
         if pdu.itt == RESERVED_TAG or pdu.itt in self._itts or pdu.itt in tasks:
             raise RemoteProtocolError("ITT is in use", RejectReason.TASK_IN_PROGRESS)

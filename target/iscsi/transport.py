@@ -52,9 +52,10 @@ LINGER_SECONDS = 5.0  # time allowed for sending the last responses before the s
 _RETRY_OUTCOME = TaskOutcome(
     ScsiStatus.CHECK_CONDITION, sense=encode_sense(SenseData(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE))
 )
-"""The outcome of a stalled write that then failed. Newer writes may have run since, so the initiator must retry.
+"""The result (ABORTED COMMAND) for a fast-path write that stalled on the disk and then failed.
 
-The retried command reports the actual error.
+The target cannot repeat the write itself, because newer writes may have run since. The initiator retries the command,
+and the retry reports the actual error.
 """
 MULTI_NEXUS_FUNCTIONS = (TaskFunction.CLEAR_TASK_SET, TaskFunction.LOGICAL_UNIT_RESET, *TARGET_RESETS)
 
@@ -202,7 +203,11 @@ class PortalConnection(asyncio.BufferedProtocol):
         return done
 
     def _detach_fast_path(self) -> None:
-        """Convert a fast-path write that is stalled on the disk to outstanding commands, and process the rest."""
+        """Keep the connection working while a fast-path write is stalled on the disk.
+
+        The stalled writes become ordinary outstanding commands, which can be aborted. The responses of earlier commands
+        are sent, and the PDUs received after the stalled writes are processed.
+        """
         connection, portal, received = self._connection, self._portal, self._received
         fast_path = connection.fast_path if connection is not None else None
         if connection is None or fast_path is None or not fast_path.is_running:
@@ -346,7 +351,11 @@ class PortalConnection(asyncio.BufferedProtocol):
                 self._handoff_loop.on_handoff = outer_on_handoff
 
     def _pump_after_handoff(self) -> None:
-        """Handle the remaining events after an event-loop handoff, while :meth:`_pump` is stalled on the disk."""
+        """Continue handling this connection's events while :meth:`_pump` is blocked in disk I/O in another thread.
+
+        Called after the event loop has moved to a new thread. The blocked command is added to its LU's task set, so
+        that aborts find it.
+        """
         command = self._connection.current_command if self._connection is not None else None
         if command is not None:
             self._portal.scsi_target.register_stalled([command.task])
@@ -391,7 +400,10 @@ class PortalConnection(asyncio.BufferedProtocol):
         self.abort()
 
     def _resume(self) -> None:
-        """Process the consequences of a result reported to the connection, unless :meth:`_pump` is already running."""
+        """Send queued responses and handle new events after a result was passed to the ``Connection``.
+
+        Has no effect while :meth:`_pump` is running, because that method does the same.
+        """
         if not self._is_pumping:
             self._pump([])
 
@@ -453,7 +465,10 @@ class PortalConnection(asyncio.BufferedProtocol):
         return None if self._session is None else self._session[1]
 
     def recheck_access(self, luns: Collection[int]) -> None:
-        """Apply new access rules. Drop the session if they revoke access, such as to one of ``luns``."""
+        """Apply new access rules: update the session's LUN mask, or drop the session if it loses access.
+
+        ``luns`` are the LUNs that exist both before and after the change. Losing one of them drops the session.
+        """
         connection = self._connection
         if connection is None:
             return
@@ -559,7 +574,10 @@ class PortalConnection(asyncio.BufferedProtocol):
         self._set_timer()
 
     def _should_log_session(self) -> bool:
-        """Return whether to log this login or close. pairctl sessions, frequent under monitoring, need DEBUG level."""
+        """Return True if this session's login or close should be logged, subject to the log rate limit.
+
+        Sessions of ``pairctl`` are logged only at DEBUG level, because monitoring opens them frequently.
+        """
         is_pairctl = self._connection is not None and self._connection.initiator_name == PAIRCTL_INITIATOR_NAME
         return (not is_pairctl or log.isEnabledFor(logging.DEBUG)) and self._portal.can_log(self)
 

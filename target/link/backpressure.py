@@ -30,17 +30,17 @@ class AnswerBacklog:
         return self._bytes > MAX_BACKLOG_BYTES
 
     def add(self, frame: Frame) -> None:
-        """Record an answer or notification at the end of the send queue."""
+        """Add the memory of ``frame``, an answer or notification that joins the send queue, to the backlog."""
         size = HEADER_LENGTH + len(frame.payload) + _OVERHEAD_BYTES
         self._answers.append((self._stream_offset, size))
         self._bytes += size
 
     def on_queued(self, length_bytes: int) -> None:
-        """Advance the stream offset by ``length_bytes`` of any data added to the send queue."""
+        """Record that ``length_bytes`` of any frames were added to the send queue, to track positions in the stream."""
         self._stream_offset += length_bytes
 
     def set_unsent_bytes(self, length_bytes: int) -> None:
-        """Discard the answers that have been sent, given that ``length_bytes`` remain in the send queue."""
+        """Remove the answers that have been sent from the backlog. ``length_bytes`` are still in the send queue."""
         left = self._stream_offset - length_bytes
         while self._answers and (not length_bytes or self._answers[0][0] < left):
             self._bytes -= self._answers.popleft()[1]

@@ -36,7 +36,7 @@ _LARGE_PAYLOAD_BYTES = 64 << 10
 _ANSWER, _PING = FrameType.ANSWER, FrameType.PING
 _WRITE_FRAMES = (FrameType.WRITE, FrameType.WRITES, FrameType.FORWARDED)
 _HOST_COMMAND_FRAMES = (FrameType.FORWARD, FrameType.FORWARD_WRITES, FrameType.CONFIRM)
-"""Requests without a timeout. They can wait as long as any host command, so a delay does not mean peer failure."""
+"""Requests that carry host commands and have no link timeout: a slow command does not mean that the peer failed."""
 _TRANSPORT_CHUNK_BYTES = 64 << 10
 """Maximum bytes passed to the asyncio transport at once when the socket is full. The transport copies them."""
 
@@ -159,7 +159,11 @@ class LinkConnection(asyncio.BufferedProtocol):
         return self._shared_buffer() if self._payload_buffer is None else self._payload_buffer
 
     def _shared_buffer(self) -> memoryview:
-        """Return the shared receive buffer, cut to one header if a large payload is likely, to avoid copying it."""
+        """Return the receive buffer that all connections share.
+
+        If a large payload is likely to come next, return only enough space for a MAC tag and a frame header. The
+        payload can then be received into a buffer of its own, without a copy.
+        """
         buffer = self._owner.receive_buffer
         return buffer[: TAG_LENGTH + HEADER_LENGTH] if self._expects_large else buffer
 
@@ -174,7 +178,11 @@ class LinkConnection(asyncio.BufferedProtocol):
             self._drain_socket()
 
     def _process_bytes(self, nbytes: int) -> int:
-        """Process ``nbytes`` received into the payload buffer, if any, then the shared one. Return the event count."""
+        """Parse and handle ``nbytes`` newly received bytes. Return the number of link events that they produced.
+
+        If a large frame is being received, the first bytes are in its payload buffer. The rest are in the shared
+        receive buffer.
+        """
         now = time.monotonic()
         payload_buffer = self._payload_buffer
         self._expects_large = payload_buffer is not None
@@ -200,7 +208,10 @@ class LinkConnection(asyncio.BufferedProtocol):
         self._flush()
 
     def _resume_after_handoff(self) -> None:
-        """Continue with the remaining frames after an event-loop handoff, while one frame is stalled on the disk."""
+        """Continue handling received frames while the handler of one frame is blocked in disk I/O.
+
+        Called after the event loop has moved to a new thread.
+        """
         if self._current_write is not None:  # track the write so that time_out_stalled can answer it
             self._stalled_requests[self._current_write.request] = self._owner.track_request(self, self._current_write)
             self._current_write = None
@@ -326,7 +337,10 @@ class LinkConnection(asyncio.BufferedProtocol):
             self._schedule_flush()
 
     def next_request_id(self) -> int:
-        """Consume a request ID. Two calls return consecutive IDs only if no request was sent in between."""
+        """Allocate a request ID without sending a request, to detect whether the link is idle.
+
+        Two calls return consecutive IDs only if no request was sent in between.
+        """
         return next(self._request_ids)
 
     def send(self, frame: Frame) -> None:

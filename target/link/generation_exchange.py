@@ -36,7 +36,10 @@ class GenerationLink(Protocol):
     """The part of the replication link that ``GenerationExchange`` needs."""
 
     def next_request_id(self) -> int:
-        """Consume a request ID. Two calls return consecutive IDs only if no request was sent in between."""
+        """Allocate a request ID without sending a request, to detect whether the link is idle.
+
+        Two calls return consecutive IDs only if no request was sent in between.
+        """
         ...
 
     def send(self, frame: Frame) -> None:
@@ -70,7 +73,11 @@ class GenerationExchange:
         """The numbers being saved right now, or None. A busy array saves them four times per second."""
 
     def detect_rollback(self, hello: Hello) -> frozenset[str]:
-        """Return the serial numbers of the arrays whose state has been rolled back, judging by the peer's HELLO."""
+        """Return the serial numbers of the arrays (this one, the peer, both or none) that were rolled back.
+
+        An array was rolled back if its generation number is lower than the one that its peer remembers for it.
+        ``hello`` carries the peer's numbers.
+        """
         own, peer = self.generation.detect_rollback(hello.generation)
         return frozenset(({self._serial} if own else set()) | ({self._peer_serial} if peer else set()))
 

@@ -37,8 +37,10 @@ class Heartbeat:
         """The sequence number of the latest heartbeat from the peer, or 0 if there is none."""
 
     def next_sequence(self) -> int:
-        """Return the sequence number of a heartbeat sent now. Its acknowledgement of :attr:`last_received` grants a
-        lease.
+        """Record that a heartbeat is being sent now, and return its sequence number.
+
+        The heartbeat acknowledges the peer's latest one (:attr:`last_received`). The first acknowledgement of each peer
+        heartbeat grants the peer a read lease.
         """
         self._sequence += 1
         self._sent.append((self._sequence, self._clock()))
@@ -47,7 +49,10 @@ class Heartbeat:
         return self._sequence
 
     def on_ack(self, number: int) -> None:
-        """Renew the local lease from the send time of heartbeat ``number``, which the peer has acknowledged."""
+        """Renew this array's read lease, because the peer has acknowledged heartbeat ``number``.
+
+        The lease runs from the time at which that heartbeat was sent.
+        """
         for sent, at in self._sent:
             if sent == number:
                 self._lease_start = max(self._lease_start, at)
@@ -68,7 +73,10 @@ class Heartbeat:
 
     @property
     def has_lease(self) -> bool:
-        """Whether the peer's promise not to take over still holds. Check after the read, in case the process paused."""
+        """Whether this array holds a valid read lease: the peer's promise not to take over.
+
+        Check it after reading the data, because the process may have been paused during the read.
+        """
         return self._clock() - self._lease_start < LEASE_SECONDS
 
     @property

@@ -26,14 +26,14 @@ class ReplicationLink(Protocol):
         ...
 
     def send_request(self, frame: Frame, on_reply: Callable[[Frame | LinkDown], None]) -> None:
-        """Send a request like :meth:`request`, but without further batching delay. Used for write batches.
+        """Send a request to the peer at once, and report the result by callback. Used for write batches.
 
         ``on_reply`` is called exactly once, from an event-loop callback, with the ANSWER or with LinkDown.
         """
         ...
 
     def call_soon(self, call: Callable[[], None]) -> None:
-        """Run ``call`` after the current event-loop iteration, once its writes have been collected."""
+        """Run ``call`` after the current event-loop iteration, so that it can send that iteration's writes together."""
         ...
 
     def send(self, frame: Frame) -> None:

@@ -245,7 +245,11 @@ class LinkProtocol:
         self.send(answers_frame(done))
 
     def reject(self, reason: str) -> None:
-        """Queue a REFUSED frame. Discard an unsent HELLO, which would make the peer open the link only to lose it."""
+        """Queue a REFUSED frame with the ``reason`` why this array is about to disconnect.
+
+        A HELLO that has not been sent yet is discarded. Otherwise the peer would report the link as up, only to lose
+        it.
+        """
         if not self._has_sent_hello:
             self._outgoing.clear()
         self.send(Frame(FrameType.REFUSED, payload=_sanitize_reason(reason).encode()))

@@ -47,9 +47,10 @@ _REJECT_LOG_BURST = 64
 _REJECT_LOG_INTERVAL_SECONDS = 10.0
 """Token bucket for handshake failure warnings: a burst of ``_REJECT_LOG_BURST``, then one per interval."""
 _FORWARD_INFLIGHT_LIMITS = 512, 32 << 20
-"""Limits on forwarded host commands in flight: (count, bytes).
+"""Limits on the host commands in flight that this array has forwarded to the peer: (count, bytes).
 
-They are half of the peer's handler limits, above which it stops reading, including the answers that it is waiting for.
+The peer stops reading from the link when it has too many requests in progress. It would then also miss the answers that
+those requests are waiting for. These limits are half of that threshold.
 """
 _DISK_IO_FRAMES = frozenset(
     (
@@ -64,7 +65,10 @@ _DISK_IO_FRAMES = frozenset(
 
 
 class _PeerRequest(NamedTuple):
-    """An unanswered request from the peer. ``request`` is the peer's ID; ``pair`` is the LDEV, for disk I/O only."""
+    """A request from the peer that this array has not answered yet.
+
+    ``request`` is the ID that the peer gave it. ``pair`` is the LDEV number if the request needs disk I/O, else None.
+    """
 
     connection: LinkConnection
     request: int
@@ -268,7 +272,10 @@ class LinkTransport:
             on_reply(error)
 
     def send(self, frame: Frame) -> None:
-        """Send an answer or notification. Drop it if the link is down or the request came on an earlier connection."""
+        """Send an answer or notification to the peer, or drop it if the link is down.
+
+        An answer is also dropped if its request arrived on an earlier connection or has already been answered.
+        """
         connection = self._connection
         if frame.type is FrameType.ANSWER:
             pending = self._peer_requests.pop(frame.request, None)
@@ -281,7 +288,10 @@ class LinkTransport:
             connection.send(frame)
 
     def track_request(self, connection: LinkConnection, frame: Frame) -> int:
-        """Record a peer request and return a local ID, which :meth:`send` maps back to its connection and peer ID."""
+        """Record a request from the peer as unanswered, and return a local ID to use in its answer.
+
+        :meth:`send` uses that ID to find the request's connection and the ID that the peer gave it.
+        """
         local_id = next(self._local_ids)
         pair = frame.pair if frame.type in _DISK_IO_FRAMES else None
         self._peer_requests[local_id] = _PeerRequest(
@@ -290,7 +300,7 @@ class LinkTransport:
         return local_id
 
     def untrack_request(self, number: int) -> None:
-        """Discard the record from :meth:`track_request` for a request that is answered without :meth:`send`."""
+        """Forget the peer request with local ID ``number``, because it is answered without :meth:`send`."""
         self._peer_requests.pop(number, None)
 
     def time_out_stalled(self, connection: LinkConnection, now: float) -> None:
@@ -363,7 +373,10 @@ class LinkTransport:
         return replace(hello, nonce=os.urandom(32).hex(), required=(KEY_FEATURE, *hello.required))
 
     def next_request_id(self) -> int:
-        """Consume a request ID, so that ``GenerationExchange`` can detect activity. Return 0 if the link is down."""
+        """Allocate a request ID without sending a request. Return 0 if the link is down.
+
+        ``GenerationExchange`` compares two such IDs to detect whether any request was sent in between.
+        """
         return 0 if self._connection is None else self._connection.next_request_id()
 
     def on_established(self, connection: LinkConnection, hello: Hello) -> None:
@@ -412,7 +425,10 @@ class LinkTransport:
     def spawn(
         self, coroutine: Awaitable[None], connection: LinkConnection, payload_bytes: int, *, at_once: bool
     ) -> None:
-        """Run a frame handler that holds ``payload_bytes``. With ``at_once``, create a Task only if it suspends."""
+        """Run the coroutine that handles a received frame. ``payload_bytes`` counts towards the handlers' memory limit.
+
+        With ``at_once``, the coroutine starts immediately and gets an asyncio Task only if it suspends.
+        """
         run = self._run_handler(coroutine, connection)
         if not at_once:
             _ = self._track_handler(asyncio.create_task(run), payload_bytes)

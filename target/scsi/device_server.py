@@ -70,7 +70,7 @@ _ALLOWED_WITH_STALE_LUN = (
 """Commands allowed despite a stale LUN mapping: discovery, and the pair control that a shim sends for its hosts."""
 _PARAMETERS_CHANGED = AscAscq.MODE_PARAMETERS_CHANGED
 _MODE_SENSE = (OperationCode.MODE_SENSE_6, OperationCode.MODE_SENSE_10)
-"""These return the changed parameters and leave MODE PARAMETERS CHANGED pending for the next other command."""
+"""The MODE SENSE opcodes. They run despite a pending MODE PARAMETERS CHANGED, which the next command reports."""
 
 # Cached, because each access to an enum member costs a function call (0.1 µs) in Python 3.11.
 _GOOD, _SIMPLE, _TEST_UNIT_READY = ScsiStatus.GOOD, TaskAttribute.SIMPLE, OperationCode.TEST_UNIT_READY
@@ -245,9 +245,9 @@ class DeviceServer:
         return self._finish(lu, task, outcome)
 
     def fast_path_unit(self, nexus: ITNexus, lun: int) -> FastPathUnit | None:
-        """Run the READ and WRITE admission checks of :meth:`begin` and :meth:`_admit` once for a whole batch.
+        """Return the LU state for one fast-path batch from ``nexus``, or None if the general path is required.
 
-        Returns None if commands from this nexus must take the general path.
+        This runs the admission checks of READ and WRITE once for the whole batch instead of once per command.
         """
         lu = self.visible_units(nexus).get(lun)
         if (
@@ -294,9 +294,9 @@ class DeviceServer:
     def add_batch(
         self, lu: LogicalUnit, batch: TaskBatch, completion: Completion[None], beat: int | None = None
     ) -> None:
-        """Keep a started batch of writes in the task set until it completes.
+        """Keep a started batch of writes in the LU's task set until ``completion`` finishes.
 
-        ``beat`` is the ``ScsiTask.peer_heartbeat`` for writes that have to be retried individually.
+        ``beat`` is the latest peer heartbeat when the batch began. It dates writes that are retried and forwarded.
         """
         lu.tasks.add_batch(batch)
         completion.callback = partial(self._on_batch_done, lu, batch, beat)
@@ -423,7 +423,7 @@ class DeviceServer:
         return TaskOutcome(ScsiStatus.BUSY) if task.is_aborted else outcome
 
     def _admit(self, lu: LogicalUnit, task: ScsiTask) -> CommandContext | TaskOutcome:
-        """Run the admission checks from the stale LUN mapping onward, in the order of the module docstring.
+        """Run the admission checks for one command, in the order of the module docstring, from the stale LUN check on.
 
         Returns the context for the handler, or the outcome of a command that ends here. Raises ``CheckCondition``.
         """
@@ -471,9 +471,9 @@ class DeviceServer:
         return CommandContext(self, lu, task, cdb, row)
 
     def _take_unit_attention(self, lu: LogicalUnit, task: ScsiTask) -> CheckCondition:
-        """Remove the oldest unit attention of the nexus and return it as an error.
+        """Remove the oldest unit attention of the task's nexus and return it as a ``CheckCondition``.
 
-        Every nexus gets a unit attention on first use of an LU, so this is also the place to record the WWID it uses.
+        Also record which WWID the nexus sees at this LUN, because its first use of an LU always gets a unit attention.
         """
         self.lun_identities.record_use(task.nexus, lu)
         condition = lu.unit_attentions.take(task.nexus)

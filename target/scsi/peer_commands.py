@@ -16,14 +16,15 @@ from target.scsi.unit.task import ScsiTask, TaskOutcome
 from target.scsi.unit.task_set import abort
 
 _PEER_NEXUS = ITNexus("iqn.2026-11.org.pairvol:other-array", bytes(6), 0)
-"""The placeholder nexus of forwarded commands. The peer has already checked the rights of the real sender."""
+"""The dummy I_T nexus under which forwarded commands run. The peer has checked the real sender's rights."""
 _GOOD_OUTCOME = ForwardedOutcome(ScsiStatus.GOOD)
 
 
 class PeerCommands:
-    """Implementation of ``SharedUnit`` and ``ForwardingUnit`` for one logical unit.
+    """The operations that the peer array triggers on one local LU: forwarded commands, resets and mode changes.
 
-    Eject and load are not replicated, because a paired LU is never removable.
+    Implements ``SharedUnit`` and ``ForwardingUnit``. Eject and load are not replicated, because a paired LU is never
+    removable.
     """
 
     def __init__(self, server: DeviceServer, lu: LogicalUnit) -> None:
@@ -65,7 +66,10 @@ class PeerCommands:
         return unit is not None and unit.is_writable and unit.mirror_batch is not None
 
     def track_write(self, completion: Completion[None], command: ForwardedCommand) -> Completion[ForwardedOutcome]:
-        """Keep a forwarded fast-path write in the task set until it completes, and return its completion."""
+        """Keep a forwarded write that bypasses the device server in the LU's task set, so that aborts find it.
+
+        ``completion`` is the running volume write. Returns a completion that yields the outcome to send to the peer.
+        """
         batch = _ForwardedBatch(self._lu.lun, command)
         self._server.add_batch(self._lu, batch, completion)
         return batch.outcome

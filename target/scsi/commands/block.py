@@ -55,12 +55,13 @@ def parse_transfer(context: CommandContext) -> tuple[int, int, int]:
 
 
 def get_data_out(context: CommandContext, length: int) -> Buffer:
-    """Return at most ``length`` bytes of Data-Out. The data may end inside a block.
+    """Return the command's Data-Out, cut to the ``length`` bytes that its CDB specifies.
 
-    If the Expected Data Transfer Length is smaller than the CDB implies, all received bytes are written and the
-    difference is reported as a residual (RFC 7143 §11.4.5.1). Excess data together with non-zero bits 7:5 of byte 1 is
-    rejected, because the bits then indicate protection information, not a SCSI-2 LUN (see
-    ``CommandRow.find_invalid_bit``).
+    If the initiator sent less, the data may end inside a block. It is still written, and the difference is reported as
+    a residual (RFC 7143 §11.4.5.1).
+
+    If the initiator sent more and bits 7:5 of CDB byte 1 are non-zero, raise INVALID FIELD IN CDB. Those bits then
+    announce protection information, which is unsupported, rather than a SCSI-2 LUN.
     """
     data = context.task.data_out
     if len(data) > length and context.cdb[1] & _PROTECT and context.row.length > 6:
@@ -111,7 +112,7 @@ async def write_blocks(
 async def write_bytes(
     lu: LogicalUnit, task: ScsiTask, lba: int, data: Buffer, transfer_length_bytes: int = 0, *, fua: bool
 ) -> TaskOutcome:
-    """Write like :func:`write_blocks`, but handle a partial last block by read-modify-write."""
+    """Write ``data`` at ``lba`` and return a GOOD outcome. A partial last block is written by read-modify-write."""
     block_length, epoch = lu.block_length, lu.pair_epoch
     last = len(data) // block_length
     outcome = await write_blocks(lu, task, lba, memoryview(data)[: last * block_length], transfer_length_bytes, fua=fua)
@@ -353,9 +354,10 @@ async def compare_and_write(context: CommandContext) -> TaskOutcome:
 
 
 def check_same_epoch(lu: LogicalUnit, epoch: int) -> None:
-    """Raise ABORTED COMMAND, which initiators retry, if the pair epoch is no longer ``epoch``.
+    """Raise ABORTED COMMAND, which initiators retry, if the LU's pair has changed since its epoch was ``epoch``.
 
-    Call this between a wait and a write. The command was admitted for the owner and the data of that epoch.
+    Call this before a write that follows a wait. In a new epoch, the pair may have another owner or other data, so the
+    command's earlier access checks and reads are no longer valid.
     """
     if lu.pair_epoch != epoch:
         raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)

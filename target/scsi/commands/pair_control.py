@@ -94,10 +94,10 @@ async def pair_control_out(context: CommandContext) -> TaskOutcome:
 
 
 def _check_group_visible(context: CommandContext, pair: PairCoordinator) -> None:
-    """Reject a group operation if any LU of the consistency group is hidden from the requester.
+    """Reject a command for a whole consistency group if LUN masking hides any LU of that group from the sender.
 
-    A claim without the GROUP option is not checked. It still affects the whole group, which is the purpose of a quorum
-    volume.
+    This check is not applied to a host's ownership claim on a quorum volume without the GROUP option. Such a claim is
+    meant to affect the whole group.
     """
     group = pair.group_name
     for unit in context.server.hidden_units(context.task.nexus):
@@ -151,7 +151,10 @@ def _set_faults(context: CommandContext, parameter_list: Buffer) -> None:
 
 
 async def _withdraw(lu: LogicalUnit, claim: ITNexus | None) -> None:
-    """Release the local reservation and the claim of a host that lost the arbitration (step 116 of patent Figure 5)."""
+    """Execute WITHDRAW for a host that failed to win a quorum volume (step 116 of patent Figure 5).
+
+    Releases the SCSI-2 reservation of the nexus ``claim`` at this array, and withdraws its claim to own the pair.
+    """
     if claim is None:
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.PARAMETER_LIST_LENGTH_ERROR)  # WITHDRAW requires a claim
     lu.reservation.drop(claim)
@@ -170,11 +173,11 @@ class _ClaimReservation(Enum):
 
 
 async def _reserve_for_claim(lu: LogicalUnit, claim: ITNexus) -> _ClaimReservation:
-    """Ensure that the claimant holds the SCSI-2 reservation, unless another nexus has taken it.
+    """Ensure that ``claim``, the nexus that claims a quorum volume, holds the SCSI-2 reservation of the LU.
 
-    The claimant's RESERVE has already succeeded here (step 112 of patent Figure 5), but a late WITHDRAW from an earlier
+    The host's RESERVE has already succeeded here (step 112 of patent Figure 5), but a late WITHDRAW from an earlier
     attempt may have released it. A host that gets GOOD status must find the LU reserved. Later commands from the
-    claimant's own session are ordered after this step.
+    claimant's own session are ordered after this step. Returns CONFLICT if another nexus has reserved the LU.
     """
     if claim not in lu.unit_attentions.nexuses:
         return _ClaimReservation.UNCHANGED  # not logged in: a reservation would never be released

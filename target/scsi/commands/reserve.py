@@ -74,8 +74,8 @@ async def reserve(context: CommandContext) -> TaskOutcome:
 async def release(context: CommandContext) -> TaskOutcome:
     """Execute RELEASE(6/10). A RELEASE by a nexus other than the holder succeeds without effect (SPC-2 7.18.2).
 
-    The pair is notified of every successful RELEASE and checks ownership itself, because an owner must be able to give
-    up the pair even after a reset has cleared its reservation.
+    The LU's pair is notified even if the sender is not the holder. A reset clears the reservation but not the ownership
+    of a quorum volume, and the owner must still be able to give up that ownership.
     """
     lu, nexus = context.lu, context.task.nexus
     if lu.coordinator is not None and lu.coordinator.replicates_reserve:

@@ -21,7 +21,7 @@ SHORT_TIMEOUT, IO_TIMEOUT, LONG_TIMEOUT, SANITIZE_TIMEOUT = 10, 30, 120, 24 * 36
 # CDB usage of LBA and TRANSFER LENGTH from byte 2 on, by CDB length. The LBA of READ(6) starts in byte 1.
 _LBA_AND_LENGTH = {6: "ffff ff", 10: "ffffffff 00 ffff", 12: "ffffffff ffffffff", 16: "ffffffffffffffff ffffffff"}
 GROUP_NUMBER = {6: "", 10: "00000000 3f", 12: "0000000000000000 3f", 16: "000000000000000000000000 3f"}
-"""Mask of the GROUP NUMBER field from byte 2 on, by CDB length. The field is ignored (SBC-3 4.23)."""
+"""By CDB length, the hexadecimal mask of the ignored GROUP NUMBER field, starting at CDB byte 2 (SBC-3 4.23)."""
 
 
 def row(
@@ -38,9 +38,11 @@ def row(
     rejected: str = "",
     unit_attention: bool = True,
 ) -> CommandRow:
-    """Build a table row. ``action`` is the service action, if the operation code has any.
+    """Build the command table row for one SCSI command. ``action`` is its service action, if it has one.
 
-    The masks ``usage``, ``ignored`` and ``rejected`` are hexadecimal, start at CDB byte 1 and are padded with zeros.
+    Three masks classify the CDB bits: ``usage`` marks the evaluated bits, ``ignored`` the harmless ones, and
+    ``rejected`` those that request unsupported features. Each mask is hexadecimal, starts at CDB byte 1 and is padded
+    with zeros.
     """
     length = cdb_length(code)
     used = bytearray(bytes((code,)) + bytes.fromhex(usage).ljust(length - 1, b"\0"))
@@ -74,10 +76,10 @@ def block_row(
     rejected: str = "",
     under_reservation: ReservationRule | None = None,
 ) -> CommandRow:
-    """Build the row of a command with LBA and TRANSFER LENGTH fields.
+    """Build the command table row for a command with LBA and TRANSFER LENGTH fields.
 
-    ``flags`` and ``old_flags`` are the supported and the ignored bits of byte 1. By default the reservation rule
-    follows from ``medium``.
+    ``flags`` and ``old_flags`` are hexadecimal masks of the supported and the ignored bits of CDB byte 1. Without
+    ``under_reservation``, reservations treat the command as a write if ``medium`` is WRITE, otherwise as a read.
     """
     length = cdb_length(code)
     if under_reservation is None:

@@ -151,11 +151,11 @@ async def _await_metadata_save(saving: Awaitable[None]) -> None:
 
 
 async def _wait_for_other_tasks(lu: LogicalUnit, task: ScsiTask) -> None:
-    """Wait for the commands that may still write to the LU before the operation starts.
+    """Wait until no other command can write to the LU, before the SANITIZE or FORMAT UNIT ``task`` starts erasing.
 
-    These are older tasks and HEAD OF QUEUE tasks; other tasks have been rejected or wait for this one. PERSISTENT
-    RESERVE OUT is skipped, because it writes no blocks and a PREEMPT AND ABORT may be waiting for this task. Raises
-    ``CheckCondition`` if the task is aborted during the wait, so that the operation does not start.
+    This waits for older tasks and HEAD OF QUEUE tasks; all others have been rejected or wait for ``task``. It does not
+    wait for PERSISTENT RESERVE OUT, which writes no blocks, because a PREEMPT AND ABORT may itself be waiting for
+    ``task``. Raises ``CheckCondition`` if ``task`` is aborted during the wait.
     """
     others = []
     older = True

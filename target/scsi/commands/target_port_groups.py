@@ -58,7 +58,10 @@ async def set_target_port_groups(context: CommandContext) -> TaskOutcome:
 
 
 async def _switch_gateway(context: CommandContext, gateway: GatewayCoordinator, states: dict[int, AccessState]) -> None:
-    """Activate the gateway of the single group requested as active/optimized. Other LUs are not affected."""
+    """Make the gateway that owns the target port group requested as active/optimized the active one for this LU.
+
+    Raises ``CheckCondition`` if the sender is read-only, or if ``states`` does not name exactly one such group.
+    """
     if context.server.is_read_only(context.task.nexus):
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS)
     active = [group for group, state in states.items() if state is AccessState.ACTIVE_OPTIMIZED]

@@ -6,7 +6,10 @@ from target.scsi.unit.logical_unit import LogicalUnit
 
 
 class ActiveNexuses:
-    """Implementation of ``owner_nexus.UnitNexuses`` for one logical unit."""
+    """The interface through which a pair checks whether a nexus still uses an LU, and reserves the LU for a nexus.
+
+    Implements ``owner_nexus.UnitNexuses``.
+    """
 
     def __init__(self, server: CommandServer, lu: LogicalUnit) -> None:
         self._server = server
@@ -23,9 +26,10 @@ class ActiveNexuses:
         return self.is_active(nexus) and not self._server.is_logged_in(nexus)
 
     def reserve_for(self, nexus: ITNexus) -> None:
-        """Give the nexus a SCSI-2 reservation, unless the reservation lock is held.
+        """Try to give ``nexus`` the SCSI-2 reservation, because it has inherited the ownership of a quorum volume.
 
-        The holder of the lock is changing the reservation and assumes that the LU stays unreserved.
+        Has no effect while the LU's reservation lock is held. The holder of that lock is changing the reservation and
+        assumes that the LU stays unreserved.
         """
         if not self._lu.aptpl.lock.locked():
             self._lu.reservation.reserve(nexus)

@@ -141,7 +141,11 @@ def merge_pair_groups(
 
 
 def merge_gateway_groups(local: TargetPortGroups, states: Mapping[int, AccessState]) -> list[TargetPortGroup]:
-    """Return the groups of all gateways of an LU. A local group reports the worse of its own state and ``states``."""
+    """Return the target port groups to report for an LU that several gateways export.
+
+    ``states`` has the ALUA state of every gateway's groups for this LU, by group number. A ``local`` group is reported
+    with that state or with its own array-wide state, whichever gives less access.
+    """
     others = [TargetPortGroup(group, state, (group,)) for group, state in sorted(states.items()) if group not in local]
     return [_cap_state(group, states[group.group]) for group in local.descriptors()] + others
 

@@ -33,7 +33,10 @@ class BlockRangeLock:
         self.exclusive: list[BlockRange] = []
         """Exclusive ranges, held or awaited. While this is empty, :meth:`acquire_shared_nowait` may be used."""
         self.read_locking: Event | None = None
-        """None until the first WRITE ATOMIC; reads then lock their ranges. Set once all unlocked reads have ended."""
+        """None while reads take no range locks. The first WRITE ATOMIC creates this event, and later reads lock.
+
+        The event is set once all older reads, which hold no lock, have ended.
+        """
 
     def acquire_shared_nowait(self, first: int, end: int) -> BlockRange:
         """Lock a range in shared mode without waiting. The caller has checked that no exclusive range overlaps it."""

@@ -66,7 +66,10 @@ class CommandRow:
     service_action: int | None
     name: str
     handler: Callable[[Any], Awaitable[TaskOutcome] | TaskOutcome]
-    """Takes a ``CommandContext``. That class depends on this one, so ``row_builders`` checks the argument type."""
+    """The function that executes the command. It takes a ``CommandContext``.
+
+    That type cannot be named here without a circular import, so ``row_builders`` checks it.
+    """
     usage: bytes
     ignored_bits: bytes
     rejected_bits: bytes

@@ -18,7 +18,7 @@ class FastPathUnit(NamedTuple):
     block_length: int
     block_count: int
     is_readable: bool
-    """False if each read must be confirmed by the peer, which the fast path cannot do."""
+    """Whether the fast path may serve reads. False if the peer array must confirm that each read is current."""
     is_writable: bool
     mirror_batch: Callable[[int, Buffer, TaskBatch, bool], bool] | None
     """A function that starts a batch of replicated writes, or None if writes are not replicated.

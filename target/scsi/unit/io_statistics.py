@@ -45,7 +45,7 @@ class IoStatistics:
     def __init__(self, clock: Callable[[], float]) -> None:
         self.reads, self.writes = IoCounters(), IoCounters()
         self.claims_won = self.claims_withdrawn = 0
-        """The number of shim-arbitrated RESERVEs of a quorum volume that were won and that were withdrawn."""
+        """Counts of hosts' ownership claims on a quorum volume: those that succeeded and those that were withdrawn."""
         self._clock = clock
         self._in_flight: dict[int, tuple[int, int, bool, float]] = {}
 

@@ -53,7 +53,10 @@ class UnitCoordinator(Protocol):
 
     @property
     def replicates_reserve(self) -> bool:
-        """True if hosts write at both arrays, so SCSI-2 RESERVE and RELEASE use :meth:`persistent_reserve_out`."""
+        """True if SCSI-2 RESERVE and RELEASE must be replicated, because hosts write at both arrays.
+
+        Both commands are then executed through :meth:`persistent_reserve_out`.
+        """
         ...
 
     @property
@@ -145,9 +148,11 @@ class PairCoordinator(UnitCoordinator, Protocol):
         ...
 
     async def forward(self, command: ForwardedCommand, *, writes: bool, beat: int | None) -> ForwardedOutcome | None:
-        """Execute a command at the peer. Return its outcome, or None if the caller must route it again.
+        """Execute a host command at the peer array and return its outcome.
 
-        ``beat`` is ``ScsiTask.peer_heartbeat``. Raises ``CheckCondition`` or ``VolumeError``.
+        Returns None for a read if the link failed or the P-VOL moved; the caller must then decide again where it runs.
+        ``beat`` is the latest peer heartbeat when the command arrived; the peer uses it to reject commands that are too
+        old. Raises ``CheckCondition`` or ``VolumeError``.
         """
         ...
 
@@ -165,7 +170,7 @@ class PairCoordinator(UnitCoordinator, Protocol):
         ...
 
     async def on_release(self, nexus: ITNexus) -> None:
-        """Handle a successful SCSI-2 RELEASE. The pair determines whether ``nexus`` is its owner."""
+        """Handle a successful SCSI-2 RELEASE: if ``nexus`` owns the quorum volume, end its ownership."""
         ...
 
     def status(self) -> PairStatus:
@@ -177,7 +182,7 @@ class PairCoordinator(UnitCoordinator, Protocol):
         ...
 
     async def withdraw(self, nexus: ITNexus) -> None:
-        """Withdraw the ownership claim of ``nexus``, which lost the arbitration at its host."""
+        """Withdraw the claim of ``nexus`` to own the quorum volume, because its host's RESERVE lost or timed out."""
         ...
 
     def verify(self) -> object:
@@ -265,9 +270,9 @@ class LogicalUnit:
         self.stale_nexuses: dict[ITNexus, bool | None] = {}
         """Nexuses with a stale LUN mapping: they still expect the disk that was previously at this LUN.
 
-        The LU appears absent to them until they read its identity again. The value describes the INQUIRY commands since
-        the last rejected command: None if there were none, True if they are a Linux rescan of a known disk (which does
-        not compare identities), otherwise False.
+        The LU appears absent to them until they read its identity again. Each value classifies the INQUIRY commands
+        that the nexus has sent since its last rejected command. None: it has sent none. True: they are a Linux rescan
+        of a known disk, which does not compare identities. False: they are not such a rescan.
         """
         self._is_started = self._is_loaded = True
         self._operation: BackgroundOperation | None = None

@@ -58,12 +58,14 @@ class LunIdentities:
             self._record_wwid(nexus, unit)
 
     def record_inquiry(self, nexus: ITNexus, unit: LogicalUnit, page: int | None) -> None:
-        """Record an INQUIRY for VPD page ``page``, or for standard data if ``page`` is None.
+        """Note that ``nexus`` sent an INQUIRY, and clear its stale LUN mapping if it has now identified the new disk.
 
-        Reading an identity page clears a stale LUN mapping, unless the read is part of a Linux rescan. Discovery of a
-        new disk starts with standard data, which is the same for all disks and is read frequently. A rescan of a known
-        disk (``iscsiadm -m session --rescan``) starts with the Supported VPD Pages page; it also reads the identity but
-        does not compare it.
+        ``page`` is the VPD page, or None for standard data. Only a page that carries the disk's identity clears the
+        stale mapping; standard data is the same for all disks and is read frequently.
+
+        A Linux rescan of a known disk (``iscsiadm -m session --rescan``) does not clear it, because Linux reads the
+        identity without comparing it. A rescan is recognised by its first INQUIRY, which is for the Supported VPD Pages
+        page. Discovery of a new disk starts with standard data instead.
         """
         rescan = unit.stale_nexuses.get(nexus)
         if rescan is None and nexus in unit.stale_nexuses:
@@ -81,9 +83,10 @@ class LunIdentities:
             self.on_change(nexus)
 
     def verify(self, nexus: ITNexus, unit: LogicalUnit) -> bool:
-        """Return False, and flag the nexus as stale, if it knows a different WWID at this LUN.
+        """Check that ``nexus`` does not remember a different WWID at this LUN. If it does, flag it and return False.
 
-        Called when the LU becomes visible to the nexus and when the identity of the LU changes.
+        A flagged nexus has a stale LUN mapping, and its I/O is rejected until it rescans. Called when the LU becomes
+        visible to the nexus and when the identity of the LU changes.
         """
         known = self._active.get(nexus, {}).get(unit.lun)
         if known is None or known == _get_wwid(unit):

@@ -29,14 +29,15 @@ class ScsiTask:
     on_abort: Callable[[], None] | None = field(default=None, init=False)
     """Callback invoked when the task is aborted, so that a command can interrupt a long wait."""
     peer_heartbeat: int | None = field(default=None, init=False)
-    """The latest peer heartbeat at the time the command arrived. Set only for commands that had to wait.
+    """The number of the latest heartbeat from the peer array when this command arrived.
 
-    If the command is forwarded, the peer uses the heartbeat to determine its age.
+    Set only for commands that had to wait. If the command is forwarded, the peer derives its age from this number.
     """
     can_zero_copy: bool = field(default=False, init=False)
     """True if Data-In may be sent directly from a file (zero-copy).
 
-    This requires transport support, and an initiator that waits for the data before it relies on any ordering.
+    The file is read only at transmission, so the data may include later writes. The transport sets this only if it
+    supports zero-copy and the initiator does not rely on task attributes to order its commands.
     """
 
 

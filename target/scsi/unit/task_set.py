@@ -34,7 +34,7 @@ class TaskSet:
         """The ORDERED tasks that have not completed. Later tasks wait for them (SAM-5 8.7)."""
         self.dormant: list[ScsiTask] = []
         self.stalled: dict[int, ScsiTask] = {}
-        """Tasks, by id(), that are here only because of stalled disk I/O or a pending retry."""
+        """Tasks, by id(), that normally bypass the task set but were added because they stalled or await a retry."""
 
     def __len__(self) -> int:
         return len(self._tasks) + self._batched_count
@@ -100,9 +100,9 @@ class TaskSet:
                 self.add(task)
 
     def add_stalled(self, tasks: Iterable[ScsiTask]) -> list[ScsiTask]:
-        """Add synchronous tasks that are blocked in disk I/O, and return those that were not in the set yet.
+        """Add commands that are blocked in synchronous disk I/O, so that aborts and ORDERED tasks wait for them.
 
-        Remove the returned tasks with :meth:`remove_stalled`.
+        Returns the tasks that were not in the set yet. Remove each of those with :meth:`remove_stalled`.
         """
         held = [task for task in tasks if id(task) not in self._tasks]
         for task in held:
