@@ -33,11 +33,11 @@ class Deadline(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """The outcome of an arbitration, and its reason.
+    """The outcome of arbitrating one host's RESERVE across the sites, and its reason.
 
-    ``epoch`` is the epoch that the host won, now or earlier; after a loss it is the latest epoch seen, or 0.
-    ``is_arbitrated`` is False if the volume is not a quorum volume. ``is_withdrawn`` is False if the host lost and the
-    array did not confirm the WITHDRAW.
+    If the host won, ``epoch`` is the pair epoch in which it became the owner, now or earlier. If it lost, ``epoch`` is
+    the latest epoch seen, or 0. ``is_arbitrated`` is False if the volume is not a quorum volume. ``is_withdrawn`` is
+    False if the host lost and the array did not confirm the WITHDRAW command, which releases the host's reservation.
     """
 
     has_won: bool
@@ -52,8 +52,9 @@ async def arbitrate(
 ) -> Decision:
     """Decide whether the host ``nexus`` wins the quorum volume, and withdraw its claim if it loses.
 
-    Called after the array has completed the host's RESERVE (110, 111) with GOOD (112). ``is_wanted`` returns False once
-    the host has aborted the RESERVE or disconnected. Nothing is awaited between its last call and the return of a win.
+    Called after the array has completed the host's RESERVE with GOOD (steps 110 to 112 of Figure 5). ``is_wanted``
+    returns False once the host has aborted the RESERVE or disconnected. A win is returned with no await after the last
+    call of ``is_wanted``, so an aborted RESERVE cannot win.
     """
     decision = await _decide(executor, nexus, lun, deadline, is_wanted)
     if decision.has_won and decision.is_arbitrated and not is_wanted():
@@ -64,9 +65,11 @@ async def arbitrate(
 
 
 async def withdraw_claim(executor: CommandExecutor, nexus: ITNexus, lun: int, lost: Decision) -> Decision:
-    """Release the local reservation and any in-doubt claim of ``nexus`` (step 116), before the RESERVE fails.
+    """Send WITHDRAW to the array for a host that lost the arbitration (step 116 of Figure 5).
 
-    Returns ``lost``, or a copy with ``is_withdrawn`` False if the array did not confirm.
+    WITHDRAW releases the reservation of ``nexus`` at the local array, and any in-doubt ownership claim. Call this
+    before the host's RESERVE fails. Returns the decision ``lost``, with ``is_withdrawn`` False if the array did not
+    confirm the WITHDRAW.
     """
     claim = encode_claim(nexus)
     command = PairControlOut(PairOut.WITHDRAW, parameter_list_length=len(claim))
@@ -115,9 +118,10 @@ async def _decide(
 
 
 async def _claim(executor: CommandExecutor, nexus: ITNexus, lun: int, status: PairStatus, deadline: Deadline) -> None:
-    """Claim the volume by RESYNC at the P-VOL (114) or SWAP RESYNC at the S-VOL (115).
+    """Ask the array to make ``nexus`` the owner of the quorum volume (steps 114 and 115 of Figure 5).
 
-    The command can succeed for only one host (Figure 4). Raises PairRefused or another SessionError.
+    The command is RESYNC if the local replica is the P-VOL, and SWAP RESYNC if it is the S-VOL. It can succeed for only
+    one host (Figure 4). Raises PairRefused or another SessionError.
     """
     verb = PairOut.RESYNC if status.role is PairRole.P_VOL else PairOut.SWAP_RESYNC
     claim = encode_claim(nexus)
@@ -145,7 +149,7 @@ def _winning_decision(nexus: ITNexus, status: PairStatus) -> Decision:
 
 
 def _is_owner(nexus: ITNexus, status: PairStatus) -> bool:
-    """Return True if the owner has this initiator name and is at this array.
+    """Return True if the quorum volume's owner has the initiator name of ``nexus`` and is at the local array.
 
     The ISID is ignored, because ownership survives a new login. The array decides whether this session may use it.
     """
@@ -160,7 +164,10 @@ def _describe_owner(status: PairStatus) -> str:
 
 
 def _refusal_hint(refused: PairRefused, status: PairStatus) -> str:
-    """Return a hint if the pair is in PAIR: no host can win until an operator or the owner's RELEASE splits it."""
+    """Return advice for the log if the array rejected a claim because the pair is in PAIR; otherwise "".
+
+    In PAIR, no other host can win the quorum volume until an operator or the owner's RELEASE splits the pair.
+    """
     if refused.refusal is not Refusal.MIRRORING:
         return ""
     return f"; if that host is down, run pairctl split {status.pair_name} so that another host can win"
@@ -173,7 +180,7 @@ def _withdraw_failed_decision(lost: Decision, error: SessionError) -> Decision:
 
 
 def describe_decision(decision: Decision, nexus: ITNexus, lun: int) -> str:
-    """Return the log line for a decision."""
+    """Return the log line that reports the outcome of arbitrating a host's RESERVE."""
     subject = f"RESERVE of LUN {lun} by {nexus.initiator_port_name}"
     if not decision.is_arbitrated:
         return f"{subject}: passed through without arbitration: {decision.reason}"

@@ -27,7 +27,7 @@ class ShimConfig:
     chap: ChapCredentials | None = None
     """Credentials for the shim's own sessions. The host's logins pass through with the host's credentials."""
     advertise: Address | None = None
-    """The address to advertise to hosts behind NAT, instead of the local address of their connection."""
+    """The shim address to give to hosts behind NAT. If None, each host gets the local address of its connection."""
 
     def __post_init__(self) -> None:
         low, high = DEADLINE_RANGE_SECONDS

@@ -47,7 +47,10 @@ class ControlSession:
         self._reconnect_task: asyncio.Task[None] | None = None
 
     async def start(self, *, must_connect: bool) -> None:
-        """Start the reconnect task. With ``must_connect``, log in first and raise SessionError if that fails."""
+        """Start the background task that keeps the session logged in.
+
+        With ``must_connect``, log in first, and raise SessionError if that fails.
+        """
         if must_connect:
             await self._open()
         self._reconnect_task = asyncio.create_task(self._keep_open(), name=f"control session {self.target_name}")
@@ -73,9 +76,10 @@ class ControlSession:
         return await self._session.execute(lun, cdb, data_out, data_in_length, deadline - loop.time())
 
     def reset(self) -> None:
-        """Drop the connection and log in again. Session reinstatement aborts the old tasks (RFC 7143 §6.3.5).
+        """Drop the connection, so that the background task logs in again.
 
-        This ensures that a command that timed out cannot take effect after a later command.
+        The new login makes the array abort the old session's commands (session reinstatement, RFC 7143 §6.3.5). A
+        command that timed out therefore cannot take effect after a later command.
         """
         if self._session is not None:
             self._session.close()

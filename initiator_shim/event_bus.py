@@ -43,13 +43,16 @@ class EventBus:
         self._wakeup = asyncio.Event()
 
     def publish(self, event: dict[str, object], epoch: int) -> None:
-        """Queue an event. If MAX_QUEUED_EVENTS are already queued, the oldest is dropped."""
+        """Queue an arbitration event for the MQTT broker. If MAX_QUEUED_EVENTS are queued, the oldest is dropped."""
         self.epoch = max(self.epoch, epoch)
         self._events.append(event)
         self._wakeup.set()
 
     async def run(self) -> None:
-        """Publish until cancelled. On cancellation, publish ``online`` false instead of relying on the last will."""
+        """Publish the shim's heartbeats and events to the MQTT broker until cancelled.
+
+        On cancellation, publish ``online`` false on the presence topic instead of relying on the MQTT last will.
+        """
         await self._connection.run(
             self._last_will, self._publish_loop, keepalive=max(2, round(3 * self._heartbeat_seconds))
         )

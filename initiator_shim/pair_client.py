@@ -19,7 +19,10 @@ _REFUSALS = {(refusal.sense_key, refusal.asc_ascq): refusal for refusal in Refus
 
 
 class PairRefused(SessionError):
-    """A pair-control command failed with a SCSI status. ``refusal`` is None unless the sense code is a ``Refusal``."""
+    """The array failed a pair-control command with a SCSI status other than GOOD.
+
+    ``refusal`` is the array's reason, decoded from the sense code. It is None if the code is not a known ``Refusal``.
+    """
 
     def __init__(self, status: int, sense: SenseData | None) -> None:
         self.status = status

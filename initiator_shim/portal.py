@@ -39,7 +39,7 @@ _HostKey = tuple[str, str, int]
 
 
 class LoopDeadline:
-    """An ``arbitration.Deadline`` on the event loop's clock."""
+    """The deadline for arbitrating one RESERVE, measured on the event loop's clock."""
 
     def __init__(self, seconds: float) -> None:
         self._loop = asyncio.get_running_loop()
@@ -53,8 +53,8 @@ class LoopDeadline:
 class _ClaimLock:
     """A lock that serializes the arbitrations of one host for one logical unit.
 
-    Without it, an older arbitration could withdraw a claim that a newer one has won. The key is the initiator name,
-    because the host may log in again as a different I_T nexus.
+    Without this lock, an older arbitration could withdraw a claim that a newer one has won. The host is identified by
+    its initiator name, because it may log in again as a different I_T nexus.
     """
 
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -137,7 +137,7 @@ class ShimPortal:
         self._limits.admit(connection.host, connection)
 
     def admit_session(self, connection: RelayedConnection) -> str:
-        """Count the connection against the session limits. Returns "", or the reason for rejecting it.
+        """Count a host's new session against the session limits. Return "" if it is admitted, else the reason why not.
 
         Called only after the array has accepted the login, so that a client cannot use up another host's quota.
         """
@@ -183,7 +183,7 @@ class ShimPortal:
             connection.close(f"the array at {address} is unreachable: {str(error) or 'connection timed out'}")
 
     async def _open_control_session(self, target_name: str) -> None:
-        """Open a control session to a target that was not known at startup.
+        """Open the shim's own session for pair-control commands to an array target that was not known at startup.
 
         A failure is ignored, because the array itself rejects the host's login if the target does not exist.
         """
@@ -200,7 +200,10 @@ class ShimPortal:
             self._controls[target_name] = control
 
     def _on_redirected(self, event: Redirected) -> None:
-        """Record a login redirect for the initiator's next connection to follow (RFC 7143 §11.13.5)."""
+        """Remember the address to which the array redirected a login (RFC 7143 §11.13.5).
+
+        The shim relays that initiator's next connection to this address.
+        """
         try:
             address = parse_redirection(event.address)
         except PairvolError as error:
@@ -211,7 +214,10 @@ class ShimPortal:
         self._redirects[event.initiator_name] = address
 
     async def _arbitrate(self, connection: RelayedConnection, event: ArbitrationNeeded) -> None:
-        """Arbitrate a held RESERVE and release its response. The wait for the claim lock counts toward the deadline."""
+        """Arbitrate a RESERVE whose response the relay is holding, then send the host GOOD or RESERVATION CONFLICT.
+
+        Any earlier arbitration for the same host and LUN must finish first. That wait counts toward the deadline.
+        """
         deadline = LoopDeadline(self._deadline)
         relay = connection.relay
         target_name = relay.target_name or ""
@@ -240,9 +246,10 @@ class ShimPortal:
             self._spawn(self._retry_withdraw(control, key, decision))
 
     async def _retry_withdraw(self, control: ControlSession, key: _ClaimKey, lost: Decision) -> None:
-        """Retry WITHDRAW for a host that got RESERVATION CONFLICT, until the array confirms it.
+        """Resend WITHDRAW until the array confirms that it has released the reservation of a host that lost.
 
-        A new arbitration for the same nexus and LUN, or a shutdown, also ends the retries.
+        The host has already received RESERVATION CONFLICT. The retries also end at shutdown, or when a new arbitration
+        starts for the same nexus and LUN.
         """
         _, nexus, lun = key
         while key in self._withdrawals:

@@ -97,14 +97,18 @@ class Backends:
         return gateway.volume
 
     def attach(self, unit: LogicalUnit, store: BackingStore, server: DeviceServer) -> None:
-        """Synchronize the LU's SCSI state with the other gateways if its backing store is an unpaired RBD image."""
+        """If ``store`` is an unpaired Ceph RBD image, connect the logical unit to this array's gateway for the image.
+
+        The unit then shares its reservations and other SCSI state with the other arrays that serve the image.
+        """
         if gateway := self._gateways.pop(store, None):
             GatewayUnit(gateway, server, unit)
 
     def wrap_volume(self, name: str, store: Volume, *, encrypted: bool = False) -> Volume:
         """Return the ``Volume`` that serves host I/O for an unpaired volume.
 
-        An encrypted volume or a block device gets its filter; any other backing store is returned unchanged.
+        An encrypted volume is wrapped in ``EncryptedVolume``, and an unencrypted block device in ``DeviceVolume``. Any
+        other backing store is returned unchanged.
         """
         if encrypted:
             assert isinstance(store, FileVolume | MemoryVolume)
@@ -112,7 +116,10 @@ class Backends:
         return DeviceVolume(store) if isinstance(store, FileVolume) and is_block_device(store.path) else store
 
     def on_closed(self, store: BackingStore) -> None:
-        """Remember the lost writes of a closed file volume, in case a later reload adds the same file again."""
+        """Remember which ranges of a closed file volume were lost to writeback errors.
+
+        If a later reload adds the same file again, these ranges still count as lost.
+        """
         if isinstance(store, FileVolume) and store.has_lost_writes:
             self._lost_writes[store.path.resolve()] = store.unflushed
 
@@ -136,7 +143,10 @@ def is_stalled(store: Volume) -> bool:
 
 
 def set_paired(store: Volume, paired: bool) -> None:
-    """Disable a network volume's request timeout while it is paired, because the pair's disk watchdog applies."""
+    """Turn the request timeout of an NBD or RBD volume off if it is ``paired``, and back on if it is not.
+
+    A pair detects stalled I/O with its own disk watchdog.
+    """
     if isinstance(store, NetworkVolume):
         store.timeout_seconds = None if paired else REQUEST_TIMEOUT_SECONDS
 

@@ -30,8 +30,8 @@ log = logging.getLogger("pairvol.array")
 class Peer:
     """This array's connection to its peer, and the pairs that are replicated over it.
 
-    ``controls`` maps each pair's name to the controller of its local replica. The constructor takes the local ALUA
-    target port groups and the local copy of the peer's, which it keeps up to date.
+    ``controls`` maps each pair's name to the controller of its local replica. ``ports`` holds this array's ALUA target
+    port groups. ``peer_ports`` is a local copy of the peer's groups, which this object keeps up to date.
     """
 
     def __init__(
@@ -121,7 +121,10 @@ class Peer:
         return control
 
     def advertise(self, changed: Collection[str]) -> None:
-        """Notify the peer that these pairs were added, removed or changed, and repeat their groups' handshakes."""
+        """Notify the peer that the pairs named in ``changed`` were added, removed or reconfigured.
+
+        If the link is up, also repeat the handshake with the peer for the consistency groups of these pairs.
+        """
         self.link.advertise_pairs(changed)
         if self._peer_pairs is not None:
             for group in self._groups_containing(changed):
@@ -131,11 +134,17 @@ class Peer:
         return [group for group in self.groups if not group.replicas.keys().isdisjoint(pairs)]
 
     async def enable_failover(self) -> None:
-        """Enable failover for new stretched groups. Call after their pairs are added, and before these start."""
+        """Enable automatic failover for newly added groups of stretched pairs.
+
+        Call this after adding the pairs and before starting them.
+        """
         await self._failover.watch(self.groups, self._config.peer_serial)
 
     async def _confirm_epochs(self) -> bool:
-        """Return True if the link is up and the peer confirms the epoch of every failover-ready replica."""
+        """Ask the peer whether each failover-ready pair is at the same epoch on both arrays.
+
+        Returns True if the link is up and the peer confirms that for all of them.
+        """
         return self._peer_pairs is not None and all(
             [await replica.confirm_epoch() for replica in self.replicas if replica.is_failover_ready]
         )
@@ -157,9 +166,9 @@ class Peer:
             await asyncio.gather(self._handshake_task, return_exceptions=True)
 
     def _expected_identity(self) -> str | None:
-        """Return the identity that the peer must present, or None if any is acceptable.
+        """Return the array identity that the peer must present when it connects, or None if any is acceptable.
 
-        While a pair exists or is in doubt, only the array with which it was created is accepted.
+        While any pair exists or has a state change in doubt, only the array that it was created with is accepted.
         """
         paired = any(replica.role is not PairRole.SMPL or replica.is_in_doubt for replica in self.replicas)
         return self._peer_identity if paired else None
@@ -173,10 +182,10 @@ class Peer:
             self._start_handshakes(hello)
 
     async def _connect_new_peer(self, hello: Hello) -> None:
-        """Persist the identity of a new peer, and then start the handshakes.
+        """Persist the identity of a new peer array, and then start the handshakes of the pairs.
 
-        In the other order, a crash after a pair change was prepared would let a different array with the same serial
-        number pass for this peer.
+        The identity must be durable before any pair change is prepared. Otherwise, after a crash, a different array
+        with the same serial number could pass for this peer.
         """
         await self._store.save_peer_identity(hello.serial, hello.identity)
         self._generations.reset_peer()
@@ -184,9 +193,11 @@ class Peer:
         self._start_handshakes(hello)
 
     async def _connect_after_rollback(self, hello: Hello, serials: frozenset[str]) -> None:
-        """Persist that the arrays in ``serials`` were rolled back, and then start the handshakes.
+        """Durably mark the arrays in ``serials`` as rolled back in each pair's record, then start the pair handshakes.
 
-        The flag must be durable first, because the generation numbers will look consistent at the next connection.
+        An array is rolled back if its state is older than before, as after a restore from backup. The mark must be
+        durable first, because the generation numbers that revealed the rollback will look consistent at the next
+        connection.
         """
         replicas = [replica for replica in self.replicas if replica.role is not PairRole.SMPL]
         if replicas:
@@ -210,7 +221,10 @@ class Peer:
         self._generations.on_link_up(hello)
 
     async def _restart_handshakes(self, changed: Collection[str]) -> None:
-        """Simulate a link loss and a reconnection for the groups of the pairs that the peer has changed."""
+        """Repeat the handshake for each consistency group that contains a pair that the peer has reconfigured.
+
+        The pairs of these groups handle this like a link loss followed by a reconnection.
+        """
         groups = self._groups_containing(changed)
         controls = [control for control in self.controls.values() if control.group in groups]
         await asyncio.gather(*(control.on_link_down("pair reconfigured on the peer") for control in controls))

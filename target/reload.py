@@ -101,10 +101,12 @@ def _new_size_bytes(array: Array, config: VolumeConfig, source: str) -> int:
 async def _change_pairs(
     array: Array, new: ArrayConfig, pairs: PairChanges, units: _UnitsByVolume, sizes: Mapping[VolumeConfig, int]
 ) -> None:
-    """Detach the removed pairs, grow volumes to ``sizes``, switch the array to ``new`` and attach the added pairs.
+    """Apply the pair changes and the volume growth of a reload.
 
-    The pair of a growing volume is both removed and added. The task sets of the affected LUs are closed throughout, so
-    hosts retry their commands. Raises UserError or VolumeError, after restoring the old pairs.
+    The steps are: detach the removed pairs, grow volumes to ``sizes``, make ``new`` the array's configuration, and
+    attach the added pairs. The pair of a growing volume is detached and attached again. The affected logical units
+    accept no commands during these steps, so hosts retry. On failure, restores the old pairs and raises UserError or
+    VolumeError.
     """
     old, peer = array.config, array.peer
     changed = {pair.name: units[pair.volume] for pair in (*pairs.removed, *pairs.added)}
@@ -152,9 +154,11 @@ async def _drain(array: Array, unit: LogicalUnit, source: str) -> None:
 
 
 def _check_pairs_can_change(array: Array, pairs: PairChanges, units: _UnitsByVolume, source: str) -> None:
-    """Raise UserError if an affected pair is not SMPL or is changing, or if its volume is reserved or stalled.
+    """Raise UserError unless the reload can safely detach and attach the affected pairs.
 
-    A data volume may grow while it is paired or reserved.
+    A pair to detach must be SMPL, with no state change in progress or in doubt, and its disk must not be stalled. No
+    affected volume may have reservations or registrations. Growth is an exception: a data volume may grow while it is
+    paired or reserved.
     """
     for pair in pairs.removed:
         assert array.peer is not None
@@ -193,9 +197,10 @@ async def _grow_volume(array: Array, config: VolumeConfig, size_bytes: int) -> N
 def _restore_pairs(
     array: Array, old: ArrayConfig, pairs: Sequence[PairConfig], units: _UnitsByVolume
 ) -> Sequence[PairConfig]:
-    """Switch back to ``old`` and attach ``pairs`` again; return those that were attached.
+    """Undo a failed reload: restore the configuration ``old`` and attach its detached ``pairs`` again.
 
-    If that fails, the pairs are dropped from the configuration in effect, so that the next reload adds them.
+    Returns the pairs that were attached. If attaching fails, the pairs are dropped from the configuration in effect, so
+    that the next reload adds them.
     """
     try:
         array.set_config(old)

@@ -13,8 +13,9 @@ _WORD_BYTES = 4
 
 
 class PduReader:
-    """A PduStream wrapper that feeds it four bytes at a time while ``in_login`` returns True, then in bulk.
+    """A PduStream wrapper that parses only one PDU at a time during login, when digests may still be switched on.
 
+    While ``in_login`` returns True, received data goes to the stream four bytes at a time; afterwards it goes in bulk.
     Every PDU is a multiple of four bytes long (RFC 7143 §11.1), so no step crosses a PDU boundary.
     """
 

@@ -49,7 +49,10 @@ _ASYNC_ALL_CONNECTIONS_DROPPED = 3
 
 @dataclass(slots=True)
 class _Request:
-    """A pending request other than a SCSI command. ``aborted_itt`` is set for an internal ABORT TASK."""
+    """A pending request other than a SCSI command, such as a ping or a logout.
+
+    If the request is an ABORT TASK that the session sent by itself, ``aborted_itt`` is the tag of the aborted command.
+    """
 
     itt: int
     deadline: float
@@ -136,7 +139,10 @@ class InitiatorSession:
         return request.itt
 
     def abandon(self, itt: int, now: float) -> None:
-        """Cancel a request without an event. A queued command is dropped, and an in-flight command is aborted."""
+        """Cancel the request with task tag ``itt``. The caller gets no Completed or Failed event for it.
+
+        A queued command is dropped. A command in flight is aborted with ABORT TASK.
+        """
         queued = next((task for task in self._queued if task.itt == itt), None)
         if queued is not None:
             self._queued.remove(queued)
@@ -331,7 +337,10 @@ class InitiatorSession:
             self._logout_deadline = now + pdu.parameter3
 
     def _logout_when_idle(self) -> None:
-        """Send the logout that the target requested, once no command is pending; a logout would abort it (§11.14)."""
+        """Send the logout that the target has requested, but only if no SCSI command is queued or in flight.
+
+        A logout would abort such commands (RFC 7143 §11.14).
+        """
         if self._logout_deadline is not None and self._logout_itt is None and not self._tasks and not self._queued:
             request = self._open_request(self._logout_deadline)
             self._logout_itt = request.itt
@@ -353,7 +362,10 @@ class InitiatorSession:
         self._events.append(Completed(itt, result))
 
     def _check_abandoned(self, itt: int) -> None:
-        """Raise RemoteProtocolError unless ``itt`` is a task being aborted, for which late PDUs are expected."""
+        """Raise RemoteProtocolError for a PDU with the unknown task tag ``itt``, unless that task is being aborted.
+
+        The target may still send PDUs for a task until it has processed the abort.
+        """
         if itt not in self._abandoned:
             raise RemoteProtocolError(f"PDU for unknown task {itt:08X}h", _MALFORMED)
 

@@ -116,7 +116,10 @@ async def _refresh_status(session: IscsiSession, units: list[PairUnit], args: ar
 
 
 async def _fetch_problems(session: IscsiSession, units: list[PairUnit], args: argparse.Namespace) -> tuple[str, ...]:
-    """Return the array's problem list if any of the pairs is disconnected or has an arbiter, else an empty tuple."""
+    """Query the array for its problem messages, such as link or witness errors, to show with the pair status.
+
+    The query is sent only if one of the pairs is disconnected or has an arbiter. Otherwise the result is empty.
+    """
     for unit in units:
         if StatusFlag.LINK_UP not in unit.status.flags or unit.status.arbiter:
             with suppress(PairRefused):
@@ -287,7 +290,7 @@ async def _cmd_rate(session: IscsiSession, args: argparse.Namespace) -> int:
 
 
 def _encode_faults(args: argparse.Namespace) -> bytes:
-    """Return the parameter list of SET FAULTS. Raises UserError for an invalid fault."""
+    """Encode the faults to inject as the parameter list of SET FAULTS. Raises UserError for an invalid fault."""
     specs = [] if args.faults == ["none"] else args.faults
     return "".join(f"{parse_fault(each, 'FAULT')}\n" for each in specs).encode()
 
@@ -351,7 +354,10 @@ def _parse_owner(text: str | None) -> ITNexus | None:
 
 
 def _confirm_forced_takeover(args: argparse.Namespace) -> None:
-    """Require the operator to repeat the pair or group name. Raises UserError if it does not match."""
+    """Require the operator to confirm a forced takeover by repeating the pair or group name.
+
+    Raises UserError if the name does not match.
+    """
     name = selected_name(args)
     confirmation = args.yes_i_know
     if confirmation is None:

@@ -143,7 +143,10 @@ def build_pair_command(args: argparse.Namespace) -> PairControlOut:
 
 
 class _Parser(argparse.ArgumentParser):
-    """An argument parser that exits with ``failure_status`` on usage errors, because some verbs use 2 as a result."""
+    """An argument parser whose exit status for usage errors is configurable (``failure_status``).
+
+    argparse normally exits with 2, but some pairctl verbs use exit status 2 to report a result.
+    """
 
     failure_status = USER_ERROR
 
@@ -177,7 +180,7 @@ def _default_array_url(arguments: list[str]) -> str:
 def selected_name(args: argparse.Namespace) -> str:
     """Return the selected pair or group name, for messages.
 
-    Raises UserError unless there is exactly one of NAME, -g and -d, or -g together with -d.
+    Raises UserError unless the command line has one of these: NAME, -g GROUP, -d PAIR, or both -g and -d.
     """
     names = [name for name in (args.name, args.group, args.pair) if name is not None]
     if len(names) == 2 and args.name is None:

@@ -10,9 +10,10 @@ _SESSION_COLUMNS = "HOST", "ADDRESS", "PORTAL GROUP", "UPTIME"
 
 
 def format_array_report(report: ArrayReport, before: ArrayReport | None = None) -> list[str]:
-    """Return the report as lines of text.
+    """Format the array's status report as the lines that ``pairctl array`` prints.
 
-    With an earlier report in ``before``, I/O is shown as rates; otherwise as totals since the array's first report.
+    If ``before`` holds an earlier report, I/O is shown as rates since that report. Otherwise it is shown as totals
+    since the array's first report.
     """
     up = _format_duration(report.now - report.since)
     earlier = {} if before is None else {unit.lun: unit for unit in before.units}

@@ -46,7 +46,8 @@ _PERCENT_COLUMN = _COLUMNS.index("%")
 def format_cli_table(units: Sequence[PairUnit], options: str, *, local: bool) -> str:
     """Return the table of ``pairdisplay -CLI``: one line for each replica, with space-separated columns.
 
-    ``c`` in ``options`` adds the percentage column, and ``x`` prints LDEVs in hexadecimal. ``local`` omits the peer.
+    If ``options`` contains ``c``, the table has a percentage column. If it contains ``x``, LDEV numbers are
+    hexadecimal. If ``local`` is true, the lines for the peer's replicas are omitted.
     """
     ldev_format = "{:x}" if "x" in options else "{}"
     rows = [_COLUMNS]
@@ -90,8 +91,8 @@ def _implied_peer_row(own: PairStatus, lun: int, ldev_format: str) -> list[str]:
 def check_currency(status: PairStatus) -> tuple[int, str]:
     """Check whether this replica is an S-VOL with all of the P-VOL's data, as ``paircurchk`` does.
 
-    Returns the exit status and CCI's verdict. CCI cannot decide this for an S-VOL in PAIR with fence level never;
-    pairvol can, because it tracks every write that was not replicated.
+    Returns the exit status and the result text, such as "OK" or "suspected". An S-VOL in PAIR is current even with
+    fence level never, because pairvol tracks every write that was not replicated. CCI cannot decide that case.
     """
     if status.role is not PairRole.S_VOL:
         return EX_VOLCUR, "to be confirmed: the volume is not an S-VOL"

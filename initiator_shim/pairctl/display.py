@@ -154,9 +154,10 @@ def format_role_and_state(status: PairStatus) -> str:
 def format_remarks(
     shown: Sequence[PairUnit], all_units: Sequence[PairUnit], *, peer_asked: bool, problems: Sequence[str] = ()
 ) -> str:
-    """Return the remarks below the table: the problems of each pair in ``shown``, and whether (R) lines are inferred.
+    """Return the remarks to print below the pair table.
 
-    ``all_units`` holds all of the array's pairs. If any of them is connected, the link itself is known to be up.
+    They describe the problems of each pair in ``shown``, and note if the peer's (R) lines were inferred instead of
+    queried. ``all_units`` holds all pairs of the array. If any of those is connected, the link is known to be up.
     ``problems`` is the array's problem list, which distinguishes a link loss from a pair that the peer lacks.
     """
     connected_peers = {unit.status.peer_serial for unit in all_units if _is_peer_connected(unit.status)}
@@ -189,7 +190,7 @@ def _disconnected_remark(unit: PairUnit, link_up: bool, problems: Sequence[str])
 
 
 def _stale_lun_remark(replica: PairStatus) -> str:
-    """Return the remark about sessions whose LUN mapping predates the creation or deletion of the pair."""
+    """Return the remark that host sessions must rescan, because creating or deleting the pair changed the WWID."""
     count = replica.stale_lun_sessions
     sessions = "1 host session has" if count == 1 else f"{count} host sessions have"
     return (
@@ -199,9 +200,10 @@ def _stale_lun_remark(replica: PairStatus) -> str:
 
 
 def _standalone_remarks(status: PairStatus, peer: PairStatus | None) -> list[str]:
-    """Return the remarks about a superseded replica or a split brain, which last until a resync names the source.
+    """Return a remark for each of these conditions of the pair: a superseded replica, and a split brain.
 
-    If both arrays did a forced takeover, neither replica is superseded, and no resync can rejoin them.
+    A replica is superseded if the other array took over without it. Both conditions last until a resync names its
+    source. If both arrays did a forced takeover, neither replica is superseded, and no resync can rejoin them.
     """
     flags, name = status.flags, status.pair_name
     lines = []
@@ -223,8 +225,9 @@ _CAN_RESYNC_FLAGS = StatusFlag.LINK_UP | StatusFlag.SUPERSEDED
 def _split_brain_hint(status: PairStatus, can_resync: bool) -> str:
     """Return the recovery steps for a split brain.
 
-    ``can_resync`` is True if a resync is known to work. Otherwise the peer may have been changed by force too, which a
-    disconnected array cannot detect, so both procedures are given.
+    ``can_resync`` is True if a resync is known to work; the steps are then only that resync. Otherwise the peer may
+    also have been changed by force, which a disconnected array cannot detect. The steps then cover both cases: resync,
+    or delete the pair and create it again.
     """
     serials = status.serial, status.peer_serial
     p_vol_array, s_vol_array = serials if status.role is PairRole.P_VOL else serials[::-1]

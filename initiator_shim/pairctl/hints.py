@@ -75,7 +75,10 @@ def refusal_hint(verb: str, refusal: Refusal | None, status: PairStatus | None =
 
 
 def _link_down_hint(status: PairStatus) -> str:
-    """Return the remark that the resync must wait for the link, because both arrays must agree on its source."""
+    """Return the suffix for a resync hint while the link is down: the operator must wait until the peer is reachable.
+
+    A resync needs the link, because both arrays must agree on which replica is the source.
+    """
     return f", once array {status.peer_serial} is reachable: the link to it is down"
 
 
@@ -90,7 +93,10 @@ def format_suspended_since(status: PairStatus) -> str:
 
 
 def recovery_hints(status: PairStatus) -> list[str]:
-    """Return one line for each problem of a suspended pair, with the recovery command (the same in every line)."""
+    """Return one line for each problem of a suspended pair, such as a failed disk or a stale replica.
+
+    All lines that suggest a resync command suggest the same one.
+    """
     name, flags, resync = status.pair_name, status.flags, resync_hint(status)
     own, other = ("p", "s") if status.role is PairRole.P_VOL else ("s", "p")
     lines = [

@@ -29,7 +29,7 @@ _VERBS = {
     PairOut.SWAP_RESYNC: (PairVerb.SWAP_RESYNC, PairVerb.SWAP_RECOVER),
     PairOut.DELETE: (PairVerb.DELETE, PairVerb.DELETE),
 }
-"""The state transition of each service action: (without a resync source, with one)."""
+"""The two pair state transitions for each service action: without and with an explicit resync source (``--good``)."""
 
 _DELETED_ON_BOTH = "on both arrays"
 _DELETED_LOCALLY = "on this array only, because the pair is disconnected; the peer deletes it after reconnecting"
@@ -90,7 +90,10 @@ async def change_pairs(
 
 
 def _needs_separate_deletes(command: PairControlOut, units: Sequence[PairUnit]) -> bool:
-    """Return True for a forced delete of both connected and disconnected pairs, which no single vote can cover."""
+    """Return True if ``command`` is a forced delete and only some of the pairs are connected to the peer.
+
+    One atomic group change cannot cover both connected and disconnected pairs, so each pair is deleted on its own.
+    """
     forced = command.service_action is PairOut.DELETE and PairOption.FORCE in command.options
     return forced and len({_is_connected(unit) for unit in units}) > 1
 
@@ -166,7 +169,8 @@ async def take_over(
 ) -> dict[str, int]:
     """Make the local replicas the P-VOLs, and return the exit status of each pair by name.
 
-    All takeovers are planned first. If one is impossible, no pair is changed and only that pair is in the result.
+    A takeover is planned for every pair before any pair is changed. If one pair cannot be taken over, no pair is
+    changed, and the result contains only that pair.
     """
     plans: list[tuple[PairUnit, TakeoverPlan]] = []
     for unit in units:
@@ -229,9 +233,10 @@ async def _take_over_group(
     incomplete: bool,
     owner: ITNexus | None,
 ) -> dict[str, int]:
-    """Take over a group atomically, by one swap resync (from PSUS or PAIR) or one forced takeover.
+    """Take over all pairs of a consistency group atomically, with a single command.
 
-    Pairs that need no takeover are skipped. Returns the exit status of each pair by name.
+    The command is a forced takeover if any pair needs one, and otherwise a swap resync (from PSUS or PAIR). Pairs that
+    need no takeover are skipped. Returns the exit status of each pair by name.
     """
     pending = [(unit, plan) for unit, plan in plans if plan.method is not TakeoverMethod.NONE]
     exit_code = 0
@@ -269,7 +274,11 @@ async def _send_takeover_step(
     after_split: bool = False,
     name: str = "",
 ) -> int:
-    """Send one command, conditional on the epoch read earlier. Returns 0, or the exit status of the refusal."""
+    """Send one pair-control command of a takeover. Return 0, or the exit status if the array rejects the command.
+
+    The command carries the epoch that pairctl expects from the pair's status, so it fails if the pair has been changed
+    concurrently. ``after_split`` accounts for the takeover's own split, which advanced the epoch by one.
+    """
     claim = b"" if owner is None else encode_claim(owner)
     epoch = unit.status.epoch + int(after_split)  # the preceding split advanced the epoch by one
     conditional = PairControlOut(command.service_action, command.options, None, epoch, len(claim))

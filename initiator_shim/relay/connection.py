@@ -33,7 +33,10 @@ _log = logging.getLogger(__name__)
 
 
 class ConnectionOwner(Protocol):
-    """The portal's interface to its connections. ``receive_buffer`` is shared, and valid for only one receive."""
+    """The services that a relayed connection needs from the shim's portal.
+
+    All connections share ``receive_buffer``, so its contents are valid only until the next socket read.
+    """
 
     receive_buffer: memoryview
 
@@ -77,7 +80,11 @@ class _Side(asyncio.BufferedProtocol):
         self.owner.on_side_connected(self)
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        """Return the receive buffer. While splicing, first forward the pending payload, then limit the read size."""
+        """Return the buffer for asyncio's next read from this socket.
+
+        While a long data segment is being spliced, first splice as much of it as possible to the other socket. The
+        buffer is then kept short, so that little payload is read into user space.
+        """
         if not self._is_splicing:
             return self._buffer
         passthrough = self.owner.splice_payload(self)
@@ -203,7 +210,10 @@ class RelayedConnection:
             self.host_side.write(relay.data_to_host())
 
     def splice_payload(self, side: _Side) -> int:
-        """Splice pass-through payload from ``side`` to the other socket. Returns the number of such bytes left."""
+        """Move the rest of a long data segment from ``side`` to the other socket with splice(2), as far as possible.
+
+        Returns the number of bytes of the current PDU that remain to be forwarded.
+        """
         from_host = side is self.host_side
         other = self._array_side if from_host else self.host_side
         relay, transport = self.relay, other.transport
@@ -223,7 +233,7 @@ class RelayedConnection:
         return passthrough
 
     def on_decision(self, itt: int, decision: Decision) -> None:
-        """Release the held RESERVE response with the status that ``decision`` calls for."""
+        """Send the held RESERVE response to the host: GOOD if it won the arbitration, else RESERVATION CONFLICT."""
         if self.relay.is_closed:
             return
         try:

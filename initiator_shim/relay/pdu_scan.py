@@ -71,9 +71,11 @@ class PduScanner:
         data_digest: bool,
         max_data_segment_length: int,
     ) -> None:
-        """Apply the negotiated parameters and intercept rules from the next PDU on.
+        """Switch from login to full feature phase, starting with the next PDU.
 
-        ``rules`` maps opcodes to rules. ``tags`` (watched task tags) is not copied, and may change at any time.
+        From then on, the negotiated digests and segment length apply, and only PDUs that match ``rules`` are
+        intercepted. ``rules`` maps iSCSI opcodes to rules. ``tags`` holds the watched task tags; it is not copied, so
+        the caller may change it at any time. ``operations`` holds the watched CDB operation codes.
         """
         self._rules = bytes(rules.get(byte & 0x3F, InterceptRule.NEVER) for byte in range(_FIRST_BYTE_VALUES))
         self._tags, self._operations = tags, operations
@@ -84,8 +86,8 @@ class PduScanner:
     def advance(self, data: memoryview, position: int, passed: list[Buffer]) -> tuple[int, RawPdu | None]:
         """Scan ``data`` from ``position`` to its end, or to the end of the first intercepted PDU.
 
-        Returns the new position and that PDU, or None. Pass-through bytes are appended to ``passed`` in order, as
-        slices of ``data``. State for the next call is copied, so ``data`` may be reused by then. Raises
+        Returns the new position and the intercepted PDU, or None if there is none. Bytes to forward unchanged are
+        appended to ``passed`` in order, as slices of ``data``. The scanner keeps no reference to ``data``. Raises
         RemoteProtocolError (reason: a RejectReason) if a data segment is too long or an intercepted header is damaged.
         """
         if self._partial_header:
@@ -157,9 +159,10 @@ class PduScanner:
         return self._header_length + (lengths >> 24) * 4 + segment_length
 
     def _begin_capture(self, lengths: int) -> None:
-        """Start intercepting a PDU.
+        """Start collecting the bytes of a PDU that the relay must inspect.
 
-        The stream's digest settings are updated here, so that a PDU that straddles the end of login keeps the old ones.
+        The PDU parser gets the current digest settings only here, at the start of a PDU. A PDU that is partly received
+        when login ends is therefore parsed with the old settings.
         """
         self._bytes_to_capture = self._pdu_length(lengths)
         stream = self._stream

@@ -150,12 +150,15 @@ class Relay:
         return self._login.chap_user
 
     def set_array_address(self, address: str) -> None:
-        """Record the ``host:port`` of the array portal in use, whose portal group tag is then given to the host."""
+        """Record the ``host:port`` of the array portal that this connection uses.
+
+        Discovery responses report the shim's address to the host with the portal group tag of this portal.
+        """
         self._login.array_address = address
 
     @property
     def wants_array_data(self) -> bool:
-        """Whether to keep reading from the array. False applies backpressure while the backlog is over its limit."""
+        """Whether to keep reading from the array. False while too much is queued behind a held RESERVE response."""
         return len(self._backlog) <= MAX_BACKLOG_BYTES
 
     @property
@@ -164,12 +167,18 @@ class Relay:
         return self._held_reserve is not None
 
     def data_to_host(self) -> list[Buffer]:
-        """Take the buffers to send to the host. They may alias the receive buffer, so send them before it is reused."""
+        """Remove and return the buffers to send to the host.
+
+        They may point into the receive buffer, so send them before the next socket read.
+        """
         outgoing, self._to_host = self._to_host, []
         return outgoing
 
     def data_to_array(self) -> list[Buffer]:
-        """Take the buffers to send to the array. They may alias the receive buffer, like :meth:`data_to_host`."""
+        """Remove and return the buffers to send to the array.
+
+        They may point into the receive buffer, so send them before the next socket read.
+        """
         outgoing, self._to_array = self._to_array, []
         return outgoing
 
@@ -180,7 +189,7 @@ class Relay:
         return (self._host_scanner if from_host else self._array_scanner).passthrough_bytes
 
     def record_spliced(self, count: int, *, from_host: bool) -> None:
-        """Record that ``count`` pass-through bytes were spliced."""
+        """Record that ``count`` bytes were forwarded with splice(2), so that the relay can find the next PDU."""
         (self._host_scanner if from_host else self._array_scanner).record_spliced(count)
 
     def connection_lost(self) -> None:
@@ -263,7 +272,7 @@ class Relay:
         return events
 
     def _read_from_array(self, view: memoryview, events: list[Event]) -> None:
-        """Relay array data until a response must be held, and queue the rest in the backlog."""
+        """Relay data from the array to the host. Once a RESERVE response is held for arbitration, queue the rest."""
         position = 0
         while position < len(view):
             if self._held_reserve is not None:
@@ -322,10 +331,11 @@ class Relay:
         return self._release(itt, good=True)
 
     def release_arbitrated(self, itt: int, won: bool) -> list[Event]:
-        """Release the held response as GOOD (step 117) or RESERVATION CONFLICT (116), followed by the backlog.
+        """Send the held RESERVE response to the host, followed by the array data that was queued behind it.
 
-        If :meth:`is_reserve_pending` is False, the status is RESERVATION CONFLICT even with ``won``. Pass ``won=False``
-        only after withdrawing the local reservation.
+        The status is GOOD if the host ``won`` (step 117 of Figure 5), else RESERVATION CONFLICT (step 116). It is also
+        RESERVATION CONFLICT if the host has aborted the RESERVE. Pass ``won=False`` only after withdrawing the host's
+        reservation at the local array.
         """
         return self._release(itt, good=won and self.is_reserve_pending(itt))
 
@@ -385,7 +395,10 @@ class Relay:
         self._array_text.reset()
 
     def _rewrite_text(self, raw: RawPdu, text: TextStream, limit: int) -> RawPdu:
-        """Return the PDU with its text rewritten. With C set or F clear, a key=value pair may continue in the next."""
+        """Return a Login or Text PDU with its key=value pairs rewritten by ``text``, within ``limit`` bytes.
+
+        The last pair may continue in the next PDU if the C bit is set, or if a Text PDU has the F bit clear.
+        """
         more_follows = bool(raw.bhs[1] & 0x40)
         if raw.opcode in (Opcode.TEXT_REQUEST, Opcode.TEXT_RESPONSE):
             more_follows = more_follows or not raw.bhs[1] & 0x80
@@ -397,7 +410,10 @@ class Relay:
         return encode_pdu(raw, self._login.header_digest, self._login.data_digest)
 
     def _check_digest(self, raw: RawPdu) -> None:
-        """Raise RemoteProtocolError on a data digest error, because re-encoding would give bad data a valid digest."""
+        """Raise RemoteProtocolError if an intercepted PDU has a data digest error.
+
+        The relay re-encodes such PDUs, which would give the corrupted data a valid digest.
+        """
         if raw.data_digest_failed:
             raise RemoteProtocolError("data digest does not match", RejectReason.DATA_DIGEST_ERROR)
 

@@ -26,7 +26,7 @@ KeyValue = tuple[bytes, bytes]
 
 
 def clamp_value(key: str, value: str) -> str:
-    """Return ``value``, lowered to the relay's limit for ``key`` if it exceeds that limit."""
+    """Return the value of the login key ``key``, reduced to the maximum that the relay supports if it is higher."""
     cap = KEY_LIMITS.get(key)
     number = None if cap is None else parse_in_range(key, value)
     return value if cap is None or number is None or number <= cap else str(cap)
@@ -127,7 +127,11 @@ class LoginTracker:
         return forwarded + self._rewrite_addresses(target)
 
     def _track_and_clamp(self, pair: KeyValue, host: bool) -> KeyValue:
-        """Record the key's value if the relay needs it, and return the pair clamped to the relay's limits."""
+        """Process one key=value pair from the host or the array, and return the pair to forward.
+
+        Values that the relay needs, such as names and digests, are recorded. A number above the relay's maximum is
+        reduced.
+        """
         try:
             key, value = pair[0].decode(), pair[1].decode()
         except UnicodeDecodeError:
@@ -157,7 +161,7 @@ class LoginTracker:
             self._declared_limits[host] = limit
 
     def begin_negotiation(self) -> None:
-        """Start a negotiation, discarding the limits declared in an unfinished one."""
+        """Start a text negotiation. Discard any MaxRecvDataSegmentLength declared in an earlier, unfinished one."""
         self._declared_limits.clear()
 
     def end_negotiation(self) -> None:

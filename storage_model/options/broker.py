@@ -17,7 +17,7 @@ BROKER_KEYS = {
 }
 """The optional settings besides the URL, each with its metavar and ``--help`` text."""
 FORBIDDEN_KEY = "password"
-"""An inline password. The key is parsed only to reject it with an error message that does not echo the value."""
+"""The key for an inline broker password, which is not allowed. The error for it must not echo the value."""
 _DEFAULT_PORTS = {"mqtt": 1883, "mqtts": 8883}
 
 

@@ -43,8 +43,8 @@ class Secret:
 class SecretSource:
     """The file or environment variable that holds a secret.
 
-    ``key_label`` is the configuration key or option that names the source. In error messages, ``separator`` joins the
-    label and the source: ``KEY: FILE`` for a key, or as typed for an option.
+    ``key_label`` is the configuration key or command-line option that names the file or variable. Error messages show
+    the label, then ``separator``, then the name. That gives ``KEY: FILE`` for a key, and the typed form for an option.
     """
 
     file: str | None = None
@@ -91,10 +91,11 @@ def check_secret_file(
 
 
 def _group_class_permissions(acl: bytes, trusted_uids: Collection[int]) -> int:
-    """Return the rwx bits that the ACL grants to any group or untrusted user, before its mask applies.
+    """Return the rwx bits that a POSIX ACL grants to groups and to untrusted users, ignoring the ACL's mask.
 
-    If a file has an ACL, the group bits of its mode are that mask (acl(5)). A systemd credential therefore shows mode
-    0440, although only root and the service's user can read it. Without a valid ACL the group bits count in full.
+    The mode bits alone can mislead: if a file has an ACL, the group bits of its mode show the mask (acl(5)). For
+    example, a systemd credential has mode 0440, although only root and the service's user can read it. If the ACL is
+    missing or invalid, the result is 0o7, so that the group bits of the mode decide.
     """
     entries = acl[len(_ACL_HEADER) :]
     if not acl.startswith(_ACL_HEADER) or not entries or len(entries) % _ACL_ENTRY.size:

@@ -35,10 +35,10 @@ class PortalLimits:
 
 
 class ConnectionLimits(Generic[T]):
-    """The three connection pools of a portal. ``T`` is the connection type.
+    """A portal's limits on pending logins, discovery sessions and normal sessions. ``T`` is the connection type.
 
-    The constructor takes two callbacks: a predicate that is true for connections that have not sent an initiator name,
-    which are evicted first, and a function that closes an evicted connection, given the reason.
+    ``is_anonymous`` returns True for a connection that has not sent an initiator name; such connections are evicted
+    first. ``evict`` closes an evicted connection, and receives the reason as text.
     """
 
     def __init__(
@@ -78,10 +78,11 @@ class ConnectionLimits(Generic[T]):
 
 
 class EvictingPool(Generic[T]):
-    """A pool of at most ``limit`` connections, and ``limit_per_address`` per address, that evicts when full.
+    """A bounded pool of connections that evicts an old connection to make room for a new one.
 
-    The victim is the oldest anonymous connection (one that has not sent its name) of the affected address, or else its
-    oldest connection. By default, all connections count as anonymous.
+    It holds at most ``limit`` connections, and at most ``limit_per_address`` from one source address. Among the
+    connections of one address, the oldest that has not sent an initiator name is evicted, or else the oldest of all.
+    ``is_anonymous`` identifies connections without a name; by default it is true for all.
     """
 
     def __init__(self, limit: int, limit_per_address: int, is_anonymous: Callable[[T], bool] = lambda _: True) -> None:

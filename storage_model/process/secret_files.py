@@ -54,13 +54,19 @@ def read_secret_file(source: SecretSource, limit: int) -> bytes:
 
 
 def check_private_key(path: str, where: str) -> None:
-    """Check a TLS private key before OpenSSL loads it: it is a secret file, and has no passphrase to prompt for."""
+    """Check a TLS private key file before OpenSSL loads it.
+
+    Raises UserError if other users can access the file, or if the key has a passphrase, for which OpenSSL would prompt.
+    """
     if b"ENCRYPTED" in read_secret_file(SecretSource(path, key_label=where), _MAX_PRIVATE_KEY_BYTES):
         raise UserError(f"{where}: {path} has a passphrase; remove it with openssl pkey")
 
 
 def _read_acl(descriptor: int) -> bytes:
-    """Return the POSIX access ACL, or b"" if there is none or it is unreadable: the mode alone is the stricter test."""
+    """Return the file's POSIX access ACL, or b"" if it has none or the ACL cannot be read.
+
+    Ignoring an unreadable ACL is safe, because the permission check is stricter without one.
+    """
     try:
         return os.getxattr(descriptor, "system.posix_acl_access")
     except OSError:

@@ -101,7 +101,7 @@ class NonBlockingStream(io.RawIOBase):
         threading.Thread(target=self._run_writer, name=f"output {descriptor}", daemon=True).start()
 
     def writable(self) -> bool:
-        """Return True."""
+        """Return True, because ``io`` requires this of a stream that supports writing."""
         return True
 
     def write(self, lines: "bytes | memoryview", /) -> int:  # type: ignore[override]

@@ -1,7 +1,9 @@
 """The active/standby state machine of this array as a gateway for one RBD image. [IO]
 
-The gateway record names the active gateway, and Ceph's exclusive lock keeps all others from writing. The new active
-gateway waits for a current member to release the lock. It breaks the lock of a former member, which Ceph then fences.
+A gateway is an array that serves the image. The gateway record, stored in Ceph, names the active gateway. Ceph's
+exclusive lock on the image keeps all other gateways from writing. A new active gateway waits for the lock if its holder
+is still a member of the record. If the holder is no longer a member, the new gateway breaks the lock, and Ceph fences
+the holder.
 """
 
 import asyncio
@@ -31,11 +33,18 @@ class GatewayListener(Protocol):
     """The callbacks from a gateway to its logical unit."""
 
     def apply_record(self, record: GatewayRecord) -> Awaitable[object]:
-        """Apply a new version of the record. The returned awaitable completes when all its effects are done."""
+        """Apply a new version of the shared gateway record to the logical unit.
+
+        The returned awaitable completes when the resulting aborts and resets are done.
+        """
         ...
 
     async def set_serving(self, is_serving: bool) -> None:
-        """Handle promotion (True, before the volume's gate opens) or demotion (False, after it has closed)."""
+        """Handle this gateway becoming active (True) or ceasing to be active (False).
+
+        The call with True comes before the volume accepts I/O. The call with False comes after it has stopped accepting
+        I/O.
+        """
         ...
 
     def on_resized(self) -> None:
@@ -57,7 +66,7 @@ class Gateway:
         self.volume.has_lease = lambda: self.membership.has_lease
         self.listener: GatewayListener | None = None
         self.error: VolumeError | None = None
-        """The error that ended this gateway's membership, or None."""
+        """The error that ended this gateway's membership in the shared gateway record, or None."""
         self._is_paired = paired
         self._previous_client = ""  # the Ceph client address before the last reconnect
         self._started: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -84,7 +93,10 @@ class Gateway:
 
     @property
     def access_error(self) -> type[VolumeError] | None:
-        """The error type for media access commands, or None if they are served or wait for the lock."""
+        """The error with which reads and writes must fail at this gateway, or None if it is the active gateway.
+
+        The active gateway serves them, or holds them until it has the image's exclusive lock.
+        """
         membership = self.membership
         if isinstance(self.error, ImageUnusable):
             return MediumFailure
@@ -100,9 +112,10 @@ class Gateway:
         return asyncio.gather() if self.listener is None else self.listener.apply_record(record)
 
     def _close_gate(self) -> None:
-        """Close the volume's gate. If another gateway may take over, fail held requests instead of delaying them.
+        """Stop sending I/O requests to Ceph: either hold them or fail them.
 
-        The host continues on the other gateway, so a delayed write could overwrite newer data.
+        They fail if another gateway may take over. The host then continues on the other gateway, so a held write could
+        later overwrite newer data.
         """
         waits = self.error is None and self.membership.is_active
         waits |= self._is_paired and not isinstance(self.error, ImageUnusable)
@@ -153,7 +166,10 @@ class Gateway:
         await _close_with_timeout(self._leave())
 
     async def _leave(self) -> None:
-        """Release the lock and leave the record, so that another gateway can take over immediately."""
+        """Release the image's exclusive lock, remove this gateway from the gateway record, and close the image.
+
+        Another gateway can then take over without waiting for a timeout.
+        """
         self._task.cancel()
         await asyncio.wait([self._task])
         membership, self.listener = self.membership, None
@@ -205,7 +221,11 @@ class Gateway:
         return replace(record, active=record.active or client) if client in record.members else record
 
     async def _join(self) -> None:
-        """Join the record. Retry long enough for a conflicting member, maybe this array before a crash, to time out."""
+        """Add this gateway to the members of the shared gateway record. Raises ImageUnusable on a lasting conflict.
+
+        A conflicting member may be dead; for example, it may be this array before a crash. The attempt is therefore
+        repeated until such a member would have timed out.
+        """
         membership, volume = self.membership, self.volume
         await self._find_lock_owner()
         for _ in range(round(2 * MEMBER_TIMEOUT_SECONDS / HEARTBEAT_SECONDS)):
@@ -236,10 +256,10 @@ class Gateway:
         )
 
     async def _find_lock_owner(self) -> str:
-        """Return the client address of the gateway that holds the lock, or "" if the lock is free.
+        """Return the Ceph client address of the gateway that holds the image's exclusive lock, or "" if it is free.
 
-        If the holder is not a gateway, raise ImageUnusable at startup. Later, wait for the release instead, because
-        ``rbd snap create`` can take the lock briefly during a switchover.
+        If the holder is not a gateway, raise ImageUnusable at startup. After startup, wait for its release instead,
+        because ``rbd snap create`` can take the lock briefly during a switchover.
         """
         logged_owner = ""
         while True:
@@ -278,9 +298,10 @@ class Gateway:
             log.info("%s: gateway standby -> active: acquired the image's lock", image.name)
 
     async def _demote(self) -> None:
-        """Drain requests and release the lock.
+        """Go from active to standby: wait for the I/O in flight, then release the image's exclusive lock.
 
-        On timeout, raise ServerLost, so that the next gateway fences this one.
+        If the I/O does not complete in time, raise ServerLost and keep the lock. The next active gateway then fences
+        this one.
         """
         try:
             async with asyncio.timeout(_DEMOTE_TIMEOUT_SECONDS):
@@ -292,7 +313,7 @@ class Gateway:
         log.info("%s: gateway active -> standby: released the image's lock", self.volume.name)
 
     async def _stop_serving(self) -> bool:
-        """Close the gate and wait for all requests in flight. Return whether this gateway holds the lock."""
+        """Stop sending I/O to Ceph and wait for the I/O in flight. Return whether the image's lock is held here."""
         self._close_gate()
         if self.listener is not None:
             await self.listener.set_serving(False)
@@ -313,5 +334,8 @@ async def _open_image(name: ImageName, volume_id: str = "") -> RbdImage:
 
 
 async def _close_with_timeout(closing: Coroutine[None, None, None]) -> None:
-    """Run ``closing`` with a time limit. This is safe: acknowledged writes are durable, and the lock can be broken."""
+    """Run the coroutine ``closing``, which disconnects from Ceph, and wait only a limited time for it.
+
+    Not waiting longer is safe: acknowledged writes are durable, and another gateway can break the image's lock.
+    """
     await asyncio.wait([asyncio.create_task(closing)], timeout=_DEMOTE_TIMEOUT_SECONDS)

@@ -41,7 +41,10 @@ _NOT_READY_ASC: dict[type[VolumeError], AscAscq] = {
 
 
 class GatewayUnit:
-    """The link between a logical unit and its gateway: ``GatewayCoordinator``, ``OperationStore`` and listener."""
+    """The adapter that keeps a logical unit's SCSI state in step with the other gateways of its Ceph image.
+
+    The logical unit uses it as ``GatewayCoordinator`` and ``OperationStore``, and the gateway as ``GatewayListener``.
+    """
 
     replicates_reserve = True
 
@@ -76,12 +79,16 @@ class GatewayUnit:
             raise CheckCondition(SenseKey.NOT_READY, _NOT_READY_ASC[error_type])
 
     def check_membership(self) -> None:
-        """Raise CheckCondition with NOT READY if this gateway has lost its membership or its lease."""
+        """Raise CheckCondition with NOT READY if this gateway may have been evicted from the gateway record."""
         if self._gateway.error is not None or not self._gateway.membership.has_lease:
             raise CheckCondition(SenseKey.NOT_READY, _NOT_READY_ASC[self._gateway.access_error or InTransition])
 
     def group_states(self) -> dict[int, AccessState]:
-        """Return the ALUA state of each target port group. Without a lease, only local groups are reported."""
+        """Return the ALUA state of each target port group of the image's gateways.
+
+        If this gateway may have been evicted, its copy of the gateway record may be stale, so it reports only its own
+        groups.
+        """
         gateway, record = self._gateway, self._record
         active, standby = AccessState.ACTIVE_OPTIMIZED, AccessState.STANDBY
         members = record.members.items() if gateway.error is None and gateway.membership.has_lease else ()
@@ -91,7 +98,10 @@ class GatewayUnit:
         return states | dict.fromkeys(gateway.member.groups, standby if gateway.access_error is InStandby else active)
 
     async def activate(self, group: int) -> None:
-        """Make the gateway with this target port group active. If that is this gateway, wait until it has the lock."""
+        """Make the gateway that owns target port group ``group`` the active one.
+
+        If that is this gateway, wait until it holds the image's exclusive lock.
+        """
 
         def set_active(record: GatewayRecord) -> GatewayRecord:
             clients = (client for client, member in record.members.items() if group in member.groups)
@@ -111,7 +121,10 @@ class GatewayUnit:
 
     @asynccontextmanager
     async def _membership_with_timeout(self) -> AsyncIterator[Membership]:
-        """Yield the membership under a time limit. A timeout or Ceph error becomes a retryable CheckCondition."""
+        """Yield this gateway's ``Membership`` to a block that reads or updates the gateway record, with a time limit.
+
+        A timeout or a Ceph error in the block is raised as CheckCondition with NOT READY, which the host retries.
+        """
         await asyncio.sleep(0)  # asyncio.timeout needs a task, which a command gets only when it first suspends
         if self._gateway.error is not None:
             self._check_active()
@@ -124,9 +137,10 @@ class GatewayUnit:
     async def _commit(
         self, modify: Callable[[GatewayRecord], GatewayRecord], aborted: Callable[[], bool] = bool
     ) -> None:
-        """Update the record and wait until all gateways have applied it.
+        """Update the shared gateway record with ``modify``, and wait until all gateways have applied the new version.
 
-        The wait ends early if ``aborted()`` is true, because the aborting command is waiting for this one to end.
+        The wait ends early if ``aborted()`` reports that the calling SCSI command was aborted. The command that aborts
+        it waits for it to end, so waiting longer would deadlock.
         """
         async with self._membership_with_timeout() as membership:
             version = await membership.update(modify)
@@ -134,7 +148,10 @@ class GatewayUnit:
                 await self._gateway.membership.wait_for_refresh()
 
     async def persistent_reserve_out(self, order: PrOutRequest, aborted: Callable[[], bool]) -> bool:
-        """Commit a reservation request to the record. Return False for RESERVATION CONFLICT or if it was aborted."""
+        """Execute a reservation request against the shared gateway record, and wait until all gateways have applied it.
+
+        Returns True on success, and False if the request gets RESERVATION CONFLICT or was aborted.
+        """
         action, good = order.service_action, False
 
         def changed(record: GatewayRecord) -> GatewayRecord:
@@ -156,19 +173,22 @@ class GatewayUnit:
         return good
 
     async def wait_reservations_settled(self) -> None:
-        """Reread the record, so that the local reservation state is current."""
+        """Reread the shared gateway record from Ceph, so that the local reservation state is current."""
         async with self._membership_with_timeout() as membership:
             await membership.refresh()
 
     def is_releasing_reserve(self) -> bool:
-        """Return whether the RESERVE holder's local nexus is lost. If so, start releasing the reservation."""
+        """Return True if a SCSI-2 RESERVE is held by an I_T nexus that this gateway has lost.
+
+        In that case, also start a background task that releases the reservation in the gateway record.
+        """
         lost = self._has_lost_holder(self._record)
         if lost and (self._release_task is None or self._release_task.done()):
             self._release_task = asyncio.create_task(self._release_lost_reserve())
         return lost
 
     async def wait_reserve_released(self) -> None:
-        """Wait for the release that :meth:`is_releasing_reserve` started, if any."""
+        """Wait for the background task, if any, that releases the SCSI-2 RESERVE of a lost I_T nexus."""
         if self._release_task is not None:
             await asyncio.wait([self._release_task])
 
@@ -183,7 +203,10 @@ class GatewayUnit:
             await self._commit(lambda record: record.without_reserve() if self._has_lost_holder(record) else record)
 
     async def replicate_unit_change(self, change: UnitChange) -> None:
-        """Commit the unit's parameters, and any reset, to the record. On failure, restore the recorded parameters."""
+        """Share a reset or changed parameters of the logical unit, such as mode pages, with the other gateways.
+
+        The change is written to the gateway record. If that fails, the unit's parameters revert to those in the record.
+        """
         parameters = UnitChange(self._unit.parameters()).encode().decode()
 
         def changed(record: GatewayRecord) -> GatewayRecord:
@@ -202,7 +225,7 @@ class GatewayUnit:
             raise
 
     async def save(self, operation: MediumOperation | None) -> None:
-        """Store the SANITIZE or FORMAT UNIT state in the record, so that the next active gateway can resume it."""
+        """Store the SANITIZE or FORMAT UNIT state in the gateway record, so that the next active gateway can resume."""
         membership = self._gateway.membership
 
         def set_operation(record: GatewayRecord) -> GatewayRecord:
@@ -213,7 +236,10 @@ class GatewayUnit:
         await membership.update(set_operation)
 
     def apply_record(self, record: GatewayRecord) -> Awaitable[object]:
-        """Apply a new record to the logical unit. The returned awaitable completes when aborts and resets are done."""
+        """Apply a new version of the gateway record to the logical unit: ALUA state, reservations, resets, parameters.
+
+        The returned awaitable completes when the resulting aborts and resets are done.
+        """
         before, self._record = self._record, record
         effects: list[Callable[[], Awaitable[object]]] = []
         if record.active not in ("", before.active):
@@ -250,7 +276,7 @@ class GatewayUnit:
         self._unit.set_parameters(recorded if recorded.pages else self._default_parameters, tell=True)
 
     async def set_serving(self, is_serving: bool) -> None:
-        """Resume any recorded SANITIZE or FORMAT UNIT on promotion, and stop it on demotion."""
+        """Resume any unfinished SANITIZE or FORMAT UNIT when this gateway becomes active; stop it on demotion."""
         lu = self._lu
         if is_serving and (operation := self._load_operation()) is not None:
             operation.resume()

@@ -19,7 +19,7 @@ MEMBER_TIMEOUT_SECONDS = 2.0
 _CEPH_TIMEOUT_SECONDS = 7.0
 _CLOCK_DRIFT_FACTOR = 0.9
 _MAX_TIMEOUT_EXTENSIONS = 3
-"""The number of slow heartbeat rounds that may extend another member's timeout.
+"""The maximum number of times that another gateway's heartbeat timeout is extended because Ceph is slow.
 
 While Ceph is slow, no gateway can send heartbeats. The limit ensures that a dead member is still evicted.
 """
@@ -30,9 +30,10 @@ def _now() -> float:
 
 
 class Membership:
-    """One Ceph client's membership in the gateway record. Methods raise VolumeError.
+    """This gateway's membership in the gateway record, the Ceph object that all gateways of an image share.
 
-    ``apply_record`` applies each newer record, and returns an awaitable that completes with its effects.
+    A membership lasts for one Ceph connection. The callback ``apply_record`` receives each newer version of the record,
+    and returns an awaitable that completes when the version has taken effect. Methods raise VolumeError.
     """
 
     def __init__(self, image: RbdImage, apply_record: Callable[[GatewayRecord], Awaitable[object]]) -> None:
@@ -54,7 +55,7 @@ class Membership:
 
     @property
     def is_active(self) -> bool:
-        """True if the record names this client as active. It may not hold the lock yet."""
+        """True if the gateway record names this gateway as the active one. It may not hold the image's lock yet."""
         return self.record.active == self.client
 
     @property
@@ -68,23 +69,23 @@ class Membership:
         return _now() > self._last_reply_at + _CEPH_TIMEOUT_SECONDS
 
     def is_applied_by_all(self, version: int) -> bool:
-        """Return whether all members have applied this record version and one of them holds the image's lock."""
+        """Return True if every gateway has applied ``version`` of the gateway record and one holds the image's lock."""
         heartbeats = [self._heartbeats.get(client) for client in self.record.members]
         return all(heartbeat and heartbeat.version >= version for heartbeat in heartbeats) and any(
             heartbeat and heartbeat.is_serving for heartbeat in heartbeats
         )
 
     def set_serving(self, is_serving: bool) -> None:
-        """Set whether this client holds the lock, and announce it in an immediate heartbeat."""
+        """Record whether this gateway holds the image's exclusive lock, and send a heartbeat now to announce it."""
         self.is_serving = is_serving
         self._wakeup.set()
 
     async def wait_for_refresh(self) -> None:
-        """Wait for the next read of the record, for at most one heartbeat interval."""
+        """Wait until the gateway record has been read from Ceph again, but at most one heartbeat interval."""
         await _wait_for_event(self._refreshed, HEARTBEAT_SECONDS)
 
     async def refresh(self) -> None:
-        """Read the record and the heartbeats, and apply the record if it is newer."""
+        """Read the gateway record and all gateways' heartbeats from Ceph, and apply the record if it is newer."""
         record, heartbeats = await self._image.read_record()
         self._record_reply()
         clients = heartbeats.keys() | record.members.keys()
@@ -111,9 +112,9 @@ class Membership:
             self._pending_effects.put_nowait((record.version, self._apply_record(record)))
 
     async def update(self, modify: Callable[[GatewayRecord], GatewayRecord]) -> int:
-        """Update the record in a compare-and-swap loop, and return the resulting version.
+        """Change the gateway record with ``modify`` by compare-and-swap, and return the resulting version number.
 
-        The callback may run repeatedly.
+        If another gateway changes the record first, ``modify`` is called again with the newer record.
         """
         async with self._update_lock:
             await self.refresh()
@@ -133,7 +134,10 @@ class Membership:
         return written
 
     async def confirm_applied(self) -> None:
-        """Report each record version as applied once the commands that it aborts have ended. Runs until cancelled."""
+        """Acknowledge each version of the gateway record to the other gateways, through this gateway's heartbeat.
+
+        A version is acknowledged only after the SCSI commands that it aborts have ended. Runs until cancelled.
+        """
         while True:
             version, effects = await self._pending_effects.get()
             await asyncio.shield(effects)
@@ -141,7 +145,11 @@ class Membership:
             self._wakeup.set()
 
     async def run_heartbeat(self) -> None:
-        """Send heartbeats, refresh the record, renew the lease and evict timed-out members. Runs until cancelled."""
+        """Run the heartbeat loop until cancelled.
+
+        Each round sends a heartbeat, rereads the gateway record, renews this gateway's lease, and evicts gateways whose
+        heartbeats have timed out.
+        """
         while True:
             self._wakeup.clear()
             began = _now()

@@ -51,7 +51,10 @@ Waking the loop and then the host costs more than a request does.
 
 
 class _LibrbdThreadState(threading.local):
-    """The Python state of a librbd thread. Unless pinned, it is created and destroyed, with an mmap, per callback."""
+    """A way to keep the Python thread state of a librbd callback thread alive between callbacks.
+
+    Otherwise Python creates and destroys that state for every callback, which costs an mmap each time.
+    """
 
     is_pinned = False
 
@@ -91,7 +94,7 @@ class RbdImage:
             import_system_module(each, str(name), "python3-rbd and python3-rados") for each in ("rados", "rbd")
         )
         self.on_notify: Callable[[], None] = lambda: None
-        """Called when a gateway announces a change of the record. Notifications can be lost."""
+        """Called when a gateway announces that it has changed the gateway record. Notifications can be lost."""
         self._loop = asyncio.get_running_loop()
         self._exit_stack = ExitStack()
         self._closing: asyncio.Future[None] | None = None
@@ -139,7 +142,11 @@ class RbdImage:
             self._record_object = f"pairvol.{self._image.id()}"
 
     def _check_settings(self) -> None:
-        """Raise ImageUnusable without exclusive-lock, or if the image or pool overrides a required client setting."""
+        """Raise ImageUnusable if the image's settings are unsafe for a gateway.
+
+        The exclusive-lock feature must be on, and neither the image nor its pool may override a required client
+        setting.
+        """
         if not self._image.features() & self._rbd.RBD_FEATURE_EXCLUSIVE_LOCK:
             raise ImageUnusable(
                 f"{self.name}: exclusive-lock is off; run rbd feature enable {self.name.spec} exclusive-lock"
@@ -176,7 +183,7 @@ class RbdImage:
         return threads.run(self._translate_errors({})(work))
 
     async def close(self) -> None:
-        """Release the lock and disconnect. All requests from :meth:`submit` must have completed."""
+        """Release the image's lock and disconnect from Ceph. All requests from :meth:`submit` must have completed."""
 
         def close() -> None:
             for threads in (self._record_threads, self._image_threads, self._notify_threads):
@@ -192,7 +199,11 @@ class RbdImage:
         await asyncio.shield(self._closing)
 
     def submit(self, command: str, first: int | bytes, second: int, done: DoneCallback) -> None:
-        """Send one of librbd's ``aio_`` commands: with offset and length, or with data and offset."""
+        """Start asynchronous I/O by calling the librbd method ``command``, such as ``aio_read``.
+
+        ``first`` and ``second`` are the offset and length, or for a write the data and offset. ``done`` receives the
+        result.
+        """
         try:
             getattr(self._image, command)(first, second, partial(self._on_complete, done, second))
         except self._rbd.Error as error:
@@ -215,7 +226,10 @@ class RbdImage:
             self._loop.call_soon_threadsafe(self._deliver_completions)
 
     def _deliver_completions(self) -> None:
-        """Deliver queued completions, and set the threshold for the next batch (as in interrupt coalescing)."""
+        """Call the callbacks of the completed librbd requests on the event loop.
+
+        Also set how many completions must accumulate before the loop is woken again, as in interrupt coalescing.
+        """
         if self._coalesce_timer is not None:
             self._coalesce_timer.cancel()
         self._coalesce_count = (
@@ -246,13 +260,16 @@ class RbdImage:
         return self._call(self._image_threads, query)
 
     def write_undo(self, undo_record: bytes) -> "asyncio.Future[None]":
-        """Replace the undo record for atomic writes. An empty record means that no atomic write is in flight."""
+        """Store the undo record, which holds the old data of an atomic write.
+
+        An empty record means that no atomic write is in flight.
+        """
         return self._call(
             self._image_threads, lambda: self._pool.write_full(f"{self._record_object}.undo", undo_record)
         )
 
     def read_undo(self) -> "asyncio.Future[bytes]":
-        """Return the undo record last written by any gateway, or b""."""
+        """Return the old data that a gateway saved for an unfinished atomic write (the undo record), or b""."""
 
         def read() -> bytes:
             with suppress(self._rados.ObjectNotFound):
@@ -278,14 +295,14 @@ class RbdImage:
         await self._call(self._image_threads, break_lock)
 
     async def lock(self) -> None:
-        """Acquire the exclusive lock, with automatic handover to other clients disabled."""
+        """Acquire the image's exclusive lock, with automatic handover to other Ceph clients disabled."""
         await self._call(self._image_threads, lambda: self._image.lock_acquire(self._rbd.RBD_LOCK_MODE_EXCLUSIVE))
 
     async def unlock(self) -> None:
         await self._call(self._image_threads, lambda: self._image.lock_release())
 
     async def create_record(self) -> None:
-        """Create the record object with an empty record, unless it exists."""
+        """Create the RADOS object that holds the image's gateway record, with an empty record, unless it exists."""
 
         def make() -> None:
             with self._rados.WriteOpCtx() as change, suppress(self._rados.ObjectExists):
@@ -296,7 +313,7 @@ class RbdImage:
         await self._call(self._record_threads, make)
 
     async def watch(self) -> None:
-        """Subscribe to notifications on the record object, which call :attr:`on_notify`."""
+        """Subscribe to change notifications for the gateway record. Each one calls :attr:`on_notify`."""
 
         def watch() -> None:
             watching = self._exit_stack.enter_context(self._pool.watch(self._record_object, on_notify))
@@ -308,7 +325,7 @@ class RbdImage:
         await self._call(self._record_threads, watch)
 
     async def read_record(self) -> tuple[GatewayRecord, dict[str, GatewayHeartbeat]]:
-        """Read the record and all heartbeats (by client) in one atomic operation."""
+        """Read the gateway record and each gateway's heartbeat, keyed by Ceph client, in one atomic operation."""
 
         def read() -> dict[str, bytes]:
             with self._rados.ReadOpCtx() as reading:
@@ -328,7 +345,7 @@ class RbdImage:
             raise ImageUnusable(f"{self.name}: cannot read the gateway record {self._record_object}: {error}") from None
 
     async def write_record(self, record: GatewayRecord, evicted: Mapping[str, GatewayHeartbeat | None]) -> bool:
-        """Replace the previous version of the record by compare-and-swap, and delete the evicted clients' heartbeats.
+        """Store the next version of the gateway record by compare-and-swap, and delete evicted gateways' heartbeats.
 
         Returns False if the stored version has changed, or if an evicted client has sent a new heartbeat.
         """
@@ -360,7 +377,10 @@ class RbdImage:
         await self._call(self._record_threads, write)
 
     def notify(self) -> None:
-        """Prompt all gateways to reread the record. A gateway that misses this rereads it at its next heartbeat."""
+        """Notify all gateways that the gateway record has changed.
+
+        A gateway that misses the notification rereads the record at its next heartbeat.
+        """
 
         def notify() -> None:
             self._is_notify_pending = False

@@ -16,7 +16,10 @@ _OFFSET_BYTES = 8
 
 
 class RbdVolume(NetworkVolume):
-    """A ``Volume``, ``CallbackVolume`` and ``AtomicVolume`` on RBD. Its Gateway controls the gate and ``image``."""
+    """A volume on a Ceph RBD image; implements ``Volume``, ``CallbackVolume`` and ``AtomicVolume``.
+
+    Its ``Gateway`` decides when requests may be sent to Ceph, and controls ``image``, the connection to Ceph.
+    """
 
     def __init__(self, image: RbdImage, block_length: int, close: Callable[[], Awaitable[None]]) -> None:
         super().__init__(str(image.name), image.volume_id, image.size_bytes, block_length)
@@ -55,7 +58,11 @@ class RbdVolume(NetworkVolume):
         return build_extents(offset_bytes, offset_bytes + length_bytes, [*mapped, rest], self.block_length)
 
     async def write_atomic(self, offset_bytes: int, data: Buffer) -> None:
-        """Write atomically, using an undo record with the old data, because the range may span several objects."""
+        """Write atomically, even if the range spans several RADOS objects.
+
+        The old data is first saved in an undo record. If the write is interrupted, the next gateway to acquire the
+        image's lock restores that data.
+        """
         async with self._atomic_write_lock:
             undo_record = offset_bytes.to_bytes(_OFFSET_BYTES) + await self.read(offset_bytes, len(data))
             lock_generation, new = self._lock_generation, bytes(data)
@@ -70,7 +77,10 @@ class RbdVolume(NetworkVolume):
                 raise
 
     def _checked_image(self, lock_generation: int) -> RbdImage:
-        """Return the image. Raises InTransition if the lock was reacquired, which rolled the atomic write back."""
+        """Return the image for the next step of an atomic write that began at ``lock_generation``.
+
+        Raises InTransition if the image's lock has been acquired again since then, because that rolled the write back.
+        """
         if lock_generation != self._lock_generation:
             raise InTransition(f"{self.name}: the lock was lost during an atomic write")
         return self.image
@@ -79,7 +89,7 @@ class RbdVolume(NetworkVolume):
         """Do nothing, because a completed atomic write has already emptied its undo record."""
 
     async def roll_back(self) -> None:
-        """Undo an incomplete atomic write. Call with the image's lock held, before opening the gate."""
+        """Restore the old data of an interrupted atomic write. Call with the image's lock held, before serving I/O."""
         self._lock_generation += 1
         undo_record = await self.image.read_undo()
         offset, old = int.from_bytes(undo_record[:_OFFSET_BYTES]), undo_record[_OFFSET_BYTES:]

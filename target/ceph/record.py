@@ -21,7 +21,10 @@ _NO_EFFECTS = ReservationEffects(ITNexus("", bytes(6)), 0)
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """A gateway in the record: its array's serial number, its target port groups, and settings that must match."""
+    """One gateway's entry in the gateway record.
+
+    It holds the array's serial number, its target port groups, and the settings that must be equal on all gateways.
+    """
 
     serial: str
     groups: list[int]
@@ -47,7 +50,7 @@ class GatewayRecord:
     members: Mapping[str, Member] = field(default_factory=dict)
     active: str = ""
     lockers: tuple[str, ...] = ()
-    """The gateway clients that may hold the lock. A lock held by any other client is never broken."""
+    """The Ceph clients of gateways that may hold the image's exclusive lock. No other client's lock is ever broken."""
     size_bytes: int = 0
     block_length: int = 0
     paired_at: str = ""
@@ -93,7 +96,10 @@ class GatewayRecord:
         return replace(record, members=members, active="" if self.active == client else self.active)
 
     def with_locker(self, client: str) -> "GatewayRecord":
-        """Return the record with ``client`` added to ``lockers``. Store it before the client takes the lock."""
+        """Return a copy of the record that lists ``client`` as a possible holder of the image's exclusive lock.
+
+        Store the copy before the client takes the lock, so that other gateways may break that lock if the client dies.
+        """
         others = tuple(each for each in self.lockers if each != client)
         return replace(self, lockers=(*others[-2 * MAX_GATEWAYS :], client))
 

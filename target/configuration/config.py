@@ -52,7 +52,7 @@ class ArrayConfig:
     discovery: AccessConfig = NO_AUTH
     """The CHAP accounts for discovery sessions. The other fields of this rule are unused."""
     portal_groups: tuple[PortalGroupConfig, ...] = ()
-    """The portal groups other than group 1, and any settings of group 1, whose addresses are in ``portals``."""
+    """The explicitly configured portal groups. Group 1 may have settings here, but its addresses are in ``portals``."""
     background_rate: int = DEFAULT_BACKGROUND_RATE
     """The write rate limit of SANITIZE and FORMAT UNIT in bytes per second, shared by all volumes."""
     witness: WitnessConfig | None = None

@@ -122,10 +122,10 @@ def _format_toml(value: object) -> str:
 def is_volume_replaced(
     config: ArrayConfig, pair: PairConfig, current: PairParameters, stored_pairs: Mapping[str, StoredPair]
 ) -> bool:
-    """Return True if the pair's backing store has an unknown volume ID instead of the one it was created with.
+    """Return True if the pair's backing store is not the one that the pair was created with, judging by volume ID.
 
-    Raises UserError if the backing store belongs to another pair, or if its size has changed other than by growth of
-    the original volume.
+    Raises UserError if the backing store belongs to another pair. Also raises UserError if the size has changed, unless
+    this is the original backing store and it has grown.
     """
     stored = stored_pairs.get(pair.name)
     if stored is None:
@@ -170,8 +170,8 @@ def check_sizes(config: ArrayConfig, sizes: Mapping[str, int]) -> None:
 def first_new_region(stored: StoredPair | None, current: PairParameters, *, p_vol: bool) -> int | None:
     """Return the first bitmap region to mark dirty because the volume has grown, or None if it has not grown.
 
-    Only the P-VOL marks the added regions. For an S-VOL the result lies past the end of the volume, because dirty bits
-    on an S-VOL mean that it has writes that the P-VOL lacks.
+    On the P-VOL, all added regions become dirty. On an S-VOL none must, because dirty bits there mean that it has
+    writes that the P-VOL lacks. For an S-VOL the result is therefore a region past the end of the volume.
     """
     if stored is None or current.size_bytes <= stored.parameters.size_bytes:
         return None

@@ -66,7 +66,8 @@ def volume_changes(old: ArrayConfig, new: ArrayConfig) -> VolumeChanges:
 class PairChanges:
     """The pairs that a reload attaches (``added``) and detaches (``removed``).
 
-    A changed pair is in both. So are the other pairs of its consistency group, because a group changes atomically.
+    A pair whose settings have changed is in both ``added`` and ``removed``. So are the other pairs of its consistency
+    group, because a group changes atomically.
     """
 
     added: tuple[PairConfig, ...]
@@ -138,7 +139,7 @@ def check_new_size(config: VolumeConfig, size_bytes: int, file_bytes: int, sourc
     """Return the size in bytes that a volume will have after the reload.
 
     ``size_bytes`` is the size now served, and ``file_bytes`` the size of the backing store. Raises UserError if the new
-    size is smaller than either, or is not a multiple of the block length.
+    size is smaller than one of these two sizes, or is not a multiple of the block length.
     """
     wanted = file_bytes if config.size_bytes is None else config.size_bytes
     where = f"{source}: volume {config.name}"

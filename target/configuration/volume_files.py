@@ -57,7 +57,10 @@ def _candidate_paths(config: ArrayConfig, file: str, used: set[str]) -> Iterator
 
 
 def keep_equivalent_paths(old: ArrayConfig, new: ArrayConfig) -> ArrayConfig:
-    """Return ``new``, but keep a volume's old path if its new path refers to the same file."""
+    """Return the configuration ``new``, with a volume's path from ``old`` if both paths name the same file.
+
+    A reload then does not mistake a different spelling of the path for a change of the backing store.
+    """
     before = {volume.name: volume.file for volume in old.volumes}
     volumes = (
         replace(volume, file=before[volume.name])

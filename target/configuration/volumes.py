@@ -191,7 +191,10 @@ def _parse_volume(table: ConfigTable, number: int) -> VolumeConfig:
 
 
 def _check_remote(volume: VolumeConfig, where: str) -> VolumeConfig:
-    """Return ``volume`` if its RBD or NBD settings are valid and compatible with its others; else raise UserError."""
+    """Validate the RBD or NBD settings of ``volume`` and return it.
+
+    Raises UserError if they are malformed, or conflict with another setting such as a size or encryption.
+    """
     if volume.rbd is None and (volume.ceph_conf or volume.ceph_user):
         raise UserError(f"{where}: the Ceph configuration file and user require rbd=POOL/IMAGE")
     if volume.remote_url is None:

@@ -20,9 +20,10 @@ On timeout it raises TimeoutError and leaves the task running.
 
 
 class BackgroundTasks:
-    """The background tasks of a pair. Holds strong references, which asyncio does not, and logs task failures.
+    """The set of running background tasks of a pair. It logs their failures.
 
-    The set stays small, because new requests are rejected while one is in progress.
+    It also keeps the tasks from being garbage collected, because asyncio holds only weak references. The set stays
+    small, because a pair rejects new requests while one is in progress.
     """
 
     def __init__(self, label: str) -> None:

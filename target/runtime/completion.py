@@ -11,7 +11,11 @@ T = TypeVar("T")
 
 
 class Completion(Generic[T]):
-    """A one-shot result. It is completed from an event-loop callback, outside any task, with all state consistent."""
+    """A lightweight future: it delivers one result or exception to one callback.
+
+    Complete it only from an event-loop callback, outside any task, and only when all shared state is consistent,
+    because the callback runs immediately.
+    """
 
     __slots__ = ("callback", "result", "transform")
 

@@ -11,7 +11,10 @@ T = TypeVar("T")
 
 
 class _SuspendedCoroutine(Generic[T]):
-    """An awaitable that resumes a coroutine that has already yielded ``waits_for``."""
+    """An awaitable that continues a coroutine that was started outside a Task and has suspended.
+
+    ``waits_for`` is the object, usually a future, that the coroutine yielded when it suspended.
+    """
 
     def __init__(self, coroutine: Coroutine[Any, Any, T], waits_for: Any) -> None:
         self._coroutine = coroutine
@@ -53,5 +56,8 @@ def start(coroutine: Coroutine[Any, Any, T], done: Callable[[T], None]) -> async
 
 
 def resume_in_task(coroutine: Coroutine[Any, Any, T], waits_for: Any, done: Callable[[T], None]) -> asyncio.Task[None]:
-    """Create a Task that finishes a coroutine that has yielded ``waits_for``, and passes its result to ``done``."""
+    """Create a Task that finishes a suspended coroutine and passes its result to ``done``.
+
+    The coroutine was started outside a Task. ``waits_for`` is the object, usually a future, that it yielded.
+    """
     return asyncio.get_running_loop().create_task(_finish(_SuspendedCoroutine(coroutine, waits_for), done))

@@ -14,11 +14,11 @@ from target.runtime.loop_handoff import BlockingCall, HandoffLoop
 TESTED_VERSIONS: Final = ((3, 11), (3, 12), (3, 13), (3, 14), (3, 15))
 """Add a version of CPython when tests/unit/{runtime,iscsi,link} pass on it, and list it in pyproject.toml."""
 _SELF_CHECK_TIMEOUT_SECONDS = 20.0
-"""The self-check takes about a millisecond and waits for events only. This limit ends one that deadlocks."""
+"""The time limit that ends a deadlocked self-check of the event-loop handoff. A healthy one takes about 1 ms."""
 
 
 def find_handoff_obstacle() -> str:
-    """Return why the handoff cannot be used, or an empty string if it can."""
+    """Return why this interpreter cannot move a blocked event loop to another thread, or "" if it can."""
     major, minor = sys.version_info[:2]
     if sys.implementation.name != "cpython" or (major, minor) not in TESTED_VERSIONS:
         return f"it has not been tested with {sys.implementation.name} {major}.{minor}"
@@ -52,9 +52,10 @@ def _find_missing_names(loop: asyncio.AbstractEventLoop) -> list[str]:
 
 
 class _SelfCheckLoop(HandoffLoop):
-    """A loop for one handoff: a task blocks, a second task with the same context runs, the first resumes.
+    """An event loop that tests whether a blocked loop can be handed to another thread on this interpreter.
 
-    The calling thread takes the place of the thread that watches blocking calls, so nothing depends on timing.
+    In the test, one task blocks, a second task with the same ``contextvars`` context runs, and the first task resumes.
+    The calling thread triggers the handoff instead of the monitor thread, so the result does not depend on timing.
     """
 
     def __init__(self) -> None:
@@ -65,7 +66,10 @@ class _SelfCheckLoop(HandoffLoop):
         self._failures: SimpleQueue[str] = SimpleQueue()  # an empty string for each stage that has passed
 
     def check(self) -> str:
-        """Return the first failure, or an empty string. After a failure, daemon threads may be left blocked."""
+        """Run one test handoff of the event loop. Return a description of the first failure, or "" on success.
+
+        After a failure, daemon threads may be left blocked.
+        """
         threading.Thread(target=self._run_loop, name="handoff-check", daemon=True).start()
         try:
             if failure := self._failures.get(timeout=_SELF_CHECK_TIMEOUT_SECONDS):
@@ -78,7 +82,10 @@ class _SelfCheckLoop(HandoffLoop):
             return repr(error)
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """Report the error. An ordinary handler would be run in the failed callback's context, and fail as well."""
+        """Record an exception from a loop callback as a failure of the self-check.
+
+        An ordinary exception handler would run in the failed callback's ``contextvars`` context, and fail as well.
+        """
         self._fail(context.get("exception") or context["message"])
 
     def _fail(self, cause: object) -> None:

@@ -24,7 +24,10 @@ from selectors import BaseSelector
 from typing import Any, Final, TypeAlias
 
 HANDOFF_AFTER_SECONDS: Final = 0.004
-"""The monitor's poll interval. A call that blocks longer triggers a handoff, within twice this time."""
+"""How often the monitor thread checks for a callback that is blocked in disk I/O.
+
+If a call blocks for longer than this, another thread takes over the event loop within twice this time.
+"""
 _MAX_IDLE_POLLS: Final = 25
 """The number of polls without a blocking call after which the monitor sleeps until it is woken."""
 
@@ -34,7 +37,10 @@ BlockingCall: TypeAlias = tuple[object, float]
 
 
 def current_handoff() -> "Handoff | None":
-    """Return the handoff of the running loop. If it has none, callbacks must not write to a disk."""
+    """Return the ``Handoff`` that moves the running loop to another thread if a callback blocks.
+
+    Returns None on an ordinary event loop. Callbacks must then not write to a disk, because that could stall the loop.
+    """
     loop = asyncio.get_running_loop()
     return loop.handoff if isinstance(loop, HandoffLoop) else None
 
@@ -58,10 +64,10 @@ class _ReadyQueue(deque[asyncio.Handle]):
         self.blocked_callbacks = 0
 
     def popleft(self) -> asyncio.Handle:
-        """Return the next callback, in a context that can be entered.
+        """Remove and return the next callback to run, with a copy of its ``contextvars`` context if that is in use.
 
-        A blocked callback stays inside its ``contextvars`` context, which no second thread can enter. Other callbacks
-        may have the same one (those of the same transport, or of tasks that share it), and get a copy.
+        A callback that is blocked in disk I/O stays inside its context, and no second thread can enter that context.
+        Other callbacks may share it, for example those of the same transport.
         """
         if not self:  # a resumed thread finishes its iteration, but other threads have already run its callbacks
             return asyncio.Handle(noop, (), self._loop)
@@ -101,10 +107,16 @@ class Handoff:
 
     def __init__(self, loop: "HandoffLoop") -> None:
         self.blocking_calls: list[BlockingCall] = []
-        """A callback appends a new entry before a blocking call, and removes it afterwards. If the entry is gone, the
-        callback calls :meth:`reacquire_loop`."""
+        """The blocking calls in progress in loop callbacks, which the monitor thread watches.
+
+        A callback appends an entry before its call and removes the entry afterwards. If the entry is already gone,
+        another thread has taken over the loop, and the callback must call :meth:`reacquire_loop`.
+        """
         self.is_monitor_idle = True
-        """True if the callback has to call :meth:`wake_monitor` after appending its entry."""
+        """True while the monitor thread is asleep or not started.
+
+        A callback that adds an entry to :attr:`blocking_calls` must then call :meth:`wake_monitor`.
+        """
         self._loop = loop
         self._handed_off: dict[BlockingCall, asyncio.Task[Any] | None] = {}  # the task of each blocked callback
         self._spare_threads: list[_ParkedThread] = []
@@ -138,7 +150,10 @@ class Handoff:
                     self.hand_off(call)
 
     def hand_off(self, call: BlockingCall) -> None:
-        """Hand the loop to another thread, unless the blocking call has returned."""
+        """Make another thread run the event loop, because its current thread is blocked in ``call``.
+
+        Does nothing if the call has already returned.
+        """
         task = asyncio.current_task(self._loop) if _CURRENT_TASK_IS_PER_LOOP else None
         self._handed_off[call] = task
         try:
@@ -180,7 +195,10 @@ class Handoff:
 
 
 class HandoffLoop(asyncio.SelectorEventLoop):
-    """A selector event loop with the handoff. Not for asyncio's debug mode, which insists on one thread."""
+    """An event loop that another thread takes over while a callback is blocked in disk I/O.
+
+    It does not work in asyncio's debug mode, which requires a loop to stay in one thread.
+    """
 
     _ready: _ReadyQueue
     _stopping: bool
@@ -191,7 +209,10 @@ class HandoffLoop(asyncio.SelectorEventLoop):
         self._ready = _ReadyQueue(self)
         self.handoff = Handoff(self)
         self.on_handoff: Callable[[], None] = noop
-        """The remaining work of the callback that makes a blocking call. Runs first in the thread that takes over."""
+        """A function that continues the other work of a callback that is blocked in disk I/O.
+
+        The thread that takes over the event loop runs it before any other callback.
+        """
 
     @property
     def ready_count(self) -> int:
@@ -199,12 +220,15 @@ class HandoffLoop(asyncio.SelectorEventLoop):
         return len(self._ready)
 
     def prepare_handoff(self) -> None:
-        """Count a blocked callback, and schedule :attr:`on_handoff` ahead of all other ready callbacks."""
+        """Prepare the loop to run in another thread while the current callback is blocked.
+
+        Counts the callback as blocked, and schedules :attr:`on_handoff` ahead of all other ready callbacks.
+        """
         self._ready.blocked_callbacks += 1
         self._ready.appendleft(asyncio.Handle(self.on_handoff, (), self))
 
     def finish_handoff(self) -> None:
-        """Record that a blocked callback runs again."""
+        """Stop counting a callback as blocked, because its disk I/O has returned and its thread has the loop again."""
         self._ready.blocked_callbacks -= 1
 
     def run_until_stopped(self) -> None:

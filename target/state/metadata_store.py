@@ -87,8 +87,9 @@ _Statement: TypeAlias = tuple[str, tuple[object, ...]]
 class MetadataStore:
     """The metadata database of one array. If ``path`` is None, it is in memory (for an array without pairs).
 
-    A new database stores ``serial``. An existing one must match ``serial`` only if ``given`` is true. The ``load_*``
-    methods block, and are meant for startup and reload.
+    A new database stores the array's serial number ``serial``. If ``given`` is true, the serial number was configured
+    explicitly, and an existing database must have the same one. The ``load_*`` methods block, and are meant for startup
+    and reload.
     """
 
     def __init__(self, path: Path | None, serial: str, *, given: bool = True) -> None:
@@ -209,14 +210,21 @@ class MetadataStore:
         await self._execute_all("the generation numbers", (own, peer))
 
     def record_startup(self, boot_id: str) -> bool:
-        """Durably record the boot ID. Return True if the machine crashed or lost power during the previous run."""
+        """Durably record that the array is running, together with the kernel's ``boot_id``.
+
+        Returns True if the previous run did not shut down cleanly and had another boot ID. That means that the machine
+        crashed or lost power.
+        """
         before = self._fetch_one("SELECT boot FROM running")
         self._write_blocking("DELETE FROM running")
         self._write_blocking("INSERT INTO running VALUES (?)", boot_id)
         return before is not None and before[0] != boot_id
 
     def record_clean_shutdown(self) -> None:
-        """Clear the record of :meth:`record_startup`. Call after all volumes have been flushed."""
+        """Durably record a clean shutdown, so that the next start does not assume a machine crash.
+
+        Call this after all volumes have been flushed.
+        """
         self._write_blocking("DELETE FROM running")
 
     def load_witness_generation(self) -> int:
@@ -225,7 +233,7 @@ class MetadataStore:
         return row[0] or 0
 
     async def save_witness_generation(self, generation: int) -> None:
-        """Durably store the witness generation. Raises MediumFailure."""
+        """Durably store the highest generation number that this array writes to the witness. Raises MediumFailure."""
         statements: tuple[_Statement, ...] = (
             ("DELETE FROM witness_mark", ()),
             ("INSERT INTO witness_mark VALUES (?)", (generation,)),
@@ -295,9 +303,10 @@ class MetadataStore:
         return known
 
     def save_pair_parameters(self, name: str, parameters: PairParameters, rolled_back: tuple[str, ...]) -> None:
-        """Set the parameters that are stored with a pair's record from now on. Blocks; raises UserError.
+        """Set the creation parameters, such as volume ID and size, that are saved with the pair's record from now on.
 
-        If the pair already exists, its stored parameters and ``rolled_back`` field are updated immediately.
+        If the pair already exists, its stored parameters are updated immediately. So is ``rolled_back``, the serial
+        numbers of the arrays whose replica was rolled back. Blocks; raises UserError.
         """
         self._pair_parameters[name] = parameters
         values = replace(self.load_pair(name), rolled_back=rolled_back).encode(), parameters.encode()
@@ -324,7 +333,10 @@ class MetadataStore:
             self._wwids |= self._retained_wwids(name, record)
 
     def _retained_wwids(self, name: str, record: PairRecord) -> dict[str, str]:
-        """Return {volume ID: WWID to keep} if the record is that of a deleted pair, else an empty mapping."""
+        """Return the WWID that a volume keeps after its pair is deleted, as {volume ID: WWID}.
+
+        The mapping is empty unless ``record`` describes a deleted pair.
+        """
         if (
             record.state is not PairState.SMPL
             or not record.committed.wwid
@@ -352,11 +364,14 @@ class MetadataStore:
         await self._execute(what, "INSERT OR REPLACE INTO pair_reservation VALUES (?, ?, ?)", row)
 
     def load_files(self) -> dict[str, bool]:
-        """Return every volume file ever served, mapped to whether the last configuration included it."""
+        """Return every volume file that the array has ever served, mapped to True if the last configuration had it."""
         return {str(file): bool(served) for file, served in self._fetch_all("SELECT file, served FROM volume_file")}
 
     async def save_files(self, served: Mapping[str, bool]) -> None:
-        """Durably store the served flag of the given files, leaving other files unchanged. Raises MediumFailure."""
+        """Durably store for each given volume file whether the array now serves it.
+
+        The entries of other files are unchanged. Raises MediumFailure.
+        """
         statement = "INSERT OR REPLACE INTO volume_file VALUES (?, ?)"
         if served:
             await self._execute_all("the list of volume files", [(statement, row) for row in served.items()])
@@ -398,7 +413,7 @@ class MetadataStore:
         await self._execute_all(what, [(statement, values)])
 
     async def _execute_all(self, what: str, statements: Sequence[_Statement]) -> None:
-        """Commit the statements in one transaction. Raises MediumFailure, with ``what`` naming the data."""
+        """Commit SQL statements in one transaction. Raises MediumFailure; ``what`` names the data in its message."""
         try:
             await self._thread.run(partial(self._commit, statements))
         except (sqlite3.Error, OSError) as error:

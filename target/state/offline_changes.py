@@ -27,9 +27,10 @@ class OfflineChangeDetector:
         self._file_stats = store.load_file_stats()
 
     async def find_changed(self, files: Mapping[str, Path]) -> frozenset[str]:
-        """Return the pairs whose file has changed. Call before opening the files: preallocation updates the mtime.
+        """Return the names of the pairs whose file's size or mtime has changed since the last clean shutdown.
 
-        The entries of changed files are kept until :meth:`clear`, by which time the pair records hold the result.
+        Call this before opening the files, because preallocation updates the mtime. The stored size and mtime of a
+        changed file are kept until :meth:`clear`. By then, the pair's record holds the result.
         """
         unchanged = {
             name: _is_unchanged(files[name], recorded) for name, recorded in self._file_stats.items() if name in files
@@ -38,12 +39,19 @@ class OfflineChangeDetector:
         return frozenset(name for name, same in unchanged.items() if same is False)
 
     async def clear(self) -> None:
-        """Durably delete all recorded entries. Call before the first write. Raises MediumFailure."""
+        """Durably delete the sizes and mtimes stored at the last shutdown. Raises MediumFailure.
+
+        Call this before the first write to a volume. Otherwise, after a crash, the array's own writes would look like
+        offline changes.
+        """
         await self._store.save_file_stats(dict.fromkeys(self._file_stats))
         self._file_stats = {}
 
     async def record(self, files: Mapping[str, Path]) -> None:
-        """Record size and mtime after the last write. Entries of files that a failed start did not open are kept."""
+        """Store the size and mtime of each pair's file for the next start. Call at shutdown, after the last write.
+
+        If a failed start never opened a file, its previously stored values are kept.
+        """
         states = self._file_stats | await asyncio.to_thread(
             lambda: {name: _sync_and_stat(path) for name, path in files.items()}
         )

@@ -48,10 +48,10 @@ class SanitizeStore:
         self._detached: dict[str, MediumOperation] = {}  # by volume ID, for removed volumes that may be added again
 
     def attach(self, unit: LogicalUnit, volume_name: str, volume_id: str, file: str | None) -> None:
-        """Restore a logical unit's unfinished operation, which blocks host access. Call before the unit is served.
+        """Restore a logical unit's unfinished SANITIZE or FORMAT UNIT, if any. Call before the unit is served.
 
-        Operations are keyed by volume ID, so they follow a renamed volume. ``file`` is None for a volume in memory.
-        :meth:`resume` continues the operation.
+        Such an operation blocks host access; :meth:`resume` continues it. Operations are keyed by volume ID, so they
+        follow a renamed volume. ``file`` is None for a volume in memory.
         """
         unit.throttle = self._throttle
         if file is None:
@@ -76,12 +76,12 @@ class SanitizeStore:
         unit.operation = BackgroundOperation(unit, operation)
 
     def resume(self, unit: LogicalUnit) -> None:
-        """Continue the unit's unfinished operation, if any. Call once the volume is writable."""
+        """Continue the unit's unfinished SANITIZE or FORMAT UNIT, if any. Call once the volume is writable."""
         if unit.operation is not None and not unit.operation.is_running:
             unit.operation.resume()
 
     async def detach(self, unit: LogicalUnit) -> None:
-        """Stop the unit's operation and remember its progress. Call before closing the volume."""
+        """Stop the unit's running SANITIZE or FORMAT UNIT and remember its progress. Call before closing the volume."""
         if unit.operation is not None:
             await unit.operation.stop()
         if unit.operation is not None and isinstance(unit.operation_store, VolumeOperationStore):

@@ -23,9 +23,9 @@ class ServedFiles:
         self._served = store.load_files()
 
     def check(self, volume: VolumeConfig, volumes: Iterable[VolumeConfig]) -> None:
-        """Raise UserError if a volume's file has vanished or seems swapped with another. Call before opening it.
+        """Raise UserError if a volume's file was served before and is now missing, or seems swapped with another file.
 
-        ``volumes`` lists all volumes of the array.
+        Call this before opening the file. ``volumes`` lists all volumes of the array.
         """
         if volume.file is None or volume.size_bytes is None:  # a file is only created if a size is given
             return
@@ -84,7 +84,11 @@ class ServedFiles:
 
 
 def _report_missing(path: Path, *, beside_metadata: bool) -> None:
-    """Raise UserError for a missing file, or only warn if it was beside the metadata and so must have been deleted."""
+    """Report a missing volume file that the array has served before.
+
+    Raises UserError, because the file's file system may be unmounted. If the file was in the same directory as the
+    metadata, it must have been deleted instead, so only a warning is logged.
+    """
     if not beside_metadata:
         raise UserError(
             f"volume file {path} is missing: is its file system mounted? To serve a new, empty one: touch {path}"

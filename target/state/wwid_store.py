@@ -16,17 +16,21 @@ from target.volumes.volume_identity import check_unique_volume_ids
 
 
 def check_unique_wwids(volumes: Iterable[object], store: MetadataStore) -> None:
-    """Raise UserError if two files have the same WWID. The error blames the file whose WWID is its own volume ID."""
+    """Raise UserError if two volume files would show hosts the same WWID.
+
+    If one file kept the WWID from a deleted pair, the error names the other file as the duplicate.
+    """
     files = [volume for volume in volumes if isinstance(volume, FileVolume)]
     files.sort(key=lambda volume: store.wwid_for(volume.volume_id) == volume.volume_id)
     check_unique_volume_ids((volume.path, store.wwid_for(volume.volume_id)) for volume in files)
 
 
 def reset_if_other_volume(record: PairRecord, serial: str, wwid: str) -> PairRecord:
-    """Return an SMPL pair's record, reset to a new empty epoch if it refers to a volume that has been replaced.
+    """Return a deleted (SMPL) pair's record, emptied if the pair's volume has since been replaced by another.
 
-    The replaced volume may still be served, so the new one must not inherit its WWID. The new epoch propagates the
-    reset to the peer. Any other record is returned unchanged.
+    The record holds the old volume's WWID. The new volume must not inherit it, because the old one may still be served.
+    The emptied record has the next epoch number, so that the peer adopts it too. Any other record is returned
+    unchanged.
     """
     committed = record.committed
     if record.state is not PairState.SMPL or record.prepared is not None or committed.wwid_at(serial, wwid) == wwid:
@@ -35,6 +39,9 @@ def reset_if_other_volume(record: PairRecord, serial: str, wwid: str) -> PairRec
 
 
 def retain_wwid(replica: Replica) -> None:
-    """Make the pair's WWID the volume's own once the pair is deleted. Call after every pair change."""
+    """If the replica's pair has been deleted, make the WWID that hosts now see the volume's own identity.
+
+    Call this after every state change of the pair.
+    """
     if replica.role is PairRole.SMPL and replica.wwid != replica.identity.volume_id:
         replica.identity = replace(replica.identity, volume_id=replica.wwid)

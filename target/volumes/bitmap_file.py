@@ -31,9 +31,9 @@ class BitmapFile:
     def load(self, bitmap: DirtyBitmap, *, paired: bool, new_from: int | None = None) -> bool:
         """Load the file into ``bitmap``. If no bitmap was saved, create the file and return False. Raises UserError.
 
-        Without a saved bitmap, all regions of a paired volume are dirty. The new file is synced before it is renamed
-        into place, so a crash cannot leave one with fewer dirty bits. If the volume has grown, ``new_from`` is the
-        first new region; all regions from there on are set dirty.
+        If no bitmap was saved and the volume is ``paired``, all regions are set dirty. The new file is synced before it
+        is renamed into place, so a crash cannot leave a file with fewer dirty bits. If the volume has grown,
+        ``new_from`` is the first new region; all regions from there on are set dirty.
         """
         try:
             saved = self._path.read_bytes() if self._path.exists() else b""

@@ -115,7 +115,10 @@ class FileVolume:
         self._errors = WriteBackErrors(descriptor)
         self._errors_seen = 0
         self.unflushed = UnflushedWrites()
-        """The unflushed and lost ranges. Replaced by the caller when it reopens a file that had lost writes."""
+        """The ranges that are not flushed yet, and those lost to writeback errors.
+
+        When a file with lost writes is reopened, the caller replaces this with the object from the earlier open.
+        """
         self.needs_first_flush = False
         """True until a flush has shown whether the previous process's writes have reached the disk."""
 
@@ -158,7 +161,10 @@ class FileVolume:
         return volume
 
     def _track_inherited_writes(self) -> None:
-        """Treat the whole volume as unflushed, unless the kernel confirms that it is clean, as it usually is."""
+        """At open, treat the whole volume as unflushed, because a previous process may have left dirty pages.
+
+        This is skipped in the usual case that the kernel reports no dirty pages and no writeback error for the file.
+        """
         if self._is_in_memory:
             return
         errors = self._errors
@@ -194,7 +200,10 @@ class FileVolume:
         return bool(self.unflushed.lost_ranges)
 
     def clear_lost_writes(self) -> None:
-        """Discard the lost ranges and pending writeback errors; the caller takes over recovery (``CachedVolume``)."""
+        """Forget the ranges lost to writeback errors, so that flushes can succeed again (``CachedVolume``).
+
+        Pending writeback errors are discarded too. The caller becomes responsible for restoring the lost data.
+        """
         self._errors.drain()
         self._errors_seen = self._errors.count
         self.unflushed.clear_lost()
@@ -238,7 +247,10 @@ class FileVolume:
         return done == (len(buffers[0]) if len(buffers) == 1 else sum(map(len, buffers)))
 
     def writev_now(self, offset_bytes: int, parts: list[memoryview]) -> bool:
-        """Write inline if page-aligned and the disk is not stalled; return success (``VectoredVolume``)."""
+        """Try to write ``parts`` to the page cache on the event loop; return True on success (``VectoredVolume``).
+
+        The write is attempted only if it is page-aligned and the disk is not stalled.
+        """
         length = len(parts[0]) if len(parts) == 1 else sum(map(len, parts))
         if (offset_bytes | length) & _PAGE_OFFSET_MASK or self._is_writing_inline or self._handoff is None:
             return False
@@ -284,7 +296,7 @@ class FileVolume:
     def _write_inline(
         self, write: Callable[[int, Any, int], int], data: Any, offset_bytes: int, length_bytes: int
     ) -> int:
-        """Call ``write`` on the event loop, registered as a blocking call so that a hung disk triggers a handoff."""
+        """Call ``write`` on the event loop. If it hangs on the disk, another thread takes over the loop."""
         recent = self.unflushed.recent
         recent.append((offset_bytes, length_bytes))
         if len(recent) > MAX_EXACT_RANGES:
@@ -324,10 +336,11 @@ class FileVolume:
             self._record_stall(ended, switches)
 
     def _record_stall(self, ended: float, switches: int | None) -> None:
-        """Record a slow write. If the thread slept in it, send writes to worker threads for the backoff period.
+        """Record a slow write. If it waited for the disk, send further writes to worker threads for a backoff period.
 
-        The write may only have been preempted, in which case threads would not help. The first slow write therefore
-        only turns on the counting of voluntary context switches.
+        A write can also be slow because its thread was preempted, and then worker threads would not help. A voluntary
+        context switch shows that it waited. Those are counted only after a first slow write, so that one never diverts
+        writes.
         """
         self._detect_stalls_until = ended + _STALL_BACKOFF_SECONDS
         if switches is not None and _voluntary_switches() > switches:
@@ -427,7 +440,11 @@ class FileVolume:
             os.close(descriptor)
 
     async def _modify(self, offset_bytes: int, length_bytes: int, work: Callable[[], None]) -> None:
-        """Run a write or unmap in a thread. The range is recorded again afterwards, in case a flush overtook it."""
+        """Run a write or unmap in a worker thread, and track its range as unflushed.
+
+        The range is recorded both before and after the write, because a flush that ran concurrently may not have
+        covered it.
+        """
         unflushed = self.unflushed
         unflushed.record_write(offset_bytes, length_bytes)
         losses = unflushed.loss_count
@@ -438,7 +455,10 @@ class FileVolume:
     async def _modify_durably(
         self, offset_bytes: int, length_bytes: int, work: Callable[[], None], executor: ThreadPoolExecutor | None = None
     ) -> None:
-        """Run a durable write in a thread. Like a flush, it raises MediumFailure while any range is lost."""
+        """Run a durable write, such as one with FUA, in a worker thread.
+
+        Like a flush, it raises MediumFailure while any range of the volume is lost to a writeback error.
+        """
         unflushed = self.unflushed
         unflushed.record_write(offset_bytes, length_bytes)
         losses = unflushed.loss_count
@@ -497,7 +517,7 @@ class FileVolume:
     # The following methods block and normally run in worker threads.
 
     def _run_change(self, work: Callable[[], None]) -> None:
-        """Call ``work``, and record its start for :attr:`is_stalled`."""
+        """Run the write or unmap ``work``, and record its start time so that :attr:`is_stalled` can detect a hang."""
         thread = threading.get_ident()
         self._changing_since[thread] = monotonic()
         try:

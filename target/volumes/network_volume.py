@@ -51,7 +51,11 @@ def build_extents(start: int, end: int, mapped: Iterable[tuple[int, int]], block
 
 
 class NetworkVolume:
-    """A remote volume with a request gate that passes, holds or rejects requests. Initially it holds them."""
+    """The base class of volumes on a storage server (NBD or RBD).
+
+    Every request first passes a gate. An open gate lets requests go to the server. A closed gate holds or fails them,
+    for example during a reconnect. Initially the gate holds them.
+    """
 
     def __init__(self, name: str, volume_id: str, size_bytes: int, block_length: int) -> None:
         self.name = name
@@ -79,11 +83,11 @@ class NetworkVolume:
 
     @property
     def is_stalled(self) -> bool:
-        """True while new requests would wait at the gate."""
+        """True while new requests would be held instead of sent to the server."""
         return self._gate_error is None and (not self.is_open or bool(self._abandoned) or not self.has_lease())
 
     async def grow(self, size_bytes: int) -> None:
-        """Grow the volume, up to ``backing_bytes``."""
+        """Grow the size served to hosts, at most to the size that the server last reported (``backing_bytes``)."""
         assert self.size_bytes <= size_bytes <= self.backing_bytes
         self.size_bytes = size_bytes
 
@@ -93,17 +97,20 @@ class NetworkVolume:
         self.wake_waiters()
 
     def close_gate(self, error_type: type[VolumeError] | None = None) -> None:
-        """Hold requests, or if an error type is given, fail new and waiting requests with it."""
+        """Stop sending requests to the server. They wait, or if ``error_type`` is given, fail with that error.
+
+        This applies to both new requests and those already waiting.
+        """
         self.is_open, self._gate_error = False, error_type
         self.wake_waiters()
 
     def request_reconnect(self) -> None:
-        """Close the gate and signal that the connection must be re-established."""
+        """Stop sending requests to the server, and signal that the connection must be re-established."""
         self.is_open = False
         self.disconnected.set()
 
     def wake_waiters(self) -> None:
-        """Make waiting requests check the gate again."""
+        """Make the held requests check again whether they may be sent to the server or must fail."""
         self._gate_changed.set_result(None)
         self._gate_changed = self._loop.create_future()
 
@@ -111,9 +118,10 @@ class NetworkVolume:
         return inf if self.timeout_seconds is None else self._loop.time() + self.timeout_seconds
 
     async def _request(self, submit: Callable[[DoneCallback], object], deadline: float | None = None) -> Any:
-        """Wait for the gate, send a request and return its result, retrying after ServerLost. Raises VolumeError.
+        """Send a request to the server as soon as that is allowed, and return its result. Raises VolumeError.
 
-        ``asyncio.timeout`` cannot be used, because commands start eagerly, outside any task.
+        If the connection is lost, the request is sent again after the reconnect. The timeout does not use
+        ``asyncio.timeout``, because SCSI commands start outside any task.
         """
         deadline = deadline or self._deadline()
         while True:
@@ -127,9 +135,9 @@ class NetworkVolume:
                 return await self._request_ungated(submit, deadline)
 
     def _try_request(self, submit: Callable[[DoneCallback], object], done: DoneCallback) -> bool:
-        """Send a request with a callback, avoiding the cost of a task, future and timer.
+        """Send a request to the server now and pass its result to ``done``, avoiding a task, future and timer.
 
-        False if the gate is closed.
+        Returns False, and sends nothing, if requests must currently wait or fail.
         """
         if not self.is_open or self._abandoned or not self.has_lease():
             return False
@@ -151,7 +159,7 @@ class NetworkVolume:
             done(task.exception() or task.result())
 
     async def _request_ungated(self, submit: Callable[[DoneCallback], object], deadline: float = inf) -> Any:
-        """Send a request regardless of the gate, and return its result. Raises VolumeError."""
+        """Send a request to the server even while host requests are held, and return its result. Raises VolumeError."""
         future: asyncio.Future[Any] = self._loop.create_future()
 
         def on_result(result: Any) -> None:

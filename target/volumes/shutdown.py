@@ -15,7 +15,10 @@ _SLOW_CLOSE_SECONDS = 2.0
 
 
 async def close_volumes(volumes: Mapping[str, Volume]) -> set[str]:
-    """Close all volumes and return the names of those closed without error. Warns about hung disks and waits."""
+    """Close all volumes in parallel, and return the names of those that closed without error.
+
+    If a disk hangs, log a warning and keep waiting for it.
+    """
     slots, closed = asyncio.Semaphore(_MAX_PARALLEL_CLOSES), set[str]()
 
     async def close(name: str, volume: Volume) -> None:
@@ -37,9 +40,10 @@ async def close_volumes(volumes: Mapping[str, Volume]) -> set[str]:
 
 
 async def flush_all(flushes: Sequence[Callable[[], Coroutine[None, None, None]]], seconds: float) -> None:
-    """Run the flushes concurrently and wait at most ``seconds``.
+    """Run the volume flushes concurrently, and wait at most ``seconds`` for them.
 
-    Errors are ignored here, because each flush logs its own and, for a pair, persists it and notifies the peer.
+    Errors are ignored here, because each flush logs its own error. The flush of a replica also persists the failure and
+    notifies the peer.
     """
 
     async def one(flush: Callable[[], Coroutine[None, None, None]]) -> None:  # call flush late: the task may never run

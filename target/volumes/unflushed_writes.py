@@ -31,7 +31,10 @@ class _WriteSet:
         self.rewritten: list[Range] = []  # exact, merged ranges, kept to clear lost ranges after the flush
 
     def compact(self, *, keep_rewritten: bool) -> None:
-        """Shrink the exact list: remove duplicates if that is enough, else convert it to granules."""
+        """Reduce the memory used by the list of exactly tracked writes.
+
+        Duplicates are removed if that frees enough. Otherwise the ranges are rounded out to granules of 1 MiB or more.
+        """
         exact = self.exact
         if len({offset for offset, _ in exact}) <= MAX_EXACT_RANGES // 4:
             distinct = set(exact)
@@ -68,7 +71,7 @@ class UnflushedWrites:
     def __init__(self) -> None:
         self._written = _WriteSet()
         self.recent = self._written.exact
-        """The current list of exact ranges. Hot paths append to it directly instead of calling :meth:`record_write`."""
+        """The (offset, length) of recent unflushed writes. For speed, the write path appends to it directly."""
         self._flushing: dict[int, _WriteSet] = {}
         self._flush_count = 0
         self._lost_ranges: list[Range] = []
@@ -81,14 +84,17 @@ class UnflushedWrites:
         return self._lost_ranges
 
     def record_write(self, offset_bytes: int, length_bytes: int) -> None:
-        """Record a write before it starts. Call again after it completes if a flush may have overtaken it."""
+        """Record a range as unflushed before writing it.
+
+        If a flush may have started during the write, call this again when the write has completed.
+        """
         recent = self.recent
         recent.append((offset_bytes, length_bytes))
         if len(recent) > MAX_EXACT_RANGES:
             self.compact()
 
     def compact(self) -> None:
-        """Shrink :attr:`recent`. Call when it is longer than :data:`MAX_EXACT_RANGES`."""
+        """Shrink :attr:`recent`, the list of recent writes. Call when it is longer than :data:`MAX_EXACT_RANGES`."""
         self._written.compact(keep_rewritten=bool(self._lost_ranges))
         self.recent = self._written.exact
 
@@ -108,7 +114,10 @@ class UnflushedWrites:
                 self._clear_rewritten([*written.rewritten, *written.exact])
 
     def record_durable_write(self, offset_bytes: int, length_bytes: int) -> None:
-        """Remove a durably written range from the lost ranges. No loss may have occurred since the write began."""
+        """Stop counting a range as lost, because it has been rewritten durably.
+
+        Call this only if no writeback error has occurred since that write began.
+        """
         if self._lost_ranges:
             self._clear_rewritten([(offset_bytes, length_bytes)])
 

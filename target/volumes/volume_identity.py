@@ -113,7 +113,11 @@ def _parse_volume_id(volume_id: bytes, path: Path) -> str:
 
 
 def _write_sidecar(path: Path, new_id: str, *, new: bool) -> str:
-    """Store the ID atomically in the sidecar file, and return the ID that is in effect. Raises UserError."""
+    """Store the volume ID atomically in a sidecar file beside the volume, and return the ID to use.
+
+    That is normally ``new_id``. If another array has just stored an ID, it is that one. In a read-only location, it is
+    derived from the machine and the path. Raises UserError.
+    """
     sidecar = sidecar_path(path)
     try:
         descriptor, name = tempfile.mkstemp(prefix=f"{sidecar.name}.", dir=sidecar.parent)

@@ -35,14 +35,18 @@ class WriteBackErrors:
 
     @property
     def has_probe(self) -> bool:
-        """False if the probe could not be opened, in which case only the flush that hits an error sees it."""
+        """Whether the second file description, used to poll for writeback errors, could be opened.
+
+        Without it, only one of several concurrent flushes sees an error.
+        """
         return self._probe_descriptor >= 0
 
     def run_and_check(self, work: Callable[[], _T], *losses: type[Exception]) -> _T:
         """Run ``work``, a flush or durable write, then poll for writeback errors. Return the result of ``work``.
 
-        The data is durable if ``work`` does not raise and :attr:`count` is unchanged. Exceptions of the types
-        ``losses`` count as writeback errors; others may occur before any data is at risk.
+        The data is durable if ``work`` does not raise and :attr:`count` is unchanged. If ``work`` raises one of the
+        exception types in ``losses``, that counts as a writeback error. Other exceptions do not, because they may occur
+        before any data is at risk.
         """
         self._open_probe()
         try:
@@ -55,7 +59,11 @@ class WriteBackErrors:
             self._poll()
 
     def _open_probe(self) -> None:
-        """Open the probe, if not yet open, before any flush consumes an error. /proc finds even a renamed file."""
+        """Open a second description of the file, to poll for writeback errors, unless it is already open.
+
+        This must happen before any flush consumes an error. The file is opened through /proc, which works after a
+        rename.
+        """
         with self._lock, suppress(OSError):  # without /proc, only concurrent flushes can miss an error
             if self._probe_descriptor < 0:
                 self._probe_descriptor = os.open(f"/proc/self/fd/{self._descriptor}", os.O_RDONLY | os.O_CLOEXEC)
@@ -72,7 +80,7 @@ class WriteBackErrors:
                 self.count += 1
 
     def close(self) -> None:
-        """Close the probe descriptor."""
+        """Close the extra file descriptor that is used to poll for writeback errors."""
         if self._probe_descriptor >= 0:
             os.close(self._probe_descriptor)
             self._probe_descriptor = -1

@@ -101,7 +101,11 @@ class WebServer:
         )
 
     async def _get_status(self, request: web.Request) -> web.Response:
-        """Serve the status, including the peer's unless the query has ``alone``, which the peer's own requests set."""
+        """Serve ``/status.json``: this array's status, and the peer's status fetched from the peer's web UI.
+
+        The query parameter ``alone`` omits the peer's status. Arrays set it when they query each other, to avoid a
+        loop.
+        """
         status = build_status(self._array, self._event_log)
         if "alone" not in request.query:
             status["other"] = await self._fetch_peer_status()
